@@ -187,16 +187,13 @@ impl SessionWorld {
         out
     }
 
-    /// Sessions that are about to age, or wait for it, on any node: one node is a little earlier than another. So is a node that
-    /// has heard how a connection ended, where others know half of it (`docs/reference/limits.md#known-weak-points`).
+    /// Sessions that are about to age, or wait for it, on any node: one node is a little earlier than another.
     fn expiring(&self) -> BTreeSet<SessionId> {
         // What is used again behind its timeout is gone on one node and back on another for a while.
         let flow = |s: &SessionView| self.by_ends.get(&ends_of(&s.wings[0].tuple)?).copied();
         let late = |f: usize| self.oracle.revived.get(&f).is_some_and(|at| at + REVIVED > self.time.now);
         let soon = |s: &SessionView| {
-            let is_left = matches!(s.state, State::HalfClosed | State::Reset)
-                && flow(s).is_some_and(|f| !self.flows[f].is_connected());
-            s.remaining_ms.is_some_and(|ms| ms < SLACK / 1_000) || flow(s).is_some_and(late) || is_left
+            s.remaining_ms.is_some_and(|ms| ms < SLACK / 1_000) || flow(s).is_some_and(late)
         };
         let places = self.running().into_iter().flat_map(|p| self.sessions_of(p));
         places.filter(soon).map(|s| s.id).collect()

@@ -26,7 +26,7 @@ counts! {
     most_sessions: 50_000,
     /// Connections that were opened again with the same ports, and that were reset by a host.
     reopened: 15_000,
-    resets: 700,
+    resets: 850,
     /// Connections that failed in troubled times.
     failures: 1_000,
     /// Changes of the packets' ways.

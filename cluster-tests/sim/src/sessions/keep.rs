@@ -40,9 +40,9 @@ impl SessionWorld {
     }
 
     /// No two flows leave with the same ends, on whichever nodes: only a connection that takes the place of a closed one has those
-    /// of that one. A node that starts while it is cut off may draw what
-    /// its last boot did: then the later session has them once both are known. Where both sides of a cut had the address, a closed
-    /// connection may share its ends with a live one of the other side: it needs them no more.
+    /// of that one. A node that starts while it is cut off may draw what its last boot did: then the later session has them once
+    /// both are known. Where both sides of a cut had the address, a closed connection may share its ends with a live one of the
+    /// other side: it needs them no more.
     fn have_ends_of_their_own(
         &mut self,
         all: &BTreeMap<usize, Vec<SessionView>>,

@@ -48,10 +48,11 @@ pub fn hear(wings: &mut [WingFacts; 2], seen_ms: &mut [u32; 2], heard: &PeerFact
             // Its place was that number.
             wings[w].bits &= !fact::FIN_CLAIMED;
         }
-        // One node may have seen a FIN, and another its acknowledgement.
-        let ends_there = |it: &WingFacts| it.has(fact::FIN) && it.seq_max == wing.seq_max;
+        // One node may have seen a FIN, and another its acknowledgement, which also proves one that nothing else did.
+        let fins = fact::FIN | fact::FIN_CLAIMED;
+        let ends_there = |it: &WingFacts| it.bits & fins != 0 && it.seq_max == wing.seq_max;
         if ack != 0 && ack == wing.seq_max && (ends_there(&known[w]) || ends_there(&heard.facts[w])) {
-            wings[w].bits |= fact::FIN_ACKED;
+            wings[w].bits = wings[w].bits & !fact::FIN_CLAIMED | fact::FIN | fact::FIN_ACKED;
         }
     }
 }
@@ -77,6 +78,19 @@ mod tests {
         hear(&mut wings, &mut seen, &heard);
         assert_eq!(wings[0], at(wings[0].seq_max), "all of a position, or none of it");
         (wings[0].seq_max, seen[0])
+    }
+
+    #[test]
+    fn a_fin_is_proved_by_an_acknowledgement_that_took_another_node() {
+        // Red when a connection stays open on all nodes because none has seen enough of its end alone, or a FIN counts that
+        // nobody has acknowledged.
+        for (ack, bits) in [(100, fact::FIN | fact::FIN_ACKED), (99, fact::FIN_CLAIMED)] {
+            let fin = WingFacts { bits: fact::MID | fact::FIN_CLAIMED, ..at(100) };
+            let (mut wings, mut seen) = ([fin, WingFacts::default()], [900, 0]);
+            let heard = PeerFacts { facts: &[at(50), at(ack)], sighted: [false, true], at_ms: 1_000 };
+            hear(&mut wings, &mut seen, &heard);
+            assert_eq!(wings[0].bits, fact::MID | bits, "{ack} of 100 are acknowledged");
+        }
     }
 
     #[test]

@@ -202,9 +202,7 @@ impl Book {
             };
             match r.early.take(&key, place, now, is_of_it) {
                 Some(entry) if entry.over => self.absorb_late(slot, &entry.copy),
-                Some(entry) => {
-                    self.place_copy(&self.received(entry.peer, entry.sender, entry.mark, &entry.copy));
-                }
+                Some(entry) => drop(self.place_early(&entry)),
                 None => (),
             }
         }
@@ -227,13 +225,20 @@ impl Book {
             for place in 0..TUPLE_MAX {
                 let Some(r) = &mut self.replication else { return };
                 let Some(entry) = r.early.take(&key, place, now, |w| !w.over) else { continue };
-                let received = self.received(entry.peer, entry.sender, entry.mark, &entry.copy);
-                if self.place_copy(&received) == Applied::New {
-                    self.note_arrival(received.key, received.hash);
+                if self.place_early(&entry) == Applied::New {
+                    self.note_arrival(key, self.sessions.hash(&key));
                     self.confirm_late(&entry.copy);
                 }
             }
         }
+    }
+
+    /// Takes a word that has waited. Whoever sent it may have died meanwhile, and nobody else have heard it.
+    fn place_early(&mut self, entry: &EarlyCopy) -> Applied {
+        let EarlyCopy { peer, sender, mark, copy, .. } = entry;
+        let applied = self.place_copy(&self.received(*peer, *sender, *mark, copy));
+        self.hear_the_dead(*peer, *sender, applied, (copy.birth.id, &copy.birth.tuple));
+        applied
     }
 
     /// A session that was sent a while ago is here only now: its owner hears of that, and may know that it is over.

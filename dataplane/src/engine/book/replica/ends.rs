@@ -67,13 +67,15 @@ impl Book {
         Applied::Answered
     }
 
-    /// The session is over, by what both know. The others are sent the end if they could not conclude it themselves, and if
-    /// this node has sent them the session: records of one node arrive in order, and the last one must be the end.
+    /// The session is over, by what both know. The others are sent the end if one of the two could not have concluded it alone:
+    /// whoever that one has the session from may not know better. And if this node has sent them the session: records of one
+    /// node arrive in order, and the last one must be the end.
     fn end_superseded(&mut self, peer: Peer, slot: SlotId, end: &EndNote) -> Applied {
         let own = self.facts(slot).map(|f| f.bits);
         let known = EndNote { bits: [end.bits[0] | own[0], end.bits[1] | own[1]], ..*end };
-        let was_received = self.replication.as_ref().is_some_and(|r| r.sides.line(slot).newest != 0);
-        if was_received || known.bits != end.bits && !is_over_for_good(end.tuple.protocol, end.bits) {
+        let was_sent = self.replication.as_ref().is_some_and(|r| r.sides.line(slot).newest != 0);
+        let knew = |bits| is_over_for_good(end.tuple.protocol, bits);
+        if was_sent || !knew(own) || known.bits != end.bits && !knew(end.bits) {
             self.bury_and_log(&known);
         }
         self.end_as_received(peer, slot, &known)

@@ -306,3 +306,38 @@ fn who_takes_an_end_by_what_only_it_knows_tells_so() {
     settle(&mut c);
     assert_eq!(c.counts(), [0, 0, 0]);
 }
+
+/// All that a connection has shown when both sides have closed it.
+const CLOSED: u8 = fact::SYN | fact::SYN_ACKED | fact::FIN | fact::FIN_ACKED;
+
+#[test]
+fn what_a_dead_node_said_too_early_is_passed_on_too() {
+    // Goes red when a connection stays open on its owner that a node saw closing which is dead by now: it told another one that
+    // did not have the session yet.
+    let mut c = EngineCluster::new(3);
+    c.of(1).connect(4000, 80);
+    let birth = received(&mut c, 1, 2).0[0];
+    let mut closing = birth;
+    closing.facts.iter_mut().for_each(|wing| wing.bits |= CLOSED);
+    assert_eq!(c.apply(3, 2, &SentNews::Copy(closing)), Applied::Refused(Refusal::BirthOfAnother));
+    c.view(2, &[1, 2]);
+    let now = c.of(2).now;
+    c.of(2).engine.book.peer_died(EngineCluster::slot(3), boot(3), now);
+    assert_eq!(c.apply(1, 2, &SentNews::Copy(birth)), Applied::New);
+    let said = received(&mut c, 2, 1).0;
+    assert!(said.iter().any(|copy| copy.facts.iter().all(|wing| wing.has(CLOSED))), "{said:?}");
+}
+
+#[test]
+fn an_end_that_the_owner_may_lack_is_passed_on() {
+    // Goes red when an owner keeps a session that others know to be over: who told them has lost touch with it, or has forgotten
+    // that end by now.
+    let mut c = EngineCluster::new(3);
+    c.of(1).connect(4000, 80);
+    let birth = received(&mut c, 1, 2).0[0];
+    c.apply(1, 2, &SentNews::Copy(birth));
+    let (id, tuple) = (birth.birth.id, birth.birth.tuple);
+    let end = EndNote { id, tuple, reason: EndReason::Superseded, age_ms: 0, bits: [CLOSED; 2] };
+    assert_eq!(c.apply(3, 2, &SentNews::End(end)), Applied::Merged);
+    assert_eq!(received(&mut c, 2, 1).1.len(), 1);
+}
