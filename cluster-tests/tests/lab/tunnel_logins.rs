@@ -117,9 +117,6 @@ fn apps_of_a_federation_log_in_once() {
     assert_eq!((mail.address(), &mail.first["by_token"]), ("10.99.0.77", &false.into()));
     let text = || std::fs::read_to_string(&said).unwrap_or_default();
     assert!(text().contains("10.81.2.53") && text().contains("corp.example"), "{}", text());
-    if Path::new("/run/systemd/resolve").exists() {
-        assert!(text().starts_with(&format!("default-route {} false\n", mail.interface())), "{}", text());
-    }
 
     let without_password = [&["--app", "maps", "--user", "eve"], &federated[..]].concat();
     let maps = TunnelClient::start(mail.host.netns(), &gateway.kit, &without_password);

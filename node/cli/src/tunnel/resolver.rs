@@ -42,14 +42,9 @@ impl Resolver {
         match program {
             Program::Resolved => {
                 let interface = [self.interface.as_str()];
-                // Without domains of its own the tunnel is asked for all names.
-                let all = ["~.".to_owned()];
-                let domains = if search.is_empty() { &all[..] } else { search };
-                // First: the names of other domains are nobody's business there, not for a moment.
-                let is_default = [search.is_empty().to_string()];
-                let set = run("resolvectl", &["default-route"], &interface, &is_default, "")
-                    .and_then(|()| run("resolvectl", &["dns"], &interface, &servers, ""))
-                    .and_then(|()| run("resolvectl", &["domain"], &interface, domains, ""));
+                let mut settings = settings(servers, search).into_iter();
+                let set = settings
+                    .try_for_each(|(verb, values)| run("resolvectl", &[verb], &interface, &values, ""));
                 if let Err(why) = set {
                     // Not half of it: the first failure is the one to tell.
                     self.set = Some((program, Vec::new(), Vec::new()));
@@ -80,6 +75,14 @@ impl Resolver {
     }
 }
 
+/// What systemd-resolved is told of the device, by the verbs of `resolvectl`. First who is asked by default: the names of other
+/// domains are nobody's business behind the tunnel, not for a moment.
+fn settings(servers: Vec<String>, search: &[String]) -> [(&'static str, Vec<String>); 3] {
+    // Without domains of its own the tunnel is asked for all names.
+    let domains = if search.is_empty() { vec!["~.".to_owned()] } else { search.to_vec() };
+    [("default-route", vec![search.is_empty().to_string()]), ("dns", servers), ("domain", domains)]
+}
+
 fn run(program: &str, verb: &[&str], device: &[&str], values: &[String], input: &str) -> io::Result<()> {
     let failed = |why: String| io::Error::other(format!("{program}: {why}"));
     let mut command = Command::new(program);
@@ -98,5 +101,22 @@ fn run(program: &str, verb: &[&str], device: &[&str], values: &[String], input: 
     match ended.status.success() {
         true => Ok(()),
         false => Err(failed(String::from_utf8_lossy(&ended.stderr).trim().to_owned())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Red when the servers behind a tunnel hear of names that are none of their domains', or of none where they have no domains.
+    #[test]
+    fn servers_are_asked_for_their_domains_only() {
+        let told = |search: &[&str]| {
+            let search: Vec<String> = search.iter().map(|it| (*it).to_owned()).collect();
+            settings(vec!["10.0.3.53".to_owned()], &search)
+                .map(|(verb, values)| format!("{verb} {}", values.join(" ")))
+        };
+        assert_eq!(told(&["corp.example"]), ["default-route false", "dns 10.0.3.53", "domain corp.example"]);
+        assert_eq!(told(&[]), ["default-route true", "dns 10.0.3.53", "domain ~."]);
     }
 }
