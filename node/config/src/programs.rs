@@ -47,8 +47,9 @@ pub fn in_the_way(name: &str, file: &PolicyFile) -> Vec<Diagnostic> {
     if forwards.is_empty() {
         return Vec::new();
     }
-    let waiting =
-        |protocol| sockets(protocol).into_iter().filter(Socket::waits).map(move |it| (protocol, it));
+    let waiting = |protocol| {
+        sockets(protocol).into_iter().filter(Socket::waits_everywhere).map(move |it| (protocol, it))
+    };
     let waiting: Vec<_> = [proto::TCP, proto::UDP].into_iter().flat_map(waiting).collect();
     let taken = |nat: &&DestinationNat| {
         let mut its = waiting.iter().filter(|(protocol, socket)| {
@@ -71,6 +72,11 @@ impl Socket {
     /// Whether it takes what comes from anybody outside of the machine.
     pub fn waits(&self) -> bool {
         [LISTENS, UNCONNECTED].contains(&self.state) && !self.local.ip().is_loopback()
+    }
+
+    /// The same at every address: one that waits at an inside address only is in nobody's way.
+    fn waits_everywhere(&self) -> bool {
+        self.waits() && self.local.ip().is_unspecified()
     }
 
     /// Whether it is one end of a connection.
@@ -141,6 +147,8 @@ mod tests {
         assert_eq!(Socket::read(v4).as_ref(), Some(&read));
         assert_eq!(Socket::read(v6), Some(read));
         assert_eq!(Socket::read("  sl  local_address rem_address   st tx_queue"), None);
+        let waiting = Socket { state: LISTENS, ..read };
+        assert!(waiting.waits() && !waiting.waits_everywhere(), "who follows the advice is not warned again");
     }
 
     /// Red when an operator is not told why a forward leads to the machine itself.
