@@ -135,6 +135,8 @@ pub(super) struct DraftRule {
     pub(super) application: Vec<String>,
     pub(super) action: &'static str,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) translated: bool,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) log: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) enabled: Option<bool>,
@@ -151,10 +153,12 @@ pub(super) struct DraftGroup {
     pub(super) addresses: BTreeMap<String, Vec<String>>,
 }
 
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Default, Serialize)]
 pub(super) struct DraftNatPool {
     pub(super) name: String,
     pub(super) addresses: Vec<String>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) full_cone: bool,
 }
 
 #[derive(Clone, Debug, Serialize)]
@@ -169,15 +173,18 @@ pub(super) struct DraftSourceNat {
     pub(super) address: String,
 }
 
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Default, Serialize)]
 pub(super) struct DraftDestinationNat {
     pub(super) name: String,
     pub(super) from: String,
-    pub(super) destination: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) protocol: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) destination_port: Option<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) source: Vec<String>,
+    #[serde(serialize_with = "one_or_list")]
+    pub(super) destination: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty", serialize_with = "one_or_list")]
+    pub(super) protocol: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty", serialize_with = "one_or_list")]
+    pub(super) destination_port: Vec<String>,
     pub(super) address: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) port: Option<u16>,
@@ -189,6 +196,14 @@ pub(super) struct DraftStaticNat {
     pub(super) zone: String,
     pub(super) outside: String,
     pub(super) inside: String,
+}
+
+/// A single value stands without brackets: clusters of older formats take no lists here.
+fn one_or_list<S: Serializer>(values: &[String], serializer: S) -> Result<S::Ok, S::Error> {
+    match values {
+        [one] => one.serialize(serializer),
+        _ => values.serialize(serializer),
+    }
 }
 
 /// Everything that an import can set.

@@ -145,9 +145,10 @@ impl RuleWriter<'_, '_, '_> {
             self.draft.destination_nat.push(DraftDestinationNat {
                 name,
                 from: zone.clone(),
-                destination: short(&destination.into()),
-                protocol: protocol.clone(),
-                destination_port: destination_port.clone(),
+                source: Vec::new(),
+                destination: vec![short(&destination.into())],
+                protocol: protocol.iter().cloned().collect(),
+                destination_port: destination_port.iter().cloned().collect(),
                 address: server.addr().to_string(),
                 port,
             });
@@ -255,7 +256,7 @@ impl RuleWriter<'_, '_, '_> {
         let own = names.pool_names.name(name, |name| !RESERVED.contains(&name));
         names.pools.insert(name.to_owned(), own.clone());
         let written = addresses.iter().map(|prefix| short(&(*prefix).into())).collect();
-        self.draft.nat_pool.push(DraftNatPool { name: own.clone(), addresses: written });
+        self.draft.nat_pool.push(DraftNatPool { name: own.clone(), addresses: written, full_cone: false });
         for zone in zones {
             names.uses(zone, addresses.iter().flat_map(Ipv4Net::hosts));
         }
