@@ -1,6 +1,7 @@
 #!/bin/sh
 # A FreeRADIUS in the foreground, on port 1812 of all addresses: server.sh PROGRAMS FOLDER. PROGRAMS is where it is unpacked,
 # once, from Debian's packages: installing them would start a server. FOLDER holds `users` (as in users(5)) and `secret`.
+# The user `tap` takes 8 s to tap on a phone, and each question about her is a line in FOLDER/pushes.
 # Without FOLDER it is only unpacked. Exit code 77: it cannot be had.
 set -eu
 programs=$1
@@ -24,12 +25,17 @@ libdir = $libraries
 run_dir = $folder
 max_requests = 1024
 log { destination = stdout }
+max_request_time = 30
+thread pool { start_servers = 4 }
 security { reject_delay = 0 }
 modules {
   files {
     usersfile = $folder/users
   }
   pap {
+  }
+  exec {
+    wait = yes
   }
 }
 client all {
@@ -46,6 +52,11 @@ server default {
   authorize {
     update reply {
       Message-Authenticator := 0x00
+    }
+    if (&User-Name == "tap") {
+      update control {
+        Tmp-String-0 := "%{exec:/bin/sh -c 'echo push >>$folder/pushes; /bin/sleep 8'}"
+      }
     }
     files
     pap

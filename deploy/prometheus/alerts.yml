@@ -110,6 +110,14 @@ groups:
           summary: "{{ $labels.instance }}: the certificate ends in {{ $value | humanizeDuration }}"
           description: "It was not renewed. See docs/operating/alerts.md#tidegatecertificateexpires"
 
+      - alert: TidegateRevocationListStale
+        expr: min by (job, group) (tidegate_gateway_crl_expiry_timestamp_seconds) < time()
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: a revocation list of group {{ $labels.group }} is missing or has expired"
+          description: "Revoked clients may get in. See docs/operating/alerts.md#tidegaterevocationliststale"
+
       - alert: TidegateNotProven
         expr: >-
           max by (job) (tidegate_drill_last_passed_timestamp_seconds) < time() - 90 * 86400

@@ -162,6 +162,22 @@ tests:
               summary: "fw-1: the certificate ends in 12d 22h 40m 0s"
               description: It was not renewed. See docs/operating/alerts.md#tidegatecertificateexpires
 
+  - name: a revocation list that is missing, and one that is good
+    interval: 1m
+    input_series:
+      - {series: 'tidegate_gateway_crl_expiry_timestamp_seconds{job="tidegate", instance="fw-1", group="staff"}', values: '0x100'}
+      - {series: 'tidegate_gateway_crl_expiry_timestamp_seconds{job="tidegate", instance="fw-2", group="staff"}', values: '0x100'}
+      - {series: 'tidegate_gateway_crl_expiry_timestamp_seconds{job="tidegate", instance="fw-1", group="robots"}', values: '86400x100'}
+    alert_rule_test:
+      - {eval_time: 30m, alertname: TidegateRevocationListStale}
+      - eval_time: 80m
+        alertname: TidegateRevocationListStale
+        exp_alerts:
+          - exp_labels: {severity: warning, job: tidegate, group: staff}
+            exp_annotations:
+              summary: "tidegate: a revocation list of group staff is missing or has expired"
+              description: Revoked clients may get in. See docs/operating/alerts.md#tidegaterevocationliststale
+
   # fw-1 tries five ports for each that it draws, fw-2 three.
   - name: outside ports that run out
     interval: 1m

@@ -47,16 +47,18 @@ pub(crate) struct Moment {
     pub(crate) seed: Option<Seed>,
     pub(crate) at: Now,
     pub(crate) login: Option<Login>,
+    pub(crate) timeout_s: Option<u32>,
 }
 
 impl Moment {
     fn record(self, now: Now) -> Authentication {
-        Authentication { number: self.number, seed: self.seed, age_ms: now.since(self.at), login: self.login }
+        let Moment { number, seed, at, login, timeout_s } = self;
+        Authentication { number, seed, age_ms: now.since(at), login, timeout_s }
     }
 
     pub(crate) fn read(record: Authentication, now: Now) -> Moment {
-        let at = Now(now.0.saturating_sub(record.age_ms));
-        Moment { number: record.number, seed: record.seed, at, login: record.login }
+        let Authentication { number, seed, age_ms, login, timeout_s } = record;
+        Moment { number, seed, at: Now(now.0.saturating_sub(age_ms)), login, timeout_s }
     }
 
     fn signed(self, token: &Token, exporter: &Exporter) -> bool {
@@ -72,8 +74,9 @@ impl Federation {
 
     /// When its apps must authenticate again, whatever they do; `None`: never (B6).
     pub fn ends_at(&self, group: &AuthGroup) -> Option<Now> {
-        let minutes = u64::from(group.max_duration_min);
-        (minutes > 0).then(|| Now(self.last.at.0 + minutes * 60_000))
+        let by_group_s = (group.max_duration_min > 0).then_some(group.max_duration_min * 60);
+        let limit_s = by_group_s.into_iter().chain(self.last.timeout_s).min()?;
+        Some(Now(self.last.at.0 + u64::from(limit_s) * 1_000))
     }
 
     /// When it is over if nobody comes back; `None`: it is not dormant (B6).

@@ -5,10 +5,14 @@
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
+use std::net::Ipv4Addr;
 use tidegate_rules::{CertificateId, GatewaySettings};
 
 /// Tells one secret or CA from another without holding it.
 pub type Fingerprint = [u8; 16];
+
+/// CAs above a client's certificate whose revocation ends its tunnels at once. A higher one refuses its next login.
+pub const CAS_ABOVE_MAX: usize = 4;
 
 /// What a client has shown.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -21,9 +25,21 @@ pub enum Login {
         ca: Fingerprint,
         /// The client's own.
         id: CertificateId,
+        /// The CAs above it, the nearest first. Nodes of earlier releases do not say.
+        #[serde(default)]
+        above: [Option<CertificateId>; CAS_ABOVE_MAX],
     },
     /// What a RADIUS server has accepted: it says nothing when it changes its mind.
     Radius,
+}
+
+/// What a RADIUS server grants with a login.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Grant {
+    /// `Session-Timeout`: the login ends after so many seconds, unless `max_duration` ends it sooner.
+    pub timeout_s: Option<u32>,
+    /// `Framed-IP-Address`: the client gets it if it is a free one of its group's pool.
+    pub address: Option<Ipv4Addr>,
 }
 
 /// The fingerprint of a text in the policy.
@@ -45,8 +61,10 @@ impl Login {
             Some(Login::Password(hash)) => {
                 listed.is_some_and(|(user, _)| fingerprint(&user.password) == hash)
             }
-            Some(Login::Certificate { ca, id }) => {
-                group.ca.as_deref().map(fingerprint) == Some(ca) && !group.revoked.contains(&id)
+            Some(Login::Certificate { ca, id, above }) => {
+                let mut chain = above.into_iter().flatten().chain([id]);
+                group.ca.as_deref().map(fingerprint) == Some(ca)
+                    && !chain.any(|id| group.revoked.contains(&id))
             }
             // A user of that name in the policy comes before the servers.
             Some(Login::Radius) => !settings.radius.is_empty() && settings.user(user).is_none(),

@@ -3,8 +3,10 @@
 //! Only what a login by password needs. Each answer must carry a Message-Authenticator: without one, who sits on the path can
 //! turn a refusal into a welcome (CVE-2024-3596).
 
+use crate::login::Grant;
 use hmac::{Hmac, Mac};
 use md5::{Digest, Md5};
+use std::net::Ipv4Addr;
 
 const ACCESS_REQUEST: u8 = 1;
 const ACCESS_ACCEPT: u8 = 2;
@@ -14,8 +16,10 @@ const ACCESS_CHALLENGE: u8 = 11;
 const USER_NAME: u8 = 1;
 const USER_PASSWORD: u8 = 2;
 const SERVICE_TYPE: u8 = 6;
+const FRAMED_IP_ADDRESS: u8 = 8;
 const FILTER_ID: u8 = 11;
 const CLASS: u8 = 25;
+const SESSION_TIMEOUT: u8 = 27;
 const CALLING_STATION_ID: u8 = 31;
 const NAS_IDENTIFIER: u8 = 32;
 const MESSAGE_AUTHENTICATOR: u8 = 80;
@@ -23,6 +27,9 @@ const MESSAGE_AUTHENTICATOR: u8 = 80;
 /// Services that a tunnel is (RFC 2865 section 5.6): Login, Framed, Outbound, Authenticate Only. A right to administer
 /// something is none to come in here.
 const TUNNEL_SERVICES: [u32; 4] = [1, 2, 5, 8];
+
+/// From here on a `Framed-IP-Address` leaves the choice to gateway or client (section 5.8).
+const ANY_ADDRESS: u32 = 0xffff_fffe;
 
 /// Code, identifier, length, authenticator.
 const HEADER: usize = 20;
@@ -51,8 +58,8 @@ pub struct Candidate<'a> {
 /// What a server says.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Answer {
-    /// It knows the user. Names that may be of a group, the most telling first.
-    Accepted(Vec<String>),
+    /// It knows the user. Names that may be of a group, the most telling first; and what else it says.
+    Accepted(Vec<String>, Grant),
     /// It does not, or the password is wrong.
     Rejected,
     /// It wants to know more than a password.
@@ -133,10 +140,11 @@ fn read_answer(packet: &[u8], request: &[u8], secret: &[u8]) -> Option<Result<An
     }
     let mut signed = [&head[..4], asked, attributes].concat();
     let (mut names, mut is_signed, mut at) = ([Vec::new(), Vec::new()], None, HEADER);
-    let mut other_service = None;
+    let (mut other_service, mut grant) = (None, Grant::default());
     while at < packet.len() {
         let (kind, length) = (*packet.get(at)?, usize::from(*packet.get(at + 1)?));
         let value = packet.get(at + 2..at + length)?;
+        let number = || value.try_into().ok().map(u32::from_be_bytes);
         match kind {
             MESSAGE_AUTHENTICATOR => {
                 signed.get_mut(at + 2..at + length)?.fill(0);
@@ -144,9 +152,11 @@ fn read_answer(packet: &[u8], request: &[u8], secret: &[u8]) -> Option<Result<An
             }
             CLASS => names[0].extend(name_of(value)),
             FILTER_ID => names[1].extend(name_of(value)),
-            SERVICE_TYPE => {
-                let service = u32::from_be_bytes(value.try_into().ok()?);
-                other_service = (!TUNNEL_SERVICES.contains(&service)).then_some(service);
+            SERVICE_TYPE => other_service = Some(number()?).filter(|it| !TUNNEL_SERVICES.contains(it)),
+            // Servers write 0 for no limit.
+            SESSION_TIMEOUT => grant.timeout_s = Some(number()?).filter(|s| *s > 0),
+            FRAMED_IP_ADDRESS => {
+                grant.address = Some(number()?).filter(|it| *it < ANY_ADDRESS).map(Ipv4Addr::from);
             }
             _ => {}
         }
@@ -156,7 +166,7 @@ fn read_answer(packet: &[u8], request: &[u8], secret: &[u8]) -> Option<Result<An
         (_, None) => Some(Err(Doubtful::Unsigned)),
         (ACCESS_ACCEPT, Some(true)) => Some(Ok(match other_service {
             Some(service) => Answer::OtherService(service),
-            None => Answer::Accepted(names.concat()),
+            None => Answer::Accepted(names.concat(), grant),
         })),
         (ACCESS_REJECT, Some(true)) => Some(Ok(Answer::Rejected)),
         (ACCESS_CHALLENGE, Some(true)) => Some(Ok(Answer::Challenge)),
@@ -213,13 +223,16 @@ mod tests {
         let class = [&[25, 11][..], b"OU=staff;", &[11, 8], b"guests"].concat();
         let accepted = reply(2, &asked, &class, true);
         let groups = ["staff", "guests"].map(str::to_owned).to_vec();
-        assert_eq!(answer(&accepted, &asked, SECRET), Ok(Answer::Accepted(groups)));
+        assert_eq!(answer(&accepted, &asked, SECRET), Ok(Answer::Accepted(groups, Grant::default())));
         assert_eq!(answer(&reply(3, &asked, &[], true), &asked, SECRET), Ok(Answer::Rejected));
         assert_eq!(answer(&reply(11, &asked, &[], true), &asked, SECRET), Ok(Answer::Challenge));
         let administers = reply(2, &asked, &[6, 6, 0, 0, 0, 6], true);
         assert_eq!(answer(&administers, &asked, SECRET), Ok(Answer::OtherService(6)));
-        let framed = reply(2, &asked, &[6, 6, 0, 0, 0, 2], true);
-        assert_eq!(answer(&framed, &asked, SECRET), Ok(Answer::Accepted(Vec::new())));
+        let framed = reply(2, &asked, &[6, 6, 0, 0, 0, 2, 27, 6, 0, 0, 0, 20, 8, 6, 10, 99, 0, 5], true);
+        let grant = Grant { timeout_s: Some(20), address: Some([10, 99, 0, 5].into()) };
+        assert_eq!(answer(&framed, &asked, SECRET), Ok(Answer::Accepted(Vec::new(), grant)));
+        let unlimited = reply(2, &asked, &[27, 6, 0, 0, 0, 0, 8, 6, 255, 255, 255, 254], true);
+        assert_eq!(answer(&unlimited, &asked, SECRET), Ok(Answer::Accepted(Vec::new(), Grant::default())));
         assert_eq!(answer(&reply(2, &asked, &class, false), &asked, SECRET), Err(Doubtful::Unsigned));
         assert_eq!(answer(&accepted, &asked, b"other"), Err(Doubtful::Foreign));
         let other = request(WHO, SECRET, 7, [4; 16]).unwrap();

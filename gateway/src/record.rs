@@ -35,6 +35,9 @@ pub struct Authentication {
     /// By what; nodes of earlier releases do not say.
     #[serde(default)]
     pub login: Option<Login>,
+    /// For how many seconds a RADIUS server has granted it; nodes of earlier releases do not say.
+    #[serde(default)]
+    pub timeout_s: Option<u32>,
 }
 
 /// An app of a federation.
@@ -77,6 +80,7 @@ impl Authentication {
             std::cmp::Ordering::Equal => Authentication {
                 age_ms: self.age_ms.max(other.age_ms),
                 login: self.login.max(other.login),
+                timeout_s: self.timeout_s.max(other.timeout_s),
                 ..self
             },
         }
@@ -132,7 +136,7 @@ impl FederationRecord {
 
     /// What is left of a federation that is over.
     pub fn over(id: FederationId, number: u32) -> FederationRecord {
-        let last = Authentication { number, seed: None, age_ms: 0, login: None };
+        let last = Authentication { number, seed: None, age_ms: 0, login: None, timeout_s: None };
         FederationRecord { id, identity: None, last, before: None, dormant_ms: None, apps: BTreeMap::new() }
     }
 }
@@ -146,7 +150,7 @@ mod tests {
         let seed = prop::option::of((0..3u8).prop_map(|n| Seed([n; 32])));
         (1..4u32, seed, 0..3u64).prop_map(|(number, seed, age_ms)| {
             let login = (age_ms > 1).then_some(Login::Radius);
-            Authentication { number, seed, age_ms, login }
+            Authentication { number, seed, age_ms, login, timeout_s: login.map(|_| number) }
         })
     }
 
@@ -201,7 +205,8 @@ mod tests {
         // Keep an identity that one side has given up, and whoever was logged out is let in again by the other node.
         let id = FederationId([1; 16]);
         let identity = Identity { user: "a".into(), group: "g".into(), device: None, federation: None };
-        let last = Authentication { number: 3, seed: Some(Seed([1; 32])), age_ms: 0, login: None };
+        let last =
+            Authentication { number: 3, seed: Some(Seed([1; 32])), age_ms: 0, login: None, timeout_s: None };
         let live = FederationRecord { identity: Some(identity), last, ..FederationRecord::over(id, 3) };
         let ended = FederationRecord::over(id, 1);
         assert_eq!(live.merged(ended).identity, None);

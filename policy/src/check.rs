@@ -80,16 +80,21 @@ pub struct CheckReport {
 /// Checks the text of a policy file. `file_name` is what diagnostics call it. Never panics, whatever
 /// the text.
 pub fn check(text: &str, file_name: &str) -> CheckReport {
-    check_text(text, file_name, false)
+    check_text(text, file_name, false, None)
+}
+
+/// [`check`] at a Unix time in seconds: it also warns of certificates and revocation lists that have expired.
+pub fn check_at(text: &str, file_name: &str, now_unix_s: i64) -> CheckReport {
+    check_text(text, file_name, false, Some(now_unix_s))
 }
 
 /// [`check`] of a policy that a cluster has agreed on, maybe under an earlier release: what that release took, and
 /// [`check`] refuses, is a warning.
 pub fn check_agreed(text: &str, file_name: &str) -> CheckReport {
-    check_text(text, file_name, true)
+    check_text(text, file_name, true, None)
 }
 
-fn check_text(text: &str, file_name: &str, is_agreed: bool) -> CheckReport {
+fn check_text(text: &str, file_name: &str, is_agreed: bool, now_unix_s: Option<i64>) -> CheckReport {
     if text.len() > FILE_BYTES_MAX {
         let mut r = Reporter::new("", file_name);
         let message = format!("the file has {} bytes; at most {FILE_BYTES_MAX} are read", text.len());
@@ -99,7 +104,7 @@ fn check_text(text: &str, file_name: &str, is_agreed: bool) -> CheckReport {
     match DeTable::parse(text) {
         Ok(document) => {
             let mut r = Reporter::new(text, file_name);
-            r.is_agreed = is_agreed;
+            (r.is_agreed, r.now_unix_s) = (is_agreed, now_unix_s);
             if origin::split(text).1.trim().is_empty() {
                 let help = "write what may pass, or a comment if nothing may".to_string();
                 r.error_if_new(0, "the file is empty: everything would be denied", help);

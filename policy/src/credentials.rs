@@ -6,12 +6,10 @@ use crate::reader::Section;
 use crate::report::Reporter;
 use password_hash::PasswordHash;
 use rustls_pki_types::pem::{Error, PemObject, SectionKind};
-use sha2::{Digest, Sha256};
-use std::collections::BTreeSet;
 use std::sync::Arc;
-use tidegate_rules::CertificateId;
 use x509_parser::oid_registry::{OID_EC_P256, OID_KEY_TYPE_EC_PUBLIC_KEY, OID_NIST_EC_P384};
-use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate};
+use x509_parser::pem::parse_x509_pem;
+use x509_parser::prelude::{FromDer, X509Certificate};
 
 /// Longest text with certificates.
 const CERTIFICATES_BYTES_MAX: usize = 64 << 10;
@@ -46,12 +44,12 @@ pub(super) fn certificates(section: &Section<'_>, key: &str, r: &mut Reporter<'_
         return refuse(section.at, "holds a private key", help);
     }
     let form = "write it as \"\"\" with the whole file, from -----BEGIN CERTIFICATE----- to -----END CERTIFICATE-----";
-    let (mut count, mut odd_curve) = (0, false);
+    let (mut count, mut odd_curves) = (0, 0);
     for part in <(SectionKind, Vec<u8>)>::pem_slice_iter(text.as_bytes()) {
         match part {
             Ok((SectionKind::Certificate, der)) if !der.is_empty() => {
                 count += 1;
-                odd_curve |= has_odd_curve(&der);
+                odd_curves += usize::from(has_odd_curve(&der));
             }
             Ok((SectionKind::Certificate, _)) => return refuse(at, "holds an empty certificate", form),
             Ok(_) => return refuse(at, "holds something else than certificates", "leave it out"),
@@ -62,13 +60,19 @@ pub(super) fn certificates(section: &Section<'_>, key: &str, r: &mut Reporter<'_
     if count == 0 {
         return refuse(at, "holds no certificate in PEM format", form);
     }
-    if odd_curve {
-        // No error: policies with one are in force.
+    if odd_curves > 0 {
         let message = format!("`{key}` in {} has a key on a curve that no gateway can check", section.label);
-        let help = "nobody gets in by it: make the CA with a key on P-256 or P-384, or an RSA or Ed25519 key";
-        r.warn(at, message, help.to_string());
+        let help = "nobody gets in by it: make a key on P-256 or P-384, or an RSA or Ed25519 key".to_string();
+        // Another certificate of the text may do without it.
+        if odd_curves == count { r.error_if_new(at, message, help) } else { r.warn(at, message, help) }
     }
     Some(text.into())
+}
+
+/// When the first certificate in a PEM text ends, as Unix time in seconds.
+pub fn until_unix_s(pem: &str) -> Option<i64> {
+    let (_, pem) = parse_x509_pem(pem.as_bytes()).ok()?;
+    Some(pem.parse_x509().ok()?.validity().not_after.timestamp())
 }
 
 /// Whether its key is on another curve than those of TLS libraries.
@@ -78,41 +82,6 @@ fn has_odd_curve(der: &[u8]) -> bool {
     let curve = kind.parameters.as_ref().and_then(|it| it.as_oid().ok());
     let known = [OID_EC_P256, OID_NIST_EC_P384];
     kind.algorithm == OID_KEY_TYPE_EC_PUBLIC_KEY && curve.is_some_and(|curve| !known.contains(&curve))
-}
-
-/// A certificate among all that any CA has issued, by its issuer's name and its serial number, both as they stand in it.
-pub fn certificate_id(issuer: &[u8], serial: &[u8]) -> CertificateId {
-    let zeros = serial.iter().take_while(|byte| **byte == 0).count();
-    let digest = Sha256::new().chain_update(issuer).chain_update(serial.get(zeros..).unwrap_or_default());
-    CertificateId(digest.finalize().first_chunk().copied().unwrap_or_default())
-}
-
-/// What the revocation lists under that key take back.
-pub(super) fn revoked(
-    section: &Section<'_>,
-    key: &str,
-    r: &mut Reporter<'_>,
-) -> Option<BTreeSet<CertificateId>> {
-    let (at, text) = section.string(key, r)?;
-    let mut refuse = |what: &str| {
-        let help = "write it as \"\"\" with the whole file, from -----BEGIN X509 CRL----- to -----END X509 CRL-----; `openssl \
-                    crl -inform DER -in FILE` turns a binary one into that";
-        r.error(at, format!("`{key}` in {} {what}", section.label), help.to_string());
-        None
-    };
-    let (mut found, mut lists) = (BTreeSet::new(), 0);
-    for part in <(SectionKind, Vec<u8>)>::pem_slice_iter(text.as_bytes()) {
-        let Ok((SectionKind::Crl, der)) = part else {
-            return refuse("holds something else than revocation lists");
-        };
-        let Ok((_, list)) = CertificateRevocationList::from_der(&der) else {
-            return refuse("holds a revocation list that is damaged");
-        };
-        let issuer = list.issuer().as_raw();
-        found.extend(list.iter_revoked_certificates().map(|it| certificate_id(issuer, it.raw_serial())));
-        lists += 1;
-    }
-    if lists == 0 { refuse("holds no revocation list in PEM format") } else { Some(found) }
 }
 
 /// Says once that hashes are hidden in a text.

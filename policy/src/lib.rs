@@ -46,6 +46,7 @@ mod read_tcp;
 mod read_timeouts;
 pub mod reader;
 pub mod report;
+mod revocation;
 mod shadow;
 pub mod suggest;
 #[cfg(test)]
@@ -55,8 +56,9 @@ pub mod toml_repair;
 pub mod units;
 mod warnings;
 
-pub use check::{CheckReport, FILE_BYTES_MAX, check, check_agreed};
-pub use credentials::certificate_id;
+pub use check::{CheckReport, FILE_BYTES_MAX, check, check_agreed, check_at};
+pub use credentials::until_unix_s;
 pub use diagnostic::{Diagnostic, Severity};
 pub use port_uses::{PortUse, port_uses};
 pub use report::DIAGNOSTICS_MAX;
+pub use revocation::{certificate_id, list_warning};

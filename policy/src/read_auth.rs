@@ -207,9 +207,11 @@ impl AuthReader<'_, '_> {
         let inactivity_s = number("inactivity", 0..=DORMANT_S_MAX, 300);
         let dormant_timeout_s = number("dormant_timeout", 60..=DORMANT_S_MAX, 3600);
         let max_duration_min = number("max_duration", 0..=DURATION_MIN_MAX, 720);
+        let ca = credentials::certificates(section, "ca", r);
+        let (revoked, issuers) = crate::revocation::read(section, ca.as_deref(), r);
         AuthGroup {
             name,
-            ca: credentials::certificates(section, "ca", r),
+            ca,
             pool: self.pool(section, r),
             targets: self.targets(section, r),
             full_tunnel,
@@ -218,7 +220,8 @@ impl AuthReader<'_, '_> {
             dormant_timeout_s,
             max_duration_min,
             reconnect_enable: section.boolean("reconnect_enable", r).unwrap_or(true),
-            revoked: credentials::revoked(section, "crl", r).unwrap_or_default().into(),
+            revoked: revoked.into(),
+            issuers,
             dns: dns(section, r),
             search: search(section, r),
         }

@@ -61,6 +61,11 @@ pub(super) fn gateway(
     let port = section.integer("port", 1..=65_535, r).map_or(PORT_DEFAULT, |port| port as u16);
     section.require("certificate", "add certificate = \"\"\"...\"\"\", in PEM format", r);
     let certificate = credentials::certificates(&section, "certificate", r);
+    let until = certificate.as_deref().and_then(credentials::until_unix_s);
+    if until.zip(r.now_unix_s).is_some_and(|(until, now)| until < now) {
+        let message = "the certificate of [gateway] has expired: clients refuse it";
+        r.warn(start, message, "put a new one into the policy".to_string());
+    }
     let Some(group) = group(&section, groups, r) else { return (None, target_sets) };
     let inside = inside(&section, group, r);
     if let Some(inside) = &inside {

@@ -38,6 +38,8 @@ pub struct Reporter<'a> {
     pub(super) is_whole: bool,
     /// Whether a cluster has agreed on this text already.
     pub(super) is_agreed: bool,
+    /// The time, where the caller knows it: only then can something be called expired.
+    pub(super) now_unix_s: Option<i64>,
     /// Keys of the file that stand in one of its tables.
     pub(super) misplaced: Vec<String>,
     /// Whether that key and value would be right above the first table.
@@ -56,6 +58,7 @@ impl<'a> Reporter<'a> {
             newest_key: None,
             is_whole: true,
             is_agreed: false,
+            now_unix_s: None,
             misplaced: Vec::new(),
             is_of_root: |_, _| false,
         }

@@ -77,6 +77,12 @@ impl GatewayLab {
         count.and_then(|it| it["count"].as_u64()).unwrap_or(0)
     }
 
+    /// Until the log names a user who was refused, and that reason.
+    pub fn wait_refused(&self, user: &str, why: &str) {
+        let names = |line: &str| ["a login is refused", user, why].iter().all(|part| line.contains(part));
+        until(why, || self.lab.at(self.holder()).log().unwrap().lines().any(names));
+    }
+
     pub fn dropped(&self, reason: &str) -> u64 {
         let show = self.show();
         let counts = show["dropped"].as_array().cloned().unwrap_or_default();
@@ -139,7 +145,11 @@ pub struct TunnelClient {
 
 impl TunnelClient {
     pub fn start(netns: &Netns, kit: &GatewayKit, arguments: &[&str]) -> TunnelClient {
-        let mut command = netns.command(find_binary("tidegate", "TIDEGATE_BIN").unwrap());
+        // `ip netns exec` has mounts of its own, so the machine's file stays as it is.
+        let with_names = r#"[ ! -e "$0" ] || mount --bind "$0" /etc/resolv.conf || exit; exec "$@""#;
+        let mut command = netns.command("sh");
+        command.args(["-c", with_names]).arg(kit.file("resolv.conf"));
+        command.arg(find_binary("tidegate", "TIDEGATE_BIN").unwrap());
         command.args(["tunnel", "connect", URL, "-o", "json", "--ca"]).arg(kit.ca()).args(arguments);
         // Programs that a test puts there come first.
         let path = std::env::var("PATH").unwrap_or_default();

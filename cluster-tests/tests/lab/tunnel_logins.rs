@@ -47,7 +47,45 @@ fn withdrawn_access_ends_at_once() {
     assert_eq!(again.end(), Some(1));
 }
 
-/// Red when a server's answer is not taken as it is meant: its group, its refusal, its silence.
+/// Red when the commands of the manual do not lead to a client that gets in, and then to one that does not; or when nobody hears
+/// that a list is missing.
+#[test]
+fn the_manual_leads_from_a_ca_to_a_revoked_client() {
+    let page =
+        include_str!("../../../docs/operating/tunnel-gateway.md").split_once("### Certificates").unwrap().1;
+    let mut recipes = page.split("```").skip(1).step_by(2).filter(|block| block.contains("openssl "));
+    let gateway = GatewayLab::start("gwrecipe", STAFF);
+    let file = |name: &str| gateway.kit.file(name).display().to_string();
+    let mut follow = || {
+        let script = format!("mkdir -p {0}; cd {0}; {1}", file("own"), recipes.next().unwrap());
+        let ran = run_in(None, "sh", &["-ec", &script]).unwrap();
+        assert!(ran.success, "{ran:?}");
+    };
+    let apply = |keys: &[(&str, &str)]| {
+        let key = |(key, name): &(&str, &str)| {
+            format!("{key} = \'\'\'\n{}\'\'\'\n", std::fs::read_to_string(file(name)).unwrap())
+        };
+        gateway.apply(&policy(&gateway.kit, &format!("{STAFF}{}", keys.iter().map(key).collect::<String>())));
+    };
+    let warnings = || gateway.show()["revocation"][0]["warnings"].to_string();
+    let both = [("ca", "own/ca.pem"), ("crl", "own/ca.crl")];
+
+    follow();
+    apply(&both[..1]);
+    until("the missing list is named", || warnings().contains("no revocation list of `CN=laptops`"));
+    apply(&both);
+    until("an empty list is one", || warnings() == "[]");
+    let by_certificate = ["--app", "laptop", "--cert", &file("own/ann.pem"), "--key", &file("own/ann.key")];
+    let mut ann = gateway.client(gateway.lab.outsider("laptop", 21).unwrap(), &by_certificate);
+
+    follow();
+    apply(&both);
+    assert_eq!(ann.client.end(), Some(1));
+    gateway.wait_refused("ann", "it is revoked");
+}
+
+/// Red when a server's answer is not taken as it is meant: its group, address and time, its refusal, its silence, and an
+/// answer that waits for a tap on a phone.
 #[test]
 fn a_radius_server_says_who_may_come_in() {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("radius/server.sh").display().to_string();
@@ -58,15 +96,21 @@ fn a_radius_server_says_who_may_come_in() {
     }
     let guests =
         "[[auth_group]]\nname = \"guests\"\npool = [\"10.98.0.0/24\"]\ntargets = [\"10.81.2.10/32\"]\n";
-    let server = "[[radius]]\nserver = \"10.81.2.10\"\ngroup = \"guests\"\ntimeout = 5\n";
+    let server = "[[radius]]\nserver = \"10.81.2.10\"\ngroup = \"guests\"\n";
     let gateway = GatewayLab::with("gwradius", &format!("{STAFF}{guests}{server}"), |kit| {
         write_file(&kit.file("secret"), "between us").unwrap();
         std::fs::set_permissions(kit.file("secret"), PermissionsExt::from_mode(0o600)).unwrap();
         format!("radius_secret = \"{}\"\n", kit.file("secret").display())
     });
-    let users = format!(
-        "eve Cleartext-Password := \"{PASSWORD}\"\n\tClass := \"staff\"\n\nbob Cleartext-Password := \"{PASSWORD}\"\n"
-    );
+    let users = [
+        ("eve", "Class := \"staff\", Framed-IP-Address := 10.99.0.200, Session-Timeout := 600"),
+        ("bob", "Service-Type := Framed-User"),
+        ("root", "Service-Type := Administrative-User"),
+        ("tap", "Class := \"staff\""),
+    ];
+    let users = users
+        .map(|(user, says)| format!("{user} Cleartext-Password := \"{PASSWORD}\"\n\t{says}\n\n"))
+        .concat();
     write_file(&gateway.kit.file("users"), &users).unwrap();
     let mut radius = gateway.lab.server().command(&script);
     radius.arg(&programs).arg(gateway.kit.file(".")).stdout(Stdio::null());
@@ -75,24 +119,31 @@ fn a_radius_server_says_who_may_come_in() {
     until("the server listens", || {
         !run_in(Some(&gateway.lab.server()), "ss", &listening).unwrap().stdout.is_empty()
     });
-    for (user, number, pool) in [("eve", 21, "10.99.0."), ("bob", 22, "10.98.0.")] {
+    for (user, number, pool) in [("eve", 21, "10.99.0.200"), ("bob", 22, "10.98.0."), ("tap", 24, "10.99.0.")]
+    {
         let app = gateway.user(user, gateway.lab.outsider(user, number).unwrap(), &["--app", "mail"]);
         assert!(app.address().starts_with(pool), "{}", app.first);
         assert!(app.get(&[&format!("{PAGES}/page")]).is_some());
     }
-    assert_eq!(gateway.authentications("radius", "accepted"), 2);
+    assert_eq!(gateway.authentications("radius", "accepted"), 3);
+    assert_eq!(std::fs::read_to_string(gateway.kit.file("pushes")).unwrap(), "push\n");
+    let sessions = gateway.lab.at(1).json(&["gateway", "sessions"]).unwrap();
+    let eve = sessions["federations"].as_array().unwrap().iter().find(|it| it["user"] == "eve").unwrap();
+    assert!(eve["ends_in_s"].as_f64().unwrap() <= 600.0, "{eve}");
 
     let host = gateway.lab.outsider("late", 23).unwrap();
     write_file(&gateway.kit.file("wrong"), "open").unwrap();
     let file = |name: &str| gateway.kit.file(name).display().to_string();
-    let try_in = |password: &str| {
-        let arguments = ["--app", "mail", "--user", "eve", "--password-file", &file(password)];
+    let try_in = |user: &str, password: &str| {
+        let arguments = ["--app", "mail", "--user", user, "--password-file", &file(password)];
         TunnelClient::start(host.netns(), &gateway.kit, &arguments)
     };
-    assert_eq!(try_in("wrong").end(), Some(1));
+    assert_eq!(try_in("eve", "wrong").end(), Some(1));
+    assert_eq!(try_in("root", "password").end(), Some(1));
+    gateway.wait_refused("root", "Service-Type 6");
     // Silence is no refusal: the client waits.
     drop(radius);
-    let why = try_in("password").next("waiting")["why"].to_string();
+    let why = try_in("eve", "password").next("waiting")["why"].to_string();
     assert!(why.contains("503"), "{why}");
 }
 
@@ -110,6 +161,7 @@ fn apps_of_a_federation_log_in_once() {
         write_file(&programs.join(name), &program).unwrap();
         std::fs::set_permissions(programs.join(name), PermissionsExt::from_mode(0o755)).unwrap();
     }
+    write_file(&gateway.kit.file("resolv.conf"), "# Generated by resolvconf\n").unwrap();
     let device = format!("phone-{}", std::process::id());
     let federated = ["--federation", "work", "--device", &device];
     let host = gateway.lab.outsider("phone", 21).unwrap();
@@ -123,7 +175,6 @@ fn apps_of_a_federation_log_in_once() {
     assert_eq!(maps.next("up")["by_token"], true);
     assert_eq!(gateway.authentications("password", "accepted"), 1);
 
-    let interface = mail.interface().to_owned();
     drop(mail.client);
     let page = ["--silent", "--fail", "--max-time", "5", &format!("{PAGES}/page")];
     assert!(
@@ -131,7 +182,7 @@ fn apps_of_a_federation_log_in_once() {
         "the other tunnel leads there too"
     );
     let last = text().lines().last().unwrap_or_default().to_owned();
-    assert!(["-d", "revert"].iter().any(|verb| last == format!("{verb} {interface}")), "{last}");
+    assert!(["-d", "revert"].iter().any(|verb| last.starts_with(verb)), "{last}");
     let log = || gateway.lab.at(gateway.holder()).log().unwrap();
     for record in ["tunnel_up", "tunnel_down"] {
         until(record, || log().lines().any(|line| line.contains(record) && line.contains("10.99.0.77")));

@@ -54,10 +54,23 @@ pub struct AuthGroup {
     pub reconnect_enable: bool,
     /// Certificates that are good no more.
     pub revoked: Arc<BTreeSet<CertificateId>>,
+    /// The CAs of `ca` and of `crl`.
+    pub issuers: Vec<Issuer>,
     /// DNS servers, for clients that ask.
     pub dns: Vec<IpAddr>,
     /// Domains in which such a client looks for short names.
     pub search: Vec<Arc<str>>,
+}
+
+/// A CA that a group names, and its revocation list.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Issuer {
+    /// Its name, for people.
+    pub name: Arc<str>,
+    /// Whether `ca` has its certificate. Clients may bring that of an intermediate CA themselves.
+    pub is_in_ca: bool,
+    /// When its newest list expires, as Unix time in seconds; `None`: it has no list.
+    pub list_until_unix_s: Option<i64>,
 }
 
 /// A certificate among all that any CA has issued: a digest of its issuer's name and its serial number.

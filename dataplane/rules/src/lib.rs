@@ -43,7 +43,9 @@ pub use compiled::{Judgement, NEVER_SHARE_PERCENT, Policy, RuleInfo, ZoneInfo, c
 pub use destination_nat::{DestinationNat, PrefixNat, StaticNat};
 pub use early::are_too_many;
 pub use error::CompileError;
-pub use gateway::{AuthGroup, CertificateId, GatewaySettings, GatewayUser, RadiusServer, TUNNEL_ZONE};
+pub use gateway::{
+    AuthGroup, CertificateId, GatewaySettings, GatewayUser, Issuer, RadiusServer, TUNNEL_ZONE,
+};
 pub use group::{ADDRESSES_MAX, GROUPS_MAX, Group, GroupId, Monitor, PRIORITY_DEFAULT};
 pub use idle_timeout::{PORT_PROTOCOLS, precedence};
 pub use intervals::{PrefixesByFamily, families};

@@ -2,7 +2,7 @@
 
 use super::{APPS_MAX, FEDERATIONS_MAX, Federations, place};
 use crate::federation::{Federation, Moment, TunnelId};
-use crate::login::Login;
+use crate::login::{Grant, Login};
 use crate::record::{AppRecord, Identity};
 use crate::stage::{Stage, Turn};
 use crate::token::{Exporter, FederationId, Seed, Token};
@@ -34,6 +34,8 @@ pub struct Arrival {
     pub takes_seed: bool,
     /// The tunnel that it comes by.
     pub tunnel: TunnelId,
+    /// What a RADIUS server has granted it just now.
+    pub grant: Grant,
 }
 
 /// What it gets.
@@ -150,13 +152,14 @@ impl Federations {
             apps: BTreeMap::new(),
             last_packet: now,
             dormant_since: None,
-            last: Moment { number: 0, seed: None, at: now, login: None },
+            last: Moment { number: 0, seed: None, at: now, login: None, timeout_s: None },
             before: None,
             change: 0,
         });
         let number = federation.last.number + 1;
         federation.before = (federation.last.number > 0).then_some(federation.last);
-        federation.last = Moment { number, seed, at: now, login: Some(login) };
+        federation.last =
+            Moment { number, seed, at: now, login: Some(login), timeout_s: arrival.grant.timeout_s };
         let others = federation.apps.iter().filter(|(name, _)| **name != arrival.app && seed.is_some());
         let tell =
             others.filter_map(|(_, app)| app.tunnel.filter(|(_, is_up)| *is_up)).map(|(tunnel, _)| tunnel);
@@ -219,7 +222,7 @@ impl Federations {
         Ok(Entry { federation: id, addresses, seed, replaces, tell: Vec::new() })
     }
 
-    /// The addresses that are kept for its user, or that the app had, or new ones; `None`: there is none for it.
+    /// The addresses that are kept for its user or granted to it, or that the app had, or new ones; `None`: there is none for it.
     fn address(
         &mut self,
         id: FederationId,
@@ -242,7 +245,7 @@ impl Federations {
             if pools.is_empty() || (family == 1 && !arrival.carries_v6) {
                 continue;
             }
-            let wished = own[family].into_iter().chain(had);
+            let wished = own[family].into_iter().chain(arrival.grant.address.map(IpAddr::V4)).chain(had);
             let mut fitting = wished.filter(|ip| pools.iter().any(|pool| pool.contains(ip)) && may_have(ip));
             *found = fitting.find(|ip| self.addresses.claim(*ip, &owner));
             if found.is_none() {

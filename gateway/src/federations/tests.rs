@@ -1,5 +1,5 @@
 use super::*;
-use crate::login::{Login, fingerprint};
+use crate::login::{Grant, Login, fingerprint};
 use crate::token::{Exporter, Seed, Token};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,6 +22,7 @@ fn settings() -> GatewaySettings {
         max_duration_min: 720,
         reconnect_enable: true,
         revoked: Arc::default(),
+        issuers: Vec::new(),
         dns: Vec::new(),
         search: Vec::new(),
     };
@@ -65,7 +66,14 @@ impl Gateway {
     fn arrival(&mut self, app: &str) -> Arrival {
         self.tunnels += 1;
         let tunnel = TunnelId(self.tunnels);
-        Arrival { app: app.into(), full: false, carries_v6: true, takes_seed: true, tunnel }
+        Arrival {
+            app: app.into(),
+            full: false,
+            carries_v6: true,
+            takes_seed: true,
+            tunnel,
+            grant: Grant::default(),
+        }
     }
 
     fn fresh(&self) -> Fresh {
@@ -265,7 +273,8 @@ fn who_names_nothing_and_takes_no_seed_leaves_nothing_behind() {
 fn what_the_policy_takes_back_is_over_at_once_and_for_tokens_too() {
     // Each line is red when what was shown at the login is not compared with the policy of now.
     let (ca, id) = (fingerprint("ca"), CertificateId([7; 16]));
-    let by_certificate = Login::Certificate { ca, id };
+    let by_certificate =
+        Login::Certificate { ca, id, above: [Some(CertificateId([8; 16])), None, None, None] };
     let run = |login: Login, change: fn(&mut GatewaySettings)| {
         let mut g = Gateway::new();
         g.settings.auth_groups[0].ca = Some("ca".into());
@@ -287,6 +296,10 @@ fn what_the_policy_takes_back_is_over_at_once_and_for_tokens_too() {
     assert!(run(by_certificate, |it| it.auth_groups[0].ca = Some("other".into())));
     assert!(run(by_certificate, |it| {
         it.auth_groups[0].revoked = Arc::new(BTreeSet::from([CertificateId([7; 16])]));
+    }));
+    // The CA that issued it.
+    assert!(run(by_certificate, |it| {
+        it.auth_groups[0].revoked = Arc::new(BTreeSet::from([CertificateId([8; 16])]));
     }));
     // Moved to another group, which also lets in by certificates.
     assert!(run(by_password, |it| {
@@ -358,4 +371,25 @@ fn nobody_is_let_in_by_a_policy_that_changed_during_the_check() {
     g.settings.users[0].password = "another".into();
     let entered = g.it.enter(who, &arrival, &g.settings, g.fresh(), Now(0));
     assert_eq!(entered, Err(NoEntry::Withdrawn));
+}
+
+#[test]
+fn what_a_radius_server_grants_holds_at_the_next_node_too() {
+    // Red when `Session-Timeout` or `Framed-IP-Address` is passed over, or an address outside the pool is given out.
+    let mut g = Gateway::new();
+    let mut enter = |device: &str, address: [u8; 4]| {
+        let grant = Grant { timeout_s: Some(20), address: Some(address.into()) };
+        let arrival = Arrival { grant, ..g.arrival("mail") };
+        let who = (identity(device, None), Login::Password(fingerprint("")));
+        g.it.enter(who, &arrival, &g.settings, g.fresh(), Now(0)).unwrap()
+    };
+    let entry = enter("phone", [10, 99, 0, 5]);
+    assert_eq!(entry.addresses[0], Some([10, 99, 0, 5].into()));
+    assert_eq!(enter("tablet", [10, 99, 0, 5]).addresses[0], Some([10, 99, 0, 1].into()), "it is in use");
+    assert_eq!(enter("laptop", [10, 0, 2, 5]).addresses[0], Some([10, 99, 0, 2].into()));
+    let mut next = Gateway { tunnels: 9, ..Gateway::new() };
+    g.it.changes_after(0, Now(S)).0.into_iter().for_each(|it| drop(next.it.learn(it, Now(S))));
+    assert_eq!(next.come_back(&entry, "mail", 1, 2 * S).unwrap().addresses, entry.addresses);
+    assert_eq!(next.it.age(&next.settings, Now(19 * S)), []);
+    assert_eq!(next.it.age(&next.settings, Now(20 * S)), [TunnelId(10)]);
 }

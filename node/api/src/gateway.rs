@@ -89,6 +89,9 @@ pub struct GatewayShow {
     pub addresses: Vec<String>,
     /// End of the certificate that it shows, as Unix time in seconds.
     pub certificate_until_unix_s: Option<i64>,
+    /// Revocation lists of the groups that have a CA.
+    #[serde(default)]
+    pub revocation: Vec<RevocationShow>,
     /// Addresses for clients.
     pub pools: Vec<PoolShow>,
     /// Credentials since the daemon started, by means and result.
@@ -97,6 +100,17 @@ pub struct GatewayShow {
     pub tokens_refused: Vec<ReasonCount>,
     /// Dropped packets of tunnels, by reason.
     pub dropped: Vec<ReasonCount>,
+}
+
+/// The revocation lists of one `[[auth_group]]`.
+#[derive(Serialize, Deserialize, Clone, Debug, Default)]
+pub struct RevocationShow {
+    /// The group.
+    pub group: String,
+    /// When the first of them expires, as Unix time in seconds; `None`: one is missing.
+    pub until_unix_s: Option<i64>,
+    /// Lists that are missing, expired, or of another CA, each with its remedy.
+    pub warnings: Vec<String>,
 }
 
 /// Addresses for clients.

@@ -82,6 +82,9 @@ pub(super) async fn show(client: &ControlClient, output: OutputFormat) -> VerbRe
         ("tokens refused", counts(&it.tokens_refused)),
         ("packets dropped", counts(&it.dropped)),
     ])?;
+    for warning in it.revocation.iter().flat_map(|lists| &lists.warnings) {
+        print(&format!("warning: {warning}\n"))?;
+    }
     print("\n")?;
     let pools = it
         .pools

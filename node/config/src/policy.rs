@@ -3,44 +3,22 @@
 use similar::{Algorithm, TextDiff};
 use std::borrow::Cow;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
-use tidegate_policy::diagnostic::{Diagnostic, Severity};
+use tidegate_policy::diagnostic::Diagnostic;
 use tidegate_policy::hidden;
 use tidegate_rules::PolicyFile;
-use x509_parser::pem::parse_x509_pem;
 
 /// Every finding in a policy's text, and the file if there is no error among them.
 pub type CheckedPolicy = (Vec<Diagnostic>, Option<PolicyFile>);
 
 /// Checks a policy's text, and what only a clock can tell of it.
-#[expect(clippy::disallowed_methods, reason = "a certificate ends by the clock of the machine")]
 pub fn check(name: &str, text: &str) -> CheckedPolicy {
-    let (mut findings, file) = sorted(tidegate_policy::check(text, name));
-    let until = file.as_ref().and_then(|file| until_unix_s(&file.gateway.as_ref()?.certificate));
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    if until.is_some_and(|until| u64::try_from(until).unwrap_or(0) < now) {
-        findings.push(expired(name, text));
-        findings.sort_by_key(|d| (d.line, d.column));
-    }
-    (findings, file)
+    sorted(tidegate_policy::check_at(text, name, now_unix_s()))
 }
 
-/// When the first certificate in a PEM text ends, as Unix time in seconds.
-pub fn until_unix_s(pem: &str) -> Option<i64> {
-    let (_, pem) = parse_x509_pem(pem.as_bytes()).ok()?;
-    Some(pem.parse_x509().ok()?.validity().not_after.timestamp())
-}
-
-/// At the table: the certificate itself may stand anywhere in it.
-fn expired(name: &str, text: &str) -> Diagnostic {
-    let line = text.lines().position(|line| line.trim_start().starts_with("[gateway]")).unwrap_or(0);
-    Diagnostic {
-        severity: Severity::Warning,
-        file: name.to_owned(),
-        line: line as u32 + 1,
-        column: 1,
-        message: "the certificate of [gateway] has expired: clients refuse it".to_owned(),
-        suggestion: Some("put a new one into the policy".to_owned()),
-    }
+/// The time by which certificates and revocation lists expire.
+#[expect(clippy::disallowed_methods, reason = "they expire by the clock of the machine")]
+pub fn now_unix_s() -> i64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() as i64
 }
 
 /// [`check`] of a policy that was in force already: the cluster has agreed on it, or the node starts with it.

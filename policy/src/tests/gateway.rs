@@ -16,21 +16,21 @@ const REST: &str = "[[zone]]\nname = \"tunnel\"\n[[group]]\nid = 1\n\
                     [[address_set]]\nname = \"servers\"\nprefixes = [\"10.0.3.0/24\", \"fd00:3::/64\"]\n";
 
 /// A policy with these lines in `[gateway]`, in the auth group and in the user.
-fn policy(gateway: &str, group: &str, user: &str) -> String {
+pub(super) fn policy(gateway: &str, group: &str, user: &str) -> String {
     format!(
         "{REST}[gateway]\ngroup = 1\ncertificate = {PEM}\n{gateway}\n[[auth_group]]\nname = \"staff\"\n{group}\n\
          [[user]]\nname = \"ann@example.com\"\n{user}\n"
     )
 }
 
-const INSIDE: &str = "inside = \"inside\"";
-const GROUP: &str = "pool = \"100.64.0.0/16\"\ntargets = \"servers\"";
+pub(super) const INSIDE: &str = "inside = \"inside\"";
+pub(super) const GROUP: &str = "pool = \"100.64.0.0/16\"\ntargets = \"servers\"";
 
-fn user() -> String {
+pub(super) fn user() -> String {
     format!("password = \"{HASH}\"\ngroup = \"staff\"")
 }
 
-fn read(text: &str) -> Arc<GatewaySettings> {
+pub(super) fn read(text: &str) -> Arc<GatewaySettings> {
     check(text, "p")
         .file
         .and_then(|file| file.gateway)
@@ -38,7 +38,7 @@ fn read(text: &str) -> Arc<GatewaySettings> {
 }
 
 /// Messages and remedies of all errors.
-fn errors(text: &str) -> Vec<String> {
+pub(super) fn errors(text: &str) -> Vec<String> {
     let one = |d: &crate::Diagnostic| format!("{} | {}", d.message, d.suggestion.as_deref().unwrap_or("-"));
     check(text, "p").errors.iter().map(one).collect()
 }
@@ -201,77 +201,6 @@ fn users_without_a_gateway_are_warned_about() {
     let report = check(&text, "p");
     assert!(report.file.is_some_and(|file| file.gateway.is_none()));
     assert_eq!(report.warnings.iter().filter(|w| w.message.ends_with("there is no [gateway]")).count(), 2);
-}
-
-/// A CA, and a list of its that takes back the certificate 0A0B.
-const CA: &str = "\"\"\"
------BEGIN CERTIFICATE-----
-MIIBfDCCASOgAwIBAgIUStI64dfvXoWJ4yyAuv6X3Ey+QL0wCgYIKoZIzj0EAwIw
-EzERMA8GA1UEAwwIbWFjaGluZXMwIBcNMjYxMjIyMTA1NDE1WhgPMjEyNjExMjgx
-MDU0MTVaMBMxETAPBgNVBAMMCG1hY2hpbmVzMFkwEwYHKoZIzj0CAQYIKoZIzj0D
-AQcDQgAEdmmqa22X7MzZYkGUMtghiErQ/tQyT9OUJ4GF2OSwgD0P35Lz9IKiM147
-aYEW1FO7n35aia8z+Mx2/bjgRKaCSaNTMFEwHQYDVR0OBBYEFGeBuoiDwRsyjU7E
-eYIaxnpLWQ3jMB8GA1UdIwQYMBaAFGeBuoiDwRsyjU7EeYIaxnpLWQ3jMA8GA1Ud
-EwEB/wQFMAMBAf8wCgYIKoZIzj0EAwIDRwAwRAIgS5lmpoaS2hhk/w3H3oqwnC3x
-JCB0SD+QFUwHLuu8c6QCICiaBskQ784DHRYjnGxoQFHQOLh98YO3YeATVqiKbNfL
------END CERTIFICATE-----
-\"\"\"";
-const CRL: &str = "\"\"\"
------BEGIN X509 CRL-----
-MIHEMGsCAQEwCgYIKoZIzj0EAwIwEzERMA8GA1UEAwwIbWFjaGluZXMXDTI2MTIy
-MjEwNTQxNVoYDzIxMjYxMTI4MTA1NDE1WjAVMBMCAgoLFw0yNTAxMDEwMDAwMDBa
-oA4wDDAKBgNVHRQEAwIBATAKBggqhkjOPQQDAgNJADBGAiEAi33VXVMTrsQTZBNA
-C6gDPxrXFmKJGP4Wca/Sa8F3VmsCIQDRpNKyKfvRuCMtpUG94weZjSeOA95eqIW7
-/EpLy46XUg==
------END X509 CRL-----
-\"\"\"";
-
-/// A CA with a key on P-521.
-const ODD_CA: &str = "\"\"\"
------BEGIN CERTIFICATE-----
-MIICBDCCAWagAwIBAgIUT/ZP9iZJde1QgH8oRkqBtZAzu2IwCgYIKoZIzj0EAwIw
-EzERMA8GA1UEAwwIbWFjaGluZXMwIBcNMjYxMjIzMDkxMjA2WhgPMjEyNjExMjkw
-OTEyMDZaMBMxETAPBgNVBAMMCG1hY2hpbmVzMIGbMBAGByqGSM49AgEGBSuBBAAj
-A4GGAAQBf5nT4K/RsFAnf4fJrOPv7G7CRd1FM7FyIhxGBDsVGptHPzIbcg0sZcog
-You8liBKPBAJKnn5IZJ8ajyN/nGcOK8AKZXnXTxxOfHbjAWeKnDyfcqxytI6HaLf
-qO8ZLuAi+vePSDb2f77AEEVZhVzZKGhzAhCUwzkeBMCPE0viYQ3wzQSjUzBRMB0G
-A1UdDgQWBBQc33+AZ2/o8Vy5yOh3A4jYaL1VYDAfBgNVHSMEGDAWgBQc33+AZ2/o
-8Vy5yOh3A4jYaL1VYDAPBgNVHRMBAf8EBTADAQH/MAoGCCqGSM49BAMCA4GLADCB
-hwJBOndDcuhMg5ld+kJaHdQfV5LePwfQdZ4VPkJm3NlKSpMxpOi/eB29vde50x3E
-di/xSe8b+54cdE0aIzTndtAn42gCQgFo6K8NB0uoKZKYKyRKH+7rQ3C6g218xKeF
-QRruTBoO1UDLrhHNxxtxQ8IndLw00yCMXkSwFGc+QEoc6coySJqQmg==
------END CERTIFICATE-----
-\"\"\"";
-
-/// Goes red when a CA passes in silence that no gateway can check, or another one is named.
-#[test]
-fn a_ca_that_no_gateway_can_check_is_named() {
-    for (ca, is_odd) in [(CA, false), (ODD_CA, true)] {
-        let report = crate::check(&policy(INSIDE, &format!("{GROUP}\nca = {ca}"), &user()), "p");
-        assert_eq!(report.warnings.iter().any(|it| it.message.contains("on a curve")), is_odd);
-    }
-}
-
-/// Goes red when a revocation list is not read, takes back another certificate, or a damaged one counts as empty.
-#[test]
-fn revocation_lists_take_certificates_back() {
-    let with = |ca: &str, crl: &str| policy(INSIDE, &format!("{GROUP}\n{ca}\ncrl = {crl}"), &user());
-    let ca = format!("ca = {CA}");
-    let settings = read(&with(&ca, CRL));
-    // The name `machines`, as it stands in certificates.
-    let issuer = b"0\x131\x110\x0f\x06\x03U\x04\x03\x0c\x08machines";
-    let revoked = &settings.auth_group("staff").unwrap().revoked;
-    let one = crate::certificate_id(issuer, &[0, 0x0a, 0x0b]);
-    assert!(revoked.len() == 1 && revoked.contains(&one), "{revoked:?}");
-    assert!(errors(&with("", CRL))[0].contains("it has no `ca`"));
-    for (crl, says) in [
-        (CA.to_owned(), "something else than revocation lists"),
-        (CRL.replace("MIHEMGsC", "MIHEMGsD"), "a revocation list that is damaged"),
-        ("\"\"".to_owned(), "no revocation list in PEM format"),
-    ] {
-        let found = errors(&with(&ca, &crl));
-        assert!(found.len() == 1 && found[0].contains(says), "{says}: {found:?}");
-    }
 }
 
 /// Goes red when what resolvers are told is not what stands in the group, or nonsense passes.

@@ -1,6 +1,7 @@
 //! Tests of the policy as a whole: file in, judgements and diagnostics out.
 
 mod aging;
+mod certificates;
 mod diagnostics;
 mod gateway;
 mod groups;

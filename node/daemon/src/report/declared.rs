@@ -93,6 +93,11 @@ pub(crate) const DECLARED: &[Declared] = &[
         Gauge,
         "End of the certificate that the tunnel gateway shows, as Unix time",
     ),
+    (
+        "gateway_crl_expiry_timestamp_seconds",
+        Gauge,
+        "When the first revocation list of an auth group expires, as Unix time; 0: one is missing",
+    ),
     ("gateway_tunnels", Gauge, "Short-lived tunnels, cached and dormant federations, by state (B4)"),
     ("gateway_tunnels_total", Counter, "The same, all that there ever were"),
     ("gateway_authentications_total", Counter, "Credentials that clients showed, by means and result"),

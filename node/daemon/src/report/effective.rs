@@ -161,6 +161,7 @@ fn of_auth_group(group: &AuthGroup) -> [(&'static str, String); 12] {
         max_duration_min,
         reconnect_enable,
         revoked,
+        issuers: _,
         dns,
         search,
     } = group;

@@ -202,6 +202,10 @@ fn gateway(node: &Node) {
     if let Some(until) = show.certificate_until_unix_s {
         set("gateway_certificate_expiry_timestamp_seconds", &[], until as f64);
     }
+    for lists in &show.revocation {
+        let until = lists.until_unix_s.unwrap_or(0) as f64;
+        set("gateway_crl_expiry_timestamp_seconds", &[("group", &lists.group)], until);
+    }
     for (state, tally) in node.gateway.tallies() {
         set("gateway_tunnels", &[("state", state)], tally.current as f64);
         set("gateway_tunnels_total", &[("state", state)], tally.total as f64);

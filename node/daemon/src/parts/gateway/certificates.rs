@@ -1,5 +1,6 @@
 //! Client certificates: whose group a CA is, and what its revocation lists take back (B2).
 
+use super::credentials::Refused;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::WebPkiClientVerifier;
@@ -7,7 +8,7 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls::{CertificateError, Error, RootCertStore};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use tidegate_gateway::login::{Fingerprint, Login, fingerprint};
+use tidegate_gateway::login::{CAS_ABOVE_MAX, Fingerprint, Login, fingerprint};
 use tidegate_gateway::token::NAME_BYTES_MAX;
 use tidegate_policy::certificate_id;
 use tidegate_rules::{CertificateId, GatewaySettings};
@@ -18,6 +19,8 @@ struct CertificateGroup {
     name: Arc<str>,
     ca: Fingerprint,
     revoked: Arc<BTreeSet<CertificateId>>,
+    /// Those of `ca` that are not revoked.
+    authorities: Vec<CertificateDer<'static>>,
     verifier: Arc<dyn ClientCertVerifier>,
 }
 
@@ -25,14 +28,6 @@ struct CertificateGroup {
 #[derive(Default)]
 pub(super) struct CertificateGroups {
     groups: Vec<CertificateGroup>,
-    authorities: Vec<CertificateDer<'static>>,
-}
-
-/// A certificate that lets nobody in: the name in it, and why. Both are for people.
-#[derive(Debug)]
-pub(super) struct RefusedCertificate {
-    pub(super) user: String,
-    pub(super) why: String,
 }
 
 impl CertificateGroups {
@@ -54,8 +49,14 @@ impl CertificateGroups {
         ca: &str,
         revoked: &Arc<BTreeSet<CertificateId>>,
     ) -> Result<(), String> {
-        let (mut authorities, mut roots) = (certificates(ca)?, RootCertStore::empty());
-        authorities.retain(|certificate| !is_in(revoked, certificate));
+        // One that was issued anew under its name counts, and not the revoked one before it.
+        let mut all = certificates(ca)?;
+        all.sort_by_key(|certificate| is_in(revoked, certificate));
+        let is_good = |it: &&CertificateDer<'_>| {
+            !is_in(revoked, it) && !above(it, all.iter()).iter().any(|id| revoked.contains(id))
+        };
+        let authorities: Vec<_> = all.iter().filter(is_good).cloned().collect();
+        let mut roots = RootCertStore::empty();
         for certificate in &authorities {
             roots.add(certificate.clone()).map_err(|e| e.to_string())?;
         }
@@ -68,23 +69,17 @@ impl CertificateGroups {
             name: name.clone(),
             ca: fingerprint(ca),
             revoked: revoked.clone(),
+            authorities,
             verifier: verifier.map_err(|e| e.to_string())?,
         });
-        self.authorities.extend(authorities);
         Ok(())
     }
 
     /// The group whose CA has signed a certificate, the name in it, and what to remember. Neither the certificate nor a CA
     /// between the two may be revoked.
-    pub(super) fn find(
-        &self,
-        chain: &[CertificateDer<'static>],
-    ) -> Result<(Arc<str>, String, Login), RefusedCertificate> {
+    pub(super) fn find(&self, chain: &[CertificateDer<'static>]) -> Result<(String, String, Login), Refused> {
         let user = chain.first().and_then(subject);
-        let refused = |why: &str| {
-            let user = user.clone().unwrap_or_default();
-            RefusedCertificate { user, why: why.to_owned() }
-        };
+        let refused = |why: &str| Refused::new(user.as_deref().unwrap_or_default(), why);
         let (own, others) = chain.split_first().ok_or_else(|| refused("it has none"))?;
         let id = identify(own).ok_or_else(|| refused("it cannot be read"))?;
         let mut why = refused("no [[auth_group]] has its CA");
@@ -97,7 +92,13 @@ impl CertificateGroups {
                 Ok(_) => {
                     let user =
                         user.clone().ok_or_else(|| refused("it has no common name that is a user's"))?;
-                    return Ok((group.name.clone(), user, Login::Certificate { ca: group.ca, id }));
+                    let mut issuers = above(own, others.iter().chain(&group.authorities)).into_iter();
+                    let above = [(); CAS_ABOVE_MAX].map(|()| issuers.next());
+                    return Ok((
+                        group.name.to_string(),
+                        user,
+                        Login::Certificate { ca: group.ca, id, above },
+                    ));
                 }
                 Err(Error::InvalidCertificate(CertificateError::UnknownIssuer)) if revoked.is_empty() => {}
                 Err(Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
@@ -111,7 +112,7 @@ impl CertificateGroups {
 
     /// All their CAs.
     pub(super) fn authorities(&self) -> Vec<CertificateDer<'static>> {
-        self.authorities.clone()
+        self.groups.iter().flat_map(|group| group.authorities.clone()).collect()
     }
 }
 
@@ -128,6 +129,25 @@ pub(super) fn certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>, St
 fn identify(certificate: &CertificateDer<'_>) -> Option<CertificateId> {
     let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
     Some(certificate_id(certificate.issuer().as_raw(), certificate.raw_serial()))
+}
+
+/// The CAs among these that lead from a certificate upwards by their names, the nearest first.
+fn above<'a>(
+    certificate: &CertificateDer<'_>,
+    among: impl Iterator<Item = &'a CertificateDer<'static>>,
+) -> Vec<CertificateId> {
+    let Ok((_, certificate)) = X509Certificate::from_der(certificate) else { return Vec::new() };
+    let mut among: Vec<_> = among.filter_map(|it| Some(X509Certificate::from_der(it).ok()?.1)).collect();
+    let (mut name, mut found) = (certificate.issuer().as_raw().to_vec(), Vec::new());
+    while let Some(place) = among.iter().position(|it| it.subject().as_raw() == name) {
+        let ca = among.remove(place);
+        found.push(certificate_id(ca.issuer().as_raw(), ca.raw_serial()));
+        if ca.issuer().as_raw() == name {
+            break;
+        }
+        name = ca.issuer().as_raw().to_vec();
+    }
+    found
 }
 
 fn is_in(revoked: &BTreeSet<CertificateId>, certificate: &CertificateDer<'_>) -> bool {
@@ -165,7 +185,7 @@ mod tests {
     #[test]
     fn a_revoked_certificate_anywhere_in_the_chain_refuses() {
         let (root_der, root_pem, root) = issue("root", None);
-        let (laptops, _, by_laptops) = issue("laptops", Some(&root));
+        let (laptops, laptops_pem, by_laptops) = issue("laptops", Some(&root));
         let (renewed, ..) = issue("other", Some(&root));
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, "ann");
@@ -185,6 +205,18 @@ mod tests {
             let name = found.map_or_else(|it| it.user, |(_, user, _)| user);
             assert_eq!(name, "ann", "also the log says who it was");
         }
+        let mut groups = CertificateGroups::default();
+        groups.add(&"staff".into(), &root_pem, &Arc::default()).unwrap();
+        let Ok((.., Login::Certificate { above, .. })) = groups.find(&chain) else { panic!("no login") };
+        assert_eq!(above, [identify(&laptops), identify(&root_der), None, None], "their end is hers");
+
+        // All CAs stand in the policy, and the one in the middle is revoked.
+        let (_, lowest_pem, _) = issue("lowest", Some(&by_laptops));
+        let (all, list) = (format!("{lowest_pem}{laptops_pem}{root_pem}"), identify(&laptops).into_iter());
+        let mut groups = CertificateGroups::default();
+        groups.add(&"staff".into(), &all, &Arc::new(list.collect())).unwrap();
+        assert_eq!(groups.authorities(), std::slice::from_ref(&root_der));
+
         let list = Arc::new(identify(&root_der).into_iter().collect());
         let why = CertificateGroups::default().add(&"staff".into(), &root_pem, &list).unwrap_err();
         assert!(why.contains("revokes it"), "{why}");

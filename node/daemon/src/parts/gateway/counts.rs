@@ -7,8 +7,10 @@ use std::time::{Duration, Instant};
 use tidegate_api::lock;
 use tidegate_gateway::federations::TokenRefusal;
 
-/// Strangers cause no more lines of the log than one in that time, for each reason.
-const TOLD_EVERY: Duration = Duration::from_secs(1);
+/// Strangers cause no more lines of the log than these in a second, for each reason: of tokens, and of logins. A login has a
+/// name, which the operator wants to see.
+const TOKEN_LINES_MAX: u32 = 1;
+const LOGIN_LINES_MAX: u32 = 50;
 
 /// Everything but packets.
 #[derive(Default)]
@@ -16,14 +18,20 @@ pub(super) struct GatewayCounts {
     /// By means: right and wrong.
     authentications: [[AtomicU64; 2]; Means::ALL.len()],
     tokens_refused: [AtomicU64; TokenRefusal::ALL.len()],
-    /// When the log told of it last, and how many there were by then.
+    /// Of refused tokens, by reason.
     told: Mutex<[Told; TokenRefusal::ALL.len()]>,
     /// The same of refused logins, by means.
     told_of_logins: Mutex<[Told; Means::ALL.len()]>,
 }
 
-/// When something was told last, and how often it had happened by then.
-type Told = Option<(Instant, u64)>;
+/// What the log was told of something.
+#[derive(Clone, Copy, Default)]
+struct Told {
+    /// When the present second began, and its lines.
+    second: Option<(Instant, u32)>,
+    /// How often it had happened at the last line.
+    count: u64,
+}
 
 impl GatewayCounts {
     pub(super) fn authentication(&self, means: Means, is_right: bool) {
@@ -33,13 +41,13 @@ impl GatewayCounts {
     /// Counts a refused token. `Some`: the log is to tell of so many.
     pub(super) fn token_refused(&self, why: TokenRefusal, now: Instant) -> Option<u64> {
         let count = self.tokens_refused[why as usize].fetch_add(1, Ordering::Relaxed) + 1;
-        tell(&mut lock(&self.told)[why as usize], count, now)
+        lock(&self.told)[why as usize].tell(count, TOKEN_LINES_MAX, now)
     }
 
     /// `Some`: the log is to tell of so many refused logins.
     pub(super) fn login_refused(&self, means: Means, now: Instant) -> Option<u64> {
         let count = self.authentications[means as usize][1].load(Ordering::Relaxed);
-        tell(&mut lock(&self.told_of_logins)[means as usize], count, now)
+        lock(&self.told_of_logins)[means as usize].tell(count, LOGIN_LINES_MAX, now)
     }
 
     /// Means, result, and how often.
@@ -58,13 +66,18 @@ impl GatewayCounts {
     }
 }
 
-fn tell(told: &mut Told, count: u64, now: Instant) -> Option<u64> {
-    let (at, before) = told.unzip();
-    if at.is_some_and(|at| now.saturating_duration_since(at) < TOLD_EVERY) {
-        return None;
+impl Told {
+    /// `Some`: there is room for a line, which stands for so many.
+    fn tell(&mut self, count: u64, lines_max: u32, now: Instant) -> Option<u64> {
+        let present =
+            self.second.filter(|(at, _)| now.saturating_duration_since(*at) < Duration::from_secs(1));
+        let (at, lines) = present.unwrap_or((now, 0));
+        if lines >= lines_max {
+            return None;
+        }
+        self.second = Some((at, lines + 1));
+        Some(count.saturating_sub(std::mem::replace(&mut self.count, count)).max(1))
     }
-    *told = Some((now, count));
-    Some(count - before.unwrap_or(0))
 }
 
 #[cfg(test)]
@@ -79,5 +92,16 @@ mod tests {
         assert_eq!([0, 1, 500, 999].map(refused), [Some(1), None, None, None]);
         assert_eq!(counts.token_refused(TokenRefusal::Off, start), Some(1), "another reason");
         assert_eq!([1_000, 1_001].map(refused), [Some(4), None]);
+    }
+
+    /// Red when of two people who are refused in the same second only one is named, or a flood fills the log.
+    #[test]
+    fn each_refused_login_has_its_line_up_to_a_limit() {
+        let (counts, now) = (GatewayCounts::default(), Instant::now());
+        let refused = |_: &u32| {
+            counts.authentication(Means::Password, false);
+            counts.login_refused(Means::Password, now).is_some()
+        };
+        assert_eq!((0..1_000).filter(refused).count(), LOGIN_LINES_MAX as usize);
     }
 }

@@ -28,6 +28,19 @@ const BACK_AFTER: Duration = Duration::from_secs(1);
 const NOBODY: &str =
     "$argon2id$v=19$m=19456,t=2,p=1$AAAAAAAAAAAAAAAAAAAAAA$AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
 
+/// Credentials that let nobody in: the name in them, and why. Both are for the log.
+#[derive(Debug)]
+pub(super) struct Refused {
+    pub(super) user: String,
+    pub(super) why: String,
+}
+
+impl Refused {
+    pub(super) fn new(user: &str, why: &str) -> Refused {
+        Refused { user: user.to_owned(), why: why.to_owned() }
+    }
+}
+
 /// What may be wrong too often.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Suspect {

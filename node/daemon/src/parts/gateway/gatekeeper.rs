@@ -1,7 +1,7 @@
 //! Lets clients in, and gives them their addresses (B1 to B4, B7).
 
 use super::certificates::CertificateGroups;
-use super::credentials::{Failures, Passwords};
+use super::credentials::{Failures, Passwords, Refused};
 use super::radius::{RadiusServers, Verdict};
 use super::{Gateway, Settings};
 use crate::parts::flowlog::TunnelRecord;
@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use tidegate_api::lock;
 use tidegate_gateway::federation::TunnelId;
 use tidegate_gateway::federations::{Arrival, Entry, Fresh, NoEntry, TokenRefusal};
-use tidegate_gateway::login::{Login, fingerprint};
+use tidegate_gateway::login::{Grant, Login, fingerprint};
 use tidegate_gateway::radius::Candidate;
 use tidegate_gateway::record::Identity;
 use tidegate_gateway::token::{FederationId, Seed, Token};
@@ -55,7 +55,7 @@ impl Means {
 pub(super) struct Checks {
     pub(super) failures: Arc<Failures>,
     pub(super) passwords: Passwords,
-    pub(super) radius: RadiusServers,
+    pub(super) radius: Arc<RadiusServers>,
 }
 
 /// Who a client has shown to be.
@@ -64,6 +64,7 @@ struct Known {
     group: String,
     means: Means,
     login: Login,
+    grant: Grant,
 }
 
 impl Gatekeeper for Gateway {
@@ -133,51 +134,52 @@ impl Gateway {
 
     /// Who shows these credentials; `None`: they are wrong.
     async fn identify(&self, settings: &Settings, request: &TunnelRequest) -> Result<Option<Known>, Refusal> {
-        let mut refused = None;
-        let (name, means, known) = match &request.proof {
+        let (means, found) = match &request.proof {
             Proof::Password { user, password } => {
-                let entry = settings.policy.user(user);
-                if entry.is_none() && !settings.policy.radius.is_empty() {
-                    (
-                        user.as_str(),
-                        Means::Radius,
-                        self.ask_radius(settings, request, (user, password)).await?,
-                    )
-                } else {
-                    let hash = entry.map(|(entry, _)| entry.password.clone());
-                    let checked = self.checks.passwords.check(password.clone(), hash).await;
-                    let busy = || Refusal::Unavailable("too many clients come at the same time".to_owned());
-                    let is_right = checked.ok_or_else(busy)?;
-                    let known = entry.filter(|_| is_right).map(|(entry, group)| Known {
-                        user: user.clone(),
-                        group: group.name.to_string(),
-                        means: Means::Password,
-                        login: Login::Password(fingerprint(&entry.password)),
-                    });
-                    (user.as_str(), Means::Password, known)
+                match settings.policy.user(user).is_none() && !settings.policy.radius.is_empty() {
+                    true => (Means::Radius, self.ask_radius(settings, request, (user, password)).await?),
+                    false => (Means::Password, self.check_password(settings, (user, password)).await?),
                 }
             }
             Proof::Certificate(chain) => {
-                let found = settings.certificates.find(chain).map_err(|why| refused = Some(why)).ok();
-                let known = found.map(|(group, user, login)| Known {
-                    user,
-                    group: group.to_string(),
-                    means: Means::Certificate,
-                    login,
-                });
-                (refused.as_ref().map_or("", |it| &it.user), Means::Certificate, known)
+                let (means, grant) = (Means::Certificate, Grant::default());
+                let found = settings.certificates.find(chain);
+                let known = |(group, user, login)| Known { user, group, means, login, grant };
+                (means, found.map(known))
             }
             Proof::Token(_) | Proof::Nothing => return Ok(None),
         };
-        self.counts.authentication(means, known.is_some());
-        if known.is_none()
+        self.counts.authentication(means, found.is_ok());
+        if let Err(Refused { user, why }) = &found
             && let Some(count) = self.counts.login_refused(means, Instant::now())
         {
-            let why = refused.as_ref().map(|it| &*it.why);
             let by = means.name();
-            tracing::info!(user = ?name, source = %request.source, by, why, count, "a login is refused");
+            tracing::info!(user = ?user, source = %request.source, by, why, count, "a login is refused");
         }
-        Ok(known)
+        Ok(found.ok())
+    }
+
+    /// Who has this password in the policy. The outer error: nobody can say at the moment.
+    async fn check_password(
+        &self,
+        settings: &Settings,
+        (user, password): (&str, &str),
+    ) -> Result<Result<Known, Refused>, Refusal> {
+        let entry = settings.policy.user(user);
+        let hash = entry.map(|(entry, _)| entry.password.clone());
+        let busy = || Refusal::Unavailable("too many clients come at the same time".to_owned());
+        let is_right = self.checks.passwords.check(password.to_owned(), hash).await.ok_or_else(busy)?;
+        Ok(match entry {
+            Some((entry, group)) if is_right => Ok(Known {
+                user: user.to_owned(),
+                group: group.name.to_string(),
+                means: Means::Password,
+                login: Login::Password(fingerprint(&entry.password)),
+                grant: Grant::default(),
+            }),
+            Some(_) => Err(Refused::new(user, "the password is wrong")),
+            None => Err(Refused::new(user, "the policy has no such user")),
+        })
     }
 
     /// The same of a server that knows users.
@@ -186,7 +188,7 @@ impl Gateway {
         settings: &Settings,
         request: &TunnelRequest,
         (user, password): (&str, &str),
-    ) -> Result<Option<Known>, Refusal> {
+    ) -> Result<Result<Known, Refused>, Refusal> {
         let unavailable = |why: &str| {
             tracing::error!("no RADIUS server says who {user:?} is: {why}");
             Refusal::Unavailable("whoever knows the users does not answer".to_owned())
@@ -194,11 +196,12 @@ impl Gateway {
         let secret = settings.radius_secret.as_ref().map_err(|why| unavailable(why))?;
         let source = request.source.ip().to_canonical().to_string();
         let who = Candidate { user, password, source: &source, gateway: "tidegate" };
+        let (means, login) = (Means::Radius, Login::Radius);
         match self.checks.radius.ask(&settings.policy, secret, who).await {
-            Verdict::Accepted(group) => {
-                Ok(Some(Known { user: user.to_owned(), group, means: Means::Radius, login: Login::Radius }))
+            Verdict::Accepted(group, grant) => {
+                Ok(Ok(Known { user: user.to_owned(), group, means, login, grant }))
             }
-            Verdict::Rejected => Ok(None),
+            Verdict::Rejected(why) => Ok(Err(Refused::new(user, &why))),
             Verdict::Unknown(why) => Err(unavailable(&why)),
         }
     }
@@ -208,7 +211,7 @@ impl Gateway {
         // Those of now: the check may have taken its time, and whoever changes them goes through all federations next.
         let settings = self.settings.load_full().ok_or(Refusal::Unauthorized)?;
         let group = settings.policy.auth_group(&known.group).ok_or(Refusal::Unauthorized)?;
-        let arrival = arrival(request, group)?;
+        let arrival = Arrival { grant: known.grant, ..arrival(request, group)? };
         let identity = Identity {
             user: known.user,
             group: known.group,
@@ -227,6 +230,13 @@ impl Gateway {
                 _ => Refusal::Unavailable(why.to_string()),
             }
         })?;
+        if let Some(granted) = known.grant.address.filter(|ip| entry.addresses[0] != Some((*ip).into())) {
+            tracing::warn!(
+                user = identity.user,
+                group = identity.group,
+                "a client gets another address than its Framed-IP-Address {granted}: that is in use, or not in the group's pool"
+            );
+        }
         tracing::info!(
             user = identity.user, app = arrival.app, source = %request.source, by = known.means.name(),
             federation = %entry.federation, "a client has authenticated"
@@ -368,6 +378,7 @@ fn arrival(request: &TunnelRequest, group: &AuthGroup) -> Result<Arrival, Refusa
         carries_v6: request.tunnel.longest() >= TUNNEL_MTU as usize,
         takes_seed: request.takes_seed,
         tunnel: TunnelId(request.tunnel.id()),
+        grant: Grant::default(),
     })
 }
 

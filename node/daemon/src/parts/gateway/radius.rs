@@ -1,22 +1,38 @@
 //! Asks RADIUS servers about users who are not in the policy (B2).
 //!
 //! The first server that answers decides. One that was silent is asked last for a while, so that only few wait for it.
+//!
+//! A server may wait for a tap on a phone. So a question outlives the client's attempt, and its next attempt hears the answer:
+//! a new question would be a new push.
 
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tidegate_api::lock;
+use tidegate_gateway::login::Grant;
 use tidegate_gateway::radius::{Answer, Candidate, PACKET_MAX, answer, request};
 use tidegate_rules::{GatewaySettings, RadiusServer};
 use tokio::net::UdpSocket;
-use tokio::time::timeout;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
 
 /// How long a server that was silent is asked last.
 const DEAD_FOR: Duration = Duration::from_secs(60);
+/// How long the answer of a server is waited for: people look for their phones.
+const ANSWER_MAX: Duration = Duration::from_secs(60);
+/// How long one attempt of a client waits for it: less than its tunnel may take to come up.
+const ATTEMPT_MAX: Duration = Duration::from_secs(25);
+/// How long an answer waits for the client's next attempt.
+const ANSWER_KEPT: Duration = Duration::from_secs(10);
+/// Users who are asked about at the same time; a further client is asked to come back.
+const QUESTIONS_MAX: usize = 1_024;
 /// Longest secret.
 const SECRET_BYTES_MAX: u64 = 4_096;
 
@@ -24,16 +40,28 @@ const SECRET_BYTES_MAX: u64 = 4_096;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Verdict {
     /// The user belongs to this group.
-    Accepted(String),
-    Rejected,
+    Accepted(String, Grant),
+    /// Why, for the log.
+    Rejected(String),
     /// Nobody can say at the moment.
     Unknown(String),
 }
 
-/// What is known of the servers.
+/// A question about a user.
+#[derive(Clone)]
+struct Question {
+    /// Of password and source: the tap of a user lets in only the client that caused the push.
+    asker: [u8; 32],
+    /// Closed when the answer is no longer kept.
+    verdict: watch::Receiver<Option<Verdict>>,
+}
+
+/// What is known of the servers, and what they are being asked.
 #[derive(Default)]
 pub(super) struct RadiusServers {
     silent: Mutex<BTreeMap<SocketAddr, Instant>>,
+    /// By user.
+    questions: Mutex<BTreeMap<String, Question>>,
 }
 
 /// Reads the secret, which only this daemon may read: the first line, without the end of it.
@@ -60,18 +88,83 @@ pub(super) fn read_secret(file: Option<&Path>) -> Result<Vec<u8>, String> {
 }
 
 impl RadiusServers {
-    /// Asks about a user. Servers that are silent cost their time once.
-    pub(super) async fn ask(&self, settings: &GatewaySettings, secret: &[u8], who: Candidate<'_>) -> Verdict {
+    /// What the servers say of a user. There is one question at a time for each user.
+    pub(super) async fn ask(
+        self: &Arc<Self>,
+        settings: &Arc<GatewaySettings>,
+        secret: &[u8],
+        who: Candidate<'_>,
+    ) -> Verdict {
+        let asker = Sha256::new().chain_update(who.source).chain_update([0]).chain_update(who.password);
+        let asker = asker.finalize().into();
+        let wait = async {
+            loop {
+                let Some(mut question) = self.question(settings, secret, who, asker) else {
+                    return Verdict::Unknown(format!("{QUESTIONS_MAX} users wait for an answer already"));
+                };
+                let verdict = question.verdict.wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
+                if let Some(verdict) = verdict.filter(|_| question.asker == asker) {
+                    let mut questions = lock(&self.questions);
+                    if questions.get(who.user).is_some_and(|it| it.verdict.same_channel(&question.verdict)) {
+                        questions.remove(who.user);
+                    }
+                    return verdict;
+                }
+            }
+        };
+        let late = |_| Verdict::Unknown(format!("no answer within {} s", ATTEMPT_MAX.as_secs()));
+        timeout(ATTEMPT_MAX, wait).await.unwrap_or_else(late)
+    }
+
+    /// The question about this user that is open, or answered for this asker; else a new one. `None`: there are too many.
+    fn question(
+        self: &Arc<Self>,
+        settings: &Arc<GatewaySettings>,
+        secret: &[u8],
+        who: Candidate<'_>,
+        asker: [u8; 32],
+    ) -> Option<Question> {
+        let mut questions = lock(&self.questions);
+        questions.retain(|_, it| it.verdict.has_changed().is_ok());
+        match questions.get(who.user) {
+            Some(it) if it.asker == asker || it.verdict.borrow().is_none() => return Some(it.clone()),
+            None if questions.len() >= QUESTIONS_MAX => return None,
+            _ => {}
+        }
+        let (sender, verdict) = watch::channel(None);
+        let question = Question { asker, verdict };
+        questions.insert(who.user.to_owned(), question.clone());
+        let (servers, settings, secret) = (self.clone(), settings.clone(), secret.to_vec());
+        let [user, password, source, gateway] =
+            [who.user, who.password, who.source, who.gateway].map(str::to_owned);
+        tokio::spawn(async move {
+            let who = Candidate { user: &user, password: &password, source: &source, gateway: &gateway };
+            sender.send_replace(Some(servers.ask_all(&settings, &secret, who).await));
+            // Taken sooner, or not at all.
+            let _ = timeout(ANSWER_KEPT, sender.closed()).await;
+        });
+        Some(question)
+    }
+
+    /// Asks one server after the other, and goes on listening to those before.
+    async fn ask_all(&self, settings: &GatewaySettings, secret: &[u8], who: Candidate<'_>) -> Verdict {
         let mut servers: Vec<&RadiusServer> = settings.radius.iter().collect();
         servers.sort_by_key(|server| self.is_silent(server.address));
-        let mut why = Vec::new();
-        for server in servers {
-            match self.ask_one(server, secret, who).await {
-                Ok(answer) => return judge(settings, server, answer),
-                Err(reason) => why.push(format!("{}: {reason}", server.address)),
+        let (mut asked, mut why) = (FuturesUnordered::new(), Vec::new());
+        let mut servers = servers.into_iter();
+        loop {
+            let next = servers.next();
+            asked.extend(next.map(|server| async move { (server, self.ask_one(server, secret, who).await) }));
+            let turn = next.map(|server| Duration::from_secs((server.timeout_s * server.tries).into()));
+            tokio::select! {
+                ended = asked.next() => match ended {
+                    Some((server, Ok(answer))) => return judge(settings, server, answer),
+                    Some((server, Err(reason))) => why.push(format!("{}: {reason}", server.address)),
+                    None => return Verdict::Unknown(why.join("; ")),
+                },
+                () = sleep(turn.unwrap_or_default()), if turn.is_some() => {}
             }
         }
-        Verdict::Unknown(why.join("; "))
     }
 
     fn is_silent(&self, server: SocketAddr) -> bool {
@@ -88,21 +181,23 @@ impl RadiusServers {
         // No server takes such a name or password.
         let Some(asked) = asked else { return Ok(Answer::Rejected) };
         let socket = open(server.address).await.map_err(|e| e.to_string())?;
-        let mut why = "no answer".to_owned();
-        for _ in 0..server.tries {
-            let exchange = exchange(&socket, secret, &asked, &mut why);
-            match timeout(Duration::from_secs(server.timeout_s.into()), exchange).await {
+        let (mut why, pause) = (None, Duration::from_secs(server.timeout_s.into()));
+        for number in 1..=ANSWER_MAX.as_secs() as u32 / server.timeout_s {
+            match timeout(pause, exchange(&socket, secret, &asked, &mut why)).await {
                 Ok(Ok(answer)) => {
                     lock(&self.silent).remove(&server.address);
                     return Ok(answer);
                 }
-                Ok(Err(error)) => why = error.to_string(),
+                Ok(Err(error)) => why = Some(error.to_string()),
                 Err(_) => {}
             }
-            // Now: the client may have no patience for all tries.
             lock(&self.silent).insert(server.address, Instant::now());
+            // Only silence may be a server that waits for somebody.
+            if number >= server.tries && why.is_some() {
+                break;
+            }
         }
-        Err(why)
+        Err(why.unwrap_or_else(|| "no answer".to_owned()))
     }
 }
 
@@ -118,7 +213,12 @@ async fn open(server: SocketAddr) -> io::Result<UdpSocket> {
 
 /// The same question again is the same packet from the same port: the server answers it as before (RFC 2865 section 2.5),
 /// and a late answer is one.
-async fn exchange(socket: &UdpSocket, secret: &[u8], asked: &[u8], why: &mut String) -> io::Result<Answer> {
+async fn exchange(
+    socket: &UdpSocket,
+    secret: &[u8],
+    asked: &[u8],
+    why: &mut Option<String>,
+) -> io::Result<Answer> {
     socket.send(asked).await?;
     let mut packet = vec![0; PACKET_MAX];
     loop {
@@ -126,39 +226,65 @@ async fn exchange(socket: &UdpSocket, secret: &[u8], asked: &[u8], why: &mut Str
         match answer(&packet[..length], asked, secret) {
             Ok(answer) => return Ok(answer),
             // Somebody else may have sent it: the right one may still come.
-            Err(doubt) => *why = doubt.to_string(),
+            Err(doubt) => *why = Some(doubt.to_string()),
         }
     }
 }
 
 fn judge(settings: &GatewaySettings, server: &RadiusServer, answer: Answer) -> Verdict {
-    match answer {
-        Answer::Rejected => Verdict::Rejected,
-        Answer::Challenge => {
-            tracing::warn!(server = %server.address, "a RADIUS server wants more than a password, which is not supported");
-            Verdict::Rejected
-        }
+    let why = match answer {
+        Answer::Rejected => "refuses it".to_owned(),
+        Answer::Challenge => "wants more than a password, which is not supported".to_owned(),
         Answer::OtherService(number) => {
-            tracing::warn!(
-                server = %server.address,
-                "a RADIUS server permits a user the Service-Type {number}, which is no tunnel: let it answer Framed-User, or none"
-            );
-            Verdict::Rejected
+            format!(
+                "permits the Service-Type {number}, which is no tunnel: let it answer Framed-User, or none"
+            )
         }
-        Answer::Accepted(names) => {
+        Answer::Accepted(names, grant) => {
             let named = names.iter().find_map(|name| settings.auth_group(name));
             let own = || settings.auth_groups.get(usize::from(server.group?));
             match named.or_else(own) {
-                Some(group) => Verdict::Accepted(group.name.to_string()),
-                None => {
-                    let names = names.join(", ");
-                    tracing::warn!(
-                        server = %server.address, names,
-                        "a RADIUS server knows a user, and names no auth_group of the policy: give the [[radius]] a `group`"
-                    );
-                    Verdict::Rejected
-                }
+                Some(group) => return Verdict::Accepted(group.name.to_string(), grant),
+                None => format!(
+                    "names no auth_group of the policy, only {names:?}: give the [[radius]] a `group`"
+                ),
             }
         }
+    };
+    Verdict::Rejected(format!("the RADIUS server {} {why}", server.address))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tidegate_rules::GroupId;
+
+    /// Red when a client's next attempt is a new push, or that of somebody else with her password.
+    #[tokio::test]
+    async fn a_user_is_asked_about_once_however_often_the_client_tries() {
+        let server = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let radius =
+            vec![RadiusServer { address: server.local_addr().unwrap(), group: None, timeout_s: 1, tries: 2 }];
+        let settings = Arc::new(GatewaySettings {
+            group: GroupId(1),
+            port: 443,
+            inside: "inside".into(),
+            certificate: "".into(),
+            auth_groups: Vec::new(),
+            users: Vec::new(),
+            radius,
+        });
+        let servers = Arc::<RadiusServers>::default();
+        let ann = Candidate { user: "ann", password: "sesame", source: "192.0.2.7", gateway: "tidegate" };
+        let mut questions = std::collections::BTreeSet::new();
+        // Each gives up when the server hears something: a new question, or the old one again.
+        for who in [ann, ann, Candidate { source: "192.0.2.8", ..ann }] {
+            let mut packet = [0; PACKET_MAX];
+            tokio::select! {
+                verdict = servers.ask(&settings, b"secret", who) => panic!("nobody has answered: {verdict:?}"),
+                heard = server.recv(&mut packet) => questions.insert(packet[..heard.unwrap()].to_vec()),
+            };
+        }
+        assert_eq!(questions.len(), 1);
     }
 }

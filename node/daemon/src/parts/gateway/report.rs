@@ -4,22 +4,31 @@ use super::Gateway;
 use crate::parts::core::NodeCore;
 use crate::parts::groups::Redundancy;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 use tidegate_api::lock;
 use tidegate_api::{
     AuthenticationCount, FederationShow, GatewayClear, GatewayCleared, GatewaySessions, GatewayShow,
-    PoolShow, ReasonCount, TallyShow, TunnelAppShow,
+    PoolShow, ReasonCount, RevocationShow, TallyShow, TunnelAppShow,
 };
-use tidegate_config::policy::until_unix_s;
+use tidegate_config::policy::now_unix_s;
 use tidegate_dataplane::time::Now;
 use tidegate_gateway::federation::{App, Federation};
 use tidegate_gateway::tally::Tally;
 use tidegate_gateway::token::FederationId;
+use tidegate_policy::{list_warning, until_unix_s};
 use tidegate_rules::AuthGroup;
 use tidegate_tunnels::Tunnel;
 
 fn show_tally(Tally { current, peak, total }: Tally) -> TallyShow {
     TallyShow { current, peak, total }
+}
+
+/// `None`: the group has no CA.
+fn show_revocation(group: &AuthGroup) -> Option<RevocationShow> {
+    let until_unix_s = group.issuers.iter().map(|issuer| issuer.list_until_unix_s).min()?;
+    let warnings = group.issuers.iter().filter_map(|issuer| list_warning(issuer, Some(now_unix_s())));
+    let warnings = warnings.map(|(what, help)| format!("group {} {what}; {help}", group.name)).collect();
+    Some(RevocationShow { group: group.name.to_string(), until_unix_s, warnings })
 }
 
 /// How long before its end the certificate is somebody's business.
@@ -31,8 +40,7 @@ impl Gateway {
         let problem = lock(&self.problem).as_ref().map(|it| format!("the tunnel gateway does not run: {it}"));
         let settings = self.settings.load_full();
         let until = settings.as_ref().and_then(|settings| until_unix_s(&settings.policy.certificate));
-        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        let left = until.map(|until| Duration::from_secs(until.max(0) as u64).saturating_sub(now));
+        let left = until.map(|until| Duration::from_secs((until - now_unix_s()).max(0) as u64));
         let ends = left.filter(|left| *left < CERTIFICATE_LEFT_MIN).map(|left| match left.as_secs() / 86_400 {
             _ if left.is_zero() => "the tunnel gateway's certificate has expired: clients refuse it".to_owned(),
             days => {
@@ -64,6 +72,7 @@ impl Gateway {
             addresses: group
                 .map_or(Vec::new(), |group| group.addresses.iter().map(|(_, ip)| at(ip)).collect()),
             certificate_until_unix_s: until_unix_s(&settings.certificate),
+            revocation: settings.auth_groups.iter().filter_map(show_revocation).collect(),
             pools: self.pools(),
             authentications: self
                 .counts

@@ -1,0 +1,148 @@
+//! Reads `crl` of an `[[auth_group]]`: which certificates are revoked (RFC 5280 section 5), and which lists are missing or old.
+//!
+//! A missing or expired list locks nobody out, and an expired one still revokes: so both are named, here and by the daemon.
+
+use crate::place::quote;
+use crate::reader::{Section, at};
+use crate::report::Reporter;
+use rustls_pki_types::CertificateDer;
+use rustls_pki_types::pem::{PemObject, SectionKind};
+use sha2::{Digest, Sha256};
+use std::collections::{BTreeMap, BTreeSet};
+use tidegate_rules::{CertificateId, Issuer};
+use x509_parser::oid_registry::OID_X509_EXT_DELTA_CRL_INDICATOR;
+use x509_parser::prelude::{
+    CertificateRevocationList, FromDer, GeneralName, ReasonCode, RevokedCertificate, SubjectAlternativeName,
+    X509Certificate, X509Name,
+};
+
+/// The extension by which an entry names another CA than the list's: 2.5.29.29 (section 5.3.3).
+const CERTIFICATE_ISSUER: [u8; 3] = [85, 29, 29];
+
+/// A certificate among all that any CA has issued, by its issuer's name and its serial number, both as they stand in it.
+pub fn certificate_id(issuer: &[u8], serial: &[u8]) -> CertificateId {
+    let zeros = serial.iter().take_while(|byte| **byte == 0).count();
+    let digest = Sha256::new().chain_update(issuer).chain_update(serial.get(zeros..).unwrap_or_default());
+    CertificateId(digest.finalize().first_chunk().copied().unwrap_or_default())
+}
+
+/// What an operator should know of a CA's list, and what to do. Without the time no list has expired.
+pub fn list_warning(issuer: &Issuer, now_unix_s: Option<i64>) -> Option<(String, &'static str)> {
+    let name = quote(&issuer.name);
+    let Some(until) = issuer.list_until_unix_s else {
+        let help = "write its list into `crl`, be it an empty one: `openssl ca -gencrl` makes it";
+        return Some((
+            format!("has no revocation list of {name}: every certificate of that CA is good"),
+            help,
+        ));
+    };
+    if now_unix_s.is_some_and(|now| until < now) {
+        let what = format!("has an expired revocation list of {name}: who was revoked since still gets in");
+        return Some((what, "write the newest list of that CA into `crl`"));
+    }
+    let what = format!("has a revocation list of {name}, which is not in `ca`: it may decide nothing");
+    let help = "if that is an intermediate CA of your clients, add its certificate to `ca`; else take the list of the right CA";
+    (!issuer.is_in_ca).then_some((what, help))
+}
+
+/// What the lists of a group say.
+#[derive(Default)]
+struct Lists {
+    revoked: BTreeSet<CertificateId>,
+    /// By their names, as these stand in certificates.
+    issuers: BTreeMap<Vec<u8>, Issuer>,
+}
+
+/// What `crl` revokes, and the CAs of it and of `ca`.
+pub(super) fn read(
+    section: &Section<'_>,
+    ca: Option<&str>,
+    r: &mut Reporter<'_>,
+) -> (BTreeSet<CertificateId>, Vec<Issuer>) {
+    let mut lists = Lists::default();
+    for der in CertificateDer::pem_slice_iter(ca.unwrap_or_default().as_bytes()).flatten() {
+        if let Ok((_, certificate)) = X509Certificate::from_der(&der) {
+            lists.issuer(certificate.subject()).is_in_ca = true;
+        }
+    }
+    if let Some((at, text)) = section.string("crl", r) {
+        match lists.add_all(text) {
+            Ok(false) => {}
+            Ok(true) => {
+                let message =
+                    format!("`crl` in {} holds a delta list: it names only what has changed", section.label);
+                r.error_if_new(at, message, "write the CA's complete list in its place".to_string());
+            }
+            Err(what) => {
+                let help = "write it as \"\"\" with the whole file, from -----BEGIN X509 CRL----- to -----END X509 CRL-----; \
+                            `openssl crl -inform DER -in FILE` turns a binary one into that";
+                r.error(at, format!("`crl` in {} {what}", section.label), help.to_string());
+                return Default::default();
+            }
+        }
+    }
+    let issuers: Vec<Issuer> = lists.issuers.into_values().collect();
+    if let Some(place) = section.get("crl").or(section.get("ca")).filter(|_| ca.is_some()) {
+        let now = r.now_unix_s;
+        for (what, help) in issuers.iter().filter_map(|issuer| list_warning(issuer, now)) {
+            r.warn(at(place), format!("{} {what}", section.label), help.to_string());
+        }
+    }
+    (lists.revoked, issuers)
+}
+
+impl Lists {
+    fn issuer(&mut self, name: &X509Name<'_>) -> &mut Issuer {
+        let new = || Issuer { name: name.to_string().into(), is_in_ca: false, list_until_unix_s: None };
+        self.issuers.entry(name.as_raw().to_vec()).or_insert_with(new)
+    }
+
+    /// Takes in the lists of a text; `true`: one is a delta list.
+    fn add_all(&mut self, text: &str) -> Result<bool, &'static str> {
+        let mut has_delta = None;
+        for part in <(SectionKind, Vec<u8>)>::pem_slice_iter(text.as_bytes()) {
+            let Ok((SectionKind::Crl, der)) = part else {
+                return Err("holds something else than revocation lists");
+            };
+            let (_, list) = CertificateRevocationList::from_der(&der)
+                .map_err(|_| "holds a revocation list that is damaged")?;
+            let is_delta = list.extensions().iter().any(|it| it.oid == OID_X509_EXT_DELTA_CRL_INDICATOR);
+            *has_delta.get_or_insert(false) |= is_delta;
+            self.add(&list, is_delta);
+        }
+        has_delta.ok_or("holds no revocation list in PEM format")
+    }
+
+    fn add(&mut self, list: &CertificateRevocationList<'_>, is_delta: bool) {
+        let until = (!is_delta).then(|| list.next_update().map_or(i64::MAX, |time| time.timestamp()));
+        let mut issuer = list.issuer().clone();
+        let mut names = vec![issuer.clone()];
+        for entry in list.iter_revoked_certificates() {
+            // In an indirect list an entry names the CA of itself and of those behind it.
+            if let Some(other) = named_issuer(entry) {
+                names.push(other.clone());
+                issuer = other;
+            }
+            if !matches!(entry.reason_code(), Some((_, ReasonCode::RemoveFromCRL))) {
+                self.revoked.insert(certificate_id(issuer.as_raw(), entry.raw_serial()));
+            }
+        }
+        // Who only signs for others is no CA of clients.
+        let is_known = self.issuers.contains_key(list.issuer().as_raw());
+        let signs_for_others = names.len() > 1 && !is_known;
+        for name in names.iter().skip(signs_for_others.into()) {
+            let known = &mut self.issuer(name).list_until_unix_s;
+            *known = until.max(*known);
+        }
+    }
+}
+
+fn named_issuer<'a>(entry: &'a RevokedCertificate<'_>) -> Option<X509Name<'a>> {
+    let extension = entry.extensions().iter().find(|it| it.oid.as_bytes() == CERTIFICATE_ISSUER)?;
+    // The same form: a sequence of names.
+    let (_, names) = SubjectAlternativeName::from_der(extension.value).ok()?;
+    names.general_names.into_iter().find_map(|name| match name {
+        GeneralName::DirectoryName(name) => Some(name),
+        _ => None,
+    })
+}
