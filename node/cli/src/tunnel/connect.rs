@@ -1,7 +1,7 @@
 //! `tunnel connect`, from its first line to its last.
 
 use super::network::Network;
-use super::resolver::Resolver;
+use super::resolver::{self, Resolver};
 use super::running::{self, RunningTunnel, TunnelState};
 use crate::output::{duration, print};
 use crate::top::terminal::EndSignals;
@@ -24,7 +24,7 @@ pub(super) async fn connect(
     arguments: &TunnelConnectArgs,
     output: OutputFormat,
 ) -> VerbResult {
-    running::tidy();
+    running::tidy().into_iter().for_each(resolver::forget);
     let device = device::open(arguments.interface.as_deref()).map_err(|e| {
         VerbFailure::error(format!(
             "cannot make a network device: {e}\n  help: this needs root, or CAP_NET_ADMIN"
@@ -123,8 +123,9 @@ impl Session {
                 for (net, why) in self.network.set_routes(&routes, ip).await {
                     say_missing(net, &why);
                 }
-                if let Err(e) = self.resolver.set(&dns, &search) {
-                    eprintln!("tidegate: names are looked up as before: {e}");
+                match self.resolver.set(&dns, &search) {
+                    Ok(note) => note.into_iter().for_each(|note| eprintln!("tidegate: {note}")),
+                    Err(e) => eprintln!("tidegate: names are looked up as before: {e}"),
                 }
                 self.shown.enter(TunnelState::Up);
                 self.shown.comebacks += u64::from(away.is_some());

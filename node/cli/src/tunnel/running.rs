@@ -120,17 +120,15 @@ pub(super) fn all() -> io::Result<Vec<RunningTunnel>> {
     Ok(tunnels)
 }
 
-/// Removes the files of processes that were killed.
-pub(super) fn tidy() {
+/// Removes the files of processes that were killed, and returns the numbers that these had.
+pub(super) fn tidy() -> Vec<u32> {
     let files = fs::read_dir(FOLDER).into_iter().flatten().flatten();
-    for path in files.map(|file| file.path()) {
-        let tunnel =
-            fs::read(&path).ok().and_then(|text| serde_json::from_slice::<RunningTunnel>(&text).ok());
-        if tunnel.is_some_and(|tunnel| !tunnel.is_running()) {
-            // Without the right to, it stays, and is not shown.
-            let _ = fs::remove_file(path);
-        }
-    }
+    let killed = files.filter_map(|file| {
+        let tunnel = serde_json::from_slice::<RunningTunnel>(&fs::read(file.path()).ok()?).ok()?;
+        // Without the right to, it stays, and is not shown.
+        (!tunnel.is_running() && fs::remove_file(file.path()).is_ok()).then_some(tunnel.pid)
+    });
+    killed.collect()
 }
 
 fn now_unix_s() -> f64 {
