@@ -1,9 +1,11 @@
 //! `[log]` and `[[log.syslog]]`.
 
-use super::{LogFormat, LogLevel, SyslogConfig, Transport};
+use super::{LogFormat, LogLevel, SyslogConfig, SyslogTls, Transport};
+use rustls_pki_types::ServerName;
 use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 use tidegate_policy::place::quote;
-use tidegate_policy::reader::{Section, TableKeys};
+use tidegate_policy::reader::{Section, TableKeys, at};
 use tidegate_policy::report::Reporter;
 
 /// Records of flows on stderr in a second when nothing else is written.
@@ -25,7 +27,9 @@ const LEVELS: [(&str, LogLevel); 5] = [
     ("trace", LogLevel::Trace),
 ];
 const FORMATS: [(&str, LogFormat); 2] = [("text", LogFormat::Text), ("json", LogFormat::Json)];
-const TRANSPORTS: [(&str, Transport); 2] = [("udp", Transport::Udp), ("tcp", Transport::Tcp)];
+const TRANSPORTS: [(&str, &str); 3] = [("udp", "udp"), ("tcp", "tcp"), ("tls", "tls")];
+/// Keys that only `transport = "tls"` has.
+const OF_TLS: [&str; 4] = ["server_name", "ca", "certificate", "key"];
 /// RFC 5424 section 6.2.1, by the names of syslog.conf.
 const FACILITIES: [(&str, u8); 20] = [
     ("kern", 0),
@@ -60,8 +64,17 @@ pub(super) struct LogConfig {
 }
 
 const LOG: TableKeys = TableKeys::new(&["level", "format", "rate_per_s", "syslog"]);
-const SYSLOG: TableKeys =
-    TableKeys::new(&["server", "transport", "facility", "rate_per_s", "enterprise_number"]);
+const SYSLOG: TableKeys = TableKeys::new(&[
+    "server",
+    "transport",
+    "facility",
+    "rate_per_s",
+    "enterprise_number",
+    "server_name",
+    "ca",
+    "certificate",
+    "key",
+]);
 
 pub(super) fn log(root: &Section<'_>, r: &mut Reporter<'_>) -> LogConfig {
     let mut log = LogConfig {
@@ -91,17 +104,55 @@ pub(super) fn log(root: &Section<'_>, r: &mut Reporter<'_>) -> LogConfig {
 fn syslog(section: &Section<'_>, r: &mut Reporter<'_>) -> Option<SyslogConfig> {
     section.require("server", "add server = \"192.0.2.9:514\"", r);
     let server = server(section, r);
-    let transport = section.word("transport", &TRANSPORTS, r).unwrap_or(Transport::Udp);
+    let transport = transport(section, server, r);
     let facility = section.word("facility", &FACILITIES, r).unwrap_or(LOCAL0);
     let rate_per_s = section.integer("rate_per_s", 1..=RATE_MAX, r);
     let enterprise = section.integer("enterprise_number", 1..=u32::MAX, r);
     Some(SyslogConfig {
         server: server?,
-        transport,
+        transport: transport?,
         facility,
         rate_per_s: rate_per_s.unwrap_or(SYSLOG_RATE_DEFAULT),
         enterprise_number: enterprise.unwrap_or(ENTERPRISE_DEFAULT),
     })
+}
+
+fn transport(section: &Section<'_>, server: Option<SocketAddr>, r: &mut Reporter<'_>) -> Option<Transport> {
+    let word = section.word("transport", &TRANSPORTS, r);
+    if word == Some("tls") {
+        return tls(section, server, r).map(Transport::Tls);
+    }
+    for (key, value) in OF_TLS.into_iter().filter_map(|key| Some((key, section.get(key)?))) {
+        let message = format!("`{key}` in [[log.syslog]] has no effect: records would be sent unencrypted");
+        r.error(at(value), message, "add transport = \"tls\"".to_owned());
+    }
+    Some(if word == Some("tcp") { Transport::Tcp } else { Transport::Udp })
+}
+
+fn tls(section: &Section<'_>, server: Option<SocketAddr>, r: &mut Reporter<'_>) -> Option<SyslogTls> {
+    let [ca, certificate, key] = ["ca", "certificate", "key"].map(|key| {
+        let (at, text) = section.string(key, r)?;
+        if !Path::new(text).is_absolute() {
+            let help = "name a file in PEM format, such as \"/etc/tidegate/syslog.pem\"";
+            r.error(at, format!("`{key}` in [[log.syslog]] is no whole path"), help.to_owned());
+        }
+        Some(PathBuf::from(text))
+    });
+    if certificate.is_some() || key.is_some() {
+        for key in ["certificate", "key"] {
+            section.require(key, "a node shows a certificate with its private key: name both files", r);
+        }
+    }
+    let server_name = match section.string("server_name", r) {
+        None => server?.ip().into(),
+        Some((at, text)) => {
+            let message =
+                format!("`server_name` in [[log.syslog]] is {}, which is no host name", quote(text));
+            let help = "write the name in the server's certificate, such as \"logs.example.net\"";
+            ServerName::try_from(text.to_owned()).map_err(|_| r.error(at, message, help.to_owned())).ok()?
+        }
+    };
+    Some(SyslogTls { server_name, ca, certificate_and_key: certificate.zip(key) })
 }
 
 /// An address, no name: a firewall's log must not wait for name servers.

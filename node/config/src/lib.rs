@@ -270,20 +270,34 @@ pub struct SyslogConfig {
 }
 
 /// `log.syslog.transport`.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Transport {
     /// One datagram a message (RFC 5426).
     Udp,
     /// A connection, with octet counting (RFC 6587).
     Tcp,
+    /// The same in TLS (RFC 5425).
+    Tls(SyslogTls),
+}
+
+/// How a node and a syslog server know each other.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SyslogTls {
+    /// What the server's certificate must name.
+    pub server_name: rustls_pki_types::ServerName<'static>,
+    /// File with the CAs of that certificate; `None`: those of the system.
+    pub ca: Option<PathBuf>,
+    /// Files with the node's certificate and its key, for a server that asks.
+    pub certificate_and_key: Option<(PathBuf, PathBuf)>,
 }
 
 impl Transport {
     /// As written.
-    pub fn name(self) -> &'static str {
+    pub fn name(&self) -> &'static str {
         match self {
             Transport::Udp => "udp",
             Transport::Tcp => "tcp",
+            Transport::Tls(_) => "tls",
         }
     }
 }

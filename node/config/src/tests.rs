@@ -268,6 +268,35 @@ fn syslog_servers_are_read_and_their_mistakes_named() {
 }
 
 #[test]
+fn syslog_over_tls_is_read_whole_or_refused() {
+    // Pass over a key of TLS, and records leave the building unencrypted, or for whoever answers.
+    let text = |more: &str| format!("{GOOD}[[log.syslog]]\nserver = \"192.0.2.9:6514\"\n{more}\n");
+    let read = |more: &str| {
+        let more = text(&format!("transport = \"tls\"\n{more}"));
+        parse(Path::new("/etc/tidegate/node.toml"), more).unwrap().syslog.remove(0).transport
+    };
+    let by_address =
+        SyslogTls { server_name: "192.0.2.9".try_into().unwrap(), ca: None, certificate_and_key: None };
+    assert_eq!(read(""), Transport::Tls(by_address));
+    let all = SyslogTls {
+        server_name: "logs.example.net".try_into().unwrap(),
+        ca: Some("/a".into()),
+        certificate_and_key: Some(("/c".into(), "/k".into())),
+    };
+    let keys = "server_name = \"logs.example.net\"\nca = \"/a\"\ncertificate = \"/c\"\nkey = \"/k\"";
+    assert_eq!(read(keys), Transport::Tls(all));
+    for (more, says) in [
+        ("ca = \"/a\"", "sent unencrypted"),
+        ("transport = \"tls\"\nca = \"a.pem\"", "no whole path"),
+        ("transport = \"tls\"\ncertificate = \"/c\"", "has no `key`"),
+        ("transport = \"tls\"\nserver_name = \"a b\"", "no host name"),
+    ] {
+        let found = findings(&text(more));
+        assert!(found.len() == 1 && found[0].contains(says), "{says}: {found:?}");
+    }
+}
+
+#[test]
 fn a_command_for_groups_is_a_program_with_its_whole_path() {
     // Take anything else, and the address does not move in the night that it is needed.
     let rest = "policy = \"p\"\n[[port]]\nname = \"a\"\nzone = \"z\"\ninterface = \"x\"\n";

@@ -5,6 +5,7 @@
 //! answer can slow it or make memory grow: what finds no room is counted, and the count is told.
 
 mod bound;
+mod connection;
 mod logs;
 mod record;
 mod send;

@@ -1,12 +1,12 @@
-//! To one syslog server: UDP (RFC 5426), or TCP with octet counting (RFC 6587 section 3.4.1).
+//! To one syslog server: UDP (RFC 5426), or TCP or TLS with octet counting (RFC 6587 section 3.4.1, RFC 5425).
 //!
 //! Messages wait in a bounded queue. A server that is slow or gone fills it, and then records are left
 //! out and counted; nothing else waits for it.
 
 use super::bound::RateBound;
+use super::connection::Connection;
 use super::syslog::{Encoder, RecordKind};
 use super::tunnel::TunnelRecord;
-use rustix::net::{RecvFlags, sockopt};
 use std::collections::VecDeque;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -14,10 +14,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tidegate_api::FlowRecord;
-use tidegate_config::{SyslogConfig, Transport};
-use tidegate_xdp::unacknowledged_bytes;
-use tokio::io::AsyncWriteExt;
-use tokio::net::{TcpStream, UdpSocket};
+use tidegate_config::{SyslogConfig, SyslogTls, Transport};
+use tokio::net::UdpSocket;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
@@ -27,8 +25,6 @@ const QUEUE: usize = 1_024;
 const PATIENCE: Duration = Duration::from_secs(5);
 /// How often it is looked whether a server has acknowledged what it was sent.
 const LOOK: Duration = Duration::from_millis(500);
-/// After so long without an acknowledgement a connection counts as broken, in ms.
-const SILENCE_MS: u32 = 10_000;
 /// Pauses between attempts to connect: the first, and the longest.
 const BACK_OFF: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(30));
 
@@ -54,9 +50,10 @@ impl SyslogTarget {
         let (queue, messages) = mpsc::channel(QUEUE);
         let counts = Arc::new(SyslogCounts::default());
         let server = config.server;
-        match config.transport {
+        match &config.transport {
             Transport::Udp => tasks.spawn(udp(server, messages, counts.clone())),
-            Transport::Tcp => tasks.spawn(tcp(server, messages, counts.clone())),
+            Transport::Tcp => tasks.spawn(tcp(server, None, messages, counts.clone())),
+            Transport::Tls(tls) => tasks.spawn(tcp(server, Some(tls.clone()), messages, counts.clone())),
         };
         let name = format!("{}:{server}", config.transport.name());
         SyslogTarget { name, encoder, bound: RateBound::new(config.rate_per_s), queue, counts }
@@ -149,8 +146,13 @@ async fn connect_udp(server: SocketAddr) -> io::Result<UdpSocket> {
     Ok(socket)
 }
 
-async fn tcp(server: SocketAddr, mut messages: mpsc::Receiver<String>, counts: Arc<SyslogCounts>) {
-    let mut way = TcpWay { server, stream: None, written: 0, messages: VecDeque::new(), unwritten: 0 };
+async fn tcp(
+    server: SocketAddr,
+    tls: Option<SyslogTls>,
+    mut messages: mpsc::Receiver<String>,
+    counts: Arc<SyslogCounts>,
+) {
+    let mut way = TcpWay { server, tls, connection: None, messages: VecDeque::new(), unwritten: 0 };
     loop {
         let next = match way.messages.is_empty() {
             true => Some(messages.recv().await),
@@ -180,10 +182,9 @@ async fn tcp(server: SocketAddr, mut messages: mpsc::Receiver<String>, counts: A
 /// connection breaks they go again by the next one: a server may see some twice, but none in pieces.
 struct TcpWay {
     server: SocketAddr,
-    stream: Option<TcpStream>,
-    /// Bytes that the present connection was given.
-    written: u64,
-    /// Each with the place behind it among these bytes, once it is written.
+    tls: Option<SyslogTls>,
+    connection: Option<Connection>,
+    /// Each with the place behind it among the bytes of the connection, once it is written.
     messages: VecDeque<(u64, String)>,
     /// The first that is not.
     unwritten: usize,
@@ -194,23 +195,25 @@ impl TcpWay {
     async fn deliver(&mut self) {
         self.forget_acknowledged();
         while !self.messages.is_empty() {
-            let mut stream = match self.stream.take().filter(is_open) {
-                Some(stream) => stream,
+            self.connection.take_if(|connection| connection.check().is_err());
+            let mut connection = match self.connection.take() {
+                Some(connection) => connection,
                 None => {
-                    (self.written, self.unwritten) = (0, 0);
-                    connect_tcp(self.server).await
+                    self.unwritten = 0;
+                    self.connect().await
                 }
             };
             if let Some((end, frame)) = self.messages.get_mut(self.unwritten) {
-                if let Err(error) = within(stream.write_all(frame.as_bytes())).await {
-                    tracing::warn!(server = %self.server, %error, "the connection to the syslog server broke");
-                    continue;
+                match within(connection.write(frame.as_bytes())).await {
+                    Ok(place) => *end = place,
+                    Err(error) => {
+                        tracing::warn!(server = %self.server, %error, "the connection to the syslog server broke");
+                        continue;
+                    }
                 }
-                self.written += frame.len() as u64;
-                *end = self.written;
                 self.unwritten += 1;
             }
-            self.stream = Some(stream);
+            self.connection = Some(connection);
             if self.unwritten == self.messages.len() {
                 return;
             }
@@ -218,51 +221,30 @@ impl TcpWay {
     }
 
     fn forget_acknowledged(&mut self) {
-        let Some(unacknowledged) = self.stream.as_ref().and_then(|s| unacknowledged_bytes(s).ok()) else {
-            return;
-        };
-        let acknowledged = self.written.saturating_sub(unacknowledged.into());
+        let acknowledged = self.connection.as_ref().map_or(0, Connection::acknowledged);
         while self.unwritten > 0 && self.messages.front().is_some_and(|(end, _)| *end <= acknowledged) {
             self.messages.pop_front();
             self.unwritten -= 1;
         }
     }
-}
 
-/// Whether the server has not closed its side. Servers say nothing; what one says is passed over. Asks
-/// the kernel, and not what was heard of it so far.
-fn is_open(stream: &TcpStream) -> bool {
-    let mut said = [0; 256];
-    loop {
-        match rustix::net::recv(stream, &mut said[..], RecvFlags::DONTWAIT) {
-            Ok((0, _)) => return false,
-            Ok(_) => {}
-            Err(e) => return e == rustix::io::Errno::AGAIN,
-        }
-    }
-}
-
-/// Tries until there is a connection, less and less often.
-async fn connect_tcp(server: SocketAddr) -> TcpStream {
-    let (mut pause, longest) = BACK_OFF;
-    let mut told = false;
-    loop {
-        match within(TcpStream::connect(server)).await {
-            Ok(stream) => {
-                if let Err(error) = sockopt::set_tcp_user_timeout(&stream, SILENCE_MS) {
-                    tracing::debug!(%server, %error, "a dead syslog server is noticed late");
+    /// Tries until there is a connection, less and less often. The log hears of each new reason.
+    async fn connect(&self) -> Connection {
+        let (server, (mut pause, longest), mut told) = (self.server, BACK_OFF, None);
+        loop {
+            match within(Connection::open(server, self.tls.as_ref())).await {
+                Ok(connection) => {
+                    tracing::info!(%server, "connected to the syslog server");
+                    return connection;
                 }
-                tracing::info!(%server, "connected to the syslog server");
-                return stream;
+                Err(error) if told.replace(error.kind()) != Some(error.kind()) => {
+                    tracing::warn!(%server, %error, "cannot reach the syslog server; trying again");
+                }
+                Err(error) => tracing::debug!(%server, %error, "the syslog server is still not reached"),
             }
-            Err(error) if !told => {
-                tracing::warn!(%server, %error, "cannot reach the syslog server; trying again");
-                told = true;
-            }
-            Err(error) => tracing::debug!(%server, %error, "the syslog server is still not reached"),
+            tokio::time::sleep(pause).await;
+            pause = (pause * 2).min(longest);
         }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(longest);
     }
 }
 

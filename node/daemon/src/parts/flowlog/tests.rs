@@ -6,7 +6,7 @@ use super::*;
 use crate::fake;
 use std::net::SocketAddr;
 use tidegate_api::FlowRecord;
-use tidegate_config::{SyslogConfig, Transport};
+use tidegate_config::{SyslogConfig, SyslogTls, Transport};
 use tidegate_dataplane::addr::Tuple;
 use tidegate_dataplane::engine::{Happened, SessionEvent, SessionFilter};
 use tidegate_dataplane::names::{AppId, RuleId, ZoneId};
@@ -188,6 +188,36 @@ async fn a_tcp_server_gets_counted_frames_also_after_it_was_away() {
     let (mut stream, _) = listener.accept().await.unwrap();
     let message = framed(&mut stream).await;
     assert!(message.contains("SESSION_CLOSE") && message.contains("duration_s=\"2.500\""), "{message}");
+}
+
+#[tokio::test]
+async fn a_tls_server_gets_records_only_if_its_certificate_is_the_right_one() {
+    // Send to whoever answers, or forget a record that was meant for a server that was refused, and this fails or hangs.
+    let [wrong, right] =
+        [(); 2].map(|()| rcgen::generate_simple_self_signed(["logs.example".to_owned()]).unwrap());
+    let ca = std::env::temp_dir().join(format!("tg-syslog-{}.pem", std::process::id()));
+    std::fs::write(&ca, right.cert.pem()).unwrap();
+    let server_name = "logs.example".try_into().unwrap();
+    let tls = SyslogTls { server_name, ca: Some(ca.clone()), certificate_and_key: None };
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let mut rig = rig("sys-tls", vec![server(listener.local_addr().unwrap(), Transport::Tls(tls))]);
+    rig.event_sender.push(Event::Session(event(1, Happened::Created)));
+    rig.pass();
+    let hear = move |shown: rcgen::CertifiedKey<rcgen::KeyPair>| {
+        let key = shown.signing_key.serialize_der().try_into().unwrap();
+        let config = rustls::ServerConfig::builder().with_no_client_auth();
+        let config = config.with_single_cert(vec![shown.cert.der().clone()], key).unwrap();
+        let tls = rustls::ServerConnection::new(Arc::new(config)).unwrap();
+        let mut heard = [0; 1_024];
+        let mut stream = rustls::StreamOwned::new(tls, listener.accept().unwrap().0);
+        let length = std::io::Read::read(&mut stream, &mut heard).ok()?;
+        Some(String::from_utf8_lossy(&heard[..length]).into_owned())
+    };
+    let [refused, heard] = tokio::task::spawn_blocking(move || [wrong, right].map(hear)).await.unwrap();
+    std::fs::remove_file(ca).unwrap();
+    assert_eq!(refused, None);
+    let (length, message) = heard.as_deref().and_then(|it| it.split_once(' ')).unwrap();
+    assert!(length == message.len().to_string() && message.ends_with("session created"), "{heard:?}");
 }
 
 #[tokio::test]
