@@ -97,6 +97,10 @@ fn zones_reach_of_the_node_what_the_policy_names() {
     });
 
     while_others_load_rules(&node, &server, at(&ports.inside.ipv4, WEB));
+    let other = "table inet other { chain input { type filter hook input priority 10; policy drop; }; }";
+    assert!(run_in(Some(&node), "nft", &[other]).unwrap().success);
+    until("another firewall is named", || lab.tidegate(&["status"]).unwrap().stdout.contains("`inet other`"));
+    assert!(run_in(Some(&node), "nft", &["delete table inet other"]).unwrap().success);
 
     std::fs::write(file, DEFAULT_POLICY).unwrap();
     lab.json(&["policy", "reload"]).unwrap();
@@ -133,6 +137,9 @@ fn while_others_load_rules(node: &Netns, host: &Netns, closed: SocketAddr) {
     until("the lasting table is back", || table().contains("iifname"));
     assert!(nft(&["flush ruleset; table inet tidegate { chain old { tcp dport 22 drop; }; }"]).success);
     until("an old table gives way", || table().contains("iifname"));
+    // A file without `flush ruleset` adds to the table that is there.
+    assert!(nft(&["insert rule inet tidegate input tcp dport 2222 drop"]).success);
+    until("an old rule gives way", || !table().contains("2222"));
 }
 
 /// Red when a node does not hear of connections to another one, or a gateway's address answers who may not ask.

@@ -17,6 +17,7 @@ mod kernel;
 mod mirror;
 mod multicast;
 mod nexthop;
+mod packet_filter;
 mod quicken;
 mod read;
 mod resolver;
@@ -30,6 +31,7 @@ pub use kernel::{
     RouteKind, RuleAction,
 };
 pub use mirror::{KernelMirror, MirrorHandle, MirrorStatus, Update};
+pub use packet_filter::FilterChanges;
 pub use quicken::quicken;
 pub use resolver::{Resolver, ResolverStats};
 pub use routes::KernelRoutes;

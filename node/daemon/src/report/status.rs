@@ -160,6 +160,7 @@ impl Node {
             .chain(routes.notes.iter().cloned())
             .chain(of_zones)
             .chain(of_services)
+            .chain(self.services.other_firewalls())
             .chain(trial)
             .chain(of_forwards)
             .chain(of_walls);

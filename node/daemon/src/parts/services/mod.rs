@@ -5,37 +5,39 @@
 //! | here | follows policy, ports and members, and counts what is refused |
 //! | `table` | the tables as `nft` reads them |
 //! | `owned` | the table that nobody else can change while the daemon runs |
+//! | `kernel` | what the kernel has of them, and of other firewalls |
 //! | `connections` | who is connected to the node itself, so that nobody locks themselves out |
 //!
 //! Only the kernel sees all of this traffic: the XDP program hands it over before a worker could judge it.
 
 pub(crate) mod connections;
+mod kernel;
 mod owned;
 mod table;
 
 use crate::parts::core::NodeCore;
 use crate::parts::policy::PolicyInForce;
+use futures::FutureExt;
+use kernel::{contents, find, nft};
 use owned::OwnedTable;
-use serde_json::Value;
 use std::collections::BTreeSet;
-use std::process::{Output, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use table::Guarded;
 use tidegate_api::lock;
 use tidegate_config::Select;
-use tokio::io::AsyncWriteExt;
-use tokio::process::Command;
+use tidegate_netlink::FilterChanges;
 use tokio::time::Instant;
 
 /// How often members are looked at: policy and ports tell of their changes.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
-/// How often the tables' counts are read. Whoever loads rules of their own may remove or replace the lasting one with them, so it
-/// is looked for as well.
+/// How often the tables' counts are read.
 const COUNT_INTERVAL: Duration = Duration::from_secs(5);
-/// How long `nft` may take, with the largest address sets.
-const NFT_MAX: Duration = Duration::from_secs(20);
+/// Between a change by somebody else and the look at it: two programs that both want their way must not take a processor.
+const CHANGE_PAUSE: Duration = Duration::from_millis(100);
+/// More than a socket holds.
+const CHANGES_AT_ONCE: usize = 4_096;
 /// A member has its policy a moment after its start. Until then the table of the run before counts.
 const POLICY_MAX: Duration = Duration::from_secs(20);
 /// Where other members reach a node if nothing else is written; heartbeats use the port after it.
@@ -46,12 +48,25 @@ const CLUSTER_PORT: u16 = 7400;
 pub(crate) struct Services {
     refused: AtomicU64,
     trouble: Mutex<Option<String>>,
+    /// Tables of other firewalls.
+    firewalls: Mutex<Vec<String>>,
 }
 
 impl Services {
     /// Why the services of the policy are not in force.
     pub(crate) fn trouble(&self) -> Option<String> {
         lock(&self.trouble).clone()
+    }
+
+    /// Who else has a say on what reaches the node.
+    pub(crate) fn other_firewalls(&self) -> Option<String> {
+        let tables = lock(&self.firewalls).join("`, `");
+        (!tables.is_empty()).then(|| {
+            format!(
+                "another firewall (nftables: `{tables}`) may refuse what `services` permits: permit it there too, or stop \
+                 that firewall"
+            )
+        })
     }
 
     fn note(&self, trouble: Option<String>) {
@@ -78,18 +93,8 @@ struct Loaded {
     guarded: Guarded,
     /// Whether there are any.
     is_there: bool,
-    /// How the kernel calls the lasting one. Another table of its name has another handle.
-    handle: Option<u64>,
-}
-
-/// What the kernel has of the tables.
-#[derive(Default)]
-struct Found {
-    /// The lasting one.
-    handle: Option<u64>,
-    is_owned_there: bool,
-    /// Packets that they have refused.
-    refused: u64,
+    /// What the lasting one must hold, as `nft` lists it.
+    contents: Option<Vec<String>>,
 }
 
 struct Keeper {
@@ -110,11 +115,23 @@ pub(crate) async fn follow(core: Arc<NodeCore>, services: Arc<Services>) {
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut keeper =
         Keeper { core, services, loaded: None, owned: None, before: 0, retry_at: None, counted_at: None };
+    // Without it a table that is gone is still missed when the counts are read.
+    let changes = FilterChanges::listen().ok();
+    let changed = async || match &changes {
+        Some(changes) => changes.of_table(table::LASTING).await,
+        None => std::future::pending().await,
+    };
     loop {
         policies.borrow_and_update();
         updates.borrow_and_update();
         keeper.settle().await;
         tokio::select! {
+            () = changed() => {
+                tokio::time::sleep(CHANGE_PAUSE).await;
+                // One look is enough for all that is told until now.
+                (0..CHANGES_AT_ONCE).find(|_| tokio::task::unconstrained(changed()).now_or_never().is_none());
+                keeper.compare().await;
+            }
             Ok(()) = policies.changed() => {}
             Ok(()) = updates.changed() => {}
             _ = tick.tick() => {}
@@ -123,6 +140,21 @@ pub(crate) async fn follow(core: Arc<NodeCore>, services: Arc<Services>) {
 }
 
 impl Keeper {
+    /// Looks whether the lasting table is still the one that was loaded, in each rule.
+    async fn compare(&mut self) {
+        let Some(wanted) = self.loaded.as_ref().map(|loaded| &loaded.contents) else { return };
+        if contents(table::LASTING).await != *wanted {
+            self.load_again();
+        }
+    }
+
+    fn load_again(&mut self) {
+        tracing::warn!(
+            "somebody removed or changed a table of the node's services in the kernel; it is loaded again"
+        );
+        self.loaded = None;
+    }
+
     async fn settle(&mut self) {
         let policy = self.core.policy.current();
         if self.loaded.is_none() && policy.is_none() && self.core.started.elapsed() < POLICY_MAX {
@@ -136,10 +168,7 @@ impl Keeper {
         let is_there = self.loaded.as_ref().is_some_and(|loaded| loaded.is_there);
         if is_there && self.counted_at.is_none_or(|at| at.elapsed() >= COUNT_INTERVAL) && !self.count().await
         {
-            tracing::warn!(
-                "somebody removed or replaced a table of the node's services in the kernel; it is loaded again"
-            );
-            self.loaded = None;
+            self.load_again();
         }
         if self.loaded.as_ref().is_some_and(is_same) {
             return self.services.note(None);
@@ -167,13 +196,17 @@ impl Keeper {
         }
         self.retry_at = None;
         self.own(rules.as_deref()).await;
-        let (is_there, mut handle) = (rules.is_some(), None);
+        let (is_there, mut contents) = (rules.is_some(), None);
         if is_there {
-            let found = find().await.unwrap_or_default();
-            handle = found.handle;
-            self.before = self.services.refused.load(Ordering::Relaxed).saturating_sub(found.refused);
+            // The lasting one may be somebody else's again by now.
+            contents =
+                kernel::contents(if self.owned.is_some() { table::OWNED } else { table::LASTING }).await;
+            let refused = find().await.unwrap_or_default().refused;
+            self.before = self.services.refused.load(Ordering::Relaxed).saturating_sub(refused);
+        } else {
+            lock(&self.services.firewalls).clear();
         }
-        self.loaded = Some(Loaded { policy, guarded, is_there, handle });
+        self.loaded = Some(Loaded { policy, guarded, is_there, contents });
     }
 
     /// Puts these rules into the table that the daemon owns, unless it has them.
@@ -194,39 +227,18 @@ impl Keeper {
         }
     }
 
-    /// Reads what the tables have refused; `false`: they are not those that were loaded.
+    /// Reads what the tables have refused; `false`: one is gone.
     async fn count(&mut self) -> bool {
         self.counted_at = Some(Instant::now());
         let Ok(found) = find().await else { return false };
         self.services.refused.store(self.before + found.refused, Ordering::Relaxed);
+        *lock(&self.services.firewalls) = found.firewalls;
         let is_owned_gone = self.owned.is_some() && !found.is_owned_there;
         if is_owned_gone {
             self.owned = None;
         }
-        !is_owned_gone && self.loaded.as_ref().is_some_and(|loaded| loaded.handle == found.handle)
+        !is_owned_gone && found.is_lasting_there
     }
-}
-
-/// Looks for the tables in the kernel.
-async fn find() -> Result<Found, String> {
-    let output = nft(&["-j", "list tables; list counters"], "").await?;
-    let mut found = Found::default();
-    // One document for each of the two.
-    for document in serde_json::Deserializer::from_slice(&output.stdout).into_iter::<Value>().flatten() {
-        for entry in document["nftables"].as_array().into_iter().flatten() {
-            let (table, counter) = (&entry["table"], &entry["counter"]);
-            if table["family"] == "inet" && table["name"] == table::LASTING {
-                found.handle = table["handle"].as_u64();
-            }
-            found.is_owned_there |= table["family"] == "inet" && table["name"] == table::OWNED;
-            if counter["family"] == "inet"
-                && [table::LASTING, table::OWNED].iter().any(|it| counter["table"] == *it)
-            {
-                found.refused += counter["packets"].as_u64().unwrap_or(0);
-            }
-        }
-    }
-    Ok(found)
 }
 
 /// Which interfaces belong to which zone, and who may reach the cluster's ports.
@@ -265,30 +277,4 @@ fn guarded(core: &NodeCore) -> Guarded {
         cluster: listens,
         metrics: config.metrics_listen.map(|address| address.port()),
     }
-}
-
-/// Runs `nft` with that input.
-async fn nft(arguments: &[&str], input: &str) -> Result<Output, String> {
-    let run = async {
-        let mut child = Command::new("nft")
-            .args(arguments)
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .kill_on_drop(true)
-            .spawn()
-            .map_err(|error| format!("cannot run `nft`: {error}; install the package nftables"))?;
-        if let Some(mut stdin) = child.stdin.take() {
-            // One that does not read to the end says why.
-            let _ = stdin.write_all(input.as_bytes()).await;
-        }
-        let output = child.wait_with_output().await.map_err(|error| format!("`nft` failed: {error}"))?;
-        let said = String::from_utf8_lossy(&output.stderr);
-        match output.status.success() {
-            true => Ok(output),
-            false => Err(format!("`nft` says: {}", said.lines().next().unwrap_or("nothing"))),
-        }
-    };
-    let late = |_| Err(format!("`nft` did not end within {} s", NFT_MAX.as_secs()));
-    tokio::time::timeout(NFT_MAX, run).await.unwrap_or_else(late)
 }

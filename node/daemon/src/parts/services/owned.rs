@@ -2,7 +2,8 @@
 //!
 //! Nobody else can remove or change such a table, also not by `nft flush ruleset`, with which most files for nftables begin.
 
-use super::{NFT_MAX, table};
+use super::kernel::NFT_MAX;
+use super::table;
 use std::process::Stdio;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, Command};

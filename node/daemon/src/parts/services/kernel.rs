@@ -1,0 +1,108 @@
+//! Asks `nft` what the kernel has.
+
+use super::table;
+use serde_json::Value;
+use std::process::Stdio;
+use std::time::Duration;
+use tokio::io::AsyncWriteExt;
+use tokio::process::Command;
+
+/// How long `nft` may take, with the largest address sets.
+pub(super) const NFT_MAX: Duration = Duration::from_secs(20);
+
+/// What the kernel has of our tables, and of others.
+#[derive(Default, PartialEq, Eq, Debug)]
+pub(super) struct Found {
+    pub(super) is_lasting_there: bool,
+    pub(super) is_owned_there: bool,
+    /// Packets that they have refused.
+    pub(super) refused: u64,
+    /// Other tables that refuse whatever they do not permit.
+    pub(super) firewalls: Vec<String>,
+}
+
+/// Looks for the tables in the kernel.
+pub(super) async fn find() -> Result<Found, String> {
+    Ok(read(&nft(&["-j", "list chains; list counters"], "").await?))
+}
+
+/// Reads one document for each of the two questions.
+fn read(answer: &str) -> Found {
+    let mut found = Found::default();
+    for document in serde_json::Deserializer::from_str(answer).into_iter::<Value>().flatten() {
+        for entry in document["nftables"].as_array().into_iter().flatten() {
+            let (chain, counter) = (&entry["chain"], &entry["counter"]);
+            let is_in = |it: &Value, table: &str| it["family"] == "inet" && it["table"] == table;
+            found.is_lasting_there |= is_in(chain, table::LASTING);
+            found.is_owned_there |= is_in(chain, table::OWNED);
+            if is_in(counter, table::LASTING) || is_in(counter, table::OWNED) {
+                found.refused += counter["packets"].as_u64().unwrap_or(0);
+            }
+            // firewalld refuses by its last rule.
+            let refuses = chain["policy"] == "drop" || chain["name"] == "filter_INPUT";
+            if let (true, Some(family), Some(table)) =
+                (chain["hook"] == "input" && refuses, chain["family"].as_str(), chain["table"].as_str())
+            {
+                found.firewalls.push(format!("{family} {table}"));
+            }
+        }
+    }
+    found.firewalls.dedup();
+    found
+}
+
+/// What one of our tables holds, without its name, flags and counts; `None`: it is not there.
+pub(super) async fn contents(table: &str) -> Option<Vec<String>> {
+    let listed = nft(&["--stateless", "list", "table", "inet", table], "").await.ok()?;
+    let lines = listed.lines().skip(1).map(str::trim);
+    Some(lines.filter(|line| !line.is_empty() && *line != "flags owner").map(str::to_owned).collect())
+}
+
+/// Runs `nft` with that input, and returns what it prints.
+pub(super) async fn nft(arguments: &[&str], input: &str) -> Result<String, String> {
+    let run = async {
+        let mut child = Command::new("nft")
+            .args(arguments)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .kill_on_drop(true)
+            .spawn()
+            .map_err(|error| format!("cannot run `nft`: {error}; install the package nftables"))?;
+        if let Some(mut stdin) = child.stdin.take() {
+            // One that does not read to the end says why.
+            let _ = stdin.write_all(input.as_bytes()).await;
+        }
+        let output = child.wait_with_output().await.map_err(|error| format!("`nft` failed: {error}"))?;
+        let said = String::from_utf8_lossy(&output.stderr);
+        match output.status.success() {
+            true => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
+            false => Err(format!("`nft` says: {}", said.lines().next().unwrap_or("nothing"))),
+        }
+    };
+    let late = |_| Err(format!("`nft` did not end within {} s", NFT_MAX.as_secs()));
+    tokio::time::timeout(NFT_MAX, run).await.unwrap_or_else(late)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Red when another firewall goes unnamed, or Debian's empty table is taken for one.
+    #[test]
+    fn other_firewalls_are_told_from_tables_that_refuse_nothing() {
+        let chain = |family: &str, table: &str, name: &str, hook: &str, policy: &str| serde_json::json!({"chain": {"family": family, "table": table, "name": name, "hook": hook, "policy": policy}});
+        let chains = serde_json::json!({"nftables": [
+            chain("inet", "filter", "input", "input", "accept"),
+            chain("ip", "docker", "FORWARD", "forward", "drop"),
+            chain("ip", "filter", "INPUT", "input", "drop"),
+            chain("inet", "firewalld", "filter_INPUT", "input", "accept"),
+            chain("inet", "tidegate", "input", "input", "accept"),
+        ]});
+        let counters =
+            r#"{"nftables": [{"counter": {"family": "inet", "table": "tidegate", "packets": 7}}]}"#;
+        let firewalls = vec!["ip filter".to_owned(), "inet firewalld".to_owned()];
+        let wanted = Found { is_lasting_there: true, is_owned_there: false, refused: 7, firewalls };
+        assert_eq!(read(&format!("{chains}\n{counters}")), wanted);
+    }
+}
