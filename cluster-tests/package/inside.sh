@@ -5,23 +5,8 @@ set -euo pipefail
 package=$1
 unit=tidegate.service
 
-ok() { echo "     ok $*"; }
-fail() {
-  echo "FAILED: $*" >&2
-  systemctl status --no-pager --full "$unit" >&2 || true
-  journalctl --no-pager -u "$unit" -n 40 >&2 || true
-  exit 1
-}
-# Until a command succeeds, 20 s at most.
-await() { # WHAT COMMAND...
-  local what=$1
-  shift
-  for _ in {1..200}; do
-    if "$@" >/tmp/said 2>&1; then return; fi
-    sleep 0.1
-  done
-  fail "$what: $(tail -n 5 /tmp/said)"
-}
+. "$(dirname "$0")/common.sh"
+
 # What a package could leave behind.
 files() { find /etc /usr /var /opt /srv /root -path /var/log -prune -o -path /var/lib/dpkg -prune -o -path /var/cache -prune -o -print | sort; }
 has_program() { ip link show dev "$1" | grep -q xdp; }
@@ -53,15 +38,6 @@ said=$(systemd-analyze verify "/lib/systemd/system/$unit" 2>&1) || fail "systemd
 exposure=$(systemd-analyze security --no-pager --threshold=30 "$unit" | tail -1) || fail "$exposure"
 ok "the unit is valid; ${exposure#*→ }"
 
-side() { # NETWORK INTERFACE HOST
-  ip netns add "$3"
-  ip link add "$2" type veth peer name eth0 netns "$3"
-  ip address add "$1.1/24" dev "$2"
-  ip link set dev "$2" up
-  ip -n "$3" address add "$1.10/24" dev eth0
-  ip -n "$3" link set dev eth0 up
-  ip -n "$3" route add default via "$1.1"
-}
 side 10.1.0 inside0 client
 side 10.2.0 outside0 server
 cat >/etc/tidegate/node.toml <<'END'

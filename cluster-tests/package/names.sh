@@ -1,0 +1,136 @@
+#!/usr/bin/env bash
+# The client of a tunnel beside each resolver that Debian has. It runs after beside.sh. This machine is the laptop, the host `client`
+# the DNS server of its home, and two new namespaces are the gateway and the company's DNS server.
+set -euo pipefail
+unit=systemd-resolved.service
+. "$(dirname "$0")/common.sh"
+
+mkdir /tmp/names
+cd /tmp/names
+side 10.3.0 uplink gateway
+ip netns add company
+ip -n gateway link add eth1 type veth peer name eth0 netns company
+ip -n gateway address add 10.4.0.10/24 dev eth1
+ip -n company address add 10.4.0.53/24 dev eth0
+ip -n gateway link set dev eth1 up
+ip -n company link set dev eth0 up
+ip -n company route add default via 10.4.0.254
+for host in client company; do
+  ip netns exec "$host" dnsmasq --no-resolv --no-hosts --address=/#/192.0.2.1 --user=root --pid-file="$PWD/$host.pid" \
+    --log-queries --log-facility="$PWD/$host.log"
+done
+
+openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=vpn -addext subjectAltName=IP:10.3.0.254 \
+  -addext basicConstraints=critical,CA:FALSE -keyout gateway.key -out gateway.pem 2>/dev/null
+echo sesame >password
+cat >node.toml <<END
+policy = "policy.toml"
+[control]
+socket = "$PWD/control.sock"
+[gateway]
+key = "$PWD/gateway.key"
+[[port]]
+name = "outside"
+zone = "outside"
+interface = "eth0"
+[[port]]
+name = "inside"
+zone = "inside"
+interface = "eth1"
+END
+cat >policy.toml <<END
+zone = [{ name = "outside" }, { name = "inside" }, { name = "tunnel" }]
+rule = [{ name = "in", from = "tunnel", to = "inside", source = "any", destination = "any", application = "any", action = "permit" }]
+group = [{ id = 1, addresses = { outside = "10.3.0.254", inside = "10.4.0.254" } }]
+auth_group = [{ name = "staff", pool = "10.99.0.0/24", targets = "10.4.0.0/24", dns = "10.4.0.53", search = "corp.example" }]
+user = [{ name = "ann", group = "staff", password = "$(tidegate gateway hash-password <password)" }]
+[gateway]
+group = 1
+inside = "inside"
+certificate = """
+$(cat gateway.pem)
+"""
+END
+ip netns exec gateway tidegate run --config node.toml 2>gateway.log &
+await "the gateway does not serve" tidegate --control control.sock gateway show
+
+client=(tidegate tunnel connect https://10.3.0.254 --ca gateway.pem --user ann --password-file password)
+connect() {
+  "${client[@]}" --app work --interface work0 --dns >said 2>&1 &
+  tunnel=$!
+  disown
+  await "no tunnel" grep "connected to" said
+}
+# Who was asked for a name.
+asked() {
+  getent hosts "$1." >/dev/null || fail "$1 is not found: $(cat said /etc/resolv.conf)"
+  grep -lF "$1" client.log company.log | xargs
+}
+expect() { # NAME SERVER
+  [ "$(asked "$1")" = "$2.log" ] || fail "$1 was asked of $(asked "$1")"
+}
+is_gone() { ! grep -rs 10.4.0.53 /etc/resolv.conf /run/systemd/resolve/resolv.conf /run/dnsmasq.servers; }
+kill_tunnel() {
+  kill -9 "$tunnel"
+  await "the tunnel's server stays" is_gone
+}
+
+systemctl start systemd-resolved
+ln -sf /run/systemd/resolve/stub-resolv.conf /etc/resolv.conf
+resolvectl dns inside0 10.1.0.10
+connect
+expect one.corp.example company
+expect one.private.example client
+kill_tunnel
+ok "systemd-resolved: the company hears of its own names only, and nothing stays after kill -9"
+
+# Its folder stays behind.
+systemctl stop systemd-resolved
+dpkg --purge systemd-resolved >/dev/null 2>&1
+rm -f /etc/resolv.conf /run/systemd/resolve/resolv.conf
+echo "nameserver 10.1.0.10" >/etc/resolv.conf
+connect
+grep -q 'nameserver 10.4.0.53' said && is_gone || fail "a plain file: $(cat said)"
+kill_tunnel
+ok "a plain resolv.conf stays as it is, and the client says what to write"
+
+for program in resolvconf openresolv; do
+  DEBIAN_FRONTEND=noninteractive dpkg --install /root/"$program"_*.deb >/dev/null 2>&1 || fail "cannot install $program"
+  echo "nameserver 10.1.0.10" | resolvconf -a eth0
+  connect
+  expect "$program.corp.example" company
+  grep -q "cannot choose by domain" said || fail "$program: $(cat said)"
+  kill_tunnel
+  expect "$program.private.example" client
+  ok "$program: the tunnel's server comes first, the client says that it hears all names, and nothing stays after kill -9"
+  [ "$program" = openresolv ] || { dpkg --purge resolvconf >/dev/null 2>&1 && rm -rf /run/resolvconf /etc/resolv.conf; }
+done
+
+# As when systemd kills all processes of a unit.
+connect
+shell=$(cat /proc/"$tunnel"/task/*/children)
+kill -STOP "$tunnel"
+kill -9 $shell "$tunnel"
+if is_gone >/dev/null; then fail "there is nothing to clean up"; fi
+"${client[@]}" --app next >said 2>&1 &
+await "the next start does not clean up" is_gone
+kill $!
+ok "what a client and its shell leave behind goes with the next start"
+
+printf 'name_servers=127.0.0.1\ndnsmasq_conf=/run/dnsmasq.servers\ndnsmasq_resolv=/run/dnsmasq.resolv\ndnsmasq_restart=true\n' >/etc/resolvconf.conf
+resolvconf -u
+connect
+dnsmasq --user=root --listen-address=127.0.0.1 --bind-interfaces --conf-file=/run/dnsmasq.servers --resolv-file=/run/dnsmasq.resolv
+expect two.corp.example company
+expect two.private.example client
+kill_tunnel
+ok "openresolv with dnsmasq: the company hears of its own names only"
+
+many=()
+for app in {1..20}; do
+  "${client[@]}" --app "app$app" >"said$app" 2>&1 &
+  many+=($!)
+done
+for app in {1..20}; do await "one of many has no tunnel" sh -c "cat said$app; grep -q 'connected to' said$app"; done
+kill "${many[@]}" || fail "one of many has ended"
+ok "20 tunnels start at the same moment"
