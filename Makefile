@@ -9,14 +9,14 @@ SUDO := $(shell [ "$$(id -u)" = 0 ] || echo sudo)
 RUN_TESTS := CARGO_TARGET_$(shell uname -m | tr a-z A-Z)_UNKNOWN_LINUX_GNU_RUNNER=cluster-tests/run-test.sh
 
 BUILD_PACKAGES := clang llvm libbpf-dev libelf-dev zlib1g-dev pkg-config gcc g++ make protobuf-compiler
-LAB_PACKAGES := iproute2 iputils-ping nftables ethtool iperf3 tcpdump curl procps mount e2fsprogs python3 python3-venv
+LAB_PACKAGES := iproute2 iputils-ping nftables ethtool iperf3 tcpdump curl openssl procps mount e2fsprogs python3 python3-venv
 BENCH_PACKAGES := etcd-server conntrack conntrackd keepalived openvpn
 PACKAGES := $(BUILD_PACKAGES) $(LAB_PACKAGES)
 
 # Always all members of the workspace, and what is wanted of them: another selection has other features of the
 # dependencies, and compiles them again.
 BUILD := $(CARGO) build --locked --workspace
-TEST := $(RUN_TESTS) $(LINTS) $(CARGO) test --locked --workspace
+TEST := $(RUN_TESTS) $(LINTS) $(CARGO) tests --locked
 UNIT_TESTS := --lib --bins --test cli --test mirror --test net --test program --test express --test kinds --test veth --test virtual_addresses \
   --test tunnel --test strangers --test aioquic
 LAB_TESTS := --test lab --test alone --test corrupted_fields
@@ -143,7 +143,7 @@ soak: test-all ## then the long versions of some: every damaged bit, a thousand 
 vm-test: PACKAGES += debootstrap qemu-system-x86 e2fsprogs kmod cpio xz-utils
 vm-test: build ## VLANs, bonds, many neighbours and the express lane on Debian's own kernels, in an emulated machine: 20 minutes
 	$(SUDO) cluster-tests/vm/test.sh
-	$(subst run-test.sh,"vm/program.sh stock",$(RUN_TESTS)) $(CARGO) test --locked --workspace --test lab -- express_lane:: --skip takes_no_frames
+	$(subst run-test.sh,"vm/program.sh stock",$(RUN_TESTS)) $(CARGO) tests --locked --test lab -- express_lane:: --skip takes_no_frames
 
 # Peers of benches come on top of what every build needs.
 bench: PACKAGES += $(BENCH_PACKAGES)

@@ -1,7 +1,7 @@
 //! Plants one fault after the other into the product, and fails unless the simulations find each within 200 seeds: a
 //! simulation that cannot find these finds nothing.
 //!
-//! `cargo test --workspace --test planted` looks for all; behind `--`, `members|sessions|groups FIRST SEEDS FAULT` looks for
+//! `cargo tests --test planted` looks for all; behind `--`, `members|sessions|groups FIRST SEEDS FAULT` looks for
 //! one in other seeds, ends with 0 if one of these finds something, and says which and what; `story SEED [FAULT]` tells
 //! what happened to the sessions of one.
 #![forbid(unsafe_code)]

@@ -68,7 +68,7 @@ pub fn find_binary(name: &'static str, env: &str) -> Result<PathBuf, LabError> {
     } else {
         let workspace = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("..");
         let beside = std::env::current_exe().ok().and_then(|exe| exe.parent().map(PathBuf::from));
-        // A test runs from target/debug/deps; the binaries that `make build` made are the ones to judge.
+        // A test runs from a folder `deps`; the binaries that `make build` made are the ones to judge.
         let is_test = beside.as_ref().is_some_and(|dir| dir.ends_with("deps"));
         if let (Some(dir), false) = (&beside, is_test) {
             candidates.push(dir.join(name));
