@@ -1,6 +1,6 @@
 //! First packets that wait until peers hold their session (`setup_ack = "one"` or `"all"`).
 //!
-//! The session is set up and told at once; its packet is copied and waits until the number of that news is
+//! The session is set up and replicated at once; its packet is copied and waits until the number of that news is
 //! acknowledged, by one connected peer or by all. What comes of the flow meanwhile queues behind it. When the
 //! time is over instead, the policy chooses: the packets go on, or they are dropped and the session ends
 //! everywhere, so that none is left half made. With no peer connected nothing waits, and a flow whose
@@ -202,7 +202,7 @@ impl Forwarder {
     }
 
     /// Whether a session whose peers did not acknowledge it in time is to end: policy says so, it is the very
-    /// one, and no other node has told of packets of it.
+    /// one, and no other node has reported packets of it.
     fn is_to_be_dropped(&self, book: &Book, slot: SlotId, id: SessionId) -> bool {
         let drops = |p: &std::sync::Arc<tidegate_rules::Policy>| {
             p.replication().setup_ack_on_timeout == OnTimeout::Drop

@@ -1,7 +1,7 @@
 //! Who ends what when no packet comes (`docs/internals/replication.md#who-decides`).
 //!
-//! The owner alone ages: exactly on time what only it has seen, after a question to the others what they
-//! have told it about. A replica waits the staleness bound longer, then lets go without a tombstone.
+//! The owner alone ages: exactly on time what only it has seen, and after a question to the others what
+//! they have reported packets of. A replica waits the staleness bound longer, then lets go without a tombstone.
 
 use super::collide::is_over_for_good;
 use super::side::side_flag;

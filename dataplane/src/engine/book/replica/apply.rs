@@ -50,7 +50,7 @@ pub(super) struct ReceivedCopy<'a> {
 struct Grown {
     /// Something is new here.
     any: bool,
-    /// Both together prove what neither told: others must hear of it.
+    /// Both together prove what neither knew alone: others must hear of it.
     beyond: bool,
 }
 
@@ -346,7 +346,7 @@ impl Book {
         let is_by_owner = self.view.as_ref().is_none_or(|view| view.owner(id) == received.sender);
         let Some(r) = &mut self.replication else { return };
         r.sides.clear(slot);
-        // Its owner may have ended it before it told this node anything. The sweep tells it of this copy.
+        // Its owner may have ended it before it sent this node anything. The sweep sends it this copy.
         let sent_ms = if is_by_owner { last_seen_ms } else { last_seen_ms.wrapping_sub(OVERDUE_MS) };
         r.sides.set_sent_ms(slot, sent_ms);
         let side = r.sides.line_mut(slot);

@@ -45,7 +45,7 @@ impl Book {
         let follows = copy.birth.supersedes == Some(found);
         let followed = self.supersedes(slot) == Some(new);
         if followed && self.is_over(new, copy) {
-            // The one that the session here took the place of, told by a node that does not know yet.
+            // The one that the session here took the place of, sent by a node that does not know yet.
             self.log_slot(slot);
             return self.answer_end(new).unwrap_or(Applied::Unchanged);
         }
@@ -143,7 +143,7 @@ impl Book {
         }
     }
 
-    /// The told session wins: what this node has seen goes into it, and others hear of that.
+    /// The received session wins: what this node has seen goes into it, and others hear of that.
     fn replace(&mut self, slot: SlotId, received: &ReceivedCopy<'_>, why: LostTupleWhy) -> Applied {
         let (copy, now) = (received.copy, self.clock);
         let other_connection = why != LostTupleWhy::SameConnection;

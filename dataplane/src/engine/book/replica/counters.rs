@@ -29,7 +29,7 @@ pub struct ReplicationCounters {
     pub refused_not_synced: u64,
     /// Refused: ends by age from a node that does not own the session.
     pub refused_not_owner: u64,
-    /// Refused: sessions of another shard, or told while replication is off.
+    /// Refused: sessions of another shard, or received while replication is off.
     pub refused_misled: u64,
     /// Two births of one tuple met.
     pub collisions: u64,

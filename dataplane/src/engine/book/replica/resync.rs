@@ -46,7 +46,7 @@ impl Book {
     }
 
     /// The same, and with them the sessions of others of which something that this node observed was logged under
-    /// `since` or later: for a peer that may not have heard of that, as its owner may not have when it told it.
+    /// `since` or later: for a peer that may not have heard of that, as its owner may not have when it sent the session.
     pub fn scan_to_send(
         &self,
         cursor: u32,
@@ -65,7 +65,7 @@ impl Book {
         next
     }
 
-    /// Calls `each` for the ends that this node told under `since` or later, among the next `scan_max` tombstones from
+    /// Calls `each` for the ends that this node logged under `since` or later, among the next `scan_max` tombstones from
     /// `cursor`: the log may have forgotten them before the peer had them, and it may be that nobody else sends it,
     /// for a session that has ended has another owner when the view changes. Returns the cursor to go on with.
     pub fn scan_ends(
@@ -132,10 +132,10 @@ impl Book {
     }
 
     /// Mark and sweep after a resync of `peer`: among the next `scan_max` slots from `cursor`, a session that it owns
-    /// and has told of in this boot (mark `boot_mark` or later), but not since `since_mark`, is gone there and
+    /// and has sent in this boot (mark `boot_mark` or later), but not since `since_mark`, is gone there and
     /// ends here too, without a tombstone; one that it owns and never sent is sent to it. Never what was
-    /// told from here since the resync began; and what this node itself saw lately is asked for by telling
-    /// it, not ended. Returns the cursor to go on with, or `None` at the end of the table.
+    /// sent from here since the resync began; and what this node itself saw lately is sent to the peer, which
+    /// answers, and not ended. Returns the cursor to go on with, or `None` at the end of the table.
     #[expect(clippy::too_many_arguments)]
     pub fn sweep_unmarked(
         &mut self,

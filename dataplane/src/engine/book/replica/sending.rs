@@ -260,7 +260,7 @@ impl Book {
         self.bury_and_log(&note);
     }
 
-    /// How a session ends, as told.
+    /// How a session ends, as peers hear it.
     pub(super) fn end_note(&self, slot: SlotId, reason: EndReason) -> EndNote {
         EndNote {
             id: self.sessions.cold(slot).id(),

@@ -43,11 +43,11 @@ pub(super) struct SideLine {
     superseded_origin: u16,
     /// Peers that sent it: their lines of this slot are valid.
     pub senders: u16,
-    /// Who told of the packet at `heard_ms`.
+    /// Who reported the packet at `heard_ms`.
     pub heard_from: u8,
     /// Bits of [`side_flag`].
     pub flags: u8,
-    /// When this node last told at once that it sees a wing again, in units of [`SIGHT_UNIT_MS`].
+    /// When this node last reported at once that it sees a wing again, in units of [`SIGHT_UNIT_MS`].
     sight_sent: u16,
 }
 

@@ -163,7 +163,7 @@ impl Book {
         }
     }
 
-    /// Ends that have rested are for all, and connections that are over give up theirs.
+    /// Ends whose quarantine is over are for all, and connections that are over give up theirs.
     #[inline]
     pub(in crate::engine) fn release_quarantined_ends(&mut self) {
         while let Some((until, ends)) = self.translation.quarantine.until.front()
