@@ -191,7 +191,8 @@ fn read(document: &DeTable<'_>, text: &str, r: &mut Reporter<'_>) -> PolicyFile 
     let zone_list = zone_tables.into_iter().map(with_services).collect();
     let rules = read_rules::rules(&root, &mut objects, r);
     let (gateway, target_sets) = read_gateway::gateway(&root, &mut objects, (&groups, &address_sets), r);
-    let (nat_pools, source_nat) = read_nat::nat(&root, &mut objects, &groups, gateway.as_ref(), r);
+    let (nat_pools, source_nat, source_places) =
+        read_nat::nat(&root, &mut objects, &groups, gateway.as_ref(), r);
     let (static_nat, prefix_nat) =
         read_destination_nat::static_nat(&root, &objects, (&nat_pools, &groups), r);
     let destination_nat =
@@ -224,5 +225,8 @@ fn read(document: &DeTable<'_>, text: &str, r: &mut Reporter<'_>) -> PolicyFile 
     read_replication::check(&root, &file, r);
     read_aging::check(&root, &file, r);
     read_services::check(&file, r);
+    if !r.has_errors() {
+        read_nat::check_sources(&file, &source_places, r);
+    }
     file
 }

@@ -12,8 +12,8 @@ use ipnet::{IpNet, Ipv4Net};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use tidegate_rules::{
-    AddressRef, GatewaySettings, Group, NAT_ADDRESSES_MAX, NAT_TABLES_MAX, NatAddress, NatPool, SourceNat,
-    ZoneRef,
+    AddressRef, GatewaySettings, Group, NAT_ADDRESSES_MAX, NAT_TABLES_MAX, NatAddress, NatPool, PolicyFile,
+    SourceNat, ZoneRef,
 };
 
 const POOL: TableKeys = TableKeys::new(&["name", "description", "addresses", "full_cone"]);
@@ -28,20 +28,20 @@ pub(super) const KEEP: &str = "keep";
 const GROUP: &str = "group";
 pub(super) const INTERFACE: &str = "interface";
 
-/// Pools, and the tables that use them.
+/// Pools, the tables that use them, and the place of each table.
 pub(super) fn nat(
     root: &Section<'_>,
     objects: &mut PolicyObjects<'_>,
     groups: &[Group],
     gateway: Option<&GatewaySettings>,
     r: &mut Reporter<'_>,
-) -> (Vec<NatPool>, Vec<SourceNat>) {
+) -> (Vec<NatPool>, Vec<SourceNat>, Vec<usize>) {
     ["nat_pool", "source_nat"].into_iter().for_each(|key| root.came_with(3, key, r));
     let mut names = IndexByName::new();
     let pools = pools(root, &mut names, gateway, r);
     let sections = named(root, ("source_nat", SOURCE_NAT, NAT_TABLES_MAX), &mut IndexByName::new(), r);
     let mut used = BTreeSet::new();
-    let mut sources = Vec::new();
+    let (mut sources, mut places) = (Vec::new(), Vec::new());
     for (section, name) in sections {
         section.description(r);
         let [from, to] = ["from", "to"].map(|key| zone(&section, key, objects, r));
@@ -55,6 +55,7 @@ pub(super) fn nat(
             continue;
         };
         sources.push(SourceNat { name, from, to, source, destination, address });
+        places.push(section.at);
     }
     for ((place, pool), _) in pools.iter().zip(0_u16..).filter(|(_, index)| !used.contains(index)) {
         r.warn(*place, format!("no [[source_nat]] uses the pool `{}`", pool.name), None);
@@ -62,7 +63,31 @@ pub(super) fn nat(
     for (place, pool) in &pools {
         check_answered((*place, &format!("the pool `{}`", pool.name)), &pool.addresses, groups, r);
     }
-    (pools.into_iter().map(|(_, pool)| pool).collect(), sources)
+    (pools.into_iter().map(|(_, pool)| pool).collect(), sources, places)
+}
+
+/// Warns of tables that cannot do what they say. The file has no errors.
+pub(super) fn check_sources(file: &PolicyFile, places: &[usize], r: &mut Reporter<'_>) {
+    let is_v6 = |address: &AddressRef| {
+        file.prefixes(address).is_some_and(|all| all.iter().all(|prefix| matches!(prefix, IpNet::V6(_))))
+    };
+    let pools = file.nat_pools.iter().flat_map(|pool| pool.addresses.iter().copied());
+    let taken = DisjointNets::of(pools.chain(file.static_nat.iter().map(|nat| nat.outside)));
+    let mut held = file.groups.iter().flat_map(|group| &group.addresses);
+    let has_free = file.shares_interfaces()
+        || held.any(|(_, address)| matches!(address, IpAddr::V4(v4) if !taken.hold((*v4).into())));
+    for (nat, place) in file.source_nat.iter().zip(places) {
+        if [&nat.source, &nat.destination].iter().any(|side| side.iter().all(is_v6)) {
+            let message = format!("source_nat `{}` never matches: it names IPv6 only", nat.name);
+            r.warn(*place, message, "hosts of IPv6 get another prefix by [[static_nat]]".to_string());
+        } else if nat.address == NatAddress::Group && !has_free {
+            let message = format!(
+                "the flows of source_nat `{}` are dropped: pools and [[static_nat]] have all IPv4 addresses of groups",
+                nat.name
+            );
+            r.warn(*place, message, "add an address to a group, or write the name of a pool".to_string());
+        }
+    }
 }
 
 fn pools(
