@@ -36,10 +36,18 @@ pub struct ImportFinding {
     pub rules: Vec<String>,
 }
 
-/// Lines of a summary for each kind of thing: the whole is a screen at most.
+/// Findings of each kind in a summary, beside those of lost rules: these are all named.
 const SHOWN_MAX: usize = 5;
-/// Rules named for one finding in a summary.
+/// Rules named for one finding in a summary, unless they are lost.
 const RULES_SHOWN_MAX: usize = 3;
+
+impl ImportFinding {
+    /// Whether it names rules whose work is not done here.
+    fn loses_rules(&self) -> bool {
+        matches!(self.effect, Effect::LeftOut | Effect::DeniesInstead | Effect::Missing)
+            && !self.rules.is_empty()
+    }
+}
 
 /// Collects what an import has to say.
 #[derive(Debug, Default)]
@@ -124,7 +132,7 @@ impl Imported {
         self.findings.is_empty()
     }
 
-    /// What to tell a person: a screen at most, or everything.
+    /// What to tell a person: every rule that is lost and the first of the other differences, or everything.
     pub fn summary(&self, everything: bool) -> ImportSummary<'_> {
         ImportSummary { imported: self, everything }
     }
@@ -161,7 +169,12 @@ impl ImportSummary<'_> {
             writeln!(f, "{title}")?;
         }
         let mut reason = None;
-        for finding in findings.iter().take(most(SHOWN_MAX)) {
+        let mut others = 0;
+        for finding in findings {
+            others += usize::from(!finding.loses_rules());
+            if !finding.loses_rules() && others > most(SHOWN_MAX) {
+                continue;
+            }
             if reason.replace(&finding.reason) != Some(&finding.reason) {
                 writeln!(f, "  line {}: {}", finding.line, finding.reason)?;
             }
@@ -170,16 +183,18 @@ impl ImportSummary<'_> {
                 Effect::DeniesInstead => "denies instead",
                 Effect::PermitsLess => "permits less",
                 Effect::LeftOut => "left out",
-                Effect::Missing => continue,
+                Effect::Missing if finding.rules.is_empty() => continue,
+                Effect::Missing => "in",
             };
-            let shown = finding.rules.len().min(most(RULES_SHOWN_MAX));
+            let all = finding.rules.len();
+            let shown = if finding.loses_rules() { all } else { all.min(most(RULES_SHOWN_MAX)) };
             write!(f, "    {what}: {}", finding.rules[..shown].join(", "))?;
-            match finding.rules.len() - shown {
+            match all - shown {
                 0 => writeln!(f)?,
                 more => writeln!(f, " and {more} more")?,
             }
         }
-        match findings.len().saturating_sub(most(SHOWN_MAX)) {
+        match others.saturating_sub(most(SHOWN_MAX)) {
             0 => Ok(()),
             more => writeln!(f, "  and {more} more (--verbose lists them)"),
         }
