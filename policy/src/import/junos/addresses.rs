@@ -2,7 +2,7 @@
 
 use super::super::ImportRefusal;
 use super::super::draft::{Draft, DraftAddressSet, NameBook};
-use super::prefixes::{others, parse, range, wildcard};
+use super::prefixes::{Wildcard, others, parse, range};
 use super::tree::{Id, WordTree};
 use super::{Reading, RuleSide, UnknownPart};
 use crate::read_objects::PREFIXES_MAX;
@@ -15,6 +15,9 @@ use std::rc::Rc;
 const DEPTH_MAX: u32 = 32;
 /// Doubts that a set passes on of its members.
 const DOUBTS_MAX: usize = 4;
+/// Most prefixes that one wildcard address is written out as, and that all together are.
+const WILDCARD_PREFIXES_MAX: usize = 4096;
+const ALL_WILDCARD_PREFIXES_MAX: usize = 64 * WILDCARD_PREFIXES_MAX;
 
 /// What an address or a set stands for.
 #[derive(Debug, Default)]
@@ -40,12 +43,13 @@ pub(super) struct Books<'a, 't> {
     attached: BTreeMap<&'a str, Vec<Id>>,
     global: Vec<Id>,
     /// Whether the source forwards IPv4 only.
-    ipv4_only: bool,
+    pub(super) ipv4_only: bool,
     objects: BTreeMap<Id, Rc<Object>>,
     /// Address sets written so far: of one object, or of all but some.
     written: BTreeMap<(Vec<Id>, Reading, bool), Option<String>>,
     names: NameBook,
     prefixes_left: usize,
+    wildcard_prefixes_left: usize,
 }
 
 impl<'a, 't> Books<'a, 't> {
@@ -69,6 +73,7 @@ impl<'a, 't> Books<'a, 't> {
             written: BTreeMap::new(),
             names: NameBook::default(),
             prefixes_left: PREFIXES_MAX,
+            wildcard_prefixes_left: ALL_WILDCARD_PREFIXES_MAX,
         }
     }
 
@@ -130,6 +135,29 @@ impl<'a, 't> Books<'a, 't> {
             Reading::Surely if self.ipv4_only => RuleSide::Names(vec!["0.0.0.0/0".to_owned()]),
             _ => RuleSide::Any,
         }
+    }
+
+    /// Just what a name of the global book stands for; else why that is not known.
+    pub(super) fn prefixes(&mut self, name: &str) -> Result<Vec<IpNet>, String> {
+        let families: &[&str] = match name {
+            "any" => &["0.0.0.0/0", "::/0"],
+            "any-ipv4" => &["0.0.0.0/0"],
+            "any-ipv6" => &["::/0"],
+            _ => {
+                let id = self
+                    .find(&self.global, name)
+                    .ok_or(format!("address {name} is not in the global book"))?;
+                let object = self.object(id, DEPTH_MAX);
+                return match object.doubts.first() {
+                    Some(doubt) => Err(doubt.reason.clone()),
+                    None if object.surely.is_empty() => {
+                        Err(format!("address {name} holds nothing that is forwarded"))
+                    }
+                    None => Ok(object.surely.clone()),
+                };
+            }
+        };
+        Ok(families.iter().filter_map(|text| parse(text)).collect())
     }
 
     fn find(&self, books: &[Id], name: &str) -> Option<Id> {
@@ -252,31 +280,52 @@ impl<'a, 't> Books<'a, 't> {
     }
 
     /// `address NAME ...`; else why it has no prefixes.
-    fn address(&self, id: Id) -> Result<Object, String> {
+    fn address(&mut self, id: Id) -> Result<Object, String> {
         let tree = self.tree;
-        let Some(said) = tree.children(id).find(|said| tree.word(*said) != "description") else {
+        let Some(said) = tree.said(id, &[]).find(|said| tree.word(*said) != "description") else {
             return Err("says nothing".into());
         };
-        let value = || tree.value(said, &[]).map_or("", |value| tree.word(value));
+        let values = tree.said(said, &[]);
         let surely = match tree.word(said) {
             "dns-name" => return Err("is a host name, and rules hold prefixes only".into()),
+            "wildcard-address" | "range-address" if tree.said(said, &[]).next().is_none() => {
+                return Err("says nothing".into());
+            }
             "wildcard-address" => {
-                let around = wildcard(value()).ok_or("has a wildcard that is not understood")?;
-                let why = format!("address {} is a wildcard, and rules hold prefixes only", tree.word(id));
-                return Ok(Object {
-                    possibly: Possibly::Prefixes(vec![around]),
-                    doubts: vec![UnknownPart::new(tree.line(id), why)],
-                    ..Object::default()
-                });
+                let all: Option<Vec<_>> = values.map(|value| Wildcard::parse(tree.word(value))).collect();
+                return Ok(self.wildcards(id, &all.ok_or("has a wildcard that is not understood")?));
             }
             "range-address" => {
-                let to = tree.value(said, &[value(), "to"]).map_or("", |to| tree.word(to));
-                range(value(), to).ok_or("is no range of addresses")?
+                let each =
+                    values.map(|first| range(tree.word(first), tree.word(tree.value(first, &["to"])?)));
+                each.collect::<Option<Vec<_>>>().ok_or("is no range of addresses")?.concat()
             }
             prefix => vec![parse(prefix).ok_or("is no prefix")?],
         };
         let forwarded = |net: &IpNet| !self.ipv4_only || matches!(net, IpNet::V4(_));
         Ok(Object { surely: surely.into_iter().filter(forwarded).collect(), ..Object::default() })
+    }
+
+    /// The wildcards of an address, written out if they make few enough prefixes.
+    fn wildcards(&mut self, id: Id, all: &[Wildcard]) -> Object {
+        let count = all.iter().fold(0, |sum: usize, one| sum.saturating_add(one.count()));
+        let why = match self.wildcard_prefixes_left.checked_sub(count) {
+            _ if count > WILDCARD_PREFIXES_MAX => format!("of more than {WILDCARD_PREFIXES_MAX} prefixes"),
+            None => format!("beyond the {ALL_WILDCARD_PREFIXES_MAX} prefixes that all wildcards may make"),
+            Some(left) => {
+                self.wildcard_prefixes_left = left;
+                return Object {
+                    surely: all.iter().flat_map(|one| one.prefixes()).collect(),
+                    ..Object::default()
+                };
+            }
+        };
+        let why = format!("address {} is a wildcard {why}", self.tree.word(id));
+        Object {
+            possibly: Possibly::Prefixes(all.iter().map(|one| one.around()).collect()),
+            doubts: vec![UnknownPart::new(self.tree.line(id), why)],
+            ..Object::default()
+        }
     }
 
     /// What the members of a set stand for; they are in its own book.
@@ -304,6 +353,13 @@ impl<'a, 't> Books<'a, 't> {
                 Possibly::Prefixes(prefixes) => more.extend(prefixes),
                 Possibly::Any => all.possibly = Possibly::Any,
             }
+        }
+        let is_known = |id: &Id| ["address", "address-set", "description"].contains(&tree.word(*id));
+        if let Some(other) = tree.said(set, &[]).find(|id| !is_known(id)) {
+            let why =
+                format!("address set {} has `{}`, which is not known", tree.word(set), tree.word(other));
+            all.doubts.push(UnknownPart::new(tree.line(other), why));
+            all.possibly = Possibly::Any;
         }
         if !more.is_empty() && matches!(all.possibly, Possibly::NoMore) {
             all.possibly = Possibly::Prefixes(more);

@@ -13,6 +13,8 @@ use tidegate_rules::predefined::FTP_CONTROL_PORT;
 
 /// Sets within sets are followed so deep.
 const DEPTH_MAX: u32 = 32;
+/// Most terms of an application here.
+const TERMS_MAX: usize = 1024;
 const TCP: u32 = proto::TCP as u32;
 /// Protocols that one of our predefined applications matches as a whole.
 const WHOLE: [(u32, &str); 5] =
@@ -23,6 +25,8 @@ const WHOLE: [(u32, &str); 5] =
 struct App {
     /// Applications of the policy file that match what it surely matches.
     surely: Vec<String>,
+    /// Their terms.
+    terms: BTreeSet<DraftTerm>,
     /// What it may match beside that.
     possibly: BTreeSet<Wider>,
     doubts: Vec<UnknownPart>,
@@ -97,6 +101,23 @@ impl<'a, 't> JunosApplications<'a, 't> {
         RuleSide::of(names)
     }
 
+    /// Just what these applications match; else why that is not known.
+    pub(super) fn terms(&mut self, names: &[&str]) -> Result<Vec<DraftTerm>, String> {
+        let mut terms = Vec::new();
+        for name in names {
+            let app = self.find(name, DEPTH_MAX, &mut Draft::default());
+            let app = app.filter(|app| app.doubts.is_empty() && !app.terms.is_empty());
+            terms.extend(app.ok_or(format!("application {name} is not wholly known"))?.terms.iter().cloned());
+        }
+        Ok(terms)
+    }
+
+    /// What a rule writes to match at least these terms; without any, everything.
+    pub(super) fn matching(&mut self, name: &str, terms: Vec<DraftTerm>, draft: &mut Draft) -> String {
+        let fits = (1..=TERMS_MAX).contains(&terms.len());
+        self.write(if fits { Wider::Terms(name.to_owned(), terms) } else { Wider::Any }, draft)
+    }
+
     fn write(&mut self, wider: Wider, draft: &mut Draft) -> String {
         if let Some(written) = self.written.get(&wider) {
             return written.clone();
@@ -162,6 +183,7 @@ impl<'a, 't> JunosApplications<'a, 't> {
             match self.find(name, depth, draft) {
                 Some(app) => {
                     all.surely.extend(app.surely.iter().cloned());
+                    all.terms.extend(app.terms.iter().cloned());
                     all.possibly.extend(app.possibly.iter().cloned());
                     all.doubts.extend(app.doubts.iter().cloned());
                 }
@@ -173,6 +195,13 @@ impl<'a, 't> JunosApplications<'a, 't> {
                 }
             }
         }
+        let is_known = |id: &Id| ["application", "application-set", "description"].contains(&tree.word(*id));
+        if let Some(other) = tree.said(set, &[]).find(|id| !is_known(id)) {
+            let why =
+                format!("application set {} has `{}`, which is not known", tree.word(set), tree.word(other));
+            all.doubts.push(UnknownPart::new(tree.line(other), why));
+            all.possibly.insert(Wider::Any);
+        }
         all.surely.sort_unstable();
         all.surely.dedup();
         all
@@ -182,12 +211,6 @@ impl<'a, 't> JunosApplications<'a, 't> {
     fn vendors(&mut self, name: &str, timeout: Option<DraftSeconds>, draft: &mut Draft) -> Option<App> {
         let (_, said) = PREDEFINED.iter().find(|(theirs, _)| *theirs == name)?;
         let is_ftp = self.ftp_off && name == "junos-ftp";
-        if let Some(ours) = predefined::of_junos(name)
-            && timeout.is_none()
-            && !is_ftp
-        {
-            return Some(App { surely: vec![ours.to_owned()], ..App::default() });
-        }
         let term = |text: &str| {
             let (protocol, ports) = text.split_once('/').unwrap_or((text, ""));
             let term = DraftTerm { protocol: protocol.parse().unwrap_or(0), ..DraftTerm::default() };
@@ -198,9 +221,24 @@ impl<'a, 't> JunosApplications<'a, 't> {
         };
         let (maybe, sure): (Vec<_>, Vec<_>) = said.split_whitespace().partition(|text| text.starts_with('?'));
         let sure = sure.into_iter().map(term).collect::<Vec<_>>();
+        let mut app = App { terms: sure.iter().cloned().collect(), ..App::default() };
+        if let Some(ours) = predefined::of_junos(name)
+            && timeout.is_none()
+            && !is_ftp
+        {
+            return Some(App { surely: vec![ours.to_owned()], ..app });
+        }
+        let (icmp, maybe): (Vec<_>, Vec<_>) =
+            maybe.into_iter().map(|text| term(&text[1..])).partition(|term| terms::is_icmp(term.protocol));
         let (releases, rpc): (Vec<_>, Vec<_>) =
-            maybe.into_iter().map(|text| term(&text[1..])).partition(|term| term.destination_port.is_some());
-        let mut app = App::default();
+            maybe.into_iter().partition(|term| term.destination_port.is_some());
+        if !icmp.is_empty() {
+            let why = format!(
+                "application {name} may be all of ICMP: a deny holds that, a permit echo requests only"
+            );
+            app.doubts.push(UnknownPart { is_minor: true, ..UnknownPart::new(0, why) });
+            app.possibly.insert(Wider::Terms(format!("{name}-all"), icmp));
+        }
         if !sure.is_empty() {
             let alg = is_ftp.then_some("ignore");
             let application = DraftApplication {
@@ -259,6 +297,7 @@ impl<'a, 't> JunosApplications<'a, 't> {
                 doubt.map(|why| UnknownPart::new(tree.line(id), format!("application {name}: {why}"))),
             );
             let Some(term) = exact else { continue };
+            app.terms.insert(term.clone());
             // One's own application has the helper only where it names it.
             let alg = match alg {
                 None if is_ftp(&term) => Some("ignore"),
@@ -281,7 +320,7 @@ impl<'a, 't> JunosApplications<'a, 't> {
             // The vendor adds its own terms to these.
             let why = format!("application {name} changes what the vendor's own matches");
             let doubts = vec![UnknownPart::new(tree.line(id), why)];
-            return App { surely: Vec::new(), possibly: [Wider::Any].into(), doubts };
+            return App { possibly: [Wider::Any].into(), doubts, ..App::default() };
         }
         let description = tree.value(id, &["description"]).map(|text| tree.word(text).to_owned());
         for part in parts {

@@ -21,6 +21,8 @@ enum Form {
     Value,
     /// Values that add up: `source-address [ a b ]`.
     List,
+    /// Values that add up, each perhaps with its end: `destination-port 8000 to 8010`.
+    Ranges,
     /// Statements: `match`.
     Block(&'static [JunosStatement]),
     /// A name, then statements: `policy web`.
@@ -50,7 +52,7 @@ const fn either(word: &'static str, form: Form) -> JunosStatement {
     JunosStatement { word, form, one_of: 1 }
 }
 
-use Form::{Any, Block, Configuration, Flag, List, Named, Value, ZonePair};
+use Form::{Any, Block, Configuration, Flag, List, Named, Ranges, Value, ZonePair};
 
 static TOP: &[JunosStatement] = &[
     is("groups", Configuration),
@@ -125,17 +127,43 @@ static NAT: &[JunosStatement] = &[
 ];
 static TRANSLATIONS: &[JunosStatement] =
     &[is("pool", Named(&[is("address", Any), is("description", Value)])), is("rule-set", Named(RULE_SET))];
-static RULE_SET: &[JunosStatement] =
-    &[is("from", Any), is("to", Any), is("rule", Named(NAT_RULE)), is("description", Value)];
+static RULE_SET: &[JunosStatement] = &[
+    is("from", Block(NAT_CONTEXT)),
+    is("to", Block(NAT_CONTEXT)),
+    is("rule", Named(NAT_RULE)),
+    is("description", Value),
+];
+static NAT_CONTEXT: &[JunosStatement] =
+    &[either("zone", List), either("interface", List), either("routing-instance", List)];
 static NAT_RULE: &[JunosStatement] =
-    &[is("match", Block(NAT_MATCH)), is("then", Any), is("description", Value)];
+    &[is("match", Block(NAT_MATCH)), is("then", Block(NAT_THEN)), is("description", Value)];
+static NAT_THEN: &[JunosStatement] = &[
+    is("source-nat", Block(NAT_ACTION)),
+    is("destination-nat", Block(NAT_ACTION)),
+    is("static-nat", Block(STATIC_ACTION)),
+];
+static NAT_ACTION: &[JunosStatement] = &[
+    either("off", Flag),
+    either("interface", Block(&[is("persistent-nat", Block(PERSISTENT))])),
+    either("pool", Block(&[is("persistent-nat", Block(PERSISTENT)), either("", Flag)])),
+];
+static PERSISTENT: &[JunosStatement] = &[is("address-mapping", Flag), is("", Value)];
+static STATIC_ACTION: &[JunosStatement] = &[
+    either("prefix", Block(STATIC_PREFIX)),
+    either("prefix-name", Block(STATIC_PREFIX)),
+    either("nptv6-prefix", Block(STATIC_PREFIX)),
+    either("nptv6-prefix-name", Block(STATIC_PREFIX)),
+    either("inet", Any),
+];
+static STATIC_PREFIX: &[JunosStatement] =
+    &[is("mapped-port", Ranges), is("routing-instance", Value), either("", Flag)];
 static NAT_MATCH: &[JunosStatement] = &[
     is("source-address", List),
     is("source-address-name", List),
     is("destination-address", List),
     is("destination-address-name", List),
-    is("destination-port", Any),
-    is("source-port", Any),
+    is("destination-port", Ranges),
+    is("source-port", Ranges),
     is("protocol", List),
     is("application", List),
 ];
@@ -250,6 +278,14 @@ pub(super) fn statement<'t>(
         Flag => Ok(Some(GrammarStep { ends: vec![node], after: at, inner: within(AllowedBelow::Anything) })),
         Value => values(tree, at, within(AllowedBelow::Statements(ONE_VALUE)), 1, words, touch),
         List => values(tree, at, within(AllowedBelow::Statements(VALUES)), 0, words, touch),
+        Ranges => {
+            let is_to = |at: usize| matches!(words.get(at), Some(JunosToken::Word(word)) if word == "to");
+            // An export has `to` in a line of its own, too.
+            let length = (0..2).find(|at| is_to(*at)).map_or(1, |at| at + 2);
+            let (range, rest) = words.split_at(length.min(words.len()));
+            *words = rest;
+            Ok(chain(tree, node, &mut &*range, touch)?.map(|step| GrammarStep { after: at, ..step }))
+        }
         Block(block) => {
             let inner = within(AllowedBelow::Statements(block));
             Ok(Some(GrammarStep { ends: vec![node], after: inner, inner }))

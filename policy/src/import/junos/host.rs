@@ -1,7 +1,7 @@
 //! `host-inbound-traffic`, what zones may reach of the firewall itself, as `services` of zones.
 
 use super::super::draft::Draft;
-use super::super::report::ImportReport;
+use super::super::report::{Effect, ImportReport};
 use super::tree::{Id, WordTree};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -63,9 +63,19 @@ pub(super) fn write(
         let own = tree.at(zone, &[BLOCK]);
         // That of an interface counts in place of its zone's. Here a zone is one: what all its interfaces let in.
         let lets_in = |block: Option<Id>| block.map_or(BTreeSet::new(), |block| services(tree, block));
-        let each = interfaces(zone).map(|interface| lets_in(tree.at(interface, &[BLOCK]).or(own)));
-        let common =
-            each.reduce(|a, b| a.intersection(&b).copied().collect()).unwrap_or_else(|| lets_in(own));
+        let each =
+            || interfaces(zone).map(|interface| (interface, lets_in(tree.at(interface, &[BLOCK]).or(own))));
+        let common = each().map(|(_, its)| its).reduce(|a, b| &a & &b).unwrap_or_else(|| lets_in(own));
+        for (interface, its) in each().filter(|(_, its)| *its != common) {
+            let lost = its.difference(&common).copied().collect::<Vec<_>>().join(", ");
+            let said = format!(
+                "services that {} lets in, and other interfaces of zone {} do not: {lost}",
+                tree.word(interface),
+                tree.word(zone)
+            );
+            let block = tree.at(interface, &[BLOCK]).or(own).unwrap_or(interface);
+            report.finding(tree.line(block), &said, Effect::Missing, None);
+        }
         let name = zones.get(tree.word(zone));
         if let Some(written) = draft.zone.iter_mut().find(|written| Some(&written.name) == name) {
             written.services = Some(common.into_iter().map(str::to_owned).collect());
@@ -81,7 +91,9 @@ pub(super) fn write(
 /// What a block lets in, as it is called here.
 fn services(tree: &WordTree<'_>, block: Id) -> BTreeSet<&'static str> {
     let (mut found, mut except) = (BTreeSet::new(), BTreeSet::new());
-    for kind in tree.children(block) {
+    for kind in
+        tree.children(block).filter(|kind| ["system-services", "protocols"].contains(&tree.word(*kind)))
+    {
         for service in tree.children(kind) {
             let word = tree.word(service);
             let are_protocols = tree.word(kind) == "protocols";

@@ -5,11 +5,14 @@
 //! | `grammar`, `tree` | which words belong together, and the tree that they make |
 //! | `commands`, `braces` | the two forms of a configuration |
 //! | `groups` | `apply-groups` |
-//! | `settings` | flow settings, and what decides about traffic and is not here |
+//! | `settings` | flow settings, helpers, IPv6 |
+//! | `statements` | what becomes of each statement, and what decides about traffic and is not here |
+//! | `interfaces` | their zones and addresses |
+//! | `host` | what zones reach of the firewall itself |
 //! | `addresses`, `prefixes` | address books |
 //! | `applications`, `terms`, `predefined` | applications |
 //! | `policies` | the rules |
-//! | `nat` | translation of addresses |
+//! | `nat/` | translation of addresses |
 
 mod addresses;
 mod applications;
@@ -18,11 +21,13 @@ mod commands;
 mod grammar;
 mod groups;
 mod host;
+mod interfaces;
 mod nat;
 mod policies;
 pub(super) mod predefined;
 mod prefixes;
 mod settings;
+mod statements;
 mod terms;
 mod tree;
 
@@ -115,7 +120,8 @@ pub(super) fn read(
         let said = format!("`{}` stands within another part, which is not here", tree.word(inner));
         return Err(ImportRefusal::new(tree.line(inner), said).help(EXPORT));
     }
-    let inherited = groups::inherit(&mut tree, top, &["security", "applications", "interfaces"])?;
+    let parts = ["security", "applications", "interfaces", "routing-instances"];
+    let inherited = groups::inherit(&mut tree, top, &parts)?;
     if ["security", "applications"].iter().all(|part| tree.find(top, part).is_none()) {
         return Err(
             ImportRefusal::new(0, "it has no `security` part, so there is nothing to import").help(EXPORT)
@@ -133,8 +139,14 @@ pub(super) fn read(
     let ftp_off = tree.at(top, &["security", "alg", "ftp", "disable"]).is_some();
     let applications = JunosApplications::new(&tree, top, ftp_off, &mut draft);
     let books = Books::new(&tree, top, ipv4_only);
-    let judged = policies::write(&tree, top, (books, applications), &mut draft, report)?;
-    settings::tell_missing(&tree, top, report);
+    let units = interfaces::Units::new(&tree, top);
+    let mut judged = statements::audit(&tree, top, &units, report);
+    let mut writer = policies::write(&tree, top, (books, applications), &mut draft, report)?;
+    nat::write(&mut writer, top, &units)?;
+    let policies::RuleWriter { zones, judged: of_rules, .. } = writer;
+    judged.extend(of_rules);
+    judged.extend(host::write(&tree, top, &zones, &mut draft, report));
+    judged.extend(settings::tell_missing(&tree, top, report));
     if ftp_off && permits_all_of_tcp(&draft) {
         let line = tree.at(top, &["security", "alg", "ftp", "disable"]).map_or(0, |id| tree.line(id));
         report.finding(line, settings::FTP_OFF, Effect::Missing, None);

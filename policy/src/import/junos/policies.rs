@@ -5,13 +5,15 @@ use super::super::ImportRefusal;
 use super::super::draft::{Draft, DraftRule, DraftZone, NameBook};
 use super::super::report::{Effect, ImportReport};
 use super::tree::{Id, WordTree};
-use super::{Books, JunosApplications, Reading, RuleSide, UnknownPart, host};
+use super::{Books, JunosApplications, Reading, RuleSide, UnknownPart};
 use crate::read_rules::RULES_MAX;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The zone that stands for the firewall itself.
 pub(super) const HOST: &str = "junos-host";
-const OF_THE_HOST: &str = "it is about traffic of the firewall itself";
+pub(super) const OF_THE_HOST: &str = "it is about traffic of the firewall itself";
+/// A permit can be for flows that destination NAT has not led elsewhere, or for those that it has.
+const DROPS: [&str; 2] = ["drop-translated", "drop-untranslated"];
 /// What stands among policies and decides nothing.
 const SETTINGS: [&str; 6] = [
     "lookup-intact-on-commit",
@@ -37,10 +39,11 @@ struct RuleDecision {
     because: Vec<(UnknownPart, Effect)>,
 }
 
+/// Writes zones and rules.
 pub(super) struct RuleWriter<'a, 't, 'd> {
     pub(super) tree: &'a WordTree<'t>,
     pub(super) books: Books<'a, 't>,
-    applications: JunosApplications<'a, 't>,
+    pub(super) applications: JunosApplications<'a, 't>,
     pub(super) draft: &'d mut Draft,
     pub(super) report: &'d mut ImportReport,
     /// What each zone is called here.
@@ -48,19 +51,20 @@ pub(super) struct RuleWriter<'a, 't, 'd> {
     zone_names: NameBook,
     /// Names of rules, for each pair of zones.
     rule_names: BTreeMap<(String, String), NameBook>,
+    /// What [`WordTree::judge`] is to be told.
     pub(super) judged: Vec<(Id, String)>,
     /// What was noted already.
     noted: BTreeSet<String>,
 }
 
-/// Writes zones, rules, and what addresses are translated to. The answer is what [`WordTree::judge`] is to be told of policies.
-pub(super) fn write<'a, 't>(
+/// Writes the zones, and the rules of all policies.
+pub(super) fn write<'a, 't, 'd>(
     tree: &'a WordTree<'t>,
     top: Id,
     (books, applications): (Books<'a, 't>, JunosApplications<'a, 't>),
-    draft: &mut Draft,
-    report: &mut ImportReport,
-) -> Result<Vec<(Id, String)>, ImportRefusal> {
+    draft: &'d mut Draft,
+    report: &'d mut ImportReport,
+) -> Result<RuleWriter<'a, 't, 'd>, ImportRefusal> {
     let mut writer = RuleWriter {
         tree,
         books,
@@ -97,10 +101,7 @@ pub(super) fn write<'a, 't>(
         let rule = rule("permit", source, RuleSide::Any, RuleSide::Any);
         writer.push("default-policy", "any", "any", rule, tree.line(all))?;
     }
-    writer.translation(top)?;
-    let RuleWriter { draft, report, zones, mut judged, .. } = writer;
-    judged.extend(host::write(tree, top, &zones, draft, report));
-    Ok(judged)
+    Ok(writer)
 }
 
 /// All policies, in the order in which they are tried.
@@ -166,10 +167,25 @@ impl RuleWriter<'_, '_, '_> {
             return Ok(());
         }
         froms.iter().chain(&tos).for_each(|zone| drop(self.zone(zone)));
-        let Some(rule) = self.rule(policy, decide(tree, policy.id, lenient))? else { return Ok(()) };
-        for from in &froms {
-            for to in &tos {
-                self.push(policy.name, from, to, rule.clone(), tree.line(policy.id))?;
+        let decision = decide(tree, policy.id, lenient);
+        let drops = dropped(tree, policy.id).filter(|_| decision.action == "permit");
+        let mut rules = vec![(policy.name.to_owned(), self.rule(policy, decision)?)];
+        if let Some(drops) = drops {
+            // What it drops reaches no later policy.
+            let because = conditions(tree, policy.id).into_iter().map(|doubt| (doubt, Effect::DeniesMore));
+            let deny = RuleDecision { action: "deny", bound: Reading::Possibly, because: because.collect() };
+            rules.push((format!("{}-{drops}", policy.name), self.rule(policy, deny)?));
+            if drops == DROPS[0] {
+                rules.reverse();
+            }
+            rules[0].1.iter_mut().for_each(|first| first.translated = true);
+        }
+        for (name, rule) in rules {
+            let Some(rule) = rule else { continue };
+            for from in &froms {
+                for to in &tos {
+                    self.push(&name, from, to, rule.clone(), tree.line(policy.id))?;
+                }
             }
         }
         Ok(())
@@ -237,7 +253,7 @@ impl RuleWriter<'_, '_, '_> {
         }
     }
 
-    fn push(
+    pub(super) fn push(
         &mut self,
         name: &str,
         from: &str,
@@ -286,6 +302,7 @@ fn decide(tree: &WordTree<'_>, id: Id, lenient: bool) -> RuleDecision {
         Some((permit, "permit")) => {
             let is_harmless = |more: &Id| match tree.word(*more) {
                 "services-offload" => true,
+                "destination-address" => dropped(tree, id).is_some(),
                 "tcp-options" => !lenient,
                 _ => false,
             };
@@ -305,6 +322,13 @@ fn decide(tree: &WordTree<'_>, id: Id, lenient: bool) -> RuleDecision {
     let effect = if bound == Reading::Surely { Effect::LeftOut } else { Effect::DeniesMore };
     because.extend(conditions(tree, id).into_iter().map(|doubt| (doubt, effect)));
     RuleDecision { action, bound, because }
+}
+
+/// Which of [`DROPS`] a permit says.
+fn dropped(tree: &WordTree<'_>, id: Id) -> Option<&'static str> {
+    let mut said = tree.said(id, &["then", "permit", "destination-address"]);
+    let (Some(one), None) = (said.next(), said.next()) else { return None };
+    DROPS.into_iter().find(|drops| *drops == tree.word(one))
 }
 
 /// What a permit does beside letting pass.

@@ -1,6 +1,6 @@
 //! Applications that Junos knows without their being written (`show configuration groups junos-defaults`).
 
-/// What an application matches, as `protocol/ports`, for ICMP as `protocol/type`. With `?`: only in some releases, or on ports that are not known
+/// What an application matches, as `protocol/ports`, for ICMP as `protocol/type`. With `?`: only in some releases or descriptions, or on ports that are not known
 /// beforehand. An imported deny includes them, a permit leaves them out. ICMP errors need no rule: they pass with their session.
 pub(in super::super) const PREDEFINED: &[(&str, &str)] = &[
     ("junos-aol", "6/5190-5193"),
@@ -118,8 +118,8 @@ pub(in super::super) const PREDEFINED: &[(&str, &str)] = &[
     ("junos-ospf", "89"),
     ("junos-pc-anywhere", "17/5632"),
     ("junos-persistent-nat", "?255"),
-    ("junos-ping", "1"),
-    ("junos-pingv6", "58"),
+    ("junos-ping", "1/8 ?1"),
+    ("junos-pingv6", "58/128 ?58"),
     ("junos-pop3", "6/110"),
     ("junos-pptp", "6/1723"),
     ("junos-printer", "6/515"),

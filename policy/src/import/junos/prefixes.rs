@@ -1,6 +1,6 @@
 //! Prefixes of what Junos says as addresses, ranges and wildcards.
 
-use ipnet::{IpNet, Ipv4Subnets, Ipv6Subnets};
+use ipnet::{IpNet, Ipv4Net, Ipv4Subnets, Ipv6Subnets};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// A prefix, or an address.
@@ -22,12 +22,47 @@ pub(super) fn range(first: &str, last: &str) -> Option<Vec<IpNet>> {
     }
 }
 
-/// The smallest prefix around `10.4.0.0/255.0.255.0`.
-pub(super) fn wildcard(text: &str) -> Option<IpNet> {
-    let (address, mask) = text.split_once('/')?;
-    let mask = u32::from(mask.parse::<Ipv4Addr>().ok()?);
-    let net = ipnet::Ipv4Net::new(address.parse().ok()?, mask.leading_ones() as u8).ok()?;
-    Some(net.trunc().into())
+/// `10.4.0.0/255.0.255.0`: the addresses that have its bits where the mask has a 1.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Wildcard {
+    bits: u32,
+    mask: u32,
+}
+
+impl Wildcard {
+    pub(super) fn parse(text: &str) -> Option<Self> {
+        let (address, mask) = text.split_once('/')?;
+        let [bits, mask] = [address, mask].map(|text| text.parse().ok().map(Ipv4Addr::to_bits));
+        Some(Wildcard { bits: bits? & mask?, mask: mask? })
+    }
+
+    /// The smallest prefix around it.
+    pub(super) fn around(self) -> IpNet {
+        prefix(self.bits, self.mask.leading_ones())
+    }
+
+    /// How many prefixes it makes.
+    pub(super) fn count(self) -> usize {
+        1 << self.gaps().count_ones()
+    }
+
+    /// These prefixes, in order.
+    pub(super) fn prefixes(self) -> impl Iterator<Item = IpNet> {
+        let gaps = self.gaps();
+        // Counts in the bits of the gaps: the carry runs through all others.
+        let next = move |set: &u32| Some((set | !gaps).wrapping_add(1) & gaps).filter(|next| *next != 0);
+        std::iter::successors(Some(0), next)
+            .map(move |set| prefix(self.bits | set, 32 - self.mask.trailing_zeros()))
+    }
+
+    /// The free bits before the last fixed one.
+    fn gaps(self) -> u32 {
+        !self.mask & u32::MAX.checked_shl(self.mask.trailing_zeros()).unwrap_or(0)
+    }
+}
+
+fn prefix(bits: u32, length: u32) -> IpNet {
+    Ipv4Net::new(bits.into(), length as u8).unwrap_or_default().trunc().into()
 }
 
 /// Every address of both families that is in none of these.

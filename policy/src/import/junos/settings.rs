@@ -3,11 +3,15 @@
 use super::super::draft::{Draft, DraftAging, DraftMss, DraftTcp, DraftTimeWait};
 use super::super::number;
 use super::super::report::{Effect, ImportReport};
+use super::interfaces::is_own;
 use super::policies::HOST;
+use super::terms;
 use super::tree::{Id, ROOT, WordTree};
 
 const NO_IPSEC: &str = "it is for GRE and IPsec tunnels, which are not here";
 const ONE_HELPER: &str = "the only helper (ALG) here is the one for FTP, and it has no such setting";
+/// Values of `application-protocol` that let no further flow pass.
+const LABELS: [&str; 9] = ["none", "http", "https", "imap", "imaps", "pop3", "smtp", "ssh", "telnet"];
 pub(super) const FTP_OFF: &str = "the helper for FTP is off there. Rules for `any` application, and for tcp-any, have it \
                                   here: put a rule with an application of `alg = \"ignore\"` for TCP port 21 before them";
 
@@ -47,7 +51,6 @@ pub(super) fn write(tree: &mut WordTree<'_>, top: Id, draft: &mut Draft) {
         tree.judge(id, "");
     }
     flow(tree, top, draft);
-    judge_zones(tree, top);
     judge_helpers(tree, top);
 }
 
@@ -130,19 +133,6 @@ fn both_watermarks(aging: DraftAging) -> DraftAging {
     DraftAging { low_watermark: aging.low_watermark.or(high), ..aging }
 }
 
-fn judge_zones(tree: &mut WordTree<'_>, top: Id) {
-    let zones = tree.below(top, &["security", "zones", "security-zone"]);
-    for part in zones.flat_map(|zone| tree.children(zone)).collect::<Vec<_>>() {
-        let reason = match tree.word(part) {
-            "address-book" | "apply-groups" | "apply-groups-except" | "host-inbound-traffic" => continue,
-            "interfaces" => "which port is in which zone is said in each node's configuration",
-            "tcp-rst" => "a rule's own tcp_rst does that here",
-            _ => "no such setting of a zone here",
-        };
-        tree.judge(part, reason);
-    }
-}
-
 fn judge_helpers(tree: &mut WordTree<'_>, top: Id) {
     for helper in tree.below(top, &["security", "alg"]).collect::<Vec<_>>() {
         let disabled = tree.at(helper, &["disable"]);
@@ -151,42 +141,42 @@ fn judge_helpers(tree: &mut WordTree<'_>, top: Id) {
         // What does not exist is off.
         tree.judge(disabled, "");
     }
-    for application in tree.below(top, &["applications", "application"]).collect::<Vec<_>>() {
-        let terms = tree.below(application, &["term"]).collect::<Vec<_>>();
-        for part in terms.into_iter().chain([application]) {
-            for field in ["alg", "application-protocol"] {
-                let Some(other) = tree.value(part, &[field]) else { continue };
-                if let Some(field) =
-                    tree.parent(other).filter(|_| !super::terms::HELPERS.contains(&tree.word(other)))
-                {
-                    tree.judge(field, "the only helper (ALG) here is the one for FTP");
-                }
-            }
-        }
-    }
 }
 
-/// Names what decides about traffic in the source and has no counterpart here.
-pub(super) fn tell_missing(tree: &WordTree<'_>, top: Id, report: &mut ImportReport) {
-    let mut zones = tree.below(top, &["security", "zones", "security-zone"]);
-    let screen = zones.find_map(|zone| tree.at(zone, &["screen"]));
-    let policies = || tree.below(top, &["security", "policies", "from-zone"]);
-    let protects = |from: Id| tree.at(from, &["to-zone", HOST]);
-    let own = policies().find_map(protects);
+/// Names what decides about traffic in the source and has no counterpart here. The answer says why it is not taken.
+pub(super) fn tell_missing(tree: &WordTree<'_>, top: Id, report: &mut ImportReport) -> Vec<(Id, String)> {
     if packet_mode(tree, top) {
         let said = "The source is in packet mode, in which it enforces no policies. Here they are enforced";
         report.remarks.push(said.to_owned());
     }
-    let parts = [
-        (own, "policies for traffic to the firewall itself (`junos-host`): `services` of zones decide there"),
-        (screen, "screens, which drop floods, scans and odd packets"),
-        (filter(tree, top), "packet filters of interfaces"),
-    ];
-    for (found, what) in parts {
-        if let Some(found) = found {
-            report.finding(tree.line(found), what, Effect::Missing, None);
-        }
+    let mut policies = tree.below(top, &["security", "policies", "from-zone"]);
+    if let Some(own) = policies.find_map(|from| tree.at(from, &["to-zone", HOST])) {
+        let said =
+            "policies for traffic to the firewall itself (`junos-host`): `services` of zones decide there";
+        report.finding(tree.line(own), said, Effect::Missing, None);
     }
+    let applications = tree.said(top, &["applications", "application"]);
+    let terms = applications.flat_map(|application| tree.said(application, &["term"]).chain([application]));
+    let mut judged = Vec::new();
+    for field in terms.flat_map(|term| tree.said(term, &[])) {
+        let value = tree.value(field, &[]).map_or("", |value| tree.word(value));
+        let (said, decides) = match tree.word(field) {
+            "alg" | "application-protocol" if !terms::HELPERS.contains(&value) => (
+                format!("the helper (ALG) for {value}: the only one here is that for FTP"),
+                !LABELS.contains(&value) && tree.at(top, &["security", "alg", value, "disable"]).is_none(),
+            ),
+            "inactivity-timeout" if terms::timeout(value).is_none() => (
+                format!("`inactivity-timeout {value}` is no timeout here: that of the protocol counts"),
+                true,
+            ),
+            _ => continue,
+        };
+        if decides {
+            report.finding(tree.line(field), &said, Effect::Missing, None);
+        }
+        judged.push((field, said));
+    }
+    judged
 }
 
 /// Whether the source forwards packet by packet, for all families.
@@ -195,14 +185,8 @@ fn packet_mode(tree: &WordTree<'_>, top: Id) -> bool {
     mode.is_some_and(|mode| tree.word(mode) == "packet-based")
 }
 
-/// A filter of an interface that forwards.
-fn filter(tree: &WordTree<'_>, top: Id) -> Option<Id> {
-    families(tree, top).find_map(|family| tree.at(family, &["filter"]))
-}
-
-/// The protocol families of interfaces that forward: `lo0` and management ports are the firewall's own.
+/// The protocol families of interfaces that forward.
 fn families<'a>(tree: &'a WordTree<'_>, top: Id) -> impl Iterator<Item = Id> + 'a {
-    let is_own = |name: &str| ["lo0", "fxp", "em", "me0", "vme"].iter().any(|own| name.starts_with(own));
     let interfaces = tree.below(top, &["interfaces"]).filter(move |interface| !is_own(tree.word(*interface)));
     let units = interfaces.flat_map(|interface| tree.below(interface, &["unit"]));
     units.flat_map(|unit| tree.below(unit, &["family"]))

@@ -62,6 +62,9 @@ pub(super) fn read(tree: &WordTree<'_>, id: Id) -> ReadTerm {
             None => unknown = Some(format!("{field} {value} cannot be matched on here")),
         }
     }
+    if kind.is_none() && code != "0" {
+        unknown = Some("a code of ICMP without its type cannot be matched on here".to_owned());
+    }
     let has_ports = term.source_port.is_some() || term.destination_port.is_some();
     if has_ports && !WITH_PORTS.contains(&term.protocol) {
         unknown.get_or_insert_with(|| "its protocol has no ports".to_owned());
@@ -129,12 +132,14 @@ fn icmp(protocol: u32, kind: &str) -> Option<IcmpKind> {
     }
 }
 
-fn protocol(text: &str) -> Option<u32> {
+/// A protocol by its name or number.
+pub(super) fn protocol(text: &str) -> Option<u32> {
     let named = PROTOCOLS.iter().find(|(name, _)| *name == text);
     named.map(|(_, number)| u32::from(*number)).or_else(|| number(text, 1..=255).ok())
 }
 
-fn timeout(text: &str) -> Option<DraftSeconds> {
+/// What `inactivity-timeout` says.
+pub(super) fn timeout(text: &str) -> Option<DraftSeconds> {
     match text {
         "never" => Some(DraftSeconds(Ttl::Never)),
         _ => number(text, 1..=2_764_800).ok().map(|s| DraftSeconds(Ttl::Seconds(s))),

@@ -106,6 +106,12 @@ impl<'t> WordTree<'t> {
         self.at(from, path).into_iter().flat_map(|id| self.children(id))
     }
 
+    /// The same without `apply-groups` and its like, which may stand anywhere.
+    pub(super) fn said<'a>(&'a self, from: Id, path: &[&str]) -> impl Iterator<Item = Id> + use<'a, 't> {
+        const ANYWHERE: [&str; 4] = ["apply-groups", "apply-groups-except", "apply-flags", "apply-macro"];
+        self.below(from, path).filter(|id| !ANYWHERE.contains(&self.word(*id)))
+    }
+
     /// The one value at the end of a path.
     pub(super) fn value(&self, from: Id, path: &[&str]) -> Option<Id> {
         self.below(from, path).next()

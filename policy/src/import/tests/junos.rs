@@ -89,7 +89,7 @@ fn a_deny_holds_at_least_what_it_holds_in_the_source() {
     let objects = "\
 set security address-book global address site dns-name example.com
 set security address-book global address net 203.0.113.0/24
-set security address-book global address odd wildcard-address 192.0.0.10/255.0.255.255
+set security address-book global address odd wildcard-address 192.0.0.10/255.0.0.255
 set security address-book global address-set bad address site address net
 set applications application rpc protocol tcp rpc-program-number 100003
 ";
@@ -354,7 +354,7 @@ set apply-groups elsewhere
         + &policies(&[ANY]);
     let imported = junos(&text);
     let found = imported.findings.iter().map(|f| (f.line, f.effect)).collect::<Vec<_>>();
-    assert_eq!(found, [1, 3, 4, 6].map(|line| (line, Effect::Missing)), "{:#?}", imported.findings);
+    assert_eq!(found, [1, 3, 4, 5, 6].map(|line| (line, Effect::Missing)), "{:#?}", imported.findings);
     let many = (0..400).map(|i| [format!("p{i}"), format!("gone-{i}")]).collect::<Vec<_>>();
     let many = many.iter().map(|[name, address]| [name.as_str(), address, "any", "any", "deny"]);
     let summary = junos(&(text + &policies(&many.collect::<Vec<_>>()))).summary(false).to_string();
@@ -397,7 +397,7 @@ fn icmp_types_and_codes_are_those_of_the_source() {
     let echo = tidegate_rules::addr::ICMP_ECHO_PORT;
     assert_eq!(terms("", "junos-icmp-ping"), Some(vec![(1, echo)]));
     assert_eq!(terms("", "junos-icmp6-echo-request"), Some(vec![(58, echo)]));
-    assert_eq!(terms("", "junos-ping"), Some(vec![(1, 0)]));
+    assert_eq!(terms("", "junos-ping"), Some(vec![(1, echo)]));
     for (own, kept) in [
         ("icmp\nset applications application echo icmp-type 8", Some((1, echo))),
         ("icmp\nset applications application echo icmp-type echo-request icmp-code 0", Some((1, echo))),

@@ -58,38 +58,6 @@ fn an_office_translates_as_before() {
     );
 }
 
-/// Red when a rule is taken for another one than it is, or left out without a word.
-#[test]
-fn what_tables_cannot_say_is_named() {
-    for (old, new, reason) in [
-        (
-            "rest match",
-            "rest match protocol udp\nset security nat source rule-set up rule rest match",
-            "match on protocol",
-        ),
-        ("from zone a\n", "from interface ge-0/0/1.0\n", "by interface"),
-        ("then destination-nat pool web", "then destination-nat off", "only `destination-nat pool` is here"),
-        ("prefix 10.0.2.20/32", "prefix 2001:db8::1/128", "2001:db8::1/128 is no IPv4 prefix"),
-        (
-            "nat static rule-set own from",
-            "nat natv6v4 no-v6-frag-header\nset security nat static rule-set own from",
-            "`natv6v4`",
-        ),
-        (
-            "address staff 10.0.4.0/22",
-            "address staff dns-name example.com",
-            "an address that is not wholly known",
-        ),
-    ] {
-        assert!(OFFICE.contains(old), "{old}");
-        let imported = junos(&OFFICE.replacen(old, new, 1));
-        let found =
-            imported.findings.iter().any(|f| f.effect == Effect::Missing && f.reason.contains(reason));
-        assert!(found, "{reason}: {:#?}", imported.findings);
-        checked(&imported);
-    }
-}
-
 /// Red when a node whose provider gives it its address translates to none.
 #[test]
 fn an_address_by_dhcp_stays_on_its_interface() {
@@ -104,17 +72,340 @@ fn ports_of_a_forward_are_taken_over() {
         let text = OFFICE.replace("destination-port 8443", ports).replace("/32 port 443", "/32");
         let file = checked(&junos(&text));
         let shown = |nat: &tidegate_rules::DestinationNat| {
-            let ports = nat.ports.first().map(|ports| (ports.first, ports.last));
+            let ports = nat.ports.iter().map(|ports| (ports.first, ports.last)).collect::<Vec<_>>();
             (nat.protocols.first().copied().unwrap_or(0), ports)
         };
         file.destination_nat.iter().map(shown).collect::<Vec<_>>()
     };
-    assert_eq!(of("destination-port 8000 to 8010"), [(TCP, Some((8000, 8010)))]);
-    assert_eq!(of("destination-port [ 80 443 ]"), [(TCP, Some((80, 80))), (TCP, Some((443, 443)))]);
+    assert_eq!(of("destination-port 8000 to 8010"), [(TCP, vec![(8000, 8010)])]);
+    assert_eq!(of("destination-port [ 80 443 ]"), [(TCP, vec![(80, 80), (443, 443)])]);
     let both = OFFICE.replace("set security nat destination rule-set in rule web match protocol tcp\n", "");
     let file = checked(&junos(&both));
     assert_eq!(
         file.destination_nat.iter().map(|nat| nat.protocols.as_slice()).collect::<Vec<_>>(),
-        [[6], [17]]
+        [[6, 17]]
     );
+}
+
+/// Zone `b` is outside, and everything is permitted. Lines that do not begin with `set` stand below `security nat`.
+fn site(lines: &str) -> Imported {
+    let head = "\
+set interfaces ge-0/0/0 unit 0 family inet address 192.0.2.1/24
+set security zones security-zone a interfaces ge-0/0/1.0
+set security zones security-zone b interfaces ge-0/0/0.0
+set security zones security-zone c interfaces ge-0/0/2.0
+set security policies default-policy permit-all
+set security nat source rule-set up from zone a
+set security nat source rule-set up to zone b
+set security nat destination rule-set in from zone b
+set security nat destination pool web address 10.0.2.10/32
+set security nat static rule-set own from zone b
+";
+    let line = |line: &str| match line.trim().split_once(' ') {
+        Some(("set", _)) | None => format!("{}\n", line.trim()),
+        Some(("up", rest)) => format!("set security nat source rule-set up rule {rest}\n"),
+        Some(("in", rest)) => format!("set security nat destination rule-set in rule {rest}\n"),
+        Some(("own", rest)) => format!("set security nat static rule-set own rule {rest}\n"),
+        Some(_) => format!("set security nat {}\n", line.trim()),
+    };
+    let imported = junos(&(head.to_owned() + &lines.lines().map(line).collect::<String>()));
+    checked(&imported);
+    imported
+}
+
+/// The host and port that a TCP flow from a zone reaches, or `denied`.
+fn reaches(imported: &Imported, from: &str, (dst, port): (&str, u16)) -> String {
+    let it = Fixture::new(&imported.policy);
+    let flow = tuple("198.51.100.7", dst, TCP, 4000, port);
+    let real = it.policy.nat().and_then(|nat| nat.destination(it.zone(from), &flow, false));
+    let flow = real.map_or(flow, |real| real.tuple);
+    match it.policy.evaluate_dnat(it.zone(from), it.zone("a"), &flow, real.is_some()).action {
+        Action::Permit => format!("{}:{}", flow.dst, flow.dst_port),
+        _ => "denied".to_owned(),
+    }
+}
+
+fn leaves(imported: &Imported, src: &str, dst: &str) -> NatAddress {
+    let it = Fixture::new(&imported.policy);
+    let flow = tuple(src, dst, TCP, 4000, 80);
+    it.policy.nat().map_or(NatAddress::Keep, |nat| nat.source(it.zone("a"), it.zone("b"), &flow))
+}
+
+fn group(imported: &Imported) -> Vec<String> {
+    checked(imported).groups[0].addresses.iter().map(|(port, address)| format!("{port} {address}")).collect()
+}
+
+#[track_caller]
+fn assert_says(imported: &Imported, parts: &[&str]) {
+    let summary = imported.summary(false).to_string();
+    assert!(parts.iter().all(|part| summary.contains(part)), "{parts:?}\n{summary}");
+}
+
+const REST_TO_WEB: &str =
+    "in rest match destination-address 192.0.2.1/32\nin rest then destination-nat pool web";
+
+/// Red when the flows of an exception, or of a rule that is left out, are taken by a later forward.
+#[test]
+fn what_is_left_out_does_not_fall_to_a_later_forward() {
+    for (more, then, is_named) in [
+        ("", "off", false),
+        ("source-address 198.51.100.0/24", "off", false),
+        ("source-port 4000", "off", true),
+        ("source-address-name nobody", "off", true),
+        ("colour red", "off", true),
+        ("", "pool gone", true),
+    ] {
+        let imported = site(&format!(
+            "in ssh match destination-address 192.0.2.1/32 destination-port 22 {more}
+             in ssh then destination-nat {then}\n{REST_TO_WEB}"
+        ));
+        assert_eq!(reaches(&imported, "b", ("192.0.2.1", 22)), "192.0.2.1:22", "{more} {then}");
+        assert_eq!(reaches(&imported, "b", ("192.0.2.1", 80)), "10.0.2.10:80", "{more} {then}");
+        assert_eq!(
+            imported.summary(false).to_string().contains("left out: ssh (from b)"),
+            is_named,
+            "{more}"
+        );
+    }
+}
+
+/// Red when flows that the source leads elsewhere reach the host that they name.
+#[test]
+fn a_redirection_that_is_left_out_denies() {
+    let imported = site(
+        "destination pool farm address 10.0.2.10/32 to 10.0.2.14/32
+         in dns match destination-address 0.0.0.0/0 destination-port 53
+         in dns then destination-nat pool farm",
+    );
+    assert_says(&imported, &["to several servers", "denies", "left out: dns (from b)"]);
+    let each =
+        [("b", 53), ("b", 54), ("c", 53)].map(|(from, port)| reaches(&imported, from, ("10.1.1.1", port)));
+    assert_eq!(each, ["denied", "10.1.1.1:54", "10.1.1.1:53"]);
+}
+
+/// Red when a source rule that is left out is not named, or its flows get the address of a later rule.
+#[test]
+fn source_rules_that_are_left_out_are_all_named() {
+    let imported = site(
+        "up vpn match destination-address 10.9.0.0/16 protocol tcp\nup vpn then source-nat off
+         up web match source-address 10.1.0.0/16 application junos-http\nup web then source-nat interface
+         up six match source-address ::/0\nup six then source-nat interface
+         up rest match source-address 0.0.0.0/0 application any\nup rest then source-nat interface",
+    );
+    let named =
+        ["left out: vpn (a to b), web (a to b)", "untranslated", "IPv6", "six (a to b)", "in: rest (a to b)"];
+    assert_says(&imported, &named);
+    let each = [("10.2.0.1", "10.9.0.1"), ("10.1.0.1", "8.8.8.8"), ("10.2.0.1", "8.8.8.8")];
+    let each = each.map(|(src, dst)| leaves(&imported, src, dst));
+    assert_eq!(each, [NatAddress::Keep, NatAddress::Keep, NatAddress::Group]);
+}
+
+/// Red when forwards beyond the limit are lost without their names.
+#[test]
+fn every_forward_beyond_the_limit_is_named() {
+    let rule = |i| {
+        format!(
+            "in r{i} match destination-address 192.0.2.1/32 destination-port {i}\nin r{i} then destination-nat pool web\n"
+        )
+    };
+    let imported = site(&(1..=270).map(rule).collect::<String>());
+    assert_eq!(checked(&imported).destination_nat.len(), 256);
+    let lost = (257..=270).map(|i| format!("r{i} (from b)")).collect::<Vec<_>>().join(", ");
+    assert_says(&imported, &[&format!("left out: {lost}\n")]);
+}
+
+/// Red when ports or protocols of a forward lead elsewhere than in the source.
+#[test]
+fn ports_lead_where_they_led() {
+    let imported = site(
+        "destination pool one address 10.0.2.11/32\ndestination pool one address port 80
+         in many match destination-address 192.0.2.1/32 destination-port 8000 to 8002 protocol tcp
+         in many then destination-nat pool one
+         in mail match destination-address 192.0.2.1/32 application [ junos-smtp junos-dns-udp ]
+         in mail then destination-nat pool web
+         in gre match destination-address 192.0.2.1/32 protocol [ gre 99 ]\nin gre then destination-nat pool web
+         own ssh match destination-address 192.0.2.1/32 destination-port 2200\nown ssh match destination-port to 2201
+         own ssh then static-nat prefix 10.0.2.12/32\nown ssh then static-nat prefix mapped-port 22 to 23",
+    );
+    let each = [8002, 25, 53, 2201].map(|port| reaches(&imported, "b", ("192.0.2.1", port)));
+    assert_eq!(each, ["10.0.2.11:80", "10.0.2.10:25", "192.0.2.1:53", "10.0.2.12:23"]);
+    assert!(imported.findings.iter().all(|it| it.reason.contains("mapped port")), "{:#?}", imported.findings);
+    assert!(checked(&imported).applications.is_empty());
+}
+
+/// Red when rule sets are tried in the order of the file, or one for an interface acts for its whole zone.
+#[test]
+fn a_rule_set_for_an_interface_comes_first() {
+    let lines = format!(
+        "{REST_TO_WEB}\ndestination rule-set port from interface ge-0/0/0
+         destination pool other address 10.0.2.11/32
+         destination rule-set port rule ssh match destination-address 192.0.2.1/32 destination-port 22
+         destination rule-set port rule ssh then destination-nat pool other"
+    );
+    let alone = site(&lines);
+    assert!(alone.is_complete() && reaches(&alone, "b", ("192.0.2.1", 22)) == "10.0.2.11:22");
+    let shared = site(&format!("{lines}\nset security zones security-zone b interfaces ge-0/0/3.0"));
+    assert_eq!(reaches(&shared, "b", ("192.0.2.1", 22)), "192.0.2.1:22");
+    assert_says(&shared, &["by interface", "left out: ssh"]);
+}
+
+/// Red when static NAT acts for a zone that its rule set does not name.
+#[test]
+fn static_nat_is_for_its_zones() {
+    let own =
+        "own mail match destination-address 203.0.113.5/32\nown mail then static-nat prefix 10.0.2.20/32";
+    let alone = site(own);
+    assert_eq!(["b", "c"].map(|from| reaches(&alone, from, ("203.0.113.5", 25))), ["10.0.2.20:25", "denied"]);
+    assert_eq!(reaches(&alone, "c", ("10.0.2.20", 25)), "10.0.2.20:25");
+    let both = site(&format!(
+        "{own}\ndestination rule-set dmz from zone c
+         destination rule-set dmz rule web match destination-address 203.0.113.5/32
+         destination rule-set dmz rule web then destination-nat pool web"
+    ));
+    assert_eq!(
+        ["b", "c"].map(|from| reaches(&both, from, ("203.0.113.5", 25))),
+        ["10.0.2.20:25", "10.0.2.10:25"]
+    );
+    assert!(alone.is_complete() && both.is_complete());
+    assert_eq!(leaves(&both, "10.0.2.20", "8.8.8.8"), NatAddress::Pool(0));
+}
+
+/// Red when prefixes of IPv6 are lost, or another translation of IPv6 is taken for one.
+#[test]
+fn nptv6_is_taken_over() {
+    let of = |then: &str| {
+        site(&format!("own six match destination-address 2001:db8:1::/48\nown six then static-nat {then}"))
+    };
+    let taken = of("nptv6-prefix fd00:1::/48");
+    assert!(taken.is_complete() && checked(&taken).prefix_nat.len() == 1);
+    for then in ["prefix fd00:1::/48", "nptv6-prefix fd00:1::/64", "inet"] {
+        assert_says(&of(then), &["left out: six"]);
+    }
+}
+
+/// Red when the group lacks an address, has one twice, or behind another port than its interface.
+#[test]
+fn the_group_answers_where_the_source_does() {
+    let hairpin = site(&format!("destination rule-set in from zone a\n{REST_TO_WEB}"));
+    assert_eq!(group(&hairpin), ["b 192.0.2.1"]);
+    let whole = site(
+        "own net match destination-address 192.0.2.16/31\nown net then static-nat prefix 10.0.2.16/31
+         proxy-arp interface ge-0/0/0.0 address 192.0.2.16/32 to 192.0.2.17/32
+         proxy-arp interface ge-0/0/0.0 address 192.0.2.99/32",
+    );
+    assert_eq!(group(&whole), ["b 192.0.2.16", "b 192.0.2.17"]);
+    assert_says(&whole, &["line 14: `proxy-arp` for addresses that no table has"]);
+    let second = |family: &str| {
+        site(&format!(
+            "set interfaces ge-0/0/3 unit 0 family inet {family}
+             set security zones security-zone b interfaces ge-0/0/3.0
+             up rest match source-address 0.0.0.0/0\nup rest then source-nat interface"
+        ))
+    };
+    assert_eq!(group(&second("address 203.0.113.1/24")), ["ge-0_0_0_0 192.0.2.1", "ge-0_0_3_0 203.0.113.1"]);
+    assert_says(&second("dhcp"), &["ge-0/0/3.0 has no fixed address"]);
+}
+
+/// Red when a pool takes the only address that other flows could leave with.
+#[test]
+fn a_pool_with_the_address_of_the_interface_is_shared() {
+    let imported = site(
+        "source pool p address 192.0.2.1/32\nup one match source-address 10.0.2.9/32\nup one then source-nat pool p
+         up rest match source-address 0.0.0.0/0\nup rest then source-nat interface",
+    );
+    assert_eq!(leaves(&imported, "10.0.2.7", "8.8.8.8"), NatAddress::Pool(0));
+    assert_says(&imported, &["pool p has the address of the interface"]);
+}
+
+/// Red when a full cone is lost in silence, or opens the hosts of another rule.
+#[test]
+fn persistent_nat_is_a_full_cone_for_a_pool_of_its_own() {
+    let cone = "persistent-nat permit any-remote-host";
+    let of = |then: &str, more: &str| {
+        site(&format!(
+            "source pool p address 192.0.2.9/32\nup games match source-address 10.0.8.0/24
+             up games then source-nat {then}\n{more}"
+        ))
+    };
+    let own = of("pool p", &format!("up games then source-nat pool {cone}"));
+    assert!(own.is_complete() && checked(&own).has_full_cone());
+    for other in [
+        of(&format!("pool p {cone}"), "up rest then source-nat pool p"),
+        of(&format!("interface {cone}"), ""),
+        of("pool p persistent-nat permit target-host", ""),
+    ] {
+        assert!(!checked(&other).has_full_cone());
+        assert_says(&other, &["hosts outside can no longer begin", "in: games (a to b)"]);
+    }
+}
+
+/// Red when hosts pass that the source drops for lack of an address.
+#[test]
+fn hosts_beyond_a_shifted_pool_are_denied() {
+    let imported = site(
+        "source pool p address 192.0.2.8/31\nsource pool p host-address-base 10.0.2.5/32
+         up all match source-address 10.0.2.0/24\nup all then source-nat pool p",
+    );
+    let passes = |host: &str| !open(&imported, (host, "8.8.8.8"), &[80]).is_empty();
+    assert_eq!(["10.0.2.4", "10.0.2.6", "10.0.2.7", "10.0.3.1"].map(passes), [false, true, false, true]);
+    assert_says(&imported, &["host-address-base"]);
+}
+
+/// Red when a permit for translated flows only lets others pass, here or by a later rule; or the other way round.
+#[test]
+fn a_permit_can_ask_whether_a_flow_was_translated() {
+    let of = |drops: &str| {
+        let policy = "set security policies from-zone b to-zone a policy web";
+        let imported = site(&format!(
+            "{REST_TO_WEB}\n{policy} match source-address any destination-address any application any
+             {policy} then permit destination-address {drops}"
+        ));
+        assert!(imported.is_complete());
+        ["192.0.2.1", "10.0.2.10"].map(|named| reaches(&imported, "b", (named, 80)))
+    };
+    assert_eq!(of("drop-untranslated"), ["10.0.2.10:80", "denied"]);
+    assert_eq!(of("drop-translated"), ["denied", "10.0.2.10:80"]);
+}
+
+/// Red when the blocks that a device prints say something else than its `set` lines.
+#[test]
+fn translation_in_braces_says_the_same() {
+    let braces = "security { nat {
+        source { pool p { address { 192.0.2.8/32 to 192.0.2.9/32; } }
+          rule-set up { from zone [ a c ]; to zone b; rule r { match { source-address 10.0.0.0/8; }
+            then { source-nat { pool { p; persistent-nat { permit any-remote-host; } } } } } } }
+        destination { pool web { address 10.0.2.10/32 port 80; }
+          rule-set in { from zone b; rule r { match { destination-address 192.0.2.1/32;
+            destination-port { 81; 90 { to { 91; } } } } then { destination-nat { pool { web; } } } } } }
+        static { rule-set own { from zone b; rule r { match { destination-address 192.0.2.2/32; destination-port 1 to 2; }
+            then { static-nat { prefix { 10.0.2.2/32; mapped-port 3 to 4; } } } } } } } }";
+    let set = "source pool p address 192.0.2.8/32 to 192.0.2.9/32
+        source rule-set up from zone a\nsource rule-set up from zone c\nsource rule-set up to zone b
+        source rule-set up rule r match source-address 10.0.0.0/8
+        source rule-set up rule r then source-nat pool p persistent-nat permit any-remote-host
+        destination pool web address 10.0.2.10/32\ndestination pool web address port 80
+        destination rule-set in from zone b\ndestination rule-set in rule r match destination-address 192.0.2.1/32
+        destination rule-set in rule r match destination-port 81 destination-port 90 to 91
+        destination rule-set in rule r then destination-nat pool web\nstatic rule-set own from zone b
+        static rule-set own rule r match destination-address 192.0.2.2/32 destination-port 1 destination-port to 2
+        static rule-set own rule r then static-nat prefix 10.0.2.2/32 mapped-port 3 mapped-port to 4";
+    let set = junos(&set.lines().map(|line| format!("set security nat {line}\n")).collect::<String>());
+    assert_eq!(junos(braces).policy, set.policy);
+    assert_eq!((checked(&set).destination_nat.len(), checked(&set).source_nat.len()), (4, 2));
+}
+
+/// Red when `policy check` is silent about a table that cannot translate anything.
+#[test]
+fn source_tables_that_cannot_work_get_a_warning() {
+    let warns = |more: &str, said: &str| {
+        let text = format!(
+            "[[group]]\nid = 1\naddresses = {{ b = \"192.0.2.1\" }}\n[[source_nat]]\nname = \"out\"\naddress = \"group\"\n{more}"
+        );
+        check(&text, "policy.toml").warnings.iter().any(|warning| warning.to_string().contains(said))
+    };
+    assert!(
+        warns("source = \"::/0\"", "IPv6 only") && !warns("source = [\"::/0\", \"10.0.0.0/8\"]", "IPv6 only")
+    );
+    let pool = |address: &str| format!("[[nat_pool]]\nname = \"p\"\naddresses = \"{address}\"");
+    assert!(warns(&pool("192.0.2.1"), "are dropped") && !warns(&pool("192.0.2.2"), "are dropped"));
 }

@@ -4,6 +4,8 @@ mod fortios;
 mod junos;
 mod junos_forms;
 mod junos_nat;
+mod junos_nat_model;
+mod junos_statements;
 mod property;
 mod source;
 

@@ -59,7 +59,7 @@ const ADDRESSES: [(&str, &str, Option<&[HostByte]>); 7] = [
     ("one", "10.0.0.1/32", Some(&[1])),
     ("mid", "range-address 10.0.0.2 to 10.0.0.5", Some(&[2, 3, 4, 5])),
     ("site", "dns-name example.com", None),
-    ("odd", "wildcard-address 10.0.0.1/255.0.255.255", None),
+    ("odd", "wildcard-address 10.0.0.1/255.0.0.255", None),
     ("gone", "", None),
 ];
 /// Zone `b` has a book of its own, where these are something else.

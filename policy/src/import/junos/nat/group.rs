@@ -1,0 +1,174 @@
+//! Addresses that the source answers for are those of a group here, whoever has them there: an interface, or `proxy-arp`.
+
+use super::super::super::draft::{DraftGroup, NameBook};
+use super::super::super::report::Effect;
+use super::super::interfaces::{Units, full_name};
+use super::super::policies::RuleWriter;
+use super::super::tree::{Id, WordTree};
+use super::flows::has_zone;
+use super::values::{self, size};
+use ipnet::IpNet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
+use tidegate_rules::{ADDRESSES_MAX, NAT_ADDRESSES_MAX};
+
+/// An address that the source answers for.
+#[derive(Debug)]
+struct Answer {
+    /// The interface, and its zone.
+    unit: String,
+    zone: Option<String>,
+    usage: Usage,
+}
+
+/// What tables do with an address, in the order of a group's addresses: the first is the one that all share.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Usage {
+    Shared,
+    Used,
+    Unused,
+}
+
+/// All addresses that the source answers for.
+#[derive(Debug, Default)]
+pub(super) struct Answers {
+    all: BTreeMap<Ipv4Addr, Answer>,
+    /// Statements of `proxy-arp` and their addresses; none, if they are not understood or too many.
+    proxies: Vec<(Id, Vec<Ipv4Addr>)>,
+    /// Of `security nat`.
+    line: u32,
+}
+
+impl Answers {
+    pub(super) fn new(tree: &WordTree<'_>, nat: Id, units: &Units<'_>) -> Self {
+        let mut answers = Answers { line: tree.line(nat), ..Answers::default() };
+        for (name, unit) in units.all() {
+            unit.addresses
+                .iter()
+                .chain(&unit.virtual_addresses)
+                .for_each(|own| answers.add(*own, name, unit.zone));
+        }
+        let mut left = NAT_ADDRESSES_MAX;
+        for interface in tree.said(nat, &["proxy-arp", "interface"]) {
+            let name = full_name(tree.word(interface));
+            for said in tree.said(interface, &["address"]) {
+                let words = [vec![tree.word(said)], values::words(tree, said)].concat();
+                let mut addresses = Vec::new();
+                for net in values::addresses(&words).unwrap_or_default() {
+                    let (IpNet::V4(v4), Some(rest)) = (net, left.checked_sub(size(net))) else { continue };
+                    left = rest;
+                    addresses
+                        .extend((v4.network().to_bits()..=v4.broadcast().to_bits()).map(Ipv4Addr::from_bits));
+                }
+                addresses.iter().for_each(|address| answers.add(*address, &name, units.zone_of(&name)));
+                answers.proxies.push((said, addresses));
+            }
+        }
+        answers
+    }
+
+    fn add(&mut self, address: Ipv4Addr, unit: &str, zone: Option<&str>) {
+        let answer = || Answer { unit: unit.to_owned(), zone: zone.map(str::to_owned), usage: Usage::Unused };
+        self.all.entry(address).or_insert_with(answer);
+    }
+
+    /// Whether the source answers for all of a prefix.
+    pub(super) fn is_own(&self, net: IpNet) -> bool {
+        bounds(net).is_some_and(|all| self.all.range(all).count() == size(net))
+    }
+
+    /// Whether it answers for some of a prefix in that zone.
+    pub(super) fn is_in_zone(&self, net: IpNet, zone: &str) -> bool {
+        bounds(net)
+            .is_some_and(|all| self.all.range(all).any(|(_, answer)| answer.zone.as_deref() == Some(zone)))
+    }
+
+    /// Clients in these zones name these addresses. A wide prefix does not mean what the firewall has in other zones.
+    pub(super) fn named_by(&mut self, zones: &[String], nets: &[IpNet]) {
+        for net in nets {
+            let is_own = self.is_own(*net);
+            self.mark(*net, |answer| is_own || answer.zone.as_ref().is_none_or(|zone| has_zone(zones, zone)));
+        }
+    }
+
+    /// Flows leave with these addresses.
+    pub(super) fn given_out(&mut self, nets: &[IpNet]) {
+        nets.iter().for_each(|net| self.mark(*net, |_| true));
+    }
+
+    /// `address = "group"` is to give this one.
+    pub(super) fn shared(&mut self, address: Ipv4Addr) {
+        self.all.entry(address).and_modify(|answer| answer.usage = Usage::Shared);
+    }
+
+    fn mark(&mut self, net: IpNet, is_meant: impl Fn(&Answer) -> bool) {
+        let Some(all) = bounds(net) else { return };
+        for (_, answer) in self.all.range_mut(all).filter(|(_, answer)| is_meant(answer)) {
+            answer.usage = answer.usage.min(Usage::Used);
+        }
+    }
+
+    /// Writes the group, with each address once, behind the port of its interface.
+    pub(super) fn write(self, out: &mut RuleWriter<'_, '_, '_>) {
+        self.tell_unused(out);
+        let mut used: Vec<_> = self.all.iter().filter(|(_, answer)| answer.usage != Usage::Unused).collect();
+        used.sort_by_key(|(_, answer)| answer.usage);
+        if let Some((first, _)) = used.get(ADDRESSES_MAX) {
+            let said = format!(
+                "groups have at most {ADDRESSES_MAX} addresses: nobody answers for {} more, from {first} on. Route them to the nodes",
+                used.len() - ADDRESSES_MAX
+            );
+            out.report.finding(self.line, &said, Effect::Missing, None);
+            used.truncate(ADDRESSES_MAX);
+        }
+        let units: BTreeSet<_> = used.iter().map(|(_, answer)| (&answer.unit, &answer.zone)).collect();
+        let (mut names, mut addresses) = (NameBook::default(), BTreeMap::new());
+        for (unit, zone) in &units {
+            let wanted = match zone {
+                Some(zone) if units.iter().filter(|(_, its)| its.as_ref() == Some(zone)).count() == 1 => {
+                    out.zone(zone)
+                }
+                _ => (*unit).clone(),
+            };
+            let its = used
+                .iter()
+                .filter(|(_, answer)| answer.unit == **unit)
+                .map(|(address, _)| address.to_string());
+            addresses.insert(names.name(&wanted.replace('.', "_"), |_| true), its.collect());
+        }
+        if addresses.is_empty() {
+            return;
+        }
+        let said = "Outside addresses belong to a [[group]] here, and to no interface. Its ports are called as their zones \
+                    or interfaces: write the names that your ports have";
+        out.report.remarks.push(said.to_owned());
+        out.draft.group.push(DraftGroup { id: 1, addresses });
+    }
+
+    /// A group takes the packets to its addresses for itself, so it cannot answer for hosts behind the firewall.
+    fn tell_unused(&self, out: &mut RuleWriter<'_, '_, '_>) {
+        let is_unused =
+            |address: &&Ipv4Addr| self.all.get(address).is_none_or(|it| it.usage == Usage::Unused);
+        for (said, addresses) in &self.proxies {
+            let (line, unused) = (out.tree.line(*said), addresses.iter().filter(is_unused).count());
+            if unused == addresses.len() {
+                let what = "`proxy-arp` for addresses that no table has: nobody answers for them";
+                out.report.finding(line, what, Effect::Missing, None);
+                out.judged.push((*said, what.to_owned()));
+            } else if unused > 0 {
+                out.report.notes.push((
+                    line,
+                    format!("no table has {unused} of these addresses: nobody answers for them"),
+                ));
+            }
+        }
+    }
+}
+
+/// The first and the last address of a prefix of IPv4.
+fn bounds(net: IpNet) -> Option<std::ops::RangeInclusive<Ipv4Addr>> {
+    match (net.network(), net.broadcast()) {
+        (IpAddr::V4(first), IpAddr::V4(last)) => Some(first..=last),
+        _ => None,
+    }
+}

@@ -1,0 +1,267 @@
+//! Rules that give flows another source address, as `[[source_nat]]`.
+
+use super::super::super::ImportRefusal;
+use super::super::super::draft::{DraftRule, DraftSourceNat};
+use super::super::interfaces::Unit;
+use super::super::prefixes::{others, range};
+use super::super::tree::Id;
+use super::flows::{Addresses, Flows};
+use super::pools::{Pool, Pools};
+use super::rules::NatRule;
+use super::values::{self, size};
+use super::{KEEP, NatWriter, TableOrder, Unsaid, guard, has_room};
+use ipnet::{IpNet, Ipv4Net};
+use std::net::Ipv4Addr;
+
+const NO_IPV6: &str = "IPv6 is not translated";
+const UNTRANSLATED: &str = "its flows leave untranslated";
+const PERSISTENT: &str = "persistent-nat";
+
+/// A rule and what its flows leave with.
+pub(super) type Leaving = (NatRule, Result<NewSource, Unsaid>);
+
+/// What flows leave with.
+#[derive(Clone, Debug)]
+pub(super) enum NewSource {
+    Own,
+    Interface,
+    Pool(Pool),
+}
+
+impl<'w, 'a> NatWriter<'w, 'a, '_, '_> {
+    /// What a source rule does.
+    pub(super) fn source(&mut self, rule: NatRule) -> Leaving {
+        let tree = self.tree;
+        let source = rule.exact_action().and_then(|action| {
+            let said = tree.said(action, &[]).map(|id| tree.word(id)).filter(|word| *word != PERSISTENT);
+            match (tree.word(action), &said.collect::<Vec<_>>()[..]) {
+                ("off", []) => Ok(NewSource::Own),
+                _ if !rule.flows.has_ipv4() => Err(NO_IPV6.to_owned()),
+                ("interface", []) => Ok(NewSource::Interface),
+                ("pool", [name]) => self.pool(name, action).map(NewSource::Pool),
+                (other, more) => {
+                    Err(format!("`source-nat {}` is not here", [&[other], more].concat().join(" ")))
+                }
+            }
+        });
+        (rule, source)
+    }
+
+    fn pool(&self, name: &str, action: Id) -> Result<Pool, Unsaid> {
+        let tree = self.tree;
+        let pool =
+            tree.at(self.nat, &["source", "pool", name]).ok_or(format!("pool {name} is not in the file"))?;
+        let words = tree.at(pool, &["address"]).map(|id| values::words(tree, id)).unwrap_or_default();
+        let nets = values::addresses(&words).unwrap_or_default();
+        match nets.last() {
+            None => Err(format!("the addresses of pool {name} are not understood")),
+            Some(IpNet::V6(_)) => Err(NO_IPV6.to_owned()),
+            Some(IpNet::V4(_)) => {
+                let full_cone = tree.at(action, &[PERSISTENT, "permit", "any-remote-host"]).is_some();
+                Ok(Pool { name: name.to_owned(), nets, full_cone })
+            }
+        }
+    }
+
+    pub(super) fn write_sources(&mut self, mut all: Vec<Leaving>) -> Result<(), ImportRefusal> {
+        let mut pools = self.claim_pools(&mut all);
+        let mut order = TableOrder::default();
+        let count = |rule: &NatRule| rule.flows.from.len() * rule.flows.to.len();
+        for (rule, source) in all {
+            let tables = self.out.draft.source_nat.len() + count(&rule);
+            let planned = source.and_then(|source| match source {
+                NewSource::Own => has_room(tables).map(|()| (source, Vec::new())),
+                _ => Ok((source, self.make_room(&mut order, &rule, tables, count)?)),
+            });
+            match planned {
+                Ok((source, before)) => {
+                    for lost in before {
+                        self.source_tables(&mut order, &lost, &NewSource::Own, &mut pools)?;
+                    }
+                    self.source_tables(&mut order, &rule, &source, &mut pools)?;
+                    self.tell_rest(&rule, &source, &pools);
+                }
+                Err(why) => {
+                    self.left_out(&rule, &why, UNTRANSLATED);
+                    order.lost.extend(rule.flows.has_ipv4().then(|| (rule.clone(), false)));
+                }
+            }
+            self.shifted(&rule)?;
+        }
+        Ok(())
+    }
+
+    /// All pools are known before a table is written: a later rule may share the pool of an earlier one.
+    fn claim_pools(&self, all: &mut [Leaving]) -> Pools {
+        let mut pools = Pools::default();
+        for (_, source) in all.iter_mut() {
+            if let Ok(NewSource::Pool(pool)) = source
+                && let Err(why) = pools.claim(pool)
+            {
+                *source = Err(why);
+            }
+        }
+        for (rule, _) in all.iter().filter(|(_, source)| matches!(source, Ok(NewSource::Interface))) {
+            for to in &rule.flows.to {
+                self.pool_of_uplink(to, &pools).into_iter().for_each(|number| pools.share(number));
+            }
+        }
+        pools
+    }
+
+    /// The interfaces by which IPv4 leaves into a zone.
+    fn uplinks(&self, zone: &str) -> Vec<(&'w str, &'w Unit<'a>)> {
+        let units = self.units;
+        units.of_zone(zone).filter(|(_, unit)| !unit.lacks_ipv4 && unit.zone.is_some()).collect()
+    }
+
+    /// The pool that has the address of a zone's only interface.
+    fn pool_of_uplink(&self, zone: &str, pools: &Pools) -> Option<usize> {
+        let [(_, unit)] = self.uplinks(zone)[..] else { return None };
+        pools.holding(Ipv4Net::from(*unit.addresses.first()?).into())
+    }
+
+    fn source_tables(
+        &mut self,
+        order: &mut TableOrder,
+        rule: &NatRule,
+        new: &NewSource,
+        pools: &mut Pools,
+    ) -> Result<(), ImportRefusal> {
+        if !rule.flows.has_ipv4() {
+            return Ok(());
+        }
+        let source = self.table_side(&rule.flows.source)?;
+        let destination = self.table_side(&rule.flows.destination)?;
+        for to in &rule.flows.to {
+            let address = match new {
+                NewSource::Own => KEEP.to_owned(),
+                NewSource::Interface => self.interface_address(rule, to, pools),
+                NewSource::Pool(pool) => match pools.holding(pool.nets[0]) {
+                    Some(number) => self.pool_address(number, pools),
+                    None => KEEP.to_owned(),
+                },
+            };
+            for from in &rule.flows.from {
+                let table = DraftSourceNat {
+                    name: order.names.name(&rule.name, |_| true),
+                    from: self.out.zone(from),
+                    to: self.out.zone(to),
+                    source: source.clone(),
+                    destination: destination.clone(),
+                    address: address.clone(),
+                };
+                self.out.draft.source_nat.push(table);
+            }
+        }
+        Ok(())
+    }
+
+    fn pool_address(&mut self, number: usize, pools: &mut Pools) -> String {
+        self.answers.given_out(&pools.get(number).nets);
+        pools.write(number, self.out.draft)
+    }
+
+    /// `address` of a table for `source-nat interface` into a zone.
+    fn interface_address(&mut self, rule: &NatRule, zone: &str, pools: &mut Pools) -> String {
+        // `group` never gives the address of a pool.
+        if let Some(number) = self.pool_of_uplink(zone, pools) {
+            let Pool { name, nets, .. } = pools.get(number);
+            let said = format!(
+                "pool {name} has the address of the interface, so `source-nat interface` uses that pool"
+            );
+            if nets.iter().map(|net| size(*net)).sum::<usize>() > 1 {
+                self.differs(rule, rule.id, &format!("{said}, with all its addresses"));
+            } else {
+                self.remark(format!("Source NAT: {said}"));
+            }
+            return self.pool_address(number, pools);
+        }
+        let uplinks = self.uplinks(zone);
+        if uplinks.iter().all(|(_, unit)| unit.addresses.is_empty()) {
+            // It comes by DHCP: no group can have it.
+            let said = "Source NAT: where no interface of a zone has a fixed address, tables say `interface`. A cluster refuses that";
+            self.remark(said.to_owned());
+            return "interface".to_owned();
+        }
+        for (name, unit) in uplinks {
+            let why = match unit.addresses.first() {
+                None => "has no fixed address",
+                Some(address) => {
+                    self.answers.shared(*address);
+                    if pools.holding(Ipv4Net::from(*address).into()).is_none() {
+                        continue;
+                    }
+                    "has its address in a pool"
+                }
+            };
+            let what =
+                format!("{name} {why}: flows that leave by it are dropped until the [[group]] has one there");
+            self.differs(rule, rule.id, &what);
+        }
+        "group".to_owned()
+    }
+
+    /// Names what the tables of a rule do not say.
+    fn tell_rest(&mut self, rule: &NatRule, source: &NewSource, pools: &Pools) {
+        let tree = self.tree;
+        if matches!(source, NewSource::Own) {
+            return;
+        }
+        if rule.flows.has_ipv6() && !self.out.books.ipv4_only {
+            self.differs(rule, rule.id, &format!("{NO_IPV6}: such flows leave with their own address"));
+        }
+        let Some(persistent) = rule.action.as_ref().ok().and_then(|action| tree.at(*action, &[PERSISTENT]))
+        else {
+            return;
+        };
+        let number = if let NewSource::Pool(pool) = source { pools.holding(pool.nets[0]) } else { None };
+        if !number.is_some_and(|number| pools.get(number).full_cone) {
+            let what = "`persistent-nat`: hosts outside can no longer begin a flow. `full_cone` lets everybody, in a \
+                        pool that no other rule uses";
+            return self.differs(rule, persistent, what);
+        }
+        for setting in tree.said(persistent, &[]) {
+            match tree.word(setting) {
+                "permit" => {}
+                "inactivity-timeout" => {
+                    self.out.judged.push((setting, "here a host has its port while it uses it".to_owned()));
+                }
+                other => self.differs(rule, setting, &format!("`full_cone` has no `{other}`")),
+            }
+        }
+    }
+
+    /// `host-address-base`: each host has the address at its place in the pool, and the source drops hosts that have none.
+    fn shifted(&mut self, rule: &NatRule) -> Result<(), ImportRefusal> {
+        let tree = self.tree;
+        let Ok(action) = rule.action else { return Ok(()) };
+        for name in tree.said(action, &[]).map(|id| tree.word(id)).filter(|_| tree.word(action) == "pool") {
+            let Some(said) = tree.at(self.nat, &["source", "pool", name, "host-address-base"]) else {
+                continue;
+            };
+            let what = "`host-address-base`: a host gets any address of the pool, and hosts beyond it are denied. \
+                        [[static_nat]] gives each its own";
+            self.differs(rule, said, what);
+            let count =
+                self.pool(name, action).map_or(0, |pool| pool.nets.iter().map(|net| size(*net)).sum());
+            let mut spared = hosts_from(&values::words(tree, said), count).unwrap_or_default();
+            spared.extend(others(&rule.flows.source.nets));
+            let source = Addresses::of(&others(&spared));
+            if !source.nets.is_empty() {
+                let like =
+                    DraftRule { widened: true, ..guard(rule.kind, "hosts that have no address in the pool") };
+                let name = format!("nat-{}", rule.name);
+                self.deny((&name, tree.line(said)), &Flows { source, ..rule.flows.clone() }, like)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// So many hosts, from the one that the words name.
+fn hosts_from(words: &[&str], count: usize) -> Option<Vec<IpNet>> {
+    let first: Ipv4Addr = words.first()?.split('/').next()?.parse().ok()?;
+    let last = first.to_bits().checked_add(u32::try_from(count.checked_sub(1)?).ok()?)?;
+    range(&first.to_string(), &Ipv4Addr::from_bits(last).to_string())
+}

@@ -1,0 +1,267 @@
+//! What becomes of each statement below `security nat`, `zones`, `address-book`, `applications` and `interfaces`.
+//!
+//! A statement that is not listed here is named as unknown, so that none is passed over in silence.
+
+use super::super::report::{Effect, ImportReport};
+use super::interfaces::{Units, is_own};
+use super::tree::{Id, WordTree};
+
+/// What becomes of a statement and of all below it.
+#[derive(Clone, Copy, Debug)]
+enum Fate {
+    /// Another module takes it over, or names it.
+    Read,
+    /// No traffic passes or fails by it in a policy. Why it is not taken.
+    Noted(&'static str),
+    /// It decides about traffic and is not here. What it is.
+    Missing(&'static str),
+    /// Statements follow.
+    Block(Statements),
+    /// Names follow, each with statements.
+    Named(Statements),
+}
+
+/// Words with blanks between them, and their fate. `*` is every other word.
+type Statements = &'static [(&'static str, Fate)];
+
+use Fate::{Block, Missing, Named, Noted, Read};
+
+const IDLE: Fate = Noted("it decides nothing about traffic");
+const OF_NODES: &str = "links and their addresses are set up on each node, not in the policy";
+const LINK: Fate = Noted(OF_NODES);
+const OWN_PORTS: Fate = Noted("ports and addresses of a pool are given out in one way here");
+const FILTER: Fate = Missing("packet filters of interfaces");
+const POLICER: Fate = Missing("policers of interfaces, which limit rates");
+const PORT_RANGE: Fate =
+    Missing("source NAT: ranges and blocks of ports. Here a flow may leave with any port");
+
+static SECURITY: Statements =
+    &[("nat", Block(NAT)), ("zones", Block(ZONES)), ("address-book", Named(BOOK)), ("*", Read)];
+
+static NAT: Statements = &[
+    ("source", Block(SOURCE)),
+    ("destination", Block(&[("pool", Named(SERVER_POOL)), ("rule-set", Named(RULE_SET))])),
+    ("static", Block(&[("rule-set", Named(RULE_SET))])),
+    ("proxy-arp", Block(&[("interface", Named(&[("address", Read)]))])),
+    ("proxy-ndp", Missing("`proxy-ndp`: write these addresses into a [[group]], or route them to the nodes")),
+    ("natv6v4", Missing("`natv6v4`: IPv6 is not translated to IPv4")),
+    ("traceoptions", IDLE),
+];
+static SOURCE: Statements = &[
+    ("pool", Named(SOURCE_POOL)),
+    ("rule-set", Named(RULE_SET)),
+    ("pool-utilization-alarm", IDLE),
+    ("address-persistent port-randomization port-round-robin port-scaling-enlargement", OWN_PORTS),
+    ("interface session-drop-hold-down session-persistence-scan", OWN_PORTS),
+    ("pool-default-port-range pool-default-twin-port-range", PORT_RANGE),
+];
+static SOURCE_POOL: Statements = &[
+    ("address host-address-base", Read),
+    ("description pool-utilization-alarm", IDLE),
+    ("address-persistent address-pooling address-shared", OWN_PORTS),
+    ("port", Block(POOL_PORTS)),
+    ("overflow-pool", Missing("source NAT: `overflow-pool`. Here flows are refused when a pool is used up")),
+    ("limit-ports-per-host", Missing("source NAT: `limit-ports-per-host`. See `sessions_per_source`")),
+    ("routing-instance", Missing("source NAT: pools of a routing instance. A node has one routing table")),
+];
+static POOL_PORTS: Statements = &[
+    (
+        "no-translation",
+        Missing("source NAT: `port no-translation`. Here hosts share addresses, and ports may change"),
+    ),
+    ("range block-allocation deterministic", PORT_RANGE),
+    ("port-overloading-factor", OWN_PORTS),
+];
+static SERVER_POOL: Statements = &[("address routing-instance", Read), ("description", IDLE)];
+static RULE_SET: Statements = &[("from to", Read), ("description", IDLE), ("rule", Named(NAT_RULE))];
+static NAT_RULE: Statements = &[
+    ("description", IDLE),
+    ("then", Block(&[("rule-session-count-alarm", IDLE), ("*", Read)])),
+    ("*", Read),
+];
+
+static ZONES: Statements = &[
+    ("security-zone", Named(ZONE)),
+    ("functional-zone", Noted("interfaces for management are no ports here: the policy does not guard them")),
+];
+static ZONE: Statements = &[
+    ("address-book", Block(BOOK)),
+    ("host-inbound-traffic", Block(INBOUND)),
+    ("interfaces", Named(&[("host-inbound-traffic", Block(INBOUND))])),
+    ("description application-tracking source-identity-log", IDLE),
+    ("tcp-rst", Noted("a rule's own tcp_rst does that here")),
+    ("screen", Missing("screens, which drop floods, scans and odd packets")),
+    ("advance-policy-based-routing-profile", Missing("routing by application")),
+    ("enable-reverse-reroute", Missing("`enable-reverse-reroute`: replies follow the routes here")),
+    ("unidirectional-session-refreshing", Missing("sessions that only one direction keeps alive")),
+];
+static INBOUND: Statements = &[("system-services protocols", Named(&[("except", Read)]))];
+static BOOK: Statements = &[
+    // What is not known of an address or a set is named with the rules that it changes.
+    ("address description", Read),
+    ("address-set", Named(&[("address address-set description", Read)])),
+    ("attach", Block(&[("zone", Read)])),
+];
+
+static APPLICATIONS: Statements = &[
+    ("application", Named(APPLICATION)),
+    ("application-set", Named(&[("application application-set description", Read)])),
+];
+const FIELDS: &str = "protocol source-port destination-port icmp-type icmp-code icmp6-type icmp6-code \
+                      inactivity-timeout alg application-protocol description";
+const NO_FIELD: Fate =
+    Noted("applications here have no such key: the summary names the rules that it changes");
+static APPLICATION: Statements =
+    &[(FIELDS, Read), ("term", Named(&[(FIELDS, Read), ("*", NO_FIELD)])), ("*", NO_FIELD)];
+
+static INTERFACE: Statements = &[
+    ("unit", Named(UNIT)),
+    ("description traps no-traps traceoptions accounting-profile", IDLE),
+    ("disable enable member member-range mtu mac speed link-mode hold-time encapsulation media-type", LINK),
+    ("vlan-tagging flexible-vlan-tagging stacked-vlan-tagging native-vlan-id promiscuous-mode", LINK),
+    ("gratuitous-arp-reply no-gratuitous-arp-reply no-gratuitous-arp-request", LINK),
+    (
+        "per-unit-scheduler no-per-unit-scheduler hierarchical-scheduler keepalives no-keepalives clocking dce",
+        LINK,
+    ),
+    ("ether-options gigether-options fastether-options", Block(ETHERNET)),
+    ("aggregated-ether-options redundant-ether-options", Block(ETHERNET)),
+    ("fabric-options redundant-pseudo-interface-options switch-options optics-options ppp-options", LINK),
+    ("atm-options dsl-options shdsl-options vdsl-options t1-options e1-options serial-options", LINK),
+    ("dialer-options cellular-options modem-options act-sim", LINK),
+];
+static ETHERNET: Statements = &[
+    ("source-filtering source-address-filter", Missing("filters of interfaces for MAC addresses")),
+    ("*", LINK),
+];
+static UNIT: Statements = &[
+    ("family", Block(FAMILIES)),
+    ("description alias traps no-traps accounting-profile bandwidth", IDLE),
+    ("disable enable vlan-id vlan-id-list vlan-tags native-inner-vlan-id encapsulation mac", LINK),
+    ("point-to-point multipoint tunnel peer-unit vci dlci keepalives no-keepalives", LINK),
+    ("ppp-options pppoe-options dialer-options backup-options", LINK),
+    (
+        "proxy-arp",
+        Missing("`proxy-arp` of an interface: it answers for every address that it has a route to"),
+    ),
+    ("filter", FILTER),
+    ("layer2-policer", POLICER),
+];
+static FAMILIES: Statements = &[
+    ("inet inet6", Block(FAMILY)),
+    ("ethernet-switching bridge", Block(&[("filter", FILTER), ("policer", POLICER), ("*", LINK)])),
+    ("mpls iso ccc tcc vpls", Missing("families other than IPv4 and IPv6")),
+];
+static FAMILY: Statements = &[
+    ("address", Named(ADDRESS)),
+    ("sampling accounting", IDLE),
+    ("dhcp dhcp-client dhcpv6-client negotiate-address unnumbered-address primary mtu next-hop-tunnel", LINK),
+    ("no-redirects no-neighbor-learn dad-disable nd6-stale-time arp-max-cache arp-new-hold-limit", LINK),
+    ("filter simple-filter", FILTER),
+    ("policer", POLICER),
+    (
+        "rpf-check",
+        Missing("`rpf-check`, which drops packets whose source has no route back by their interface"),
+    ),
+    ("service", Missing("service sets of interfaces")),
+    ("targeted-broadcast", Missing("`targeted-broadcast`: broadcasts are not forwarded here")),
+    ("tcp-mss", Missing("`tcp-mss` of an interface: [mss] is for all flows")),
+];
+static ADDRESS: Statements = &[
+    ("primary preferred master-only broadcast destination eui-64 arp ndp", LINK),
+    ("vrrp-group vrrp-inet6-group", Missing("VRRP: write its virtual addresses into a [[group]]")),
+    ("web-authentication", Missing("`web-authentication`: there is no such login here")),
+];
+
+/// Goes through a configuration, and collects what [`WordTree::judge`] is to be told.
+struct Audit<'a, 't> {
+    tree: &'a WordTree<'t>,
+    report: &'a mut ImportReport,
+    judged: Vec<(Id, String)>,
+}
+
+/// Names what decides about traffic and is not here. The answer says why statements are not taken.
+pub(super) fn audit(
+    tree: &WordTree<'_>,
+    top: Id,
+    units: &Units<'_>,
+    report: &mut ImportReport,
+) -> Vec<(Id, String)> {
+    let mut audit = Audit { tree, report, judged: Vec::new() };
+    for (part, statements) in [("security", SECURITY), ("applications", APPLICATIONS)] {
+        tree.at(top, &[part]).into_iter().for_each(|id| audit.block(id, statements));
+    }
+    for zone in tree.said(top, &["security", "zones", "security-zone"]) {
+        let said = Noted("which port is in which zone is said in each node's configuration");
+        tree.at(zone, &["interfaces"]).into_iter().for_each(|id| audit.statement(id, said));
+    }
+    tree.at(top, &["interfaces"]).into_iter().for_each(|id| audit.statement(id, LINK));
+    for interface in tree.said(top, &["interfaces"]) {
+        audit.interface(interface, units);
+    }
+    audit.judged
+}
+
+impl Audit<'_, '_> {
+    fn block(&mut self, block: Id, statements: Statements) {
+        let tree = self.tree;
+        for id in tree.said(block, &[]) {
+            let word = tree.word(id);
+            match statements
+                .iter()
+                .find(|(words, _)| *words == "*" || words.split(' ').any(|one| one == word))
+            {
+                Some((_, fate)) => self.statement(id, *fate),
+                None => self.missing(id, &format!("`{word}` below `{}` is not known", tree.word(block))),
+            }
+        }
+    }
+
+    fn statement(&mut self, id: Id, fate: Fate) {
+        let tree = self.tree;
+        match fate {
+            Read => {}
+            Noted(why) => self.judged.push((id, why.to_owned())),
+            Missing(what) => self.missing(id, what),
+            Block(statements) => self.block(id, statements),
+            Named(statements) => tree.said(id, &[]).for_each(|name| self.block(name, statements)),
+        }
+    }
+
+    fn missing(&mut self, id: Id, what: &str) {
+        self.report.finding(self.tree.line(id), what, Effect::Missing, None);
+        self.judged.push((id, format!("not here: {what}")));
+    }
+
+    fn interface(&mut self, id: Id, units: &Units<'_>) {
+        let tree = self.tree;
+        let name = tree.word(id);
+        match name {
+            "traceoptions" => return self.statement(id, IDLE),
+            "interface-range" => return self.statement(id, Named(INTERFACE)),
+            "interface-set" => return,
+            "lo0" => {
+                let families = tree.said(id, &["unit"]).flat_map(|unit| tree.said(unit, &["family"]));
+                let what =
+                    "the packet filter of lo0, which guards the firewall itself: narrow `services` of zones";
+                return families
+                    .filter_map(|id| tree.at(id, &["filter"]))
+                    .for_each(|id| self.missing(id, what));
+            }
+            _ if is_own(name) => return,
+            _ => self.block(id, INTERFACE),
+        }
+        // An interface in no zone carries nothing anyway.
+        for (full, zone) in units.of_interface(name).filter_map(|(full, unit)| Some((full, unit.zone?))) {
+            let unit = tree.at(id, &["unit", &full[name.len() + 1..]]).unwrap_or(id);
+            if let Some(off) = tree.at(id, &["disable"]).or(tree.at(unit, &["disable"])) {
+                self.missing(off, &format!("{full} is switched off: give it no port in zone {zone}"));
+            } else if name == "st0" {
+                self.missing(
+                    unit,
+                    "IPsec tunnels (st0): the rules of their zones are here, their encryption is not",
+                );
+            }
+        }
+    }
+}

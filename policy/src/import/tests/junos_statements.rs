@@ -1,0 +1,131 @@
+//! Junos: no statement is passed over in silence.
+
+use super::*;
+
+const ANY: [&str; 5] = ["rest", "any", "any", "any", "permit"];
+
+/// The statement stands in line 1.
+fn with(statement: &str) -> Imported {
+    junos(&format!(
+        "set {statement}\nset security zones security-zone a interfaces ge-0/0/0.0\n{}",
+        policies(&[ANY])
+    ))
+}
+
+/// Red when a statement that decides about traffic, or that nobody knows, is not in the summary with its line.
+#[test]
+fn what_decides_or_is_unknown_is_named() {
+    let unknown = [
+        "security nat",
+        "security nat source",
+        "security nat source pool p",
+        "security nat source pool p port",
+        "security nat destination pool p",
+        "security nat static rule-set s",
+        "security nat proxy-arp interface ge-0/0/0.0",
+        "security zones",
+        "security zones security-zone a",
+        "security zones security-zone a host-inbound-traffic",
+        "security zones security-zone a interfaces ge-0/0/0.0",
+        "security address-book global",
+        "security address-book global address-set s",
+        "applications",
+        "applications application-set s",
+        "interfaces ge-0/0/0",
+        "interfaces ge-0/0/0 unit 0",
+        "interfaces ge-0/0/0 unit 0 family inet",
+        "interfaces interface-range r unit 0 family inet6",
+    ];
+    let known = [
+        ("security nat proxy-ndp interface ge-0/0/0.0 address 2001:db8::1/128", "proxy-ndp"),
+        ("security nat source pool p port no-translation", "no-translation"),
+        ("interfaces ge-0/0/0 disable", "switched off"),
+        ("interfaces ge-0/0/0 unit 0 family inet rpf-check", "rpf-check"),
+        ("interfaces lo0 unit 0 family inet filter input own", "lo0"),
+        ("applications application x protocol udp application-protocol sip", "sip"),
+        ("applications application x protocol udp inactivity-timeout soon", "soon"),
+    ];
+    let unknown = unknown.map(|place| (format!("{place} novelty on"), "`novelty`"));
+    for (statement, said) in unknown.into_iter().chain(known.map(|(text, said)| (text.to_owned(), said))) {
+        let imported = with(&statement);
+        let is_named = imported.findings.iter().any(|it| it.line == 1 && it.reason.contains(said));
+        assert!(is_named && lines(&imported).contains(&1), "{statement}: {imported:#?}");
+    }
+}
+
+/// Red when a statement that decides nothing makes an import incomplete, or counts as taken.
+#[test]
+fn what_decides_nothing_is_only_listed() {
+    for statement in [
+        "security nat traceoptions flag all",
+        "security nat source pool-utilization-alarm raise-threshold 90",
+        "security zones security-zone a application-tracking",
+        "interfaces ge-0/0/0 gigether-options redundant-parent reth0",
+        "interfaces ge-0/0/9 disable",
+    ] {
+        let imported = with(statement);
+        assert!(imported.is_complete() && lines(&imported).contains(&1), "{statement}: {imported:#?}");
+    }
+}
+
+/// Red when a wildcard holds other hosts than in the source, or its limit moves.
+#[test]
+fn wildcards_are_written_out() {
+    let of = |wildcard: &str| {
+        let book = format!("set security address-book global address w wildcard-address {wildcard}\n");
+        junos(&(book + &policies(&[["p", "any", "w", "any", "permit"]])))
+    };
+    let imported = of("10.0.7.64/255.0.255.192");
+    let passes = |host: &str| !open(&imported, ("192.0.2.9", host), &[80]).is_empty();
+    assert_eq!(
+        ["10.0.7.64", "10.255.7.127", "10.3.7.128", "10.3.8.64"].map(passes),
+        [true, true, false, false]
+    );
+    let count = |wildcard| checked(&of(wildcard)).address_sets.first().map(|set| set.prefixes.len());
+    let all =
+        ["10.0.0.1/255.240.0.255", "10.0.0.1/255.224.0.255", "10.0.0.1/0.0.0.0", "10.0.0.1/255.255.255.255"];
+    assert_eq!(all.map(count), [Some(4096), None, Some(1), Some(1)]);
+    assert!(imported.is_complete() && !of(all[1]).is_complete());
+}
+
+/// Red when only the first of several ranges is denied.
+#[test]
+fn an_address_holds_all_its_ranges() {
+    let range = "set security address-book global address r range-address";
+    let book = format!("{range} 10.0.0.1 to 10.0.0.2\n{range} 10.0.0.8 to 10.0.0.9\n");
+    let imported = junos(&(book + &policies(&[["no", "any", "r", "any", "deny"], ANY])));
+    assert!(open(&imported, ("192.0.2.9", "10.0.0.9"), &[80]).is_empty());
+}
+
+/// Red when `junos-ping` permits more than echo requests, or denies less than all of ICMP.
+#[test]
+fn ping_opens_nothing_in_either_reading() {
+    let passes = |rules: &[[&str; 5]]| {
+        let it = Fixture::new(&junos(&policies(rules)).policy);
+        let timestamp = 0xff0d;
+        let query =
+            |kind| it.judge("a", "b", &tuple("10.0.0.1", "10.0.0.2", 1, 7, kind)).action == Action::Permit;
+        [tidegate_rules::addr::ICMP_ECHO_PORT, timestamp].map(query)
+    };
+    assert_eq!(passes(&[ANY]), [true, true]);
+    assert_eq!(passes(&[["p", "any", "any", "junos-ping", "permit"]]), [true, false]);
+    assert_eq!(passes(&[["p", "any", "any", "junos-ping", "deny"], ANY]), [false, false]);
+}
+
+/// Red when the summary cuts off rules that are lost.
+#[test]
+fn the_summary_names_every_lost_rule() {
+    let names: Vec<_> = (0..40).map(|i| [format!("p{i}"), format!("gone-{}", i % 8)]).collect();
+    let all: Vec<_> =
+        names.iter().map(|[name, address]| [name.as_str(), address, "any", "any", "permit"]).collect();
+    let summary = junos(&policies(&all)).summary(false).to_string();
+    assert!(names.iter().all(|[name, _]| summary.contains(&format!(" {name} (a to b)"))), "{summary}");
+}
+
+/// Red when an interface loses a service because its zone has one list here, and nothing says so.
+#[test]
+fn services_that_one_interface_loses_are_named() {
+    let imported =
+        with("security zones security-zone a interfaces ge-0/0/1.0 host-inbound-traffic system-services ssh");
+    assert!(imported.findings.iter().any(|it| it.line == 1 && it.reason.ends_with(": ssh")), "{imported:#?}");
+}
