@@ -1,0 +1,1 @@
+//! What passes and what is dropped, seen from the command line.
