@@ -135,7 +135,7 @@ drill-controls: build ## the same with a fault worse than the promise: each must
 
 soak: test-all ## then the long versions of some: every damaged bit, a thousand applies, ten deaths and more, full and failing disks, an hour of tunnels, ten minutes of bad luck
 	TIDEGATE_LONG=1 $(TEST) --lib store::
-	TIDEGATE_LONG=1 $(TEST) --test lab --test alone -- --test-threads=1 cluster_ repl_ ha_pair flaps flood reload tunnel_soak tcp_model
+	TIDEGATE_LONG=1 $(TEST) --test lab --test alone -- --test-threads=1 cluster_ repl_ ha_pair flaps flood reload tunnel_soak tcp_model lists_follow
 	$(SUDO) target/release/tidegate-lab luck
 
 # An emulated machine has what the kernel of this one may lack. Before Linux 6.3 a port that has refused frames stays out of the

@@ -163,6 +163,8 @@ drop_reasons! {
     PolicyDoubtful = "policy_doubtful",
     /// A new flow, while the cluster has agreed on a newer policy that this node does not enforce, and another node does.
     PolicyBehind = "policy_behind",
+    /// Its source or destination is blocked: `tidegate block` lists them.
+    Blocked = "blocked",
 }
 
 /// How many reasons there are.

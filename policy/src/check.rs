@@ -6,8 +6,9 @@ use crate::read_rules::PolicyObjects;
 use crate::reader::{Section, TableKeys};
 use crate::report::Reporter;
 use crate::{
-    origin, read_aging, read_destination_nat, read_gateway, read_groups, read_log, read_nat, read_objects,
-    read_replication, read_rules, read_services, read_tcp, read_timeouts, toml_repair, warnings,
+    origin, read_aging, read_destination_nat, read_gateway, read_groups, read_lists, read_log, read_nat,
+    read_objects, read_replication, read_rules, read_services, read_tcp, read_timeouts, toml_repair,
+    warnings,
 };
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -19,7 +20,7 @@ use toml::de::DeTable;
 pub const FILE_BYTES_MAX: usize = 64 << 20;
 
 /// Tables that are written `[[name]]`.
-const LISTS: [&str; 15] = [
+const LISTS: [&str; 16] = [
     "session_ttl.port",
     "group",
     "group.monitors",
@@ -32,6 +33,7 @@ const LISTS: [&str; 15] = [
     "radius",
     "zone",
     "address_set",
+    "address_list",
     "application",
     "application.term",
     "rule",
@@ -58,6 +60,7 @@ const ROOT: TableKeys = TableKeys {
         "radius",
         "zone",
         "address_set",
+        "address_list",
         "application",
         "rule",
     ],
@@ -179,12 +182,15 @@ fn read(document: &DeTable<'_>, text: &str, r: &mut Reporter<'_>) -> PolicyFile 
     let groups = read_groups::groups(&root, r);
     let zone_tables = read_objects::zones(&root, &mut zones, r);
     let address_sets = read_objects::address_sets(&root, &mut sets, &mut prefixes_left, r);
+    let mut lists = IndexByName::new();
+    let address_lists = read_lists::address_lists(&root, &mut lists, &sets, r);
     let applications = read_objects::applications(&root, &mut apps, r);
     let aging = read_aging::aging(&root, &apps, r);
     let terms: Vec<usize> = applications.iter().map(|a| a.terms.len()).collect();
     let mut objects = PolicyObjects {
         zones: &zones,
         address_sets: &sets,
+        address_lists: &lists,
         applications: &apps,
         terms: &terms,
         prefixes_left,
@@ -220,6 +226,7 @@ fn read(document: &DeTable<'_>, text: &str, r: &mut Reporter<'_>) -> PolicyFile 
         gateway: gateway.map(Arc::new),
         zones: zone_list,
         address_sets,
+        address_lists,
         applications,
         rules,
         newest_key: r.newest_key.take(),

@@ -35,6 +35,7 @@ mod read_auth;
 mod read_destination_nat;
 mod read_gateway;
 mod read_groups;
+mod read_lists;
 mod read_log;
 mod read_nat;
 mod read_objects;

@@ -11,7 +11,7 @@ use crate::suggest::nearest_within;
 use crate::toml_repair::address_help;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use tidegate_rules::{Action, PREDEFINED, predefined};
+use tidegate_rules::{Action, ListedSide, PREDEFINED, predefined};
 use tidegate_rules::{AddressRef, ApplicationRef, Rule, ZoneRef};
 use toml::de::DeTable;
 
@@ -52,6 +52,7 @@ const RULE: TableKeys = TableKeys {
 pub(super) struct PolicyObjects<'a> {
     pub(super) zones: &'a IndexByName,
     pub(super) address_sets: &'a IndexByName,
+    pub(super) address_lists: &'a IndexByName,
     pub(super) applications: &'a IndexByName,
     /// Terms of each application, by index.
     pub(super) terms: &'a [usize],
@@ -110,8 +111,8 @@ fn rule<'t>(
         }
         names.entry(key).or_insert(*at);
     }
-    let source = objects.addresses(&section, "source", r);
-    let destination = objects.addresses(&section, "destination", r);
+    let source = objects.side(&section, "source", r);
+    let destination = objects.side(&section, "destination", r);
     let application = objects.applications(&section, r);
     let action = action(&section, r);
     let session_ttl = section.ttl("session_ttl", 1, r);
@@ -124,12 +125,14 @@ fn rule<'t>(
     let enabled = section.boolean("enabled", r).unwrap_or(true);
     let description = section.description(r);
     let line = r.lines.position(start).0;
+    let ((source, listed_source), (destination, listed_destination)) = source.zip(destination)?;
     Some(Rule {
         name: name?.1,
         from: from?.1,
         to: to?.1,
-        source: source?,
-        destination: destination?,
+        source,
+        destination,
+        listed: [listed_source, listed_destination],
         application: application?,
         action: action?,
         session_ttl,
@@ -180,6 +183,15 @@ fn action(section: &Section<'_>, r: &mut Reporter<'_>) -> Option<Action> {
     None
 }
 
+fn address_texts<'t>(
+    section: &Section<'t>,
+    key: &str,
+    r: &mut Reporter<'_>,
+) -> Option<Vec<(usize, &'t str)>> {
+    section.require(key, &format!("add {key} = [\"any\"], or what it matches"), r)?;
+    section.strings(key, r)
+}
+
 impl PolicyObjects<'_> {
     /// Terms that an application adds to a rule.
     fn term_count(&self, application: ApplicationRef) -> usize {
@@ -216,14 +228,38 @@ impl PolicyObjects<'_> {
         }
     }
 
+    /// A rule's source or destination: what the search goes by, and what is asked afterwards if it names lists.
+    fn side(
+        &mut self,
+        section: &Section<'_>,
+        key: &str,
+        r: &mut Reporter<'_>,
+    ) -> Option<(Vec<AddressRef>, Option<ListedSide>)> {
+        let (mut texts, mut lists) = (address_texts(section, key, r)?, Vec::new());
+        texts.retain(|(_, text)| self.address_lists.get(*text).map(|index| lists.push(*index)).is_none());
+        let others = self.all_of(section, key, texts, r)?;
+        Some(match lists.is_empty() || others.contains(&AddressRef::Any) {
+            true => (others, None),
+            false => (vec![AddressRef::Any], Some(ListedSide { lists, others })),
+        })
+    }
+
     pub(super) fn addresses(
         &mut self,
         section: &Section<'_>,
         key: &str,
         r: &mut Reporter<'_>,
     ) -> Option<Vec<AddressRef>> {
-        section.require(key, &format!("add {key} = [\"any\"], or what it matches"), r)?;
-        let texts = section.strings(key, r)?;
+        self.all_of(section, key, address_texts(section, key, r)?, r)
+    }
+
+    fn all_of(
+        &mut self,
+        section: &Section<'_>,
+        key: &str,
+        texts: Vec<(usize, &str)>,
+        r: &mut Reporter<'_>,
+    ) -> Option<Vec<AddressRef>> {
         let count = texts.len();
         let mut found = Vec::with_capacity(count);
         let mut seen = BTreeSet::new();
@@ -255,11 +291,16 @@ impl PolicyObjects<'_> {
         if let Some(index) = self.address_sets.get(text) {
             return Some(AddressRef::Set(*index));
         }
+        if self.address_lists.contains_key(text) {
+            let message = format!("{} is an address list, and only rules can name one", quote(text));
+            r.error(at, message, "write an [[address_set]] or a prefix here".to_string());
+            return None;
+        }
         if let Some(help) = address_help(text) {
             r.error(at, format!("{} is not an address or a prefix", quote(text)), help);
             return None;
         }
-        let known = self.address_sets.keys().map(|k| &**k).chain(["any"]);
+        let known = self.address_sets.keys().chain(self.address_lists.keys()).map(|k| &**k).chain(["any"]);
         let help = match nearest_within(text, known, &mut r.comparisons_left) {
             Some(guess) => format!("did you mean \"{guess}\"?"),
             None => "declare it as [[address_set]], or write a prefix".to_string(),

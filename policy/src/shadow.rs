@@ -113,7 +113,9 @@ impl Finder<'_> {
     /// Whether rule `a` matches every flow that rule `b` matches.
     fn covers(&self, a: &Rule, b: &Rule) -> bool {
         self.spend(1);
-        (b.translated || !a.translated)
+        // A list may be empty at any time.
+        !a.has_lists()
+            && (b.translated || !a.translated)
             && self.zone_within(b.from, a.from)
             && self.zone_within(b.to, a.to)
             && self.services_within(b, a)

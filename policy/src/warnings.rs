@@ -142,6 +142,8 @@ fn unused(file: &PolicyFile, r: &mut Reporter<'_>) {
     let translated = file.source_nat.iter().flat_map(|nat| nat.source.iter().chain(&nat.destination));
     let translated = translated.chain(file.destination_nat.iter().flat_map(|nat| &nat.source));
     let of_rules = file.rules.iter().flat_map(|rule| rule.source.iter().chain(&rule.destination));
+    let listed = || file.rules.iter().flat_map(|rule| rule.listed.iter().flatten());
+    let of_rules = of_rules.chain(listed().flat_map(|side| &side.others));
     let services = || file.zones.iter().flat_map(|zone| zone.services.iter().flatten());
     for address in of_rules.chain(translated).chain(services().flat_map(|service| &service.source)) {
         if let AddressRef::Set(i) = address {
@@ -171,6 +173,10 @@ fn unused(file: &PolicyFile, r: &mut Reporter<'_>) {
     }
     for (set, _) in file.address_sets.iter().zip(sets).filter(|(_, used)| !used) {
         r.warn(set.at, format!("no rule uses the address set `{}`", set.name), None);
+    }
+    let used: BTreeSet<&u32> = listed().flat_map(|side| &side.lists).collect();
+    for (_, list) in (0..).zip(&file.address_lists).filter(|(i, _)| !used.contains(i)) {
+        r.warn(list.at, format!("no rule uses the address list `{}`", list.name), None);
     }
     for (application, _) in file.applications.iter().zip(applications).filter(|(_, used)| !used) {
         r.warn(application.at, format!("no rule uses the application `{}`", application.name), None);

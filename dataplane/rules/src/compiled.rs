@@ -8,6 +8,7 @@ use crate::applications::{Applications, Label};
 use crate::early::EarlyClasses;
 use crate::error::CompileError;
 use crate::idle_timeout::{Levels, TtlTable, class};
+use crate::lists::{AddressRanges, ListConditions, ListedAddresses};
 use crate::matcher::{Flow, Matcher, PrefixPlace};
 use crate::model::PolicyFile;
 use crate::names::{AppId, ClassId, Names, NamesFull, RuleId, ZoneId};
@@ -49,6 +50,8 @@ pub struct Judgement {
     pub class: ClassId,
     /// Whether it is an FTP control connection, for a helper to read (J12).
     pub ftp: bool,
+    /// Whether one of its ends is blocked: then no rule was asked.
+    pub is_blocked: bool,
 }
 
 /// A zone of the policy, for show.
@@ -92,15 +95,34 @@ struct RuleVerdict {
     setup_ack: SetupAck,
     critical: bool,
     translated: bool,
+    has_lists: bool,
     session_ttl: Option<ClassId>,
     /// What labels each of its flows, when protocol and destination port decide that one application matches.
     only: Option<Label>,
 }
 
-/// A compiled policy revision. Immutable; share it as `Arc<Policy>`.
+/// A compiled policy revision, with the addresses that its lists have at one moment. Immutable; share it as `Arc<Policy>`.
 #[derive(Debug)]
 pub struct Policy {
+    compiled: Arc<Compiled>,
+    /// In the order of the file.
+    lists: Box<[Arc<AddressRanges>]>,
+    blocked: Option<Arc<AddressRanges>>,
+}
+
+impl std::ops::Deref for Policy {
+    type Target = Compiled;
+
+    fn deref(&self) -> &Compiled {
+        &self.compiled
+    }
+}
+
+/// What stays of a [`Policy`] when lists change.
+#[derive(Debug)]
+pub struct Compiled {
     revision: u32,
+    conditions: ListConditions,
     matcher: Matcher,
     verdicts: Box<[RuleVerdict]>,
     /// Those of each rule. Apart from the verdicts, which are read for every flow.
@@ -167,8 +189,9 @@ pub fn compile(file: &PolicyFile, revision: u32, names: &mut Names) -> Result<Po
     }
     let mut hasher = SipHasher13::new();
     hasher.write(file.text.as_bytes());
-    Ok(Policy {
+    let compiled = Arc::new(Compiled {
         revision,
+        conditions: ListConditions::new(file),
         matcher,
         verdicts,
         rule_applications: file.rules.iter().map(|rule| rule.application.as_slice().into()).collect(),
@@ -194,10 +217,23 @@ pub fn compile(file: &PolicyFile, revision: u32, names: &mut Names) -> Result<Po
         names_turn: names.turn(),
         source_text: file.text.clone(),
         fingerprint: hasher.finish128().as_u128(),
-    })
+    });
+    Ok(Policy { compiled, lists: Box::default(), blocked: None })
 }
 
 impl Policy {
+    /// The same rules with these addresses in their lists. Compiles nothing.
+    pub fn with_lists(&self, addresses: &ListedAddresses) -> Policy {
+        let blocked = Some(addresses.blocked.clone()).filter(|blocked| !blocked.is_empty());
+        Policy { compiled: self.compiled.clone(), lists: self.conditions.bind(addresses), blocked }
+    }
+
+    /// Whether nothing may come from that address, or go to it.
+    #[inline]
+    pub fn blocks(&self, address: Addr) -> bool {
+        self.blocked.as_ref().is_some_and(|blocked| blocked.holds(address))
+    }
+
     /// What happens to a flow whose first packet has this tuple, comes from zone `from` and leads to
     /// zone `to`: the first enabled rule that matches in file order (J1), with the idle timeout of F5.
     /// A zone that the policy does not declare matches no rule, not even one for `any`. Both addresses are of one
@@ -231,11 +267,16 @@ impl Policy {
         (tuple, is_dnat): (&Tuple, bool),
         place: PrefixPlace,
     ) -> Judgement {
+        if self.blocks(tuple.src) || self.blocks(tuple.dst) {
+            return Judgement { is_blocked: true, log: false, ..self.default_deny(tuple) };
+        }
         let (Some(from), Some(to)) = (self.zone(from), self.zone(to)) else {
             return self.default_deny(tuple);
         };
         let found = self.matcher.first(Flow { from, to, tuple }, place, u32::MAX, |rule| {
-            let is_for_it = is_dnat || !self.verdicts[rule as usize].translated;
+            let verdict = &self.verdicts[rule as usize];
+            let is_for_it = (is_dnat || !verdict.translated)
+                && (!verdict.has_lists || self.conditions.hold(rule, tuple, &self.lists));
             self.label(rule, tuple).filter(|_| is_for_it)
         });
         match found {
@@ -275,6 +316,7 @@ impl Policy {
             application: label.id,
             class: self.early.of_flow(self.ttl.class(tuple, levels), label.id, tuple.protocol, &self.classes),
             ftp: verdict.action == Action::Permit && label.is_ftp(tuple),
+            is_blocked: false,
         }
     }
 
@@ -377,7 +419,7 @@ impl Policy {
     /// Whether virtual addresses answer pings of that address in that zone.
     pub fn answers_ping(&self, zone: ZoneId, source: Addr) -> bool {
         let pingers = self.zone(zone).and_then(|zone| self.pingers[usize::from(zone)].as_ref());
-        pingers.is_none_or(|pingers| pingers.hold(source))
+        !self.blocks(source) && pingers.is_none_or(|pingers| pingers.hold(source))
     }
 
     /// The rules in file order, those that are not enabled included.
@@ -427,6 +469,7 @@ impl Policy {
             application: AppId::default(),
             class: self.ttl.class(tuple, Levels::default()),
             ftp: false,
+            is_blocked: false,
         }
     }
 }
@@ -468,6 +511,7 @@ fn verdicts(
                 setup_ack: rule.setup_ack.unwrap_or(file.replication.setup_ack),
                 critical: rule.critical,
                 translated: rule.translated,
+                has_lists: rule.has_lists(),
                 session_ttl: ttl.transpose()?,
                 only: applications.only(&rule.application),
             })

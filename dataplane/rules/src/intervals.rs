@@ -182,18 +182,20 @@ pub fn families(prefixes: &[IpNet]) -> PrefixesByFamily {
     for prefix in prefixes {
         families[usize::from(!prefix.addr().is_ipv4())].push(prefix_bounds(prefix));
     }
-    for ranges in &mut families {
-        ranges.sort_unstable();
-        let mut joined = Ranges::with_capacity(ranges.len());
-        for range in ranges.drain(..) {
-            match joined.last_mut() {
-                Some(last) if range.0 <= last.1.saturating_add(1) => last.1 = last.1.max(range.1),
-                _ => joined.push(range),
-            }
+    families.map(joined)
+}
+
+/// The same of any ranges.
+pub(crate) fn joined(mut ranges: Ranges) -> Ranges {
+    ranges.sort_unstable();
+    let mut joined = Ranges::with_capacity(ranges.len());
+    for range in ranges {
+        match joined.last_mut() {
+            Some(last) if range.0 <= last.1.saturating_add(1) => last.1 = last.1.max(range.1),
+            _ => joined.push(range),
         }
-        *ranges = joined;
     }
-    families
+    joined
 }
 
 /// The prefixes of 16 bits that make up a port range: at most 30, none adjacent to be joined.

@@ -20,6 +20,7 @@ mod gateway;
 mod group;
 mod idle_timeout;
 mod intervals;
+mod lists;
 mod matcher;
 mod model;
 pub mod names;
@@ -49,6 +50,7 @@ pub use gateway::{
 pub use group::{ADDRESSES_MAX, GROUPS_MAX, Group, GroupId, Monitor, PRIORITY_DEFAULT};
 pub use idle_timeout::{PORT_PROTOCOLS, precedence};
 pub use intervals::{PrefixesByFamily, families};
+pub use lists::{AddressRanges, ListedAddresses};
 pub use matcher::{Flow, Matcher, PrefixPlace};
 pub use model::{
     Action, CLUSTER_BYTES_MAX, LONG_HELP, LogSettings, MssSettings, NewerKey, PolicyFile, PortTtl, Rule,
@@ -56,8 +58,8 @@ pub use model::{
 };
 pub use nat::{Nat, PoolAddresses, RealDestination};
 pub use objects::{
-    AddressRef, AddressSet, Alg, Application, ApplicationRef, PortRange, Service, ServiceRef, Term, Ttl,
-    Zone, ZoneRef,
+    AddressList, AddressRef, AddressSet, Alg, Application, ApplicationRef, ListedSide, PortRange, Service,
+    ServiceRef, Term, Ttl, Zone, ZoneRef,
 };
 pub use predefined::{PREDEFINED, Predefined, of_junos};
 pub use prefix_nat::PrefixMap;

@@ -3,7 +3,8 @@
 
 use crate::aging::{AgingSettings, LimitSettings};
 use crate::objects::{
-    AddressRef, AddressSet, Application, ApplicationRef, PortRange, Term, Ttl, Zone, ZoneRef,
+    AddressList, AddressRef, AddressSet, Application, ApplicationRef, ListedSide, PortRange, Term, Ttl, Zone,
+    ZoneRef,
 };
 use crate::replication::{ReplicationSettings, SetupAck};
 use crate::timeouts::TIMEOUT_S_MAX;
@@ -173,6 +174,8 @@ pub struct Rule {
     pub critical: bool,
     /// It matches only flows that came to an outside address, from which a table led them on.
     pub translated: bool,
+    /// Its source and its destination, where they name lists. The search goes by `source` and `destination`, which are `any` then.
+    pub listed: [Option<ListedSide>; 2],
     /// A rule that is not enabled matches nothing.
     pub enabled: bool,
     /// What an operator says about it.
@@ -220,6 +223,8 @@ pub struct PolicyFile {
     pub zones: Vec<Zone>,
     /// `[[address_set]]`, in file order.
     pub address_sets: Vec<AddressSet>,
+    /// `[[address_list]]`.
+    pub address_lists: Vec<AddressList>,
     /// `[[application]]`, in file order.
     pub applications: Vec<Application>,
     /// `[[rule]]`, in file order: the order in which they are matched.
@@ -235,7 +240,27 @@ pub struct PolicyFile {
     pub shadowed: BTreeMap<u32, Option<u32>>,
 }
 
+impl Rule {
+    /// Whether it names an address list.
+    pub fn has_lists(&self) -> bool {
+        self.listed.iter().any(Option::is_some)
+    }
+}
+
 impl PolicyFile {
+    /// A rule's source and destination, as they are written.
+    pub fn sides_of(&self, rule: &Rule) -> [Vec<String>; 2] {
+        [(&rule.source, &rule.listed[0]), (&rule.destination, &rule.listed[1])].map(|(plain, listed)| {
+            let (lists, others) =
+                listed.as_ref().map_or((&[][..], plain), |side| (&side.lists, &side.others));
+            let lists = lists.iter().filter_map(|i| self.address_lists.get(*i as usize));
+            lists
+                .map(|list| list.name.to_string())
+                .chain(others.iter().map(|it| self.address_name(*it)))
+                .collect()
+        })
+    }
+
     /// Whether translated flows have addresses of the node's interfaces.
     pub fn shares_interfaces(&self) -> bool {
         self.source_nat.iter().any(|nat| nat.address == crate::NatAddress::Interface)

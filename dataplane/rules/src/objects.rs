@@ -80,6 +80,26 @@ pub enum AddressRef {
     Prefix(IpNet),
 }
 
+/// An `[[address_list]]`. Its entries are not in the policy.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct AddressList {
+    /// Its name.
+    pub name: Arc<str>,
+    /// Who is asked for its host names; none: the servers of `/etc/resolv.conf`.
+    pub dns: Vec<std::net::SocketAddr>,
+    /// Byte offset in the file.
+    pub at: usize,
+}
+
+/// A rule's `source` or `destination` that names lists.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ListedSide {
+    /// Indices into the policy's address lists.
+    pub lists: Vec<u32>,
+    /// What stands beside them.
+    pub others: Vec<AddressRef>,
+}
+
 /// A zone in a rule.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum ZoneRef {

@@ -277,6 +277,7 @@ mod tests {
             setup_ack: None,
             critical: false,
             translated: false,
+            listed: [None, None],
             enabled: true,
             description: None,
             line: 1,

@@ -34,7 +34,7 @@ pub enum Sent {
     InQuery,
     /// POST, as JSON.
     InBody,
-    /// The same, with a policy's text in it.
+    /// The same, with as much as a policy's text in it.
     WithPolicy,
 }
 
@@ -163,6 +163,13 @@ questions! {
     Members: WishForGroup InBody "/v1/groups/wish", api::GroupWish => ();
     Operators: Drain InBody "/v1/drain", api::DrainRequest => api::DrainReply;
     Operators: Accept InBody "/v1/accept", api::AcceptRequest => api::AcceptReply;
+
+    Operators: Lists InQuery "/v1/lists", api::ListQuery => api::ListsShow;
+    Operators: EditList WithPolicy "/v1/lists/edit", api::ListRequest => api::ListEdited;
+    Operators: Blocks InQuery "/v1/blocks", Nothing => api::Blocks;
+    Operators: Block InBody "/v1/blocks/begin", api::BlockRequest => api::Blocks;
+    Operators: Unblock InBody "/v1/blocks/end", api::UnblockRequest => api::Blocks;
+    Members: KeepBlocks WithPolicy "/v1/blocks/keep", Vec<api::ListChange> => NoChoice;
 
     Operators and Members: Gateway InQuery "/v1/gateway", Nothing => api::GatewayShow;
     Operators and Members: GatewaySessions InQuery "/v1/gateway/sessions", Nothing => api::GatewaySessions;

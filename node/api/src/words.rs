@@ -106,6 +106,8 @@ words! {
     EventKind {
         /// Aggressive ageing.
         Ageing = "ageing",
+        /// A blocked address.
+        Block = "block",
         /// A rehearsed failure.
         Drill = "drill",
         /// The tunnel gateway.

@@ -4,6 +4,7 @@ use super::args_cluster::ClusterVerb;
 use super::args_drill::DrillVerb;
 use super::args_gateway::GatewayVerb;
 use super::args_group::{GroupVerb, NodeVerb};
+use super::args_lists::{BlockArgs, ListVerb, block_named};
 use super::args_policy::PolicyVerb;
 use super::args_probe::ProbeVerb;
 use super::args_top::TopArgs;
@@ -12,7 +13,7 @@ use clap::{Parser, Subcommand, ValueEnum};
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::str::FromStr;
-use tidegate_api::SessionQuery;
+use tidegate_api::{SessionQuery, UnblockRequest};
 use tidegate_config::SOCKET_DEFAULT;
 
 /// A session-aware firewall node: run it, look into it, change its policy.
@@ -152,6 +153,24 @@ Examples:
     /// The tunnel gateway.
     #[command(subcommand)]
     Gateway(GatewayVerb),
+    /// Address lists: rules name them, and they change without a new policy.
+    #[command(subcommand)]
+    List(ListVerb),
+    /// Deny everything from and to an address at once, on all nodes; or list what is blocked.
+    ///
+    /// A block is asked before the first rule, also for the nodes' own programs and the tunnel gateway. Live sessions end. It
+    /// works without a quorum too (exit code 5). Whoever is connected to a node itself is named, and cut off only with --yes.
+    #[command(
+        after_help = "Examples:\n  tidegate block 198.51.100.7 --for 1h --why \"scans us\"\n  tidegate block"
+    )]
+    Block(BlockArgs),
+    /// End blocks.
+    #[command(after_help = "Example:\n  tidegate unblock 198.51.100.7")]
+    Unblock {
+        /// The address or prefix as it was blocked, or the number of one block.
+        #[arg(value_name = "ADDRESS|NUMBER", value_parser = block_named)]
+        which: UnblockRequest,
+    },
     /// Take this node out, and in again.
     #[command(subcommand)]
     Node(NodeVerb),

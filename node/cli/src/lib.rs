@@ -9,6 +9,7 @@ mod args_cluster;
 mod args_drill;
 mod args_gateway;
 mod args_group;
+mod args_lists;
 mod args_policy;
 mod args_probe;
 mod args_top;
@@ -26,6 +27,7 @@ mod groups;
 mod hash_password;
 mod impact;
 mod import;
+mod lists;
 mod occupancy;
 mod output;
 mod policy;
@@ -45,6 +47,7 @@ pub use args_cluster::{ClusterVerb, MemberRole, TokenVerb};
 pub use args_drill::{DrillVerb, ReportFormat};
 pub use args_gateway::GatewayVerb;
 pub use args_group::{GroupVerb, NodeVerb};
+pub use args_lists::*;
 pub use args_policy::{ImportVendor, PolicyVerb};
 pub use args_probe::{ProbeClientArgs, ProbeVerb, ReportAt};
 pub use args_top::{TopArgs, TopOrder};
@@ -174,6 +177,9 @@ async fn ask(verb: Verb, client: ControlClient, output: OutputFormat, yes: bool)
         Verb::Gateway(GatewayVerb::Clear(wanted)) => {
             gateway::clear(&client, output, wanted.into(), yes).await
         }
+        Verb::List(verb) => lists::list(&client, output, yes, verb).await,
+        Verb::Block(arguments) => lists::block(&client, output, yes, arguments).await,
+        Verb::Unblock { which } => lists::unblock(&client, output, which).await,
         Verb::Group(verb) => groups::group(&client, output, verb).await,
         Verb::Node(verb) => groups::node(&client, output, verb).await,
         Verb::Drill(verb) => drill::drill(&client, output, yes, verb).await,

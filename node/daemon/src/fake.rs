@@ -13,6 +13,8 @@ use crate::parts::flowlog::{self, EventSender, Logs, WallClock, Watchers};
 use crate::parts::gateway::Gateway;
 use crate::parts::groups::{self, Redundancy};
 use crate::parts::journal::{self, Journal};
+use crate::parts::list_store::ListStore;
+use crate::parts::lists::ListEditor;
 use crate::parts::policy::PolicyStore;
 use crate::parts::replicate::{Origin, Replication};
 use crate::parts::rule_use::RuleBook;
@@ -238,7 +240,8 @@ pub(crate) fn node(dir: &Path, workers: u16, capacity: u32, hung: &[u16]) -> (Ar
     });
     let first = Update { derived: Arc::default(), snapshot: Arc::new(snapshot()), stale: Arc::default() };
     let (updates, told) = watch::channel(first);
-    let delivery = Delivery::start(&workers, None, told, &mut tasks);
+    let lists = ListStore::open(&config.cluster.directory).unwrap();
+    let delivery = Delivery::start(&workers, (None, lists.addresses()), told, &mut tasks);
     tasks.spawn(async move { updates.closed().await });
     let hub = Watchers::new(workers.clone());
     let logs = Arc::new(Logs::start(&config, &mut tasks));
@@ -257,6 +260,7 @@ pub(crate) fn node(dir: &Path, workers: u16, capacity: u32, hung: &[u16]) -> (Ar
         started,
         workers,
         policy,
+        lists,
         delivery,
         mirror,
         resolver,
@@ -285,6 +289,7 @@ pub(crate) fn node(dir: &Path, workers: u16, capacity: u32, hung: &[u16]) -> (Ar
         troubles: Arc::default(),
         trial: Trial::default(),
         services: Arc::default(),
+        list_editor: ListEditor::new().0,
     });
     tasks.spawn(ageing::follow(node.ageing.clone()));
     tasks.spawn(groups::follow(core.clone(), redundancy.clone()));

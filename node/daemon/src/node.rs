@@ -11,6 +11,7 @@ use crate::parts::flowlog::{Logs, Watchers};
 use crate::parts::gateway::Gateway;
 use crate::parts::groups::Redundancy;
 use crate::parts::journal::{Happening, name_nodes};
+use crate::parts::lists::ListEditor;
 use crate::parts::members::{self, OtherMember};
 use crate::parts::policy::{LoadError, PolicyInForce};
 use crate::parts::ports::PortRuntimes;
@@ -72,6 +73,8 @@ pub(crate) struct Node {
     pub(crate) trial: Trial,
     /// What of itself zones may not reach.
     pub(crate) services: Arc<Services>,
+    /// Takes changes of address lists.
+    pub(crate) list_editor: ListEditor,
 }
 
 impl Node {

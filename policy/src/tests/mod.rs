@@ -6,6 +6,7 @@ mod diagnostics;
 mod gateway;
 mod groups;
 mod hidden;
+mod lists;
 mod mistakes;
 mod nat;
 mod oracle;

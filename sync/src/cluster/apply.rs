@@ -22,8 +22,11 @@ impl ClusterState {
             return known.clone();
         }
         let outcome = self.change(proposal);
-        // These have a history of their own.
-        let own_history = matches!(proposal.command, Command::SetAgeing { .. } | Command::CountTrial { .. });
+        // These come so often that they would push out what people did.
+        let own_history = matches!(
+            proposal.command,
+            Command::SetAgeing { .. } | Command::CountTrial { .. } | Command::ChangeLists { .. }
+        );
         if own_history && self.format > Format::FIRST {
             self.remember(proposal.id, outcome.clone());
             return outcome;
@@ -110,6 +113,12 @@ impl ClusterState {
                     // It joined since the others were asked.
                     false => Err(ProposalRefusal::IdMoved { next: self.next_node }),
                 }
+            }
+            Command::ChangeLists { changes } => {
+                let next = changes
+                    .iter()
+                    .try_fold(self.lists.clone(), |lists, it| lists.after(it, proposal.at_unix_ms));
+                next.map(|lists| self.lists = lists).map_err(ProposalRefusal::ListsFull)
             }
             Command::LeaveOldCa { nodes } => {
                 self.ca_change.waits_for.retain(|id| !nodes.contains(id));
@@ -286,6 +295,7 @@ impl ClusterState {
             Command::LeaveOldCa { nodes } => {
                 format!("nodes {} are done with the old CA", numbers(nodes))
             }
+            Command::ChangeLists { .. } => "change address lists".to_owned(),
             Command::LetPortsGo { node } => format!("give ports of {} to who has joined", called(node)),
             Command::RaiseFormat { format, .. } => {
                 format!("raise the cluster's format to {format}: every member speaks it")

@@ -1,6 +1,7 @@
 //! What goes into the log.
 
 use super::ids::{NodeId, RequestId, StoreId, TokenId};
+use super::lists::ListChange;
 use super::member::Role;
 use crate::format::Format;
 use serde::{Deserialize, Serialize};
@@ -153,6 +154,11 @@ pub enum Command {
         /// Which.
         nodes: BTreeSet<NodeId>,
     },
+    /// Address lists and blocks change: all of it, or nothing. Since format 6.
+    ChangeLists {
+        /// In this order.
+        changes: Vec<ListChange>,
+    },
 }
 
 impl Command {
@@ -173,6 +179,7 @@ impl Command {
             Command::CountTrial { .. } => Format(1),
             Command::LetPortsGo { .. } => Format(3),
             Command::ChangeCa { .. } | Command::LeaveOldCa { .. } => Format(5),
+            Command::ChangeLists { .. } => Format(6),
             Command::CreateToken { .. }
             | Command::RevokeToken { .. }
             | Command::Redeem { .. }

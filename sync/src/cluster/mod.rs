@@ -7,6 +7,7 @@
 mod apply;
 mod command;
 mod ids;
+pub mod lists;
 mod member;
 mod nat_ports;
 mod outcome;

@@ -1,6 +1,7 @@
 //! What became of a proposal.
 
 use super::ids::{NodeId, TokenId};
+use super::lists::ListsFull;
 use serde::{Deserialize, Serialize};
 use tidegate_rules::LONG_HELP;
 
@@ -118,4 +119,7 @@ pub enum ProposalRefusal {
     /// Each node has a place of its own in the others' dataplanes. Since format 1.
     #[error("the cluster has {0} nodes already, which is the most: remove one first")]
     TooManyNodes(u64),
+    /// Since format 6.
+    #[error(transparent)]
+    ListsFull(ListsFull),
 }

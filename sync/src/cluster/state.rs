@@ -1,6 +1,7 @@
 //! The replicated state.
 
 use super::ids::{ClusterId, NodeId, RequestId, StoreId, TokenId};
+use super::lists::AddressLists;
 use super::member::{Member, Role};
 use super::nat_ports::NatPorts;
 use super::outcome::Outcome;
@@ -147,6 +148,9 @@ pub struct ClusterState {
     /// The last change of the CA. Part of the state since format 5.
     #[serde(skip)]
     pub ca_change: CaChange,
+    /// What address lists hold, and what is blocked. Part of the state since format 6.
+    #[serde(skip)]
+    pub lists: AddressLists,
     /// The format that the cluster agreed on. It stands before the bytes of the rest.
     #[serde(skip)]
     pub format: Format,
@@ -192,6 +196,7 @@ impl ClusterState {
             ageing_turns: VecDeque::new(),
             nat_ports: NatPorts::among(&[NodeId(1)]),
             ca_change: CaChange::default(),
+            lists: AddressLists::default(),
             format: Format::NEWEST,
             applied: 0,
             answered: BTreeMap::new(),
@@ -279,6 +284,9 @@ impl ClusterState {
         if self.format >= Format(5) {
             body.extend(codec::encode(&self.ca_change));
         }
+        if self.format >= Format(6) {
+            body.extend(codec::encode(&self.lists));
+        }
         self.format.with_header(body)
     }
 
@@ -301,8 +309,12 @@ impl ClusterState {
             true => codec::decode_part::<CaChange, LIMIT>(rest)?,
             false => (CaChange::default(), rest),
         };
+        let (lists, rest) = match format >= Format(6) {
+            true => codec::decode_part::<AddressLists, LIMIT>(rest)?,
+            false => (AddressLists::default(), rest),
+        };
         match rest.is_empty() {
-            true => Ok(ClusterState { format, ageing_turns, nat_ports, ca_change, ..state }),
+            true => Ok(ClusterState { format, ageing_turns, nat_ports, ca_change, lists, ..state }),
             false => Err(CodecError::Left(rest.len()).into()),
         }
     }

@@ -60,7 +60,7 @@ use crate::time::Now;
 use counters::Counters;
 use replica::SessionReplication;
 use std::sync::Arc;
-use tidegate_rules::Policy;
+use tidegate_rules::{ListedAddresses, Policy};
 use unanswered::UnansweredFlows;
 
 /// Sessions that have arrived and are noted for packets that wait. Who waits for one more goes on when its time is over.
@@ -93,6 +93,8 @@ pub struct Book {
     pub(in crate::engine) config: EngineConfig,
     pub(in crate::engine) sessions: Sessions,
     pub(in crate::engine) policy: Option<Arc<Policy>>,
+    /// What the lists of this policy and the next ones hold.
+    listed: Arc<ListedAddresses>,
     /// Policies put in force, or taken away, so far.
     pub(in crate::engine) policies: u32,
     pub(in crate::engine) stamp: PolicyStamp,
@@ -132,6 +134,7 @@ impl Book {
             sessions: Sessions::new(table, Arc::new(Sources::new(config.hash_key))),
             config,
             policy: None,
+            listed: Arc::default(),
             policies: 0,
             stamp: PolicyStamp::from(0),
             is_on_trial: false,
@@ -162,9 +165,22 @@ impl Book {
         self.sessions.set_policy(&policy);
         self.translation.set_policy(&policy);
         self.next_stamp();
-        let before = self.policy.replace(policy);
+        let before = self.policy.replace(Arc::new(policy.with_lists(&self.listed)));
         self.set_min_age();
         before
+    }
+
+    /// New flows go by these addresses from now on; live ones once [`Forwarder::judge_sessions_of`](crate::engine::Forwarder) has come by.
+    /// Returns those before, to be freed elsewhere.
+    pub fn set_lists(&mut self, listed: Arc<ListedAddresses>) -> Arc<ListedAddresses> {
+        self.policy = self.policy.as_ref().map(|policy| Arc::new(policy.with_lists(&listed)));
+        std::mem::replace(&mut self.listed, listed)
+    }
+
+    /// A session is to be judged as after a new policy.
+    pub(in crate::engine) fn unjudge(&mut self, slot: SlotId) {
+        self.sessions.leave_lane(slot);
+        self.sessions.hot_mut(slot).judged_by = PolicyStamp::from(self.policies.wrapping_sub(1));
     }
 
     /// Takes it away.

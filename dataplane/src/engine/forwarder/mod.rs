@@ -15,6 +15,7 @@
 //! | `sweep` | the hand that passes the table: it ages sessions, and has them judged |
 //! | `park`, `hold`, `room` | packets that wait: for a session from another node, for others to hold one |
 //! | `virtual_addresses` | ARP, neighbour discovery and ping for addresses of groups that the node holds |
+//! | `relist` | sessions of addresses that lists have gained or lost |
 //! | `gateway` | packets from and to the tunnel gateway |
 
 mod answers;
@@ -29,6 +30,7 @@ mod port_order;
 mod process;
 pub(super) mod recent;
 mod rejudge;
+mod relist;
 mod resets;
 mod room;
 mod send;
@@ -54,6 +56,7 @@ pub struct Forwarder {
     /// Others forward new flows, by a newer policy.
     pub(in crate::engine) is_behind: bool,
     pub(in crate::engine) gateway: Option<GatewayPlace>,
+    list_walk: Option<relist::ListWalk>,
     /// Early packets; none while the node does not replicate, and while one of them is decided about.
     pub(in crate::engine) park: Option<Box<Park>>,
     /// First packets that wait for peers; none likewise.
@@ -74,6 +77,7 @@ impl Forwarder {
         Ok(Forwarder {
             is_behind: false,
             gateway: None,
+            list_walk: None,
             park: None,
             hold: None,
             virtual_addresses: HeldAddresses::default(),

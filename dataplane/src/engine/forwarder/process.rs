@@ -119,7 +119,8 @@ impl Forwarder {
         }
         let Some(zone) = info.zone else { return Err(Verdict::Drop(DropReason::NoZone)) };
         if let Some(verdict) = self.give_to_gateway(&packet, now) {
-            return Err(verdict);
+            let is_blocked = book.policy.as_ref().is_some_and(|policy| policy.blocks(packet.tuple.src));
+            return Err(if is_blocked { Verdict::Drop(DropReason::Blocked) } else { verdict });
         }
         if let Some(piece) = packet.fragment.piece() {
             packet.tuple = self.fragment_tuple(book, frame, &packet, &piece, zone, now)?;

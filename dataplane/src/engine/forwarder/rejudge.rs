@@ -71,7 +71,9 @@ impl Forwarder {
 
     /// Counts a rule's decision about a first packet.
     pub(in crate::engine) fn hit(&mut self, judgement: &Judgement, now: Now) {
-        self.hits.count(judgement.rule, now);
+        if !judgement.is_blocked {
+            self.hits.count(judgement.rule, now);
+        }
     }
 
     /// Judges a live session for a packet of it: rule and timeout of the policy in force apply from

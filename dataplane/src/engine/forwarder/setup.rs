@@ -181,6 +181,7 @@ impl Forwarder {
         };
         let reason = match judgement.action {
             Action::Permit => return Ok((judgement, None)),
+            _ if judgement.is_blocked => DropReason::Blocked,
             Action::Deny if judgement.rule.is_none() => DropReason::PolicyDefault,
             Action::Deny => DropReason::PolicyDeny,
             Action::Reject => DropReason::PolicyReject,

@@ -36,6 +36,7 @@ impl Forwarder {
             self.heed(book, now);
             book.awaited.sessions = self.waiting().0 > 0;
         }
+        self.walk_for_lists(book, elapsed_ms);
         match book.hand.owed(elapsed_ms, book.sessions.slots_used()) {
             0 => {}
             slice => self.sweep_slots(book, slice, now),

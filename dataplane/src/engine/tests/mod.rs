@@ -12,6 +12,7 @@ mod ftp;
 mod gateway;
 mod hold;
 mod icmp;
+mod lists;
 mod multicast;
 mod nat;
 mod nat_habits;

@@ -2,6 +2,7 @@
 
 use super::dispatch::Dispatch;
 use super::error::ApiError;
+use super::lists;
 use super::{
     apply, clear, drills, events, explain, faults, gateway, groups, readiness, sessions, usage, verify, watch,
 };
@@ -64,6 +65,7 @@ fn router(node: Arc<Node>) -> Router {
         .answer(question::GatewaySessions, gateway::sessions_here)
         .answer(question::ClearGateway, gateway::clear_here)
         .stream(question::GatewayRecords, gateway::records)
+        .answer(question::KeepBlocks, lists::keep_blocks)
         .answer(question::WishForGroup, groups::wish)
         .answer(question::Neighbours, async |node: Arc<Node>| Ok(neighbours::own(&node.core)))
         .answer(question::RuleUses, usage::own)

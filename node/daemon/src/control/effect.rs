@@ -36,7 +36,9 @@ pub(super) async fn effect(node: &Node, file: PolicyFile) -> Result<Option<Polic
 pub(super) fn compiled(node: &Node, file: PolicyFile) -> Result<(Arc<Policy>, Names), ApiError> {
     let mut names = Names::clone(&node.core.policy.names());
     let compiled = beside(|| tidegate_rules::compile(&file, 0, &mut names));
-    compiled.map(|policy| (Arc::new(policy), names)).map_err(|why| ApiError::usage(why.to_string()))
+    compiled
+        .map(|policy| (Arc::new(node.core.with_lists(&policy)), names))
+        .map_err(|why| ApiError::usage(why.to_string()))
 }
 
 /// What a policy says of all sessions that this node holds; and workers whose sessions are missing.

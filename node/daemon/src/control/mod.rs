@@ -17,6 +17,7 @@ mod gateway;
 mod groups;
 mod impact;
 mod lines;
+mod lists;
 mod occupancy;
 mod policy;
 pub(crate) mod query;

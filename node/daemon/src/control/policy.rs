@@ -20,7 +20,7 @@ use tidegate_config::policy::check_agreed;
 use tidegate_config::programs::in_the_way;
 use tidegate_policy::hidden::hide;
 use tidegate_policy::origin::{Origin, split};
-use tidegate_rules::{Action, AddressRef, PolicyFile, Rule};
+use tidegate_rules::{Action, PolicyFile, Rule};
 use tidegate_sync::cluster::{ClusterState, ProposalRefusal, Revision, RevisionSource, RevisionState};
 
 const NOTHING: &str = "no policy is in force; everything is dropped";
@@ -71,13 +71,13 @@ fn rules(file: &PolicyFile, hits: impl Fn(usize) -> Option<u64>) -> Vec<RuleShow
 }
 
 fn show_rule(file: &PolicyFile, r: &Rule, hits: Option<u64>) -> RuleShow {
-    let written = |list: &[AddressRef]| list.iter().map(|it| file.address_name(*it)).collect();
+    let [source, destination] = file.sides_of(r);
     RuleShow {
         from: file.zone_name(r.from).to_string(),
         to: file.zone_name(r.to).to_string(),
         name: r.name.to_string(),
-        source: written(&r.source),
-        destination: written(&r.destination),
+        source,
+        destination,
         application: r.application.iter().map(|it| file.application_name(*it).to_string()).collect(),
         action: action_name(r.action).to_owned(),
         session_ttl: r.session_ttl.map(|t| t.to_string()),

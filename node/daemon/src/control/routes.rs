@@ -2,6 +2,7 @@
 
 use super::dispatch::Dispatch;
 use super::error::{Answer, ApiError};
+use super::lists;
 use super::{
     apply, candidate, cluster, drills, events, explain, faults, gateway, groups, impact, occupancy, policy,
     readiness, session_verbs, stolen, sync, verify, watch,
@@ -37,6 +38,11 @@ pub(crate) fn control_router(node: Arc<Node>, metrics: Arc<MetricsRenderer>) -> 
         .answer(question::ResetGroup, groups::reset)
         .answer(question::Drain, groups::drain)
         .answer(question::Accept, readiness::accept)
+        .answer(question::Lists, lists::show)
+        .answer(question::EditList, lists::edit)
+        .answer(question::Blocks, lists::blocks)
+        .answer(question::Block, lists::block)
+        .answer(question::Unblock, lists::unblock)
         .answer(question::Gateway, gateway::show)
         .answer(question::GatewaySessions, gateway::sessions)
         .answer(question::ClearGateway, gateway::clear)

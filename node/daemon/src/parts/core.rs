@@ -3,6 +3,7 @@
 
 use crate::parts::delivery::Delivery;
 use crate::parts::journal::Journal;
+use crate::parts::list_store::ListStore;
 use crate::parts::membership::ClusterMembership;
 use crate::parts::policy::{PolicyInForce, PolicyStore};
 use std::collections::BTreeMap;
@@ -11,6 +12,7 @@ use tidegate_config::Config;
 use tidegate_dataplane::route::PortId;
 use tidegate_dataplane::time::Started;
 use tidegate_netlink::{MirrorHandle, PortBinding, Resolver};
+use tidegate_rules::Policy;
 use tidegate_sync::cluster::Role;
 use tidegate_workers::NodeWorkers;
 use tidegate_workers::dataplane::Ports;
@@ -25,6 +27,8 @@ pub(crate) struct NodeCore {
     pub workers: NodeWorkers,
     /// The policy.
     pub policy: Arc<PolicyStore>,
+    /// What its address lists hold, and what is blocked.
+    pub lists: ListStore,
     /// Hands policies and routes to the workers.
     pub delivery: Delivery,
     /// The kernel's tables.
@@ -57,6 +61,11 @@ impl NodeCore {
                 zone: zone(&port.zone),
             })
             .collect()
+    }
+
+    /// A policy with the addresses that lists have now.
+    pub(crate) fn with_lists(&self, policy: &Policy) -> Policy {
+        policy.with_lists(&self.lists.addresses().borrow())
     }
 
     /// What it is called: in its cluster, or by its configuration.

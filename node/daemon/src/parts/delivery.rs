@@ -1,4 +1,4 @@
-//! Hands policies, route snapshots, virtual addresses and ageing epochs to the workers, and keeps at it until each has them.
+//! Hands policies, address lists, route snapshots, virtual addresses and ageing epochs to the workers, and keeps at it until each has them.
 //!
 //! One task a worker, with what is wanted in a `watch`: a worker that is slow skips what has become
 //! old and gets the newest, and never misses the last.
@@ -9,13 +9,19 @@ use tidegate_dataplane::engine::Pressure;
 use tidegate_dataplane::group::VirtualAddresses;
 use tidegate_dataplane::route::{PortId, Snapshot};
 use tidegate_netlink::{PortBinding, Update};
-use tidegate_rules::Policy;
+use tidegate_rules::{AddressRanges, ListedAddresses, Policy};
 use tidegate_workers::{NoWorkerAnswer, NodeWorkers};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 /// Pause after a worker gave no answer.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
+
+/// How soon a worker is asked again whether it has time for another walk over its sessions.
+const WALK_LOOK: Duration = Duration::from_millis(25);
+
+/// What lists hold, as it changes.
+type Listed = watch::Receiver<Arc<ListedAddresses>>;
 
 /// The policy that all workers should have; the count of such wishes tells them apart, as a revision
 /// cannot: it may come back.
@@ -41,7 +47,7 @@ impl Delivery {
     /// Starts the tasks. Workers are taken to have that policy already.
     pub(crate) fn start(
         workers: &NodeWorkers,
-        policy: Option<Arc<Policy>>,
+        (policy, lists): (Option<Arc<Policy>>, Listed),
         updates: watch::Receiver<Update>,
         tasks: &mut JoinSet<()>,
     ) -> Delivery {
@@ -51,7 +57,13 @@ impl Delivery {
         let (taken, routes) = (0..workers.count())
             .map(|worker| {
                 let (sender, taken) = watch::channel(0);
-                tasks.spawn(deliver_policies(workers.clone(), worker, wanted.subscribe(), sender));
+                tasks.spawn(deliver_policies(
+                    workers.clone(),
+                    worker,
+                    (wanted.subscribe(), lists.clone()),
+                    sender,
+                ));
+                tasks.spawn(deliver_lists(workers.clone(), worker, lists.clone()));
                 tasks.spawn(deliver_pressure(workers.clone(), worker, pressure.subscribe()));
                 tasks.spawn(deliver_addresses(workers.clone(), worker, addresses.subscribe()));
                 let (sender, routes) = watch::channel(None);
@@ -163,17 +175,21 @@ impl Delivery {
 async fn deliver_policies(
     workers: NodeWorkers,
     worker: u16,
-    mut wanted: watch::Receiver<WantedPolicy>,
+    (mut wanted, lists): (watch::Receiver<WantedPolicy>, Listed),
     taken: watch::Sender<u64>,
 ) {
     while wanted.changed().await.is_ok() {
         loop {
             let WantedPolicy { serial, policy, is_on_trial } = wanted.borrow_and_update().clone();
             // The policy before comes back, and is freed here when this was its last worker.
-            let set = workers.call(worker, move |engine, _| match policy {
-                Some(policy) if is_on_trial => engine.set_policy_on_trial(policy),
-                Some(policy) => engine.set_policy(policy),
-                None => engine.withdraw_policy(),
+            let lists = lists.clone();
+            let set = workers.call(worker, move |engine, _| {
+                let listed = engine.book.set_lists(lists.borrow().clone());
+                match policy {
+                    Some(policy) if is_on_trial => (listed, engine.set_policy_on_trial(policy)),
+                    Some(policy) => (listed, engine.set_policy(policy)),
+                    None => (listed, engine.withdraw_policy()),
+                }
             });
             match set.await {
                 Ok(_before) => {
@@ -182,6 +198,42 @@ async fn deliver_policies(
                 }
                 Err(NoWorkerAnswer(_)) => retry(worker, "policy").await,
             }
+        }
+    }
+}
+
+/// New flows go by new lists at once. Live sessions follow in walks, each for all that has changed since the last one began.
+async fn deliver_lists(workers: NodeWorkers, worker: u16, mut wanted: Listed) {
+    let (mut had, mut changed) = (wanted.borrow().clone(), Arc::<AddressRanges>::default());
+    loop {
+        tokio::select! {
+            news = wanted.changed() => {
+                if news.is_err() {
+                    return;
+                }
+                // Read by the worker, as it is with a policy: so an older one never follows a newer one.
+                let newest = wanted.clone();
+                let set = workers.call(worker, move |engine, _| {
+                    let now = newest.borrow().clone();
+                    (engine.book.set_lists(now.clone()), now)
+                });
+                let Ok((before, now)) = set.await else {
+                    wanted.mark_changed();
+                    retry(worker, "address lists").await;
+                    continue;
+                };
+                before.note_changes(&had, Arc::make_mut(&mut changed));
+                now.note_changes(&before, Arc::make_mut(&mut changed));
+                had = now;
+            }
+            () = tokio::time::sleep(WALK_LOOK), if !changed.is_empty() => {}
+        }
+        let addresses = changed.clone();
+        if !changed.is_empty()
+            && let Ok(true) =
+                workers.call(worker, |engine, _| engine.forwarder.judge_sessions_of(addresses)).await
+        {
+            changed = Arc::default();
         }
     }
 }
@@ -270,7 +322,12 @@ mod tests {
         let (_, mirror) = tidegate_netlink::KernelMirror::new(Vec::new());
         let workers = NodeWorkers::new(Arc::new(FakeWorkers::start(3, 1000, &[2])));
         let mut tasks = JoinSet::new();
-        let delivery = Delivery::start(&workers, None, mirror.updates(), &mut tasks);
+        let delivery = Delivery::start(
+            &workers,
+            (None, watch::Sender::default().subscribe()),
+            mirror.updates(),
+            &mut tasks,
+        );
         let serial = delivery.put(Some(policy(7)));
         assert_eq!(delivery.without(serial, Duration::from_secs(3)).await, [2]);
         for worker in [0, 1] {
@@ -285,7 +342,12 @@ mod tests {
         let (_, mirror) = tidegate_netlink::KernelMirror::new(Vec::new());
         let workers = NodeWorkers::new(Arc::new(FakeWorkers::start(2, 1000, &[])));
         let mut tasks = JoinSet::new();
-        let delivery = Delivery::start(&workers, None, mirror.updates(), &mut tasks);
+        let delivery = Delivery::start(
+            &workers,
+            (None, watch::Sender::default().subscribe()),
+            mirror.updates(),
+            &mut tasks,
+        );
         for wanted in [Some(7), Some(3), None, Some(3)] {
             let serial = delivery.put(wanted.map(policy));
             delivery.taken(serial).await;

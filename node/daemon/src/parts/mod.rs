@@ -13,6 +13,8 @@ pub(crate) mod flowlog;
 pub(crate) mod gateway;
 pub(crate) mod groups;
 pub(crate) mod journal;
+pub(crate) mod list_store;
+pub(crate) mod lists;
 pub(crate) mod log_queue;
 pub(crate) mod members;
 pub(crate) mod membership;

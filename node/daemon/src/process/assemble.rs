@@ -12,6 +12,8 @@ use crate::parts::flowlog::{self, EventSender, Logs, WallClock, Watchers};
 use crate::parts::gateway::{self, Gateway};
 use crate::parts::groups::{self, Redundancy};
 use crate::parts::journal::{Happening, Journal};
+use crate::parts::list_store::ListStore;
+use crate::parts::lists::{self, ListEditor};
 use crate::parts::neighbours;
 use crate::parts::policy::{PolicyInForce, PolicyStore};
 use crate::parts::ports::{PortKeeper, PortRuntimes};
@@ -37,6 +39,7 @@ use tidegate_dataplane::port_blocks::PortBlocks;
 use tidegate_dataplane::route::Snapshot;
 use tidegate_dataplane::time::Started;
 use tidegate_netlink::{KernelMirror, Resolver};
+use tidegate_rules::ListedAddresses;
 use tidegate_sync_net::clock::since_boot;
 use tidegate_workers::dataplane::{self, XdpWorkers, workers_and_ports};
 use tidegate_workers::engine_with_sync::EngineWithSync;
@@ -77,9 +80,12 @@ pub(crate) fn assemble(
     let express = ExpressLane::open(&config, origin.hash_key);
     let shards = config.workers.count;
     let replies = Arc::new(ReplyIndex::new(shards, config.capacity.div_ceil(u32::from(shards).max(1))));
+    let list_store = ListStore::open(&config.cluster.directory).map_err(VerbFailure::usage)?;
+    let (list_editor, list_edits) = ListEditor::new();
     let xdp = match forwards {
         true => {
-            let engines = engines(&config, in_force, &origin, (redundancy.holding(), &replies), &express)?;
+            let rules = (in_force, list_store.addresses().borrow().clone());
+            let engines = engines(&config, rules, &origin, (redundancy.holding(), &replies), &express)?;
             let started = origin.started;
             Some(start_workers(&config, engines, started, &express, &events, event_senders, tasks)?)
         }
@@ -88,8 +94,12 @@ pub(crate) fn assemble(
     let (workers, ports) = workers_and_ports(xdp.as_ref(), express.0);
     let hub = Watchers::new(workers.clone());
     let logs = Arc::new(Logs::start(&config, tasks));
-    let delivery =
-        Delivery::start(&workers, in_force.map(|p| p.policy.clone()), mirror_handle.updates(), tasks);
+    let delivery = Delivery::start(
+        &workers,
+        (in_force.map(|p| p.policy.clone()), list_store.addresses()),
+        mirror_handle.updates(),
+        tasks,
+    );
     let port_table = PortRuntimes::default();
     let journal = Journal::open(&config.cluster.directory);
     let drills = Drills::new(&config.cluster.directory);
@@ -103,6 +113,7 @@ pub(crate) fn assemble(
         started,
         workers: workers.clone(),
         policy: policy.clone(),
+        lists: list_store,
         delivery,
         mirror: mirror_handle.clone(),
         resolver,
@@ -136,6 +147,7 @@ pub(crate) fn assemble(
         troubles: troubles.clone(),
         trial: Trial::default(),
         services: services.clone(),
+        list_editor: list_editor.clone(),
     });
     if forwards {
         tasks.spawn(event_receiver.run(hub, logs, policy, WallClock { start: started }));
@@ -153,6 +165,7 @@ pub(crate) fn assemble(
         tasks.spawn(groups::follow(core.clone(), redundancy.clone()));
         tasks.spawn(rule_use::keep(core.clone(), rule_book));
         tasks.spawn(neighbours::follow(core.clone(), redundancy.clone(), replication.clone()));
+        tasks.spawn(lists::follow(core.clone(), replication.clone(), list_editor, list_edits));
         tasks.spawn(gateway::follow(core, gateway, redundancy, replication));
     }
     Ok((node, xdp))
@@ -160,7 +173,7 @@ pub(crate) fn assemble(
 
 fn engines(
     config: &Config,
-    in_force: Option<&Arc<PolicyInForce>>,
+    (in_force, listed): (Option<&Arc<PolicyInForce>>, Arc<ListedAddresses>),
     origin: &Origin,
     (holding, replies): (Arc<Holding>, &Arc<ReplyIndex>),
     express: &ExpressLane,
@@ -196,6 +209,7 @@ fn engines(
         if let Some(memory) = express.memory() {
             engine.book.open_express(memory);
         }
+        engine.book.set_lists(listed.clone());
         match in_force {
             Some(in_force) => _ = engine.set_policy(in_force.policy.clone()),
             // A member: it is told which ports are its own.

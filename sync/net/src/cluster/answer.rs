@@ -203,6 +203,7 @@ mod tests {
             Command::LetPortsGo { node },
             Command::ChangeCa { ca_sha256: [0; 32], holders: std::collections::BTreeSet::new() },
             Command::LeaveOldCa { nodes: [node].into() },
+            Command::ChangeLists { changes: Vec::new() },
         ];
         for command in &all {
             match command {
@@ -222,7 +223,8 @@ mod tests {
                 | Command::CountTrial { .. }
                 | Command::LetPortsGo { .. }
                 | Command::ChangeCa { .. }
-                | Command::LeaveOldCa { .. } => {}
+                | Command::LeaveOldCa { .. }
+                | Command::ChangeLists { .. } => {}
             }
         }
         all

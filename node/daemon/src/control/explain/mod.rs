@@ -9,6 +9,7 @@
 
 mod addresses;
 mod itself;
+mod listed;
 mod then;
 mod way;
 
@@ -175,7 +176,8 @@ async fn look(node: &Node, flow: &AskedFlow) -> (Explanation, MissingNeighbour) 
     let way = Way {
         routes: &routes,
         names: &node.core.policy.names(),
-        policy: &in_force.policy,
+        policy: &node.core.with_lists(&in_force.policy),
+        lists: &node.core.lists.in_force(),
         file: &in_force.file,
         own_end: &OwnEnd::of(node, &flow.tuple),
         is_full: numbers.engines().any(|(_, engine)| engine.summary.is_full || engine.summary.is_crowded),

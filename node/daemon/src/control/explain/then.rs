@@ -49,7 +49,8 @@ pub(super) async fn explain(node: &Node, flow: &AskedFlow, at: &str) -> Result<E
     let way = Way {
         routes: &routes,
         names: &node.core.policy.names(),
-        policy: &policy,
+        policy: &node.core.with_lists(&policy),
+        lists: &node.core.lists.in_force(),
         file: &file,
         own_end: &OwnEnd::of(node, &flow.tuple),
         is_full: false,

@@ -2,12 +2,14 @@
 
 use super::addresses;
 use super::itself::{Entry, OwnEnd};
+use super::listed;
 use tidegate_api::{ExplainStep, Explanation};
 use tidegate_dataplane::addr::{Addr, ICMP_ECHO_PORT, Mac, Tuple, proto};
 use tidegate_dataplane::drops::DropReason;
 use tidegate_dataplane::names::{Names, ZoneId};
 use tidegate_dataplane::route::{PortId, PortInfo, Resolution, Route, RouteKey, Snapshot, TUNNEL_PORT};
 use tidegate_rules::{Action, Group, Judgement, NatAddress, Policy, PolicyFile};
+use tidegate_sync::cluster::lists::AddressLists;
 
 /// What the step is about that says that the node itself begins the flow.
 pub(super) const SENDER: &str = "sender";
@@ -17,6 +19,8 @@ pub(super) struct Way<'a> {
     pub(super) routes: &'a Snapshot,
     pub(super) names: &'a Names,
     pub(super) policy: &'a Policy,
+    /// What its lists hold now: they have no history.
+    pub(super) lists: &'a AddressLists,
     /// The same as checked.
     pub(super) file: &'a PolicyFile,
     /// The flow's end, if that is this node itself.
@@ -183,6 +187,9 @@ impl Way<'_> {
             (None, _) => steps.add("comes_in", "an interface that is no port: no `services` limit it"),
         }
         steps.add("route", format!("{} is an address of this node itself", tuple.dst));
+        if let Err(stopped) = self.unless_blocked(&Tuple { dst: tuple.src, ..*tuple }, steps) {
+            return stopped;
+        }
         if let Some(zone) = zone {
             match self.own_end.entry(self.file, zone, tuple) {
                 Entry::Unlimited => {
@@ -362,12 +369,18 @@ impl Way<'_> {
         Ok(Hop { port: info, next_hop, zone, mac: egress.map(|egress| egress.dst_mac) })
     }
 
+    fn unless_blocked(&self, flow: &Tuple, steps: &mut Steps) -> Result<(), Stopped> {
+        listed::block(self.lists, flow)
+            .map_or(Ok(()), |says| Err(steps.drop("block", says, DropReason::Blocked)))
+    }
+
     fn judge(
         &self,
         (real, is_dnat): (&Tuple, bool),
         [from, to]: [ZoneId; 2],
         steps: &mut Steps,
     ) -> Result<Judgement, Stopped> {
+        self.unless_blocked(real, steps)?;
         let judgement = self.policy.evaluate_dnat(from, to, real, is_dnat);
         let revision = self.policy.revision();
         let rule = judgement.rule.and_then(|id| self.policy.rules().iter().find(|rule| rule.id == id));
@@ -383,7 +396,8 @@ impl Way<'_> {
             Action::Deny => "deny",
             Action::Reject => "reject",
         };
-        let says = format!("{name}, line {} of revision {revision}: {action}", rule.line);
+        let listed = listed::entries(self.file, self.lists, rule, real);
+        let says = format!("{name}, line {} of revision {revision}: {action}{listed}", rule.line);
         (steps.found.rule, steps.found.line) = (Some(name), Some(rule.line));
         match judgement.action {
             Action::Permit => {

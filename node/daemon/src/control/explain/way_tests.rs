@@ -89,6 +89,7 @@ fn explain_with(
         routes: &routes,
         names: &names,
         policy: &policy,
+        lists: &Default::default(),
         file: &file,
         own_end: &OwnEnd { is_awaited: [22, 80].contains(&port), ..OwnEnd::default() },
         is_full,

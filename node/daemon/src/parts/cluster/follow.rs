@@ -190,6 +190,8 @@ impl<'a> ClusterFollower<'a> {
         let bindings = NodeCore::bindings(&self.core.config, Some(&in_force));
         self.core.mirror.set_bindings(bindings.clone());
         self.replication.send_names();
+        // No rule may meet its list empty.
+        self.core.lists.follow(Some(self.cluster));
         let serial = match wanted.confirm_until {
             Some(_) => self.core.delivery.put_on_trial(in_force.policy.clone()),
             None => self.core.delivery.put(Some(in_force.policy.clone())),

@@ -101,6 +101,15 @@ pub(crate) enum Happening {
     },
     /// It cannot run here.
     GatewayFailed { cause: String },
+    /// An operator has blocked addresses here, or ended a block.
+    Blocked {
+        /// They.
+        prefix: ipnet::IpNet,
+        /// `false`: the block was ended.
+        is_blocked: bool,
+        /// Who asked, and why.
+        cause: String,
+    },
     /// An operator has ended sessions of its clients.
     GatewayCleared {
         federations: u64,

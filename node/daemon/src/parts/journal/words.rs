@@ -104,6 +104,10 @@ impl From<Happening> for EventShow {
             Happening::GatewayFailed { cause: why } => {
                 because(why, event(EventKind::Gateway, "failed", "the tunnel gateway does not run here"))
             }
+            Happening::Blocked { prefix, is_blocked, cause: why } => {
+                let what = if is_blocked { "blocked" } else { "unblocked" };
+                because(why, event(EventKind::Block, what, format!("{prefix} was {what}")))
+            }
             Happening::GatewayCleared { federations, cause: why } => {
                 let text = format!("{federations} sessions of the tunnel gateway were ended");
                 because(why, event(EventKind::Gateway, "cleared", text))

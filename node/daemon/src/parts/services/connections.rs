@@ -11,11 +11,18 @@ use tidegate_rules::{OwnConnection, PolicyFile};
 /// Connections that are told of one node.
 const TOLD_MAX: usize = 1_000;
 
-/// TCP connections from behind this node's ports to its own programs.
-pub(crate) fn own(core: &NodeCore) -> Vec<OwnConnection> {
-    let sockets = sockets(proto::TCP);
+/// TCP connections to the node's own programs, by whichever interface.
+pub(crate) fn served() -> Vec<Socket> {
+    let mut sockets = sockets(proto::TCP);
     let served: BTreeSet<u16> =
         sockets.iter().filter(|socket| socket.waits()).map(|socket| socket.local.port()).collect();
+    sockets.retain(|socket| socket.is_connected() && served.contains(&socket.local.port()));
+    sockets
+}
+
+/// Those from behind its ports.
+pub(crate) fn own(core: &NodeCore) -> Vec<OwnConnection> {
+    let sockets = served();
     let snapshot = core.mirror.updates().borrow().snapshot.clone();
     let came_by = |socket: &Socket| {
         let key = RouteKey { src: socket.local.ip().into(), dst: socket.remote.ip().into(), input: None };
@@ -23,8 +30,7 @@ pub(crate) fn own(core: &NodeCore) -> Vec<OwnConnection> {
         core.config.ports.get(usize::from(port.0))
     };
     let metrics = core.config.metrics_listen.map(|address| address.port());
-    let is_theirs = |socket: &&Socket| socket.is_connected() && served.contains(&socket.local.port());
-    let connections = sockets.iter().filter(is_theirs).filter_map(|socket| {
+    let connections = sockets.iter().filter_map(|socket| {
         let (zone, port) = (came_by(socket)?.zone.clone(), socket.local.port());
         Some(OwnConnection { zone, source: socket.remote.ip(), port, is_metrics: metrics == Some(port) })
     });

@@ -83,7 +83,11 @@ impl Services {
     /// How `drops` and the metrics call it, the packets, and a sentence.
     pub(crate) fn refused(&self) -> (&'static str, u64, &'static str) {
         let packets = self.refused.load(Ordering::Relaxed);
-        ("service", packets, "It was for the node itself, and is none of its zone's `services`.")
+        (
+            "service",
+            packets,
+            "It was for the node itself, and is none of its zone's `services`, or of a blocked address.",
+        )
     }
 }
 
@@ -111,6 +115,7 @@ struct Keeper {
 /// Keeps the kernel's table as policy, ports and members want it.
 pub(crate) async fn follow(core: Arc<NodeCore>, services: Arc<Services>) {
     let (mut policies, mut updates) = (core.delivery.policies(), core.mirror.updates());
+    let mut lists = core.lists.addresses();
     let mut tick = tokio::time::interval(LOOK_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut keeper =
@@ -134,6 +139,7 @@ pub(crate) async fn follow(core: Arc<NodeCore>, services: Arc<Services>) {
             }
             Ok(()) = policies.changed() => {}
             Ok(()) = updates.changed() => {}
+            Ok(()) = lists.changed() => {}
             _ = tick.tick() => {}
         }
     }
@@ -276,5 +282,6 @@ fn guarded(core: &NodeCore) -> Guarded {
         members,
         cluster: listens,
         metrics: config.metrics_listen.map(|address| address.port()),
+        blocked: core.lists.in_force().blocks.values().map(|block| block.prefix).collect(),
     }
 }

@@ -34,6 +34,8 @@ pub(super) struct Guarded {
     pub(super) cluster: BTreeSet<u16>,
     /// TCP port where it serves metrics.
     pub(super) metrics: Option<u16>,
+    /// What nothing may come from or go to, by any interface.
+    pub(super) blocked: Vec<IpNet>,
 }
 
 /// Puts these rules in place of what [`LASTING`] holds. Without any there is no such table.
@@ -52,14 +54,14 @@ fn removed(name: &str) -> String {
     format!("table inet {name}\ndelete table inet {name}\n")
 }
 
-/// What both tables hold; `None`: no zone of this node's ports has `services`.
+/// What both tables hold; `None`: no zone of this node's ports has `services`, and nothing is blocked.
 pub(super) fn rules(file: &PolicyFile, guarded: &Guarded) -> Option<String> {
     let zones = file.zones.iter().enumerate().filter_map(|(i, zone)| {
         let has_port = guarded.ports.values().any(|name| **name == *zone.name);
         Some((i, &zone.name, zone.services.as_ref().filter(|_| has_port)?))
     });
     let zones: Vec<_> = zones.collect();
-    if zones.is_empty() {
+    if zones.is_empty() && guarded.blocked.is_empty() {
         return None;
     }
     let mut text = format!(" counter refused {{ }}\n chain always {{\n{ALWAYS}");
@@ -89,13 +91,42 @@ pub(super) fn rules(file: &PolicyFile, guarded: &Guarded) -> Option<String> {
         ));
     }
     text.push_str(" chain input {\n  type filter hook input priority filter; policy accept;\n");
+    text.push_str(&blocks(guarded, "iif", "saddr"));
     for (interface, zone) in &guarded.ports {
         if let Some((i, ..)) = zones.iter().find(|(_, name, _)| ***name == **zone) {
             text.push_str(&format!("  iifname \"{interface}\" goto zone_{i}\n"));
         }
     }
     text.push_str(" }\n");
+    if !guarded.blocked.is_empty() {
+        let rules = blocks(guarded, "oif", "daddr");
+        text.push_str(&format!(
+            " chain output {{\n  type filter hook output priority filter; policy accept;\n{rules} }}\n"
+        ));
+    }
     Some(text)
+}
+
+/// Drops what has a blocked address in that field. The node's own packets pass, and those of a member that has joined since.
+fn blocks(guarded: &Guarded, interface: &str, field: &str) -> String {
+    let rule = |(family, prefixes): (&str, Vec<IpNet>)| {
+        let members: Vec<_> =
+            guarded.members.iter().filter(|ip| prefixes.iter().any(|it| it.contains(*ip))).collect();
+        let spared =
+            if members.is_empty() { String::new() } else { format!("{family} {field} != {} ", set(members)) };
+        format!(
+            "  {interface} != \"lo\" {spared}{family} {field} {} counter name refused drop\n",
+            set(prefixes)
+        )
+    };
+    by_family(&guarded.blocked).map(rule).collect()
+}
+
+/// Prefixes for a set of each family that has some. A set takes no prefix that another one holds.
+fn by_family(prefixes: &[IpNet]) -> impl Iterator<Item = (&'static str, Vec<IpNet>)> {
+    let (v4, v6): (Vec<IpNet>, Vec<IpNet>) =
+        IpNet::aggregate(&prefixes.to_vec()).into_iter().partition(|prefix| prefix.addr().is_ipv4());
+    [("ip", v4), ("ip6", v6)].into_iter().filter(|(_, prefixes)| !prefixes.is_empty())
 }
 
 fn set<T: Display>(items: impl IntoIterator<Item = T>) -> String {
@@ -103,12 +134,9 @@ fn set<T: Display>(items: impl IntoIterator<Item = T>) -> String {
     format!("{{ {} }}", items.join(", "))
 }
 
-/// What matches packets from these prefixes, for each family. A set takes no prefix that another one holds.
+/// What matches packets from these prefixes, for each family.
 fn sources(prefixes: Vec<IpNet>) -> Vec<String> {
-    let (v4, v6): (Vec<IpNet>, Vec<IpNet>) =
-        IpNet::aggregate(&prefixes).into_iter().partition(|prefix| prefix.addr().is_ipv4());
-    let families = [("ip", v4), ("ip6", v6)].into_iter().filter(|(_, prefixes)| !prefixes.is_empty());
-    families.map(|(word, prefixes)| format!("{word} saddr {}", set(prefixes))).collect()
+    by_family(&prefixes).map(|(family, prefixes)| format!("{family} saddr {}", set(prefixes))).collect()
 }
 
 /// What matches packets to a service; an empty text matches all.

@@ -1,0 +1,176 @@
+//! Address lists and blocks as rules see them: they change without a new policy, so they are asked after the search.
+
+use crate::addr::{Addr, Tuple};
+use crate::intervals::{PrefixesByFamily, families, joined};
+use crate::model::PolicyFile;
+use crate::objects::{AddressRef, ListedSide};
+use ipnet::IpNet;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// Addresses of both families.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct AddressRanges(PrefixesByFamily);
+
+impl AddressRanges {
+    /// Those of these prefixes.
+    pub fn of(prefixes: &[IpNet]) -> AddressRanges {
+        AddressRanges(families(prefixes))
+    }
+
+    /// Whether there is none.
+    pub fn is_empty(&self) -> bool {
+        self.0.iter().all(Vec::is_empty)
+    }
+
+    /// Whether it is one of them.
+    #[inline]
+    pub fn holds(&self, address: Addr) -> bool {
+        let ranges = &self.0[usize::from(!address.is_v4())];
+        let place = ranges.partition_point(|(_, last)| *last < address.0);
+        ranges.get(place).is_some_and(|(first, _)| *first <= address.0)
+    }
+
+    /// Adds those that are in one of the two only.
+    fn add_difference(&mut self, a: &AddressRanges, b: &AddressRanges) {
+        for (family, ranges) in self.0.iter_mut().enumerate() {
+            // Where one of the two begins or ends, and not both. Behind the last address there is no such place.
+            let edges = |it: &AddressRanges| -> Vec<u128> {
+                it.0[family]
+                    .iter()
+                    .flat_map(|(first, last)| [Some(*first), last.checked_add(1)])
+                    .flatten()
+                    .collect()
+            };
+            let mut all = [edges(a), edges(b)].concat();
+            // It merges the two runs.
+            all.sort();
+            let single: Vec<u128> =
+                all.chunk_by(|x, y| x == y).filter(|same| same.len() == 1).map(|it| it[0]).collect();
+            ranges
+                .extend(single.chunks(2).map(|pair| (pair[0], pair.get(1).map_or(u128::MAX, |end| end - 1))));
+            *ranges = joined(std::mem::take(ranges));
+        }
+    }
+}
+
+/// The addresses of all lists at one moment.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct ListedAddresses {
+    /// By the names of the lists.
+    pub lists: BTreeMap<String, Arc<AddressRanges>>,
+    /// Those that are denied before the first rule.
+    pub blocked: Arc<AddressRanges>,
+}
+
+impl ListedAddresses {
+    /// Adds the addresses to `changed` about which a rule may decide otherwise than with those `before`.
+    pub fn note_changes(&self, before: &ListedAddresses, changed: &mut AddressRanges) {
+        let none = Arc::default();
+        let gone = before
+            .lists
+            .iter()
+            .filter(|(name, _)| !self.lists.contains_key(*name))
+            .map(|(_, it)| (&none, it));
+        let lists = self.lists.iter().map(|(name, it)| (it, before.lists.get(name).unwrap_or(&none)));
+        for (now, before) in lists.chain(gone).chain([(&self.blocked, &before.blocked)]) {
+            if !Arc::ptr_eq(now, before) {
+                changed.add_difference(now, before);
+            }
+        }
+    }
+}
+
+/// A [`ListedSide`], compiled.
+#[derive(Debug)]
+struct Side {
+    lists: Box<[u32]>,
+    others: Box<[Arc<AddressRanges>]>,
+}
+
+/// What the rules of a policy ask of lists.
+#[derive(Debug)]
+pub(crate) struct ListConditions {
+    names: Box<[Arc<str>]>,
+    /// Source and destination, by the rule's index.
+    of_rules: BTreeMap<u32, [Option<Side>; 2]>,
+}
+
+impl ListConditions {
+    pub(crate) fn new(file: &PolicyFile) -> ListConditions {
+        // A large set may stand in many rules.
+        let mut known: BTreeMap<AddressRef, Arc<AddressRanges>> = BTreeMap::new();
+        let mut compile = |side: &ListedSide| {
+            let ranges = |address: &AddressRef| {
+                let new = || Arc::new(AddressRanges::of(file.prefixes(address).unwrap_or_default()));
+                known.entry(*address).or_insert_with(new).clone()
+            };
+            Side { lists: side.lists.as_slice().into(), others: side.others.iter().map(ranges).collect() }
+        };
+        let listed = (0..).zip(&file.rules).filter(|(_, rule)| rule.has_lists());
+        ListConditions {
+            names: file.address_lists.iter().map(|list| list.name.clone()).collect(),
+            of_rules: listed
+                .map(|(i, rule)| (i, rule.listed.each_ref().map(|it| it.as_ref().map(&mut compile))))
+                .collect(),
+        }
+    }
+
+    /// The addresses of each of the policy's lists.
+    pub(crate) fn bind(&self, addresses: &ListedAddresses) -> Box<[Arc<AddressRanges>]> {
+        self.names.iter().map(|name| addresses.lists.get(&**name).cloned().unwrap_or_default()).collect()
+    }
+
+    /// Whether the sides of a rule that name lists hold a flow.
+    pub(crate) fn hold(&self, rule: u32, tuple: &Tuple, lists: &[Arc<AddressRanges>]) -> bool {
+        let holds = |(side, address): (&Option<Side>, Addr)| {
+            side.as_ref().is_none_or(|side| {
+                let listed = side.lists.iter().filter_map(|i| lists.get(*i as usize));
+                listed.chain(&side.others).any(|ranges| ranges.holds(address))
+            })
+        };
+        self.of_rules.get(&rule).is_none_or(|sides| sides.iter().zip([tuple.src, tuple.dst]).all(holds))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+    use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+    /// One of the last 256 addresses of a family.
+    fn address(is_v4: bool, low: u8) -> IpAddr {
+        match is_v4 {
+            true => Ipv4Addr::new(255, 255, 255, low).into(),
+            false => Ipv6Addr::from(u128::MAX << 8 | u128::from(low)).into(),
+        }
+    }
+
+    fn prefixes() -> impl Strategy<Value = Vec<IpNet>> {
+        let one = (any::<bool>(), any::<u8>(), 0..8u8).prop_map(|(is_v4, low, bits)| {
+            IpNet::new(address(is_v4, low), if is_v4 { 32 } else { 128 } - bits).unwrap().trunc()
+        });
+        prop::collection::vec(one, 0..8)
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: prop::test_runner::RngSeed::Fixed(1), failure_persistence: None, ..ProptestConfig::default() })]
+
+        /// Red when a session keeps a verdict that has changed, also only for a moment, or is judged again for nothing.
+        #[test]
+        fn changes_are_the_addresses_that_came_or_went(a in prefixes(), b in prefixes(), c in prefixes()) {
+            let listed = |all: &[IpNet]| {
+                let list = (!all.is_empty()).then(|| ("x".to_owned(), Arc::new(AddressRanges::of(all))));
+                ListedAddresses { lists: list.into_iter().collect(), ..ListedAddresses::default() }
+            };
+            let mut changed = AddressRanges::default();
+            listed(&b).note_changes(&listed(&a), &mut changed);
+            listed(&c).note_changes(&listed(&b), &mut changed);
+            for ip in (0..=255).flat_map(|low| [true, false].map(|is_v4| address(is_v4, low))) {
+                let [a, b, c] = [&a, &b, &c].map(|all| all.iter().any(|prefix| prefix.contains(&ip)));
+                prop_assert_eq!(changed.holds(ip.into()), a != b || b != c, "{}", ip);
+            }
+        }
+    }
+}

@@ -1,0 +1,34 @@
+//! What blocks and address lists have to do with a flow, in words.
+
+use tidegate_api::moment::rfc3339_ms;
+use tidegate_dataplane::addr::Tuple;
+use tidegate_rules::{PolicyFile, RuleInfo};
+use tidegate_sync::cluster::lists::AddressLists;
+
+/// The block that holds one of its ends.
+pub(super) fn block(lists: &AddressLists, flow: &Tuple) -> Option<String> {
+    let ends = [flow.src.to_ip(), flow.dst.to_ip()];
+    let (number, block) =
+        lists.blocks.iter().find(|(_, it)| ends.iter().any(|end| it.prefix.contains(end)))?;
+    let why = if block.why.is_empty() { String::new() } else { format!(": {}", block.why) };
+    let since = rfc3339_ms(block.at_unix_ms);
+    Some(format!(
+        "{} is blocked since {since} by {}{why}; `tidegate unblock {number:016x}` ends that",
+        block.prefix, block.by
+    ))
+}
+
+/// By which entries the lists of a rule hold it, to follow the rule in a sentence.
+pub(super) fn entries(file: &PolicyFile, lists: &AddressLists, rule: &RuleInfo, flow: &Tuple) -> String {
+    let is_it = |it: &&tidegate_rules::Rule| it.line == rule.line && it.name == rule.name;
+    let sides =
+        file.rules.iter().find(is_it).into_iter().flat_map(|it| it.listed.iter().zip([flow.src, flow.dst]));
+    let said = sides.filter_map(|(side, address)| {
+        side.as_ref()?.lists.iter().find_map(|index| {
+            let name = &file.address_lists.get(*index as usize)?.name;
+            let entry = lists.lists.get(&**name)?.entry_of(address.to_ip())?;
+            Some(format!("; {address} is {entry} of list {name}"))
+        })
+    });
+    said.collect()
+}

@@ -1,0 +1,101 @@
+//! Asks a resolver for the addresses of a name. The C library would not say for how long they are good.
+
+use simple_dns::rdata::RData;
+use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpStream, UdpSocket};
+
+/// How long one server may take.
+const ANSWER_MAX: Duration = Duration::from_secs(3);
+/// Seconds for which it counts that a name has no address.
+const NOTHING_TTL_S: u32 = 30;
+const PORT: u16 = 53;
+
+/// What a name has.
+#[derive(PartialEq, Eq, Debug)]
+pub(super) struct Found {
+    pub(super) addresses: Vec<IpAddr>,
+    /// The shortest of the records that lead to them.
+    pub(super) ttl_s: u32,
+}
+
+/// Asks one server after the other; without any, those of `/etc/resolv.conf`.
+pub(super) async fn look_up(host: &str, servers: &[SocketAddr]) -> io::Result<Found> {
+    let servers = if servers.is_empty() { of_machine() } else { servers.to_vec() };
+    let mut why = io::Error::other("/etc/resolv.conf names no server: write `dns` into the [[address_list]]");
+    for server in servers {
+        let both = async { tokio::try_join!(ask(server, host, TYPE::A), ask(server, host, TYPE::AAAA)) };
+        match tokio::time::timeout(ANSWER_MAX, both)
+            .await
+            .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+        {
+            Ok((v4, v6)) => {
+                let records = || v4.iter().chain(&v6);
+                let addresses: Vec<IpAddr> = records().filter_map(|(address, _)| *address).collect();
+                let ttl_s = records().map(|(_, ttl_s)| *ttl_s).min().filter(|_| !addresses.is_empty());
+                return Ok(Found { addresses, ttl_s: ttl_s.unwrap_or(NOTHING_TTL_S) });
+            }
+            Err(error) => why = io::Error::other(format!("{server}: {error}")),
+        }
+    }
+    Err(why)
+}
+
+fn of_machine() -> Vec<SocketAddr> {
+    let text = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
+    let server =
+        |line: &str| line.strip_prefix("nameserver")?.split_whitespace().next()?.parse::<IpAddr>().ok();
+    text.lines().filter_map(server).map(|ip| (ip, PORT).into()).collect()
+}
+
+/// The records of an answer: the address of each that has one, and its TTL.
+async fn ask(server: SocketAddr, host: &str, kind: TYPE) -> io::Result<Vec<(Option<IpAddr>, u32)>> {
+    let mut query = Packet::new_query(rand::random());
+    query.set_flags(PacketFlag::RECURSION_DESIRED);
+    query.questions.push(Question::new(Name::new_unchecked(host), kind.into(), CLASS::IN.into(), false));
+    let asked = query.build_bytes_vec().map_err(io::Error::other)?;
+    let mut bytes = by_udp(server, &asked).await?;
+    // The flag TC. What follows it may be cut anywhere.
+    if bytes[2] & 0x02 != 0 {
+        bytes = by_tcp(server, &asked).await?;
+    }
+    let answer = Packet::parse(&bytes).map_err(io::Error::other)?;
+    if !matches!(answer.rcode(), RCODE::NoError | RCODE::NameError) {
+        return Err(io::Error::other(format!("it answers {:?}", answer.rcode())));
+    }
+    let address = |data: &RData<'_>| match data {
+        RData::A(it) => Some(Ipv4Addr::from(it.address).into()),
+        RData::AAAA(it) => Some(Ipv6Addr::from(it.address).into()),
+        _ => None,
+    };
+    Ok(answer.answers.iter().map(|record| (address(&record.rdata), record.ttl)).collect())
+}
+
+/// The first datagram that answers a question: it repeats its number, and all behind the header.
+async fn by_udp(server: SocketAddr, asked: &[u8]) -> io::Result<Vec<u8>> {
+    const HEADER: usize = 12;
+    let own: IpAddr =
+        if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind((own, 0)).await?;
+    socket.connect(server).await?;
+    socket.send(asked).await?;
+    let mut bytes = [0; 4_096];
+    loop {
+        let length = socket.recv(&mut bytes).await?;
+        let repeated = bytes[..length].get(HEADER..asked.len());
+        if bytes[..2] == asked[..2] && repeated.is_some_and(|it| it.eq_ignore_ascii_case(&asked[HEADER..])) {
+            return Ok(bytes[..length].to_vec());
+        }
+    }
+}
+
+async fn by_tcp(server: SocketAddr, asked: &[u8]) -> io::Result<Vec<u8>> {
+    let mut stream = TcpStream::connect(server).await?;
+    stream.write_all(&[&(asked.len() as u16).to_be_bytes(), asked].concat()).await?;
+    let mut bytes = vec![0; stream.read_u16().await?.into()];
+    stream.read_exact(&mut bytes).await?;
+    Ok(bytes)
+}

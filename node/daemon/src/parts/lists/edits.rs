@@ -1,0 +1,131 @@
+//! Changes of entries. Those that come within 100 ms are one entry of the log, and so one walk over the sessions.
+
+use crate::parts::beside::beside;
+use crate::parts::core::NodeCore;
+use crate::parts::list_store::ListError;
+use std::time::Duration;
+use tidegate_api::moment::unix_ms;
+use tidegate_sync::cluster::lists::{AddressLists, ListChange};
+use tidegate_sync::cluster::{Command, Outcome};
+use tidegate_sync_net::cluster::{Cluster, ProposeError};
+use tokio::sync::{mpsc, oneshot};
+
+/// From one entry of the log to the next, at least.
+const GATHER: Duration = Duration::from_millis(100);
+/// Changes that wait; a further one is refused.
+const WAITING_MAX: usize = 1_024;
+/// An entry of the log takes no further change beyond so many bytes, roughly: a whole list must still fit behind them.
+const BATCH_BYTES: usize = 1 << 20;
+/// How long a quorum may take.
+const AGREE_MAX: Duration = Duration::from_secs(10);
+
+/// How many entries the list has after a change, and whether it was one.
+type Edited = Result<(usize, bool), ListError>;
+
+/// Where changes are handed in.
+#[derive(Clone)]
+pub(crate) struct ListEditor(mpsc::Sender<(ListChange, oneshot::Sender<Edited>)>);
+
+/// Where they wait.
+pub(crate) struct EditQueue(mpsc::Receiver<(ListChange, oneshot::Sender<Edited>)>);
+
+impl ListEditor {
+    /// Both ends.
+    pub(crate) fn new() -> (ListEditor, EditQueue) {
+        let (sender, receiver) = mpsc::channel(WAITING_MAX);
+        (ListEditor(sender), EditQueue(receiver))
+    }
+
+    /// Makes a change, for all nodes.
+    pub(crate) async fn change(&self, change: ListChange) -> Edited {
+        let (answer, answered) = oneshot::channel();
+        let busy =
+            |_| ListError::Refused(format!("{WAITING_MAX} changes wait already: put many entries into one"));
+        self.0.try_send((change, answer)).map_err(busy)?;
+        answered.await.unwrap_or_else(|_| Err(ListError::Refused("the node ends".to_owned())))
+    }
+}
+
+impl EditQueue {
+    pub(super) async fn run(mut self, core: &NodeCore) {
+        while let Some(first) = self.0.recv().await {
+            let (mut bytes, mut batch) = (bytes_of(&first.0), vec![first]);
+            while bytes < BATCH_BYTES
+                && let Ok(next) = self.0.try_recv()
+            {
+                bytes += bytes_of(&next.0);
+                batch.push(next);
+            }
+            let (changes, answers): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
+            let pause = tokio::time::sleep(GATHER);
+            let results = make(core, changes).await.unwrap_or_else(|why| vec![Err(why); answers.len()]);
+            // Who has asked may be gone.
+            answers.into_iter().zip(results).for_each(|(answer, result)| drop(answer.send(result)));
+            pause.await;
+        }
+    }
+}
+
+fn bytes_of(change: &ListChange) -> usize {
+    match change {
+        ListChange::Edit { prefixes, hosts, .. } => 128 + 18 * prefixes.len() + 256 * hosts.len(),
+        ListChange::Resolved { addresses, .. } => 512 + 32 * addresses.len(),
+        ListChange::Block(..) | ListChange::Unblock(_) => 512,
+    }
+}
+
+fn entries_of(lists: &AddressLists, change: &ListChange) -> usize {
+    let ListChange::Edit { list, .. } = change else { return 0 };
+    lists.lists.get(list).map_or(0, |entries| entries.count())
+}
+
+/// Tries each change on what is agreed by now: one that does not fit must not take the others along, and one that changes nothing
+/// makes no entry.
+async fn make(core: &NodeCore, mut changes: Vec<ListChange>) -> Result<Vec<Edited>, ListError> {
+    let cluster = core.membership.cluster();
+    let mut lists = match &cluster {
+        Some(cluster) => {
+            let read = cluster.read(AGREE_MAX).await;
+            read.map_err(|why| ListError::NoQuorum(format!("{why}; nothing was changed")))?.lists.clone()
+        }
+        None => core.lists.in_force(),
+    };
+    let mut results = Vec::new();
+    beside(|| {
+        changes.retain(|change| {
+            let result = lists
+                .after(change, unix_ms())
+                .map(|next| (entries_of(&next, change), std::mem::replace(&mut lists, next) != lists));
+            let is_change = matches!(result, Ok((_, true)));
+            results.push(result.map_err(ListError::from));
+            is_change
+        });
+    });
+    match &cluster {
+        _ if changes.is_empty() => {}
+        Some(cluster) => propose(core, cluster, changes, "the cluster", AGREE_MAX).await?,
+        None => beside(|| core.lists.keep(&changes))?,
+    }
+    Ok(results)
+}
+
+/// Has the cluster agree on changes, and puts them in force here.
+pub(super) async fn propose(
+    core: &NodeCore,
+    cluster: &Cluster,
+    changes: Vec<ListChange>,
+    by: &str,
+    within: Duration,
+) -> Result<(), ListError> {
+    match cluster.propose(Command::ChangeLists { changes }, by, within).await {
+        Ok(Outcome::Refused(why)) => Err(ListError::Refused(why.to_string())),
+        Ok(_) => {
+            core.lists.follow(Some(cluster));
+            Ok(())
+        }
+        Err(why @ (ProposeError::NoQuorum(_) | ProposeError::OutcomeUnknown { .. })) => {
+            Err(ListError::NoQuorum(why.to_string()))
+        }
+        Err(why) => Err(ListError::Refused(why.to_string())),
+    }
+}

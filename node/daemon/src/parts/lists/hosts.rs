@@ -1,0 +1,123 @@
+//! Keeps the addresses of the host names in lists fresh. One node does it for all: each would get other answers.
+
+use super::dns::{self, Found};
+use super::edits::ListEditor;
+use crate::parts::core::NodeCore;
+use crate::parts::members::others;
+use crate::parts::replicate::Replication;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+use tidegate_api::moment::unix_ms;
+use tidegate_sync::cluster::lists::{HOST_ADDRESSES_MAX, HostAddresses, ListChange};
+use tokio::time::Instant;
+
+/// How often it is looked which names are due.
+const LOOK: Duration = Duration::from_millis(250);
+/// Names rotate, and clients keep what they were told: an address stays so long after DNS has ceased to name it.
+const OLD_STAYS_MS: u64 = 600_000;
+/// A name is asked for again after its TTL, within these seconds: so an old address does not stay much longer than it should.
+const TTL_S: (u32, u32) = (2, 300);
+/// And so soon when nobody has answered.
+const RETRY: Duration = Duration::from_secs(10);
+/// Names that are asked for at the same time.
+const AT_ONCE: usize = 64;
+
+/// A list, and a name in it.
+type Listed = (String, String);
+
+pub(super) async fn follow(core: &NodeCore, replication: &Replication, editor: &ListEditor) {
+    // `None`: it is being asked for.
+    let mut due: BTreeMap<Listed, Option<Instant>> = BTreeMap::new();
+    let (mut asked, mut look) = (FuturesUnordered::new(), tokio::time::interval(LOOK));
+    look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    loop {
+        tokio::select! {
+            Some((listed, pause)) = asked.next() => drop(due.insert(listed, Some(Instant::now() + pause))),
+            _ = look.tick() => {
+                let wanted = wanted(core, replication);
+                due.retain(|listed, at| at.is_none() || wanted.contains_key(listed));
+                for (listed, servers) in wanted {
+                    if asked.len() < AT_ONCE && due.get(&listed).is_none_or(|at| at.is_some_and(|at| at <= Instant::now())) {
+                        due.insert(listed.clone(), None);
+                        asked.push(async move { (listed.clone(), refresh(core, editor, listed, &servers).await) });
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// The names that this node asks for, each with its servers: all of the policy's lists, if no living node has a lower number.
+fn wanted(core: &NodeCore, replication: &Replication) -> BTreeMap<Listed, Vec<SocketAddr>> {
+    let is_first = || !others(core, replication).iter().any(|other| other.id < core.id() && other.is_there());
+    let policy = core.policy.current().filter(|it| !it.file.address_lists.is_empty() && is_first());
+    let (lists, mut wanted) = (core.lists.in_force().lists, BTreeMap::new());
+    for list in policy.iter().flat_map(|policy| &policy.file.address_lists) {
+        let hosts = lists.get(&*list.name).into_iter().flat_map(|entries| entries.hosts.keys());
+        wanted.extend(hosts.map(|host| ((list.name.to_string(), host.clone()), list.dns.clone())));
+    }
+    wanted
+}
+
+/// Asks for a name, and tells all nodes if its addresses have changed. Returns when to do so again.
+async fn refresh(
+    core: &NodeCore,
+    editor: &ListEditor,
+    (list, host): Listed,
+    servers: &[SocketAddr],
+) -> Duration {
+    let Found { addresses, ttl_s } = match dns::look_up(&host, servers).await {
+        Ok(found) => found,
+        Err(why) => {
+            tracing::warn!(
+                list,
+                host,
+                "a name cannot be looked up, and keeps the addresses that it has: {why}"
+            );
+            return RETRY;
+        }
+    };
+    let known = core
+        .lists
+        .in_force()
+        .lists
+        .get(&list)
+        .and_then(|it| it.hosts.get(&host).cloned())
+        .unwrap_or_default();
+    let addresses = renewed(&known, &addresses, unix_ms());
+    if addresses != known && editor.change(ListChange::Resolved { list, host, addresses }).await.is_err() {
+        return RETRY;
+    }
+    Duration::from_secs(ttl_s.clamp(TTL_S.0, TTL_S.1).into())
+}
+
+/// The addresses of a name after an answer. If there are too many, the oldest go early.
+fn renewed(known: &HostAddresses, named: &[IpAddr], unix_ms: u64) -> HostAddresses {
+    let old =
+        known.iter().filter(|(ip, _)| !named.contains(ip)).map(|(ip, gone)| (gone.unwrap_or(unix_ms), *ip));
+    let mut old: Vec<_> = old.filter(|(gone, _)| unix_ms < gone + OLD_STAYS_MS).collect();
+    old.sort_unstable();
+    let old = old.into_iter().rev().map(|(gone, ip)| (ip, Some(gone)));
+    named.iter().map(|ip| (*ip, None)).chain(old).take(HOST_ADDRESSES_MAX).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Red when a client loses an address that it was told a moment ago, keeps one for ever, or the same answer is a change.
+    #[test]
+    fn old_addresses_stay_for_ten_minutes() {
+        let [a, b] = [1, 2].map(|n| IpAddr::from([192, 0, 2, n]));
+        let first = renewed(&HostAddresses::new(), &[a], 0);
+        assert_eq!(renewed(&first, &[a], 9_000_000), first);
+        let rotated = renewed(&first, &[b], 1_000);
+        assert_eq!(rotated, [(a, Some(1_000)), (b, None)].into());
+        assert_eq!(renewed(&rotated, &[b], 600_999), rotated);
+        assert_eq!(renewed(&rotated, &[b], 601_000), [(b, None)].into());
+        assert_eq!(renewed(&rotated, &[a, b], 2_000), [(a, None), (b, None)].into());
+    }
+}

@@ -1,0 +1,55 @@
+//! Reads `[[address_list]]`: lists that rules name, and whose entries change without a new policy.
+
+use crate::fields::looks_like_address;
+use crate::place::quote;
+use crate::read_objects::{IndexByName, named, or_unnamed};
+use crate::reader::{Section, TableKeys};
+use crate::report::Reporter;
+use std::net::{IpAddr, SocketAddr};
+use tidegate_rules::AddressList;
+
+const LISTS_MAX: usize = 256;
+/// As many as `resolv.conf` takes.
+const SERVERS_MAX: usize = 3;
+const DNS_PORT: u16 = 53;
+
+const ADDRESS_LIST: TableKeys = TableKeys::new(&["name", "description", "dns"]);
+
+pub(super) fn address_lists(
+    root: &Section<'_>,
+    index: &mut IndexByName,
+    sets: &IndexByName,
+    r: &mut Reporter<'_>,
+) -> Vec<AddressList> {
+    root.came_with(6, "address_list", r);
+    let mut lists = Vec::new();
+    for (section, name) in named(root, ("address_list", ADDRESS_LIST, LISTS_MAX), index, r) {
+        section.description(r);
+        if let Some(name) =
+            name.as_deref().filter(|name| looks_like_address(name) || sets.contains_key(*name))
+        {
+            let message =
+                format!("rules could not tell the list {} from an address or an address set", quote(name));
+            r.error(section.at, message, "give it a name of its own that begins with a letter".to_string());
+        }
+        lists.push(AddressList { name: or_unnamed(name), dns: servers(&section, r), at: section.at });
+    }
+    lists
+}
+
+fn servers(section: &Section<'_>, r: &mut Reporter<'_>) -> Vec<SocketAddr> {
+    let texts = section.strings("dns", r).unwrap_or_default();
+    if let Some((at, _)) = texts.get(SERVERS_MAX) {
+        let message = format!("`dns` in {} has more than {SERVERS_MAX} servers", section.label);
+        r.error(*at, message, "keep those that your hosts ask first".to_string());
+    }
+    let server = |(at, text): (usize, &str)| {
+        let server = text.parse().or_else(|_| text.parse::<IpAddr>().map(|ip| (ip, DNS_PORT).into())).ok();
+        if server.is_none() {
+            let help = "write such as \"10.0.2.53\" or \"10.0.2.53:5353\"";
+            r.error(at, format!("{} is no address of a server", quote(text)), help.to_string());
+        }
+        server
+    };
+    texts.into_iter().filter_map(server).collect()
+}

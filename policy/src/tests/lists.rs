@@ -1,0 +1,65 @@
+//! `[[address_list]]`, and rules that name one.
+
+use crate::check;
+use std::sync::Arc;
+use tidegate_rules::addr::{Addr, Tuple};
+use tidegate_rules::names::Names;
+use tidegate_rules::{Action, AddressRanges, ListedAddresses, compile};
+
+const POLICY: &str = r#"
+zone = [{ name = "a" }]
+address_list = [{ name = "bad" }, { name = "mirrors", dns = "10.0.2.53" }]
+address_set = [{ name = "own", prefixes = "10.9.0.0/16" }]
+rule = [
+  { name = "bad", from = "a", to = "a", source = "bad", destination = "any", application = "any", action = "reject" },
+  { name = "out", from = "a", to = "a", source = "any", destination = ["mirrors", "own"], application = "any", action = "permit" },
+]
+"#;
+
+/// Red when a list is taken for `any`, hides what stands beside it, or a block is asked after a rule.
+#[test]
+fn rules_go_by_the_addresses_that_their_lists_have_now() {
+    let report = check(POLICY, "p");
+    assert_eq!(report.warnings, [], "a rule with a list covers no other");
+    let (file, mut names) = (report.file.unwrap(), Names::default());
+    assert_eq!(file.sides_of(&file.rules[1]), [vec!["any"], vec!["mirrors", "own"]]);
+    assert_eq!(file.newest_key.as_ref().map(|key| key.format), Some(6));
+    let empty = compile(&file, 1, &mut names).unwrap();
+    let ranges = |prefix: &str| Arc::new(AddressRanges::of(&[prefix.parse().unwrap()]));
+    let lists =
+        [("bad", "10.0.6.0/24"), ("mirrors", "192.0.2.0/24")].map(|(name, it)| (name.to_owned(), ranges(it)));
+    let filled = empty.with_lists(&ListedAddresses { lists: lists.into(), blocked: ranges("10.9.9.9/32") });
+    let zone = names.find_zone("a").unwrap();
+    for (src, dst, before, after) in [
+        ([10, 0, 1, 1], [192, 0, 2, 1], Action::Deny, Action::Permit),
+        ([10, 0, 6, 1], [10, 9, 0, 1], Action::Permit, Action::Reject),
+        ([10, 0, 1, 1], [10, 9, 0, 1], Action::Permit, Action::Permit),
+        ([10, 0, 1, 1], [192, 0, 3, 1], Action::Deny, Action::Deny),
+        ([10, 0, 1, 1], [10, 9, 9, 9], Action::Permit, Action::Deny),
+        ([10, 9, 9, 9], [10, 9, 0, 1], Action::Permit, Action::Deny),
+    ] {
+        let tuple =
+            Tuple { src: Addr::from_v4(src), dst: Addr::from_v4(dst), protocol: 17, ..Tuple::default() };
+        assert_eq!(
+            [&empty, &filled].map(|it| it.evaluate(zone, zone, &tuple).action),
+            [before, after],
+            "{tuple:?}"
+        );
+    }
+}
+
+/// Red when a list opens the node itself, or translation takes one for `any`.
+#[test]
+fn only_rules_name_lists() {
+    let services = POLICY.replace(r#""a" }]"#, r#""a", services = [{ service = "ssh", source = "bad" }] }]"#);
+    let nat = format!(
+        r#"{POLICY}source_nat = [{{ name = "n", from = "a", to = "a", source = "bad", address = "keep" }}]"#
+    );
+    let twice = POLICY.replace("name = \"own\"", "name = \"bad\"");
+    for (text, says) in
+        [(services, "only rules can name one"), (nat, "only rules can name one"), (twice, "could not tell")]
+    {
+        let errors = check(&text, "p").errors;
+        assert!(errors.iter().any(|it| it.message.contains(says)), "{says}: {errors:?}");
+    }
+}
