@@ -134,6 +134,8 @@ pub(super) struct DraftRule {
     pub(super) destination: Vec<String>,
     pub(super) application: Vec<String>,
     pub(super) action: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) session_ttl: Option<DraftSeconds>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) translated: bool,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -181,7 +183,7 @@ pub(super) struct DraftDestinationNat {
     pub(super) source: Vec<String>,
     #[serde(serialize_with = "one_or_list")]
     pub(super) destination: Vec<String>,
-    #[serde(skip_serializing_if = "Vec::is_empty", serialize_with = "one_or_list")]
+    #[serde(skip_serializing_if = "Vec::is_empty", serialize_with = "protocols")]
     pub(super) protocol: Vec<String>,
     #[serde(skip_serializing_if = "Vec::is_empty", serialize_with = "one_or_list")]
     pub(super) destination_port: Vec<String>,
@@ -203,6 +205,15 @@ fn one_or_list<S: Serializer>(values: &[String], serializer: S) -> Result<S::Ok,
     match values {
         [one] => one.serialize(serializer),
         _ => values.serialize(serializer),
+    }
+}
+
+/// As [`one_or_list`]; a protocol without a name is a number, which stands without quotes.
+fn protocols<S: Serializer>(values: &[String], serializer: S) -> Result<S::Ok, S::Error> {
+    let value = |text: &String| text.parse().map_or_else(|_| text.as_str().into(), toml::Value::Integer);
+    match values {
+        [one] => value(one).serialize(serializer),
+        _ => serializer.collect_seq(values.iter().map(value)),
     }
 }
 

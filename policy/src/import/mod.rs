@@ -85,17 +85,25 @@ impl ImportRefusal {
     }
 }
 
-/// Reads a vendor's configuration, or the part of it that `context` names: a logical system, tenant or VDOM. Whatever
-/// the text, it never panics; the result is a file for [`super::check()`].
-pub fn import(vendor: Vendor, text: &str, context: Option<&str>) -> Result<Imported, ImportRefusal> {
+/// What the operator has chosen for an import.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Options<'a> {
+    /// The part of the configuration to read: a logical system, tenant or VDOM.
+    pub context: Option<&'a str>,
+    /// Rules that permit with inspection become plain permits.
+    pub without_inspection: bool,
+}
+
+/// Reads a vendor's configuration. Whatever the text, it never panics; the result is a file for [`super::check()`].
+pub fn import(vendor: Vendor, text: &str, options: &Options) -> Result<Imported, ImportRefusal> {
     if text.trim().is_empty() {
         return Err(ImportRefusal::new(0, "the file is empty").help("export the configuration again"));
     }
     let shown = words::as_shown(text);
     let mut report = report::ImportReport::default();
     let draft = match vendor {
-        Vendor::Junos => junos::read(&shown, context, &mut report)?,
-        Vendor::FortiOs => fortios::read(&shown, context, &mut report)?,
+        Vendor::Junos => junos::read(&shown, options.context, &mut report)?,
+        Vendor::FortiOs => fortios::read(&shown, options, &mut report)?,
     };
     Ok(report.finish(&shown, &draft))
 }

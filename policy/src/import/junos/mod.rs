@@ -21,7 +21,7 @@ mod host;
 mod nat;
 mod policies;
 pub(super) mod predefined;
-mod prefixes;
+pub(super) mod prefixes;
 mod settings;
 mod terms;
 mod tree;

@@ -4,13 +4,13 @@ use ipnet::{IpNet, Ipv4Subnets, Ipv6Subnets};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// A prefix, or an address.
-pub(super) fn parse(text: &str) -> Option<IpNet> {
+pub(in crate::import) fn parse(text: &str) -> Option<IpNet> {
     let net = text.parse::<IpNet>().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
     net.ok().map(|n| n.trunc())
 }
 
 /// The prefixes of a range.
-pub(super) fn range(first: &str, last: &str) -> Option<Vec<IpNet>> {
+pub(in crate::import) fn range(first: &str, last: &str) -> Option<Vec<IpNet>> {
     match (first.parse().ok()?, last.parse().ok()?) {
         (IpAddr::V4(a), IpAddr::V4(b)) if a <= b => {
             Some(Ipv4Subnets::new(a, b, 0).map(IpNet::from).collect())
@@ -31,7 +31,7 @@ pub(super) fn wildcard(text: &str) -> Option<IpNet> {
 }
 
 /// Every address of both families that is in none of these.
-pub(super) fn others(prefixes: &[IpNet]) -> Vec<IpNet> {
+pub(in crate::import) fn others(prefixes: &[IpNet]) -> Vec<IpNet> {
     let bounds = |net: &IpNet| match (net.network(), net.broadcast()) {
         (IpAddr::V4(a), IpAddr::V4(b)) => (false, u128::from(u32::from(a)), u128::from(u32::from(b))),
         (IpAddr::V6(a), IpAddr::V6(b)) => (true, u128::from(a), u128::from(b)),

@@ -1,4 +1,10 @@
-//! FortiOS: timeouts by port.
+//! FortiOS: timeouts by port. Policies are in the modules below.
+
+mod device;
+mod files;
+mod model;
+mod rules;
+mod translation;
 
 use super::*;
 use tidegate_rules::Ttl;
@@ -29,7 +35,7 @@ end
 ";
 
 fn fortios(text: &str) -> Imported {
-    import(Vendor::FortiOs, text, None).unwrap()
+    import(Vendor::FortiOs, text, &Options::default()).unwrap()
 }
 
 /// Red when an entry changes its meaning, `edit 0` is one entry, or `unset` is not followed.
@@ -56,12 +62,23 @@ fn the_block_is_found_where_it_stands() {
         BLOCK.replace("1800", "900")
     );
     let root = fortios(&vdoms);
-    assert_eq!(root.policy, fortios(BLOCK).policy);
+    assert!(
+        root.policy.starts_with(&fortios(BLOCK).policy) && checked(&root).rules.len() == 1,
+        "{}",
+        root.policy
+    );
     assert!(root.remarks.iter().any(|remark| remark.contains("dmz")), "{:?}", root.remarks);
-    assert_eq!(root.findings.len(), 1, "{:?}", root.findings);
-    let dmz = import(Vendor::FortiOs, &vdoms, Some("dmz")).unwrap();
+
+    let dmz =
+        import(Vendor::FortiOs, &vdoms, &Options { context: Some("dmz"), ..Options::default() }).unwrap();
     assert_eq!(checked(&dmz).session_ttl.default, Some(Ttl::Seconds(900)));
-    assert!(import(Vendor::FortiOs, &vdoms, Some("lab")).unwrap_err().help.unwrap().contains("root, dmz"));
+    assert!(
+        import(Vendor::FortiOs, &vdoms, &Options { context: Some("lab"), ..Options::default() })
+            .unwrap_err()
+            .help
+            .unwrap()
+            .contains("root, dmz")
+    );
 }
 
 /// Red when the vendor's own 3600 s are not written, or it is not said why.
@@ -83,12 +100,11 @@ fn the_vendors_default_is_written_and_said() {
     assert!(bad.findings[0].reason.contains("port entry 9") && !bad.is_complete(), "{:?}", bad.findings);
 }
 
-/// Red when a rule or a service silently gets another timeout than it had.
+/// Red when a service silently gets another timeout than it had, in a file without policies.
 #[test]
-fn timeouts_of_rules_and_services_are_named() {
-    let rest = "config firewall service custom\nedit db\nset session-ttl 7200\nnext\nedit web\nset session-ttl 0\nnext\nend\n\
-                config firewall policy\nedit 1\nset session-ttl 900\nnext\nend";
+fn timeouts_of_services_that_are_not_taken_are_named() {
+    let rest = "config firewall service custom\nedit db\nset session-ttl 7200\nnext\nedit web\nset session-ttl 0\nnext\nend";
     let imported = fortios(&format!("{BLOCK}{rest}"));
     let named = |word: &str| imported.findings.iter().filter(|finding| finding.reason.contains(word)).count();
-    assert_eq!([named("inactivity_timeout"), named("session_ttl")], [1, 1], "{:?}", imported.findings);
+    assert_eq!(named("inactivity_timeout"), 1, "{:?}", imported.findings);
 }

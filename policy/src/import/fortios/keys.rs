@@ -1,0 +1,175 @@
+//! What each `set` of an entry means for traffic. One that is in no list here is a condition that cannot be followed.
+//!
+//! Lists are words between blanks. `key=value` is for that value only; `prefix*` for all keys that begin so.
+
+use super::Doubt;
+use super::tables::Entry;
+use std::collections::BTreeSet;
+use std::sync::OnceLock;
+
+/// Of any entry: for people and for management.
+const LABELS: &str = "uuid comment comments description color visibility tagging tags label global-label \
+    fabric-object category id";
+
+/// The settings that a kind of entry may have.
+#[derive(Debug)]
+pub(super) struct Keys {
+    /// Read by the module of that kind, or deciding nothing about what passes.
+    known: &'static str,
+    /// They change how traffic passes, not which: named, and no condition. Unless `known` has them with their value.
+    named: &'static str,
+    index: OnceLock<[WordList; 2]>,
+}
+
+/// A list, ready for looking up.
+#[derive(Debug)]
+struct WordList {
+    /// With the value that it is for.
+    keys: BTreeSet<(&'static str, Option<&'static str>)>,
+    prefixes: Vec<&'static str>,
+}
+
+/// Settings of an entry that are not carried over.
+#[derive(Debug, Default)]
+pub(super) struct Unread {
+    /// The entry may match less than its other settings say.
+    pub(super) conditions: Vec<Doubt>,
+    /// It matches the same without them.
+    pub(super) missing: Vec<Doubt>,
+}
+
+pub(super) static POLICY: Keys = Keys::new(
+    "name status action srcintf dstintf srcaddr dstaddr srcaddr6 dstaddr6 service schedule \
+     srcaddr-negate dstaddr-negate srcaddr6-negate dstaddr6-negate service-negate \
+     nat ippool poolname poolname6 match-vip match-vip-only send-deny-packet session-ttl \
+     utm-status ssl-ssh-profile profile-type profile-protocol-options inspection-mode \
+     logtraffic logtraffic-start log-http-transaction custom-log-fields capture-packet traffic-log \
+     auto-asic-offload np-acceleration delay-tcp-npu-session dynamic-shaping passive-wan-health-measurement \
+     fec schedule-timeout firewall-session-dirty replacemsg-override-group block-notification \
+     fsso wsso fsso-agent-for-ntlm ntlm-guest auth-path auth-cert auth-redirect-addr captive-portal-exempt \
+     radius-mac-auth-bypass radius-ip-auth-bypass geoip-anycast geoip-match port-preserve port-random \
+     inbound outbound natinbound natoutbound vpntunnel wanopt-detection wanopt-passive-opt \
+     ztna-tags-match-logic ztna-device-ownership=disable ztna-status=disable ztna-policy-redirect=disable \
+     reputation-direction reputation-direction6 reputation-minimum=0 reputation-minimum6=0 \
+     internet-service=disable internet-service-src=disable internet-service6=disable \
+     internet-service6-src=disable internet-service-negate internet-service-src-negate \
+     internet-service6-negate internet-service6-src-negate internet-service-name internet-service-id \
+     internet-service-src-name internet-service-src-id \
+     tos tos-mask=0x00 tos-negate=disable dscp-match=disable dscp-negate dscp-value sgt-check=disable \
+     policy-expiry=disable policy-expiry-date policy-expiry-date-utc nat46=disable nat64=disable \
+     rsso=disable ntlm=disable disclaimer=disable email-collect=disable identity-based=disable \
+     learning-mode=disable http-policy-redirect=disable ssh-policy-redirect=disable app-monitor=disable \
+     diffservcode-forward diffservcode-rev \
+     anti-replay=enable tcp-session-without-syn=disable tcp-mss-sender=0 tcp-mss-receiver=0 \
+     timeout-send-rst=disable fixedport=disable permit-any-host=disable permit-stun-host=disable \
+     rtp-nat=disable natip=0.0.0.0 diffserv-forward=disable diffserv-reverse=disable diffserv-copy=disable \
+     vlan-cos-fwd=255 vlan-cos-rev=255 wccp=disable wanopt=disable webcache=disable webcache-https=disable \
+     dsri ssl-mirror=disable pcp-inbound=disable pcp-outbound=disable",
+    "anti-replay tcp-session-without-syn tcp-mss-sender tcp-mss-receiver timeout-send-rst fixedport \
+     permit-any-host permit-stun-host rtp-nat rtp-addr natip diffserv-* vlan-cos-* wccp wanopt* webcache* \
+     ssl-mirror* decrypted-traffic-mirror pcp-* traffic-shaper* per-ip-shaper",
+);
+
+/// Settings of a policy that name a profile for inspection, and what is lost with each.
+pub(super) const PROFILES: [(&str, &str); 23] = [
+    ("av-profile", "antivirus"),
+    ("webfilter-profile", "web filter"),
+    ("dnsfilter-profile", "DNS filter"),
+    ("emailfilter-profile", "mail filter"),
+    ("spamfilter-profile", "mail filter"),
+    ("dlp-sensor", "data loss prevention"),
+    ("dlp-profile", "data loss prevention"),
+    ("file-filter-profile", "file filter"),
+    ("cifs-profile", "file filter"),
+    ("ips-sensor", "intrusion prevention"),
+    ("ips-voip-filter", "intrusion prevention"),
+    ("virtual-patch-profile", "intrusion prevention"),
+    ("scan-botnet-connections", "botnet filter"),
+    ("application-list", "application control"),
+    ("casb-profile", "application control"),
+    ("voip-profile", "VoIP inspection"),
+    ("sctp-filter-profile", "SCTP filter"),
+    ("diameter-filter-profile", "Diameter filter"),
+    ("icap-profile", "ICAP"),
+    ("videofilter-profile", "video filter"),
+    ("waf-profile", "web application firewall"),
+    ("ssh-filter-profile", "SSH filter"),
+    ("profile-group", "profile group"),
+];
+
+pub(super) static ACL: Keys = Keys::new("name status interface srcaddr dstaddr service fragment=pass", "");
+pub(super) static ADDRESS: Keys = Keys::new(
+    "type subnet ip6 start-ip end-ip wildcard interface associated-interface allow-routing cache-ttl \
+     clearpass-spt=unknown sub-type obj-type node-ip-only route-tag=0 subnet-name",
+    "",
+);
+pub(super) static ADDRESS_GROUP: Keys = Keys::new("type member exclude exclude-member allow-routing", "");
+pub(super) static SERVICE: Keys = Keys::new(
+    "protocol protocol-number tcp-portrange udp-portrange sctp-portrange icmptype icmpcode session-ttl \
+     proxy explicit-proxy iprange=0.0.0.0 app-service-type=disable helper=auto check-reset-range=default \
+     tcp-halfclose-timer=0 tcp-halfopen-timer=0 tcp-timewait-timer=0 tcp-rst-timer=0 udp-idle-timer=0",
+    "helper check-reset-range tcp-halfclose-timer tcp-halfopen-timer tcp-timewait-timer tcp-rst-timer \
+     udp-idle-timer",
+);
+pub(super) static SERVICE_GROUP: Keys = Keys::new("member proxy explicit-proxy", "");
+pub(super) static VIP: Keys = Keys::new(
+    "type=static-nat status extip extintf mappedip portforward protocol extport mappedport \
+     portmapping-type=1-to-1 src-filter srcintf-filter service arp-reply gratuitous-arp-interval \
+     nat-source-vip nat44=enable nat46=disable add-nat46-route src-vip-filter=disable \
+     ssl-client-rekey-count http-redirect=disable ldb-method=static one-click-gslb-server=disable",
+    "",
+);
+pub(super) static VIP_GROUP: Keys = Keys::new("member interface", "");
+pub(super) static POOL: Keys = Keys::new(
+    "startip endip type=overload arp-reply arp-intf associated-interface permit-any-host nat64=disable \
+     add-nat64-route source-startip=0.0.0.0 source-endip=0.0.0.0 block-size num-blocks-per-user pba-* \
+     port-per-user=0 privileged-port-use-pba",
+    "type source-startip source-endip startport endport port-per-user",
+);
+pub(super) static ZONE: Keys = Keys::new("interface intrazone", "");
+
+impl Keys {
+    const fn new(known: &'static str, named: &'static str) -> Self {
+        Keys { known, named, index: OnceLock::new() }
+    }
+
+    /// What is not carried over of an entry. `of` is for messages: "a policy".
+    pub(super) fn unread(&self, entry: &Entry, of: &str) -> Unread {
+        let [known, named] =
+            self.index.get_or_init(|| [WordList::of(&[self.known, LABELS]), WordList::of(&[self.named])]);
+        let mut unread = Unread::default();
+        for (key, setting) in &entry.settings {
+            // A table within the entry counts as one setting.
+            let key = key.split(' ').next().unwrap_or(key);
+            let value = setting.values.first().map_or("", String::as_str);
+            if known.has(key, value) || PROFILES.iter().any(|(profile, _)| *profile == key) {
+                continue;
+            }
+            let said = if key == "type" { format!("type {value}") } else { key.to_owned() };
+            match named.has(key, value) {
+                true => unread.missing.push(Doubt::new(setting.line, format!("`set {said}` of {of}"))),
+                false => {
+                    let reason = format!("`set {said}` of {of} cannot be followed here");
+                    unread.conditions.push(Doubt::new(setting.line, reason));
+                }
+            }
+        }
+        unread
+    }
+}
+
+impl WordList {
+    fn of(lists: &[&'static str]) -> Self {
+        let words = || lists.iter().flat_map(|list| list.split_whitespace());
+        let key = |word: &'static str| word.split_once('=').map_or((word, None), |(k, v)| (k, Some(v)));
+        let prefixes = words().filter_map(|word| word.strip_suffix('*')).collect();
+        WordList { keys: words().map(key).collect(), prefixes }
+    }
+
+    fn has(&self, key: &str, value: &str) -> bool {
+        let keys: &BTreeSet<(&str, Option<&str>)> = &self.keys;
+        keys.contains(&(key, None))
+            || keys.contains(&(key, Some(value)))
+            || self.prefixes.iter().any(|prefix| key.starts_with(prefix))
+    }
+}

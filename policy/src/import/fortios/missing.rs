@@ -1,0 +1,116 @@
+//! What decides about traffic in the source, outside of policies, and is not here.
+
+use super::super::report::{Effect, ImportReport};
+use super::tables::Vdom;
+
+/// Tables, and what they are. One of `firewall` that is neither here nor in [`OBJECTS`] is named by its path.
+const TABLES: [(&str, &str); 17] = [
+    ("firewall central-snat-map", "central NAT"),
+    ("firewall DoS-policy", "limits against floods"),
+    ("firewall DoS-policy6", "limits against floods"),
+    ("firewall interface-policy", "inspection at interfaces"),
+    ("firewall interface-policy6", "inspection at interfaces"),
+    ("firewall local-in-policy", "rules for the firewall itself: `services` of a zone here"),
+    ("firewall local-in-policy6", "rules for the firewall itself: `services` of a zone here"),
+    ("firewall multicast-policy", "multicast"),
+    ("firewall proxy-policy", "the explicit proxy"),
+    ("firewall security-policy", "policies by application"),
+    ("firewall shaping-policy", "traffic shaping"),
+    ("router policy", "policy routes"),
+    ("system sdwan/service", "SD-WAN rules"),
+    ("system virtual-wan-link/service", "SD-WAN rules"),
+    ("system virtual-wire-pair", "virtual wire pairs"),
+    ("vpn ipsec phase1", "IPsec tunnels"),
+    ("vpn ipsec phase1-interface", "IPsec tunnels"),
+];
+
+/// Begins of tables of `firewall` that do nothing until a policy names them.
+const OBJECTS: [&str; 21] = [
+    "address6-template",
+    "city",
+    "country",
+    "decrypted-traffic-mirror",
+    "internet-service",
+    "ippool",
+    "ldb-monitor",
+    "multicast-address",
+    "network-service-dynamic",
+    "on-demand-sniffer",
+    "profile-",
+    "proxy-addr",
+    "region",
+    "schedule",
+    "service",
+    "shaper",
+    "sniffer",
+    "ssh ",
+    "ssl",
+    "vendor-mac",
+    "wildcard-fqdn",
+];
+
+/// Settings: their table, their key, and the value with which there is nothing to say.
+const SETTINGS: [(&str, &str, &str); 22] = [
+    ("system settings", "central-nat", "disable"),
+    ("system settings", "ngfw-mode", "profile-based"),
+    ("system settings", "opmode", "nat"),
+    ("system settings", "asymroute", "disable"),
+    ("system settings", "asymroute-icmp", "disable"),
+    ("system settings", "asymroute6", "disable"),
+    ("system settings", "tcp-session-without-syn", "disable"),
+    ("system settings", "strict-src-check", "disable"),
+    ("system settings", "block-land-attack", "disable"),
+    ("system global", "anti-replay", "strict"),
+    ("system global", "check-protocol-header", "loose"),
+    ("system global", "check-reset-range", "disable"),
+    ("system global", "tcp-halfclose-timer", "120"),
+    ("system global", "tcp-halfopen-timer", "10"),
+    ("system global", "tcp-timewait-timer", "1"),
+    ("system global", "udp-idle-timer", "180"),
+    ("system interface", "tcp-mss", "0"),
+    ("system interface", "drop-fragment", "disable"),
+    ("system interface", "scan-botnet-connections", "disable"),
+    ("system interface", "vrf", "0"),
+    ("system interface", "ipmac", "disable"),
+    ("system admin", "trusthost1", "0.0.0.0"),
+];
+
+/// Names all of it.
+pub(super) fn tell(vdom: Vdom<'_>, report: &mut ImportReport) {
+    for (path, table) in vdom.other_tables() {
+        let Some(first) = table.entries().find(|entry| entry.word("status") != Some("disable")) else {
+            continue;
+        };
+        let is_object = |rest: &str| OBJECTS.iter().any(|begin| rest.starts_with(begin));
+        let said = match TABLES.iter().find(|(known, _)| *known == path) {
+            Some((_, what)) => format!("{what} (`config {}`)", path.replace('/', "`, `config ")),
+            None if path.strip_prefix("firewall ").is_some_and(|rest| !is_object(rest)) => {
+                format!("`config {path}`")
+            }
+            None => continue,
+        };
+        report.finding(first.line, &said, Effect::Missing, None);
+    }
+    for (path, key, plain) in SETTINGS {
+        let entries = vdom.table(path).into_iter().flat_map(|table| table.entries().chain([&table.own]));
+        let its = entries
+            .filter(|entry| vdom.name.is_empty() || entry.word("vdom").is_none_or(|its| its == vdom.name));
+        for entry in its.filter(|entry| entry.word(key).is_some_and(|value| value != plain)) {
+            let said = format!("`set {key}` in `config {path}`");
+            report.finding(entry.line_of(key), &said, Effect::Missing, None);
+            report
+                .not_taken
+                .push((entry.line_of(key), "it decides about traffic, and is not here".to_owned()));
+        }
+    }
+}
+
+/// Of a VDOM without policies, only timeouts by port are taken: names those of its services.
+pub(super) fn tell_without_rules(vdom: Vdom<'_>, report: &mut ImportReport) {
+    for service in vdom.entries("firewall service custom") {
+        if service.word("session-ttl").is_some_and(|ttl| ttl != "0") {
+            let said = "timeouts of services: `inactivity_timeout` of an application here";
+            report.finding(service.line_of("session-ttl"), said, Effect::Missing, None);
+        }
+    }
+}

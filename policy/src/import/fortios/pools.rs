@@ -1,0 +1,104 @@
+//! IP pools, and the `[[nat_pool]]` tables that are written of them.
+
+use super::super::draft::{DraftNatPool, NameBook};
+use super::output::{Output, short};
+use super::tables::{Entry, Vdom};
+use super::vips::Range;
+use super::{Doubt, keys};
+use tidegate_rules::{NAT_ADDRESSES_MAX, NAT_TABLES_MAX};
+
+/// What a pool may not be called: `address` in a table has a meaning of its own for it.
+const RESERVED: [&str; 3] = ["keep", "group", "interface"];
+
+/// Outside addresses that flows leave with.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Pool<'t> {
+    /// Of an IP pool, or of a VIP.
+    pub(super) entry: &'t Entry,
+    pub(super) range: Range,
+}
+
+/// The pools that were written.
+#[derive(Debug, Default)]
+pub(super) struct WrittenPools {
+    all: Vec<(Range, String)>,
+    names: NameBook,
+}
+
+impl PartialEq for Pool<'_> {
+    fn eq(&self, other: &Self) -> bool {
+        self.range == other.range
+    }
+}
+
+impl<'t> Pool<'t> {
+    /// The pool of a policy with `set ippool enable`. What is not carried over is added to `missing`.
+    pub(super) fn of(vdom: Vdom<'t>, policy: &Entry, missing: &mut Vec<Doubt>) -> Result<Self, Doubt> {
+        let line = policy.line_of("poolname");
+        let name =
+            policy.word("poolname").ok_or_else(|| Doubt::new(line, "`set ippool enable` without a pool"))?;
+        let entry = vdom.entry("firewall ippool", name);
+        let entry = entry.ok_or_else(|| Doubt::new(line, format!("the file has no pool {name}")))?;
+        let unread = keys::POOL.unread(entry, "a pool");
+        if let Some(doubt) = unread.conditions.into_iter().next() {
+            return Err(doubt);
+        }
+        let range = entry
+            .word("startip")
+            .and_then(|first| Range::parse(&format!("{first}-{}", entry.word("endip").unwrap_or(first))));
+        let range =
+            range.filter(|range| !range.0.is_unspecified() && (range.span() as usize) < NAT_ADDRESSES_MAX);
+        let reason = || format!("the pool {name} has no range of 1 to {NAT_ADDRESSES_MAX} addresses");
+        let range = range.ok_or_else(|| Doubt::new(entry.line_of("startip"), reason()))?;
+        missing.extend(unread.missing);
+        if policy.list("poolname").len() > 1 {
+            missing.push(Doubt::new(line, "several pools of a policy: flows leave with the first"));
+        }
+        Ok(Pool { entry, range })
+    }
+
+    pub(super) fn is_full_cone(&self) -> bool {
+        self.entry.is_on("permit-any-host")
+    }
+}
+
+impl WrittenPools {
+    /// The name of a pool here; it is written when it is first used. `None`: there is no room for it.
+    pub(super) fn name(&mut self, pool: Pool<'_>, out: &mut Output<'_>) -> Option<String> {
+        let Pool { entry, range } = pool;
+        if let Some((other, name)) = self.overlapping(range) {
+            if other != range {
+                let said =
+                    format!("{} overlaps with the pool {name}, so its flows leave with that one", entry.name);
+                out.lacks(&Doubt::new(entry.line, said));
+            }
+            return Some(name);
+        }
+        let used: usize = self.all.iter().map(|(range, _)| range.span() as usize + 1).sum();
+        if self.all.len() == NAT_TABLES_MAX || used + range.span() as usize >= NAT_ADDRESSES_MAX {
+            let said = format!(
+                "the pool {}: at most {NAT_TABLES_MAX} pools have {NAT_ADDRESSES_MAX} addresses",
+                entry.name
+            );
+            out.lacks(&Doubt::new(entry.line, said));
+            return None;
+        }
+        let name = self.names.name(&entry.name, |name| !RESERVED.contains(&name));
+        let addresses = range.nets().iter().map(short).collect();
+        out.draft.nat_pool.push(DraftNatPool {
+            name: name.clone(),
+            addresses,
+            full_cone: pool.is_full_cone(),
+        });
+        if entry.word("arp-reply") != Some("disable") {
+            out.answered.extend(range.addresses());
+        }
+        self.all.push((range, name.clone()));
+        Some(name)
+    }
+
+    /// The written pool that has some of these addresses.
+    pub(super) fn overlapping(&self, range: Range) -> Option<(Range, String)> {
+        self.all.iter().find(|(other, _)| other.overlaps(range)).cloned()
+    }
+}

@@ -1,0 +1,263 @@
+//! Services and their groups: what each surely matches, and what it may match.
+
+use super::super::number;
+use super::output::Output;
+use super::session_ttl::time;
+use super::tables::{Entry, Vdom};
+use super::terms::{self, ALL_PORTS, Service, Term};
+use super::{DEPTH_MAX, Doubt, Reading, keys};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use tidegate_rules::addr::{ICMP_QUERIES, proto};
+
+const UDP_LITE: u8 = 136;
+
+const fn tcp(port: u16) -> Term {
+    Term::to(proto::TCP, (port, port))
+}
+
+const fn udp(port: u16) -> Term {
+    Term::to(proto::UDP, (port, port))
+}
+
+/// The commonest services of a new device, for a text that holds its policies only. A backup holds all of them.
+const FACTORY: [(&str, &[Term]); 21] = [
+    ("ALL", &[Term::ALL]),
+    ("ALL_TCP", &[Term::to(proto::TCP, (1, u16::MAX))]),
+    ("ALL_UDP", &[Term::to(proto::UDP, (1, u16::MAX))]),
+    ("ALL_ICMP", &[Term::whole(proto::ICMP)]),
+    ("ALL_ICMP6", &[Term::whole(proto::ICMPV6)]),
+    ("PING", &[Term::to(proto::ICMP, (8, 8))]),
+    ("PING6", &[Term::to(proto::ICMPV6, (128, 128))]),
+    ("DNS", &[tcp(53), udp(53)]),
+    ("FTP", &[tcp(21)]),
+    ("HTTP", &[tcp(80)]),
+    ("HTTPS", &[tcp(443)]),
+    ("IMAP", &[tcp(143)]),
+    ("IMAPS", &[tcp(993)]),
+    ("NTP", &[tcp(123), udp(123)]),
+    ("POP3", &[tcp(110)]),
+    ("POP3S", &[tcp(995)]),
+    ("RDP", &[tcp(3389)]),
+    ("SMTP", &[tcp(25)]),
+    ("SMTPS", &[tcp(465)]),
+    ("SSH", &[tcp(22)]),
+    ("TELNET", &[tcp(23)]),
+];
+
+/// A list of services.
+#[derive(Debug, Default)]
+pub(super) struct ServiceList {
+    surely: Vec<Rc<Service>>,
+    possibly: Vec<Rc<Service>>,
+    /// Why the two differ.
+    pub(super) doubts: Vec<Doubt>,
+}
+
+/// Looks names up, each once.
+#[derive(Debug)]
+pub(super) struct Services<'t> {
+    vdom: Vdom<'t>,
+    known: BTreeMap<&'t str, ServiceList>,
+    /// Settings of services in use that are not carried over.
+    missing: Vec<Doubt>,
+    /// Names that were taken from [`FACTORY`].
+    assumed: Vec<&'t str>,
+}
+
+impl ServiceList {
+    /// One of which nothing is known.
+    pub(super) fn unknown(doubt: Doubt) -> Self {
+        let possibly = Service::of("ALL", vec![Term::ALL], None).into_iter().collect();
+        ServiceList { surely: Vec::new(), possibly, doubts: vec![doubt] }
+    }
+
+    pub(super) fn read(&self, reading: Reading) -> &[Rc<Service>] {
+        if reading == Reading::Surely { &self.surely } else { &self.possibly }
+    }
+
+    /// All flows that are in none of them.
+    pub(super) fn negated(self, line: u32) -> Self {
+        let others = |all: &[Rc<Service>]| {
+            let name = format!("not-{}", all.first().map_or("", |first| first.name.as_str()));
+            let rest = terms::others(all.iter().flat_map(|service| service.terms.iter().copied()))?;
+            Some(Service::of(&name, rest, None).into_iter().collect())
+        };
+        match (others(&self.possibly), others(&self.surely)) {
+            (Some(surely), Some(possibly)) => ServiceList { surely, possibly, doubts: self.doubts },
+            _ => {
+                ServiceList::unknown(Doubt::new(line, "`set service-negate` leaves too many ranges of ports"))
+            }
+        }
+    }
+}
+
+impl<'t> Services<'t> {
+    pub(super) fn new(vdom: Vdom<'t>) -> Self {
+        Services { vdom, known: BTreeMap::new(), missing: Vec::new(), assumed: Vec::new() }
+    }
+
+    /// What `set service` of an entry stands for.
+    pub(super) fn of(&mut self, entry: &'t Entry) -> ServiceList {
+        let mut list = ServiceList::default();
+        self.add((entry, "service"), &mut list, &mut BTreeSet::new(), 0);
+        list
+    }
+
+    /// Says what there is to say about the services that were looked up.
+    pub(super) fn tell(self, out: &mut Output<'_>) {
+        self.missing.iter().for_each(|doubt| out.lacks(doubt));
+        // `ALL` cannot be meant otherwise.
+        let assumed: Vec<&str> = self.assumed.into_iter().filter(|name| *name != "ALL").collect();
+        if !assumed.is_empty() {
+            let said = format!(
+                "Services that are not in the file are taken as a new device has them: {}",
+                assumed.join(", ")
+            );
+            out.report.remarks.push(said);
+        }
+    }
+
+    fn add(
+        &mut self,
+        (entry, key): (&'t Entry, &str),
+        list: &mut ServiceList,
+        seen: &mut BTreeSet<&'t str>,
+        depth: usize,
+    ) {
+        for name in entry.list(key) {
+            if !seen.insert(name) {
+                continue;
+            }
+            let group = self.vdom.entry("firewall service group", name);
+            let unread = group.map(|group| keys::SERVICE_GROUP.unread(group, "a service group").conditions);
+            let unread = unread.and_then(|unread| unread.into_iter().next());
+            if let Some(group) = group.filter(|_| unread.is_none() && depth < DEPTH_MAX) {
+                self.add((group, "member"), list, seen, depth + 1);
+                continue;
+            }
+            if !self.known.contains_key(name.as_str()) {
+                let deep = group.map(|group| {
+                    Doubt::new(group.line, format!("the group {name} is within {DEPTH_MAX} others"))
+                });
+                let found = match unread.or(deep) {
+                    Some(doubt) => ServiceList::unknown(doubt),
+                    None => self.single(name, entry.line_of(key)),
+                };
+                self.known.insert(name, found);
+            }
+            if let Some(found) = self.known.get(name.as_str()) {
+                list.surely.extend_from_slice(&found.surely);
+                list.possibly.extend_from_slice(&found.possibly);
+                list.doubts.extend_from_slice(&found.doubts);
+            }
+        }
+    }
+
+    fn single(&mut self, name: &'t str, line: u32) -> ServiceList {
+        let list = |terms, timeout| Service::of(name, terms, timeout).into_iter().collect::<Vec<_>>();
+        let Some(entry) = self.vdom.entry("firewall service custom", name) else {
+            let Some((_, terms)) = FACTORY.iter().find(|(factory, _)| *factory == name) else {
+                return ServiceList::unknown(Doubt::new(
+                    line,
+                    format!("the file has no service or group {name}"),
+                ));
+            };
+            self.assumed.push(name);
+            let both = list(terms.to_vec(), None);
+            return ServiceList { surely: both.clone(), possibly: both, doubts: Vec::new() };
+        };
+        // These are for the explicit proxy: no forwarded flow matches them.
+        if entry.is_on("proxy") || entry.is_on("explicit-proxy") {
+            return ServiceList::default();
+        }
+        let unread = keys::SERVICE.unread(entry, "a service");
+        self.missing.extend(unread.missing);
+        let timeout = entry.word("session-ttl").filter(|ttl| *ttl != "0").and_then(|ttl| {
+            let said =
+                |why| Doubt::new(entry.line_of("session-ttl"), format!("the timeout of a service: {why}"));
+            time(ttl, 1).map_err(|why| self.missing.push(said(why))).ok()
+        });
+        let mut read = ReadTerms::default();
+        read.entry(entry);
+        let mut possibly = [read.exact.clone(), read.wider].concat();
+        if entry.word("udplite-portrange").is_some() {
+            possibly.push(Term::whole(UDP_LITE));
+        }
+        let surely = if unread.conditions.is_empty() { read.exact } else { Vec::new() };
+        let doubts = [unread.conditions, read.doubts].concat();
+        ServiceList { surely: list(surely, timeout), possibly: list(possibly, timeout), doubts }
+    }
+}
+
+/// The terms of one service as they are read.
+#[derive(Debug, Default)]
+struct ReadTerms {
+    exact: Vec<Term>,
+    /// What those that cannot be read may match.
+    wider: Vec<Term>,
+    doubts: Vec<Doubt>,
+}
+
+impl ReadTerms {
+    fn entry(&mut self, entry: &Entry) {
+        match entry.word("protocol").unwrap_or("TCP/UDP/SCTP").to_ascii_uppercase().as_str() {
+            "TCP/UDP/SCTP" | "TCP/UDP/UDP-LITE/SCTP" => {
+                self.ports(entry, "tcp-portrange", proto::TCP);
+                self.ports(entry, "udp-portrange", proto::UDP);
+                self.ports(entry, "sctp-portrange", proto::SCTP);
+            }
+            "ICMP" => self.icmp(entry, proto::ICMP),
+            "ICMP6" => self.icmp(entry, proto::ICMPV6),
+            "IP" => match number(entry.word("protocol-number").unwrap_or("0"), 0..=255) {
+                Ok(protocol) => self.exact.push(Term::whole(protocol as u8)),
+                Err(_) => self.doubt(entry, "protocol-number", Some(Term::ALL)),
+            },
+            _ => self.doubt(entry, "protocol", Some(Term::ALL)),
+        }
+    }
+
+    /// Each word is `DESTINATION` or `DESTINATION:SOURCE`.
+    fn ports(&mut self, entry: &Entry, key: &str, protocol: u8) {
+        for word in entry.list(key) {
+            let (destination, source) = word.split_once(':').unwrap_or((word, "0-65535"));
+            match (terms::ports(destination), terms::ports(source)) {
+                // The service `NONE`.
+                (Some((0, 0)), _) => {}
+                // Whether source port 0 means none or all is not known.
+                (Some(destination), Some((0, 0))) => {
+                    self.doubt(entry, key, Some(Term::to(protocol, destination)))
+                }
+                (Some(destination), Some(source)) => self.exact.push(Term { protocol, source, destination }),
+                _ => self.doubt(entry, key, Some(Term::whole(protocol))),
+            }
+        }
+    }
+
+    fn icmp(&mut self, entry: &Entry, protocol: u8) {
+        let Some(kind) = entry.word("icmptype") else {
+            return self.exact.push(Term::to(protocol, ALL_PORTS));
+        };
+        let Ok(kind) = kind.parse::<u8>() else {
+            return self.doubt(entry, "icmptype", Some(Term::whole(protocol)));
+        };
+        let of_queries = || ICMP_QUERIES.iter().filter(|(of, ..)| *of == protocol);
+        let is_error = matches!((protocol, kind), (proto::ICMP, 3 | 4 | 11 | 12) | (proto::ICMPV6, 1..=4));
+        let term = Term::to(protocol, (kind.into(), kind.into()));
+        if of_queries().any(|(_, query, _)| *query == kind) {
+            match entry.word("icmpcode") {
+                None | Some("0") => self.exact.push(term),
+                Some(_) => self.doubt(entry, "icmpcode", Some(term)),
+            }
+        } else if !is_error && !of_queries().any(|(.., reply)| *reply == kind) {
+            // Errors and replies pass with their session; other messages never do.
+            self.doubt(entry, "icmptype", None);
+        }
+    }
+
+    fn doubt(&mut self, entry: &Entry, key: &str, wider: Option<Term>) {
+        let reason = format!("`set {key}` of the service {} cannot be matched on here", entry.name);
+        self.doubts.push(Doubt::new(entry.line_of(key), reason));
+        self.wider.extend(wider);
+    }
+}

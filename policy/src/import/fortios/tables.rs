@@ -1,0 +1,311 @@
+//! The tables that commands make, as the device would have them after the last one.
+
+use super::super::ImportRefusal;
+use super::commands::{Command, OpenBlock};
+use std::collections::BTreeMap;
+
+/// Tables that let traffic pass or translate it. Without one of them only timeouts are imported.
+const OF_RULES: [&str; 6] = [
+    "firewall policy",
+    "firewall policy6",
+    "firewall security-policy",
+    "firewall consolidated policy",
+    "firewall vip",
+    "system zone",
+];
+/// Tables of entries that are read. In them a line that cannot be followed refuses the import.
+const READ: [&str; 18] = [
+    "firewall acl",
+    "firewall acl6",
+    "firewall policy",
+    "firewall policy6",
+    "firewall address",
+    "firewall address6",
+    "firewall addrgrp",
+    "firewall addrgrp6",
+    "firewall service custom",
+    "firewall service group",
+    "firewall schedule recurring",
+    "firewall vip",
+    "firewall vipgrp",
+    "firewall ippool",
+    "system zone",
+    "system interface",
+    "system sdwan/members",
+    "system virtual-wan-link/members",
+];
+const AS_SHOWN: &str = "correct the line, or import what `show` prints on the device";
+
+/// One `set`.
+#[derive(Debug, Default)]
+pub(super) struct Setting {
+    pub(super) line: u32,
+    pub(super) values: Vec<String>,
+}
+
+/// One `edit`. A table within it is a setting with the names of its entries; their settings are `TABLE KEY`.
+#[derive(Debug, Default)]
+pub(super) struct Entry {
+    pub(super) name: String,
+    pub(super) line: u32,
+    pub(super) settings: BTreeMap<String, Setting>,
+}
+
+/// One `config`.
+#[derive(Debug, Default)]
+pub(super) struct Table {
+    /// What is set in the table itself.
+    pub(super) own: Entry,
+    /// Deleted ones, too.
+    entries: Vec<Entry>,
+    /// Places in `entries`, in the order of the device.
+    order: Vec<usize>,
+    by_name: BTreeMap<String, usize>,
+    /// The entry that is being edited.
+    open: usize,
+    highest_id: u32,
+    lines: Vec<u32>,
+}
+
+/// All tables of a file.
+#[derive(Debug, Default)]
+pub(super) struct Tables {
+    /// By VDOM and path. A table directly within another one is `OUTER/INNER`.
+    by_vdom: BTreeMap<String, BTreeMap<String, Table>>,
+    /// Every line that was taken in.
+    pub(super) lines: Vec<u32>,
+    /// The first line that cannot be followed.
+    pub(super) fault: Option<ImportRefusal>,
+    /// Whether a table of rules begins anywhere, if only in the wrong place.
+    pub(super) names_rules: bool,
+}
+
+/// The tables of one VDOM, and the global ones.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Vdom<'t> {
+    pub(super) name: &'t str,
+    tables: &'t Tables,
+}
+
+impl Entry {
+    /// The words of a setting; none if it is not set.
+    pub(super) fn list(&self, key: &str) -> &[String] {
+        self.settings.get(key).map_or(&[], |setting| &setting.values)
+    }
+
+    /// The first of them.
+    pub(super) fn word(&self, key: &str) -> Option<&str> {
+        self.list(key).first().map(String::as_str)
+    }
+
+    pub(super) fn is_on(&self, key: &str) -> bool {
+        self.word(key) == Some("enable")
+    }
+
+    /// The line of a setting, else of the entry.
+    pub(super) fn line_of(&self, key: &str) -> u32 {
+        self.settings.get(key).map_or(self.line, |setting| setting.line)
+    }
+
+    fn change(&mut self, line: u32, verb: &str, key: String, values: &[String]) {
+        let setting = self.settings.entry(key.clone()).or_default();
+        setting.line = line;
+        if !["append", "unselect"].contains(&verb) {
+            setting.values.clear();
+        }
+        match verb {
+            "unselect" => setting.values.retain(|value| !values.contains(value)),
+            "unset" | "clear" => {}
+            _ => setting.values.extend(values.iter().filter(|value| !value.is_empty()).cloned()),
+        }
+        if setting.values.is_empty() {
+            self.settings.remove(&key);
+        }
+    }
+}
+
+impl Table {
+    pub(super) fn entries(&self) -> impl Iterator<Item = &Entry> {
+        self.order.iter().map(|at| &self.entries[*at])
+    }
+
+    /// `edit 0` makes an entry with the next free number.
+    fn edit(&mut self, line: u32, name: String) {
+        let name = if name == "0" { self.highest_id.saturating_add(1).to_string() } else { name };
+        self.highest_id = self.highest_id.max(name.parse().unwrap_or(0));
+        self.open = *self.by_name.entry(name.clone()).or_insert(self.entries.len());
+        if self.open == self.entries.len() {
+            self.order.push(self.open);
+            self.entries.push(Entry { name, line, settings: BTreeMap::new() });
+        }
+    }
+
+    /// `move 3 before 1`.
+    fn reorder(&mut self, words: &[String]) -> Option<()> {
+        let [moved, side, other] = words else { return None };
+        let behind = ["before", "after"].iter().position(|word| word == side)?;
+        let (moved, other) = (*self.by_name.get(moved)?, *self.by_name.get(other)?);
+        if moved != other {
+            self.order.retain(|at| *at != moved);
+            let place = self.order.iter().position(|at| *at == other)?;
+            self.order.insert(place + behind, moved);
+        }
+        Some(())
+    }
+
+    /// Follows a command that stands in these blocks of the table; else says why it cannot.
+    fn follow(&mut self, command: &Command<'_>, within: &[OpenBlock]) -> Result<(), String> {
+        let &Command { line, verb, words, .. } = command;
+        let is_change = ["set", "unset", "append", "select", "unselect", "clear"].contains(&verb);
+        match (within, verb) {
+            // A console confirms: `new entry '1' added`.
+            (_, "config" | "next" | "end" | "show" | "get" | "new") => {}
+            _ if command.is_prompt => {}
+            ([], "edit") => self.edit(line, words.join(" ")),
+            ([], "delete") => {
+                let gone = self.by_name.remove(&words.join(" "));
+                self.order.retain(|at| Some(*at) != gone);
+            }
+            ([], "purge") => (self.order, self.by_name) = Default::default(),
+            ([], "move") => self.reorder(words).ok_or("`move` does not name two entries of the table")?,
+            ([.., OpenBlock::Config(inner)], "edit") => {
+                let entry = self.entries.get_mut(self.open).ok_or("it stands in no entry")?;
+                entry.change(line, "append", inner.clone(), words);
+            }
+            (_, "edit") => return Err("the entry before it has no `next`".to_owned()),
+            _ if is_change => {
+                let (key, values) = words.split_first().ok_or(format!("`{verb}` names nothing"))?;
+                if verb == "set" && values.is_empty() {
+                    return Err(format!("`set {key}` has no value"));
+                }
+                let entry = self.entries.get_mut(self.open).filter(|_| !within.is_empty());
+                match (entry, within) {
+                    (Some(entry), [_, OpenBlock::Config(inner), ..]) => {
+                        entry.change(line, "append", format!("{inner} {key}"), values);
+                    }
+                    (Some(entry), _) => entry.change(line, verb, key.clone(), values),
+                    (None, _) => {
+                        self.own.change(line, verb, key.clone(), values);
+                        return Err(format!("`{verb} {key}` stands in no `edit`"));
+                    }
+                }
+            }
+            _ => return Err(format!("`{verb}` is no command that can be followed here")),
+        }
+        Ok(())
+    }
+}
+
+impl Tables {
+    /// Takes a line in.
+    pub(super) fn take(&mut self, command: &Command<'_>) {
+        self.lines.push(command.line);
+        self.check_nesting(command);
+        let within = without_global(command.within);
+        let mut path: Vec<&str> = Vec::new();
+        for block in within.iter().take(2) {
+            let OpenBlock::Config(name) = block else { break };
+            path.push(name);
+        }
+        let within = &within[path.len()..];
+        let begun = command.words.join(" ");
+        if command.verb == "config" && within.is_empty() && path.len() < 2 {
+            path.push(&begun);
+        }
+        if path.is_empty() {
+            if ["set", "edit"].contains(&command.verb) {
+                let said = format!("`{}` stands in no `config`", command.verb);
+                self.refuse(command.line, said, "remove the `end` before it, or add the `config` line");
+            }
+            return;
+        }
+        let path = path.join("/");
+        let is_read = READ.contains(&path.as_str());
+        let table = self.by_vdom.entry(command.vdom.to_owned()).or_default().entry(path).or_default();
+        if table.lines.is_empty() {
+            table.own.line = command.line;
+        }
+        table.lines.push(command.line);
+        match table.follow(command, within) {
+            _ if !is_read => {}
+            _ if command.is_torn => {
+                self.refuse(command.line, "a quote is not closed", "close it in this line")
+            }
+            Ok(()) => {}
+            Err(why) => self.refuse(command.line, why, AS_SHOWN),
+        }
+    }
+
+    /// A table that begins within another one would be passed over with it.
+    pub(super) fn check_nesting(&mut self, command: &Command<'_>) {
+        if command.verb != "config" {
+            return;
+        }
+        let path = command.words.join(" ");
+        self.names_rules |= OF_RULES.contains(&path.as_str());
+        let is_outermost = path.starts_with("firewall ") || path.starts_with("system ");
+        if let Some(OpenBlock::Config(outer)) =
+            without_global(command.within).first().filter(|_| is_outermost)
+        {
+            let said = format!("`config {path}` stands within `config {outer}`");
+            self.refuse(command.line, said, "add the `end` that is missing before it");
+        }
+    }
+
+    pub(super) fn vdom<'t>(&'t self, name: &'t str) -> Vdom<'t> {
+        Vdom { name, tables: self }
+    }
+
+    fn refuse(&mut self, line: u32, why: impl Into<String>, help: &str) {
+        self.fault.get_or_insert_with(|| ImportRefusal::new(line, why).help(help));
+    }
+}
+
+impl<'t> Vdom<'t> {
+    /// Its own table, else the global one.
+    pub(super) fn table(self, path: &str) -> Option<&'t Table> {
+        [self.name, ""].into_iter().find_map(|vdom| self.tables.by_vdom.get(vdom)?.get(path))
+    }
+
+    pub(super) fn entries(self, path: &str) -> impl Iterator<Item = &'t Entry> + use<'t> {
+        self.table(path).into_iter().flat_map(Table::entries)
+    }
+
+    pub(super) fn entry(self, path: &str, name: &str) -> Option<&'t Entry> {
+        let table = self.table(path)?;
+        table.by_name.get(name).map(|at| &table.entries[*at])
+    }
+
+    /// A word of `config system settings`.
+    pub(super) fn setting(self, key: &str) -> Option<&'t str> {
+        self.table("system settings")?.own.word(key)
+    }
+
+    /// Its own tables and the global ones, with their paths.
+    pub(super) fn tables(self) -> impl Iterator<Item = (&'t str, &'t Table)> {
+        let its = self.tables.by_vdom.iter().filter(move |(vdom, _)| vdom.is_empty() || *vdom == self.name);
+        its.flat_map(|(_, tables)| tables).map(|(path, table)| (path.as_str(), table))
+    }
+
+    /// Those of them that are not read.
+    pub(super) fn other_tables(self) -> impl Iterator<Item = (&'t str, &'t Table)> {
+        self.tables().filter(|(path, _)| !READ.contains(path))
+    }
+
+    pub(super) fn lines_read(self) -> impl Iterator<Item = u32> {
+        let read = self.tables().filter(|(path, _)| READ.contains(path));
+        read.flat_map(|(_, table)| table.lines.iter().copied())
+    }
+
+    pub(super) fn has_rules(self) -> bool {
+        let own = self.tables.by_vdom.get(self.name);
+        own.is_some_and(|tables| OF_RULES.iter().any(|path| tables.contains_key(*path)))
+    }
+}
+
+fn without_global(blocks: &[OpenBlock]) -> &[OpenBlock] {
+    match blocks {
+        [OpenBlock::Config(kind), within @ ..] if kind == "global" => within,
+        _ => blocks,
+    }
+}

@@ -1,0 +1,252 @@
+//! Zones: one for each zone of the source, and one for each interface that is in none.
+
+use super::super::ImportRefusal;
+use super::super::draft::{DraftGroup, DraftZone, NameBook};
+use super::super::report::Effect;
+use super::addresses::subnet;
+use super::output::Output;
+use super::tables::{Entry, Vdom};
+use super::{Doubt, keys};
+
+use crate::read_objects::ZONES_MAX;
+use ipnet::{IpNet, Ipv4Net};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+use tidegate_rules::{ADDRESSES_MAX, TUNNEL_ZONE};
+
+/// Every zone, there and here.
+pub(super) const ANY: &str = "any";
+/// The zone of SD-WAN members that name none.
+const SDWAN: &str = "virtual-wan-link";
+/// Words of `allowaccess` that are applications here. The others are protocols of the vendor.
+const ACCESS: [&str; 6] = ["http", "https", "ping", "snmp", "ssh", "telnet"];
+
+/// An interface of the source.
+#[derive(Debug)]
+struct Interface<'t> {
+    name: &'t str,
+    /// None, if the file only names it.
+    entry: Option<&'t Entry>,
+    /// With the length of its subnet.
+    address: Option<Ipv4Net>,
+}
+
+/// A zone here.
+#[derive(Debug, Default)]
+pub(super) struct Zone<'t> {
+    pub(super) name: String,
+    interfaces: Vec<Interface<'t>>,
+    /// `intrazone allow`.
+    pub(super) allows_within: bool,
+    /// Flows from it pass only under conditions that do not exist here.
+    pub(super) conditions: Vec<Doubt>,
+}
+
+#[derive(Debug)]
+pub(super) struct Zones<'t> {
+    /// By the name in the source.
+    all: BTreeMap<&'t str, Zone<'t>>,
+    /// The zone of each interface that is in one.
+    members: BTreeMap<&'t str, &'t str>,
+}
+
+impl<'t> Interface<'t> {
+    fn new(vdom: Vdom<'t>, name: &'t str) -> Self {
+        let entry = vdom.entry("system interface", name);
+        let fixed = entry.filter(|entry| entry.word("mode").is_none_or(|mode| mode == "static"));
+        let address = fixed.and_then(|entry| match subnet(entry.list("ip"))? {
+            IpNet::V4(net) if can_be_held(net.addr()) => Some(net),
+            _ => None,
+        });
+        Interface { name, entry, address }
+    }
+
+    /// Whether it gets an address from elsewhere, for example by DHCP.
+    fn is_dynamic(&self) -> bool {
+        self.entry.is_none_or(|entry| {
+            entry.word("mode").is_some_and(|mode| mode != "static") && entry.word("status") != Some("down")
+        })
+    }
+
+    fn access(&self) -> BTreeSet<&'t str> {
+        let all = self.entry.iter().flat_map(|entry| entry.list("allowaccess"));
+        all.map(String::as_str).filter(|word| ACCESS.contains(word)).collect()
+    }
+}
+
+impl<'t> Zones<'t> {
+    /// Reads them, and writes the `[[zone]]` tables.
+    pub(super) fn read(vdom: Vdom<'t>, out: &mut Output<'_>) -> Result<Self, ImportRefusal> {
+        let mut zones = Zones { all: BTreeMap::new(), members: BTreeMap::new() };
+        for entry in vdom.entries("system zone") {
+            let zone = zones.all.entry(&entry.name).or_default();
+            zone.allows_within = entry.word("intrazone") == Some("allow");
+            zone.conditions = keys::ZONE.unread(entry, "a zone").conditions;
+            entry.list("interface").iter().for_each(|name| zones.join(vdom, name, &entry.name));
+        }
+        for member in
+            vdom.entries("system sdwan/members").chain(vdom.entries("system virtual-wan-link/members"))
+        {
+            if let Some(name) = member.word("interface") {
+                zones.join(vdom, name, member.word("zone").unwrap_or(SDWAN));
+            }
+        }
+        let policies = vdom.entries("firewall policy").chain(vdom.entries("firewall policy6"));
+        let named = policies.flat_map(|policy| [policy.list("srcintf"), policy.list("dstintf")]).flatten();
+        let named: BTreeSet<&str> = named.map(String::as_str).collect();
+        // A device has many ports that nobody uses.
+        let in_use = vdom.entries("system interface").filter(|entry| {
+            let is_its = vdom.name.is_empty() || entry.word("vdom").is_none_or(|its| its == vdom.name);
+            let interface = Interface::new(vdom, &entry.name);
+            let has_address = interface.address.is_some()
+                || entry.word("ipv6 ip6-address").is_some_and(|own| own != "::/0");
+            is_its
+                && (has_address
+                    || interface.is_dynamic()
+                    || named.contains(ANY) && entry.word("type") == Some("tunnel"))
+        });
+        for name in in_use.map(|entry| entry.name.as_str()).chain(named.iter().copied()) {
+            if name != ANY && !zones.members.contains_key(name) {
+                let alone = || Zone { interfaces: vec![Interface::new(vdom, name)], ..Zone::default() };
+                zones.all.entry(name).or_insert_with(alone);
+            }
+        }
+        if zones.all.len() > ZONES_MAX {
+            let said =
+                format!("it has {} zones and interfaces in none; {ZONES_MAX} are possible", zones.all.len());
+            return Err(ImportRefusal::new(0, said).help("join interfaces in `config system zone`"));
+        }
+        zones.write(vdom, out);
+        Ok(zones)
+    }
+
+    fn join(&mut self, vdom: Vdom<'t>, interface: &'t str, zone: &'t str) {
+        if self.members.insert(interface, zone).is_none() {
+            self.all.entry(zone).or_default().interfaces.push(Interface::new(vdom, interface));
+        }
+    }
+
+    fn write(&mut self, vdom: Vdom<'t>, out: &mut Output<'_>) {
+        let limits_access = vdom.entries("system interface").any(|entry| entry.word("allowaccess").is_some());
+        let mut names = NameBook::default();
+        let mut has_ssh = false;
+        for (name, zone) in &mut self.all {
+            zone.name = names.name(name, |name| name != TUNNEL_ZONE);
+            for entry in zone.interfaces.iter().filter_map(|interface| interface.entry) {
+                if entry.word("security-mode").is_some_and(|mode| mode != "none") {
+                    let reason = format!("hosts behind {} must log in (`set security-mode`)", entry.name);
+                    zone.conditions.push(Doubt::new(entry.line_of("security-mode"), reason));
+                }
+            }
+            // A zone is one here: it lets in what all its interfaces do.
+            let common =
+                zone.interfaces.iter().map(Interface::access).reduce(|a, b| &a & &b).unwrap_or_default();
+            if zone.interfaces.iter().any(|interface| interface.access() != common) {
+                let line = zone
+                    .interfaces
+                    .iter()
+                    .find_map(|interface| interface.entry)
+                    .map_or(0, |entry| entry.line);
+                out.lacks(&Doubt::new(
+                    line,
+                    format!("`set allowaccess` that only some interfaces of {name} have"),
+                ));
+            }
+            has_ssh |= common.contains("ssh");
+            let services = limits_access.then(|| common.into_iter().map(str::to_owned).collect());
+            out.draft.zone.push(DraftZone { name: zone.name.clone(), services });
+        }
+        if limits_access {
+            let ssh = if has_ssh { "" } else { ". No zone lets SSH in" };
+            let said = format!(
+                "Zones reach the nodes as `allowaccess` says: add routing protocols, DNS and the like to `services`{ssh}"
+            );
+            out.report.remarks.push(said);
+        }
+    }
+
+    pub(super) fn all(&self) -> impl Iterator<Item = &Zone<'t>> {
+        self.all.values()
+    }
+
+    /// The zone that a name of the source is or is in, and whether it is all of that zone.
+    pub(super) fn find(&self, name: &str) -> Option<(&Zone<'t>, bool)> {
+        if let Some(zone) = self.all.get(name) {
+            return Some((zone, true));
+        }
+        let zone = self.all.get(self.members.get(name)?)?;
+        Some((zone, zone.interfaces.len() == 1))
+    }
+
+    /// The zone whose interface has these addresses in its subnet. Routes are not read, so others are anywhere.
+    pub(super) fn behind(&self, first: Ipv4Addr, last: Ipv4Addr) -> Option<&str> {
+        let has = |interface: &Interface<'_>| {
+            interface.address.is_some_and(|net| net.contains(&first) && net.contains(&last))
+        };
+        let mut all = self.all().filter(|zone| zone.interfaces.iter().any(has));
+        all.next().filter(|_| all.next().is_none()).map(|zone| zone.name.as_str())
+    }
+
+    /// The fixed address of an interface.
+    pub(super) fn address_of(&self, name: &str) -> Option<Ipv4Addr> {
+        let (zone, _) = self.find(name)?;
+        zone.interfaces.iter().find(|interface| interface.name == name)?.address.map(|net| net.addr())
+    }
+
+    /// The addresses of the interfaces of a zone here, or of [`ANY`]. None, unless all are fixed: no group can have others.
+    pub(super) fn fixed_addresses(&self, zone: &str) -> Vec<Ipv4Addr> {
+        let its =
+            || self.all().filter(|own| zone == ANY || own.name == zone).flat_map(|zone| &zone.interfaces);
+        match its().any(Interface::is_dynamic) {
+            true => Vec::new(),
+            false => its().filter_map(|interface| interface.address).map(|net| net.addr()).collect(),
+        }
+    }
+
+    /// Writes the group that answers for the addresses that translation uses.
+    pub(super) fn write_group(&self, out: &mut Output<'_>) {
+        let mut addresses = BTreeMap::new();
+        let (mut ports, mut held) = (NameBook::default(), BTreeSet::new());
+        for (zone, interface) in
+            self.all().flat_map(|zone| zone.interfaces.iter().map(move |own| (zone, own)))
+        {
+            let Some(net) = interface.address else { continue };
+            let is_seen = out.own_addresses.contains(&zone.name) || out.own_addresses.contains(ANY);
+            // Routers lead addresses of other subnets here. The interface's own is first: it is the one that all share.
+            let others = out.answered.range(net.network()..=net.broadcast()).copied();
+            let all = is_seen.then_some(net.addr()).into_iter().chain(others).filter(|one| can_be_held(*one));
+            let all: Vec<String> = all
+                .filter(|one| held.insert(*one) && held.len() <= ADDRESSES_MAX)
+                .map(|one| one.to_string())
+                .collect();
+            if !all.is_empty() {
+                addresses.insert(ports.name(&interface.name.replace('.', "_"), |_| true), all);
+            }
+        }
+        if held.len() > ADDRESSES_MAX {
+            let said =
+                format!("answers for {} outside addresses: groups have at most {ADDRESSES_MAX}", held.len());
+            let first = self.all().flat_map(|zone| &zone.interfaces).find_map(|interface| interface.entry);
+            out.report.finding(first.map_or(0, |entry| entry.line), &said, Effect::Missing, None);
+        }
+        if !addresses.is_empty() {
+            let said = "Outside addresses belong to a [[group]] here, and to no interface. Its ports are called as the \
+                        interfaces of the source: write the names that your ports have";
+            out.report.remarks.push(said.to_owned());
+            out.draft.group.push(DraftGroup { id: 1, addresses });
+        }
+    }
+}
+
+/// The zones that are in both lists, where each may be [`ANY`].
+pub(super) fn common(one: &[String], other: &[String]) -> Vec<String> {
+    match (one, other) {
+        ([any], rest) | (rest, [any]) if any == ANY => rest.to_vec(),
+        _ => one.iter().filter(|zone| other.contains(zone)).cloned().collect(),
+    }
+}
+
+/// Whether a group may have an address.
+fn can_be_held(address: Ipv4Addr) -> bool {
+    matches!(address.octets(), [1..224, ..]) && !address.is_loopback() && !address.is_link_local()
+}

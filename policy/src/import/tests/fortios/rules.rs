@@ -1,0 +1,269 @@
+//! Policies, zones, addresses and services.
+
+use super::device::{policies, *};
+use super::*;
+use tidegate_rules::addr::ICMP_ECHO_PORT;
+
+const REST: &str = "lan wan all all ALL; accept";
+
+/// Red when accept is the default, a disabled policy decides, a pair of interfaces is lost, or IPv6 passes unasked.
+#[test]
+fn policies_decide_in_their_order() {
+    let it = Firewall::of(&[policies(&[
+        "lan wan all all HTTP; status disable",
+        "lan wan staff all SSH",
+        "lan,dmz wan all all SSH,HTTP; accept",
+        "any dmz admin server ALL; accept",
+        "wan lan all all ALL; accept; status disable",
+    ])]);
+    it.is_exact();
+    it.assert(
+        &[
+            "lan wan host client 80",
+            "lan wan 10.0.1.200 client 22",
+            "dmz wan 10.0.2.9 client 22",
+            "wan dmz admin 10.0.2.10 9",
+        ],
+        &[
+            "lan wan host client 22",
+            "lan wan host client 443",
+            "wan lan client host 80",
+            "lan wan fd00::1 2001:db8::1 80",
+        ],
+    );
+    assert_eq!(checked(&it.imported).rules.iter().filter(|rule| !rule.enabled).count(), 2);
+}
+
+/// Red when a zone's interfaces are zones of their own, or traffic within a zone passes or not by chance.
+#[test]
+fn a_zone_is_open_within_only_if_it_says_so() {
+    let zones = table("system zone", &["in; interface lan dmz; intrazone allow", "out; interface wan"]);
+    let it = Firewall::of(&[zones.clone(), policies(&["in in all all SSH", "in out all all ALL; accept"])]);
+    it.is_exact();
+    it.assert(
+        &["in in host 10.0.2.9 80", "in out host client 1"],
+        &["in in host 10.0.2.9 22", "out out client admin 80"],
+    );
+    let it = Firewall::of(&[zones, policies(&["lan out all all ALL; accept"])]);
+    it.assert(&[], &["in out 10.0.2.9 client 1"]);
+    it.names(Effect::LeftOut, "only some interfaces");
+    let sdwan =
+        format!("config system sdwan\nset status enable\n{}end\n", table("members", &["1; interface wan"]));
+    let it = Firewall::of(&[sdwan, policies(&["lan virtual-wan-link all all ALL; accept; nat enable"])]);
+    assert_eq!(it.leaves("lan virtual-wan-link host client 1"), "group");
+}
+
+/// Red when a range, a wildcard, an exclusion or a negation holds other addresses than there.
+#[test]
+fn addresses_are_the_same() {
+    let objects = [
+        table(
+            "firewall address",
+            &[
+                "10.0.1.20; type iprange; start-ip 10.0.1.20; end-ip 10.0.1.22",
+                "odd; type wildcard; wildcard 10.0.0.9 255.255.0.255",
+            ],
+        ),
+        table(
+            "firewall addrgrp",
+            &["inner; member staff; exclude enable; exclude-member 10.0.1.20", "outer; member inner odd"],
+        ),
+    ];
+    for negated in [false, true] {
+        let policy = format!(
+            "lan wan outer all ALL; accept; srcaddr-negate {}",
+            if negated { "enable" } else { "disable" }
+        );
+        let it = Firewall::of(&[objects.concat(), policies(&[&policy])]);
+        it.is_exact();
+        for (host, is_in) in [
+            ("1.19", true),
+            ("1.20", false),
+            ("1.22", false),
+            ("1.23", true),
+            ("1.128", false),
+            ("77.9", true),
+            ("77.8", false),
+        ] {
+            assert_eq!(
+                it.reaches(&format!("lan wan 10.0.{host} client 1")).is_some(),
+                is_in != negated,
+                "{host}"
+            );
+        }
+        it.assert(&[], &["lan wan fd00::1 2001:db8::1 80"]);
+    }
+}
+
+/// Red when what is not known opens a permit or lets traffic past a deny, also behind a negation or an exclusion.
+#[test]
+fn what_is_not_known_narrows_a_permit_and_widens_a_deny() {
+    let group = table("firewall addrgrp", &["most; member all; exclude enable; exclude-member site"]);
+    let it = Firewall::of(&[policies(&["lan wan all site,admin ALL; accept"])]);
+    it.assert(&["lan wan host admin 1"], &["lan wan host client 1"]);
+    it.names(Effect::PermitsLess, "type fqdn");
+    for (policy, reason) in [
+        ("lan wan all site ALL", "type fqdn"),
+        ("lan wan all site ALL; dstaddr-negate enable", "type fqdn"),
+        ("lan wan all most ALL", "type fqdn"),
+        ("lan wan all nowhere ALL", "no address or group nowhere"),
+        ("lan wan all all nothing", "no service or group nothing"),
+        (
+            "lan wan all - -; internet-service enable; internet-service-name Some-Cloud",
+            "set internet-service",
+        ),
+        ("lan wan all all ALL; groups sales", "set groups"),
+        ("lan wan all all ALL; some-new-filter disable", "set some-new-filter"),
+        ("lan wan - all ALL", "without `set srcaddr`"),
+    ] {
+        let permit = Firewall::of(&[group.clone(), policies(&[&format!("{policy}; accept")])]);
+        permit.assert(&[], &["lan wan host client 80"]);
+        permit.names(Effect::LeftOut, reason);
+        let deny = Firewall::of(&[group.clone(), policies(&[policy, REST])]);
+        deny.assert(&[], &["lan wan host client 80"]);
+        deny.names(Effect::DeniesMore, reason);
+    }
+}
+
+/// Red when a permit for office hours, for a portal's guests, or before policies by application is for everybody.
+#[test]
+fn conditions_outside_of_a_policy_count() {
+    let open = device(&[policies(&[REST])]);
+    for (text, reason) in [
+        (open.replace("\"always\"", "\"office\""), "schedule office"),
+        (open.clone() + &table("firewall schedule recurring", &["always; day monday"]), "schedule always"),
+        (open.clone() + &table("system interface", &["lan; security-mode captive-portal"]), "must log in"),
+        (open.clone() + "config system settings\nset ngfw-mode policy-based\nend\n", "ngfw-mode"),
+    ] {
+        let it = Firewall::new(&text, &Options::default());
+        it.assert(&[], &["lan wan host client 80"]);
+        it.names(Effect::LeftOut, reason);
+    }
+}
+
+/// Red when inspected traffic passes unasked, by its own rule or a later one, or the loss is not counted.
+#[test]
+fn inspection_is_dropped_only_when_asked() {
+    let text = device(&[policies(&[
+        "lan wan staff all ALL; accept; utm-status enable; av-profile default; ips-sensor default",
+        "dmz wan all all ALL; accept; utm-status enable; ips-sensor default",
+        "lan wan all all ALL; accept; ssl-ssh-profile certificate-inspection",
+    ])]);
+    let it = Firewall::new(&text, &Options::default());
+    it.assert(&["lan wan 10.0.1.200 client 80"], &["lan wan host client 80", "dmz wan 10.0.2.9 client 80"]);
+    it.names(Effect::DeniesInstead, "inspection");
+    assert!(it.imported.remarks[0].contains("--without-inspection"), "{:?}", it.imported.remarks);
+    let it = Firewall::new(&text, &Options { without_inspection: true, ..Options::default() });
+    it.assert(&["lan wan host client 80", "dmz wan 10.0.2.9 client 80"], &[]);
+    it.names(Effect::Missing, "inspection");
+    let said = "2 policies passes without inspection. Lost: antivirus (1), intrusion prevention (2)";
+    assert!(it.imported.remarks[0].ends_with(said), "{:?}", it.imported.remarks);
+    let vpn = device(&[policies(&["lan wan staff all ALL; action ipsec; vpntunnel branch", REST])]);
+    let it = Firewall::new(&vpn, &Options { without_inspection: true, ..Options::default() });
+    it.assert(&[], &["lan wan host client 80"]);
+}
+
+/// Red when ports, source ports, protocols or types of ICMP are others than there, plain or negated.
+#[test]
+fn services_are_the_same() {
+    let objects = [
+        table(
+            "firewall service custom",
+            &[
+                "db; tcp-portrange 5432 7000-7002:1-1023; udp-portrange 53",
+                "gre; protocol IP; protocol-number 47",
+                "echo; protocol ICMP; icmptype 8",
+                "HTTP; tcp-portrange 8080",
+                "NONE; tcp-portrange 0",
+                "webproxy; proxy enable; protocol ALL; tcp-portrange 0-65535:0-65535",
+            ],
+        ),
+        table(
+            "firewall service group",
+            &["some; member db gre echo", "more; member some HTTP NONE webproxy"],
+        ),
+    ];
+    for negated in [false, true] {
+        let policy =
+            format!("lan wan all all more; accept{}", if negated { "; service-negate enable" } else { "" });
+        let it = Firewall::of(&[objects.concat(), policies(&[&policy])]);
+        it.is_exact();
+        let timestamp = tidegate_rules::addr::icmp_query_port(1, 13);
+        for (protocol, source, port, is_in) in [
+            (TCP, 4000, 5432, true),
+            (TCP, 900, 7002, true),
+            (TCP, 4000, 7002, false),
+            (TCP, 900, 7003, false),
+            (UDP, 4000, 53, true),
+            (TCP, 4000, 53, false),
+            (TCP, 4000, 8080, true),
+            (TCP, 4000, 80, false),
+            (47, 0, 0, true),
+            (50, 0, 0, false),
+            (1, 7, ICMP_ECHO_PORT, true),
+            (1, 7, timestamp, false),
+        ] {
+            let passes = it.arrives(("lan", "wan"), tuple(HOST, CLIENT, protocol, source, port)).is_some();
+            assert_eq!(passes, is_in != negated, "{protocol} {source} {port}");
+        }
+    }
+    let narrow = table("firewall service custom", &["one; tcp-portrange 22; iprange 198.51.100.7"]);
+    let it = Firewall::of(&[narrow, policies(&["lan wan all all one; accept"])]);
+    it.assert(&[], &["lan wan host client 22"]);
+    it.names(Effect::LeftOut, "set iprange");
+}
+
+/// Red when a policy for one family is for the other.
+#[test]
+fn ipv6_has_its_own_addresses() {
+    let objects = table("firewall address6", &["staff; ip6 fd00:1::/64"]);
+    let old = policies(&["dmz wan all all ALL; accept"]).replace("firewall policy", "firewall policy6");
+    let it =
+        Firewall::of(&[objects, policies(&["lan wan - - ALL; accept; srcaddr6 staff; dstaddr6 all"]), old]);
+    it.is_exact();
+    it.assert(
+        &["lan wan fd00:1::5 2001:db8::1 80", "dmz wan fd00:2::5 2001:db8::1 80"],
+        &["lan wan fd00:2::5 2001:db8::1 80", "lan wan host client 80", "dmz wan 10.0.2.9 client 80"],
+    );
+}
+
+/// Red when timeouts, logs, resets or what reaches the firewall itself are lost.
+#[test]
+fn settings_come_along() {
+    let it = Firewall::of(&[
+        table("system interface", &["lan; allowaccess ping ssh fgfm"]),
+        table("firewall service custom", &["db; tcp-portrange 5432; session-ttl 7200"]),
+        policies(&[
+            "lan dmz all all db; accept; session-ttl never; logtraffic all",
+            "lan wan all all ALL; send-deny-packet enable",
+        ]),
+    ]);
+    it.is_exact();
+    let file = checked(&it.imported);
+    assert_eq!((file.rules[0].session_ttl, file.rules[0].log), (Some(Ttl::Never), true));
+    assert_eq!((file.rules[1].action, file.rules[1].log), (Action::Reject, false));
+    for text in [
+        "inactivity_timeout = 7200",
+        "name = \"lan\"\nservices = [\"ping\", \"ssh\"]",
+        "name = \"wan\"\nservices = []",
+    ] {
+        assert!(it.imported.policy.contains(text), "{text}\n{}", it.imported.policy);
+    }
+}
+
+/// Red when something that decides about traffic is passed over in silence.
+#[test]
+fn what_is_not_here_is_named() {
+    for (more, reason) in [
+        (table("firewall local-in-policy", &["1; intf wan"]), "local-in-policy"),
+        (table("firewall something-new", &["1; intf wan"]), "firewall something-new"),
+        (table("firewall central-snat-map", &["1; srcintf lan"]), "central NAT"),
+        ("config system settings\nset central-nat enable\nend\n".to_owned(), "central-nat"),
+        (table("system admin", &["admin; trusthost1 10.0.1.0 255.255.255.0"]), "trusthost1"),
+        (table("firewall policy", &["1; tcp-mss-sender 1400"]), "tcp-mss-sender"),
+    ] {
+        let it = Firewall::of(&[policies(&[REST]), more]);
+        it.names(Effect::Missing, reason);
+        it.assert(&["lan wan host client 80"], &[]);
+    }
+}
