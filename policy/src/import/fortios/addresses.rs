@@ -49,6 +49,8 @@ pub(super) struct Address {
 pub(super) struct Addresses<'t> {
     vdom: Vdom<'t>,
     known: BTreeMap<(Family, &'t str), Rc<Address>>,
+    /// By the names that are negated.
+    negated: BTreeMap<(Family, &'t [String]), Rc<Address>>,
     work: usize,
 }
 
@@ -134,7 +136,7 @@ impl Address {
 
 impl<'t> Addresses<'t> {
     pub(super) fn new(vdom: Vdom<'t>) -> Self {
-        Addresses { vdom, known: BTreeMap::new(), work: 0 }
+        Addresses { vdom, known: BTreeMap::new(), negated: BTreeMap::new(), work: 0 }
     }
 
     /// What a name in a line stands for.
@@ -147,16 +149,20 @@ impl<'t> Addresses<'t> {
         self.within(family, name, line, 0)
     }
 
-    /// Every address of a family that is in none of these.
+    /// Every address of a family that is in none of these, which have those names.
     pub(super) fn negated(
         &mut self,
         family: Family,
-        members: &[Rc<Address>],
+        (names, members): (&'t [String], &[Rc<Address>]),
         line: u32,
-    ) -> Result<Address, ImportRefusal> {
-        let first = members.first().map_or("", |first| first.possibly.name.as_str());
+    ) -> Result<Rc<Address>, ImportRefusal> {
+        if let Some(known) = self.negated.get(&(family, names)) {
+            return Ok(known.clone());
+        }
+        let name = format!("not-{}", names.first().map_or("", String::as_str));
         let everything = Rc::new(Address::exact("", vec![family.all()]));
-        self.join(family, &format!("not-{first}"), (&[everything], members), line)
+        let found = self.join(family, &name, (&[everything], members), line)?;
+        Ok(self.negated.entry((family, names)).or_insert(Rc::new(found)).clone())
     }
 
     fn within(
@@ -232,7 +238,10 @@ impl<'t> Addresses<'t> {
             [] => nets(members, reading),
             _ => family.others(&[family.others(&nets(members, reading)), nets(excluded, opposite)].concat()),
         };
-        let doubts: BTreeSet<Doubt> = parts().flat_map(|part| part.doubts.iter().cloned()).collect();
+        // Each reason once: a block list has thousands of names.
+        let mut reasons = BTreeSet::new();
+        let doubts = parts().flat_map(|part| &part.doubts).filter(|doubt| reasons.insert(&doubt.reason));
+        let doubts: BTreeSet<Doubt> = doubts.cloned().collect();
         let surely = left(Reading::Surely, Reading::Possibly);
         if doubts.is_empty() {
             return Ok(Address::exact(name, surely));

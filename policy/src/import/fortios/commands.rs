@@ -39,18 +39,31 @@ pub(super) struct Outline {
     pub(super) cut_off: Option<ImportRefusal>,
 }
 
+/// `show` within a table of the firewall prints it from its `config` on. The blocks that were typed wait meanwhile.
+#[derive(Debug, Default)]
+struct Console {
+    /// The command before was `show`.
+    is_asked: bool,
+    /// How many blocks are around the table, and the others.
+    waiting: Option<(usize, Vec<OpenBlock>)>,
+    /// The last command ended what was shown.
+    has_shown: bool,
+}
+
 /// Hands every command to `take`, in order.
 pub(super) fn walk(text: &str, mut take: impl FnMut(&Command<'_>)) -> Outline {
     let mut outline = Outline::default();
     let mut blocks: Vec<OpenBlock> = Vec::new();
     let mut words = Words::new(text, &[]);
     let mut last = 0;
+    let mut console = Console::default();
     loop {
         let whole = words.rest_of_line();
         words.skip(whole.len() - without_prompt(whole).len());
         let line = words.line;
         let (all, is_torn) = words_of_line(&mut words);
         if let Some((verb, rest)) = all.split_first() {
+            console.before(&mut blocks, verb, rest);
             let (vdom, within) = match blocks.as_slice() {
                 [OpenBlock::Config(kind), OpenBlock::Edit(vdom), within @ ..] if kind == "vdom" => {
                     (vdom.as_str(), within)
@@ -60,6 +73,7 @@ pub(super) fn walk(text: &str, mut take: impl FnMut(&Command<'_>)) -> Outline {
             let is_prompt = !VERBS.contains(&verb.as_str()) && whole.trim_end().ends_with(['#', '$']);
             take(&Command { line, verb, words: rest, vdom, within, is_torn, is_prompt });
             outline.follow(&mut blocks, verb, rest);
+            console.after(&mut blocks, verb, is_prompt);
             last = line;
         }
         if !words.next_line() {
@@ -71,7 +85,7 @@ pub(super) fn walk(text: &str, mut take: impl FnMut(&Command<'_>)) -> Outline {
         OpenBlock::Config(path) if path != "vdom" && path != "global" => Some(path),
         _ => None,
     });
-    outline.cut_off = open.map(|path| {
+    outline.cut_off = open.filter(|_| !console.has_shown).map(|path| {
         ImportRefusal::new(last, format!("the text ends within `config {path}`"))
             .help("it is cut off: export it again, up to the last `end`")
     });
@@ -97,6 +111,26 @@ impl Outline {
             "next" | "abort" if matches!(blocks.last(), Some(OpenBlock::Edit(_))) => drop(blocks.pop()),
             "end" | "abort" => while let Some(OpenBlock::Edit(_)) = blocks.pop() {},
             _ => {}
+        }
+    }
+}
+
+impl Console {
+    fn before(&mut self, blocks: &mut Vec<OpenBlock>, verb: &str, rest: &[String]) {
+        if self.is_asked && verb == "config" && rest.first().is_some_and(|first| first == "firewall") {
+            let shown = rest.join(" ");
+            let at =
+                blocks.iter().position(|block| matches!(block, OpenBlock::Config(path) if *path == shown));
+            self.waiting = at.map(|at| (at, blocks.split_off(at)));
+        }
+    }
+
+    fn after(&mut self, blocks: &mut Vec<OpenBlock>, verb: &str, is_prompt: bool) {
+        self.is_asked = verb == "show";
+        self.has_shown &= is_prompt;
+        if let Some((_, typed)) = self.waiting.take_if(|(around, _)| *around == blocks.len()) {
+            blocks.extend(typed);
+            self.has_shown = true;
         }
     }
 }

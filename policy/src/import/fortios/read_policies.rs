@@ -244,7 +244,7 @@ impl<'t, 'o> PolicyReader<'t, 'o> {
                 found.conditions.push(Doubt::new(line, "a negated VIP cannot be matched on here"));
                 all.push(unknown(None));
             } else {
-                all.push(Rc::new(self.addresses.negated(family, &members, line)?));
+                all.push(self.addresses.negated(family, (names, &members), line)?);
             }
         }
         if !is_said {

@@ -192,6 +192,8 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
         if !live.is_empty() {
             let servers = live.iter().flat_map(|(_, target)| target.servers.nets()).collect();
             let destination = self.out.addresses(&[Prefixes::new("vip-servers", servers)]);
+            let said = "Hosts inside reach a VIP (hairpin) only if it is for `any` interface, and a policy from their zone names it";
+            self.out.report.remarks.push(said.to_owned());
             let said = "only the rules above open a VIP";
             self.push(DraftRule {
                 destination,

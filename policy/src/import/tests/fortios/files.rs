@@ -37,6 +37,10 @@ fn the_form_of_a_text_changes_nothing() {
         text.replace("    next\nend", "end").replace('\n', "\n\n"),
         text.replace("    edit 2", "--More-- \r         \r    edit 2"),
         format!("{head}\n{console}"),
+        text.replace(
+            "config firewall policy",
+            "fw # config firewall policy\nfw (policy) # show\nconfig firewall policy",
+        ) + "fw (policy) #",
         format!(
             "{head}\nconfig global\n{interfaces}end\nconfig vdom\nedit lab\n{other}end\nconfig vdom\nedit root\n{rest}end\n"
         ),

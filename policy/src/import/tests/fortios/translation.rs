@@ -30,6 +30,7 @@ fn only_its_own_policies_open_a_vip() {
         &["wan dmz client 10.0.2.10 22"],
         &["wan dmz client 192.0.2.10 2222", "wan dmz client 10.0.2.10 443"],
     );
+    assert!(it.imported.remarks.iter().any(|remark| remark.contains("hairpin")));
     assert!(it.imported.policy.contains("wan = [\"192.0.2.10\"]"), "{}", it.imported.policy);
 }
 
