@@ -19,6 +19,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use tidegate_rules::NAT_TABLES_MAX;
 
+/// Policies of a pair of zones that may get a table, and later ones that each is compared with. Any behind them are named.
+const COMPARED_MAX: usize = 2 * NAT_TABLES_MAX;
+
 type Side = Vec<Rc<Prefixes>>;
 
 /// A table before its names are written.
@@ -127,10 +130,14 @@ fn of_pair<'t>(
     let Some((last, _)) = own.last() else { return Vec::new() };
     let alike = own.iter().rev().take_while(|(table, _)| table.leaves == last.leaves).count();
     let mut tables: Vec<Table<'t>> = Vec::new();
-    for (at, (table, is_whole)) in own[..own.len() - alike].iter().enumerate().take(2 * NAT_TABLES_MAX) {
+    for (at, (table, is_whole)) in own[..own.len() - alike].iter().enumerate().take(COMPARED_MAX) {
         // Tables know no services. Of a policy for some and a later one for all, the later one has more flows.
-        let differing = own[at + 1..].iter().filter(|(later, _)| !is_whole && later.leaves != table.leaves);
-        let rivals: Vec<&(Table<'t>, bool)> = differing.filter(|(later, _)| table.overlaps(later)).collect();
+        let mut differing =
+            own[at + 1..].iter().filter(|(later, _)| !is_whole && later.leaves != table.leaves);
+        let compared = differing.by_ref().take(COMPARED_MAX);
+        let mut rivals: Vec<&(Table<'t>, bool)> =
+            compared.filter(|(later, _)| table.overlaps(later)).collect();
+        rivals.extend(differing.next());
         let wider = rivals.iter().find(|(later, is_whole)| *is_whole && later.holds(table));
         let (loser, winner) = match (wider, rivals.first()) {
             (Some((wider, _)), _) => (table, wider),
@@ -154,7 +161,7 @@ fn of_pair<'t>(
             _ => tables.push(table.clone()),
         }
     }
-    if let Some((table, _)) = own[..own.len() - alike].get(2 * NAT_TABLES_MAX) {
+    if let Some((table, _)) = own[..own.len() - alike].get(COMPARED_MAX) {
         let said = format!(
             "source NAT from {from} to {to}: from {} on, flows leave as those of the last policy do",
             table.name
