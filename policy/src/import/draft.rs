@@ -134,6 +134,8 @@ pub(super) struct DraftRule {
     pub(super) destination: Vec<String>,
     pub(super) application: Vec<String>,
     pub(super) action: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) session_ttl: Option<DraftSeconds>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) translated: bool,
     #[serde(skip_serializing_if = "std::ops::Not::not")]

@@ -25,7 +25,7 @@ mod interfaces;
 mod nat;
 mod policies;
 pub(super) mod predefined;
-mod prefixes;
+pub(super) mod prefixes;
 mod settings;
 mod statements;
 mod terms;
