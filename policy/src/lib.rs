@@ -15,7 +15,7 @@
 //! | [`hidden`] | passwords and keys that are not shown |
 //! | `port_uses` | ports that groups name: whether there are such is known on the nodes |
 //! | [`origin`] | which revision an exported file comes from |
-//! | [`import`] | Junos and FortiOS |
+//! | [`import`] | Junos, FortiOS, nftables and iptables |
 //!
 //! It must not do I/O.
 #![forbid(unsafe_code)]

@@ -1,6 +1,7 @@
 //! `policy`: the command line.
 
 use clap::{Subcommand, ValueEnum};
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -140,6 +141,9 @@ Examples:
     /// none, 5 if there are, 1 if the policy cannot be put in force, 2 if nothing is imported.
     #[command(after_help = "\
 Examples:
+  tidegate policy import --from nftables --zone wan=eth0 --zone lan=eth1,eth2 > policy.toml   (on the router, as root)
+  tidegate policy import --from nftables ruleset.json > policy.toml                           (`nft -j list ruleset`)
+  tidegate policy import --from iptables rules.v4 rules.v6 > policy.toml                      (`iptables-save -c`)
   tidegate policy import --from junos fw.set > policy.toml      (`show configuration`, with `| display set` or without)
   tidegate policy import --from junos fw.set --verbose > policy.toml
   tidegate policy import --from fortios ttl.conf > policy.toml  (`config system session-ttl` ... `end`, or a backup)
@@ -151,11 +155,19 @@ Examples:
         /// The logical system, tenant or VDOM to import, instead of the main one.
         #[arg(long, value_name = "NAME")]
         context: Option<String>,
+        /// nftables and iptables: a zone with its interfaces. Default: a zone for each interface.
+        #[arg(long = "zone", value_name = "NAME=INTERFACE,...", value_parser = zone)]
+        zones: Vec<(String, Vec<String>)>,
+        /// nftables and iptables: the router's addresses on an interface. Name all of them, or none.
+        #[arg(long = "address", value_name = "INTERFACE=ADDRESS,...", value_parser = addresses)]
+        addresses: Vec<(String, Vec<IpAddr>)>,
         /// Say of every line why it was not taken, or what was changed.
         #[arg(long)]
         verbose: bool,
-        /// The configuration, as text.
-        file: PathBuf,
+        /// The configuration, as text. nftables and iptables: then what `iptables-save` and `ip6tables-save` print, if
+        /// needed; without a file, the rules that are in force on this machine.
+        #[arg(value_name = "FILE", required_if_eq_any = [("from", "junos"), ("from", "fortios")])]
+        files: Vec<PathBuf>,
     },
     /// Read the policy file again and put it in force, on a node that is in no cluster.
     ///
@@ -182,6 +194,29 @@ pub enum ImportVendor {
     Junos,
     /// Fortinet FortiOS: timeouts only, from the `config system session-ttl` block.
     Fortios,
+    /// Linux: what `nft -j list ruleset` prints.
+    Nftables,
+    /// Linux: what `iptables-save -c` prints, and `ip6tables-save -c`.
+    Iptables,
+}
+
+/// `lan=eth1,eth2`.
+fn zone(text: &str) -> Result<(String, Vec<String>), String> {
+    named_list(text).ok_or_else(|| "write a zone and its interfaces, such as lan=eth1,eth2".to_owned())
+}
+
+/// `eth0=192.0.2.1,2001:db8::1`. A prefix length, as `ip address` shows it, says nothing here.
+fn addresses(text: &str) -> Result<(String, Vec<IpAddr>), String> {
+    let address = |text: &String| text.split('/').next()?.parse().ok();
+    named_list(text)
+        .and_then(|(interface, list)| Some((interface, list.iter().map(address).collect::<Option<_>>()?)))
+        .ok_or_else(|| "write an interface and its addresses, such as eth0=192.0.2.1,2001:db8::1".to_owned())
+}
+
+fn named_list(text: &str) -> Option<(String, Vec<String>)> {
+    let (name, list) = text.split_once('=')?;
+    let list: Vec<_> = list.split(',').map(|word| word.trim().to_owned()).collect();
+    (!name.is_empty() && !list.iter().any(String::is_empty)).then(|| (name.to_owned(), list))
 }
 
 /// Plain seconds, or such as `30s`, `5m`, `1h`.

@@ -2,50 +2,166 @@
 
 use super::output::{print, print_json};
 use super::{ImportVendor, OutputFormat};
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 use tidegate_api::exit::{Exit, VerbFailure, VerbResult};
 use tidegate_policy::FILE_BYTES_MAX;
-use tidegate_policy::import::{ImportRefusal, Imported, LineNote, Vendor, import as convert};
+use tidegate_policy::import::{ImportRefusal, Imported, LineNote, Options, Vendor, import as convert};
 use tidegate_policy::text;
 
-/// `policy import --from VENDOR FILE`: the policy file on stdout, what there is to say on stderr.
+/// Where programs for root are, which the `PATH` of other users may lack.
+const SBIN: [&str; 2] = ["/usr/sbin", "/sbin"];
+
+/// A configuration, from a file or from a program.
+struct ImportSource {
+    name: String,
+    text: String,
+    /// What there is to say about its encoding.
+    remark: Option<String>,
+}
+
+/// `policy import --from VENDOR [FILE]...`: the policy file on stdout, what there is to say on stderr.
 pub(super) fn import(
-    (from, context): (ImportVendor, Option<&str>),
-    file: &Path,
+    (from, options): (ImportVendor, Options<'_>),
+    files: &[PathBuf],
     verbose: bool,
     output: OutputFormat,
 ) -> VerbResult {
-    let name = file.display().to_string();
-    let refuse = |line: u32, why: &str, help: Option<&str>| {
-        let place = if line > 0 { format!("{name}:{line}") } else { name.clone() };
-        let help = help.map(|help| format!("\n  help: {help}")).unwrap_or_default();
-        VerbFailure::usage(format!("{place}: {why}; nothing is imported{help}"))
+    let vendor = match from {
+        ImportVendor::Junos => Vendor::Junos,
+        ImportVendor::Fortios => Vendor::FortiOs,
+        ImportVendor::Nftables => Vendor::Nftables,
+        ImportVendor::Iptables => Vendor::Iptables,
     };
+    check_flags(vendor, &options, files)?;
+    let sources = match files {
+        [] => in_force(vendor)?,
+        _ => files.iter().map(|file| read(file)).collect::<Result<_, _>>()?,
+    };
+    let texts: Vec<_> = sources.iter().map(|source| source.text.as_str()).collect();
+    let mut imported = convert(vendor, texts[0], &Options { further: &texts[1..], ..options }).map_err(
+        |ImportRefusal { file, line, message, help }| {
+            refusal(&sources[file].name, line, &message, help.as_deref())
+        },
+    )?;
+    imported.remarks.extend(sources.into_iter().filter_map(|source| source.remark));
+    if output == OutputFormat::Json {
+        print_json(&imported)?;
+        return verdict(&imported);
+    }
+    print(&imported.policy)?;
+    if verbose {
+        eprint!("{}{}", list("changed", &imported.notes), list("not taken", &imported.not_taken));
+    }
+    eprint!("{}", imported.summary(verbose));
+    let exit = verdict(&imported)?;
+    eprint!("{NEXT}");
+    Ok(exit)
+}
+
+const NEXT: &str = "\
+Next, with the policy saved as policy.toml:
+  1. give each [[port]] its zone in the configuration of the nodes
+  2. tidegate policy check policy.toml             warns of rules that never match
+  3. tidegate policy apply policy.toml --dry-run   on a node: what would change, and which sessions would end
+";
+
+/// A flag that says nothing about this source is a mistake.
+fn check_flags(vendor: Vendor, options: &Options<'_>, files: &[PathBuf]) -> Result<(), VerbFailure> {
+    let is_linux = matches!(vendor, Vendor::Nftables | Vendor::Iptables);
+    let linux = "nftables and iptables";
+    let misplaced = [
+        (is_linux && options.context.is_some(), "--context", "junos and fortios"),
+        (!is_linux && !options.zones.is_empty(), "--zone", linux),
+        (!is_linux && !options.addresses.is_empty(), "--address", linux),
+        (!is_linux && files.len() > 1, "a second file", linux),
+    ];
+    match misplaced.into_iter().find(|(is_given, ..)| *is_given) {
+        Some((_, what, sources)) => Err(VerbFailure::usage(format!(
+            "{what} is for {sources} only; nothing is imported\n  help: leave it out"
+        ))),
+        None => Ok(()),
+    }
+}
+
+fn read(file: &Path) -> Result<ImportSource, VerbFailure> {
+    let name = file.display().to_string();
     let opened = std::fs::File::open(file).map_err(|e| {
         VerbFailure::usage(format!(
             "cannot read {name}: {e}\n  help: name a file with the configuration as text"
         ))
     })?;
-    let (text, recoded) = text::read(opened, FILE_BYTES_MAX)
+    decode(name, opened)
+}
+
+fn decode(name: String, bytes: impl std::io::Read) -> Result<ImportSource, VerbFailure> {
+    let (text, recoded) = text::read(bytes, FILE_BYTES_MAX)
         .and_then(text::any)
-        .map_err(|e| refuse(0, &e.to_string(), e.help()))?;
-    let vendor = match from {
-        ImportVendor::Junos => Vendor::Junos,
-        ImportVendor::Fortios => Vendor::FortiOs,
+        .map_err(|e| refusal(&name, 0, &e.to_string(), e.help()))?;
+    Ok(ImportSource { name, text, remark: recoded.map(|note| note.to_string()) })
+}
+
+/// The rules of this machine's kernel. Each program shows a part of them only; one that is not installed has made none.
+fn in_force(vendor: Vendor) -> Result<Vec<ImportSource>, VerbFailure> {
+    let first = if vendor == Vendor::Nftables { "nft -j list ruleset" } else { "iptables-save -c" };
+    let missing = || {
+        refusal(
+            first,
+            0,
+            "the program is not installed",
+            Some("name a file with what it prints on the router"),
+        )
     };
-    let mut imported = convert(vendor, &text, context)
-        .map_err(|ImportRefusal { line, message, help }| refuse(line, &message, help.as_deref()))?;
-    imported.remarks.extend(recoded.map(|note| note.to_string()));
-    if output == OutputFormat::Json {
-        print_json(&imported)?;
-    } else {
-        print(&imported.policy)?;
-        if verbose {
-            eprint!("{}{}", list("changed", &imported.notes), list("not taken", &imported.not_taken));
-        }
-        eprint!("{}", imported.summary(verbose));
+    let mut sources = vec![run(first)?.ok_or_else(missing)?];
+    let mut further = vec!["iptables-legacy-save -c", "ip6tables-legacy-save -c"];
+    // Asking for tables that the kernel has not loaded would load them.
+    further.retain(|command| {
+        let tables = if command.starts_with("ip6") { "ip6_tables_names" } else { "ip_tables_names" };
+        std::fs::read(Path::new("/proc/net").join(tables)).is_ok_and(|names| !names.is_empty())
+    });
+    if vendor == Vendor::Iptables {
+        further.push("ip6tables-save -c");
+    } else if sources[0].text.contains("{\"xt\":") {
+        further.extend(["iptables-nft-save -c", "ip6tables-nft-save -c"]);
     }
-    verdict(&imported)
+    for command in further {
+        sources.extend(run(command)?);
+    }
+    if vendor == Vendor::Iptables {
+        // With `iptables-legacy`, the first one prints nothing.
+        sources.sort_by_key(|source| !source.text.contains("COMMIT"));
+    }
+    Ok(sources)
+}
+
+/// What a command prints. `None`: there is no such program.
+fn run(command: &str) -> Result<Option<ImportSource>, VerbFailure> {
+    let (program, arguments) = command.split_once(' ').unwrap_or((command, ""));
+    let failure = |why: &str| {
+        refusal(command, 0, why, Some("run the import as root, or name a file with what this prints"))
+    };
+    for path in [PathBuf::from(program)].into_iter().chain(SBIN.map(|folder| Path::new(folder).join(program)))
+    {
+        match Command::new(path).args(arguments.split(' ')).output() {
+            Ok(done) if done.status.success() => {
+                return decode(command.to_owned(), &done.stdout[..]).map(Some);
+            }
+            Ok(done) => {
+                return Err(failure(
+                    String::from_utf8_lossy(&done.stderr).lines().next().unwrap_or("it failed"),
+                ));
+            }
+            Err(e) if e.kind() == std::io::ErrorKind::NotFound => {}
+            Err(e) => return Err(failure(&e.to_string())),
+        }
+    }
+    Ok(None)
+}
+
+fn refusal(name: &str, line: u32, why: &str, help: Option<&str>) -> VerbFailure {
+    let place = if line > 0 { format!("{name}:{line}") } else { name.to_owned() };
+    let help = help.map(|help| format!("\n  help: {help}")).unwrap_or_default();
+    VerbFailure::usage(format!("{place}: {why}; nothing is imported{help}"))
 }
 
 /// The result is checked like any other policy: an import that cannot be put in force must not look like one
@@ -66,5 +182,9 @@ fn verdict(imported: &Imported) -> VerbResult {
 }
 
 fn list(what: &str, notes: &[LineNote]) -> String {
-    notes.iter().map(|n| format!("line {}: {what}: {}\n  {}\n", n.line, n.reason, n.text)).collect()
+    let line = |note: &LineNote| {
+        let place = note.place.clone().unwrap_or_else(|| format!("line {}", note.line));
+        format!("{place}: {what}: {}\n  {}\n", note.reason, note.text)
+    };
+    notes.iter().map(line).collect()
 }

@@ -109,8 +109,14 @@ fn dispatch(cli: Cli, daemon: &DaemonVerbs) -> VerbResult {
             Ok(Exit::Ok)
         }
         Verb::Policy(PolicyVerb::Check { file }) => policy::check(&file, output),
-        Verb::Policy(PolicyVerb::Import { from, context, verbose, file }) => {
-            import::import((from, context.as_deref()), &file, verbose, output)
+        Verb::Policy(PolicyVerb::Import { from, context, zones, addresses, verbose, files }) => {
+            let options = tidegate_policy::import::Options {
+                context: context.as_deref(),
+                zones: &zones,
+                addresses: &addresses,
+                further: &[],
+            };
+            import::import((from, options), &files, verbose, output)
         }
         Verb::Gateway(GatewayVerb::HashPassword) => hash_password::hash_password(output),
         Verb::HoldParent { ms } => (daemon.hold_parent)(ms).map(|()| Exit::Ok),

@@ -95,6 +95,27 @@ pub(super) struct DraftZone {
     pub(super) services: Option<Vec<String>>,
 }
 
+/// A zone whose services may be for some sources only.
+#[derive(Clone, Debug, Serialize)]
+pub(super) struct DraftSourcedZone {
+    pub(super) name: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) services: Option<Vec<DraftService>>,
+}
+
+/// An entry of `services`.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+#[serde(untagged)]
+pub(super) enum DraftService {
+    Name(String),
+    From { service: String, source: Vec<String> },
+}
+
+#[derive(Clone, Debug, Serialize)]
+pub(super) struct DraftLog {
+    pub(super) default_deny: bool,
+}
+
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct DraftAddressSet {
     pub(super) name: String,
@@ -214,6 +235,8 @@ pub(super) struct Draft {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) mss: Option<DraftMss>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) log: Option<DraftLog>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) aging: Option<DraftAging>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) session_ttl: Option<DraftSessionTtl>,
@@ -229,6 +252,9 @@ pub(super) struct Draft {
     pub(super) source_nat: Vec<DraftSourceNat>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) zone: Vec<DraftZone>,
+    /// In place of `zone`: an import fills only one of the two.
+    #[serde(rename = "zone", skip_serializing_if = "Vec::is_empty")]
+    pub(super) sourced_zone: Vec<DraftSourcedZone>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) address_set: Vec<DraftAddressSet>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -250,7 +276,7 @@ impl Draft {
             self.session_ttl.as_ref().map_or((0, 0), |ttl| (ttl.default.iter().len(), ttl.port.len()));
         let counts = [
             (self.rule.len(), "rule"),
-            (self.zone.len(), "zone"),
+            (self.zone.len() + self.sourced_zone.len(), "zone"),
             (self.address_set.len(), "address set"),
             (self.application.len(), "application"),
             (self.static_nat.len() + self.destination_nat.len() + self.source_nat.len(), "NAT table"),

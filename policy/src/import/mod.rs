@@ -9,12 +9,14 @@
 //! | `words` | words, quotes, comments, and what a terminal leaves in a text |
 //! | `junos/` | Junos: flow settings, zones, address books, applications, policies |
 //! | `fortios` | FortiOS: `config system session-ttl` |
+//! | `netfilter/` | nftables and iptables: filter and NAT chains |
 //! | `draft` | the policy file that is being written |
 //! | `report` | what there is to say about it |
 
 mod draft;
 mod fortios;
 mod junos;
+mod netfilter;
 mod report;
 #[cfg(test)]
 mod tests;
@@ -23,6 +25,7 @@ mod words;
 pub use report::{Effect, ImportFinding, ImportSummary};
 
 use serde::Serialize;
+use std::net::IpAddr;
 
 /// Whose configuration it is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -31,6 +34,23 @@ pub enum Vendor {
     Junos,
     /// Fortinet FortiOS.
     FortiOs,
+    /// What `nft -j list ruleset` prints.
+    Nftables,
+    /// What `iptables-save` or `ip6tables-save` prints.
+    Iptables,
+}
+
+/// What an import is told beside the configuration.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Options<'a> {
+    /// Junos and FortiOS: the logical system, tenant or VDOM to import, in place of the main one.
+    pub context: Option<&'a str>,
+    /// nftables and iptables: zones, each with its interfaces.
+    pub zones: &'a [(String, Vec<String>)],
+    /// nftables and iptables: interfaces, each with its addresses. If there are any, the router has no others.
+    pub addresses: &'a [(String, Vec<IpAddr>)],
+    /// nftables and iptables: the texts of further files, as `iptables-save` or `ip6tables-save` prints them.
+    pub further: &'a [&'a str],
 }
 
 /// A line of the source, and what there is to say about it.
@@ -38,6 +58,9 @@ pub enum Vendor {
 pub struct LineNote {
     /// Line in the source, from 1.
     pub line: u32,
+    /// Where it is, if the line does not tell: table, chain and handle, or which file.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub place: Option<String>,
     /// The line, without the blanks around it.
     pub text: String,
     /// Why it was not taken, or what was changed in taking it.
@@ -67,6 +90,8 @@ pub struct Imported {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{message}")]
 pub struct ImportRefusal {
+    /// Which file it is about: 0 is the first, then those of [`Options::further`].
+    pub file: usize,
     /// Line in the source, from 1; 0 if it is about the whole.
     pub line: u32,
     /// The reason.
@@ -77,7 +102,11 @@ pub struct ImportRefusal {
 
 impl ImportRefusal {
     fn new(line: u32, message: impl Into<String>) -> Self {
-        ImportRefusal { line, message: clip(&message.into()), help: None }
+        ImportRefusal { file: 0, line, message: clip(&message.into()), help: None }
+    }
+
+    fn in_file(self, file: usize) -> Self {
+        ImportRefusal { file, ..self }
     }
 
     fn help(self, help: impl Into<String>) -> Self {
@@ -85,17 +114,18 @@ impl ImportRefusal {
     }
 }
 
-/// Reads a vendor's configuration, or the part of it that `context` names: a logical system, tenant or VDOM. Whatever
+/// Reads a vendor's configuration, or the part of it that the options name. Whatever
 /// the text, it never panics; the result is a file for [`super::check()`].
-pub fn import(vendor: Vendor, text: &str, context: Option<&str>) -> Result<Imported, ImportRefusal> {
+pub fn import(vendor: Vendor, text: &str, options: &Options<'_>) -> Result<Imported, ImportRefusal> {
     if text.trim().is_empty() {
         return Err(ImportRefusal::new(0, "the file is empty").help("export the configuration again"));
     }
     let shown = words::as_shown(text);
     let mut report = report::ImportReport::default();
     let draft = match vendor {
-        Vendor::Junos => junos::read(&shown, context, &mut report)?,
-        Vendor::FortiOs => fortios::read(&shown, context, &mut report)?,
+        Vendor::Junos => junos::read(&shown, options.context, &mut report)?,
+        Vendor::FortiOs => fortios::read(&shown, options.context, &mut report)?,
+        Vendor::Nftables | Vendor::Iptables => return netfilter::import(vendor, &shown, options),
     };
     Ok(report.finish(&shown, &draft))
 }

@@ -27,6 +27,9 @@ pub enum Effect {
 pub struct ImportFinding {
     /// Line in the source, from 1.
     pub line: u32,
+    /// Where it is, if the line does not tell: table, chain and handle, or which file.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub place: Option<String>,
     /// What it does.
     pub effect: Effect,
     /// What cannot be taken over.
@@ -66,8 +69,13 @@ impl ImportReport {
     /// Everything, with the lines of the source that it is about.
     pub(super) fn finish(mut self, text: &str, draft: &Draft) -> Imported {
         let findings = self.findings.into_iter();
-        let findings =
-            findings.map(|((reason, effect), (line, rules))| ImportFinding { line, effect, reason, rules });
+        let findings = findings.map(|((reason, effect), (line, rules))| ImportFinding {
+            line,
+            place: None,
+            effect,
+            reason,
+            rules,
+        });
         let mut findings = findings.collect::<Vec<_>>();
         findings.sort_by_key(|finding| finding.line);
         let policy = draft.text();
@@ -113,7 +121,7 @@ fn quote(notes: &mut [(u32, String)], text: &str) -> Vec<LineNote> {
     let quoted = notes.iter().map(|(line, reason)| {
         while lines.next_if(|(number, _)| number < line).is_some() {}
         let text = lines.peek().map_or("", |(_, text)| text.trim());
-        LineNote { line: *line, text: clip(text), reason: clip(reason) }
+        LineNote { line: *line, place: None, text: clip(text), reason: clip(reason) }
     });
     quoted.collect()
 }
@@ -163,7 +171,8 @@ impl ImportSummary<'_> {
         let mut reason = None;
         for finding in findings.iter().take(most(SHOWN_MAX)) {
             if reason.replace(&finding.reason) != Some(&finding.reason) {
-                writeln!(f, "  line {}: {}", finding.line, finding.reason)?;
+                let place = finding.place.clone().unwrap_or_else(|| format!("line {}", finding.line));
+                writeln!(f, "  {place}: {}", finding.reason)?;
             }
             let what = match finding.effect {
                 Effect::DeniesMore => "denies more",

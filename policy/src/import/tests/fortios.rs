@@ -29,7 +29,7 @@ end
 ";
 
 fn fortios(text: &str) -> Imported {
-    import(Vendor::FortiOs, text, None).unwrap()
+    import(Vendor::FortiOs, text, &Options::default()).unwrap()
 }
 
 /// Red when an entry changes its meaning, `edit 0` is one entry, or `unset` is not followed.
@@ -59,9 +59,16 @@ fn the_block_is_found_where_it_stands() {
     assert_eq!(root.policy, fortios(BLOCK).policy);
     assert!(root.remarks.iter().any(|remark| remark.contains("dmz")), "{:?}", root.remarks);
     assert_eq!(root.findings.len(), 1, "{:?}", root.findings);
-    let dmz = import(Vendor::FortiOs, &vdoms, Some("dmz")).unwrap();
+    let dmz =
+        import(Vendor::FortiOs, &vdoms, &Options { context: Some("dmz"), ..Options::default() }).unwrap();
     assert_eq!(checked(&dmz).session_ttl.default, Some(Ttl::Seconds(900)));
-    assert!(import(Vendor::FortiOs, &vdoms, Some("lab")).unwrap_err().help.unwrap().contains("root, dmz"));
+    assert!(
+        import(Vendor::FortiOs, &vdoms, &Options { context: Some("lab"), ..Options::default() })
+            .unwrap_err()
+            .help
+            .unwrap()
+            .contains("root, dmz")
+    );
 }
 
 /// Red when the vendor's own 3600 s are not written, or it is not said why.

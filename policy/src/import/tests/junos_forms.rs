@@ -239,14 +239,15 @@ fn logical_systems_are_imported_by_name() {
         .replace("set security", "set logical-systems ls1 security");
     let text = policies(&[["outer", "any", "any", "any", "permit"]]) + &inner;
     let rules = |context| {
-        let imported = import(Vendor::Junos, &text, context).unwrap();
+        let imported = import(Vendor::Junos, &text, &Options { context, ..Options::default() }).unwrap();
         (checked(&imported).rules.iter().map(|r| r.name.to_string()).collect::<Vec<_>>(), imported.remarks)
     };
     let (outer, remarks) = rules(None);
     assert_eq!(outer, ["outer"]);
     assert!(remarks.iter().any(|remark| remark.contains("ls1")), "{remarks:?}");
     assert_eq!(rules(Some("ls1")).0, ["inner"]);
-    let unknown = import(Vendor::Junos, &text, Some("ls2")).unwrap_err();
+    let unknown =
+        import(Vendor::Junos, &text, &Options { context: Some("ls2"), ..Options::default() }).unwrap_err();
     assert!(unknown.help.unwrap().contains("ls1"));
 }
 

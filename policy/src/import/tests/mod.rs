@@ -9,7 +9,7 @@ mod source;
 
 use super::super::check;
 use super::super::tests::{Fixture, tuple};
-use super::{Effect, ImportRefusal, Imported, Vendor, import};
+use super::{Effect, ImportRefusal, Imported, Options, Vendor, import};
 use proptest::prelude::*;
 use tidegate_rules::Action;
 use tidegate_rules::PolicyFile;
@@ -18,11 +18,11 @@ const TCP: u8 = 6;
 
 /// The import of a text that is not refused.
 fn junos(text: &str) -> Imported {
-    import(Vendor::Junos, text, None).unwrap_or_else(|refusal| panic!("{refusal:?}\n{text}"))
+    import(Vendor::Junos, text, &Options::default()).unwrap_or_else(|refusal| panic!("{refusal:?}\n{text}"))
 }
 
 fn refused(text: &str) -> ImportRefusal {
-    import(Vendor::Junos, text, None).expect_err("it is refused")
+    import(Vendor::Junos, text, &Options::default()).expect_err("it is refused")
 }
 
 /// The imported file, which must pass its own check.
@@ -66,7 +66,7 @@ fn nonsense_is_refused_with_a_reason() {
         ["", "x", "set", "set \"", "end\nnext\nedit", "deactivate security policies", "}", "a {", "{{{{"];
     for vendor in [Vendor::Junos, Vendor::FortiOs] {
         for text in texts {
-            match import(vendor, text, None) {
+            match import(vendor, text, &Options::default()) {
                 Ok(imported) => panic!("{vendor:?} {text}: {imported:?}"),
                 Err(refusal) => assert!(!refusal.message.is_empty()),
             }
@@ -97,7 +97,7 @@ proptest! {
             text.splice(at..end, PIECES[piece].chars());
         }
         let text = text.into_iter().collect::<String>();
-        if let Ok(imported) = import(vendor, &text, None) {
+        if let Ok(imported) = import(vendor, &text, &Options::default()) {
             prop_assert!(!imported.summary(true).to_string().is_empty());
         }
     }

@@ -76,7 +76,7 @@ fn compare(choices: &[u8], is_plain: bool) -> Result<(), TestCaseError> {
     } else {
         set_lines(&statements, &mut dice)
     };
-    let imported = import(Vendor::Junos, &text, None);
+    let imported = import(Vendor::Junos, &text, &Options::default());
     let imported = imported.map_err(|refusal| TestCaseError::fail(format!("{refusal:?}\n{text}")))?;
     prop_assert!(!is_plain || imported.is_complete(), "{:#?}\n{}", imported.findings, text);
     let fixture = Fixture::new(&imported.policy);

@@ -1,0 +1,167 @@
+//! Reads what `iptables-save` and `ip6tables-save` print: tables, chains, and the lines of rules.
+
+use super::super::ImportRefusal;
+use super::iptables_rule;
+use super::numbers::IpFamily;
+use super::ruleset::{Base, Chain, DSTNAT, Hook, Place, Ruleset, SRCNAT, Table};
+
+const EXPORT: &str = "save what `iptables-save -c` prints, as root";
+
+/// Adds the tables of a file, and returns the families that it is about.
+pub(super) fn read(text: &str, file: usize, ruleset: &mut Ruleset) -> Result<Vec<IpFamily>, ImportRefusal> {
+    let mut family = family_of(text, file, ruleset);
+    let mut families = Vec::new();
+    let mut open: Option<(Table, u32)> = None;
+    for (number, line) in (1..).zip(text.lines().map(str::trim)) {
+        let refuse = |said: &str| ImportRefusal::new(number, said).help(EXPORT);
+        if let Some(comment) = line.strip_prefix('#') {
+            if comment.contains("is incompatible") || comment.contains("contains incompatible") {
+                let said = "nft has changed this table, and iptables cannot show it";
+                return Err(ImportRefusal::new(number, said).help("import it with --from nftables"));
+            }
+            if comment.contains("iptables-legacy tables present")
+                || comment.contains("ip6tables-legacy tables present")
+            {
+                let help = "name what iptables-legacy-save prints as a further file, and delete this line";
+                return Err(
+                    ImportRefusal::new(number, "the kernel has further rules, of iptables-legacy").help(help)
+                );
+            }
+            family = family_in_header(line).unwrap_or(family);
+            continue;
+        }
+        let Some((table, _)) = &mut open else {
+            if let Some(name) = line.strip_prefix('*') {
+                let table =
+                    Table { name: name.into(), family: Some(family), is_saved: true, ..Table::default() };
+                if priority(name, Hook::Input).is_none() {
+                    return Err(refuse(&format!("iptables has no table `{name}`")));
+                }
+                open = Some((table, number));
+            } else if line.starts_with(['-', ':']) || line.starts_with('[') && line.contains("] -A ") {
+                return Err(refuse("this line is in no table: `*filter` or the like must come before it"));
+            }
+            // Else a prompt, or what a terminal adds.
+            continue;
+        };
+        let program = if family == IpFamily::V4 { "iptables" } else { "ip6tables" };
+        let place = |name: String| Place {
+            file,
+            line: number,
+            label: if file == 0 { format!("line {number}") } else { format!("line {number} of {program}") },
+            name: if family == IpFamily::V4 { name } else { format!("{name}-v6") },
+            text: line.to_owned(),
+            ..Place::default()
+        };
+        if line == "COMMIT" {
+            ruleset.tables.extend(open.take().map(|(table, _)| table));
+            families.push(family);
+        } else if let Some(declared) = line.strip_prefix(':') {
+            let mut words = declared.split_whitespace();
+            let (name, policy) = (words.next().unwrap_or_default(), words.next());
+            let base = match (Hook::named(name).filter(|_| name == name.to_ascii_uppercase()), policy) {
+                (None, Some("-")) => None,
+                (Some(hook), Some("ACCEPT" | "DROP")) => Some(Base {
+                    hook,
+                    priority: priority(&table.name, hook).unwrap_or_default(),
+                    is_nat: table.name == "nat",
+                    drops: policy == Some("DROP"),
+                    only: None,
+                }),
+                _ => return Err(refuse("a built-in chain has the policy ACCEPT or DROP, any other has `-`")),
+            };
+            let chain =
+                Chain { place: ruleset.add_place(place(format!("{name}-policy"))), base, rules: Vec::new() };
+            if table.chains.insert(name.to_owned(), chain).is_some() {
+                return Err(refuse(&format!("the chain {name} is declared twice")));
+            }
+        } else if !line.is_empty() {
+            let counted = line.strip_prefix('[').and_then(|rest| rest.split_once(']'));
+            let packets = counted.and_then(|(counters, _)| counters.split(':').next()?.parse().ok());
+            let words = words(counted.map_or(line, |(_, rule)| rule))
+                .ok_or_else(|| refuse("a quote is not closed"))?;
+            let (name, words) = match words.as_slice() {
+                [(append, _), (name, _), words @ ..] if append == "-A" || append == "--append" => {
+                    (name, words)
+                }
+                _ => return Err(refuse("this is no rule (`-A`), no chain (`:`) and no COMMIT")),
+            };
+            let (mut rule, comment) =
+                iptables_rule::read(words, family, table).map_err(|said| refuse(&said))?;
+            rule.place = ruleset.add_place(Place { comment, packets, ..place(format!("{name}-{number}")) });
+            let chain = table.chains.get_mut(name);
+            chain.ok_or_else(|| refuse(&format!("the chain {name} is not declared")))?.rules.push(rule);
+        }
+    }
+    if let Some((table, line)) = open {
+        let said = format!("the file ends within the table `{}`, before its COMMIT", table.name);
+        return Err(ImportRefusal::new(line, said).help(EXPORT));
+    }
+    // Without any rules of its family, the program prints nothing.
+    let is_blank = text.lines().all(|line| line.trim().is_empty() || line.starts_with('#'));
+    if families.is_empty() && !(is_blank && file > 0) {
+        let help = if text.contains("\"nftables\"") { "import it with --from nftables" } else { EXPORT };
+        return Err(ImportRefusal::new(0, "this is not what iptables-save prints").help(help));
+    }
+    families.push(family);
+    Ok(families)
+}
+
+fn family_in_header(line: &str) -> Option<IpFamily> {
+    let program = line.strip_prefix("# Generated by ")?;
+    [("ip6tables", IpFamily::V6), ("iptables", IpFamily::V4)]
+        .into_iter()
+        .find(|(name, _)| program.starts_with(name))
+        .map(|(_, family)| family)
+}
+
+/// What the header says; else what the addresses say; else IPv6 follows IPv4.
+fn family_of(text: &str, file: usize, ruleset: &Ruleset) -> IpFamily {
+    let by_address = || {
+        let rules = text.lines().filter(|line| !line.trim_start().starts_with('#'));
+        let words: Vec<_> = rules.flat_map(str::split_whitespace).collect();
+        let address = words.windows(2).find(|pair| matches!(pair[0], "-s" | "-d"))?[1];
+        Some(if address.contains(':') { IpFamily::V6 } else { IpFamily::V4 })
+    };
+    let has_v4 = ruleset.tables.iter().any(|table| table.is_saved && table.family == Some(IpFamily::V4));
+    let by_order = if file > 0 && has_v4 { IpFamily::V6 } else { IpFamily::V4 };
+    text.lines().find_map(family_in_header).or_else(by_address).unwrap_or(by_order)
+}
+
+/// Where the chains of a table stand among those of nftables.
+fn priority(table: &str, hook: Hook) -> Option<i64> {
+    Some(match (table, hook) {
+        ("raw", _) => -300,
+        ("mangle", _) => -150,
+        ("nat", Hook::Prerouting | Hook::Output) => DSTNAT,
+        ("nat", _) => SRCNAT,
+        ("filter", _) => 0,
+        ("security", _) => 50,
+        _ => return None,
+    })
+}
+
+/// The words of a line, each with whether it was quoted. `None`: a quote is not closed.
+fn words(line: &str) -> Option<Vec<(String, bool)>> {
+    let (mut words, mut characters) = (Vec::new(), line.chars().peekable());
+    loop {
+        while characters.next_if(|c| c.is_whitespace()).is_some() {}
+        let mut word = String::new();
+        let is_quoted = characters.next_if_eq(&'"').is_some();
+        if is_quoted {
+            loop {
+                match characters.next()? {
+                    '"' => break,
+                    '\\' => word.push(characters.next()?),
+                    c => word.push(c),
+                }
+            }
+        } else {
+            word.extend(std::iter::from_fn(|| characters.next_if(|c| !c.is_whitespace())));
+            if word.is_empty() {
+                return Some(words);
+            }
+        }
+        words.push((word, is_quoted));
+    }
+}

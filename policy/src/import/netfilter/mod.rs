@@ -1,0 +1,139 @@
+//! Linux as a firewall: nftables and iptables (`docs/operating/import.md`).
+//!
+//! Two readers make one [`ruleset::Ruleset`]. Its chains are followed with sets of flows in place of packets, which
+//! gives a list of decisions for each hook. These lists become NAT tables, rules and services.
+//!
+//! | file | holds |
+//! |---|---|
+//! | `nft`, `nft_rule`, `nft_match` | the reader of `nft -j list ruleset` |
+//! | `iptables`, `iptables_rule` | the reader of `iptables-save` |
+//! | `ruleset`, `survey`, `zones` | tables, chains and rules; which of them count; their interfaces |
+//! | `ranges`, `numbers`, `flows`, `decisions` | sets of numbers, sets of flows, lists of decisions |
+//! | `matching`, `walk`, `convert` | the flows of a test, of a chain, of all hooks |
+//! | `nat`, `rules`, `objects` | the tables of the policy |
+
+mod convert;
+mod decisions;
+mod flows;
+mod iptables;
+mod iptables_rule;
+mod matching;
+mod nat;
+mod nft;
+mod nft_match;
+mod nft_rule;
+mod numbers;
+mod objects;
+mod ranges;
+mod rules;
+mod ruleset;
+mod survey;
+mod walk;
+mod zones;
+
+use super::draft::Draft;
+use super::report::{Effect, ImportReport};
+use super::{ImportRefusal, Imported, Options, Vendor, clip, words};
+use numbers::IpFamily;
+use ruleset::{Ruleset, Target};
+use zones::Zones;
+
+/// Imports the first text, which is of `vendor`, together with the further files of the options.
+pub(super) fn import(vendor: Vendor, text: &str, options: &Options<'_>) -> Result<Imported, ImportRefusal> {
+    let (mut ruleset, mut report) = (Ruleset::default(), ImportReport::default());
+    let mut known = Vec::new();
+    for (file, text) in [text].iter().chain(options.further).enumerate() {
+        let shown = if file == 0 { (*text).into() } else { words::as_shown(text) };
+        let families = match (vendor, file) {
+            (Vendor::Nftables, 0) => {
+                nft::read(&shown, &mut ruleset, &mut report).map(|()| vec![IpFamily::V4, IpFamily::V6])
+            }
+            _ => iptables::read(&shown, file, &mut ruleset),
+        };
+        known.extend(families.map_err(|refusal| refusal.in_file(file))?);
+    }
+    drop_doubles(&mut ruleset);
+    survey::survey(&ruleset, &mut report)?;
+    let zones = Zones::new(&ruleset, options.zones, options.addresses)?;
+    let draft = convert::convert(&ruleset, &zones, &known, &mut report).map_err(|too_large| {
+        let said = "with this rule, the ruleset makes more rules, tables or services than a policy holds, or takes too many steps";
+        let help = "chains at one hook multiply each other, as do returns and zones of unlike interfaces: \
+                    join the chains, put addresses into sets, or give each interface a zone";
+        ruleset.refusal(too_large.at, said).help(help)
+    })?;
+    advise(&draft, &zones, options, &mut report);
+    let mut imported = finish(report, &ruleset, &draft);
+    let interfaces =
+        zones.zones.iter().map(|zone| format!("# zone {}: {}\n", zone.name, clip(&zones.describe(zone))));
+    imported.policy = format!("{}\n{}", interfaces.collect::<String>(), imported.policy);
+    Ok(imported)
+}
+
+/// Tables that iptables made are in JSON too, with gaps. What `iptables-save` says takes their place.
+fn drop_doubles(ruleset: &mut Ruleset) {
+    let (saved, mut listed): (Vec<_>, Vec<_>) =
+        std::mem::take(&mut ruleset.tables).into_iter().partition(|t| t.is_saved);
+    listed.retain(|table| {
+        let has_gaps =
+            table.chains.values().flat_map(|chain| &chain.rules).any(|rule| rule.target == Target::Hidden);
+        let mut same =
+            saved.iter().filter(|other| (&other.name, other.family) == (&table.name, table.family));
+        !(has_gaps && same.any(|other| table.chains.keys().all(|name| other.chains.contains_key(name))))
+    });
+    listed.extend(saved);
+    ruleset.tables = listed;
+}
+
+/// What holds for the whole import.
+fn advise(draft: &Draft, zones: &Zones, options: &Options<'_>, report: &mut ImportReport) {
+    let each = zones.zones.iter().map(|zone| format!("{} ({})", zone.name, zones.describe(zone)));
+    report.remarks.insert(0, format!("Zones, which --zone names: {}", each.collect::<Vec<_>>().join(", ")));
+    for (wildcard, place) in zones.wildcards.iter().filter(|_| !options.zones.is_empty()) {
+        if zones.matching(wildcard).is_empty() {
+            report.finding(
+                *place,
+                &format!("no interface fits {wildcard}: name one with --zone"),
+                Effect::Missing,
+                None,
+            );
+        } else {
+            report.remarks.push(format!(
+                "{wildcard} stands for the interfaces that are named here, not for later ones"
+            ));
+        }
+    }
+    let is_interface = |word: &String| word == "interface";
+    if draft.source_nat.iter().any(|table| is_interface(&table.address))
+        || draft.destination_nat.iter().any(|table| table.destination.iter().any(is_interface))
+    {
+        let said = "NAT uses \"interface\", which works on a node in no cluster. In a cluster the address is that of a [[group]]";
+        report.remarks.push(said.to_owned());
+    }
+    if !draft.destination_nat.is_empty() {
+        report.remarks.push(
+            "A program of the node that waits at a forwarded port gets its flows, not the server".to_owned(),
+        );
+    }
+}
+
+/// The report knows places by their numbers, as if they were lines of one text.
+fn finish(report: ImportReport, ruleset: &Ruleset, draft: &Draft) -> Imported {
+    let lines: Vec<_> = ruleset.places().iter().map(|place| clip(&place.text)).collect();
+    let mut imported = report.finish(&lines.join("\n"), draft);
+    let findings = imported.findings.iter_mut().map(|finding| (&mut finding.line, &mut finding.place));
+    let notes = imported
+        .notes
+        .iter_mut()
+        .chain(&mut imported.not_taken)
+        .map(|note| (&mut note.line, &mut note.place));
+    for (line, label) in findings.chain(notes) {
+        let place = ruleset.place(*line);
+        *label = Some(place.map_or("the ruleset".to_owned(), |place| clip(&place.label)));
+        *line = place.map_or(0, |place| place.line);
+    }
+    for finding in &mut imported.findings {
+        let mut seen = std::collections::BTreeSet::new();
+        finding.rules.retain(|rule| seen.insert(rule.clone()));
+    }
+    imported
+}

@@ -1,0 +1,205 @@
+//! Reads what `nft -j list ruleset` prints: tables, chains, sets, and where rules stand.
+
+use super::super::ImportRefusal;
+use super::super::report::{Effect, ImportReport};
+use super::nft_match::{NamedObjects, text};
+use super::nft_rule;
+use super::numbers::IpFamily;
+use super::ruleset::{Base, Chain, End, Hook, Place, Ruleset, Table, Target, Test};
+use serde_json::Value;
+use std::collections::BTreeMap;
+
+const EXPORT: &str = "save what `nft -j list ruleset` prints, as root";
+const OTHER_TABLES: &str =
+    "if it may be left out, save the others: `nft -j list table FAMILY NAME` for each, all into one file";
+/// Tables that hold the services of a running node.
+const OWN_TABLES: [&str; 2] = ["tidegate", "tidegate_running"];
+
+/// The objects of one table, each with its kind.
+type Listed<'j> = Vec<(&'j str, &'j Value)>;
+
+pub(super) fn read(
+    source: &str,
+    ruleset: &mut Ruleset,
+    report: &mut ImportReport,
+) -> Result<(), ImportRefusal> {
+    let documents = documents(source)?;
+    let mut tables: Vec<((&str, &str), Listed<'_>)> = Vec::new();
+    let mut indexes = BTreeMap::new();
+    for document in &documents {
+        let wrong = || ImportRefusal::new(0, "this JSON is no list of a ruleset").help(EXPORT);
+        for item in document["nftables"].as_array().ok_or_else(wrong)? {
+            let (kind, object) = item.as_object().and_then(|item| item.iter().next()).ok_or_else(wrong)?;
+            if kind == "metainfo" {
+                continue;
+            }
+            let table = object[if kind == "table" { "name" } else { "table" }].as_str();
+            let key = object["family"].as_str().zip(table).ok_or_else(wrong)?;
+            let i = *indexes.entry(key).or_insert(tables.len());
+            if i == tables.len() {
+                tables.push((key, Vec::new()));
+            }
+            tables[i].1.push((kind, object));
+        }
+    }
+    tables.retain(|((family, name), _)| *family != "inet" || !OWN_TABLES.contains(name));
+    if tables.is_empty() {
+        let help = "if iptables-legacy has the rules, save what `iptables-legacy-save -c` prints, and use --from iptables";
+        return Err(ImportRefusal::new(0, "the ruleset is empty").help(help));
+    }
+    for (key, listed) in &tables {
+        if is_dormant(*key, listed)? {
+            report.remarks.push(format!("The table {} {} is dormant, and left out", key.0, key.1));
+            continue;
+        }
+        let table = table(*key, listed, ruleset, report)?;
+        ruleset.tables.push(table);
+    }
+    Ok(())
+}
+
+/// The JSON in a text, which may have prompts and warnings around it.
+fn documents(source: &str) -> Result<Vec<Value>, ImportRefusal> {
+    let (mut documents, mut at) = (Vec::new(), 0);
+    while let Some(line) = source[at..].split_inclusive('\n').next() {
+        if !line.trim_start().starts_with('{') {
+            at += line.len();
+            continue;
+        }
+        let mut stream = serde_json::Deserializer::from_str(&source[at..]).into_iter::<Value>();
+        match stream.next() {
+            Some(Ok(document)) => documents.push(document),
+            Some(Err(error)) => {
+                let line = source[..at].matches('\n').count() + error.line();
+                let refusal = match error.is_eof() {
+                    true => ImportRefusal::new(line as u32, "the JSON is cut off").help(format!(
+                        "{EXPORT}. Old releases of nft stop at a dormant table: delete that first"
+                    )),
+                    false => ImportRefusal::new(
+                        line as u32,
+                        format!("the JSON is broken at column {}", error.column()),
+                    )
+                    .help(format!("{EXPORT}, into a file: a terminal breaks its long line")),
+                };
+                return Err(refusal);
+            }
+            None => break,
+        }
+        at += stream.byte_offset();
+    }
+    if documents.is_empty() {
+        let help = match source.lines().any(|line| line.trim() == "COMMIT") {
+            true => "import it with --from iptables".to_owned(),
+            false => format!(
+                "{EXPORT}. Of a file that is not in force: unshare -n sh -c 'nft -f FILE; nft -j list ruleset'"
+            ),
+        };
+        return Err(ImportRefusal::new(0, "this is no JSON of nftables").help(help));
+    }
+    Ok(documents)
+}
+
+fn is_dormant((family, name): (&str, &str), listed: &Listed<'_>) -> Result<bool, ImportRefusal> {
+    let Some((_, table)) = listed.iter().find(|(kind, _)| *kind == "table") else {
+        let said = format!("the table {family} {name} is not listed itself");
+        return Err(ImportRefusal::new(0, said).help(EXPORT));
+    };
+    let flags: Vec<_> = match &table["flags"] {
+        Value::Null => Vec::new(),
+        Value::Array(flags) => flags.iter().map(text).collect(),
+        flag => vec![text(flag)],
+    };
+    // Release 1.0.6 prints freed memory in place of a single flag.
+    if !flags.iter().all(|flag| matches!(*flag, "dormant" | "owner" | "persist")) {
+        let said = format!("table {family} {name}: JSON does not show its flags, so it may be dormant");
+        return Err(ImportRefusal::new(0, said).help(OTHER_TABLES));
+    }
+    Ok(flags.contains(&"dormant"))
+}
+
+fn table(
+    (family, name): (&str, &str),
+    listed: &Listed<'_>,
+    ruleset: &mut Ruleset,
+    report: &mut ImportReport,
+) -> Result<Table, ImportRefusal> {
+    let of_kind = |wanted: &'static str| {
+        listed.iter().filter(move |(kind, _)| *kind == wanted).map(|(_, object)| *object)
+    };
+    let ip = [("ip", IpFamily::V4), ("ip6", IpFamily::V6)].into_iter().find(|(name, _)| *name == family);
+    let mut table = Table { name: name.to_owned(), family: ip.map(|(_, ip)| ip), ..Table::default() };
+    for chain in of_kind("chain") {
+        let chain_name = text(&chain["name"]);
+        let label = format!("{family} {name} {chain_name}");
+        let place = Place {
+            text: format!("chain {label}"),
+            label,
+            name: format!("{chain_name}-policy"),
+            ..Place::default()
+        };
+        let place = ruleset.add_place(place);
+        if table.chains.insert(chain_name.to_owned(), Chain { place, ..Chain::default() }).is_some() {
+            return Err(ruleset.refusal(place, "the chain is listed twice").help(EXPORT));
+        }
+    }
+    let mut objects = NamedObjects::new(listed);
+    for rule in of_kind("rule") {
+        let (chain, handle) = (text(&rule["chain"]), &rule["handle"]);
+        let statements = rule["expr"].as_array();
+        let place = ruleset.add_place(Place {
+            label: format!("{family} {name} {chain}, handle {handle}"),
+            name: format!("{chain}-{handle}"),
+            text: rule["expr"].to_string(),
+            comment: rule["comment"].as_str().map(str::to_owned),
+            packets: statements.and_then(|statements| nft_rule::packets(statements, &objects)),
+            ..Place::default()
+        });
+        let refuse = |said: &str| ruleset.refusal(place, said).help(EXPORT);
+        let statements = statements.ok_or_else(|| refuse("the rule has no `expr`"))?;
+        let rules = nft_rule::read(statements, place, &mut objects).map_err(|said| refuse(&said))?;
+        table.chains.get_mut(chain).ok_or_else(|| refuse("its chain is not listed"))?.rules.extend(rules);
+    }
+    ruleset.set_names.extend(objects.address_sets);
+    let is_harmless = |target: &Target| {
+        matches!(
+            target,
+            Target::Continue | Target::Accept | Target::Return | Target::Jump(_) | Target::Goto(_)
+        )
+    };
+    let has_drops =
+        table.chains.values().flat_map(|chain| &chain.rules).any(|rule| !is_harmless(&rule.target));
+    for listed in of_kind("chain").filter(|chain| !chain["hook"].is_null()) {
+        let Some(chain) = table.chains.get_mut(text(&listed["name"])) else { continue };
+        let (hook, drops) = (text(&listed["hook"]), listed["policy"] == "drop");
+        let priority = listed["prio"].as_i64().filter(|_| drops || listed["policy"] == "accept");
+        let priority = priority
+            .ok_or_else(|| ruleset.refusal(chain.place, "it has no priority or policy").help(EXPORT))?;
+        let base = |hook, priority, only| {
+            Some(Base { hook, priority, is_nat: listed["type"] == "nat", drops, only })
+        };
+        let devices = listed["dev"].as_array().map_or(std::slice::from_ref(&listed["dev"]), Vec::as_slice);
+        let on_devices =
+            |end| Some(Test::any(devices.iter().map(|name| Test::Interface(end, text(name).to_owned()))));
+        let has_devices = devices.iter().all(Value::is_string);
+        chain.base = match (family, hook, Hook::named(hook)) {
+            ("ip" | "ip6" | "inet", _, Some(hook)) => base(hook, priority, None),
+            _ if !drops && !has_drops => None,
+            ("inet" | "netdev", "ingress", _) if has_devices => {
+                base(Hook::Prerouting, i64::MIN, on_devices(End::Source))
+            }
+            ("netdev", "egress", _) if has_devices => {
+                base(Hook::Postrouting, i64::MAX, on_devices(End::Destination))
+            }
+            ("arp", ..) | ("bridge", "forward", _) => {
+                let why = "filters of ARP, and between the ports of a bridge, do not exist here";
+                report.finding(chain.place, why, Effect::Missing, None);
+                None
+            }
+            _ => {
+                let said = "it drops packets, and JSON does not say of which interfaces";
+                return Err(ruleset.refusal(chain.place, said).help(OTHER_TABLES));
+            }
+        };
+    }
+    Ok(table)
+}

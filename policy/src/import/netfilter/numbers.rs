@@ -1,0 +1,170 @@
+//! Addresses, protocols and ports as numbers, and the names that netfilter has for them.
+//!
+//! Both families share one line of numbers: IPv4 is at `::ffff:0:0/96`. A *service* is a protocol with a destination
+//! port or an ICMP type, as one number.
+
+use super::ranges::Ranges;
+use ipnet::{IpNet, Ipv4Subnets, Ipv6Subnets};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+pub(super) const ICMP: u128 = 1;
+pub(super) const TCP: u128 = 6;
+pub(super) const UDP: u128 = 17;
+pub(super) const ICMPV6: u128 = 58;
+pub(super) const SCTP: u128 = 132;
+/// Protocols whose ports netfilter reads: DCCP and UDP-Lite, too.
+pub(super) const WITH_PORTS: [u128; 5] = [TCP, UDP, 33, SCTP, 136];
+pub(super) const PORT_MAX: u128 = 0xffff;
+/// The ICMP messages that begin a flow: protocol, type, and the type of the answer.
+pub(super) const QUERIES: [(u128, u128, u128); 7] = [
+    (ICMP, 8, 0),
+    (ICMP, 13, 14),
+    (ICMP, 15, 16),
+    (ICMP, 17, 18),
+    (ICMP, 42, 43),
+    (ICMPV6, 128, 129),
+    (ICMPV6, 160, 161),
+];
+/// First and last address of IPv4.
+pub(super) const V4: (u128, u128) = (0xffff << 32, 0xffff_ffff_ffff);
+
+/// IPv4 or IPv6.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum IpFamily {
+    V4,
+    V6,
+}
+
+impl IpFamily {
+    pub(super) fn addresses(self) -> Ranges {
+        match self {
+            IpFamily::V4 => Ranges::span(V4.0, V4.1),
+            IpFamily::V6 => [(0, V4.0 - 1), (V4.1 + 1, u128::MAX)].into_iter().collect(),
+        }
+    }
+
+    /// The only family of these addresses, if there is only one.
+    pub(super) fn of(addresses: &Ranges) -> Option<IpFamily> {
+        let v4 = IpFamily::V4.addresses();
+        if v4.covers(addresses) {
+            return Some(IpFamily::V4);
+        }
+        (!v4.overlaps(addresses)).then_some(IpFamily::V6)
+    }
+}
+
+pub(super) fn of_address(address: IpAddr) -> u128 {
+    match address {
+        IpAddr::V4(address) => address.to_ipv6_mapped().into(),
+        IpAddr::V6(address) => address.into(),
+    }
+}
+
+pub(super) fn to_address(number: u128) -> IpAddr {
+    Ipv6Addr::from(number).to_canonical()
+}
+
+/// First and last address of an address or a prefix.
+pub(super) fn prefix(text: &str) -> Option<(u128, u128)> {
+    let net = text.parse::<IpNet>().or_else(|_| text.parse::<IpAddr>().map(IpNet::from)).ok()?;
+    Some((of_address(net.network()), of_address(net.broadcast())))
+}
+
+/// Addresses that an interface with hosts behind it can have: no loopback, multicast or broadcast.
+pub(super) fn unicast() -> Ranges {
+    let special = ["0.0.0.0/8", "127.0.0.0/8", "224.0.0.0/3", "::/127", "ff00::/8"];
+    Ranges::span(0, u128::MAX).without(&special.into_iter().filter_map(prefix).collect())
+}
+
+pub(super) fn multicast() -> Ranges {
+    ["224.0.0.0/3", "ff00::/8"].into_iter().filter_map(prefix).collect()
+}
+
+/// Addresses as a policy writes them.
+pub(super) fn prefixes(addresses: &Ranges) -> Vec<String> {
+    let v4 = IpFamily::V4.addresses();
+    let mut v6 = addresses.without(&v4);
+    // A policy keeps the families apart, so a prefix of IPv6 may span the place that IPv4 has here.
+    if v6.contains(V4.0 - 1) && v6.contains(V4.1 + 1) {
+        v6 = v6.or(&v4);
+    }
+    let v4 = addresses.and(&v4);
+    let short = |n: u128| Ipv4Addr::from(n as u32);
+    let v4 = v4.iter().flat_map(|(first, last)| Ipv4Subnets::new(short(first), short(last), 0));
+    let v6 = v6.iter().flat_map(|(first, last)| Ipv6Subnets::new(first.into(), last.into(), 0));
+    let text = |net: IpNet| match net.prefix_len() == net.max_prefix_len() {
+        true => net.addr().to_string(),
+        false => net.to_string(),
+    };
+    v4.map(IpNet::from).chain(v6.map(IpNet::from)).map(text).collect()
+}
+
+/// These ports, or ICMP types, of these protocols.
+pub(super) fn services(protocols: impl IntoIterator<Item = u128>, ports: &Ranges) -> Ranges {
+    let of = |protocol: u128| {
+        ports
+            .iter()
+            .map(move |(first, last)| ((protocol << 16) + first, (protocol << 16) + last.min(PORT_MAX)))
+    };
+    protocols.into_iter().flat_map(of).collect()
+}
+
+/// All services of these protocols.
+pub(super) fn whole(protocols: &Ranges) -> Ranges {
+    protocols.iter().map(|(first, last)| (first << 16, (last << 16) + PORT_MAX)).collect()
+}
+
+/// All services that rules decide about. Other ICMP passes with the flow that it is about, or never.
+pub(super) fn all_services() -> Ranges {
+    let queries = Ranges::of(QUERIES.map(|(protocol, query, _)| (protocol << 16) + query));
+    whole(&Ranges::span(1, 255).without(&Ranges::of([ICMP, ICMPV6]))).or(&queries)
+}
+
+/// Each protocol of these services, with its ports.
+pub(super) fn by_protocol(services: &Ranges) -> Vec<(u128, Ranges)> {
+    let protocols: Ranges = services.iter().map(|(first, last)| (first >> 16, last >> 16)).collect();
+    let ports = |protocol| {
+        let its = services.and(&whole(&Ranges::of([protocol])));
+        its.iter().map(|(first, last)| (first & PORT_MAX, last & PORT_MAX)).collect()
+    };
+    protocols.numbers().map(|protocol| (protocol, ports(protocol))).collect()
+}
+
+/// `80`, or `80-90`.
+pub(super) fn port_text((first, last): (u128, u128)) -> String {
+    if first == last { first.to_string() } else { format!("{first}-{last}") }
+}
+
+const PROTOCOLS: &str = "icmp=1 igmp=2 ipencap=4 tcp=6 egp=8 udp=17 dccp=33 ipv6=41 ipv6-route=43 ipv6-frag=44 \
+    rsvp=46 gre=47 esp=50 ah=51 icmpv6=58 ipv6-icmp=58 ipv6-nonxt=59 ipv6-opts=60 eigrp=88 ospf=89 ipip=94 \
+    etherip=97 pim=103 comp=108 ipcomp=108 vrrp=112 l2tp=115 isis=124 sctp=132 mh=135 mobility-header=135 \
+    udplite=136 hip=139";
+const ICMP_TYPES: &str = "echo-reply=0 destination-unreachable=3 fragmentation-needed=3 source-quench=4 \
+    redirect=5 echo-request=8 router-advertisement=9 router-solicitation=10 time-exceeded=11 \
+    parameter-problem=12 timestamp-request=13 timestamp-reply=14 info-request=15 info-reply=16 \
+    address-mask-request=17 address-mask-reply=18";
+const ICMPV6_TYPES: &str = "destination-unreachable=1 packet-too-big=2 time-exceeded=3 parameter-problem=4 \
+    echo-request=128 echo-reply=129 mld-listener-query=130 mld-listener-report=131 mld-listener-done=132 \
+    mld-listener-reduction=132 nd-router-solicit=133 nd-router-advert=134 nd-neighbor-solicit=135 \
+    nd-neighbor-advert=136 nd-redirect=137 router-renumbering=138 ind-neighbor-solicit=141 \
+    ind-neighbor-advert=142 mld2-listener-report=143";
+const TCP_FLAGS: &str = "none=0 fin=1 syn=2 rst=4 psh=8 ack=16 urg=32 all=63 ecn=64 cwr=128";
+
+pub(super) fn protocol(word: &str) -> Option<u128> {
+    named(PROTOCOLS, word)
+}
+
+pub(super) fn icmp_type(protocol: u128, word: &str) -> Option<u128> {
+    named(if protocol == ICMP { ICMP_TYPES } else { ICMPV6_TYPES }, word)
+}
+
+pub(super) fn tcp_flag(word: &str) -> Option<u128> {
+    named(TCP_FLAGS, word)
+}
+
+/// A byte, as a number or by its name in a list.
+fn named(list: &str, word: &str) -> Option<u128> {
+    let mut names = list.split(' ').filter_map(|pair| pair.split_once('='));
+    let number = names.find(|(name, _)| name.eq_ignore_ascii_case(word)).map_or(word, |(_, number)| number);
+    number.parse::<u8>().ok().map(u128::from)
+}

@@ -1,0 +1,235 @@
+//! `[[rule]]` and `services` of what filter chains decide.
+
+use super::super::draft::{DraftLog, DraftRule, DraftService, DraftSourcedZone, NameBook};
+use super::super::report::{Effect, ImportReport};
+use super::decisions::{Decision, Fate, Weight, of_whole_zones, push, taken_from_others, tidy};
+use super::flows::{Axis, Flows, PLAIN, TRANSLATED, TooLarge, Work, joined, without_all};
+use super::matching::Forward;
+use super::objects::Objects;
+use super::ranges::Ranges;
+use super::ruleset::Ruleset;
+use super::zones::Zones;
+use crate::read_rules::RULES_MAX;
+use std::collections::BTreeSet;
+
+/// Entries in `services` of a zone.
+const SERVICES_MAX: usize = 256;
+const DESCRIPTION_BYTES_MAX: usize = 255;
+const UNUSED: &str = "unused in the source";
+const MIXED_ZONE: &str =
+    "the source treats the interfaces of one zone differently: give them zones of their own";
+
+/// Writes rules and zones.
+pub(super) struct RuleWriter<'r> {
+    pub(super) ruleset: &'r Ruleset,
+    pub(super) zones: &'r Zones,
+    pub(super) work: &'r Work,
+    pub(super) report: &'r mut ImportReport,
+}
+
+impl RuleWriter<'_> {
+    /// `all`: every flow through the router.
+    pub(super) fn rules(
+        &mut self,
+        list: Vec<Decision>,
+        (all, forwards): (&Flows, &[Forward]),
+        objects: &mut Objects<'_>,
+    ) -> Result<(), TooLarge> {
+        let list = self.by_zones(list)?;
+        let mut list = tidy(self.translated_first(list, all, forwards)?);
+        let logs =
+            list.last().is_some_and(|last| last.fate == Fate::Deny && last.log && last.flows.covers(all));
+        objects.draft.log = logs.then_some(DraftLog { default_deny: true });
+        while list.pop_if(|last| last.fate == Fate::Deny && last.log == logs).is_some() {}
+        // Counters that are all zero tell of a ruleset that was just loaded.
+        let has_counted = self.ruleset.places().iter().any(|place| place.packets.is_some_and(|n| n > 0));
+        let (mut names, mut unused) = (NameBook::default(), BTreeSet::new());
+        for decision in &list {
+            self.work.at.set(decision.place);
+            let application = objects.applications(&decision.flows, decision.fate == Fate::Pass)?;
+            let wanted = self.ruleset.name(decision.place);
+            if application.is_empty() {
+                let why = "rules here name ports of TCP, UDP and SCTP only";
+                self.report.finding(decision.place, why, Effect::LeftOut, Some(wanted));
+                continue;
+            }
+            let (source, destination) = objects.ends(&decision.flows)?;
+            let place = self.ruleset.place(decision.place);
+            let is_unused = has_counted && place.is_some_and(|place| place.packets == Some(0));
+            if is_unused {
+                unused.insert(decision.place);
+            }
+            let comment = place.and_then(|place| place.comment.as_deref());
+            let rule = DraftRule {
+                source,
+                destination,
+                application,
+                action: match decision.fate {
+                    Fate::Pass => "permit",
+                    Fate::Reject => "reject",
+                    _ => "deny",
+                },
+                translated: !decision.flows[Axis::Kind].contains(PLAIN),
+                log: decision.log,
+                description: description(is_unused, comment),
+                widened: decision.doubt.is_some(),
+                ..Default::default()
+            };
+            self.name_doubt(decision);
+            for from in self.zones.names(&decision.flows[Axis::In]) {
+                for to in self.zones.names(&decision.flows[Axis::Out]) {
+                    if objects.draft.rule.len() >= RULES_MAX {
+                        return Err(TooLarge { at: decision.place });
+                    }
+                    let name = names.name(wanted, |_| true);
+                    objects.draft.rule.push(DraftRule { name, from: from.clone(), to, ..rule.clone() });
+                }
+            }
+        }
+        if !unused.is_empty() {
+            let count = unused.len();
+            let said = format!(
+                "Rules whose counters are at zero: {count}. Their description begins with \"{UNUSED}\""
+            );
+            self.report.remarks.push(said);
+            self.report.notes.extend(unused.into_iter().map(|place| (place, format!("marked as {UNUSED}"))));
+        }
+        Ok(())
+    }
+
+    /// The zones, each with what it may reach of the node. `all`: every flow to the router.
+    pub(super) fn zones(
+        &mut self,
+        list: Vec<Decision>,
+        all: &Flows,
+        objects: &mut Objects<'_>,
+    ) -> Result<(), TooLarge> {
+        let list = self.by_zones(list)?;
+        list.iter().for_each(|decision| self.name_doubt(decision));
+        for zone in &self.zones.zones {
+            let Some(all) = all.with(Axis::In, &zone.members) else { continue };
+            // Services have no order and no deny: each is what is left of a permit.
+            let (mut denied, mut permitted) = (Vec::new(), Vec::new());
+            for run in list.chunk_by(|a, b| a.fate.stops() == b.fate.stops()) {
+                let mut flows = Vec::new();
+                for decision in run {
+                    self.work.at.set(decision.place);
+                    flows.extend(decision.flows.and(&all, self.work)?);
+                }
+                let flows = joined(flows, self.work)?;
+                match run[0].fate.stops() {
+                    true => denied.extend(flows),
+                    false => permitted.extend(without_all(flows, &denied, self.work)?),
+                }
+            }
+            let permitted = joined(permitted, self.work)?;
+            let mut services = Vec::new();
+            for flows in &permitted {
+                let source = objects.addresses(&flows[Axis::Source])?;
+                for service in objects.applications(flows, true)? {
+                    let service = match source == ["any"] {
+                        true => DraftService::Name(service),
+                        false => DraftService::From { service, source: source.clone() },
+                    };
+                    if !services.contains(&service) {
+                        services.push(service);
+                    }
+                }
+                if services.len() > SERVICES_MAX {
+                    return Err(TooLarge { at: self.work.at.get() });
+                }
+            }
+            let is_open = permitted.iter().any(|flows| flows.covers(&all));
+            objects
+                .draft
+                .sourced_zone
+                .push(DraftSourcedZone { name: zone.name.clone(), services: (!is_open).then_some(services) });
+        }
+        Ok(())
+    }
+
+    fn name_doubt(&mut self, decision: &Decision) {
+        if let Some(why) = &decision.doubt {
+            self.report.finding(
+                decision.place,
+                why,
+                Effect::DeniesMore,
+                Some(self.ruleset.name(decision.place)),
+            );
+        }
+    }
+
+    /// Decisions about whole zones: a flow passes if it does between all their interfaces.
+    fn by_zones(&mut self, list: Vec<Decision>) -> Result<Vec<Decision>, TooLarge> {
+        let mut whole = Vec::new();
+        for (i, decision) in list.iter().enumerate() {
+            let wider = of_whole_zones(&decision.flows, self.zones);
+            let taken = match wider == decision.flows {
+                true => Vec::new(),
+                false => taken_from_others(&list, i, &wider, self.work)?,
+            };
+            if !taken.is_empty() {
+                let effect = if decision.fate.stops() { Effect::DeniesMore } else { Effect::PermitsLess };
+                self.report.finding(
+                    decision.place,
+                    MIXED_ZONE,
+                    effect,
+                    Some(self.ruleset.name(decision.place)),
+                );
+            }
+            let taken: Vec<_> = taken.iter().map(|flows| of_whole_zones(flows, self.zones)).collect();
+            let kept = if decision.fate.stops() {
+                vec![wider]
+            } else {
+                without_all(vec![wider], &taken, self.work)?
+            };
+            for flows in kept {
+                push(&mut whole, decision.about(flows))?;
+            }
+        }
+        Ok(whole)
+    }
+
+    /// A rule can ask for translated flows, but not for the others. Where that counts, all translated flows are
+    /// decided first.
+    fn translated_first(
+        &self,
+        list: Vec<Decision>,
+        all: &Flows,
+        forwards: &[Forward],
+    ) -> Result<Vec<Decision>, TooLarge> {
+        let is_forwarded = |decision: &Decision| {
+            let translated = decision.flows.replaced(Axis::Kind, Ranges::of([TRANSLATED]));
+            translated.is_some_and(|flows| forwards.iter().any(|forward| forward.after.overlaps(&flows)))
+        };
+        let has = |decision: &Decision, kind| decision.flows[Axis::Kind].contains(kind);
+        let of_kinds = |decision: &Decision, kinds: &Ranges| {
+            decision.flows.replaced(Axis::Kind, kinds.clone()).map(|flows| decision.about(flows))
+        };
+        self.work.spend(list.len() * forwards.len() / 4)?;
+        let mut ordered = Vec::new();
+        let is_split = list.iter().any(|decision| !has(decision, TRANSLATED) && is_forwarded(decision));
+        if is_split {
+            let translated = Ranges::of([TRANSLATED]);
+            let rest = Decision::implied(all.clone(), Fate::Deny);
+            let its = list.iter().chain([&rest]).filter(|d| has(d, TRANSLATED) && is_forwarded(d));
+            ordered.extend(its.filter_map(|decision| of_kinds(decision, &translated)));
+        }
+        for decision in list {
+            match has(&decision, PLAIN) {
+                true => ordered.extend(of_kinds(&decision, &all[Axis::Kind])),
+                false if is_split || decision.weight != Weight::Written && !is_forwarded(&decision) => {}
+                false => ordered.push(decision),
+            }
+        }
+        Ok(ordered)
+    }
+}
+
+/// One line of a length that a policy takes.
+fn description(is_unused: bool, comment: Option<&str>) -> Option<String> {
+    let parts: Vec<_> = is_unused.then_some(UNUSED).into_iter().chain(comment).collect();
+    let mut text = parts.join(": ").replace(char::is_control, " ");
+    text.truncate(text.floor_char_boundary(DESCRIPTION_BYTES_MAX));
+    Some(text).filter(|text| !text.trim().is_empty())
+}

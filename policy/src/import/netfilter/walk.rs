@@ -1,0 +1,293 @@
+//! Follows the jumps of base chains, and writes down what they decide.
+//!
+//! Where a test may hold or not, the stricter reading counts: a drop is taken, and an accept is passed over. Behind a
+//! `return` that may have been taken, the rest of the chain is read that way.
+
+use super::super::report::{Effect, ImportReport};
+use super::decisions::{Decision, Fate, Weight, are_alike, both, push, then, tidy};
+use super::flows::{Axis, Flows, TooLarge, joined, without_all};
+use super::matching::{Match, Packets, Path, View};
+use super::numbers::{self, IpFamily};
+use super::ruleset::{Base, Chain, DSTNAT, End, Hook, Rule, Ruleset, SRCNAT, Table, Target, Test};
+use std::collections::VecDeque;
+use std::rc::Rc;
+
+/// Rules that only log are remembered for so many sets of flows; then the oldest is forgotten.
+const LOGS_MAX: usize = 16;
+/// The MSS for "what the route carries": that of PPPoE, the usual reason for such a rule.
+const MSS_OF_PPPOE: u32 = 1452;
+/// What the visit of a rule counts as, in steps.
+const STEPS_OF_A_RULE: usize = 20;
+
+/// What is found on the way, beside decisions.
+pub(super) struct Walker<'w> {
+    pub(super) ruleset: &'w Ruleset,
+    pub(super) report: &'w mut ImportReport,
+    /// The lowest MSS that a rule for forwarded packets sets.
+    pub(super) mss: Option<u32>,
+}
+
+/// The walk of one base chain.
+struct Walk<'w> {
+    table: &'w Table,
+    view: View<'w>,
+    is_nat: bool,
+    decisions: Vec<Decision>,
+    /// Flows that a rule without a verdict has logged.
+    logged: VecDeque<Flows>,
+}
+
+impl Walker<'_> {
+    /// What all base chains of one type at the view's hook decide together.
+    pub(super) fn hook(&mut self, view: View<'_>, is_nat: bool) -> Result<Vec<Decision>, TooLarge> {
+        let chains = self.ruleset.base_chains(view.hook, is_nat);
+        let pass = |flows: &Flows| vec![Decision::implied(flows.clone(), Fate::Pass)];
+        let combine = if is_nat { then } else { both };
+        // Chains of one family say nothing about the other: side by side they do not multiply.
+        let mut together = |flows: &Flows, is_meant: &dyn Fn(Option<IpFamily>) -> bool| {
+            let mut list = pass(flows);
+            for (table, chain, base) in chains.iter().filter(|(table, ..)| is_meant(table.family)) {
+                // NAT chains see addresses as they are before this hook translates them.
+                let nat = if view.hook == Hook::Postrouting { SRCNAT - 1 } else { DSTNAT };
+                let view = View { priority: if is_nat { nat } else { base.priority }, ..view };
+                let mut its = self.base_chain(table, (chain, base), view, flows)?;
+                if !is_nat
+                    && matches!(
+                        (view.hook, base.priority),
+                        (Hook::Prerouting, DSTNAT) | (Hook::Postrouting, SRCNAT)
+                    )
+                {
+                    // Whether it comes before NAT or behind it depends on which was loaded first.
+                    let inside =
+                        self.base_chain(table, (chain, base), View { priority: 0, ..view }, flows)?;
+                    if !are_alike(&its, &inside) {
+                        let why =
+                            "it has the priority of NAT, so flows must pass it with both of their addresses";
+                        self.report.finding(
+                            chain.place,
+                            why,
+                            Effect::DeniesMore,
+                            Some(self.ruleset.name(chain.place)),
+                        );
+                    }
+                    its = both(&its, &inside, view.work)?;
+                }
+                list = combine(&list, &its, view.work)?;
+            }
+            Ok(list)
+        };
+        let mut by_family = Vec::new();
+        for family in [IpFamily::V4, IpFamily::V6] {
+            let Some(flows) = view.all.with(Axis::Source, &family.addresses()) else { continue };
+            // The order of NAT chains counts, so those of both families stand among the others.
+            by_family.extend(together(&flows, &|of| of == Some(family) || is_nat && of.is_none())?);
+        }
+        by_family.extend(pass(view.all));
+        let by_family = tidy(by_family);
+        if is_nat {
+            Ok(by_family)
+        } else {
+            both(&together(view.all, &|of| of.is_none())?, &by_family, view.work)
+        }
+    }
+
+    fn base_chain(
+        &mut self,
+        table: &Table,
+        (chain, base): (&Chain, &Base),
+        view: View<'_>,
+        flows: &Flows,
+    ) -> Result<Vec<Decision>, TooLarge> {
+        let mut walk =
+            Walk { table, view, is_nat: base.is_nat, decisions: Vec::new(), logged: VecDeque::new() };
+        let seen = view.narrow(vec![(flows.clone(), None)], base.only.as_slice())?;
+        self.chain(&mut walk, chain, seen.clone())?;
+        let fate = if base.drops { Fate::Deny } else { Fate::Pass };
+        for (flows, _) in seen {
+            walk.decide(Decision {
+                place: chain.place,
+                weight: Weight::Policy,
+                ..Decision::implied(flows, fate)
+            })?;
+        }
+        push(&mut walk.decisions, Decision::implied(flows.clone(), Fate::Pass))?;
+        Ok(tidy(walk.decisions))
+    }
+
+    /// `here`: the flows that come to the chain.
+    fn chain(&mut self, walk: &mut Walk<'_>, chain: &Chain, mut here: Vec<Match>) -> Result<(), TooLarge> {
+        let (view, table) = (walk.view, walk.table);
+        let mut returned = Vec::new();
+        for rule in &chain.rules {
+            // A run of returns is taken out at once: one by one, a long one takes quadratic time.
+            if rule.target != Target::Return && !returned.is_empty() {
+                here = leave(here, std::mem::take(&mut returned), view)?;
+            }
+            if here.is_empty() {
+                break;
+            }
+            view.work.at.set(rule.place);
+            view.work.spend(STEPS_OF_A_RULE + here.len())?;
+            self.name_losses(rule, view);
+            let matches = view.narrow(here.clone(), &rule.tests)?;
+            if matches.is_empty() {
+                continue;
+            }
+            if rule.log && view.packets == Packets::First && fate(&rule.target).is_none() {
+                walk.logged.extend(matches.iter().map(|(flows, _)| flows.clone()));
+                walk.logged.drain(..walk.logged.len().saturating_sub(LOGS_MAX));
+            }
+            match &rule.target {
+                Target::Continue => {}
+                Target::Return => returned.extend(matches),
+                Target::Jump(name) | Target::Goto(name) => {
+                    if let Some(next) = table.chains.get(name) {
+                        self.chain(walk, next, matches.clone())?;
+                    }
+                    if matches!(rule.target, Target::Goto(_)) {
+                        returned.extend(matches);
+                    }
+                }
+                Target::Mss(mss) => self.lower_mss(rule, *mss, view),
+                _ => {
+                    for (flows, doubt) in matches {
+                        if doubt.is_none() {
+                            here.retain(|(rest, _)| !flows.covers(rest));
+                        }
+                        self.verdict(walk, rule, (flows, doubt))?;
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn verdict(&mut self, walk: &mut Walk<'_>, rule: &Rule, (flows, doubt): Match) -> Result<(), TooLarge> {
+        let Some(mut fate) = fate(&rule.target) else { return Ok(()) };
+        let doubt = match &rule.target {
+            Target::Unknown(why) => Some(why.clone()),
+            Target::Dnat(_) | Target::Snat(_) | Target::Masquerade if !translates(walk, fate) => {
+                Some("addresses are not translated at this hook here".into())
+            }
+            _ => doubt,
+        };
+        match &doubt {
+            Some(why) if fate == Fate::Pass && !walk.is_nat => {
+                self.report.finding(rule.place, why, Effect::LeftOut, Some(self.ruleset.name(rule.place)));
+                return Ok(());
+            }
+            // Nobody knows whether it is translated.
+            Some(_) if !fate.stops() => fate = Fate::Deny,
+            _ => {}
+        }
+        walk.decide(Decision {
+            flows,
+            fate,
+            place: rule.place,
+            weight: Weight::Written,
+            log: rule.log,
+            doubt,
+        })
+    }
+
+    fn name_losses(&mut self, rule: &Rule, view: View<'_>) {
+        if view.packets != Packets::First || rule.target == Target::Continue {
+            return;
+        }
+        let name = self.ruleset.name(rule.place);
+        for what in &rule.missing {
+            self.report.finding(rule.place, &format!("{name}: {what}"), Effect::Missing, None);
+        }
+        if view.path == Path::ToRouter && view.hook == Hook::Input && rule.target == Target::Accept {
+            let why = "services cannot be for multicast or broadcast addresses only";
+            if rule.tests.iter().any(is_for_multicast) {
+                self.report.finding(rule.place, why, Effect::LeftOut, Some(name));
+            }
+        }
+    }
+
+    fn lower_mss(&mut self, rule: &Rule, mss: Option<u32>, view: View<'_>) {
+        if view.path != Path::Through {
+            return;
+        }
+        let said = match mss {
+            Some(_) => "the MSS is lowered for all ports here, to the lowest value of the source".to_owned(),
+            None => format!(
+                "the MTU of routes is not known: mss.all_tcp = {MSS_OF_PPPOE} fits PPPoE, for all ports"
+            ),
+        };
+        self.report.finding(rule.place, &said, Effect::Missing, None);
+        let mss = mss.unwrap_or(MSS_OF_PPPOE).clamp(64, 65_535);
+        self.mss = Some(self.mss.map_or(mss, |lowest| lowest.min(mss)));
+    }
+}
+
+impl Walk<'_> {
+    fn decide(&mut self, mut decision: Decision) -> Result<(), TooLarge> {
+        if self.view.packets != Packets::First {
+            decision.weight = Weight::Implied;
+            decision.log &= self.view.packets == Packets::Later && decision.fate.stops();
+        }
+        decision.log |= self.logged.iter().any(|logged| logged.covers(&decision.flows));
+        if !decision.log {
+            for logged in &self.logged {
+                if let Some(flows) = logged.and(&decision.flows, self.view.work)? {
+                    push(&mut self.decisions, Decision { log: true, ..decision.about(flows) })?;
+                }
+            }
+        }
+        self.logged.retain(|logged| !decision.flows.covers(logged));
+        push(&mut self.decisions, decision)
+    }
+}
+
+/// What a target does to a flow, if it ends the chain for it.
+fn fate(target: &Target) -> Option<Fate> {
+    Some(match target {
+        Target::Accept => Fate::Pass,
+        Target::Drop | Target::Unknown(_) | Target::Hidden => Fate::Deny,
+        Target::Reject => Fate::Reject,
+        Target::Dnat(to) => Fate::Dnat(*to),
+        Target::Snat(to) => Fate::Snat(to.addresses),
+        Target::Masquerade => Fate::Masquerade,
+        Target::Continue | Target::Return | Target::Jump(_) | Target::Goto(_) | Target::Mss(_) => {
+            return None;
+        }
+    })
+}
+
+fn translates(walk: &Walk<'_>, fate: Fate) -> bool {
+    walk.is_nat
+        && walk.view.hook == if matches!(fate, Fate::Dnat(_)) { Hook::Prerouting } else { Hook::Postrouting }
+}
+
+fn is_for_multicast(test: &Test) -> bool {
+    match test {
+        Test::Address(End::Destination, addresses) => addresses.overlaps(&numbers::multicast()),
+        Test::All(tests) => tests.iter().any(is_for_multicast),
+        _ => false,
+    }
+}
+
+/// The flows that are still in a chain after some have left it. Those that may have left are in doubt from now on.
+fn leave(here: Vec<Match>, left: Vec<Match>, view: View<'_>) -> Result<Vec<Match>, TooLarge> {
+    let (doubtful, gone): (Vec<_>, Vec<_>) = left.into_iter().partition(|(_, doubt)| doubt.is_some());
+    let gone = joined(gone.into_iter().map(|(flows, _)| flows).collect(), view.work)?;
+    let mut rest = Vec::new();
+    for (flows, doubt) in here {
+        let staying = without_all(vec![flows], &gone, view.work)?;
+        if doubt.is_some() {
+            rest.extend(staying.into_iter().map(|flows| (flows, doubt.clone())));
+            continue;
+        }
+        let mut unsure: Vec<(Flows, Option<Rc<str>>)> = Vec::new();
+        for flows in &staying {
+            for (maybe, why) in &doubtful {
+                unsure.extend(flows.and(maybe, view.work)?.map(|flows| (flows, why.clone())));
+            }
+        }
+        let sure = without_all(staying, doubtful.iter().map(|(flows, _)| flows), view.work)?;
+        rest.extend(sure.into_iter().map(|flows| (flows, None)).chain(unsure));
+    }
+    Ok(rest)
+}
