@@ -76,3 +76,40 @@ fn an_import_reads_what_other_systems_save() {
     assert!(text(&output.stderr).contains("UTF-16"));
     std::fs::remove_dir_all(path.parent().unwrap()).unwrap();
 }
+
+const RULES: &str = "*filter\n:FORWARD DROP [0:0]\n[9:540] -A FORWARD -m state --state ESTABLISHED -j ACCEPT\n\
+                     [0:0] -A FORWARD -i eth1 -j ACCEPT\nCOMMIT\n";
+
+#[test]
+fn an_import_of_iptables_takes_zones_and_a_second_file() {
+    // Drop the second file, and IPv6 is missed: the exit code is 5.
+    let (v4, v6) = (file("import-linux", "rules.v4", RULES), file("import-linux", "rules.v6", RULES));
+    let arguments = ["iptables", "--zone", "lan=eth1", "--zone", "wan=eth0", v4.to_str().unwrap()];
+    let output = import(&v6, &arguments);
+    let (policy, said) = (text(&output.stdout), text(&output.stderr));
+    assert_eq!(output.status.code(), Some(0), "{said}");
+    assert!(policy.contains("from = \"lan\"") && policy.contains("unused in the source"), "{policy}");
+    assert!(said.contains("policy check") && said.lines().last().unwrap().contains("--dry-run"), "{said}");
+    std::fs::write(&v6, RULES.replace("COMMIT", "")).unwrap();
+    assert!(text(&import(&v6, &arguments).stderr).contains("rules.v6:1: the file ends"));
+    std::fs::remove_dir_all(v4.parent().unwrap()).unwrap();
+}
+
+#[test]
+fn a_flag_for_another_source_is_refused() {
+    // Ignore it, and somebody believes that it had an effect.
+    let path = file("import-flags", "fw.set", WEB);
+    for (arguments, said) in [
+        (&["junos", "--zone", "lan=eth1"][..], "--zone is for"),
+        (&["fortios", "--address", "eth0=192.0.2.1"], "--address is for"),
+        (&["junos", "other.set"], "a second file is for"),
+        (&["nftables", "--context", "root"], "--context is for"),
+        (&["nftables", "--zone", "lan"], "such as lan=eth1,eth2"),
+    ] {
+        let output = import(&path, arguments);
+        assert_eq!(output.status.code(), Some(2));
+        assert!(output.stdout.is_empty() && text(&output.stderr).contains(said), "{}", text(&output.stderr));
+    }
+    assert_eq!(tidegate(&["policy", "import", "--from", "junos"]).status.code(), Some(2));
+    std::fs::remove_dir_all(path.parent().unwrap()).unwrap();
+}

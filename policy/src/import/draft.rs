@@ -202,7 +202,7 @@ pub(super) struct DraftDestinationNat {
     pub(super) source: Vec<String>,
     #[serde(serialize_with = "one_or_list")]
     pub(super) destination: Vec<String>,
-    #[serde(skip_serializing_if = "Vec::is_empty", serialize_with = "one_or_list")]
+    #[serde(skip_serializing_if = "Vec::is_empty", serialize_with = "protocols")]
     pub(super) protocol: Vec<String>,
     #[serde(skip_serializing_if = "Vec::is_empty", serialize_with = "one_or_list")]
     pub(super) destination_port: Vec<String>,
@@ -224,6 +224,15 @@ fn one_or_list<S: Serializer>(values: &[String], serializer: S) -> Result<S::Ok,
     match values {
         [one] => one.serialize(serializer),
         _ => values.serialize(serializer),
+    }
+}
+
+/// As [`one_or_list`]; a protocol without a name is a number, without quotes.
+fn protocols<S: Serializer>(names: &[String], serializer: S) -> Result<S::Ok, S::Error> {
+    let value = |name: &String| name.parse().map_or_else(|_| name.as_str().into(), toml::Value::Integer);
+    match names {
+        [one] => value(one).serialize(serializer),
+        _ => serializer.collect_seq(names.iter().map(value)),
     }
 }
 

@@ -2,16 +2,18 @@
 
 use super::super::draft::{Draft, DraftMss, NameBook};
 use super::super::report::{Effect, ImportReport};
-use super::decisions::{Decision, Fate, both};
+use super::decisions::{Decision, Fate, are_alike, both, reaching};
 use super::flows::{Axis, Flows, LOCAL, PLAIN, TRANSLATED, TooLarge, Work};
 use super::matching::{Packets, Path, Translations, View};
 use super::nat::NatWriter;
 use super::numbers::IpFamily;
 use super::objects::Objects;
+use super::ranges::Ranges;
 use super::rules::RuleWriter;
 use super::ruleset::{Hook, Ruleset, Table};
 use super::walk::Walker;
 use super::zones::Zones;
+use std::collections::BTreeSet;
 
 /// So many drops of later packets are compared with the permits, to say which of them close something.
 const DROPS_COMPARED_MAX: usize = 64;
@@ -53,25 +55,33 @@ pub(super) fn convert(
     let view = View { all: &through, path: Path::Through, hook: Hook::Postrouting, ..view };
     let sources = walker.hook(View { translations: &nat.translations, ..view }, true)?;
     nat.sources(&sources, &through, &mut objects, walker.report)?;
+    nat.share_interfaces(&mut objects)?;
 
     let view = View { translations: &nat.translations, ..view };
-    let mut rules = closed_families(&mut walker, Hook::Forward, known, &through);
-    rules.extend(nat.denied);
+    let mut rules = nat.denied;
     let hooks = [Hook::Forward, Hook::Prerouting, Hook::Postrouting];
     rules.extend(filter(&mut walker, view, &hooks, &hooks)?);
 
     let view = View { all: &to_router, path: Path::ToRouter, ..view };
-    let mut services = closed_families(&mut walker, Hook::Input, known, &to_router);
-    services.extend(nat.denied_services);
+    let mut services = nat.denied_services;
     let at_input = walker.hook(View { hook: Hook::Input, ..view }, true)?;
     let filtered =
         filter(&mut walker, view, &[Hook::Input, Hook::Prerouting], &[Hook::Output, Hook::Postrouting])?;
     services.extend(both(&filtered, &at_input, work)?);
 
     objects.draft.mss = walker.mss.map(|all_tcp| DraftMss { all_tcp });
+    let [forwarded, served] =
+        [Hook::Forward, Hook::Input].map(|hook| open_families(&mut walker, hook, known));
+    let within = |list: Vec<Decision>, open: &Ranges| {
+        list.iter()
+            .filter_map(|decision| Some(decision.about(decision.flows.with(Axis::Source, open)?)))
+            .collect()
+    };
     let mut writer = RuleWriter { ruleset, zones, work, report };
-    writer.rules(rules, (&through, &nat.translations.forwards), &mut objects)?;
-    writer.zones(services, &to_router, &mut objects)?;
+    if let Some(open) = through.with(Axis::Source, &forwarded) {
+        writer.rules(within(rules, &forwarded), (&open, &nat.translations.forwards), &mut objects)?;
+    }
+    writer.zones(within(services, &served), &to_router, &mut objects)?;
     Ok(objects.draft)
 }
 
@@ -93,32 +103,43 @@ fn filter(
         [(Packets::Later, forth, "later packets"), (Packets::Answers, back, "answers")]
     {
         let further = pass(walker, packets, hooks)?;
-        let together = both(&list, &further, view.work)?;
-        // What the first packet meets as well is no difference.
-        let is_new =
-            |drop: &&Decision| !list.iter().any(|first| first.fate.stops() && first.flows == drop.flows);
-        let drops = further.iter().filter(|decision| decision.fate.stops()).take(DROPS_COMPARED_MAX);
-        let is_stateless =
-            further.last().is_some_and(|last| last.fate.stops()) && packets == Packets::Answers;
-        for drop in drops.filter(|drop| is_stateless || is_new(drop)) {
-            if list.iter().any(|first| first.fate == Fate::Pass && first.flows.overlaps(&drop.flows)) {
-                let why = format!("flows whose {what} the source drops are denied from their first packet");
-                walker.report.finding(
-                    drop.place,
-                    &why,
-                    Effect::DeniesMore,
-                    Some(walker.ruleset.name(drop.place)),
-                );
-            }
+        for place in closing(&list, &further, view.work)? {
+            let why = format!("flows whose {what} the source drops are denied from their first packet");
+            walker.report.finding(place, &why, Effect::DeniesMore, Some(walker.ruleset.name(place)));
         }
-        list = together;
+        list = both(&list, &further, view.work)?;
     }
     Ok(list)
 }
 
-/// Denies a family of which the files tell nothing, and IPv6 where it is not filtered: such a router mostly has it
-/// switched off, which a ruleset does not show.
-fn closed_families(walker: &mut Walker<'_>, hook: Hook, known: &[IpFamily], all: &Flows) -> Vec<Decision> {
+/// The places of those drops of `further` packets that may be about flows which `first` passes.
+fn closing(first: &[Decision], further: &[Decision], work: &Work) -> Result<Vec<u32>, TooLarge> {
+    let mut places = Vec::new();
+    if are_alike(first, further) {
+        return Ok(places);
+    }
+    let denied: BTreeSet<_> =
+        first.iter().take_while(|decision| decision.fate.stops()).map(|d| &d.flows).collect();
+    let drops =
+        further.iter().enumerate().filter(|(_, drop)| drop.fate.stops() && !denied.contains(&drop.flows));
+    for (i, drop) in drops.take(DROPS_COMPARED_MAX) {
+        let mut dropped = reaching(further, i.min(DROPS_COMPARED_MAX), drop.flows.clone(), work)?;
+        for decision in first {
+            work.spend(dropped.len())?;
+            if decision.fate.stops() {
+                dropped.retain(|flows| !decision.flows.covers(flows));
+            } else if dropped.iter().any(|flows| flows.overlaps(&decision.flows)) {
+                places.push(drop.place);
+                break;
+            }
+        }
+    }
+    Ok(places)
+}
+
+/// The addresses of the families that may pass. Closed are those of which the files tell nothing, and IPv6 where it is
+/// not filtered: such a router mostly has it switched off, which a ruleset does not show.
+fn open_families(walker: &mut Walker<'_>, hook: Hook, known: &[IpFamily]) -> Ranges {
     let chains = walker.ruleset.base_chains(hook, false);
     let of = |family| chains.iter().filter(move |(table, ..)| table.family.is_none_or(|of| of == family));
     let is_closed = |family| of(family).any(|(.., base)| base.drops);
@@ -128,7 +149,7 @@ fn closed_families(walker: &mut Walker<'_>, hook: Hook, known: &[IpFamily], all:
         is_closed(family) || of(family).any(|(table, chain, _)| !chain.rules.is_empty() && counts(table))
     };
     let way = if hook == Hook::Input { "to the node" } else { "through the node" };
-    let mut closed = Vec::new();
+    let mut open = Ranges::default();
     for (family, name, program) in [(IpFamily::V4, "IPv4", "iptables"), (IpFamily::V6, "IPv6", "ip6tables")] {
         let why = if !known.contains(&family) {
             format!("no file has the rules of {name}: add what {program}-save prints")
@@ -145,12 +166,10 @@ fn closed_families(walker: &mut Walker<'_>, hook: Hook, known: &[IpFamily], all:
                 );
                 walker.report.remarks.push(said);
             }
+            open = open.or(&family.addresses());
             continue;
         };
         walker.report.finding(0, &why, Effect::LeftOut, Some(&format!("{name} {way}")));
-        closed.extend(
-            all.with(Axis::Source, &family.addresses()).map(|flows| Decision::implied(flows, Fate::Deny)),
-        );
     }
-    closed
+    open
 }

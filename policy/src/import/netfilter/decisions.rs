@@ -10,6 +10,8 @@ use std::rc::Rc;
 pub(super) const DECISIONS_MAX: usize = 200_000;
 /// In a longer list, decisions are not compared each with each to find needless ones.
 const COMPARED_MAX: usize = 2_000;
+/// There, each is compared with so many beside it.
+const NEIGHBOURS: usize = 4;
 
 /// What becomes of a flow.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -120,14 +122,12 @@ pub(super) fn both(a: &[Decision], b: &[Decision], work: &Work) -> Result<Vec<De
 
 /// The same without decisions that no flow comes to, or that only repeat what follows them.
 pub(super) fn tidy(list: Vec<Decision>) -> Vec<Decision> {
-    let is_short = list.len() <= COMPARED_MAX;
+    let compared = if list.len() <= COMPARED_MAX { COMPARED_MAX } else { NEIGHBOURS };
     let (mut kept, mut seen) = (Vec::<Decision>::new(), BTreeSet::new());
     for decision in list {
-        let is_reached = match is_short {
-            true => !kept.iter().any(|earlier| earlier.flows.covers(&decision.flows)),
-            false => seen.insert(decision.flows.clone()),
-        };
-        if is_reached {
+        let is_covered =
+            kept.iter().rev().take(compared).any(|earlier| earlier.flows.covers(&decision.flows));
+        if !is_covered && seen.insert(decision.flows.clone()) {
             kept.push(decision);
         }
     }
@@ -135,7 +135,7 @@ pub(super) fn tidy(list: Vec<Decision>) -> Vec<Decision> {
     let mut later = Vec::<Decision>::new();
     for decision in kept.into_iter().rev() {
         let is_wanted = decision.weight == Weight::Written && decision.doubt.is_none();
-        let mut following = later.iter().rev().take(if is_short { COMPARED_MAX } else { 4 });
+        let mut following = later.iter().rev().take(compared);
         let next = following.find(|next| {
             next.flows.covers(&decision.flows)
                 || !next.acts_like(&decision) && next.flows.overlaps(&decision.flows)

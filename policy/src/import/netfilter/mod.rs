@@ -102,10 +102,11 @@ fn advise(draft: &Draft, zones: &Zones, options: &Options<'_>, report: &mut Impo
             ));
         }
     }
-    let is_interface = |word: &String| word == "interface";
-    if draft.source_nat.iter().any(|table| is_interface(&table.address))
-        || draft.destination_nat.iter().any(|table| table.destination.iter().any(is_interface))
-    {
+    if !draft.nat_pool.is_empty() && zones.own().is_none() {
+        let said = "If a [[nat_pool]] has the address of an interface, say so with --address: the node needs ports of it, too";
+        report.remarks.push(said.to_owned());
+    }
+    if nat::says_interface(draft) {
         let said = "NAT uses \"interface\", which works on a node in no cluster. In a cluster the address is that of a [[group]]";
         report.remarks.push(said.to_owned());
     }

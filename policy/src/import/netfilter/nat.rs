@@ -3,7 +3,7 @@
 //! Flows that no table can translate as the source does are denied: they must not pass untranslated, or fall to a
 //! later table.
 
-use super::super::draft::{DraftDestinationNat, DraftNatPool, DraftSourceNat, NameBook};
+use super::super::draft::{Draft, DraftDestinationNat, DraftNatPool, DraftSourceNat, NameBook};
 use super::super::report::{Effect, ImportReport};
 use super::decisions::{Decision, Fate, of_whole_zones, reaching, taken_from_others};
 use super::flows::{Axis, Flows, LOCAL, PLAIN, TRANSLATED, TooLarge, Work};
@@ -182,6 +182,32 @@ impl NatWriter<'_> {
         Ok(())
     }
 
+    /// A node translates addresses that its interfaces have only if some table says `interface`. Where an outside
+    /// address may be such a one, a last table says so, and changes nothing else.
+    pub(super) fn share_interfaces(&mut self, objects: &mut Objects<'_>) -> Result<(), TooLarge> {
+        let own = self.zones.own().unwrap_or_else(numbers::unicast);
+        let is_own = self.pools.iter().any(|((first, last), _)| own.overlaps(&Ranges::span(*first, *last)))
+            || self
+                .translations
+                .forwards
+                .iter()
+                .any(|forward| own.overlaps(&forward.before[Axis::Destination]));
+        if !is_own || says_interface(&objects.draft) {
+            return Ok(());
+        }
+        if objects.draft.destination_nat.len() >= NAT_TABLES_MAX {
+            return Err(TooLarge { at: self.work.at.get() });
+        }
+        objects.draft.destination_nat.push(DraftDestinationNat {
+            name: self.names.name("own-addresses", |_| true),
+            from: "any".to_owned(),
+            destination: vec!["interface".to_owned()],
+            address: "keep".to_owned(),
+            ..Default::default()
+        });
+        Ok(())
+    }
+
     fn name_denial(&self, decision: &Decision, why: Option<&str>, report: &mut ImportReport) {
         if let Some(why) = why {
             report.finding(
@@ -305,6 +331,14 @@ impl NatWriter<'_> {
         self.pools.push(((first, last), name.clone()));
         Ok(name)
     }
+}
+
+/// Whether a table names the addresses of interfaces, which a cluster refuses.
+pub(super) fn says_interface(draft: &Draft) -> bool {
+    let sources = draft.source_nat.iter().map(|table| &table.address);
+    sources
+        .chain(draft.destination_nat.iter().flat_map(|table| &table.destination))
+        .any(|word| word == "interface")
 }
 
 /// The addresses of IPv4 among these; nothing for all.

@@ -75,7 +75,6 @@ impl RuleWriter<'_> {
                 widened: decision.doubt.is_some(),
                 ..Default::default()
             };
-            self.name_doubt(decision);
             for from in self.zones.names(&decision.flows[Axis::In]) {
                 for to in self.zones.names(&decision.flows[Axis::Out]) {
                     if objects.draft.rule.len() >= RULES_MAX {
@@ -105,7 +104,6 @@ impl RuleWriter<'_> {
         objects: &mut Objects<'_>,
     ) -> Result<(), TooLarge> {
         let list = self.by_zones(list)?;
-        list.iter().for_each(|decision| self.name_doubt(decision));
         for zone in &self.zones.zones {
             let Some(all) = all.with(Axis::In, &zone.members) else { continue };
             // Services have no order and no deny: each is what is left of a permit.
@@ -146,17 +144,6 @@ impl RuleWriter<'_> {
                 .push(DraftSourcedZone { name: zone.name.clone(), services: (!is_open).then_some(services) });
         }
         Ok(())
-    }
-
-    fn name_doubt(&mut self, decision: &Decision) {
-        if let Some(why) = &decision.doubt {
-            self.report.finding(
-                decision.place,
-                why,
-                Effect::DeniesMore,
-                Some(self.ruleset.name(decision.place)),
-            );
-        }
     }
 
     /// Decisions about whole zones: a flow passes if it does between all their interfaces.

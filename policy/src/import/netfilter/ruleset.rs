@@ -56,7 +56,7 @@ impl Ruleset {
 
     /// The name of the rule or chain at a place.
     pub(super) fn name(&self, number: u32) -> &str {
-        self.place(number).map_or("unfiltered", |place| &place.name)
+        self.place(number).map_or("default", |place| &place.name)
     }
 
     pub(super) fn refusal(&self, number: u32, message: &str) -> ImportRefusal {

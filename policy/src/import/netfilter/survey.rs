@@ -83,8 +83,8 @@ fn follow<'t>(
                     .help(help));
             }
             Target::Jump(to) | Target::Goto(to) => {
-                let Some(next) = table.chains.get(to) else {
-                    let said = format!("there is no chain {to}");
+                let Some(next) = table.chains.get(to).filter(|next| next.base.is_none()) else {
+                    let said = format!("there is no chain {to} that a rule can jump to");
                     return Err(ruleset.refusal(rule.place, &said).help("export the whole ruleset again"));
                 };
                 depth = depth.max(follow(ruleset, table, (to, next), above + 1, depths)?);

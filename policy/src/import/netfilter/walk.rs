@@ -139,6 +139,15 @@ impl Walker<'_> {
             }
             match &rule.target {
                 Target::Continue => {}
+                // In a base chain that is its policy, which needs no complement for the rules that follow.
+                Target::Return
+                    if chain.base.is_some() && matches.iter().all(|(_, doubt)| doubt.is_none()) =>
+                {
+                    let drops = chain.base.as_ref().is_some_and(|base| base.drops);
+                    let policy =
+                        Rule { target: if drops { Target::Drop } else { Target::Accept }, ..rule.clone() };
+                    matches.into_iter().try_for_each(|found| self.verdict(walk, &policy, found))?;
+                }
                 Target::Return => returned.extend(matches),
                 Target::Jump(name) | Target::Goto(name) => {
                     if let Some(next) = table.chains.get(name) {
@@ -171,14 +180,20 @@ impl Walker<'_> {
             }
             _ => doubt,
         };
-        match &doubt {
-            Some(why) if fate == Fate::Pass && !walk.is_nat => {
-                self.report.finding(rule.place, why, Effect::LeftOut, Some(self.ruleset.name(rule.place)));
+        if let Some(why) = &doubt {
+            let effect = match fate {
+                // Nobody knows whether its flows are translated.
+                _ if walk.is_nat => Effect::DeniesInstead,
+                Fate::Pass => Effect::LeftOut,
+                _ => Effect::DeniesMore,
+            };
+            self.report.finding(rule.place, why, effect, Some(self.ruleset.name(rule.place)));
+            if effect == Effect::LeftOut {
                 return Ok(());
             }
-            // Nobody knows whether it is translated.
-            Some(_) if !fate.stops() => fate = Fate::Deny,
-            _ => {}
+            if !fate.stops() {
+                fate = Fate::Deny;
+            }
         }
         walk.decide(Decision {
             flows,

@@ -4,6 +4,9 @@ mod fortios;
 mod junos;
 mod junos_forms;
 mod junos_nat;
+mod netfilter;
+mod netfilter_model;
+mod netfilter_nft;
 mod property;
 mod source;
 

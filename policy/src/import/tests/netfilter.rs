@@ -1,0 +1,260 @@
+//! Rulesets of iptables, and what both readers share: chains, zones, NAT, services, bounds.
+
+use super::*;
+
+const UDP: u8 = 17;
+const REPLIES: &str = "-A FORWARD -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT\n";
+
+/// A filter table that drops what it does not accept, passes replies, and has the further chain `sub`.
+fn filter(rules: &str) -> String {
+    format!("*filter\n:INPUT ACCEPT [0:0]\n:FORWARD DROP [0:0]\n:sub - [0:0]\n{REPLIES}{rules}\nCOMMIT\n")
+}
+
+/// A NAT table, and a filter with these rules.
+fn nat(rules: &str, forward: &str) -> String {
+    format!("{}*nat\n:PREROUTING ACCEPT [0:0]\n:POSTROUTING ACCEPT [0:0]\n{rules}\nCOMMIT\n", filter(forward))
+}
+
+pub(super) fn zones(all: &[(&str, &str)]) -> Vec<(String, Vec<String>)> {
+    all.iter()
+        .map(|(name, list)| ((*name).to_owned(), list.split(',').map(str::to_owned).collect()))
+        .collect()
+}
+
+fn try_iptables(text: &str) -> Result<Imported, ImportRefusal> {
+    let zones = zones(&[("a", "a0"), ("b", "b0")]);
+    import(Vendor::Iptables, text, &Options { zones: &zones, further: &[""], ..Options::default() })
+}
+
+fn iptables(text: &str) -> Imported {
+    let imported = try_iptables(text).unwrap_or_else(|refusal| panic!("{refusal:?}\n{text}"));
+    checked(&imported);
+    imported
+}
+
+/// Which of TCP 22, 23 and 80 a host in `a` reaches in `b`.
+pub(super) fn ports(imported: &Imported) -> Vec<u16> {
+    open(imported, ("10.0.1.1", "10.0.2.1"), &[22, 23, 80])
+}
+
+pub(super) fn says(imported: &Imported, text: &str) -> bool {
+    imported.summary(true).to_string().contains(text)
+}
+
+/// Red when `return`, `goto` or the policy are not followed, or a dead chain counts.
+#[test]
+fn chains_are_followed() {
+    let sub = "-A sub -p tcp --dport 23 -j RETURN\n-A sub -p tcp --dport 22:23 -j ACCEPT";
+    let web = "-A FORWARD -p tcp --dport 80 -j ACCEPT";
+    assert_eq!(ports(&iptables(&filter(&format!("-A FORWARD -j sub\n{web}\n{sub}")))), [22, 80]);
+    assert_eq!(ports(&iptables(&filter(&format!("-A FORWARD -g sub\n{web}\n{sub}")))), [22]);
+    let dead = iptables(&filter(&format!("{web}\n{sub}")));
+    assert_eq!((ports(&dead), lines(&dead)), (vec![80], vec![7, 8]));
+}
+
+/// Red when a match that is not known is skipped: its accept would open, or its drop would be lost.
+#[test]
+fn what_cannot_be_asked_opens_nothing() {
+    let rules = "-A FORWARD -p tcp --dport 22 -m mark --mark 1 -j ACCEPT\n\
+                 -A FORWARD -p tcp --dport 23 -m set --match-set bad src -j DROP\n\
+                 -A FORWARD -p tcp -m multiport --dports 23,80 -j ACCEPT";
+    let imported = iptables(&filter(rules));
+    assert_eq!(ports(&imported), [80]);
+    assert!(says(&imported, "line 6: rules here cannot ask for `-m mark`\n    left out: FORWARD-6"));
+    assert!(says(&imported, "ipset bad\n    denies more: FORWARD-7"));
+}
+
+/// Red when a limit closes its service, or is lost in silence.
+#[test]
+fn a_rate_limit_is_named_as_missing() {
+    let rules = "-A FORWARD -p tcp --dport 22 -m connlimit --connlimit-above 3 -j DROP\n\
+                 -A FORWARD -p tcp --dport 22 -m limit --limit 3/sec -j ACCEPT";
+    let imported = iptables(&filter(rules));
+    assert_eq!(ports(&imported), [22]);
+    let missing = imported.findings.iter().filter(|finding| finding.effect == Effect::Missing);
+    assert_eq!(missing.map(|finding| finding.line).collect::<Vec<_>>(), [6, 7]);
+}
+
+/// Red when only first packets are looked at: a session would let in the answers that the source drops.
+#[test]
+fn a_flow_without_answers_is_denied() {
+    let rules = "-A FORWARD -i a0 -j ACCEPT\n-A FORWARD -i b0 -p tcp --sport 80 ! --syn -j ACCEPT";
+    let imported = iptables(&filter(rules).replace(REPLIES, ""));
+    assert_eq!(ports(&imported), [80]);
+    assert!(says(&imported, "whose answers the source drops"));
+}
+
+/// Red when a zone gets what only one of its interfaces has.
+#[test]
+fn a_zone_gets_what_all_its_interfaces_have() {
+    let rules = "-A FORWARD -i a0 -p tcp --dport 22:23 -j ACCEPT\n-A FORWARD -i a1 -p tcp --dport 22 -j ACCEPT\n\
+                 -A FORWARD -i a+ -p tcp --dport 80 -j ACCEPT";
+    let with =
+        |zones: &[_]| import(Vendor::Iptables, &filter(rules), &Options { zones, ..Options::default() });
+    let imported = with(&zones(&[("a", "a0,a1"), ("b", "b0")])).unwrap();
+    assert_eq!(ports(&imported), [22, 80]);
+    assert!(says(&imported, "give them zones of their own"));
+    assert!(
+        with(&[]).unwrap().policy.starts_with("# zone a0: a0\n# zone a1: a1\n# zone a: a*\n# zone other:")
+    );
+    for wrong in [[("a", "a0"), ("b", "a0")], [("a", "a0"), ("a", "b0")], [("any", "a0"), ("b", "b0")]] {
+        assert!(with(&zones(&wrong)).unwrap_err().help.unwrap().contains("--zone"));
+    }
+}
+
+/// Red when IPv6 passes because no rule is about it, or the second file is read as IPv4.
+#[test]
+fn ipv6_passes_by_its_own_rules_only() {
+    let v4 = filter("-A FORWARD -p tcp --dport 22 -j ACCEPT");
+    let v6 = filter("-A FORWARD -p tcp --dport 80 -j ACCEPT");
+    let zones = zones(&[("a", "a0"), ("b", "b0")]);
+    let with = |further: &[&str]| {
+        let imported =
+            import(Vendor::Iptables, &v4, &Options { zones: &zones, further, ..Options::default() }).unwrap();
+        assert_eq!(ports(&imported), [22]);
+        (open(&imported, ("fd00::1", "fd01::1"), &[22, 80]), imported.is_complete())
+    };
+    assert_eq!(with(&[]), (vec![], false));
+    assert_eq!(with(&["*filter\n:FORWARD ACCEPT [0:0]\nCOMMIT\n"]), (vec![], false));
+    assert_eq!(with(&[&v6]), (vec![80], true));
+}
+
+/// Red when the server of a port forward is open to who names it directly, or to the wrong port.
+#[test]
+fn a_port_forward_permits_translated_flows_only() {
+    let forward = "-A PREROUTING -d 192.0.2.1 -p tcp --dport 2222 -j DNAT --to-destination 10.0.2.1:22";
+    let imported = iptables(&nat(forward, "-A FORWARD -m conntrack --ctstate DNAT -j ACCEPT"));
+    let file = checked(&imported);
+    assert_eq!((file.destination_nat[0].port, file.rules[0].translated), (Some(22), true));
+    assert!(ports(&imported).is_empty());
+    // Else a node whose interface has 192.0.2.1 would take the flows for its own.
+    assert!(file.shares_interfaces());
+}
+
+/// Red when flows that the source redirects pass, or fall to a later port forward.
+#[test]
+fn a_redirect_becomes_a_deny() {
+    for target in ["REDIRECT --to-ports 3128", "DNAT --to-destination 127.0.0.1:3128"] {
+        let rules = format!(
+            "-A PREROUTING -p tcp --dport 80 -j {target}\n-A PREROUTING -d 192.0.2.1 -j DNAT --to-destination 10.0.2.9"
+        );
+        let imported = iptables(&nat(&rules, "-A FORWARD -j ACCEPT"));
+        assert_eq!(ports(&imported), [22, 23]);
+        assert_eq!(checked(&imported).destination_nat[0].address, None);
+        assert!(says(&imported, "redirected to the node itself\n    denies instead: PREROUTING-11"));
+    }
+}
+
+/// Red when a flow leaves with another address than in the source.
+#[test]
+fn source_nat_by_port_is_denied_unless_all_ports_agree() {
+    let all = "-A POSTROUTING -o b0 -j MASQUERADE";
+    let with = |first: &str| {
+        iptables(&nat(
+            &format!("-A POSTROUTING -o b0 -p tcp --dport 23 -j {first}\n{all}"),
+            "-A FORWARD -j ACCEPT",
+        ))
+    };
+    assert_eq!(ports(&with("MASQUERADE")), [22, 23, 80]);
+    let other = with("SNAT --to-source 192.0.2.7");
+    assert_eq!((ports(&other), checked(&other).source_nat.len()), (vec![22, 80], 1));
+}
+
+/// Red when the addresses of the router are not used.
+#[test]
+fn addresses_of_the_router_make_it_exact() {
+    let rules = "-A PREROUTING -p tcp --dport 80 -j DNAT --to-destination 192.0.2.1:81\n\
+                 -A POSTROUTING -o b0 -j SNAT --to-source 192.0.2.1";
+    let (zones, addresses) =
+        (zones(&[("a", "a0"), ("b", "b0")]), [("b0".to_owned(), vec![[192, 0, 2, 1].into()])]);
+    let options = Options { zones: &zones, addresses: &addresses, ..Options::default() };
+    let imported = import(Vendor::Iptables, &nat(rules, "-A FORWARD -j ACCEPT"), &options).unwrap();
+    assert_eq!(ports(&imported), [22, 23]);
+    assert!(imported.policy.contains("address = \"interface\"") && !imported.policy.contains("nat_pool"));
+}
+
+/// Red when a drop in the input chain is lost: services have no deny.
+#[test]
+fn the_input_chain_becomes_services() {
+    let rules = "-A INPUT -m state --state ESTABLISHED -j ACCEPT\n-A INPUT -s 128.0.0.0/1 -j DROP\n\
+                 -A INPUT -i a0 -p tcp --dport 22 -j ACCEPT\n-A INPUT -d 192.0.2.1 -p tcp --dport 23 -j ACCEPT";
+    let imported = iptables(&filter(rules).replace("INPUT ACCEPT", "INPUT DROP"));
+    let zones = &imported.policy.parse::<toml::Table>().unwrap()["zone"];
+    let wanted = "a = [{ service = 'ssh', source = ['0.0.0.0/1'] }]\nb = []".parse::<toml::Table>().unwrap();
+    assert_eq!((&zones[0]["services"], &zones[1]["services"]), (&wanted["a"], &wanted["b"]));
+    assert!(says(&imported, "--address"));
+}
+
+/// Red when logs, comments, the MSS or counters at zero are lost, or a ruleset that was just loaded counts as unused.
+#[test]
+fn logs_comments_and_counters_are_taken() {
+    let rules = "-A FORWARD -p tcp --tcp-flags SYN,RST SYN -j TCPMSS --set-mss 1300\n\
+                 -A FORWARD -p udp --dport 69 -j LOG --log-prefix \"-j DROP\"\n\
+                 [0:0] -A FORWARD -p tcp --dport 22 -m comment --comment \"a \\\"b\\\"\" -j ACCEPT\n\
+                 [7:420] -A FORWARD -p udp -j ACCEPT\n-A FORWARD -j LOG";
+    let imported = iptables(&filter(rules));
+    assert!(imported.policy.contains("all_tcp = 1300"));
+    let rules_of = |imported: &Imported| imported.policy.parse::<toml::Table>().unwrap()["rule"].clone();
+    let description = |imported: &Imported| rules_of(imported)[0]["description"].as_str().unwrap().to_owned();
+    assert_eq!(description(&imported), "unused in the source: a \"b\"");
+    assert_eq!(description(&iptables(&filter(&rules.replace("7:420", "0:0")))), "a \"b\"");
+    let (fixture, file) = (Fixture::new(&imported.policy), checked(&imported));
+    let is_logged = |port| {
+        let name = fixture.rule(&tuple("10.0.1.1", "10.0.2.1", UDP, 40_000, port));
+        file.rules.iter().any(|rule| name.ends_with(&*rule.name) && rule.log)
+    };
+    assert_eq!((is_logged(69), is_logged(70)), (true, false));
+}
+
+/// Red when a broken file is imported in part, or its place is not told.
+#[test]
+fn a_broken_file_gets_its_line() {
+    for (text, line, said) in [
+        (filter("").replace("COMMIT", ""), 1, "before its COMMIT"),
+        (filter("-A FORWARD -s 10.0.0.300 -j DROP"), 6, "cannot be read"),
+        (filter("-A FORWARD -p tcp --dport 2 2 -j DROP"), 6, "cannot be read"),
+        (filter("-A FORWARD -m comment --comment \"a"), 6, "quote"),
+        (filter("-I FORWARD -j DROP"), 6, "no rule"),
+        (filter("-A nowhere -j DROP"), 6, "not declared"),
+        (filter("-A FORWARD -j nowhere"), 6, "no chain nowhere"),
+        (filter("-A FORWARD -j sub\n-A sub -j sub"), 4, "circle"),
+        (filter("") + "-A FORWARD -j DROP", 8, "in no table"),
+    ] {
+        let refusal = try_iptables(&text).unwrap_err();
+        assert!(
+            refusal.line == line && refusal.message.contains(said) && refusal.help.is_some(),
+            "{refusal:?}"
+        );
+    }
+    let second = Options { further: &["*filter\n"], ..Options::default() };
+    assert_eq!(import(Vendor::Iptables, &filter(""), &second).unwrap_err().file, 1);
+}
+
+/// Red when line ends or prompts change the result.
+#[test]
+fn a_file_from_a_terminal_is_read() {
+    let text = filter("-A FORWARD -p tcp --dport 22 -j ACCEPT");
+    let pasted = format!("[root@fw ~]# iptables-save\n{}[root@fw ~]# ", text.replace('\n', " \r\n\r\n"));
+    assert_eq!(ports(&iptables(&pasted)), [22]);
+}
+
+/// Red when work grows with the square of the rules: the bound on steps would refuse them.
+#[test]
+fn twenty_thousand_rules_are_within_the_bound() {
+    let rule = |i: u32| {
+        let (host, target) =
+            (std::net::Ipv4Addr::from(0x0a00_0000 + 2 * i), ["ACCEPT", "DROP"][i as usize % 2]);
+        format!("-A FORWARD -i a0 -d {host} -p tcp --dport {} -j {target}\n", 1 + i % 1000)
+    };
+    let imported = try_iptables(&filter(&(0..20_001).map(rule).collect::<String>())).unwrap();
+    assert!(imported.contents.starts_with("20001 rules"), "{}", imported.contents);
+}
+
+/// Red when chains that double each other are followed to their end.
+#[test]
+fn a_ruleset_that_blows_up_is_refused() {
+    let chains: String = (0..=40).map(|i| format!(":c{i} - [0:0]\n")).collect();
+    let jumps: String = (0..40).map(|i| format!("-A c{i} -j c{}\n", i + 1).repeat(2)).collect();
+    let refusal = try_iptables(&filter(&format!("{chains}-A FORWARD -j c0\n{jumps}"))).unwrap_err();
+    assert!(refusal.line > 0 && refusal.message.contains("too many steps"), "{refusal:?}");
+}
