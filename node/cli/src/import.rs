@@ -120,6 +120,7 @@ fn in_force(vendor: Vendor) -> Result<Vec<ImportSource>, VerbFailure> {
         std::fs::read(Path::new("/proc/net").join(tables)).is_ok_and(|names| !names.is_empty())
     });
     if vendor == Vendor::Iptables {
+        refuse_tables_of_nft()?;
         further.push("ip6tables-save -c");
     } else if sources[0].text.contains("{\"xt\":") {
         further.extend(["iptables-nft-save -c", "ip6tables-nft-save -c"]);
@@ -132,6 +133,26 @@ fn in_force(vendor: Vendor) -> Result<Vec<ImportSource>, VerbFailure> {
         sources.sort_by_key(|source| !source.text.contains("COMMIT"));
     }
     Ok(sources)
+}
+
+/// `iptables-save` does not show the tables that `nft` made, whose drops would be lost.
+fn refuse_tables_of_nft() -> Result<(), VerbFailure> {
+    // A kernel without nftables has none.
+    let Ok(Some(tables)) = run("nft list tables") else { return Ok(()) };
+    let is_shown = |line: &&str| {
+        let words: Vec<_> = line.split_whitespace().collect();
+        matches!(
+            words[..],
+            [_, "ip" | "ip6", "filter" | "nat" | "mangle" | "raw" | "security"]
+                | [_, "inet", "tidegate" | "tidegate_running"]
+        )
+    };
+    match tables.text.lines().find(|line| line.starts_with("table ") && !is_shown(line)) {
+        Some(table) => {
+            Err(refusal(table, 0, "iptables-save does not show it", Some("--from nftables reads both")))
+        }
+        None => Ok(()),
+    }
 }
 
 /// What a command prints. `None`: there is no such program.

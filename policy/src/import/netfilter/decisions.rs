@@ -1,6 +1,7 @@
 //! Lists of decisions, of which the first that matches counts: what chains come to, and what a policy is.
 
 use super::flows::{Axis, Flows, TooLarge, Work, joined, without_all};
+use super::overlaps::Overlaps;
 use super::ruleset::NatTarget;
 use super::zones::Zones;
 use std::collections::BTreeSet;
@@ -64,29 +65,33 @@ impl Decision {
         Decision { flows, ..self.clone() }
     }
 
-    fn acts_like(&self, other: &Decision) -> bool {
+    pub(super) fn acts_like(&self, other: &Decision) -> bool {
         (self.fate, self.log) == (other.fate, other.log)
     }
 }
 
 pub(super) fn push(list: &mut Vec<Decision>, decision: Decision) -> Result<(), TooLarge> {
     if list.len() >= DECISIONS_MAX {
-        return Err(TooLarge { at: decision.place });
+        return Err(TooLarge { at: decision.place, of: "rules than a policy holds" });
     }
     list.push(decision);
     Ok(())
 }
 
+pub(super) fn overlaps(list: &[Decision]) -> Overlaps {
+    Overlaps::new(list.iter().map(|decision| &decision.flows))
+}
+
 /// What `first` passes is decided by `second`. Both decide about all flows.
 pub(super) fn then(first: &[Decision], second: &[Decision], work: &Work) -> Result<Vec<Decision>, TooLarge> {
-    let mut list = Vec::new();
+    let (mut list, overlaps) = (Vec::new(), overlaps(second));
     for a in first {
         if a.fate != Fate::Pass {
             push(&mut list, a.clone())?;
             continue;
         }
         work.at.set(a.place);
-        for b in second {
+        for b in overlaps.near(&a.flows, work)?.into_iter().map(|i| &second[i]) {
             let Some(flows) = a.flows.and(&b.flows, work)? else { continue };
             let both = match b.fate {
                 Fate::Pass => {
@@ -164,16 +169,18 @@ pub(super) fn reaching(
 /// If a decision of the list were about the `wider` flows: those of them that it would take from later decisions of
 /// another fate.
 pub(super) fn taken_from_others(
-    list: &[Decision],
+    (list, overlaps): (&[Decision], &Overlaps),
     i: usize,
     wider: &Flows,
     work: &Work,
 ) -> Result<Vec<Flows>, TooLarge> {
     let own = &list[i];
     work.at.set(own.place);
-    let mut open = without_all(wider.without(&own.flows, work)?, list[..i].iter().map(|d| &d.flows), work)?;
+    let near = overlaps.near(wider, work)?;
+    let mut open =
+        without_all(vec![wider.clone()], near.iter().filter(|j| **j <= i).map(|j| &list[*j].flows), work)?;
     let mut taken = Vec::new();
-    for later in &list[i + 1..] {
+    for later in near.iter().filter(|j| **j > i).map(|j| &list[*j]) {
         if open.is_empty() {
             break;
         }

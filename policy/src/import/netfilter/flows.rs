@@ -196,12 +196,18 @@ pub(super) struct Work {
 pub(super) struct TooLarge {
     /// The place of the rule at which that was seen.
     pub(super) at: u32,
+    /// Goes on from "the ruleset needs more".
+    pub(super) of: &'static str,
 }
 
 impl Work {
     pub(super) fn spend(&self, steps: usize) -> Result<(), TooLarge> {
         self.steps.set(self.steps.get().saturating_add(steps));
-        if self.steps.get() > STEPS_MAX { Err(TooLarge { at: self.at.get() }) } else { Ok(()) }
+        if self.steps.get() > STEPS_MAX {
+            Err(TooLarge { at: self.at.get(), of: "steps than an import takes" })
+        } else {
+            Ok(())
+        }
     }
 
     /// Counts a new set.

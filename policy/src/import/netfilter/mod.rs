@@ -8,7 +8,7 @@
 //! | `nft`, `nft_rule`, `nft_match` | the reader of `nft -j list ruleset` |
 //! | `iptables`, `iptables_rule` | the reader of `iptables-save` |
 //! | `ruleset`, `survey`, `zones` | tables, chains and rules; which of them count; their interfaces |
-//! | `ranges`, `numbers`, `flows`, `decisions` | sets of numbers, sets of flows, lists of decisions |
+//! | `ranges`, `numbers`, `flows`, `overlaps`, `decisions` | sets of numbers, sets of flows, lists of decisions |
 //! | `matching`, `walk`, `convert` | the flows of a test, of a chain, of all hooks |
 //! | `nat`, `rules`, `objects` | the tables of the policy |
 
@@ -24,6 +24,7 @@ mod nft_match;
 mod nft_rule;
 mod numbers;
 mod objects;
+mod overlaps;
 mod ranges;
 mod rules;
 mod ruleset;
@@ -56,10 +57,10 @@ pub(super) fn import(vendor: Vendor, text: &str, options: &Options<'_>) -> Resul
     survey::survey(&ruleset, &mut report)?;
     let zones = Zones::new(&ruleset, options.zones, options.addresses)?;
     let draft = convert::convert(&ruleset, &zones, &known, &mut report).map_err(|too_large| {
-        let said = "with this rule, the ruleset makes more rules, tables or services than a policy holds, or takes too many steps";
+        let said = format!("the ruleset needs more {}", too_large.of);
         let help = "chains at one hook multiply each other, as do returns and zones of unlike interfaces: \
-                    join the chains, put addresses into sets, or give each interface a zone";
-        ruleset.refusal(too_large.at, said).help(help)
+                    join the chains, put addresses and ports into sets, or give each interface a zone";
+        ruleset.refusal(too_large.at, &said).help(help)
     })?;
     advise(&draft, &zones, options, &mut report);
     let mut imported = finish(report, &ruleset, &draft);

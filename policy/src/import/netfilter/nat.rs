@@ -5,7 +5,7 @@
 
 use super::super::draft::{Draft, DraftDestinationNat, DraftNatPool, DraftSourceNat, NameBook};
 use super::super::report::{Effect, ImportReport};
-use super::decisions::{Decision, Fate, of_whole_zones, reaching, taken_from_others};
+use super::decisions::{Decision, Fate, of_whole_zones, overlaps, reaching, taken_from_others};
 use super::flows::{Axis, Flows, LOCAL, PLAIN, TRANSLATED, TooLarge, Work};
 use super::matching::{Forward, OWN_UNKNOWN, Translations};
 use super::numbers::{self, IpFamily, PORT_MAX, TCP, UDP};
@@ -19,6 +19,7 @@ use tidegate_rules::{NAT_ADDRESSES_MAX, NAT_TABLES_MAX};
 const LIST_MAX: usize = 64;
 /// Up to so many ranges of ports each gets a table, which clusters of every format take.
 const TABLES_OF_PORTS_MAX: usize = 4;
+const TABLES: &str = "NAT tables than a policy holds";
 const IPV6: &str = "IPv6 addresses are not translated here";
 
 /// `protocol`, `destination_port` and `port` of a table.
@@ -47,6 +48,7 @@ impl NatWriter<'_> {
     ) -> Result<(), TooLarge> {
         let own = self.zones.own();
         let last = list.iter().rposition(|decision| matches!(decision.fate, Fate::Dnat(_)));
+        let overlaps = overlaps(list);
         for (i, decision) in list.iter().enumerate() {
             self.work.at.set(decision.place);
             let is_local = !decision.flows[Axis::Kind].contains(PLAIN);
@@ -61,7 +63,8 @@ impl NatWriter<'_> {
                 continue;
             }
             let is_v6 = IpFamily::of(&wider[Axis::Source]) == Some(IpFamily::V6);
-            let is_exact = decision.fate.stops() || taken_from_others(list, i, &wider, self.work)?.is_empty();
+            let is_exact = decision.fate.stops()
+                || taken_from_others((list, &overlaps), i, &wider, self.work)?.is_empty();
             let lost = match decision.fate {
                 Fate::Dnat(_) if is_v6 => Some(IPV6),
                 Fate::Dnat(NatTarget { addresses: (first, last), .. }) if first != last => {
@@ -129,6 +132,7 @@ impl NatWriter<'_> {
         report: &mut ImportReport,
     ) -> Result<(), TooLarge> {
         let translates = |decision: &Decision| matches!(decision.fate, Fate::Snat(_) | Fate::Masquerade);
+        let overlaps = overlaps(list);
         for (i, decision) in list.iter().enumerate() {
             self.work.at.set(decision.place);
             self.work.spend(list.len() - i)?;
@@ -147,7 +151,7 @@ impl NatWriter<'_> {
                 Fate::Pass if is_v6 => continue,
                 fate if fate.stops() => Err(decision.doubt.as_deref()),
                 _ if is_v6 => Err(Some(IPV6)),
-                _ if !taken_from_others(list, i, &wider, self.work)?.is_empty() => {
+                _ if !taken_from_others((list, &overlaps), i, &wider, self.work)?.is_empty() => {
                     Err(Some("source NAT asks only for zones and addresses here"))
                 }
                 Fate::Snat(addresses) => self.outside(addresses, &wider, objects).map_err(Some),
@@ -196,7 +200,7 @@ impl NatWriter<'_> {
             return Ok(());
         }
         if objects.draft.destination_nat.len() >= NAT_TABLES_MAX {
-            return Err(TooLarge { at: self.work.at.get() });
+            return Err(TooLarge { at: self.work.at.get(), of: TABLES });
         }
         objects.draft.destination_nat.push(DraftDestinationNat {
             name: self.names.name("own-addresses", |_| true),
@@ -222,7 +226,7 @@ impl NatWriter<'_> {
     /// A name for the next table, of which there are so many already.
     fn name(&mut self, place: u32, tables: usize) -> Result<String, TooLarge> {
         if tables >= NAT_TABLES_MAX {
-            return Err(TooLarge { at: place });
+            return Err(TooLarge { at: place, of: TABLES });
         }
         Ok(self.names.name(self.ruleset.name(place), |_| true))
     }

@@ -80,7 +80,10 @@ impl<'o> Objects<'o> {
         let prefixes = numbers::prefixes(addresses);
         self.prefixes += prefixes.len();
         if self.prefixes > PREFIXES_MAX || self.draft.address_set.len() >= ADDRESS_SETS_MAX {
-            return Err(TooLarge { at: self.work.at.get() });
+            return Err(TooLarge {
+                at: self.work.at.get(),
+                of: "prefixes or address sets than a policy holds",
+            });
         }
         let written = match self.set_names.get(addresses) {
             None if prefixes.len() <= INLINE_MAX => prefixes,
@@ -139,7 +142,7 @@ impl<'o> Objects<'o> {
             return Ok(name.clone());
         }
         if self.draft.application.len() >= APPLICATIONS_MAX {
-            return Err(TooLarge { at: self.work.at.get() });
+            return Err(TooLarge { at: self.work.at.get(), of: "applications than a policy holds" });
         }
         let word = |term: &DraftTerm| {
             let protocol = match term.protocol.into() {

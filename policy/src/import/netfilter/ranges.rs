@@ -54,6 +54,11 @@ impl Ranges {
         if Rc::strong_count(&self.0) == 1 { self.len() } else { 0 }
     }
 
+    /// The lowest and the highest number.
+    pub(super) fn bounds(&self) -> (u128, u128) {
+        (self.0.first().map_or(0, |range| range.0), self.0.last().map_or(0, |range| range.1))
+    }
+
     pub(super) fn contains(&self, number: u128) -> bool {
         self.from(number).first().is_some_and(|range| range.0 <= number)
     }

@@ -2,13 +2,14 @@
 
 use super::super::draft::{DraftLog, DraftRule, DraftService, DraftSourcedZone, NameBook};
 use super::super::report::{Effect, ImportReport};
-use super::decisions::{Decision, Fate, Weight, of_whole_zones, push, taken_from_others, tidy};
+use super::decisions::{Decision, Fate, Weight, of_whole_zones, overlaps, push, taken_from_others, tidy};
 use super::flows::{Axis, Flows, PLAIN, TRANSLATED, TooLarge, Work, joined, without_all};
 use super::matching::Forward;
 use super::objects::Objects;
 use super::ranges::Ranges;
 use super::ruleset::Ruleset;
 use super::zones::Zones;
+use crate::read_objects::APPLICATIONS_MAX;
 use crate::read_rules::RULES_MAX;
 use std::collections::BTreeSet;
 
@@ -41,6 +42,7 @@ impl RuleWriter<'_> {
             list.last().is_some_and(|last| last.fate == Fate::Deny && last.log && last.flows.covers(all));
         objects.draft.log = logs.then_some(DraftLog { default_deny: true });
         while list.pop_if(|last| last.fate == Fate::Deny && last.log == logs).is_some() {}
+        let list = self.fitted(list)?;
         // Counters that are all zero tell of a ruleset that was just loaded.
         let has_counted = self.ruleset.places().iter().any(|place| place.packets.is_some_and(|n| n > 0));
         let (mut names, mut unused) = (NameBook::default(), BTreeSet::new());
@@ -78,7 +80,7 @@ impl RuleWriter<'_> {
             for from in self.zones.names(&decision.flows[Axis::In]) {
                 for to in self.zones.names(&decision.flows[Axis::Out]) {
                     if objects.draft.rule.len() >= RULES_MAX {
-                        return Err(TooLarge { at: decision.place });
+                        return Err(TooLarge { at: decision.place, of: "rules than a policy holds" });
                     }
                     let name = names.name(wanted, |_| true);
                     objects.draft.rule.push(DraftRule { name, from: from.clone(), to, ..rule.clone() });
@@ -134,7 +136,7 @@ impl RuleWriter<'_> {
                     }
                 }
                 if services.len() > SERVICES_MAX {
-                    return Err(TooLarge { at: self.work.at.get() });
+                    return Err(TooLarge { at: self.work.at.get(), of: "services than a zone holds" });
                 }
             }
             let is_open = permitted.iter().any(|flows| flows.covers(&all));
@@ -146,14 +148,32 @@ impl RuleWriter<'_> {
         Ok(())
     }
 
+    /// Each rule of the source stays a rule, unless a policy cannot hold them all. Then neighbours are joined.
+    fn fitted(&mut self, list: Vec<Decision>) -> Result<Vec<Decision>, TooLarge> {
+        let services: BTreeSet<_> = list.iter().map(|decision| &decision.flows[Axis::Service]).collect();
+        if list.len() <= RULES_MAX && services.len() <= APPLICATIONS_MAX {
+            return Ok(list);
+        }
+        let said = "A policy cannot hold each rule by itself: neighbours that act alike are joined, under the first one's name";
+        self.report.remarks.push(said.to_owned());
+        let is_unused =
+            |decision: &Decision| self.ruleset.place(decision.place).is_some_and(|p| p.packets == Some(0));
+        let mut fitted = Vec::new();
+        for run in list.chunk_by(|a, b| a.acts_like(b) && is_unused(a) == is_unused(b)) {
+            let flows = joined(run.iter().map(|decision| decision.flows.clone()).collect(), self.work)?;
+            fitted.extend(flows.into_iter().map(|flows| run[0].about(flows)));
+        }
+        Ok(fitted)
+    }
+
     /// Decisions about whole zones: a flow passes if it does between all their interfaces.
     fn by_zones(&mut self, list: Vec<Decision>) -> Result<Vec<Decision>, TooLarge> {
-        let mut whole = Vec::new();
+        let (mut whole, overlaps) = (Vec::new(), overlaps(&list));
         for (i, decision) in list.iter().enumerate() {
             let wider = of_whole_zones(&decision.flows, self.zones);
             let taken = match wider == decision.flows {
                 true => Vec::new(),
-                false => taken_from_others(&list, i, &wider, self.work)?,
+                false => taken_from_others((&list, &overlaps), i, &wider, self.work)?,
             };
             if !taken.is_empty() {
                 let effect = if decision.fate.stops() { Effect::DeniesMore } else { Effect::PermitsLess };

@@ -250,11 +250,27 @@ fn twenty_thousand_rules_are_within_the_bound() {
     assert!(imported.contents.starts_with("20001 rules"), "{}", imported.contents);
 }
 
+/// Red when each rule for answers is compared with each rule for first packets.
+#[test]
+fn long_chains_without_state_are_within_the_bound() {
+    let pair = |i: u32| {
+        let host = std::net::Ipv4Addr::from(0x0a00_0201 + i);
+        format!(
+            "-A FORWARD -d {host} -p tcp --dport 80 -j ACCEPT\n-A FORWARD -s {host} -p tcp --sport 80 -j ACCEPT\n"
+        )
+    };
+    let text = filter(&(0..2_500).map(pair).collect::<String>()).replace(REPLIES, "");
+    let text = text
+        .replace("FORWARD -d", "FORWARD -i a0 -s 10.0.1.1 -d")
+        .replace("--sport 80", "--sport 80 -d 10.0.1.1");
+    assert_eq!(ports(&try_iptables(&text).unwrap()), [80]);
+}
+
 /// Red when chains that double each other are followed to their end.
 #[test]
 fn a_ruleset_that_blows_up_is_refused() {
     let chains: String = (0..=40).map(|i| format!(":c{i} - [0:0]\n")).collect();
     let jumps: String = (0..40).map(|i| format!("-A c{i} -j c{}\n", i + 1).repeat(2)).collect();
     let refusal = try_iptables(&filter(&format!("{chains}-A FORWARD -j c0\n{jumps}"))).unwrap_err();
-    assert!(refusal.line > 0 && refusal.message.contains("too many steps"), "{refusal:?}");
+    assert!(refusal.line > 0 && refusal.message.contains("more steps"), "{refusal:?}");
 }
