@@ -38,6 +38,7 @@ pub(super) fn convert(
         translations: Translations::default(),
         denied: Vec::new(),
         denied_services: Vec::new(),
+        forwarded_services: Vec::new(),
         pools: Vec::new(),
     };
     let view = View {
@@ -81,7 +82,7 @@ pub(super) fn convert(
     if let Some(open) = through.with(Axis::Source, &forwarded) {
         writer.rules(within(rules, &forwarded), (&open, &nat.translations.forwards), &mut objects)?;
     }
-    writer.zones(within(services, &served), &to_router, &mut objects)?;
+    writer.zones(within(services, &served), (&to_router, &nat.forwarded_services), &mut objects)?;
     Ok(objects.draft)
 }
 

@@ -58,8 +58,11 @@ pub(super) fn import(vendor: Vendor, text: &str, options: &Options<'_>) -> Resul
     let zones = Zones::new(&ruleset, options.zones, options.addresses)?;
     let draft = convert::convert(&ruleset, &zones, &known, &mut report).map_err(|too_large| {
         let said = format!("the ruleset needs more {}", too_large.of);
-        let help = "chains at one hook multiply each other, as do returns and zones of unlike interfaces: \
-                    join the chains, put addresses and ports into sets, or give each interface a zone";
+        let help = match too_large.of {
+            rules::SERVICES => "import it without the chain or table that bans addresses at `input`: that can stay on the node",
+            _ => "chains at one hook multiply each other, as do returns and zones of unlike interfaces: \
+                    join the chains, put addresses and ports into sets, or give each interface a zone",
+        };
         ruleset.refusal(too_large.at, &said).help(help)
     })?;
     advise(&draft, &zones, options, &mut report);
@@ -113,7 +116,8 @@ fn advise(draft: &Draft, zones: &Zones, options: &Options<'_>, report: &mut Impo
     }
     if !draft.destination_nat.is_empty() {
         report.remarks.push(
-            "A program of the node that waits at a forwarded port gets its flows, not the server".to_owned(),
+            "A program of the node that waits at a forwarded port keeps the server from getting its flows"
+                .to_owned(),
         );
     }
 }

@@ -36,6 +36,8 @@ pub(super) struct NatWriter<'n> {
     pub(super) denied: Vec<Decision>,
     /// The same of flows to the router itself.
     pub(super) denied_services: Vec<Decision>,
+    /// Flows that port forwards take away from the router itself.
+    pub(super) forwarded_services: Vec<Decision>,
     pub(super) pools: Vec<((u128, u128), String)>,
 }
 
@@ -93,6 +95,10 @@ impl NatWriter<'_> {
             if let (Fate::Dnat(to), None) = (decision.fate, lost) {
                 self.forward(decision.place, &wider, Some(to), objects)?;
                 self.remember(&wider, to);
+                for flows in reaching(list, i, wider, self.work)? {
+                    self.forwarded_services
+                        .extend(self.as_services(&flows).map(|flows| decision.about(flows)));
+                }
                 continue;
             }
             if hides && !is_v6 {
@@ -108,17 +114,10 @@ impl NatWriter<'_> {
             self.name_denial(decision, why, report);
             for flows in reaching(list, i, flows, self.work)? {
                 let denial = |flows| Decision { fate: Fate::Deny, doubt: None, ..decision.about(flows) };
-                let plain = flows.replaced(Axis::Kind, Ranges::of([PLAIN]));
                 if flows[Axis::Kind].contains(PLAIN) {
-                    self.denied.extend(plain.clone().map(denial));
+                    self.denied.extend(flows.replaced(Axis::Kind, Ranges::of([PLAIN])).map(denial));
                 }
-                let may_be_own =
-                    flows[Axis::Destination].overlaps(&own.clone().unwrap_or_else(numbers::unicast));
-                if may_be_own && flows[Axis::Kind].contains(LOCAL) {
-                    let everywhere =
-                        plain.and_then(|f| f.replaced(Axis::Destination, Ranges::span(0, u128::MAX)));
-                    self.denied_services.extend(everywhere.map(denial));
-                }
+                self.denied_services.extend(self.as_services(&flows).map(denial));
             }
         }
         Ok(())
@@ -210,6 +209,15 @@ impl NatWriter<'_> {
             ..Default::default()
         });
         Ok(())
+    }
+
+    /// If some of these flows may be for an address of the router: the same for all its addresses, as services are.
+    fn as_services(&self, flows: &Flows) -> Option<Flows> {
+        let own = self.zones.own().unwrap_or_else(numbers::unicast);
+        let flows = flows.with(Axis::Kind, &Ranges::of([LOCAL]))?.with(Axis::Destination, &own)?;
+        flows
+            .replaced(Axis::Kind, Ranges::of([PLAIN]))?
+            .replaced(Axis::Destination, Ranges::span(0, u128::MAX))
     }
 
     fn name_denial(&self, decision: &Decision, why: Option<&str>, report: &mut ImportReport) {

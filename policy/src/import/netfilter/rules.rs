@@ -5,6 +5,7 @@ use super::super::report::{Effect, ImportReport};
 use super::decisions::{Decision, Fate, Weight, of_whole_zones, overlaps, push, taken_from_others, tidy};
 use super::flows::{Axis, Flows, PLAIN, TRANSLATED, TooLarge, Work, joined, without_all};
 use super::matching::Forward;
+use super::numbers::{self, IpFamily};
 use super::objects::Objects;
 use super::ranges::Ranges;
 use super::ruleset::Ruleset;
@@ -15,6 +16,10 @@ use std::collections::BTreeSet;
 
 /// Entries in `services` of a zone.
 const SERVICES_MAX: usize = 256;
+/// Sources of the services of all zones.
+const SERVICE_PREFIXES_MAX: usize = 100_000;
+/// What a ruleset needs too many of if its input chains have long lists of addresses.
+pub(super) const SERVICES: &str = "services, or sources of services, than a policy holds";
 const DESCRIPTION_BYTES_MAX: usize = 255;
 const UNUSED: &str = "unused in the source";
 const MIXED_ZONE: &str =
@@ -102,10 +107,11 @@ impl RuleWriter<'_> {
     pub(super) fn zones(
         &mut self,
         list: Vec<Decision>,
-        all: &Flows,
+        (all, forwarded): (&Flows, &[Decision]),
         objects: &mut Objects<'_>,
     ) -> Result<(), TooLarge> {
         let list = self.by_zones(list)?;
+        let mut prefixes = 0;
         for zone in &self.zones.zones {
             let Some(all) = all.with(Axis::In, &zone.members) else { continue };
             // Services have no order and no deny: each is what is left of a permit.
@@ -122,11 +128,23 @@ impl RuleWriter<'_> {
                     false => permitted.extend(without_all(flows, &denied, self.work)?),
                 }
             }
-            let permitted = joined(permitted, self.work)?;
+            let mut permitted = joined(permitted, self.work)?;
+            // An input chain that passes all of a family is no limit that a port forward could be part of.
+            let is_family = |flows: &Flows| {
+                IpFamily::of(&flows[Axis::Source]).is_some_and(|family| {
+                    all.with(Axis::Source, &family.addresses()).is_some_and(|all| flows.covers(&all))
+                })
+            };
+            let is_open = permitted.iter().any(|flows| flows.covers(&all));
+            if !is_open && !permitted.iter().any(is_family) {
+                permitted = self.without_forwarded(permitted, forwarded)?;
+            }
             let mut services = Vec::new();
             for flows in &permitted {
                 let source = objects.addresses(&flows[Axis::Source])?;
+                let count = numbers::prefixes(&flows[Axis::Source]).len();
                 for service in objects.applications(flows, true)? {
+                    prefixes += count;
                     let service = match source == ["any"] {
                         true => DraftService::Name(service),
                         false => DraftService::From { service, source: source.clone() },
@@ -135,17 +153,37 @@ impl RuleWriter<'_> {
                         services.push(service);
                     }
                 }
-                if services.len() > SERVICES_MAX {
-                    return Err(TooLarge { at: self.work.at.get(), of: "services than a zone holds" });
+                if services.len() > SERVICES_MAX || prefixes > SERVICE_PREFIXES_MAX {
+                    return Err(TooLarge { at: self.work.at.get(), of: SERVICES });
                 }
             }
-            let is_open = permitted.iter().any(|flows| flows.covers(&all));
             objects
                 .draft
                 .sourced_zone
                 .push(DraftSourcedZone { name: zone.name.clone(), services: (!is_open).then_some(services) });
         }
         Ok(())
+    }
+
+    /// A program of the node comes before a port forward. So it must not be reached at a port that the source forwards.
+    fn without_forwarded(
+        &mut self,
+        mut permitted: Vec<Flows>,
+        forwarded: &[Decision],
+    ) -> Result<Vec<Flows>, TooLarge> {
+        for forward in forwarded {
+            if permitted.iter().any(|flows| flows.overlaps(&forward.flows)) {
+                let why = "its ports are left out of `services`, or programs of the node would get its flows";
+                self.report.finding(
+                    forward.place,
+                    why,
+                    Effect::DeniesMore,
+                    Some(self.ruleset.name(forward.place)),
+                );
+                permitted = without_all(permitted, [&forward.flows], self.work)?;
+            }
+        }
+        Ok(permitted)
     }
 
     /// Each rule of the source stays a rule, unless a policy cannot hold them all. Then neighbours are joined.

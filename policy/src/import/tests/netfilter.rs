@@ -185,6 +185,20 @@ fn the_input_chain_becomes_services() {
     assert!(says(&imported, "--address"));
 }
 
+/// Red when the node's own SSH answers at the port that the source leads to a server.
+#[test]
+fn a_forwarded_port_is_no_service() {
+    let input = "-A INPUT -p tcp -m multiport --dports 22,443 -j ACCEPT";
+    let text = nat("-A PREROUTING -i a0 -p tcp --dport 22 -j DNAT --to-destination 10.0.2.1", input);
+    let imported = iptables(&text.replace("INPUT ACCEPT", "INPUT DROP"));
+    let services = checked(&imported)
+        .zones
+        .iter()
+        .map(|zone| zone.services.iter().flatten().count())
+        .collect::<Vec<_>>();
+    assert!(services == [1, 2] && says(&imported, "left out of `services`"), "{}", imported.policy);
+}
+
 /// Red when logs, comments, the MSS or counters at zero are lost, or a ruleset that was just loaded counts as unused.
 #[test]
 fn logs_comments_and_counters_are_taken() {
