@@ -295,14 +295,6 @@ fn single_address(family: Family, entry: &Entry) -> Address {
 /// The prefixes of `10.0.0.1 255.0.255.255`.
 fn wildcard(words: &[String]) -> Option<Vec<IpNet>> {
     let [address, mask] = words else { return None };
-    let [address, mask] = [address, mask].map(|text| text.parse::<Ipv4Addr>().ok().map(u32::from));
-    let (address, mask) = (address?, mask?);
-    let length = 32 - mask.trailing_zeros();
-    let free: Vec<u32> = (32 - length..32).map(|bit| 1 << bit).filter(|bit| mask & bit == 0).collect();
-    if free.len() as u32 > WILDCARD_BITS_MAX {
-        return None;
-    }
-    let both = |all: Vec<u32>, bit: &u32| all.into_iter().flat_map(|one| [one, one | bit]).collect();
-    let all = free.iter().fold(vec![address & mask], both);
-    all.into_iter().map(|first| Ipv4Net::new(first.into(), length as u8).ok().map(IpNet::from)).collect()
+    let wildcard = crate::import::junos::prefixes::Wildcard::parse(&format!("{address}/{mask}"))?;
+    (wildcard.count() <= 1 << WILDCARD_BITS_MAX).then(|| wildcard.prefixes().collect())
 }

@@ -90,7 +90,7 @@ pub(super) fn read(text: &str, options: &Options, report: &mut ImportReport) -> 
     let vdom = tables.vdom(&name);
     let has_rules = vdom.has_rules();
     if !has_rules {
-        let said = "Of FortiOS only the timeouts of `config system session-ttl` are read: no zones, addresses or rules";
+        let said = "The file has no `config firewall policy`: only the timeouts of `config system session-ttl` are read";
         report.remarks.push(said.to_owned());
     }
     if !name.is_empty() && outline.vdoms.len() > 1 {

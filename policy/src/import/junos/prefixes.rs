@@ -24,13 +24,13 @@ pub(in crate::import) fn range(first: &str, last: &str) -> Option<Vec<IpNet>> {
 
 /// `10.4.0.0/255.0.255.0`: the addresses that have its bits where the mask has a 1.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Wildcard {
+pub(in crate::import) struct Wildcard {
     bits: u32,
     mask: u32,
 }
 
 impl Wildcard {
-    pub(super) fn parse(text: &str) -> Option<Self> {
+    pub(in crate::import) fn parse(text: &str) -> Option<Self> {
         let (address, mask) = text.split_once('/')?;
         let [bits, mask] = [address, mask].map(|text| text.parse().ok().map(Ipv4Addr::to_bits));
         Some(Wildcard { bits: bits? & mask?, mask: mask? })
@@ -42,12 +42,12 @@ impl Wildcard {
     }
 
     /// How many prefixes it makes.
-    pub(super) fn count(self) -> usize {
+    pub(in crate::import) fn count(self) -> usize {
         1 << self.gaps().count_ones()
     }
 
     /// These prefixes, in order.
-    pub(super) fn prefixes(self) -> impl Iterator<Item = IpNet> {
+    pub(in crate::import) fn prefixes(self) -> impl Iterator<Item = IpNet> {
         let gaps = self.gaps();
         // Counts in the bits of the gaps: the carry runs through all others.
         let next = move |set: &u32| Some((set | !gaps).wrapping_add(1) & gaps).filter(|next| *next != 0);

@@ -6,6 +6,9 @@ mod junos_forms;
 mod junos_nat;
 mod junos_nat_model;
 mod junos_statements;
+mod netfilter;
+mod netfilter_model;
+mod netfilter_nft;
 mod property;
 mod source;
 

@@ -90,7 +90,7 @@ fn the_vendors_default_is_written_and_said() {
     ] {
         let imported = fortios(text);
         assert_eq!(checked(&imported).session_ttl.default, Some(Ttl::Seconds(3600)));
-        assert!(imported.remarks[0].starts_with("Of FortiOS only"), "{:?}", imported.remarks);
+        assert!(imported.remarks[0].contains("only the timeouts"), "{:?}", imported.remarks);
         assert!(imported.remarks[1].contains(said), "{:?}", imported.remarks);
     }
     let bad = fortios(
