@@ -26,7 +26,12 @@ impl SessionWorld {
             // The last one takes all sessions with it: now and then.
             0..18 if running.len() > 1 || self.rng.per_mille(100) => self.crash(place),
             18..32 => self.freeze(place),
-            32..44 => self.cut_off(place),
+            32..44 => {
+                self.cut_off(place);
+                if self.rng.per_mille(500) {
+                    self.close_apart(place);
+                }
+            }
             44..56 => self.cut_one_way(place),
             56..66 => self.storm(),
             66..78 => self.clear_some()?,
@@ -117,7 +122,7 @@ impl SessionWorld {
     }
 
     /// Nobody reaches one node, or two groups do not reach each other.
-    fn cut_off(&mut self, place: usize) {
+    pub(super) fn cut_off(&mut self, place: usize) {
         self.counts.cuts += 1;
         let apart = self.rng.next();
         let side = |p: usize| if apart & 1 == 0 { p == place } else { apart >> (p + 1) & 1 == 1 };
@@ -125,18 +130,19 @@ impl SessionWorld {
         let pairs = all.clone().flat_map(|a| all.clone().map(move |b| (a, b)));
         let ways = pairs.filter(|(a, b)| side(*a) != side(*b)).collect();
         self.cut(ways);
-        if self.rng.per_mille(500) {
-            // Connections go on, and close, where others do not see it; for longer than a closed one is kept.
-            self.counts.moves_in_cuts += 1;
-            self.routing = SimRouting::Single(place);
-            self.tell(None, || format!("packets take node {} alone", place + 1));
-            for flow in self.flows.iter_mut().filter(|flow| flow.kind == FlowKind::Talk) {
-                if self.rng.per_mille(700) {
-                    flow.stop();
-                }
+    }
+
+    /// Connections go on at one node, and close, where others do not see it; for longer than a closed one is kept.
+    pub(super) fn close_apart(&mut self, place: usize) {
+        self.counts.moves_in_cuts += 1;
+        self.routing = SimRouting::Single(place);
+        self.tell(None, || format!("packets take node {} alone", place + 1));
+        for flow in self.flows.iter_mut().filter(|flow| flow.kind == FlowKind::Talk) {
+            if self.rng.per_mille(700) {
+                flow.stop();
             }
-            self.trouble_for(3_000_000..6_000_000);
         }
+        self.trouble_for(3_000_000..6_000_000);
     }
 
     /// One node hears nobody, or nobody hears it; or one way between two.

@@ -77,6 +77,9 @@ impl SessionWorld {
             self.run_until(self.time.now + self.plan.trouble)?;
             self.repair()?;
             self.until_agreed()?;
+            if round == 0 && self.plan.ends_with_cut {
+                self.cut_while_connections_close()?;
+            }
             self.calm()?;
         }
         self.drain()?;
@@ -95,6 +98,17 @@ impl SessionWorld {
             self.start(place)?;
         }
         self.time.at(self.time.now, SessionSimEvent::Reroute);
+        self.until_agreed()
+    }
+
+    /// Nothing else goes wrong meanwhile, and the nodes are compared as soon as it is over.
+    fn cut_while_connections_close(&mut self) -> Result<(), BrokenSessionRule> {
+        self.run_until(self.time.now + 2_000_000)?;
+        let place = self.rng.range(0, self.places.len() as u64) as usize;
+        self.cut_off(place);
+        self.close_apart(place);
+        self.run_until(self.time.now + 5_000_000)?;
+        self.repair()?;
         self.until_agreed()
     }
 

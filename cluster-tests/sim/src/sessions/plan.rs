@@ -35,6 +35,8 @@ pub(super) struct SessionSimPlan {
     pub(super) translates: bool,
     /// One node has that address for itself, and may give out all of its ports; in a cut one on each side has it.
     pub(super) holds: bool,
+    /// The first trouble ends with a cut in which connections close: only right after one is it seen who has missed that.
+    pub(super) ends_with_cut: bool,
 }
 
 impl SessionSimPlan {
@@ -68,9 +70,12 @@ impl SessionSimPlan {
             tombstones: [256, 1_024, 4_096][rng.range(0, 3) as usize],
             translates: rng.per_mille(400),
             holds: false,
+            ends_with_cut: false,
         };
         // By numbers of its own: whatever else a seed has in store does not depend on it.
-        plan.holds = plan.translates && Rng::new(rng.clone().next()).per_mille(400);
+        let mut own = Rng::new(rng.clone().next());
+        plan.holds = own.per_mille(400) && plan.translates;
+        plan.ends_with_cut = own.per_mille(200);
         plan
     }
 
