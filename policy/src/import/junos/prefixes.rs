@@ -4,13 +4,13 @@ use ipnet::{IpNet, Ipv4Net, Ipv4Subnets, Ipv6Subnets};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// A prefix, or an address.
-pub(super) fn parse(text: &str) -> Option<IpNet> {
+pub(in crate::import) fn parse(text: &str) -> Option<IpNet> {
     let net = text.parse::<IpNet>().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
     net.ok().map(|n| n.trunc())
 }
 
 /// The prefixes of a range.
-pub(super) fn range(first: &str, last: &str) -> Option<Vec<IpNet>> {
+pub(in crate::import) fn range(first: &str, last: &str) -> Option<Vec<IpNet>> {
     match (first.parse().ok()?, last.parse().ok()?) {
         (IpAddr::V4(a), IpAddr::V4(b)) if a <= b => {
             Some(Ipv4Subnets::new(a, b, 0).map(IpNet::from).collect())
@@ -24,13 +24,13 @@ pub(super) fn range(first: &str, last: &str) -> Option<Vec<IpNet>> {
 
 /// `10.4.0.0/255.0.255.0`: the addresses that have its bits where the mask has a 1.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Wildcard {
+pub(in crate::import) struct Wildcard {
     bits: u32,
     mask: u32,
 }
 
 impl Wildcard {
-    pub(super) fn parse(text: &str) -> Option<Self> {
+    pub(in crate::import) fn parse(text: &str) -> Option<Self> {
         let (address, mask) = text.split_once('/')?;
         let [bits, mask] = [address, mask].map(|text| text.parse().ok().map(Ipv4Addr::to_bits));
         Some(Wildcard { bits: bits? & mask?, mask: mask? })
@@ -42,12 +42,12 @@ impl Wildcard {
     }
 
     /// How many prefixes it makes.
-    pub(super) fn count(self) -> usize {
+    pub(in crate::import) fn count(self) -> usize {
         1 << self.gaps().count_ones()
     }
 
     /// These prefixes, in order.
-    pub(super) fn prefixes(self) -> impl Iterator<Item = IpNet> {
+    pub(in crate::import) fn prefixes(self) -> impl Iterator<Item = IpNet> {
         let gaps = self.gaps();
         // Counts in the bits of the gaps: the carry runs through all others.
         let next = move |set: &u32| Some((set | !gaps).wrapping_add(1) & gaps).filter(|next| *next != 0);
@@ -66,7 +66,7 @@ fn prefix(bits: u32, length: u32) -> IpNet {
 }
 
 /// Every address of both families that is in none of these.
-pub(super) fn others(prefixes: &[IpNet]) -> Vec<IpNet> {
+pub(in crate::import) fn others(prefixes: &[IpNet]) -> Vec<IpNet> {
     let bounds = |net: &IpNet| match (net.network(), net.broadcast()) {
         (IpAddr::V4(a), IpAddr::V4(b)) => (false, u128::from(u32::from(a)), u128::from(u32::from(b))),
         (IpAddr::V6(a), IpAddr::V6(b)) => (true, u128::from(a), u128::from(b)),
