@@ -40,9 +40,8 @@ pub(super) fn node_config(node: &NodePlan, ports: &[&str], spec: &LabSpec) -> St
     if is_node {
         text += &dataplane(ports, spec);
     }
-    if spec.members() > 1 {
-        text += &format!("[cluster]\ndirectory = {}\n\n", quoted(&node.cluster_dir.display().to_string()));
-    }
+    // A node in no cluster keeps things there too, and must not do so in the machine's own directory.
+    text += &format!("[cluster]\ndirectory = {}\n\n", quoted(&node.cluster_dir.display().to_string()));
     text += &format!("[control]\nsocket = {}\n\n", quoted(&node.control.display().to_string()));
     text += &format!("[metrics]\nlisten = {}\n", quoted(METRICS_LISTEN));
     if spec.drills {
