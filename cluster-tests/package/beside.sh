@@ -89,7 +89,7 @@ if grep -q " INFO " <<<"$warnings"; then fail "news count as warnings"; fi
 ok "the journal knows warnings from news"
 
 systemctl start firewalld
-await "firewalld is not named" sh -c 'tidegate status | grep "inet firewalld"'
+unit=firewalld.service await "firewalld is not named" sh -c 'tidegate status | grep "inet firewalld"'
 systemctl stop firewalld
 ok "status names firewalld"
 

@@ -16,7 +16,7 @@ ip -n gateway link set dev eth1 up
 ip -n company link set dev eth0 up
 ip -n company route add default via 10.4.0.254
 for host in client company; do
-  ip netns exec "$host" dnsmasq --no-resolv --no-hosts --address=/#/192.0.2.1 --user=root --pid-file="$PWD/$host.pid" \
+  ip netns exec "$host" dnsmasq --no-resolv --no-hosts --address=/#/192.0.2.1 --address=/#/2001:db8::1 --user=root --pid-file="$PWD/$host.pid" \
     --log-queries --log-facility="$PWD/$host.log"
 done
 
@@ -69,7 +69,7 @@ asked() {
 expect() { # NAME SERVER
   [ "$(asked "$1")" = "$2.log" ] || fail "$1 was asked of $(asked "$1")"
 }
-is_gone() { ! grep -rs 10.4.0.53 /etc/resolv.conf /run/systemd/resolve/resolv.conf /run/dnsmasq.servers; }
+is_gone() { ! grep -qs 10.4.0.53 /etc/resolv.conf /run/systemd/resolve/resolv.conf /run/dnsmasq.servers; }
 kill_tunnel() {
   kill -9 "$tunnel"
   await "the tunnel's server stays" is_gone
@@ -111,7 +111,8 @@ connect
 shell=$(cat /proc/"$tunnel"/task/*/children)
 kill -STOP "$tunnel"
 kill -9 $shell "$tunnel"
-if is_gone >/dev/null; then fail "there is nothing to clean up"; fi
+await "the client is not gone" test ! -e "/proc/$tunnel"
+if is_gone; then fail "there is nothing to clean up"; fi
 "${client[@]}" --app next >said 2>&1 &
 await "the next start does not clean up" is_gone
 kill $!

@@ -9,7 +9,7 @@ work=${TIDEGATE_PACKAGE_TEST:-$here/../../target/package-test}
 name=tg-package-$$
 # What the package depends on, what the test's traffic needs, and the programs that a node lives beside.
 packages=systemd,iproute2,iputils-ping,netcat-openbsd,libelf1,zlib1g,nftables
-packages+=,dbus,libpam-systemd,openssl,rsyslog-gnutls,firewalld,dnsmasq-base,systemd-resolved
+packages+=,dbus,libpam-systemd,openssl,rsyslog-gnutls,firewalld,netbase,dnsmasq-base,systemd-resolved
 
 mkdir -p "$work"
 machine=$work/$name

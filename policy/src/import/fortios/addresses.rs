@@ -8,7 +8,7 @@ use crate::read_objects::PREFIXES_MAX;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::rc::Rc;
 
 /// Most prefixes that are looked at for all groups together: each group holds all of those within it.
