@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use serde_json::Value;
-use tidegate_lab::lab::{DEFAULT_POLICY, LabMember};
+use tidegate_lab::lab::{DEFAULT_POLICY, LabMember, WITNESS};
 use tidegate_lab::sys::{Stop, find_binary, run_in, write_file};
 use tidegate_lab::traffic::{TcpEcho, connect, exchange};
 
@@ -40,7 +40,7 @@ fn a_block_holds_on_all_nodes_also_without_a_quorum() {
     let lab = cluster("block", 2, true, |_| ());
     wait_in_sync(&lab);
     let (client, address, [one, two, witness]) =
-        (lab.client(), lab.plan().client.ipv4.clone(), [1, 2, 3].map(|n| lab.at(n)));
+        (lab.client(), lab.plan().client.ipv4.clone(), [1, 2, WITNESS].map(|n| lab.at(n)));
     let ssh = SocketAddr::new(ip("10.81.1.2"), 22);
     let _programs = [(lab.server(), lab.server_v4(7100)), (two.netns(), ssh)]
         .map(|(host, at)| TcpEcho::start(&host, at).unwrap());
@@ -186,7 +186,7 @@ fn a_list_from_the_web_outlives_failed_downloads_and_restarts() {
     let _echo = TcpEcho::start(&lab.server(), lab.server_v4(7100)).unwrap();
     assert!(connect(&lab.client(), lab.server_v4(7100), SHORT).is_err());
     node.json(&["cluster", "init", "--name", "edge", "--address", "127.0.0.1"]).unwrap();
-    let own = node.plan().config.with_file_name("cluster").join("lists.json");
+    let own = node.plan().cluster_dir.join("lists.json");
     until("the cluster has the list", || !std::fs::read_to_string(&own).unwrap().contains("bad"));
     assert!(explained(&lab, node).contains("of list bad"), "{}", explained(&lab, node));
     node.json(&["--yes", "list", "replace", "bad"]).unwrap();
