@@ -232,15 +232,18 @@ impl Forwarder {
         // Others may only have those of their blocks. The kernel counts identifiers of its own queries up from 1.
         let has_low = ports == PortBlocks::ALL && !(is_own && w.tuple.protocol == proto::ICMP);
         let ports = if is_own { ports.beside_kernel(w.tuple.protocol) } else { ports };
+        let is_of_program =
+            move |port: u16| is_own && w.tuple.protocol == proto::UDP && book.is_of_program(port);
+        // A forward of everything names any port, also one whose answers the kernel would get.
         let named = nat.and_then(|nat| nat.named_port(address, is_own, &w.tuple));
+        let named = named.filter(|port| w.tuple.protocol != proto::ICMP && !is_of_program(*port));
         let is_cone = nat.is_some_and(|nat| nat.is_full_cone(address));
         let is_free = move |port: &u16| {
             let leads_to_server =
                 nat.is_some_and(|nat| nat.is_forwarded(address, *port, w.tuple.protocol, is_own));
-            let is_of_program = is_own && w.tuple.protocol == proto::UDP && book.is_of_program(*port);
             let ends = Tuple { src: address, src_port: *port, ..w.tuple };
             let is_others = is_cone && book.is_mapped(&ends);
-            !(leads_to_server || is_of_program || is_others || self.is_gateways(w, *port))
+            !(leads_to_server || is_of_program(*port) || is_others || self.is_gateways(w, *port))
         };
         named.into_iter().chain(port_order::in_order(&w.tuple, ports, has_low).filter(is_free))
     }

@@ -245,6 +245,11 @@ fn programs_of_the_node_keep_their_ports() {
     replies.set_ports_of_programs([4500]);
     assert_eq!(leaves(&mut lab, CLIENT, 500, 500).src_port, 500);
     assert_ne!(leaves(&mut lab, CLIENT, 4500, 4500).src_port, 4500);
+    // Also towards a host that gets everything else.
+    let everything =
+        format!("[[destination_nat]]\nname = \"rest\"\ndestination = \"interface\"\naddress = \"{CLIENT}\"");
+    lab.policy(&nat(&format!("[[source_nat]]\nname = \"all\"\naddress = \"interface\"\n{everything}")));
+    assert_ne!(leaves(&mut lab, CLIENT, 4500, 4501).src_port, 4500);
 }
 
 // Red when late answers look like traffic to a group's address.
