@@ -111,6 +111,7 @@ questions! {
     Operators and Members: Ports InQuery "/v1/ports", Nothing => api::PortList;
     Operators: Drops InQuery "/v1/drops", Nothing => api::Drops;
     Members: Readiness InQuery "/v1/readiness", Nothing => api::NodeReadiness;
+    Members: Load InQuery "/v1/load", api::LoadQuery => Vec<api::LoadStep>;
     Members: Neighbours InQuery "/v1/neighbours", Nothing => Vec<api::ToldNeighbour>;
     Members: OwnConnections InQuery "/v1/services/connections", Nothing => Vec<OwnConnection>;
 

@@ -222,6 +222,27 @@ pub struct NodeReadiness {
     pub groups: BTreeMap<u8, Vec<Lack>>,
     /// Differences that an operator has accepted there.
     pub accepted: Vec<String>,
+    /// How well it would forward. An older release does not say.
+    #[serde(default)]
+    pub fitness: Fitness,
+}
+
+/// How well a node would forward what routers send to it, the best first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Fitness {
+    /// Nothing is wrong.
+    #[default]
+    Fit,
+    /// An operator has taken it out.
+    Drained,
+    /// It lacks sessions, or the newest policy.
+    Behind,
+    /// It lacks something that another node has.
+    Lacking,
+    /// Nothing would pass; or a word of a newer release.
+    #[serde(other)]
+    Unable,
 }
 
 /// One port.

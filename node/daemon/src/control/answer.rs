@@ -66,6 +66,7 @@ fn router(node: Arc<Node>) -> Router {
         .stream(question::GatewayRecords, gateway::records)
         .answer(question::WishForGroup, groups::wish)
         .answer(question::Neighbours, async |node: Arc<Node>| Ok(neighbours::own(&node.core)))
+        .answer(question::Load, super::page::own_load)
         .answer(question::RuleUses, usage::own)
         .answer(question::Readiness, readiness::told)
         .answer(question::Ports, apply::own_ports)

@@ -18,6 +18,7 @@ mod groups;
 mod impact;
 mod lines;
 mod occupancy;
+mod page;
 mod policy;
 pub(crate) mod query;
 mod readiness;

@@ -8,11 +8,10 @@ use super::{
 };
 use crate::node::Node;
 use crate::report::metrics::MetricsRenderer;
-use crate::report::page;
 use axum::extract::{Request, State};
 use axum::http::{StatusCode, header};
 use axum::middleware::{Next, from_fn_with_state};
-use axum::response::{Html, IntoResponse, Response};
+use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
 use std::sync::Arc;
@@ -105,7 +104,7 @@ pub(crate) fn metrics_router(node: Arc<Node>, metrics: Arc<MetricsRenderer>) -> 
     Router::new()
         .route("/livez", get(async |State(node): State<Arc<Node>>| probe(node.livez())))
         .route("/readyz", get(async |State(node): State<Arc<Node>>| probe(node.readyz())))
-        .route("/", get(async |State(node): State<Arc<Node>>| Html(page::page(&node).await)))
+        .route("/", super::page::route())
         .with_state(node.clone())
         .route(
             "/metrics",
