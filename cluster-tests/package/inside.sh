@@ -30,6 +30,10 @@ dpkg --install "$package" >/dev/null
 [ "$(systemctl is-enabled "$unit")" = disabled ] || fail "installing enabled the unit"
 [ "$(cd /etc/tidegate && echo *)" = "node.toml.example policy.toml.example witness.toml.example" ] \
   || fail "/etc/tidegate holds $(ls /etc/tidegate)"
+for extra in tidegate-drill.timer tidegate-routes.service; do
+  [ "$(systemctl is-enabled "$extra")" = disabled ] || fail "installing enabled $extra"
+  said=$(systemd-analyze verify "/lib/systemd/system/$extra" 2>&1) || fail "systemd-analyze verify: $said"
+done
 ok "installing starts nothing; /etc/tidegate holds examples"
 
 said=$(systemd-analyze verify "/lib/systemd/system/$unit" 2>&1) || fail "systemd-analyze verify: $said"

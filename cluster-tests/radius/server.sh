@@ -5,17 +5,7 @@
 # Without FOLDER it is only unpacked. Exit code 77: it cannot be had.
 set -eu
 programs=$1
-packages="freeradius freeradius-common libfreeradius3 libtalloc2 libpcre3"
-if [ ! -d "$programs/root" ]; then
-    mkdir -p "$programs/new"
-    (
-        cd "$programs/new"
-        # shellcheck disable=SC2086
-        apt-get -o APT::Sandbox::User=root -qq download $packages
-        for package in *.deb; do dpkg-deb -x "$package" root; done
-    ) >&2 || exit 77
-    mv "$programs/new/root" "$programs/root"
-fi
+unpacked=$("$(dirname "$0")/../unpack.sh" "$programs" freeradius freeradius-common libfreeradius3 libtalloc2 libpcre3)
 [ $# = 2 ] || exit 0
 folder=$2
 root=$programs/root
@@ -75,5 +65,5 @@ server default {
   }
 }
 END
-export LD_LIBRARY_PATH="$libraries:$root/usr/lib/$(uname -m)-linux-gnu:$root/lib/$(uname -m)-linux-gnu"
+export LD_LIBRARY_PATH="$libraries:$unpacked"
 exec "$root/usr/sbin/freeradius" -f -l stdout -d "$folder" -n radiusd -D "$root/usr/share/freeradius"

@@ -16,6 +16,7 @@ pub mod raw;
 pub mod repl;
 pub mod tcp;
 pub mod two_policies;
+pub mod unpacked;
 
 use std::collections::BTreeMap;
 use std::fmt::Display;

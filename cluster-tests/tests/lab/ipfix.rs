@@ -1,1 +1,74 @@
 //! Flow export, read by a real collector.
+
+use std::net::UdpSocket;
+use std::process::Stdio;
+
+use tidegate_lab::lab::{DEFAULT_POLICY, Routing, VIRTUAL_GROUP};
+use tidegate_lab::sys::run_in;
+use tidegate_lab::traffic::UdpEcho;
+
+use crate::common::cluster::cluster;
+use crate::common::gateway::Running;
+use crate::common::repl::wait_in_sync;
+use crate::common::unpacked::Unpacked;
+use crate::common::{EACH_TRY, eventually, until};
+
+/// What nfdump prints of each record.
+const FORMAT: &str = "fmt:%pr %sa %sp %da %dp %xsa %xsp %xda %xdp %pkt %byt %evt";
+
+/// Red when nfdump does not understand a record, a translated end is wrong, a session without `log = true` is missing, or both
+/// nodes of a pair export the same one.
+#[test]
+fn nfdump_reads_sessions_with_their_translated_ends() {
+    let Some(nfdump) = Unpacked::get("nfdump", &["nfdump"]) else { return };
+    let lab = cluster("ipfix", 2, false, |spec| {
+        let nat = "[[source_nat]]\nname = \"office\"\nfrom = \"outside\"\naddress = \"group\"\n";
+        let logged = DEFAULT_POLICY.replace("action = \"deny\"", "action = \"deny\"\nlog = true");
+        (spec.routing, spec.policy) = (Routing::Virtual, Some(format!("{logged}{VIRTUAL_GROUP}{nat}")));
+        spec.node_extra = "[[log.ipfix]]\ncollector = \"10.81.2.10:4739\"\n".to_owned();
+    });
+    wait_in_sync(&lab);
+    // It comes after the first templates, as a collector does that was restarted.
+    let (server, flows) = (lab.server(), lab.at(1).plan().dir.join("flows"));
+    std::fs::create_dir(&flows).unwrap();
+    let mut collector = nfdump.command(&server, "usr/bin/nfcapd");
+    collector.args(["-p", "4739", "-t", "2", "-w"]).arg(&flows).stderr(Stdio::null());
+    let _collector = Running(collector.spawn().unwrap());
+    until("it listens", || run_in(Some(&server), "ss", &["-uln"]).unwrap().stdout.contains(":4739"));
+
+    let servers = [lab.server_v4(7), lab.server_v6(7)];
+    let _echoes = servers.map(|echo| UdpEcho::start(&server, echo).unwrap());
+    for (echo, any) in servers.into_iter().zip(["0.0.0.0", "::"]) {
+        // Neighbours and ports are there from now on: nothing below is sent twice.
+        assert_eq!(lab.answered(echo, [3_999]), 1);
+        let client = lab.client().run(|| UdpSocket::bind((any, 4_000))).unwrap().unwrap();
+        client.set_read_timeout(Some(10 * EACH_TRY)).unwrap();
+        for _ in 0..3 {
+            client.send_to(&[0; 100], echo).unwrap();
+            client.recv(&mut [0; 100]).unwrap();
+        }
+        client.send_to(&[0; 10], (echo.ip(), 9)).unwrap();
+    }
+    lab.json(&["--yes", "session", "clear", "--all"]).unwrap();
+
+    let mut wanted = [
+        "UDP 10.81.1.10 4000 10.81.2.10 7 10.81.2.254 4000 10.81.2.10 7 0 0 CREATE",
+        "UDP 10.81.1.10 4000 10.81.2.10 7 10.81.2.254 4000 10.81.2.10 7 3 384 DELETE",
+        "UDP 10.81.2.10 7 10.81.2.254 4000 10.81.2.10 7 10.81.1.10 4000 3 384 IGNORE",
+        "UDP 10.81.1.10 4000 10.81.2.10 9 0.0.0.0 0 0.0.0.0 0 1 38 DENY",
+        "UDP fd81:1::10 4000 fd81:2::10 7 0.0.0.0 0 0.0.0.0 0 3 444 DELETE",
+        "UDP fd81:2::10 7 fd81:1::10 4000 0.0.0.0 0 0.0.0.0 0 3 444 IGNORE",
+        "UDP fd81:1::10 4000 fd81:2::10 9 0.0.0.0 0 0.0.0.0 0 1 58 DENY",
+    ];
+    let mut read = eventually("nfdump has all records", || {
+        let mut dump = nfdump.command(&server, "usr/bin/nfdump");
+        let said = dump.args(["-q", "-6", "-o", FORMAT, "-R"]).arg(&flows).arg("port 4000").output().unwrap();
+        let said = String::from_utf8(said.stdout).unwrap();
+        let lines: Vec<_> =
+            said.lines().map(|it| it.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
+        (lines.len() >= wanted.len()).then_some(lines)
+    });
+    read.sort();
+    wanted.sort_unstable();
+    assert_eq!(read, wanted);
+}

@@ -1,1 +1,158 @@
-//! Routing daemons that follow whether a node can forward.
+//! Routing daemons that follow whether a node can forward: the recipes of the manual, as they stand there.
+//!
+//! The client is the router, with BIRD. It has the manual's addresses, as node 1 has.
+
+use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+
+use tidegate_lab::sys::{Stop, run_in};
+
+use crate::common::cluster::cluster;
+use crate::common::gateway::Running;
+use crate::common::repl::wait_in_sync;
+use crate::common::unpacked::Unpacked;
+use crate::common::{TestLab, until};
+
+const PAGE: &str = include_str!("../../../docs/operating/routers.md");
+const FOLLOW: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/routers/follow-ready");
+const BIRD: [&str; 2] = ["bird2", "libssh-gcrypt-4"];
+const ROUTER: &str = "router id 10.81.1.10; protocol device {}\n\
+    protocol bgp node { local as 65000; neighbor 10.81.1.1 as 65001; connect delay time 1; connect retry time 1;\n\
+    error wait time 1, 2; ipv4 { import all; export none; }; }\n";
+
+/// The blocks of code behind a heading.
+fn blocks(heading: &str) -> impl Iterator<Item = &'static str> {
+    let blocks = PAGE.split_once(heading).unwrap().1.split("```").skip(1).step_by(2);
+    blocks.map(|block| block.split_once('\n').unwrap().1)
+}
+
+/// A pair, of which node 1 has the file, and the router.
+struct RoutedLab {
+    running: Vec<Running>,
+    programs: Unpacked,
+    lab: TestLab,
+}
+
+impl RoutedLab {
+    fn start(test: &str, packages: &[&str]) -> Option<RoutedLab> {
+        let programs = Unpacked::get(test, packages)?;
+        let lab = cluster(test, 2, false, |_| ());
+        let mut it = RoutedLab { running: Vec::new(), programs, lab };
+        let node = it.lab.at(1);
+        let ready = blocks("## Set it up").next().unwrap().replace("/run/tidegate/ready", &it.path("ready"));
+        node.terminate().unwrap();
+        node.file("node.toml", &(std::fs::read_to_string(&node.plan().config).unwrap() + &ready)).unwrap();
+        node.start(&Stop::default()).unwrap();
+        wait_in_sync(&it.lab);
+        let mut router = it.programs.command(&it.lab.client(), "usr/sbin/bird");
+        router.args(["-f", "-s", &it.path("router.ctl"), "-c"]).arg(it.script("router.conf", ROUTER));
+        it.run(router);
+        Some(it)
+    }
+
+    fn path(&self, name: &str) -> String {
+        self.lab.at(1).plan().dir.join(name).display().to_string()
+    }
+
+    fn script(&self, name: &str, text: &str) -> PathBuf {
+        let file = self.lab.at(1).file(name, text).unwrap();
+        std::fs::set_permissions(&file, PermissionsExt::from_mode(0o755)).unwrap();
+        file
+    }
+
+    fn run(&mut self, mut command: Command) {
+        self.running.push(Running(command.stdout(Stdio::null()).spawn().unwrap()));
+    }
+
+    /// Runs what the unit does. `client` is the program that the recipe calls, and the options that find this lab's daemon.
+    fn follow(&mut self, recipe: &str, (client, options): (&str, &str)) {
+        let program = self.programs.root.join(client);
+        let wrapper = format!("#!/bin/sh\nexec {} {options} \"$@\"\n", program.display());
+        self.script(program.file_name().unwrap().to_str().unwrap(), &wrapper);
+        let mut follow = self.programs.command(&self.lab.node(), FOLLOW);
+        follow.env("PATH", format!("{}:{}", self.path(""), std::env::var("PATH").unwrap()));
+        follow.arg(self.path("ready")).arg(self.script("routes", recipe));
+        self.run(follow);
+    }
+
+    /// Waits until the router has the route, or has none though its session is up.
+    fn wait_route(&self, is_there: bool, when: &str) {
+        let ask = |question: &str| {
+            let mut birdc = self.programs.command(&self.lab.client(), "usr/sbin/birdc");
+            String::from_utf8(birdc.args(["-s", &self.path("router.ctl"), question]).output().unwrap().stdout)
+                .unwrap()
+        };
+        until(&format!("{when} the router's route is there: {is_there}"), || {
+            ask("show protocols node").contains("Established")
+                && ask("show route").contains("10.81.2.0/24") == is_there
+        });
+    }
+
+    fn verb(&self, verb: &str) {
+        let done = self.lab.at(1).tidegate(&["node", verb]).unwrap();
+        assert!(done.success, "{done:?}");
+    }
+}
+
+/// Red when the recipe is wrong, a node that lacks something or is drained keeps its routes, or the last node gives them up.
+#[test]
+fn bird_withdraws_for_a_node_that_does_better() {
+    let Some(mut it) = RoutedLab::start("bird", &BIRD) else { return };
+    let mut recipe = blocks("### BIRD");
+    let mut bird = it.programs.command(&it.lab.node(), "usr/sbin/bird");
+    bird.args(["-f", "-s", &it.path("bird.ctl"), "-c"]).arg(it.script("bird.conf", recipe.next().unwrap()));
+    it.run(bird);
+    it.follow(recipe.next().unwrap(), ("usr/sbin/birdc", &format!("-s {}", it.path("bird.ctl"))));
+    it.wait_route(true, "at first");
+
+    it.lab.unplug(it.lab.at(1), "inside").unwrap();
+    it.wait_route(false, "without a cable");
+    it.lab.plug(it.lab.at(1), "inside").unwrap();
+    it.wait_route(true, "with the cable");
+
+    it.verb("drain");
+    it.wait_route(false, "after a drain");
+    it.lab.at(2).kill().unwrap();
+    it.wait_route(true, "when the drained node is the last one");
+
+    assert_eq!(it.lab.at(1).terminate().unwrap(), Some(0));
+    assert!(!PathBuf::from(it.path("ready")).exists());
+    it.wait_route(false, "after the daemon's end");
+}
+
+/// Red when the recipe is wrong, or the file that a killed daemon has left is believed.
+#[test]
+fn frr_withdraws_when_the_daemon_is_killed() {
+    let packages = [&BIRD[..], &["frr", "libyang2", "libc-ares2", "libjson-c5"]].concat();
+    let Some(mut it) = RoutedLab::start("frr", &packages) else { return };
+    let mut recipe = blocks("### FRR");
+    // FRR insists on its group. `ip netns exec` gives each program mounts of its own, so nobody else sees this one.
+    let groups = it.script("group", "root:x:0:\nfrrvty:x:4711:root\n");
+    let (dir, mount) = (it.path(""), format!("mount --bind {} /etc/group && exec \"$@\"", groups.display()));
+    for daemon in ["zebra", "bgpd"] {
+        let mut command = it.programs.command(&it.lab.node(), "/bin/sh");
+        command.args(["-c", &mount, "sh"]).arg(it.programs.root.join("usr/lib/frr").join(daemon));
+        command.args(["-u", "root", "-g", "root", "-P", "0", "-f", "/dev/null", "--vty_socket", &dir]);
+        command.args(["-z", &it.path("zserv"), "-i", &it.path(&format!("{daemon}.pid"))]);
+        it.run(command);
+        until(daemon, || {
+            let listening = run_in(Some(&it.lab.node()), "ss", &["-xl"]).unwrap().stdout;
+            listening.contains(&format!("{daemon}.vty"))
+        });
+    }
+    it.script("frr.conf", recipe.next().unwrap());
+    it.script("vtysh.conf", "");
+    let options = format!("--vty_socket {dir} --config_dir {dir}");
+    let mut boot = it.programs.command(&it.lab.node(), "usr/bin/vtysh");
+    let booted = boot.args(options.split(' ')).arg("--boot").output().unwrap();
+    assert!(booted.status.success(), "{booted:?}");
+    it.follow(recipe.next().unwrap(), ("usr/bin/vtysh", &options));
+    it.wait_route(true, "at first");
+
+    it.lab.at(1).kill().unwrap();
+    it.wait_route(false, "after kill -9");
+    assert!(PathBuf::from(it.path("ready")).exists());
+    it.lab.at(1).start(&Stop::default()).unwrap();
+    it.wait_route(true, "after the restart");
+}

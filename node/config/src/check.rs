@@ -7,6 +7,7 @@ use super::check_log::log;
 use super::check_multicast::multicast;
 use super::check_notify::notify;
 use super::check_ports::ports;
+use super::check_ready::ready;
 use super::name::name;
 use super::{
     CAPACITY_DEFAULT, CAPACITY_RANGE, Config, ExpressMode, FRAGMENT_DATAGRAMS_RANGE,
@@ -43,6 +44,7 @@ const ROOT: TableKeys = TableKeys::new(&[
     "metrics",
     "log",
     "drill",
+    "ready",
 ]);
 const NODE: TableKeys = TableKeys::new(&["name", "id", "role"]);
 const WORKERS: TableKeys = TableKeys::new(&["count", "cpus", "spin_us", "keep_awake"]);
@@ -51,7 +53,7 @@ const FRAMES: TableKeys = TableKeys::new(&["per_worker", "size_bytes"]);
 const FRAGMENTS: TableKeys = TableKeys::new(&["datagrams", "timeout_ms"]);
 const EXPRESS: TableKeys = TableKeys::new(&["mode"]);
 const CONTROL: TableKeys = TableKeys::new(&["socket", "read_group"]);
-const METRICS: TableKeys = TableKeys::new(&["listen"]);
+const METRICS: TableKeys = TableKeys::new(&["listen", "show_names"]);
 
 const ROLES: [(&str, Role); 2] = [("node", Role::Node), ("witness", Role::Witness)];
 const EXPRESS_MODES: [(&str, ExpressMode); 3] =
@@ -86,7 +88,7 @@ pub(super) fn check(path: &Path, document: &DeTable<'_>, r: &mut Reporter<'_>) -
     let express = root.section("express", "express", EXPRESS, r);
     let control = root.section("control", "control", CONTROL, r);
     let metrics = root.section("metrics", "metrics", METRICS, r);
-    let log = log(&root, r);
+    let log = log(&root, forwards, r);
     Some(Config {
         file: path.to_owned(),
         node_id: node_id.map_or(1, |id| id as u16),
@@ -94,6 +96,7 @@ pub(super) fn check(path: &Path, document: &DeTable<'_>, r: &mut Reporter<'_>) -
         cluster: cluster(&root, r),
         ports,
         notify: if forwards { notify(&root, r) } else { None },
+        ready: if forwards { ready(&root, r) } else { None },
         gateway: if forwards { gateway(&root, r) } else { GatewayFiles::default() },
         multicast: if forwards { multicast(&root, r) } else { Vec::new() },
         frames: frames(root.section("frames", "frames", FRAMES, r), workers.count, r),
@@ -104,11 +107,13 @@ pub(super) fn check(path: &Path, document: &DeTable<'_>, r: &mut Reporter<'_>) -
         drill_allow: drill(&root, r),
         control_socket: control.as_ref().and_then(|it| socket(it, r)).unwrap_or(SOCKET_DEFAULT.into()),
         read_group: control.and_then(|it| it.string("read_group", r)).map(|(_, group)| group.to_owned()),
+        show_names: metrics.as_ref().and_then(|it| it.boolean("show_names", r)).unwrap_or_default(),
         metrics_listen: metrics.and_then(|it| listen(&it, r)),
         log_level: log.level,
         log_format: log.format,
         log_rate_per_s: log.rate_per_s,
         syslog: log.syslog,
+        ipfix: log.ipfix,
         policy: policy(&root, path, forwards && root.get("cluster").is_none(), r),
         // The last one: everything is looked at.
         name: name?,

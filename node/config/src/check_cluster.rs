@@ -16,7 +16,7 @@ pub(super) fn refuse_for_witness(root: &Section<'_>, r: &mut Reporter<'_>) {
             r.error(at, "a witness has no ports", HELP.to_owned());
         }
     }
-    for key in ["workers", "table", "frames", "fragments", "group", "gateway", "express"] {
+    for key in ["workers", "table", "frames", "fragments", "group", "gateway", "express", "ready"] {
         if let Some(value) = root.get(key) {
             let message = format!("a witness has no dataplane, and nothing for [{key}] to set");
             r.error(at(value), message, HELP.to_owned());

@@ -1,5 +1,6 @@
 //! `[log]` and `[[log.syslog]]`.
 
+use super::check_ipfix::{IpfixConfig, collectors};
 use super::{LogFormat, LogLevel, SyslogConfig, SyslogTls, Transport};
 use rustls_pki_types::ServerName;
 use std::net::SocketAddr;
@@ -61,9 +62,10 @@ pub(super) struct LogConfig {
     pub(super) format: LogFormat,
     pub(super) rate_per_s: u32,
     pub(super) syslog: Vec<SyslogConfig>,
+    pub(super) ipfix: Vec<IpfixConfig>,
 }
 
-const LOG: TableKeys = TableKeys::new(&["level", "format", "rate_per_s", "syslog"]);
+const LOG: TableKeys = TableKeys::new(&["level", "format", "rate_per_s", "syslog", "ipfix"]);
 const SYSLOG: TableKeys = TableKeys::new(&[
     "server",
     "transport",
@@ -76,12 +78,13 @@ const SYSLOG: TableKeys = TableKeys::new(&[
     "key",
 ]);
 
-pub(super) fn log(root: &Section<'_>, r: &mut Reporter<'_>) -> LogConfig {
+pub(super) fn log(root: &Section<'_>, forwards: bool, r: &mut Reporter<'_>) -> LogConfig {
     let mut log = LogConfig {
         level: LogLevel::Info,
         format: LogFormat::Text,
         rate_per_s: RATE_DEFAULT,
         syslog: Vec::new(),
+        ipfix: Vec::new(),
     };
     let Some(section) = root.section("log", "log", LOG, r) else { return log };
     log.level = section.word("level", &LEVELS, r).unwrap_or(log.level);
@@ -98,6 +101,7 @@ pub(super) fn log(root: &Section<'_>, r: &mut Reporter<'_>) -> LogConfig {
             syslog(&section, r)
         })
         .collect();
+    log.ipfix = collectors(&section, forwards, r);
     log
 }
 

@@ -8,15 +8,18 @@ mod check;
 mod check_cluster;
 mod check_drill;
 mod check_gateway;
+mod check_ipfix;
 mod check_log;
 mod check_multicast;
 mod check_notify;
 mod check_ports;
+mod check_ready;
 mod name;
 pub mod policy;
 pub mod programs;
 
 pub use check::host_name;
+pub use check_ipfix::{ExportedSessions, IpfixConfig};
 
 use ipnet::IpNet;
 use std::net::{IpAddr, SocketAddr};
@@ -32,7 +35,7 @@ pub use tidegate_sync::cluster::Role;
 use toml::de::DeTable;
 
 /// Tables that are written `[[name]]`.
-const LISTS: [&str; 3] = ["port", "multicast", "log.syslog"];
+const LISTS: [&str; 4] = ["port", "multicast", "log.syslog", "log.ipfix"];
 
 /// Largest configuration file.
 const FILE_BYTES_MAX: usize = 4 << 20;
@@ -92,6 +95,8 @@ pub struct Config {
     pub ports: Vec<PortConfig>,
     /// What is run when a redundancy group comes or goes.
     pub notify: Option<NotifyConfig>,
+    /// How routers hear whether it can forward.
+    pub ready: Option<ReadyConfig>,
     /// Secrets of the tunnel gateway.
     pub gateway: GatewayFiles,
     /// Ways of multicast groups (J13).
@@ -114,6 +119,8 @@ pub struct Config {
     pub read_group: Option<String>,
     /// Where `/metrics` is served, if anywhere.
     pub metrics_listen: Option<SocketAddr>,
+    /// Whether the status page may name people and hosts.
+    pub show_names: bool,
     /// Log level.
     pub log_level: LogLevel,
     /// Log format.
@@ -122,9 +129,18 @@ pub struct Config {
     pub log_rate_per_s: u32,
     /// Servers that records of flows go to.
     pub syslog: Vec<SyslogConfig>,
+    /// Collectors that flows are exported to.
+    pub ipfix: Vec<IpfixConfig>,
     /// The policy file, relative paths taken from the configuration's folder. In force while the node is
     /// in no cluster, and the first revision of one that it founds.
     pub policy: Option<PathBuf>,
+}
+
+impl Config {
+    /// Whether engines must tell of every session, for a collector.
+    pub fn exports_all_sessions(&self) -> bool {
+        self.ipfix.iter().any(|it| it.sessions == ExportedSessions::All)
+    }
 }
 
 /// `[cluster]`.
@@ -199,6 +215,15 @@ pub struct NotifyConfig {
     pub command: Vec<String>,
     /// How long it may take.
     pub timeout_s: u32,
+}
+
+/// `[ready]`.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ReadyConfig {
+    /// There while routers should send traffic to the node.
+    pub file: PathBuf,
+    /// How long a daemon that ends goes on forwarding without it.
+    pub linger_s: u32,
 }
 
 /// `[workers]`.

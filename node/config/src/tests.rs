@@ -377,3 +377,24 @@ fn addresses_of_members_are_ones_that_others_can_reach() {
         assert!(said(wrong).is_err(), "{wrong}");
     }
 }
+
+#[test]
+fn collectors_and_the_file_for_routers_are_checked() {
+    // Red when a default changes, or a mistake is taken in silence.
+    let more = "[ready]\nfile = \"/run/r\"\n[[log.ipfix]]\ncollector = \"192.0.2.9:4739\"\n";
+    let c = parse(Path::new("node.toml"), format!("{GOOD}{more}")).unwrap();
+    assert!(c.exports_all_sessions() && !c.show_names);
+    assert_eq!((c.ipfix[0].rate_per_s, c.ipfix[0].template_interval_s), (20_000, 30));
+    assert_eq!(c.ready, Some(ReadyConfig { file: "/run/r".into(), linger_s: 3 }));
+    for (wrong, says) in [
+        ("[ready]\nfile = \"ready\"", "no whole path"),
+        ("[ready]\nlinger_s = 1", "has no `file`"),
+        ("[[log.ipfix]]\ncollector = \"flows.example.net:4739\"", "names are not looked up"),
+        ("[[log.ipfix]]\ncollector = \"192.0.2.9:0\"", "no address with a port"),
+        ("[[log.ipfix]]\ncollector = \"[::1]:1\"\n[[log.ipfix]]\ncollector = \"[::1]:1\"", "twice"),
+    ] {
+        let found = findings(&format!("{GOOD}{wrong}\n"));
+        assert!(found.len() == 1 && found[0].contains(says), "{found:?}");
+    }
+    assert_eq!(findings(&format!("[node]\nrole = \"witness\"\n{more}")).len(), 2);
+}

@@ -13,6 +13,7 @@ use crate::parts::flowlog::{self, EventSender, Logs, WallClock, Watchers};
 use crate::parts::gateway::Gateway;
 use crate::parts::groups::{self, Redundancy};
 use crate::parts::journal::{self, Journal};
+use crate::parts::load::LoadBook;
 use crate::parts::policy::PolicyStore;
 use crate::parts::replicate::{Origin, Replication};
 use crate::parts::rule_use::RuleBook;
@@ -240,8 +241,8 @@ pub(crate) fn node(dir: &Path, workers: u16, capacity: u32, hung: &[u16]) -> (Ar
     let (updates, told) = watch::channel(first);
     let delivery = Delivery::start(&workers, None, told, &mut tasks);
     tasks.spawn(async move { updates.closed().await });
-    let hub = Watchers::new(workers.clone());
-    let logs = Arc::new(Logs::start(&config, &mut tasks));
+    let hub = Watchers::new(workers.clone(), false);
+    let logs = Arc::new(Logs::start(&config, &mirror, &mut tasks));
     tasks.spawn(event_receiver.run(hub.clone(), logs.clone(), policy.clone(), WallClock { start: started }));
     let origin = Origin { boot: 1, hash_key: [1, 2], started };
     let journal = Journal::open(&config.cluster.directory);
@@ -281,6 +282,7 @@ pub(crate) fn node(dir: &Path, workers: u16, capacity: u32, hung: &[u16]) -> (Ar
         faults: Faults::new(DRILL_WORDS.to_vec(), Arc::default()),
         drills,
         rule_book,
+        load: LoadBook::open(&core.config.cluster.directory),
         accepted: Accepted::read(&core.config.cluster.directory),
         troubles: Arc::default(),
         trial: Trial::default(),

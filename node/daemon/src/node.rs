@@ -11,6 +11,7 @@ use crate::parts::flowlog::{Logs, Watchers};
 use crate::parts::gateway::Gateway;
 use crate::parts::groups::Redundancy;
 use crate::parts::journal::{Happening, name_nodes};
+use crate::parts::load::LoadBook;
 use crate::parts::members::{self, OtherMember};
 use crate::parts::policy::{LoadError, PolicyInForce};
 use crate::parts::ports::PortRuntimes;
@@ -64,6 +65,8 @@ pub(crate) struct Node {
     pub(crate) drills: Drills,
     /// How often its rules matched.
     pub(crate) rule_book: Arc<RuleBook>,
+    /// What it has done in the last day.
+    pub(crate) load: Arc<LoadBook>,
     /// Differences from other nodes that are meant.
     pub(crate) accepted: Accepted,
     /// What is missing around it.

@@ -13,6 +13,7 @@ pub(crate) mod flowlog;
 pub(crate) mod gateway;
 pub(crate) mod groups;
 pub(crate) mod journal;
+pub(crate) mod load;
 pub(crate) mod log_queue;
 pub(crate) mod members;
 pub(crate) mod membership;

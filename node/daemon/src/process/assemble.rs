@@ -12,6 +12,7 @@ use crate::parts::flowlog::{self, EventSender, Logs, WallClock, Watchers};
 use crate::parts::gateway::{self, Gateway};
 use crate::parts::groups::{self, Redundancy};
 use crate::parts::journal::{Happening, Journal};
+use crate::parts::load::{self, LoadBook};
 use crate::parts::neighbours;
 use crate::parts::policy::{PolicyInForce, PolicyStore};
 use crate::parts::ports::{PortKeeper, PortRuntimes};
@@ -86,8 +87,8 @@ pub(crate) fn assemble(
         false => None,
     };
     let (workers, ports) = workers_and_ports(xdp.as_ref(), express.0);
-    let hub = Watchers::new(workers.clone());
-    let logs = Arc::new(Logs::start(&config, tasks));
+    let hub = Watchers::new(workers.clone(), config.exports_all_sessions());
+    let logs = Arc::new(Logs::start(&config, &mirror_handle, tasks));
     let delivery =
         Delivery::start(&workers, in_force.map(|p| p.policy.clone()), mirror_handle.updates(), tasks);
     let port_table = PortRuntimes::default();
@@ -132,6 +133,7 @@ pub(crate) fn assemble(
         faults,
         drills,
         rule_book: rule_book.clone(),
+        load: LoadBook::open(&core.config.cluster.directory),
         accepted: Accepted::read(&core.config.cluster.directory),
         troubles: troubles.clone(),
         trial: Trial::default(),
@@ -151,6 +153,7 @@ pub(crate) fn assemble(
         tasks.spawn(ageing::follow(ageing.clone()));
         tasks.spawn(ageing::decide(ageing));
         tasks.spawn(groups::follow(core.clone(), redundancy.clone()));
+        tasks.spawn(load::keep(core.clone(), node.services.clone(), node.load.clone()));
         tasks.spawn(rule_use::keep(core.clone(), rule_book));
         tasks.spawn(neighbours::follow(core.clone(), redundancy.clone(), replication.clone()));
         tasks.spawn(gateway::follow(core, gateway, redundancy, replication));
@@ -191,6 +194,7 @@ fn engines(
                 "cannot allocate the session table: {e}\n  help: lower `table.capacity`"
             ))
         })?;
+        engine.book.set_watched(config.exports_all_sessions());
         engine.book.share_sources(sources.clone());
         engine.book.share_reply_index(replies.clone());
         if let Some(memory) = express.memory() {

@@ -4,6 +4,7 @@ pub(crate) mod assemble;
 pub(crate) mod caps;
 pub(crate) mod express;
 pub(crate) mod logging;
+pub(crate) mod ready_file;
 pub(crate) mod start;
 pub(crate) mod supervise;
 pub(crate) mod systemd;

@@ -11,9 +11,11 @@ use crate::parts::replicate;
 use crate::process::assemble::assemble;
 use crate::process::caps;
 use crate::process::logging;
+use crate::process::ready_file;
 use crate::process::supervise;
 use crate::process::systemd;
 use crate::report::metrics::MetricsRenderer;
+use futures::future::OptionFuture;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
@@ -231,14 +233,24 @@ async fn daemon(
     if let Some(address) = node.core.config.metrics_listen {
         serving.spawn(serve_metrics(node.clone(), address, metrics, stopping));
     }
+    let (leave, leaving) = watch::channel(false);
+    let ready = node.core.config.ready.clone();
+    let routers = ready.map(|ready| tokio::spawn(ready_file::keep(node.clone(), ready, leaving)));
     announce(&node);
     let _awake = keep_awake(&node);
     tasks.spawn(systemd::follow(node.clone()));
     // On the main thread, which is not niced: the thread of the heartbeats takes over its priority.
     let why = tokio::select! {
-        why = ends.wait(&node, &mut tasks) => why,
+        why = async {
+            let why = ends.wait(&node, &mut tasks).await;
+            // Routers go elsewhere while this node still forwards and replicates.
+            leave.send_replace(true);
+            OptionFuture::from(routers).await;
+            why
+        } => why,
         () = replicate::follow(node.core.clone(), node.replication.clone()) => TASK_ENDED,
     };
+    leave.send_replace(true);
     tracing::info!(why, "ending");
     systemd::ending();
     node.core.journal.note(Happening::Ending { cause: why.to_owned() });
@@ -257,6 +269,7 @@ async fn daemon(
         tracing::warn!("the cluster was not left in order in time");
     }
     tasks.shutdown().await;
+    node.load.finish().await;
     node.core.journal.finish();
     // The last holders: sockets close, threads end, the XDP programs stay.
     let stopped = tokio::task::spawn_blocking(move || drop((node, xdp)));

@@ -7,15 +7,18 @@
 //! | file | holds |
 //! |---|---|
 //! | `compare` | this node beside others |
+//! | `fitness` | whether routers should send traffic here |
 //! | `quiet` | ports behind a switch that passes nothing yet |
 
 mod compare;
+mod fitness;
 mod quiet;
 
 use crate::node::Node;
 use crate::parts::groups::Compared;
 use crate::parts::members::{NoMemberAnswer, OtherMember};
 use compare::Lasting;
+use fitness::SelfCheck;
 use futures::future::join_all;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use quiet::QuietPorts;
@@ -24,7 +27,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tidegate_api::PortState;
 use tidegate_api::question::{self, Nothing};
-use tidegate_api::{Lack, NodeReadiness, PortReadiness, ZoneRoute};
+use tidegate_api::{Fitness, Lack, NodeReadiness, PortReadiness, ZoneRoute};
 use tidegate_dataplane::engine::{Engine, LostWay};
 use tidegate_dataplane::route::{PortId, Route};
 use tidegate_dataplane::time::Now;
@@ -148,6 +151,7 @@ pub(crate) fn own(node: &Node) -> NodeReadiness {
         lacks: lacks(node),
         groups: groups.collect(),
         accepted: node.accepted.names(),
+        fitness: self_check(node).fitness().0,
     }
 }
 
@@ -201,6 +205,28 @@ pub(crate) fn is_outdone(node: &Node) -> bool {
 /// Whether others are there, and this node has not been compared with them since it came.
 pub(crate) fn is_early(node: &Node) -> bool {
     !node.redundancy.compared().is_done && node.others().iter().any(OtherMember::is_there)
+}
+
+/// Why routers should send no traffic to this node now.
+pub(crate) fn objection(node: &Node) -> Option<String> {
+    if node.core.membership.cluster().is_none() {
+        // It knows of no other node, so its own word counts.
+        let drained = node.redundancy.is_drained().then(|| Lack::Drained.to_string());
+        return node.readyz().problems.into_iter().next().or(drained);
+    }
+    if is_early(node) {
+        return Some("it has not been compared with the other nodes yet".to_owned());
+    }
+    let (compared, others) = (node.redundancy.compared(), node.others());
+    let there = others.iter().filter(|other| other.is_there());
+    // One that has told nothing has just come, and is no better yet.
+    let told = |other: &OtherMember| compared.others.get(&other.id).map_or(Fitness::Unable, |it| it.fitness);
+    self_check(node).objection(there.map(told).min())
+}
+
+fn self_check(node: &Node) -> SelfCheck {
+    let check = SelfCheck::of(node);
+    if is_outdone(node) { check.lacking(&lacks(node)) } else { check }
 }
 
 fn default_routes(node: &Node) -> Vec<ZoneRoute> {

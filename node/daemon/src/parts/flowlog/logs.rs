@@ -1,7 +1,8 @@
 //! The records of rules with `log = true`: on stderr as structured events, and to every configured
-//! syslog server, each at its own bounded rate.
+//! syslog server and IPFIX collector, each at its own bounded rate.
 
 use super::bound::RateBound;
+use super::ipfix::{Flow, IpfixTarget};
 use super::record::{self, WallClock};
 use super::send::{LogNumbers, SyslogTarget};
 use super::syslog::{Encoder, RecordKind};
@@ -13,6 +14,7 @@ use std::time::Instant;
 use tidegate_api::FlowRecord;
 use tidegate_config::Config;
 use tidegate_dataplane::engine::{Event, Happened};
+use tidegate_netlink::MirrorHandle;
 use tidegate_rules::Action;
 use tokio::task::JoinSet;
 
@@ -24,11 +26,12 @@ pub(crate) struct Logs {
     stderr_sent: AtomicU64,
     stderr_left_out: AtomicU64,
     servers: Vec<SyslogTarget>,
+    collectors: Vec<IpfixTarget>,
 }
 
 impl Logs {
     /// Takers as configured; starts a task for each server.
-    pub(crate) fn start(config: &Config, tasks: &mut JoinSet<()>) -> Logs {
+    pub(crate) fn start(config: &Config, mirror: &MirrorHandle, tasks: &mut JoinSet<()>) -> Logs {
         Logs {
             node: config.name.clone(),
             ports: config.ports.iter().map(|p| p.name.clone()).collect(),
@@ -40,6 +43,7 @@ impl Logs {
                 .iter()
                 .map(|s| SyslogTarget::start(s, Encoder::new(&config.name, s), tasks))
                 .collect(),
+            collectors: config.ipfix.iter().map(|it| IpfixTarget::start(it, mirror, tasks)).collect(),
         }
     }
 
@@ -51,7 +55,11 @@ impl Logs {
             left_out: self.stderr_left_out.load(Ordering::Relaxed),
             failed: 0,
         };
-        std::iter::once(stderr).chain(self.servers.iter().map(SyslogTarget::numbers)).collect()
+        let servers = self.servers.iter().map(SyslogTarget::numbers);
+        std::iter::once(stderr)
+            .chain(servers)
+            .chain(self.collectors.iter().map(IpfixTarget::numbers))
+            .collect()
     }
 
     /// Says who has which address from now on, or has had it.
@@ -88,6 +96,7 @@ impl Logs {
         self.stderr.add_left_out(count);
         self.stderr_left_out.fetch_add(count, Ordering::Relaxed);
         self.servers.iter().for_each(|s| s.left_out(count));
+        self.collectors.iter().for_each(|it| it.left_out(count));
     }
 
     /// Says how many records were left out, where a second of it is over.
@@ -100,6 +109,11 @@ impl Logs {
 
     /// Takes an event: one that is to be logged becomes a record, if anybody may have one more.
     pub(super) fn pass(&self, event: &Event, policy: &PolicyStore, clock: WallClock, now: Instant) {
+        if !self.collectors.is_empty()
+            && let Some(flow) = Flow::of(event, clock)
+        {
+            self.collectors.iter().for_each(|it| it.send(&flow, now));
+        }
         let kind = match event {
             Event::Session(e) if e.logged => match e.what {
                 Happened::Created => RecordKind::Create,

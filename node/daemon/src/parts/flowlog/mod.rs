@@ -6,6 +6,7 @@
 
 mod bound;
 mod connection;
+mod ipfix;
 mod logs;
 mod record;
 mod send;

@@ -18,7 +18,7 @@ pub(crate) struct WallClock {
 
 impl WallClock {
     /// The time of day of an engine's `at`, by the time of day now.
-    fn wall(self, at: Now) -> SystemTime {
+    pub(super) fn wall(self, at: Now) -> SystemTime {
         let since = self.start.reading().since(at);
         let now = SystemTime::now();
         now.checked_sub(Duration::from_millis(since)).unwrap_or(now)

@@ -28,8 +28,9 @@ const LOOK: Duration = Duration::from_millis(500);
 /// Pauses between attempts to connect: the first, and the longest.
 const BACK_OFF: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(30));
 
+/// What became of the records for one server.
 #[derive(Debug, Default)]
-struct SyslogCounts {
+pub(super) struct LogCounts {
     sent: AtomicU64,
     left_out: AtomicU64,
     failed: AtomicU64,
@@ -41,14 +42,14 @@ pub(super) struct SyslogTarget {
     encoder: Encoder,
     bound: RateBound,
     queue: mpsc::Sender<String>,
-    counts: Arc<SyslogCounts>,
+    counts: Arc<LogCounts>,
 }
 
 impl SyslogTarget {
     /// Starts the task that sends.
     pub(super) fn start(config: &SyslogConfig, encoder: Encoder, tasks: &mut JoinSet<()>) -> SyslogTarget {
         let (queue, messages) = mpsc::channel(QUEUE);
-        let counts = Arc::new(SyslogCounts::default());
+        let counts = Arc::new(LogCounts::default());
         let server = config.server;
         match &config.transport {
             Transport::Udp => tasks.spawn(udp(server, messages, counts.clone())),
@@ -60,26 +61,20 @@ impl SyslogTarget {
     }
 
     pub(super) fn numbers(&self) -> LogNumbers {
-        let read = |n: &AtomicU64| n.load(Ordering::Relaxed);
-        LogNumbers {
-            target: self.name.clone(),
-            sent: read(&self.counts.sent),
-            left_out: read(&self.counts.left_out),
-            failed: read(&self.counts.failed),
-        }
+        self.counts.numbers(&self.name)
     }
 
     /// Records that were left out before they came here.
     pub(super) fn left_out(&self, count: u64) {
         self.bound.add_left_out(count);
-        self.counts.left_out.fetch_add(count, Ordering::Relaxed);
+        self.counts.left_out(count);
     }
 
     /// Whether it may have one more record; if so, how many were left out since the last one.
     pub(super) fn admit(&self, now: Instant) -> Option<u64> {
         let admitted = self.bound.admit(now);
         if admitted.is_none() {
-            self.counts.left_out.fetch_add(1, Ordering::Relaxed);
+            self.counts.left_out(1);
         }
         admitted
     }
@@ -115,24 +110,45 @@ impl SyslogTarget {
     }
 }
 
-async fn udp(server: SocketAddr, mut messages: mpsc::Receiver<String>, counts: Arc<SyslogCounts>) {
-    let mut socket = None;
+async fn udp(server: SocketAddr, mut messages: mpsc::Receiver<String>, counts: Arc<LogCounts>) {
+    let mut way = UdpWay::new(server);
     while let Some(message) = messages.recv().await {
-        if socket.is_none() {
-            socket = connect_udp(server).await.ok();
+        counts.done(way.send(message.as_bytes()).await, 1);
+    }
+}
+
+/// Datagrams to one server.
+pub(super) struct UdpWay {
+    server: SocketAddr,
+    socket: Option<UdpSocket>,
+    was_refused: bool,
+}
+
+impl UdpWay {
+    pub(super) fn new(server: SocketAddr) -> UdpWay {
+        UdpWay { server, socket: None, was_refused: false }
+    }
+
+    /// Whether it has left.
+    pub(super) async fn send(&mut self, message: &[u8]) -> bool {
+        if self.socket.is_none() {
+            self.socket = connect_udp(self.server).await.ok();
         }
-        let sent = match &socket {
-            // A datagram that was refused earlier is reported with a later one: that one goes again.
-            Some(socket) => match socket.send(message.as_bytes()).await {
-                Err(_) => socket.send(message.as_bytes()).await.is_ok(),
-                Ok(_) => true,
-            },
-            None => false,
-        };
-        if !sent {
-            socket = None;
+        let Some(socket) = &self.socket else { return false };
+        // A datagram that was refused earlier is reported with a later one: that one goes again.
+        if socket.send(message).await.is_err() {
+            self.was_refused = true;
+            if socket.send(message).await.is_err() {
+                self.socket = None;
+            }
         }
-        counts.done(sent);
+        self.socket.is_some()
+    }
+
+    /// Whether a datagram was refused since the last call.
+    pub(super) fn was_refused(&mut self) -> bool {
+        let is_reported = |socket: &UdpSocket| socket.take_error().is_ok_and(|error| error.is_some());
+        std::mem::take(&mut self.was_refused) | self.socket.as_ref().is_some_and(is_reported)
     }
 }
 
@@ -150,7 +166,7 @@ async fn tcp(
     server: SocketAddr,
     tls: Option<SyslogTls>,
     mut messages: mpsc::Receiver<String>,
-    counts: Arc<SyslogCounts>,
+    counts: Arc<LogCounts>,
 ) {
     let mut way = TcpWay { server, tls, connection: None, messages: VecDeque::new(), unwritten: 0 };
     loop {
@@ -169,7 +185,7 @@ async fn tcp(
         };
         way.deliver().await;
         if is_news {
-            counts.done(true);
+            counts.done(true, 1);
         }
         while way.messages.len() >= QUEUE {
             tokio::time::sleep(LOOK).await;
@@ -252,10 +268,20 @@ async fn within<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     tokio::time::timeout(PATIENCE, work).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
 
-impl SyslogCounts {
-    fn done(&self, sent: bool) {
+impl LogCounts {
+    pub(super) fn done(&self, sent: bool, records: u64) {
         let count = if sent { &self.sent } else { &self.failed };
-        count.fetch_add(1, Ordering::Relaxed);
+        count.fetch_add(records, Ordering::Relaxed);
+    }
+
+    pub(super) fn left_out(&self, records: u64) {
+        self.left_out.fetch_add(records, Ordering::Relaxed);
+    }
+
+    pub(super) fn numbers(&self, target: &str) -> LogNumbers {
+        let [sent, left_out, failed] =
+            [&self.sent, &self.left_out, &self.failed].map(|count| count.load(Ordering::Relaxed));
+        LogNumbers { target: target.to_owned(), sent, left_out, failed }
     }
 }
 

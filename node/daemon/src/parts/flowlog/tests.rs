@@ -21,7 +21,7 @@ fn server(server: SocketAddr, transport: Transport) -> SyslogConfig {
     SyslogConfig { server, transport, facility: 16, rate_per_s: 3, enterprise_number: 32_473 }
 }
 
-fn event(counter: u64, what: Happened) -> SessionEvent {
+pub(super) fn event(counter: u64, what: Happened) -> SessionEvent {
     let address = |last| std::net::IpAddr::from([10, 0, 0, last]).into();
     SessionEvent {
         what,
@@ -110,8 +110,8 @@ fn rig(name: &str, servers: Vec<SyslogConfig>) -> FlowlogRig {
     let (node, mut tasks) = fake::node(&dir, 1, 1_000, &[]);
     let config = tidegate_config::Config { syslog: servers, ..node.core.config.clone() };
     let (mut event_senders, event_receiver) = rings(1);
-    let logs = Arc::new(Logs::start(&config, &mut tasks));
-    let hub = Watchers::new(node.core.workers.clone());
+    let logs = Arc::new(Logs::start(&config, &node.core.mirror, &mut tasks));
+    let hub = Watchers::new(node.core.workers.clone(), false);
     FlowlogRig { event_sender: event_senders.remove(0), event_receiver, logs, hub, node, dir, _tasks: tasks }
 }
 

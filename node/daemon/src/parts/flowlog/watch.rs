@@ -31,6 +31,8 @@ struct Watcher {
 /// All watchers.
 pub(crate) struct Watchers {
     workers: NodeWorkers,
+    /// Engines tell of every session without a watcher too: they are exported.
+    always_tell: bool,
     watchers: Mutex<Vec<Watcher>>,
     /// Held while the engines are told to start or stop telling, so that the last word is the right one.
     arming: tokio::sync::Mutex<()>,
@@ -65,9 +67,10 @@ impl From<WaitingItem> for WatcherItem {
 }
 
 impl Watchers {
-    pub(crate) fn new(workers: NodeWorkers) -> Arc<Watchers> {
+    pub(crate) fn new(workers: NodeWorkers, always_tell: bool) -> Arc<Watchers> {
         Arc::new(Watchers {
             workers,
+            always_tell,
             watchers: Mutex::default(),
             arming: tokio::sync::Mutex::default(),
             left_out: AtomicU64::new(0),
@@ -135,7 +138,7 @@ impl Watchers {
         let mut watchers = self.lock();
         let before = watchers.len();
         watchers.retain(|w| !w.queue.is_closed());
-        if before > 0 && watchers.is_empty() {
+        if before > 0 && watchers.is_empty() && !self.always_tell {
             let hub = self.clone();
             tokio::spawn(async move {
                 let _arming = hub.arming.lock().await;

@@ -186,6 +186,11 @@ impl Redundancy {
         self.drained.set(drained)
     }
 
+    /// Whether an operator has taken it out.
+    pub(crate) fn is_drained(&self) -> bool {
+        self.drained.watch().borrow().drained
+    }
+
     /// Whether the policy in force is another one than was agreed on: members that enforce it are to hold the groups.
     pub(crate) fn set_behind(&self, is_behind: bool) {
         self.drained.set_behind(is_behind);

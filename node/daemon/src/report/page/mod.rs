@@ -1,78 +1,107 @@
-//! The page that a browser gets from the metrics listener: may a node fail, and how does each of them do? Whoever may read
-//! metrics reads it, so it holds no addresses of sessions and no operator's name.
+//! The page that a browser gets from the metrics listener: may a node fail, who holds which address, and what has happened?
+//! It has no script, and loads nothing.
+//!
+//! | file | holds |
+//! |---|---|
+//! | `picture` | groups, members, and lines between them |
+//! | `curves`, `chart` | which curves there are, and how one is drawn |
+//! | `privacy` | what is left out for those who read metrics |
+
+mod chart;
+mod curves;
+mod picture;
+mod privacy;
+
+pub(crate) use curves::NodeLoad;
 
 use crate::node::Node;
 use crate::parts::drill::keep::PassedDrill;
 use crate::parts::groups;
+use chart::Window;
 use data_encoding::BASE64;
 use sha2::{Digest, Sha256};
-use tidegate_api::EventKind;
-use tidegate_api::MemberRole;
 use tidegate_api::markup::escaped;
-use tidegate_api::{ClusterOccupancy, EventShow, GroupList, MemberStatus, OwnEventQuery, Status};
-use tidegate_dataplane::drops::DropCounters;
+use tidegate_api::moment::{rfc3339_s, unix_ms};
+use tidegate_api::{ClusterOccupancy, EventKind, EventList, EventShow, GroupList, LoadSpan, Status};
 
 const STYLE: &str = include_str!("page.css");
-/// Events among which the last failover is looked for.
-const EVENTS: usize = 500;
-/// Reasons for drops that are shown.
-const REASONS: usize = 5;
+/// Events of each member among which moves of addresses are looked for.
+pub(crate) const EVENTS: usize = 100;
+/// Events that are shown.
+const EVENTS_SHOWN: usize = 15;
 
 /// What the page is made of.
-struct Facts {
+struct Facts<'a> {
     status: Status,
     groups: GroupList,
     occupancy: ClusterOccupancy,
-    /// The last time that this node took a group's addresses.
-    moved: Option<EventShow>,
     /// The last drill that passed here.
     proven: Option<PassedDrill>,
-    /// Why packets were dropped, most of all first.
-    drops: Vec<(&'static str, u64)>,
+    nodes: &'a [NodeLoad],
+    events: EventList,
+    window: Window,
 }
 
-/// The page as it is now. Nobody else is asked for it.
-pub(crate) async fn page(node: &Node) -> String {
-    render(&look(node).await)
+/// The page, with what the members have told.
+pub(crate) async fn page(node: &Node, span: LoadSpan, nodes: &[NodeLoad], events: EventList) -> String {
+    let mut facts = look(node, span, nodes, events).await;
+    if !node.core.config.show_names {
+        facts.hide_names();
+    }
+    render(&facts)
 }
 
-async fn look(node: &Node) -> Facts {
-    let numbers = node.core.workers.numbers().await;
-    let mut drops = DropCounters::default();
-    numbers.engines().for_each(|(_, engine)| drops.add(&engine.counters.drops));
-    let mut drops: Vec<_> =
-        drops.iter().filter(|(_, count)| *count > 0).map(|(reason, count)| (reason.name(), count)).collect();
-    drops.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
-    let last = OwnEventQuery { last: Some(EVENTS), ..OwnEventQuery::default() };
-    let events = node.events_here(&last).events;
-    let has_moved = |event: &EventShow| event.kind == EventKind::Group && event.what == "taken";
+async fn look<'a>(node: &Node, span: LoadSpan, nodes: &'a [NodeLoad], events: EventList) -> Facts<'a> {
+    let moves_unix_s =
+        events.events.iter().filter(|it| is_move(it)).map(|it| it.at_unix_ms / 1_000).collect();
     Facts {
-        status: node.quick_status(&numbers),
+        status: node.quick_status(&node.core.workers.numbers().await),
         groups: groups::report::list(&node.core, &node.redundancy, node.replication.view().as_deref()),
         occupancy: node.ageing.occupancy(),
-        moved: events.into_iter().filter(has_moved).max_by_key(|event| event.at_unix_ms),
         proven: node.drills.keeper.proven(),
-        drops,
+        nodes,
+        events,
+        window: Window { span, now_unix_s: unix_ms() / 1_000, moves_unix_s },
     }
 }
 
-fn render(facts: &Facts) -> String {
+fn is_move(event: &EventShow) -> bool {
+    event.kind == EventKind::Group && event.what == "taken" && event.from_id.is_some()
+}
+
+impl Facts<'_> {
+    fn hide_names(&mut self) {
+        let virtual_ones = self.groups.groups.iter().flat_map(|group| &group.addresses);
+        let public: Vec<&str> = virtual_ones.map(|it| it.address.as_str()).collect();
+        let problems = self.status.failover.iter_mut().flat_map(|it| &mut it.problems);
+        for sentence in problems.chain(&mut self.status.degraded) {
+            *sentence = privacy::hostless(sentence, &public);
+        }
+        self.events.events = self.events.events.drain(..).map(privacy::nameless).collect();
+    }
+}
+
+fn render(facts: &Facts<'_>) -> String {
     let status = &facts.status;
-    let name = status.cluster.as_ref().map_or(&status.node, |cluster| &cluster.cluster);
+    let name = escaped(status.cluster.as_ref().map_or(&status.node, |cluster| &cluster.cluster));
+    let style_sha256 = BASE64.encode(&Sha256::digest(STYLE));
     format!(
         "<!DOCTYPE html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n\
-         <meta http-equiv=\"Content-Security-Policy\" content=\"default-src 'none'; style-src 'sha256-{}'; \
+         <meta http-equiv=\"Content-Security-Policy\" content=\"default-src 'none'; style-src 'sha256-{style_sha256}'; \
          base-uri 'none'; form-action 'none'\">\n\
          <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n\
          <meta http-equiv=\"refresh\" content=\"10\">\n\
-         <title>{1}</title>\n<style>{STYLE}</style>\n</head>\n<body>\n<h1>{1}</h1>\n{2}{3}{4}{5}{6}</body>\n</html>\n",
-        BASE64.encode(&Sha256::digest(STYLE)),
-        escaped(name),
+         <title>{name}</title>\n<style>{STYLE}</style>\n</head>\n<body>\n\
+         <header><h1>{name}</h1><p class=\"muted small\">as {} sees it, {}</p></header>\n{}\
+         <div class=\"halves\"><section>\n{}</section><section>\n{}{}</section></div>\n{}{}</body>\n</html>\n",
+        escaped(&status.node),
+        when(&rfc3339_s(facts.window.now_unix_s)),
         verdict(status),
-        nodes(facts),
+        picture::picture(status, &facts.groups.groups, &facts.occupancy, facts.nodes),
         policy(status),
         past(facts),
-        drops(&facts.drops),
+        curves::curves(facts.nodes, &facts.window),
+        events(&facts.events),
     )
 }
 
@@ -86,46 +115,12 @@ fn verdict(status: &Status) -> String {
         false => format!("<p class=\"no\"><b>A node must not fail now:</b></p>\n{}", list(&it.problems)),
     });
     let troubles = match status.degraded.is_empty() {
-        true => format!("<p class=\"muted\">{} is well.</p>\n", escaped(&status.node)),
+        true => format!("<p>{} is well.</p>\n", escaped(&status.node)),
         false => format!("<p class=\"no\">{} says:</p>\n{}", escaped(&status.node), list(&status.degraded)),
     };
-    failover.unwrap_or_default() + &troubles
-}
-
-fn nodes(facts: &Facts) -> String {
-    let Some(cluster) = &facts.status.cluster else {
-        let version = escaped(&facts.status.version);
-        return format!("<h2>Node</h2>\n{}", one(&facts.status.node, &version, facts));
-    };
-    let member = |member: &MemberStatus| {
-        let version = member.version.as_deref().map_or("release not known".to_owned(), escaped);
-        let there = match (member.connected, &member.role) {
-            (false, _) => "<span class=\"no\">not connected</span>, ",
-            (true, MemberRole::Witness) => "witness, ",
-            (true, _) => "",
-        };
-        one(&member.node, &format!("{there}{version}"), facts)
-    };
-    format!("<h2>Nodes</h2>\n{}", cluster.members.iter().map(member).collect::<String>())
-}
-
-/// `about` is HTML already.
-fn one(node: &str, about: &str, facts: &Facts) -> String {
-    let held = facts.groups.groups.iter().filter(|group| group.holder.as_deref() == Some(node));
-    let held: Vec<&str> = held.flat_map(|group| &group.addresses).map(|it| &*it.address).collect();
-    let held = if held.is_empty() {
-        String::new()
-    } else {
-        format!("<br>answers for {}", escaped(&held.join(", ")))
-    };
-    let table = facts.occupancy.nodes.iter().find(|it| it.node == node).map(|it| {
-        let percent = it.occupancy_percent;
-        format!(
-            "<br>{} sessions, {percent:.1} % full<progress max=\"100\" value=\"{percent:.1}\"></progress>",
-            it.used
-        )
-    });
-    format!("<article><b>{}</b> {about}{held}{}</article>\n", escaped(node), table.unwrap_or_default())
+    let is_well = status.degraded.is_empty() && status.failover.as_ref().is_none_or(|it| it.ok);
+    let class = if is_well { "well" } else { "unwell" };
+    format!("<div class=\"verdict {class}\">\n{}{troubles}</div>\n", failover.unwrap_or_default())
 }
 
 fn policy(status: &Status) -> String {
@@ -136,17 +131,9 @@ fn policy(status: &Status) -> String {
     format!("<h2>Policy</h2>\n<p>{revision}{trial}</p>\n")
 }
 
-fn past(facts: &Facts) -> String {
-    let moved = facts.moved.as_ref().map(|it| {
-        let took = it.took_ms.map_or(String::new(), |ms| format!(", after {ms} ms"));
-        let why = it.cause.as_ref().map_or(String::new(), |why| format!(" ({why})"));
-        format!(
-            "<p>{} {}{took}: {}</p>\n",
-            escaped(&it.node),
-            escaped(&(it.text.clone() + &why)),
-            when(&it.time)
-        )
-    });
+fn past(facts: &Facts<'_>) -> String {
+    let moved = facts.events.events.iter().rfind(|it| is_move(it));
+    let moved = moved.map(|it| format!("<p>{} {}: {}</p>\n", escaped(&it.node), told(it), when(&it.time)));
     let proven = match &facts.proven {
         Some(it) => {
             format!("<p>Last proven by the drill {}: {}</p>\n", escaped(&it.name), when(&it.started_at))
@@ -156,41 +143,58 @@ fn past(facts: &Facts) -> String {
     format!("<h2>Failover</h2>\n{}{proven}", moved.unwrap_or_default())
 }
 
+fn events(list: &EventList) -> String {
+    let missing = list.unanswered_nodes.iter();
+    let missing = missing
+        .map(|it| format!("<p class=\"no\">{} does not answer with its events.</p>\n", escaped(&it.node)));
+    let row = |it: &EventShow| {
+        format!("<li>{}<b>{}</b><span>{}</span></li>\n", when(&it.time), escaped(&it.node), told(it))
+    };
+    let rows: String = list.events.iter().rev().take(EVENTS_SHOWN).map(row).collect();
+    format!("<h2>Last events</h2>\n{}<ol class=\"events\">\n{rows}</ol>\n", missing.collect::<String>())
+}
+
+/// What happened, how long it took, and why.
+fn told(event: &EventShow) -> String {
+    let took = event.took_ms.map_or(String::new(), |ms| format!(", {ms}&nbsp;ms"));
+    let why = event.cause.as_ref().map(|why| format!(" <span class=\"muted\">({})</span>", escaped(why)));
+    format!("{}{took}{}", escaped(&event.text), why.unwrap_or_default())
+}
+
 /// An RFC 3339 time for people.
 fn when(time: &str) -> String {
     let part = |range| time.get(range).map(escaped).unwrap_or_default();
-    format!("{} {} UTC", part(0..10), part(11..19))
-}
-
-fn drops(drops: &[(&'static str, u64)]) -> String {
-    let item = |(reason, count): &(&str, u64)| format!("<li>{reason}: {count}</li>\n");
-    match drops.is_empty() {
-        true => String::new(),
-        false => format!(
-            "<h2>Packets dropped, most of all</h2>\n<ul>\n{}</ul>\n",
-            drops.iter().take(REASONS).map(item).collect::<String>()
-        ),
-    }
+    format!("<time>{} {} UTC</time>", part(0..10), part(11..19))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::fake;
+    use tidegate_api::{GroupAddress, GroupShow, LoadStep};
 
     #[tokio::test]
     async fn names_and_troubles_stay_text() {
         // Write one of them as it is, and whoever names a node writes the page.
         let (node, _tasks) = fake::node(&fake::folder("page"), 1, 1_000, &[]);
-        let mut facts = look(&node).await;
+        let bad = || "<script>\"'&</script>".to_owned();
+        let drops = [(bad(), u64::MAX), (String::new(), u64::MAX)].into();
+        let step =
+            LoadStep { unix_s: unix_ms() / 1_000, ms: 1, bytes: u64::MAX, drops, ..LoadStep::default() };
+        let nodes = [NodeLoad { id: 1, name: bad(), steps: vec![step.clone(), step], is_silent: true }];
+        let event =
+            EventShow { node: bad(), text: bad(), time: bad(), cause: Some(bad()), ..EventShow::default() };
+        let events = EventList { events: vec![event], ..EventList::default() };
+        let mut facts = look(&node, LoadSpan::Hour, &nodes, events).await;
         assert!(render(&facts).contains("<b>n1</b>"));
-        let bad = "<script>\"'&</script>";
-        facts.status.node = bad.to_owned();
-        facts.status.degraded = vec![bad.to_owned()];
-        facts.status.failover = Some(tidegate_api::Failover { ok: false, problems: vec![bad.to_owned()] });
+        facts.status.node = bad();
+        facts.status.degraded = vec![bad()];
+        facts.status.failover = Some(tidegate_api::Failover { ok: false, problems: vec![bad()] });
+        let addresses = vec![GroupAddress { port: bad(), address: bad() }];
+        facts.groups.groups = vec![GroupShow { addresses, holder: Some(bad()), ..GroupShow::default() }];
         let page = render(&facts);
         assert!(
-            !page.contains("<script") && page.matches("&lt;script&gt;&quot;&#39;&amp;").count() >= 5,
+            !page.contains("<script") && page.matches("&lt;script&gt;&quot;&#39;&amp;").count() >= 20,
             "{page}"
         );
     }

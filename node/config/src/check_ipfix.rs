@@ -1,0 +1,81 @@
+//! `[[log.ipfix]]`.
+
+use std::net::SocketAddr;
+use tidegate_policy::place::quote;
+use tidegate_policy::reader::{Section, TableKeys};
+use tidegate_policy::report::Reporter;
+
+/// Most collectors.
+const COLLECTORS_MAX: usize = 4;
+/// Flows in a second when nothing else is written, and most.
+const RATE_PER_S: (u32, u32) = (20_000, 300_000);
+/// Seconds between two times that templates are sent when nothing else is written, and most.
+const TEMPLATE_INTERVAL_S: (u32, u32) = (30, 3_600);
+
+const IPFIX: TableKeys =
+    TableKeys::new(&["collector", "sessions", "rate_per_s", "template_interval_s", "observation_domain"]);
+const SESSIONS: [(&str, ExportedSessions); 2] =
+    [("all", ExportedSessions::All), ("logged", ExportedSessions::Logged)];
+
+/// One `[[log.ipfix]]`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct IpfixConfig {
+    /// Its address (UDP).
+    pub collector: SocketAddr,
+    /// Which sessions it hears of.
+    pub sessions: ExportedSessions,
+    /// Flows in a second, at most.
+    pub rate_per_s: u32,
+    /// Between two times that templates are sent.
+    pub template_interval_s: u32,
+    /// Observation domain ID (RFC 7011 section 3.1).
+    pub observation_domain: u32,
+}
+
+/// `log.ipfix.sessions`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ExportedSessions {
+    /// Every one.
+    All,
+    /// Those of rules with `log = true`.
+    Logged,
+}
+
+/// All collectors under `[log]`.
+pub(super) fn collectors(log: &Section<'_>, forwards: bool, r: &mut Reporter<'_>) -> Vec<IpfixConfig> {
+    let tables = log.tables("ipfix", "log.ipfix", r);
+    if let Some((at, _)) = tables.first().filter(|_| !forwards) {
+        r.error(*at, "a witness has no flows to export", "remove [[log.ipfix]]".to_owned());
+    }
+    if let Some((at, _)) = tables.get(COLLECTORS_MAX) {
+        r.error(*at, format!("more than {COLLECTORS_MAX} IPFIX collectors"), "remove some".to_owned());
+    }
+    let mut all = Vec::new();
+    for (at, table) in tables {
+        let section = Section::open(table, at, "[[log.ipfix]]".to_owned(), IPFIX, r);
+        all.extend(collector(&section, &all, r));
+    }
+    all
+}
+
+fn collector(section: &Section<'_>, before: &[IpfixConfig], r: &mut Reporter<'_>) -> Option<IpfixConfig> {
+    let sessions = section.word("sessions", &SESSIONS, r).unwrap_or(ExportedSessions::All);
+    let rate_per_s = section.integer("rate_per_s", 1..=RATE_PER_S.1, r).unwrap_or(RATE_PER_S.0);
+    let interval_s = section.integer("template_interval_s", 1..=TEMPLATE_INTERVAL_S.1, r);
+    let template_interval_s = interval_s.unwrap_or(TEMPLATE_INTERVAL_S.0);
+    let observation_domain = section.integer("observation_domain", 0..=u32::MAX, r).unwrap_or(1);
+    section.require("collector", "add collector = \"192.0.2.9:4739\"", r)?;
+    let (at, text) = section.string("collector", r)?;
+    let is_reachable = |it: &SocketAddr| it.port() != 0 && !it.ip().is_unspecified();
+    let Some(collector) = text.parse().ok().filter(is_reachable) else {
+        let message =
+            format!("`collector` in [[log.ipfix]] is {}, which is no address with a port", quote(text));
+        let help = "write one such as 192.0.2.9:4739 or [2001:db8::9]:4739; names are not looked up";
+        r.error(at, message, help.to_owned());
+        return None;
+    };
+    if before.iter().any(|other| other.collector == collector) {
+        r.error(at, format!("collector {collector} would count each flow twice"), "remove one".to_owned());
+    }
+    Some(IpfixConfig { collector, sessions, rate_per_s, template_interval_s, observation_domain })
+}

@@ -1,0 +1,25 @@
+//! `[ready]`.
+
+use super::ReadyConfig;
+use std::path::PathBuf;
+use tidegate_policy::place::quote;
+use tidegate_policy::reader::{Section, TableKeys};
+use tidegate_policy::report::Reporter;
+
+/// Seconds that a node goes on forwarding at its end when nothing else is written, and most.
+const LINGER_S: (u32, u32) = (3, 60);
+
+const READY: TableKeys = TableKeys::new(&["file", "linger_s"]);
+
+pub(super) fn ready(root: &Section<'_>, r: &mut Reporter<'_>) -> Option<ReadyConfig> {
+    let ready = root.section("ready", "ready", READY, r)?;
+    let linger_s = ready.integer("linger_s", 0..=LINGER_S.1, r).unwrap_or(LINGER_S.0);
+    ready.require("file", "add file = \"/run/tidegate/ready\", or remove [ready]", r)?;
+    let (at, text) = ready.string("file", r)?;
+    let file = PathBuf::from(text);
+    if !file.is_absolute() || file.file_name().is_none() || text.ends_with('/') {
+        let message = format!("`file` in [ready] is {}, which is no whole path of a file", quote(text));
+        r.error(at, message, "write one such as /run/tidegate/ready".to_owned());
+    }
+    Some(ReadyConfig { file, linger_s })
+}

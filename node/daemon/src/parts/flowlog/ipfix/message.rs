@@ -1,0 +1,315 @@
+//! IPFIX messages: templates, and the records of flows. Only elements that IANA lists, so every collector reads them.
+//!
+//! Each direction of a session is a record of its own: few collectors read the reverse elements of RFC 5103.
+
+use super::super::record::WallClock;
+use std::net::IpAddr;
+use std::time::UNIX_EPOCH;
+use tidegate_dataplane::addr::{Addr, ICMP_ECHO_PORT, Tuple, is_icmp_query_port};
+use tidegate_dataplane::engine::{Event, Happened};
+use tidegate_dataplane::route::PortId;
+use tidegate_dataplane::session::EndReason;
+use tidegate_dataplane::session::record::SessionId;
+use tidegate_dataplane::time::Now;
+
+/// Longest message: it fits every IPv6 path without fragments (RFC 7011 section 10.3.3).
+pub(super) const MESSAGE_MAX: usize = 1_232;
+/// Most that one flow adds to a message: two records, each in a set of its own.
+const FLOW_MAX: usize = 2 * (4 + 112);
+const VERSION: u16 = 10;
+const TEMPLATE_SET: u16 = 2;
+const ICMP: u8 = 1;
+const ICMPV6: u8 = 58;
+
+/// What happened to a flow.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum FlowTurn {
+    Created,
+    Ended(EndReason),
+    Refused,
+}
+
+/// What a collector hears of: the end of a session, the beginning of a translated one, or a refused packet.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Flow {
+    /// Whether the policy wants it logged.
+    pub(super) is_logged: bool,
+    turn: FlowTurn,
+    id: u64,
+    /// As it comes in, and as it leaves where that differs.
+    tuple: Tuple,
+    translated: Option<Tuple>,
+    ports: [Option<PortId>; 2],
+    /// Its beginning, and the event.
+    unix_ms: [u64; 2],
+    /// Of each direction.
+    packets: [u64; 2],
+    bytes: [u64; 2],
+}
+
+impl Flow {
+    /// `None`: collectors do not hear of such an event.
+    pub(crate) fn of(event: &Event, clock: WallClock) -> Option<Flow> {
+        let unix_ms =
+            |at: Now| clock.wall(at).duration_since(UNIX_EPOCH).map_or(0, |it| it.as_millis() as u64);
+        match event {
+            Event::Session(e) => {
+                // Collectors add counts up: all of them come with the end.
+                let (turn, packets, bytes) = match e.what {
+                    Happened::Created if e.outside.is_some() => (FlowTurn::Created, [0; 2], [0; 2]),
+                    Happened::Ended(reason) => (FlowTurn::Ended(reason), e.packets, e.bytes),
+                    Happened::Created | Happened::Changed { .. } => return None,
+                };
+                let at_ms = unix_ms(e.at);
+                Some(Flow {
+                    is_logged: e.logged,
+                    turn,
+                    id: flow_id(e.id),
+                    tuple: e.tuple,
+                    translated: e.outside.map(|ends| ends.tuple(e.tuple.protocol)),
+                    ports: e.ports,
+                    unix_ms: [at_ms.saturating_sub(e.at.since(e.created)), at_ms],
+                    packets,
+                    bytes,
+                })
+            }
+            Event::Refused(e) => Some(Flow {
+                is_logged: true,
+                turn: FlowTurn::Refused,
+                id: 0,
+                tuple: e.tuple,
+                translated: None,
+                ports: e.ports,
+                unix_ms: [unix_ms(e.at); 2],
+                packets: [1, 0],
+                bytes: [e.bytes.into(), 0],
+            }),
+            _ => None,
+        }
+    }
+
+    /// The replies as a flow of their own: they come to the translated ends, and leave for the real ones.
+    fn replies(&self) -> Flow {
+        Flow {
+            tuple: self.translated.unwrap_or(self.tuple).reversed(),
+            translated: self.translated.map(|_| self.tuple.reversed()),
+            ports: [self.ports[1], self.ports[0]],
+            packets: [self.packets[1], 0],
+            bytes: [self.bytes[1], 0],
+            ..*self
+        }
+    }
+}
+
+/// A session's id in 64 bits, the same on all nodes: the low bits of its node and of its second, and its number.
+fn flow_id(id: SessionId) -> u64 {
+    u64::from(id.origin as u8) << 56 | (id.made_s() & 0xf_ffff) << 36 | id.number()
+}
+
+/// Information elements, with their numbers at IANA.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[repr(u16)]
+enum Element {
+    OctetDeltaCount = 1,
+    PacketDeltaCount = 2,
+    ProtocolIdentifier = 4,
+    SourceTransportPort = 7,
+    SourceIpv4Address = 8,
+    IngressInterface = 10,
+    DestinationTransportPort = 11,
+    DestinationIpv4Address = 12,
+    EgressInterface = 14,
+    SourceIpv6Address = 27,
+    DestinationIpv6Address = 28,
+    FlowEndReason = 136,
+    FlowId = 148,
+    FlowStartMilliseconds = 152,
+    FlowEndMilliseconds = 153,
+    PostNatSourceIpv4Address = 225,
+    PostNatDestinationIpv4Address = 226,
+    PostNaptSourceTransportPort = 227,
+    PostNaptDestinationTransportPort = 228,
+    NatEvent = 230,
+    FirewallEvent = 233,
+    ObservationTimeMilliseconds = 323,
+}
+use Element::*;
+
+/// An element, and its length in bytes.
+type Field = (Element, usize);
+
+const OF_ALL: &[Field] = &[
+    (FlowStartMilliseconds, 8),
+    (FlowEndMilliseconds, 8),
+    (FlowId, 8),
+    (ProtocolIdentifier, 1),
+    (SourceTransportPort, 2),
+    (DestinationTransportPort, 2),
+    (IngressInterface, 4),
+    (EgressInterface, 4),
+    (PacketDeltaCount, 8),
+    (OctetDeltaCount, 8),
+    (FlowEndReason, 1),
+];
+const IPV4: &[Field] = &[(SourceIpv4Address, 4), (DestinationIpv4Address, 4)];
+const IPV6: &[Field] = &[(SourceIpv6Address, 16), (DestinationIpv6Address, 16)];
+const TRANSLATED: &[Field] = &[
+    (PostNatSourceIpv4Address, 4),
+    (PostNatDestinationIpv4Address, 4),
+    (PostNaptSourceTransportPort, 2),
+    (PostNaptDestinationTransportPort, 2),
+];
+const EVENT: &[Field] = &[(ObservationTimeMilliseconds, 8), (FirewallEvent, 1)];
+
+/// Templates, numbered from 256: the first direction, then replies. Those have no event, or each would be told twice.
+const TEMPLATES: [&[&[Field]]; 6] = [
+    &[OF_ALL, IPV4, EVENT],
+    &[OF_ALL, IPV6, EVENT],
+    &[OF_ALL, IPV4, TRANSLATED, EVENT, &[(NatEvent, 1)]],
+    &[OF_ALL, IPV4],
+    &[OF_ALL, IPV6],
+    &[OF_ALL, IPV4, TRANSLATED],
+];
+const FIRST_TEMPLATE: u16 = 256;
+const OF_REPLIES: usize = 3;
+
+fn fields(template: usize) -> impl Iterator<Item = Field> {
+    TEMPLATES[template].iter().copied().flatten().copied()
+}
+
+/// Writes the messages for one collector.
+pub(super) struct Exporter {
+    domain: u32,
+    /// Data records so far: by it a collector counts those that it has missed.
+    sequence: u32,
+}
+
+impl Exporter {
+    pub(super) fn new(domain: u32) -> Exporter {
+        Exporter { domain, sequence: 0 }
+    }
+
+    /// A message with all templates.
+    pub(super) fn templates(&self, now_unix_s: u32) -> Vec<u8> {
+        let mut message = self.begin(now_unix_s);
+        for template in 0..TEMPLATES.len() {
+            let head = [FIRST_TEMPLATE + template as u16, fields(template).count() as u16];
+            let specifiers = fields(template).flat_map(|(element, length)| [element as u16, length as u16]);
+            message.add(TEMPLATE_SET, head.into_iter().chain(specifiers).flat_map(u16::to_be_bytes));
+        }
+        message.bytes
+    }
+
+    /// A message with the first of these flows, and how many it holds.
+    pub(super) fn data(
+        &mut self,
+        flows: &[Flow],
+        now_unix_s: u32,
+        ifindex: impl Fn(PortId) -> Option<u32>,
+    ) -> (Vec<u8>, usize) {
+        let (mut message, mut count) = (self.begin(now_unix_s), 0);
+        while let Some(flow) = flows.get(count).filter(|_| message.bytes.len() + FLOW_MAX <= MESSAGE_MAX) {
+            let first = if flow.translated.is_some() { 2 } else { usize::from(!flow.tuple.src.is_v4()) };
+            let replies = (flow.packets[1] > 0).then(|| (first + OF_REPLIES, flow.replies()));
+            for (template, flow) in [(first, *flow)].into_iter().chain(replies) {
+                let record = fields(template).flat_map(|(element, length)| {
+                    value(element, &flow, &ifindex).to_be_bytes().into_iter().skip(16 - length)
+                });
+                message.add(FIRST_TEMPLATE + template as u16, record);
+                self.sequence = self.sequence.wrapping_add(1);
+            }
+            count += 1;
+        }
+        (message.bytes, count)
+    }
+
+    /// The header (RFC 7011 section 3.1).
+    fn begin(&self, now_unix_s: u32) -> Message {
+        let mut bytes = Vec::with_capacity(MESSAGE_MAX);
+        bytes.extend([VERSION, 0].into_iter().flat_map(u16::to_be_bytes));
+        bytes.extend([now_unix_s, self.sequence, self.domain].into_iter().flat_map(u32::to_be_bytes));
+        Message { bytes, set: None }
+    }
+}
+
+/// A message whose lengths are right after each record.
+struct Message {
+    bytes: Vec<u8>,
+    /// The last set, and where it begins.
+    set: Option<(u16, usize)>,
+}
+
+impl Message {
+    fn add(&mut self, set: u16, record: impl Iterator<Item = u8>) {
+        let begins = match self.set {
+            Some((last, begins)) if last == set => begins,
+            _ => {
+                self.bytes.extend([set, 0].into_iter().flat_map(u16::to_be_bytes));
+                self.bytes.len() - 4
+            }
+        };
+        self.set = Some((set, begins));
+        self.bytes.extend(record);
+        for from in [0, begins] {
+            let length = (self.bytes.len() - from) as u16;
+            self.bytes[from + 2..from + 4].copy_from_slice(&length.to_be_bytes());
+        }
+    }
+}
+
+fn value(element: Element, flow: &Flow, ifindex: impl Fn(PortId) -> Option<u32>) -> u128 {
+    let after = flow.translated.unwrap_or(flow.tuple);
+    let address = |address: Addr| match address.to_ip() {
+        IpAddr::V4(v4) => v4.to_bits().into(),
+        IpAddr::V6(v6) => v6.to_bits(),
+    };
+    let interface = |port: Option<PortId>| port.and_then(&ifindex).unwrap_or(0).into();
+    match (element, flow.turn) {
+        (OctetDeltaCount, _) => flow.bytes[0].into(),
+        (PacketDeltaCount, _) => flow.packets[0].into(),
+        (ProtocolIdentifier, _) => flow.tuple.protocol.into(),
+        (SourceIpv4Address | SourceIpv6Address, _) => address(flow.tuple.src),
+        (DestinationIpv4Address | DestinationIpv6Address, _) => address(flow.tuple.dst),
+        (SourceTransportPort, _) => ports(&flow.tuple)[0].into(),
+        (DestinationTransportPort, _) => ports(&flow.tuple)[1].into(),
+        (PostNatSourceIpv4Address, _) => address(after.src),
+        (PostNatDestinationIpv4Address, _) => address(after.dst),
+        (PostNaptSourceTransportPort, _) => ports(&after)[0].into(),
+        (PostNaptDestinationTransportPort, _) => ports(&after)[1].into(),
+        (IngressInterface, _) => interface(flow.ports[0]),
+        (EgressInterface, _) => interface(flow.ports[1]),
+        (FlowId, _) => flow.id.into(),
+        (FlowStartMilliseconds, _) => flow.unix_ms[0].into(),
+        (FlowEndMilliseconds | ObservationTimeMilliseconds, _) => flow.unix_ms[1].into(),
+        // Idle timeout, end of flow detected, forced end.
+        (FlowEndReason, FlowTurn::Ended(EndReason::Aged)) => 1,
+        (FlowEndReason, FlowTurn::Ended(EndReason::Closed | EndReason::Reset | EndReason::Superseded)) => 3,
+        (FlowEndReason, FlowTurn::Ended(_) | FlowTurn::Refused) => 4,
+        (FlowEndReason, FlowTurn::Created) => 0,
+        (FirewallEvent, FlowTurn::Created) => 1,
+        (FirewallEvent, FlowTurn::Ended(_)) => 2,
+        (FirewallEvent, FlowTurn::Refused) => 3,
+        // NAT44 session create and delete (RFC 8158 section 4.3).
+        (NatEvent, FlowTurn::Created) => 4,
+        (NatEvent, _) => 5,
+    }
+}
+
+/// Source and destination port. Of an ICMP query, as collectors expect it: the identifier, and the type times 256.
+fn ports(tuple: &Tuple) -> [u16; 2] {
+    let Tuple { protocol, src_port, dst_port, .. } = *tuple;
+    let query = |port: u16| match (port, protocol) {
+        (ICMP_ECHO_PORT, ICMP) => 8,
+        (ICMP_ECHO_PORT, ICMPV6) => 128,
+        _ => port & 0xff,
+    };
+    if is_icmp_query_port(protocol, dst_port) {
+        [src_port, query(dst_port) << 8]
+    } else if is_icmp_query_port(protocol, src_port) {
+        // The type of an answer follows that of its query, except for the echo of IPv4.
+        let answer = if (src_port, protocol) == (ICMP_ECHO_PORT, ICMP) { 0 } else { query(src_port) + 1 };
+        [dst_port, answer << 8]
+    } else {
+        [src_port, dst_port]
+    }
+}

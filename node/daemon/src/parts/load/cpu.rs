@@ -1,0 +1,51 @@
+//! CPU time of the daemon, and of the machine: what the XDP program forwards by itself counts only there.
+
+use rustix::time::{ClockId, clock_gettime};
+use std::fs::File;
+use std::io::{BufRead, BufReader};
+
+/// Times so far.
+#[derive(Clone, Copy)]
+pub(super) struct CpuTimes {
+    daemon_ms: u64,
+    /// Ticks of all CPUs: busy ones, and all.
+    machine: (u64, u64),
+}
+
+impl CpuTimes {
+    pub(super) fn now() -> CpuTimes {
+        let daemon = clock_gettime(ClockId::ProcessCPUTime);
+        let line = File::open("/proc/stat").ok().and_then(|it| BufReader::new(it).lines().next()?.ok());
+        CpuTimes {
+            daemon_ms: (daemon.tv_sec * 1_000 + daemon.tv_nsec / 1_000_000) as u64,
+            machine: ticks(&line.unwrap_or_default()),
+        }
+    }
+
+    pub(super) fn daemon_ms_since(&self, before: &CpuTimes) -> u64 {
+        self.daemon_ms.saturating_sub(before.daemon_ms)
+    }
+
+    /// From 0 to 1.
+    pub(super) fn busy_share_since(&self, before: &CpuTimes) -> f64 {
+        let busy = self.machine.0.saturating_sub(before.machine.0);
+        (busy as f64 / self.machine.1.saturating_sub(before.machine.1).max(1) as f64).min(1.0)
+    }
+}
+
+/// The first line of proc_stat(5). Its fourth and fifth number are idle and iowait; those behind the eighth are in the first two.
+fn ticks(line: &str) -> (u64, u64) {
+    let ticks: Vec<u64> = line.split_whitespace().skip(1).take(8).filter_map(|it| it.parse().ok()).collect();
+    let all: u64 = ticks.iter().sum();
+    (all - ticks.iter().skip(3).take(2).sum::<u64>(), all)
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn interrupts_are_work_and_waiting_is_none() {
+        // Count user and system alone, and a node whose express lane is full looks idle.
+        assert_eq!(super::ticks("cpu  1 2 4 100 200 8 16 32 1 1"), (63, 363));
+        assert_eq!(super::ticks(""), (0, 0));
+    }
+}

@@ -1,0 +1,68 @@
+//! The steps of the last hour and of the last day. Older ones go.
+
+use serde::{Deserialize, Serialize};
+use std::collections::VecDeque;
+use tidegate_api::{LoadSpan, LoadStep};
+
+/// Both, oldest first.
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct Steps {
+    hour: VecDeque<LoadStep>,
+    day: VecDeque<LoadStep>,
+}
+
+impl Steps {
+    pub(super) fn is_empty(&self) -> bool {
+        self.day.is_empty()
+    }
+
+    pub(super) fn of(&self, span: LoadSpan) -> Vec<LoadStep> {
+        let steps = if span == LoadSpan::Hour { &self.hour } else { &self.day };
+        steps.iter().cloned().collect()
+    }
+
+    /// Adds what was counted to the steps that its time lies in.
+    pub(super) fn add(&mut self, counted: &LoadStep) {
+        for (span, steps) in [(LoadSpan::Hour, &mut self.hour), (LoadSpan::Day, &mut self.day)] {
+            let unix_s = counted.unix_s - counted.unix_s % span.step_s();
+            // Later ones are from before the clock was set back.
+            steps.retain(|step| step.unix_s <= unix_s && unix_s - step.unix_s < span.length_s());
+            match steps.back_mut().filter(|last| last.unix_s == unix_s) {
+                Some(last) => join(last, counted),
+                None => steps.push_back(LoadStep { unix_s, ..counted.clone() }),
+            }
+        }
+    }
+}
+
+fn join(sum: &mut LoadStep, more: &LoadStep) {
+    let LoadStep { unix_s: _, ms, bytes, packets, created, sessions, daemon_ms, machine_ms, drops } = more;
+    let add = |sum: &mut u64, more: &u64| *sum = sum.saturating_add(*more);
+    add(&mut sum.ms, ms);
+    add(&mut sum.bytes, bytes);
+    add(&mut sum.packets, packets);
+    add(&mut sum.created, created);
+    add(&mut sum.daemon_ms, daemon_ms);
+    add(&mut sum.machine_ms, machine_ms);
+    sum.sessions = sum.sessions.max(*sessions);
+    drops.iter().for_each(|(reason, packets)| add(sum.drops.entry(reason.clone()).or_default(), packets));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_day_sums_up_and_nothing_grows_for_ever() {
+        // Red when old steps stay, when sessions are added up, or when a clock that was set back leaves steps in the future.
+        let mut steps = Steps::default();
+        let drops = [("policy_deny".to_owned(), 2)].into();
+        let counted = LoadStep { ms: 10_000, bytes: 5, sessions: 9, drops, ..LoadStep::default() };
+        (0..9_000).for_each(|step| steps.add(&LoadStep { unix_s: step * 10 + 5, ..counted.clone() }));
+        assert_eq!((steps.hour.len(), steps.day.len()), (360, 288));
+        let last = steps.day.back().unwrap();
+        assert_eq!((last.ms, last.bytes, last.sessions, last.drops["policy_deny"]), (300_000, 150, 9, 60));
+        steps.add(&LoadStep { unix_s: 89_000, ..counted });
+        assert_eq!(steps.hour.back().unwrap().unix_s, 89_000);
+    }
+}

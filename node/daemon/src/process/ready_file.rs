@@ -1,0 +1,151 @@
+//! The file that is there while routers should send traffic to this node (`[ready]`).
+//!
+//! A daemon that is killed or stands still cannot remove it. So its text changes each second, and whoever follows it takes one
+//! that stays the same for none.
+
+use crate::node::Node;
+use crate::readiness;
+use std::fs::Permissions;
+use std::io::{self, ErrorKind, Read};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tidegate_config::ReadyConfig;
+use tidegate_sync_net::clock::since_boot;
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+
+/// Between two looks at the node.
+const LOOK: Duration = Duration::from_millis(250);
+/// An objection counts when it has lasted so long: a new policy does not reach all nodes at the same moment.
+const LASTS: Duration = Duration::from_secs(1);
+/// What the file begins with; seconds since the machine's start follow.
+const WORD: &str = "ready ";
+/// As what it is shown that the file cannot be kept.
+const TROUBLE: &str = "ready";
+
+/// Keeps the file true until the daemon stops. Returns when routers have had their time to go elsewhere.
+pub(crate) async fn keep(node: Arc<Node>, config: ReadyConfig, mut stopping: watch::Receiver<bool>) {
+    let mut verdict = Verdict::default();
+    // What the file holds; not known at first, for a daemon that was killed leaves one.
+    let mut written = None;
+    loop {
+        verdict.follow(readiness::objection(&node), Instant::now());
+        let wanted = verdict.is_ready.then(|| since_boot().as_secs());
+        if written != Some(wanted) {
+            written = set(&node, &config.file, wanted).await.then_some(wanted);
+        }
+        if tokio::time::timeout(LOOK, stopping.wait_for(|stops| *stops)).await.is_ok() {
+            break;
+        }
+    }
+    if set(&node, &config.file, None).await && verdict.is_ready {
+        tracing::info!(linger_s = config.linger_s, "routers should send no traffic here: the daemon ends");
+        tokio::time::sleep(Duration::from_secs(config.linger_s.into())).await;
+    }
+}
+
+/// What routers are told.
+#[derive(Default)]
+struct Verdict {
+    is_ready: bool,
+    objected_since: Option<Instant>,
+    /// The last objection in the log.
+    told: Option<String>,
+}
+
+impl Verdict {
+    fn follow(&mut self, objection: Option<String>, now: Instant) {
+        let Some(why) = objection else {
+            if !self.is_ready {
+                tracing::info!("routers may send traffic here");
+            }
+            *self = Verdict { is_ready: true, ..Verdict::default() };
+            return;
+        };
+        let since = *self.objected_since.get_or_insert(now);
+        if now.duration_since(since) >= LASTS && self.told.as_ref() != Some(&why) {
+            tracing::warn!("routers should send no traffic here: {why}");
+            *self = Verdict { is_ready: false, objected_since: Some(now), told: Some(why) };
+        }
+    }
+}
+
+/// Whether it was done; `status` says why not.
+async fn set(node: &Node, file: &Path, uptime_s: Option<u64>) -> bool {
+    let path = file.to_owned();
+    let done =
+        spawn_blocking(move || write(&path, uptime_s)).await.map_err(io::Error::other).and_then(|it| it);
+    match &done {
+        Ok(()) => node.troubles.end(TROUBLE),
+        Err(error) => {
+            let why =
+                format!("routers are told nothing: cannot keep {} (`ready.file`): {error}", file.display());
+            node.troubles.note(TROUBLE, why);
+        }
+    }
+    done.is_ok()
+}
+
+/// Replaces the file, or removes it.
+fn write(file: &Path, uptime_s: Option<u64>) -> io::Result<()> {
+    // A slip in the configuration must not cost the policy, or a key.
+    let is_ours = || {
+        let mut begins = [0; WORD.len()];
+        let read = std::fs::File::open(file).and_then(|mut it| it.read_exact(&mut begins));
+        read.is_ok() && begins == WORD.as_bytes()
+    };
+    match (std::fs::symlink_metadata(file), uptime_s) {
+        (Ok(found), _) if !found.is_file() || found.len() > 0 && !is_ours() => {
+            Err(io::Error::other("something else has this name; choose another one"))
+        }
+        (Err(error), None) if error.kind() == ErrorKind::NotFound => Ok(()),
+        (_, None) => std::fs::remove_file(file),
+        (_, Some(uptime_s)) => {
+            let mut new = file.as_os_str().to_owned();
+            new.push(".new");
+            std::fs::write(&new, format!("{WORD}{uptime_s}\n"))?;
+            std::fs::set_permissions(&new, Permissions::from_mode(0o644))?;
+            std::fs::rename(&new, file)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_objection_that_lasts_takes_the_routes() {
+        // Without the wait each new policy makes routes flap; a node that has just started is not ready meanwhile.
+        let (start, mut verdict) = (Instant::now(), Verdict::default());
+        let looks = [
+            (0, true),
+            (250, false),
+            (500, true),
+            (1_250, true),
+            (1_400, false),
+            (2_000, true),
+            (3_000, true),
+        ];
+        let ready = looks.map(|(ms, objects)| {
+            verdict.follow(objects.then(|| "why".to_owned()), start + Duration::from_millis(ms));
+            verdict.is_ready
+        });
+        assert_eq!(ready, [false, true, true, true, true, true, false]);
+    }
+
+    #[test]
+    fn a_file_of_somebody_else_is_left_alone() {
+        // Red when `ready.file` may name the policy, and the daemon removes it.
+        let file = crate::fake::folder("ready-file").join("ready");
+        [None, Some(1), Some(22)].into_iter().for_each(|uptime_s| write(&file, uptime_s).unwrap());
+        assert_eq!(std::fs::read_to_string(&file).unwrap(), "ready 22\n");
+        write(&file, None).unwrap();
+        assert!(!file.exists());
+        std::fs::write(&file, "[[zone]]").unwrap();
+        assert!(write(&file, None).is_err() && write(&file, Some(1)).is_err());
+        assert_eq!(std::fs::read_to_string(&file).unwrap(), "[[zone]]");
+    }
+}

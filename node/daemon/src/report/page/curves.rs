@@ -1,0 +1,120 @@
+//! Which curves the page has: what all nodes do, side by side, and what each of them drops.
+
+use super::chart::{Curve, Window, chart, short};
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use tidegate_api::markup::escaped;
+use tidegate_api::{LoadSpan, LoadStep};
+
+/// Reasons for drops that have a curve of their own; the rest share one.
+const REASONS: usize = 5;
+/// The colour of that one.
+const GREY: usize = 7;
+
+/// What one node has done.
+pub(crate) struct NodeLoad {
+    pub(crate) id: u16,
+    pub(crate) name: String,
+    pub(crate) steps: Vec<LoadStep>,
+    /// It does not answer now: the steps are those that it told last.
+    pub(crate) is_silent: bool,
+}
+
+/// One figure with a curve for each node.
+struct Measure {
+    title: &'static str,
+    unit: &'static str,
+    least_top: f64,
+    of: fn(&LoadStep) -> f64,
+}
+
+const MEASURES: [Measure; 6] = [
+    Measure { title: "Traffic", unit: "bit/s", least_top: 10e3, of: |it| 8.0 * per_s(it.bytes, it) },
+    Measure { title: "Packets", unit: "per second", least_top: 10.0, of: |it| per_s(it.packets, it) },
+    Measure { title: "Sessions", unit: "that the node owns", least_top: 10.0, of: |it| it.sessions as f64 },
+    Measure { title: "New sessions", unit: "per second", least_top: 2.0, of: |it| per_s(it.created, it) },
+    Measure {
+        title: "CPU of the daemon",
+        unit: "% of one",
+        least_top: 10.0,
+        of: |it| per_s(it.daemon_ms, it) / 10.0,
+    },
+    Measure {
+        title: "CPU of the machine",
+        unit: "% of all",
+        least_top: 100.0,
+        of: |it| per_s(it.machine_ms, it) / 10.0,
+    },
+];
+
+fn per_s(count: u64, step: &LoadStep) -> f64 {
+    count as f64 * 1_000.0 / step.ms as f64
+}
+
+/// All figures. A node's colour is its place among `nodes`.
+pub(super) fn curves(nodes: &[NodeLoad], window: &Window) -> String {
+    let link = |span, query, words| {
+        let current = if span == window.span { " aria-current=\"page\"" } else { "" };
+        format!("<a href=\"?span={query}\"{current}>{words}</a>")
+    };
+    let silent = nodes.iter().filter(|node| node.is_silent);
+    let silent = silent.map(|node| {
+        format!("<p class=\"no\">{} does not answer with its curves.</p>\n", escaped(&node.name))
+    });
+    let moves = match window.moves_unix_s.iter().any(|at| at + window.span.length_s() >= window.now_unix_s) {
+        true => "<p class=\"muted small\">Dotted lines: virtual addresses moved.</p>\n",
+        false => "",
+    };
+    format!(
+        "<header><h2>Load</h2><nav>{}{}</nav></header>\n{}<div class=\"figures\">\n{}</div>\n{moves}\
+         <h2>Dropped packets</h2>\n<div class=\"figures\">\n{}</div>\n",
+        link(LoadSpan::Hour, "hour", "Hour"),
+        link(LoadSpan::Day, "day", "Day"),
+        silent.collect::<String>(),
+        MEASURES.iter().map(|measure| of_all(measure, nodes, window)).collect::<String>(),
+        drops(nodes, window),
+    )
+}
+
+fn of_all(measure: &Measure, nodes: &[NodeLoad], window: &Window) -> String {
+    let curves = nodes.iter().enumerate().map(|(colour, node)| {
+        let points: Vec<_> = window.steps(&node.steps).map(|it| (it.unix_s, (measure.of)(it))).collect();
+        let now = points.last().filter(|_| !node.is_silent);
+        Curve { name: &node.name, colour, says: now.map_or("–".to_owned(), |(_, it)| short(*it)), points }
+    });
+    chart(measure.title, measure.unit, measure.least_top, &curves.collect::<Vec<_>>(), window)
+}
+
+/// A figure for each node. A reason has the same colour in all of them.
+fn drops(nodes: &[NodeLoad], window: &Window) -> String {
+    let mut sums: BTreeMap<&str, u64> = BTreeMap::new();
+    for (reason, packets) in nodes.iter().flat_map(|node| window.steps(&node.steps)).flat_map(|it| &it.drops)
+    {
+        let sum = sums.entry(reason).or_default();
+        *sum = sum.saturating_add(*packets);
+    }
+    let mut most: Vec<&str> = sums.keys().copied().collect();
+    most.sort_by_key(|reason| Reverse(sums[reason]));
+    most.truncate(REASONS);
+    let figure = |node: &NodeLoad| {
+        let curve = |name, colour, is_meant: &dyn Fn(&str) -> bool| {
+            let packets = |step: &LoadStep| {
+                let meant = step.drops.iter().filter(|(reason, _)| is_meant(reason));
+                meant.fold(0, |sum, (_, packets)| packets.saturating_add(sum))
+            };
+            let sum: f64 = window.steps(&node.steps).map(|it| packets(it) as f64).sum();
+            let points = window.steps(&node.steps).map(|it| (it.unix_s, per_s(packets(it), it))).collect();
+            (sum > 0.0).then(|| Curve { name, colour, points, says: format!("{} in all", short(sum)) })
+        };
+        // From the far end of the colours: the first ones stand for nodes.
+        let own = most.iter().enumerate().map(|(at, name)| curve(*name, GREY - 1 - at, &|it| it == *name));
+        let rest = curve("other reasons", GREY, &|it| !most.contains(&it));
+        let mut curves: Vec<_> = own.chain([rest]).flatten().collect();
+        if curves.is_empty() && !node.steps.is_empty() {
+            let points = window.steps(&node.steps).map(|it| (it.unix_s, 0.0)).collect();
+            curves.push(Curve { name: "none", colour: GREY, points, says: String::new() });
+        }
+        chart(&node.name, "per second", 2.0, &curves, window)
+    };
+    nodes.iter().map(figure).collect()
+}
