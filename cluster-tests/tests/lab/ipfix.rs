@@ -14,7 +14,7 @@ use crate::common::unpacked::Unpacked;
 use crate::common::{EACH_TRY, eventually, until};
 
 /// What nfdump prints of each record.
-const FORMAT: &str = "fmt:%pr %sa %sp %da %dp %xsa %xsp %xda %xdp %pkt %byt %evt";
+const FORMAT: &str = "fmt:%pr %sa %sp %da %dp %xsa %xsp %xda %xdp %pkt %byt";
 
 /// Red when nfdump does not understand a record, a translated end is wrong, a session without `log = true` is missing, or both
 /// nodes of a pair export the same one.
@@ -25,7 +25,8 @@ fn nfdump_reads_sessions_with_their_translated_ends() {
         let nat = "[[source_nat]]\nname = \"office\"\nfrom = \"outside\"\naddress = \"group\"\n";
         let logged = DEFAULT_POLICY.replace("action = \"deny\"", "action = \"deny\"\nlog = true");
         (spec.routing, spec.policy) = (Routing::Virtual, Some(format!("{logged}{VIRTUAL_GROUP}{nat}")));
-        spec.node_extra = "[[log.ipfix]]\ncollector = \"10.81.2.10:4739\"\n".to_owned();
+        spec.node_extra =
+            "[[log.ipfix]]\ncollector = \"10.81.2.10:4739\"\ntemplate_interval_s = 1\n".to_owned();
     });
     wait_in_sync(&lab);
     // It comes after the first templates, as a collector does that was restarted.
@@ -35,6 +36,18 @@ fn nfdump_reads_sessions_with_their_translated_ends() {
     collector.args(["-p", "4739", "-t", "2", "-w"]).arg(&flows).stderr(Stdio::null());
     let _collector = Running(collector.spawn().unwrap());
     until("it listens", || run_in(Some(&server), "ss", &["-uln"]).unwrap().stdout.contains(":4739"));
+
+    let dump = |format: &str, filter: &str| {
+        let mut dump = nfdump.command(&server, "usr/bin/nfdump");
+        let said = dump.args(["-q", "-6", "-o", format, "-R"]).arg(&flows).arg(filter).output().unwrap();
+        let said = String::from_utf8(said.stdout).unwrap();
+        said.lines().map(|it| it.split_whitespace().collect::<Vec<_>>().join(" ")).collect::<Vec<_>>()
+    };
+    let early = lab.client().run(|| UdpSocket::bind("0.0.0.0:3998")).unwrap().unwrap();
+    until("it has the templates", || {
+        early.send_to(&[0], lab.server_v4(9)).unwrap();
+        dump(FORMAT, "port 3998").iter().any(|line| line.starts_with("UDP"))
+    });
 
     let servers = [lab.server_v4(7), lab.server_v6(7)];
     let _echoes = servers.map(|echo| UdpEcho::start(&server, echo).unwrap());
@@ -52,23 +65,21 @@ fn nfdump_reads_sessions_with_their_translated_ends() {
     lab.json(&["--yes", "session", "clear", "--all"]).unwrap();
 
     let mut wanted = [
-        "UDP 10.81.1.10 4000 10.81.2.10 7 10.81.2.254 4000 10.81.2.10 7 0 0 CREATE",
-        "UDP 10.81.1.10 4000 10.81.2.10 7 10.81.2.254 4000 10.81.2.10 7 3 384 DELETE",
-        "UDP 10.81.2.10 7 10.81.2.254 4000 10.81.2.10 7 10.81.1.10 4000 3 384 IGNORE",
-        "UDP 10.81.1.10 4000 10.81.2.10 9 0.0.0.0 0 0.0.0.0 0 1 38 DENY",
-        "UDP fd81:1::10 4000 fd81:2::10 7 0.0.0.0 0 0.0.0.0 0 3 444 DELETE",
-        "UDP fd81:2::10 7 fd81:1::10 4000 0.0.0.0 0 0.0.0.0 0 3 444 IGNORE",
-        "UDP fd81:1::10 4000 fd81:2::10 9 0.0.0.0 0 0.0.0.0 0 1 58 DENY",
+        "UDP 10.81.1.10 4000 10.81.2.10 7 10.81.2.254 4000 10.81.2.10 7 0 0",
+        "UDP 10.81.1.10 4000 10.81.2.10 7 10.81.2.254 4000 10.81.2.10 7 3 384",
+        "UDP 10.81.2.10 7 10.81.2.254 4000 10.81.2.10 7 10.81.1.10 4000 3 384",
+        "UDP 10.81.1.10 4000 10.81.2.10 9 0.0.0.0 0 0.0.0.0 0 1 38",
+        "UDP fd81:1::10 4000 fd81:2::10 7 0.0.0.0 0 0.0.0.0 0 3 444",
+        "UDP fd81:2::10 7 fd81:1::10 4000 0.0.0.0 0 0.0.0.0 0 3 444",
+        "UDP fd81:1::10 4000 fd81:2::10 9 0.0.0.0 0 0.0.0.0 0 1 58",
     ];
     let mut read = eventually("nfdump has all records", || {
-        let mut dump = nfdump.command(&server, "usr/bin/nfdump");
-        let said = dump.args(["-q", "-6", "-o", FORMAT, "-R"]).arg(&flows).arg("port 4000").output().unwrap();
-        let said = String::from_utf8(said.stdout).unwrap();
-        let lines: Vec<_> =
-            said.lines().map(|it| it.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
-        (lines.len() >= wanted.len()).then_some(lines)
+        Some(dump(FORMAT, "port 4000")).filter(|it| it.len() >= wanted.len())
     });
     read.sort();
     wanted.sort_unstable();
     assert_eq!(read, wanted);
+    let raw = dump("raw", "port 4000");
+    let count = |event: &str| raw.iter().filter(|line| line.starts_with(event)).count();
+    assert_eq!(["nat event = 4:", "nat event = 5:"].map(count), [1, 1], "{raw:#?}");
 }

@@ -62,14 +62,12 @@ impl RoutedLab {
     }
 
     fn run(&mut self, mut command: Command) {
-        self.running.push(Running(command.stdout(Stdio::null()).spawn().unwrap()));
+        self.running.push(Running(command.stdin(Stdio::null()).stdout(Stdio::null()).spawn().unwrap()));
     }
 
-    /// Runs what the unit does. `client` is the program that the recipe calls, and the options that find this lab's daemon.
-    fn follow(&mut self, recipe: &str, (client, options): (&str, &str)) {
-        let program = self.programs.root.join(client);
-        let wrapper = format!("#!/bin/sh\nexec {} {options} \"$@\"\n", program.display());
-        self.script(program.file_name().unwrap().to_str().unwrap(), &wrapper);
+    /// Runs what the unit does. The recipe calls `client`, which is `command` in this lab.
+    fn follow(&mut self, recipe: &str, client: &str, command: &str) {
+        self.script(client, &format!("#!/bin/sh\nexec {command} \"$@\"\n"));
         let mut follow = self.programs.command(&self.lab.node(), FOLLOW);
         follow.env("PATH", format!("{}:{}", self.path(""), std::env::var("PATH").unwrap()));
         follow.arg(self.path("ready")).arg(self.script("routes", recipe));
@@ -103,7 +101,8 @@ fn bird_withdraws_for_a_node_that_does_better() {
     let mut bird = it.programs.command(&it.lab.node(), "usr/sbin/bird");
     bird.args(["-f", "-s", &it.path("bird.ctl"), "-c"]).arg(it.script("bird.conf", recipe.next().unwrap()));
     it.run(bird);
-    it.follow(recipe.next().unwrap(), ("usr/sbin/birdc", &format!("-s {}", it.path("bird.ctl"))));
+    let birdc = format!("{}/usr/sbin/birdc -s {}", it.programs.root.display(), it.path("bird.ctl"));
+    it.follow(recipe.next().unwrap(), "birdc", &birdc);
     it.wait_route(true, "at first");
 
     it.lab.unplug(it.lab.at(1), "inside").unwrap();
@@ -127,12 +126,14 @@ fn frr_withdraws_when_the_daemon_is_killed() {
     let packages = [&BIRD[..], &["frr", "libyang2", "libc-ares2", "libjson-c5"]].concat();
     let Some(mut it) = RoutedLab::start("frr", &packages) else { return };
     let mut recipe = blocks("### FRR");
-    // FRR insists on its group. `ip netns exec` gives each program mounts of its own, so nobody else sees this one.
-    let groups = it.script("group", "root:x:0:\nfrrvty:x:4711:root\n");
-    let (dir, mount) = (it.path(""), format!("mount --bind {} /etc/group && exec \"$@\"", groups.display()));
+    // What installing would add: FRR's group, and its file for PAM. `ip netns exec` gives each program mounts of its own.
+    let (dir, root) = (it.path(""), it.programs.root.display().to_string());
+    it.script("group", "root:x:0:\nfrrvty:x:4711:root\n");
+    let mounts = format!("mount --bind {dir}group /etc/group\nmount --bind {root}/etc/pam.d /etc/pam.d");
+    it.script("installed", &format!("#!/bin/sh -e\n{mounts}\nexec \"$@\"\n"));
     for daemon in ["zebra", "bgpd"] {
-        let mut command = it.programs.command(&it.lab.node(), "/bin/sh");
-        command.args(["-c", &mount, "sh"]).arg(it.programs.root.join("usr/lib/frr").join(daemon));
+        let mut command = it.programs.command(&it.lab.node(), &it.path("installed"));
+        command.arg(it.programs.root.join("usr/lib/frr").join(daemon));
         command.args(["-u", "root", "-g", "root", "-P", "0", "-f", "/dev/null", "--vty_socket", &dir]);
         command.args(["-z", &it.path("zserv"), "-i", &it.path(&format!("{daemon}.pid"))]);
         it.run(command);
@@ -143,11 +144,11 @@ fn frr_withdraws_when_the_daemon_is_killed() {
     }
     it.script("frr.conf", recipe.next().unwrap());
     it.script("vtysh.conf", "");
-    let options = format!("--vty_socket {dir} --config_dir {dir}");
-    let mut boot = it.programs.command(&it.lab.node(), "usr/bin/vtysh");
-    let booted = boot.args(options.split(' ')).arg("--boot").output().unwrap();
+    let vtysh = format!("{root}/usr/bin/vtysh --vty_socket {dir} --config_dir {dir}");
+    let mut boot = it.programs.command(&it.lab.node(), &it.path("installed"));
+    let booted = boot.args(vtysh.split(' ')).arg("--boot").output().unwrap();
     assert!(booted.status.success(), "{booted:?}");
-    it.follow(recipe.next().unwrap(), ("usr/bin/vtysh", &options));
+    it.follow(recipe.next().unwrap(), "vtysh", &format!("{dir}installed {vtysh}"));
     it.wait_route(true, "at first");
 
     it.lab.at(1).kill().unwrap();

@@ -91,9 +91,11 @@ fn group(group: &GroupShow, colour: &str) -> String {
         None => ("lost", "<span class=\"no\">nobody answers</span>".to_owned()),
     };
     let mut addresses = String::new();
-    for it in group.addresses.iter().take(ADDRESSES) {
-        let (address, port) = (escaped(&it.address), escaped(&it.port));
-        let _ = write!(addresses, "<li><code>{address}</code> <span class=\"muted\">{port}</span></li>");
+    for of_port in group.addresses[..group.addresses.len().min(ADDRESSES)].chunk_by(|a, b| a.port == b.port) {
+        let codes: String =
+            of_port.iter().map(|it| format!(" <code>{}</code>", escaped(&it.address))).collect();
+        let _ =
+            write!(addresses, "<li><span class=\"muted\">{}</span>{codes}</li>", escaped(&of_port[0].port));
     }
     if let Some(more @ 1..) = group.addresses.len().checked_sub(ADDRESSES) {
         let _ = write!(addresses, "<li class=\"muted\">and {more} more</li>");
@@ -105,7 +107,7 @@ fn member(member: &Member<'_>, colour: &str, groups: &[GroupShow], tables: &Clus
     let is = |wanted: GroupRole| groups.iter().any(|group| role(group, member.name) == Some(&wanted));
     let does = match member {
         Member { is_there: false, .. } => "<span class=\"no\">not connected</span>",
-        Member { is_witness: true, .. } => "witness",
+        Member { is_witness: true, .. } => "only votes",
         _ if is(GroupRole::Holder) => "active",
         _ if is(GroupRole::Standby) => "standby",
         _ if is(GroupRole::Unfit) => "<span class=\"no\">takes no group</span>",
@@ -115,7 +117,7 @@ fn member(member: &Member<'_>, colour: &str, groups: &[GroupShow], tables: &Clus
     let table = tables.nodes.iter().find(|it| it.node == member.name).map(|it| {
         let percent = it.occupancy_percent;
         format!(
-            "<p>{} sessions, {percent:.1}&nbsp;% full</p><progress max=\"100\" value=\"{percent:.1}\"></progress>",
+            "<p>{} sessions, {percent:.1}&nbsp;%&nbsp;full</p><progress max=\"100\" value=\"{percent:.1}\"></progress>",
             it.used
         )
     });

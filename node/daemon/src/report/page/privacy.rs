@@ -20,6 +20,9 @@ pub(super) fn nameless(event: EventShow) -> EventShow {
         | (Gateway, "serves" | "failed" | "cleared")
         | (Session, "cleared")
         | (Drill, "fault") => (event.text, None),
+        (Member, "joined") => {
+            (event.text.split(" by join token").next().unwrap_or_default().to_owned(), None)
+        }
         (kind, what) => (format!("{kind}: {}", what.replace('_', " ")), None),
     };
     EventShow { text, cause, ..event }

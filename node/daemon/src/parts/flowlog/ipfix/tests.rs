@@ -72,6 +72,7 @@ fn many_flows_fill_messages_that_need_no_fragments() {
     let of = |record: usize| [7, 11, 10, 14, 2, 1].map(|element| collector.records[record][&element]);
     assert_eq!([of(98), of(99)], [[1024, 128 << 8, 10, 11, 2, 120], [1024, 129 << 8, 11, 10, 1, 60]]);
     assert_eq!(collector.records[0][&153] - collector.records[0][&152], 2_500);
+    assert_eq!([98, 99].map(|record| collector.records[record].get(&233)), [Some(&2), None]);
     assert!(flow(|e| e.what = Happened::Created).is_none(), "only translated sessions tell their beginning");
 }
 
