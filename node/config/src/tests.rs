@@ -76,7 +76,7 @@ listen = "9477"
     assert_eq!(
         findings(text),
         [
-            "2:1 unknown key `spelt` in the configuration | known here: policy, node, cluster, group, gateway, port, multicast, workers, table, frames, fragments, express, control, metrics, log, drill",
+            "2:1 unknown key `spelt` in the configuration | known here: policy, node, cluster, group, gateway, port, multicast, workers, table, frames, fragments, express, control, metrics, log, drill, ready",
             "4:8 `name` in [node] is `no spaces please`, which is no name | use 1 to 63 letters, digits, - or _",
             "5:6 `id` in [node] is `0`, which is out of range: an integer from 1 to 65535 | the nearest that is allowed is 1",
             "9:1 unknown key `interfase` in [[port]] | did you mean `interface`?",

@@ -14,7 +14,7 @@ use axum::response::{Html, IntoResponse};
 use axum::routing::{MethodRouter, get};
 use std::sync::Arc;
 use std::time::Duration;
-use tidegate_api::{LoadQuery, LoadSpan, LoadStep, OwnEventQuery, question};
+use tidegate_api::{EventList, LoadQuery, LoadSpan, LoadStep, OwnEventQuery, question};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
@@ -55,7 +55,11 @@ impl Drawn {
             return page.clone();
         }
         let last = OwnEventQuery { last: Some(EVENTS), ..OwnEventQuery::default() };
-        let ((), events) = tokio::join!(self.ask_nodes(node, span), events::gather(node, &last));
+        let events = match node.is_witness() {
+            // Nodes answer no question of a witness.
+            true => EventList { events: node.events_here(&last).events, ..EventList::default() },
+            false => tokio::join!(self.ask_nodes(node, span), events::gather(node, &last)).1,
+        };
         let page = Bytes::from(page::page(node, span, &self.nodes, events).await);
         self.page = Some((Instant::now(), page.clone()));
         page
@@ -64,7 +68,7 @@ impl Drawn {
     async fn ask_nodes(&mut self, node: &Node, span: LoadSpan) {
         let others = node.others();
         let answers = ask_each(&node.core, &others, question::Load, &LoadQuery { span }, ANSWER_MAX).await;
-        let own = (!node.is_witness()).then(|| (node.id(), node.name(), node.load.steps(span)));
+        let own = [(node.id(), node.name(), node.load.steps(span))];
         let given = answers.given.into_iter().map(|(member, steps)| (member.id, member.name.clone(), steps));
         let mut nodes: Vec<NodeLoad> = given
             .chain(own)

@@ -53,6 +53,9 @@ fn per_s(count: u64, step: &LoadStep) -> f64 {
 
 /// All figures. A node's colour is its place among `nodes`.
 pub(super) fn curves(nodes: &[NodeLoad], window: &Window) -> String {
+    if nodes.is_empty() {
+        return "<h2>Load</h2>\n<p class=\"muted\">A witness has no curves, and only its own events: open the page of a node.</p>\n".to_owned();
+    }
     let link = |span, query, words| {
         let current = if span == window.span { " aria-current=\"page\"" } else { "" };
         format!("<a href=\"?span={query}\"{current}>{words}</a>")

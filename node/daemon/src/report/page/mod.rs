@@ -72,7 +72,9 @@ fn is_move(event: &EventShow) -> bool {
 impl Facts<'_> {
     fn hide_names(&mut self) {
         let virtual_ones = self.groups.groups.iter().flat_map(|group| &group.addresses);
-        let public: Vec<&str> = virtual_ones.map(|it| it.address.as_str()).collect();
+        let of_members = self.status.cluster.iter().flat_map(|it| &it.members).flat_map(|it| &it.addresses);
+        let public: Vec<&str> =
+            virtual_ones.map(|it| &it.address).chain(of_members).map(String::as_str).collect();
         let problems = self.status.failover.iter_mut().flat_map(|it| &mut it.problems);
         for sentence in problems.chain(&mut self.status.degraded) {
             *sentence = privacy::hostless(sentence, &public);
