@@ -76,7 +76,7 @@ listen = "9477"
     assert_eq!(
         findings(text),
         [
-            "2:1 unknown key `spelt` in the configuration | known here: policy, node, cluster, group, gateway, port, multicast, workers, table, frames, fragments, express, control, metrics, log, drill",
+            "2:1 unknown key `spelt` in the configuration | known here: policy, node, cluster, group, gateway, port, multicast, workers, table, frames, fragments, express, control, metrics, log, drill, ready",
             "4:8 `name` in [node] is `no spaces please`, which is no name | use 1 to 63 letters, digits, - or _",
             "5:6 `id` in [node] is `0`, which is out of range: an integer from 1 to 65535 | the nearest that is allowed is 1",
             "9:1 unknown key `interfase` in [[port]] | did you mean `interface`?",
@@ -376,4 +376,25 @@ fn addresses_of_members_are_ones_that_others_can_reach() {
     for wrong in ["0.0.0.0", "::", "224.0.0.1", "fw-1", "10.0.0.1:x"] {
         assert!(said(wrong).is_err(), "{wrong}");
     }
+}
+
+#[test]
+fn collectors_and_the_file_for_routers_are_checked() {
+    // Red when a default changes, or a mistake is taken in silence.
+    let more = "[ready]\nfile = \"/run/r\"\n[[log.ipfix]]\ncollector = \"192.0.2.9:4739\"\n";
+    let c = parse(Path::new("node.toml"), format!("{GOOD}{more}")).unwrap();
+    assert!(c.exports_all_sessions() && !c.show_names);
+    assert_eq!((c.ipfix[0].rate_per_s, c.ipfix[0].template_interval_s), (20_000, 30));
+    assert_eq!(c.ready, Some(ReadyConfig { file: "/run/r".into(), linger_s: 3 }));
+    for (wrong, says) in [
+        ("[ready]\nfile = \"ready\"", "no whole path"),
+        ("[ready]\nlinger_s = 1", "has no `file`"),
+        ("[[log.ipfix]]\ncollector = \"flows.example.net:4739\"", "names are not looked up"),
+        ("[[log.ipfix]]\ncollector = \"192.0.2.9:0\"", "no address with a port"),
+        ("[[log.ipfix]]\ncollector = \"[::1]:1\"\n[[log.ipfix]]\ncollector = \"[::1]:1\"", "twice"),
+    ] {
+        let found = findings(&format!("{GOOD}{wrong}\n"));
+        assert!(found.len() == 1 && found[0].contains(says), "{found:?}");
+    }
+    assert_eq!(findings(&format!("[node]\nrole = \"witness\"\n{more}")).len(), 2);
 }

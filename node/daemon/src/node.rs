@@ -12,6 +12,7 @@ use crate::parts::gateway::Gateway;
 use crate::parts::groups::Redundancy;
 use crate::parts::journal::{Happening, name_nodes};
 use crate::parts::lists::ListEditor;
+use crate::parts::load::LoadBook;
 use crate::parts::members::{self, OtherMember};
 use crate::parts::policy::{LoadError, PolicyInForce};
 use crate::parts::ports::PortRuntimes;
@@ -65,6 +66,8 @@ pub(crate) struct Node {
     pub(crate) drills: Drills,
     /// How often its rules matched.
     pub(crate) rule_book: Arc<RuleBook>,
+    /// What it has done in the last day.
+    pub(crate) load: Arc<LoadBook>,
     /// Differences from other nodes that are meant.
     pub(crate) accepted: Accepted,
     /// What is missing around it.

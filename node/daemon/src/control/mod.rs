@@ -19,6 +19,7 @@ mod impact;
 mod lines;
 mod lists;
 mod occupancy;
+mod page;
 mod policy;
 pub(crate) mod query;
 mod readiness;

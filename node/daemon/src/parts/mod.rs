@@ -15,6 +15,7 @@ pub(crate) mod groups;
 pub(crate) mod journal;
 pub(crate) mod list_store;
 pub(crate) mod lists;
+pub(crate) mod load;
 pub(crate) mod log_queue;
 pub(crate) mod members;
 pub(crate) mod membership;

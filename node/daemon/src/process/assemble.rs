@@ -14,6 +14,7 @@ use crate::parts::groups::{self, Redundancy};
 use crate::parts::journal::{Happening, Journal};
 use crate::parts::list_store::ListStore;
 use crate::parts::lists::{self, ListEditor};
+use crate::parts::load::{self, LoadBook};
 use crate::parts::neighbours;
 use crate::parts::policy::{PolicyInForce, PolicyStore};
 use crate::parts::ports::{PortKeeper, PortRuntimes};
@@ -92,8 +93,8 @@ pub(crate) fn assemble(
         false => None,
     };
     let (workers, ports) = workers_and_ports(xdp.as_ref(), express.0);
-    let hub = Watchers::new(workers.clone());
-    let logs = Arc::new(Logs::start(&config, tasks));
+    let hub = Watchers::new(workers.clone(), config.exports_all_sessions());
+    let logs = Arc::new(Logs::start(&config, &mirror_handle, tasks));
     let delivery = Delivery::start(
         &workers,
         (in_force.map(|p| p.policy.clone()), list_store.addresses()),
@@ -143,6 +144,7 @@ pub(crate) fn assemble(
         faults,
         drills,
         rule_book: rule_book.clone(),
+        load: LoadBook::open(&core.config.cluster.directory),
         accepted: Accepted::read(&core.config.cluster.directory),
         troubles: troubles.clone(),
         trial: Trial::default(),
@@ -163,6 +165,7 @@ pub(crate) fn assemble(
         tasks.spawn(ageing::follow(ageing.clone()));
         tasks.spawn(ageing::decide(ageing));
         tasks.spawn(groups::follow(core.clone(), redundancy.clone()));
+        tasks.spawn(load::keep(core.clone(), node.services.clone(), node.load.clone()));
         tasks.spawn(rule_use::keep(core.clone(), rule_book));
         tasks.spawn(neighbours::follow(core.clone(), redundancy.clone(), replication.clone()));
         tasks.spawn(lists::follow(core.clone(), replication.clone(), list_editor, list_edits));
@@ -204,6 +207,7 @@ fn engines(
                 "cannot allocate the session table: {e}\n  help: lower `table.capacity`"
             ))
         })?;
+        engine.book.set_watched(config.exports_all_sessions());
         engine.book.share_sources(sources.clone());
         engine.book.share_reply_index(replies.clone());
         if let Some(memory) = express.memory() {
