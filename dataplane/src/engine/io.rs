@@ -204,6 +204,8 @@ pub struct Outbox {
     buffers: Box<[[u8; OUTBOX_PACKET_MAX]]>,
     meta: arrayvec::ArrayVec<(OutboxFate, u16), OUTBOX_PACKETS>,
     copies: Vec<FrameCopy>,
+    /// A bit for each packet that taps have heard of.
+    tapped: u64,
     /// Packets left out because the box was full.
     pub left_out: u64,
 }
@@ -214,6 +216,7 @@ impl Default for Outbox {
             buffers: vec![[0; OUTBOX_PACKET_MAX]; OUTBOX_PACKETS].into_boxed_slice(),
             meta: arrayvec::ArrayVec::new(),
             copies: Vec::with_capacity(COPIES_MAX),
+            tapped: 0,
             left_out: 0,
         }
     }
@@ -290,6 +293,28 @@ impl Outbox {
     pub fn clear(&mut self) {
         self.copies.clear();
         self.meta.clear();
+        self.tapped = 0;
+    }
+
+    /// How many packets wait.
+    pub fn len(&self) -> usize {
+        self.meta.len()
+    }
+
+    /// Taps have heard of the packet at that place.
+    pub(super) fn mark_tapped(&mut self, place: usize) {
+        const { assert!(OUTBOX_PACKETS <= u64::BITS as usize) };
+        self.tapped |= 1u64.checked_shl(place as u32).unwrap_or(0);
+    }
+
+    /// The packets from that place on that leave, and that taps have not heard of until now.
+    pub(super) fn take_untapped(&mut self, from: usize) -> impl Iterator<Item = (PortId, &[u8])> {
+        let tapped = self.tapped;
+        (from..self.len()).for_each(|place| self.mark_tapped(place));
+        self.packets().enumerate().skip(from).filter_map(move |(place, (fate, data))| match fate {
+            OutboxFate::Leaves(port) if tapped >> place & 1 == 0 => Some((port, data)),
+            _ => None,
+        })
     }
 
     /// Whether nothing waits.

@@ -33,6 +33,7 @@ pub use book::unanswered::UnansweredFlow;
 pub use forwarder::Forwarder;
 pub use forwarder::limit::RateLimit;
 pub use forwarder::recent::RecentDrop;
+pub use forwarder::tap::{PacketFate, Sighting, TAPS_MAX, Tap, TapKind, TapOwner, TapTake, TappedPacket};
 pub use io::*;
 
 use crate::fragment::FragmentConfig;

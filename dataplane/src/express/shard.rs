@@ -86,6 +86,8 @@ pub(crate) struct ExpressShard {
     left: Vec<SlotId>,
     /// Ports whose packets may go by lanes.
     ports: PortSet,
+    /// While no session is let in: whether one was refused.
+    bar: Option<bool>,
     stamp: u32,
     now_ms: u32,
     /// When the engine last had taken all that had come.
@@ -200,6 +202,16 @@ impl ExpressShard {
         gap_ms < GAP_MS && busy_ms > 0 && busy_ms < PATIENCE_MS
     }
 
+    /// No session is let in from now on: a capture wants to see its packets.
+    pub(crate) fn bar(&mut self) {
+        self.bar = Some(false);
+    }
+
+    /// Sessions are let in again. Returns whether one was refused meanwhile.
+    pub(crate) fn lift_bar(&mut self) -> bool {
+        self.bar.take() == Some(true)
+    }
+
     /// Lets a session into its lane, or renews what the lane has. Its first direction comes with the one tuple and leaves with the
     /// other.
     pub(crate) fn admit(
@@ -210,6 +222,10 @@ impl ExpressShard {
         by: &LaneAdmission,
     ) {
         let (Some(memory), Some(lane)) = (self.memory, self.lane(slot)) else { return };
+        if let Some(was_refused) = &mut self.bar {
+            *was_refused = true;
+            return;
+        }
         let flow = LaneFlow::new(arriving, leaving);
         let held = self.holds(slot);
         if !held {

@@ -10,6 +10,7 @@
 //! | `upper`, `payload`, `tcp`, `sctp`, `icmp`, `icmp_type`, `embedded`, `tunnel` | upper layers, and the one pass that verifies their checksum |
 //! | `inner` | missing checksums inside tunnels |
 //! | `discovery` | ARP and neighbour discovery, which is never transit |
+//! | `glance` | the ends of a packet that may be broken, for those who look on |
 //! | [`checksum`] | one's complement sums |
 //! | [`rewrite`] | what forwarding changes |
 //! | [`build`] | ICMP errors, resets, fragments, announcements of addresses |
@@ -22,6 +23,7 @@ pub mod checksum;
 mod discovery;
 mod embedded;
 mod ethernet;
+mod glance;
 mod icmp;
 mod icmp_type;
 mod inner;
@@ -40,6 +42,7 @@ mod tunnel;
 mod types;
 mod upper;
 pub use discovery::{LinkMessage, NeighbourAsker};
+pub use glance::glance;
 pub use network::is_routed_group;
 pub use types::*;
 

@@ -39,6 +39,13 @@ pub trait Pipeline: Send + 'static {
     fn next_settled(&mut self) -> Option<Settled>;
     /// Counts a frame that the worker dropped.
     fn count_drop(&mut self, reason: DropReason);
+    /// The same where the frame is at hand.
+    fn dropped(&mut self, frame: &PortFrame, reason: DropReason) {
+        let _ = frame;
+        self.count_drop(reason);
+    }
+    /// Hears that what is in the outbox is about to leave.
+    fn outbox_leaves(&mut self) {}
     /// Hears of a frame whose next hop did not answer in time; the worker frees it.
     fn neighbour_failed(&mut self, frame: &PortFrame, now: Now);
     /// What it has to say of itself now; asked some times a second.

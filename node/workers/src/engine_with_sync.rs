@@ -72,6 +72,15 @@ impl Pipeline for EngineWithSync {
         self.engine.book.count_drop(reason);
     }
 
+    fn dropped(&mut self, frame: &PortFrame, reason: DropReason) {
+        self.count_drop(reason);
+        self.engine.forwarder.tap_drop(&self.engine.book, frame, reason);
+    }
+
+    fn outbox_leaves(&mut self) {
+        self.engine.forwarder.tap_outbox(&self.engine.book);
+    }
+
     fn neighbour_failed(&mut self, frame: &PortFrame, now: Now) {
         self.engine.forwarder.neighbour_failed(&mut self.engine.book, frame, now);
     }

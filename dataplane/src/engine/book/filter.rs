@@ -153,6 +153,19 @@ pub struct Detail {
     pub bytes: u64,
 }
 
+/// What a filter can ask of a packet that has no session.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(in crate::engine) struct StrayPacket {
+    /// `None`: it is not IP.
+    pub(in crate::engine) tuple: Option<Tuple>,
+    /// Where it comes from, and where it was to go if that is known.
+    pub(in crate::engine) zones: [Option<ZoneId>; 2],
+    pub(in crate::engine) ports: [Option<PortId>; 2],
+    /// The rule that refused it, and as what.
+    pub(in crate::engine) rule: Option<RuleId>,
+    pub(in crate::engine) application: Option<AppId>,
+}
+
 fn within(net: &IpNet, addr: Addr) -> bool {
     match (net, addr.to_ip()) {
         (IpNet::V4(n), IpAddr::V4(a)) => n.contains(&a),
@@ -169,26 +182,47 @@ fn asked(wanted: Option<bool>) -> bool {
 impl SessionFilter {
     /// Whether everything that is asked of the outline holds.
     pub fn fits_outline(&self, o: &Outline) -> bool {
-        let t = &o.tuple;
+        self.fits_tuple(&o.tuple)
+            && asked(self.state.map(|s| s == o.state))
+            && asked(self.zone.map(|z| o.zones.contains(&z)))
+    }
+
+    fn fits_tuple(&self, t: &Tuple) -> bool {
         asked(self.protocol.map(|p| p == t.protocol))
             && asked(self.v4.map(|v4| v4 == t.src.is_v4()))
-            && asked(self.state.map(|s| s == o.state))
             && asked(self.source.as_ref().map(|n| within(n, t.src)))
             && asked(self.destination.as_ref().map(|n| within(n, t.dst)))
             && asked(self.source_port.map(|r| r.holds(t.src_port)))
             && asked(self.destination_port.map(|r| r.holds(t.dst_port)))
-            && asked(self.zone.map(|z| o.zones.contains(&z)))
+    }
+
+    /// Whether a session may come to be meant, or cease to be, while it lives.
+    pub fn changes_with_time(&self) -> bool {
+        [self.duration_ms, self.remaining_ms, self.packets, self.bytes].iter().any(|b| b.is_asked())
+    }
+
+    /// Whether a packet without a session is meant: never by what only a session has.
+    pub(in crate::engine) fn fits_stray(&self, p: &StrayPacket) -> bool {
+        let asks_session = self.id.is_some() || self.state.is_some() || self.children == Children::Only;
+        let asks_ends = self.source.is_some() || self.destination.is_some() || self.v4.is_some();
+        let asks_service = self.protocol.is_some() || self.source_port.or(self.destination_port).is_some();
+        !asks_session
+            && !self.changes_with_time()
+            && p.tuple.map_or(!asks_ends && !asks_service, |tuple| self.fits_tuple(&tuple))
+            && asked(self.zone.map(|z| p.zones.contains(&Some(z))))
+            && asked(self.port.map(|port| p.ports.contains(&Some(port))))
+            && asked(self.rules.as_ref().map(|r| p.rule.is_some_and(|rule| r.contains(&rule))))
+            && asked(self.applications.as_ref().map(|a| p.application.is_some_and(|app| a.contains(&app))))
     }
 
     /// Whether anything beyond the outline is asked.
     pub fn needs_detail(&self) -> bool {
-        let bounds = [self.duration_ms, self.remaining_ms, self.packets, self.bytes];
         self.id.is_some()
             || self.port.is_some()
             || self.rules.is_some()
             || self.applications.is_some()
             || self.children != Children::Included
-            || bounds.iter().any(|b| b.is_asked())
+            || self.changes_with_time()
     }
 
     /// Whether everything that is asked of the detail holds.

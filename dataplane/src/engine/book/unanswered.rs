@@ -1,7 +1,7 @@
 //! Flows that were let through, got no answer and aged out, for whoever asks why a connection fails.
 
 use super::Book;
-use crate::addr::Tuple;
+use crate::addr::{Addr, Tuple};
 use crate::table::SlotId;
 use crate::time::Now;
 
@@ -53,5 +53,11 @@ impl Book {
     pub fn unanswered(&self, like: &Tuple) -> Option<UnansweredFlow> {
         let is_alike = |it: &UnansweredFlow| Tuple { src_port: like.src_port, ..it.tuple } == *like;
         self.unanswered.0[place(like)].filter(is_alike)
+    }
+
+    /// All such flows from or to one host.
+    pub fn unanswered_of(&self, host: Addr) -> Vec<UnansweredFlow> {
+        let is_its = |it: &&UnansweredFlow| it.tuple.src == host || it.tuple.dst == host;
+        self.unanswered.0.iter().flatten().filter(is_its).copied().collect()
     }
 }

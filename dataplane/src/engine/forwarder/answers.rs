@@ -36,6 +36,7 @@ impl Forwarder {
     /// unreachable (RFC 1812 section 5.2.7.1). The worker frees the frame.
     pub fn neighbour_failed<F: Frame>(&mut self, book: &mut Book, frame: &F, now: Now) {
         book.count_drop(DropReason::NeighbourUnresolved);
+        self.tap_drop(book, frame, DropReason::NeighbourUnresolved);
         if let Some(p) = as_it_came(book, frame.data(), frame.port()) {
             self.send_icmp(book, frame.data(), &p, frame.port(), ErrorKind::HostUnreachable, now);
         }

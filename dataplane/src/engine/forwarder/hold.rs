@@ -185,6 +185,7 @@ impl Forwarder {
             if session.is_none() {
                 // It ended while its first packet waited: this must not set it up anew.
                 book.count_drop(DropReason::SetupUnacknowledged);
+                self.tap_drop(book, &hold.room.take_out(place), DropReason::SetupUnacknowledged);
             } else if self.outbox.room() == 0 {
                 let tag = hold.room.tag_mut(place);
                 (tag.leads, tag.released) = (true, true);

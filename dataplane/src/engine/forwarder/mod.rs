@@ -11,6 +11,7 @@
 //! | `fragments` | fragments: whose they are, and with which ports |
 //! | `answers`, `resets`, `limit` | what is written here: ICMP errors, and resets for both ends of a connection |
 //! | `recent` | the last drops, for whoever asks why a flow fails |
+//! | `tap` | copies of packets for a capture, and notes of drops for whoever follows them |
 //! | `rejudge` | sessions that policy does not permit any more |
 //! | `sweep` | the hand that passes the table: it ages sessions, and has them judged |
 //! | `park`, `hold`, `room` | packets that wait: for a session from another node, for others to hold one |
@@ -34,6 +35,7 @@ mod room;
 mod send;
 mod setup;
 mod sweep;
+pub(super) mod tap;
 mod translate;
 mod virtual_addresses;
 mod way;
@@ -45,6 +47,7 @@ use crate::engine::forwarder::multicast::WaitingStreams;
 use crate::engine::forwarder::park::Park;
 use crate::engine::forwarder::recent::RecentDrops;
 use crate::engine::forwarder::rejudge::RuleHits;
+use crate::engine::forwarder::tap::Taps;
 use crate::engine::forwarder::virtual_addresses::HeldAddresses;
 use crate::engine::{EngineConfig, EngineError, Outbox};
 use crate::fragment::FragmentCache;
@@ -61,6 +64,8 @@ pub struct Forwarder {
     pub(in crate::engine) virtual_addresses: HeldAddresses,
     pub(in crate::engine) hits: RuleHits,
     pub(in crate::engine) recent: RecentDrops,
+    /// None while nobody looks on, and while a packet is decided about for them.
+    pub(in crate::engine) taps: Option<Box<Taps>>,
     pub(in crate::engine) icmp_limit: RateLimit,
     pub(in crate::engine) fragments: FragmentCache,
     pub(in crate::engine) waited: WaitingStreams,
@@ -79,6 +84,7 @@ impl Forwarder {
             virtual_addresses: HeldAddresses::default(),
             hits: RuleHits::default(),
             recent: RecentDrops::default(),
+            taps: None,
             icmp_limit: RateLimit::new(config.icmp_errors_per_s),
             fragments,
             waited: WaitingStreams::default(),

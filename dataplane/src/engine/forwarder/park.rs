@@ -295,6 +295,9 @@ impl Forwarder {
     }
 
     fn decide_copy(&mut self, book: &mut Book, frame: &mut FrameBuffer<&mut [u8]>, now: Now) -> Verdict {
+        if let Some(verdict) = self.go_on_tapped(book, frame, now) {
+            return verdict;
+        }
         let w = match self.classify(book, frame, 0, now) {
             Ok(w) => w,
             Err(verdict) => return self.counted(book, verdict),

@@ -29,6 +29,9 @@ impl Forwarder {
         book.sessions.expiry.pass_time(now);
         book.sessions.express.begin(now.ms32(), frames.len() < BATCH_MAX);
         verdicts.clear();
+        if self.taps.is_some() {
+            return self.process_tapped(book, frames, verdicts, now);
+        }
         let mut work: ArrayVec<Work, BATCH_MAX> = ArrayVec::new();
         let mut keys: ArrayVec<Key, BATCH_MAX> = ArrayVec::new();
         let mut hashes: ArrayVec<u64, BATCH_MAX> = ArrayVec::new();
@@ -42,12 +45,7 @@ impl Forwarder {
                     work.push(w);
                 }
                 Err(verdict) => {
-                    let is_refused = matches!(verdict, Verdict::Drop(_)) && self.has_virtual_addresses();
-                    let verdict = if is_refused {
-                        self.answer_for_virtual_address(book, frame, verdict, now)
-                    } else {
-                        verdict
-                    };
+                    let verdict = self.unless_answered(book, frame, verdict, now);
                     verdicts.push(self.counted(book, verdict));
                 }
             }
@@ -67,6 +65,19 @@ impl Forwarder {
             }
             verdicts[i] = self.counted(book, verdict);
         }
+    }
+
+    /// The verdict about a frame that belongs to no flow, unless it asks for a virtual address.
+    #[inline]
+    pub(in crate::engine) fn unless_answered<F: Frame>(
+        &mut self,
+        book: &mut Book,
+        frame: &mut F,
+        verdict: Verdict,
+        now: Now,
+    ) -> Verdict {
+        let is_refused = matches!(verdict, Verdict::Drop(_)) && self.has_virtual_addresses();
+        if is_refused { self.answer_for_virtual_address(book, frame, verdict, now) } else { verdict }
     }
 
     /// Finds the new flows' places in the policy, so that their misses overlap as well.

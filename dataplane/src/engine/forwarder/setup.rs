@@ -192,6 +192,7 @@ impl Forwarder {
             self.reject_first(book, frame.data(), w, now);
         }
         self.hit(&judgement, now);
+        self.recent.refuse(w, (to, out), &judgement, reason);
         if judgement.log {
             book.push_session_event(Event::Refused(RefusedFlow {
                 at: now,

@@ -22,6 +22,7 @@ mod resets;
 mod selective;
 mod sending;
 mod sessions;
+mod taps;
 mod tcp;
 mod trial;
 mod two_ways;

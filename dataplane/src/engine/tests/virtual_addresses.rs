@@ -225,6 +225,16 @@ fn who_holds_an_address_answers_pings() {
 
 /// Red when a zone gets an answer that its services do not name, or none that they do.
 #[test]
+fn a_capture_shows_an_answered_ping_as_that() {
+    // Red when it passes for a packet that is forwarded and translated.
+    let mut node = HolderLab::new();
+    node.holding.hold(GROUP, 1);
+    let owner = node.lab.tap(taps::CAPTURE, SessionFilter::default());
+    node.lab.pass(OUT, echo(CLIENT, "10.1.0.254", false, 5));
+    assert_eq!(node.lab.fates(&owner), [(OUT, PacketFate::Taken), (OUT, PacketFate::Written)]);
+}
+
+#[test]
 fn pings_are_answered_as_the_services_say() {
     for (services, answers) in [
         ("[]", [false; 3]),

@@ -176,7 +176,7 @@ impl<P: Pipeline, Q: PacketIo> Worker<P, Q> {
     }
 
     pub(super) fn drop_frame(&mut self, frame: PortFrame, reason: DropReason) {
-        self.pipeline.count_drop(reason);
+        self.pipeline.dropped(&frame, reason);
         self.free(frame);
     }
 
@@ -271,10 +271,11 @@ impl<P: Pipeline, Q: PacketIo> Worker<P, Q> {
 
     /// Sends the packets that the engine wrote itself, and deals with those that it gave back.
     pub(super) fn send_outbox(&mut self, now: Now) {
-        let outbox = self.pipeline.outbox();
-        if outbox.is_empty() {
+        if self.pipeline.outbox().is_empty() {
             return;
         }
+        self.pipeline.outbox_leaves();
+        let outbox = self.pipeline.outbox();
         let mut written: ArrayVec<(OutboxFate, PortFrame), OUTBOX_PACKETS> = ArrayVec::new();
         for (fate, packet) in outbox.packets() {
             let Some(mut frame) = self.pool.pop() else {
