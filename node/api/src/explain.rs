@@ -98,6 +98,12 @@ pub struct RecentDropShow {
     pub reason: String,
     /// One sentence about that.
     pub description: String,
+    /// The rule that refused them, as `from/to/name`.
+    #[serde(default)]
+    pub rule: Option<String>,
+    /// Protocol name or number; empty from a member of an older release.
+    #[serde(default)]
+    pub protocol: String,
     /// Source of the packets, with its port.
     pub source: String,
     /// Their destination, with its port.
@@ -108,4 +114,45 @@ pub struct RecentDropShow {
     pub packets: u64,
     /// Seconds since the last one.
     pub ago_s: u64,
+}
+
+/// One address, as an operator names it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct HostQuery {
+    /// The address.
+    pub address: IpAddr,
+}
+
+/// What the nodes know of one address.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct HostExplained {
+    /// The address.
+    pub address: IpAddr,
+    /// What each node knows, the one that was asked first.
+    pub nodes: Vec<HostAtNode>,
+    /// Sessions that it has begun, on all nodes.
+    pub sessions_from: u64,
+    /// Sessions that lead to it.
+    pub sessions_to: u64,
+    /// The youngest few of both.
+    pub sessions: Vec<SessionShow>,
+    /// Nodes without an answer.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unanswered_nodes: Vec<UnansweredNode>,
+}
+
+/// What one node knows of it.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct HostAtNode {
+    /// Its name.
+    pub node: String,
+    /// Its number.
+    pub node_id: u16,
+    /// The way to the address: `route`, `zone`, `neighbour`.
+    pub steps: Vec<ExplainStep>,
+    /// Packets from or to it that were dropped here lately, the last first.
+    pub recent_drops: Vec<RecentDropShow>,
+    /// Flows from or to it that were sent on, and aged out without an answer; the last first.
+    pub unanswered: Vec<UnansweredFlowShow>,
 }

@@ -15,9 +15,11 @@
 #![allow(clippy::disallowed_methods)]
 
 mod ageing;
+mod capture;
 pub mod client;
 mod cluster;
 mod drill;
+mod dropped;
 mod events;
 pub mod exit;
 mod explain;
@@ -25,6 +27,7 @@ mod fault;
 pub mod files;
 mod gateway;
 mod groups;
+mod hosts;
 mod impact;
 pub mod markup;
 pub mod moment;
@@ -44,13 +47,16 @@ mod watch;
 mod words;
 
 pub use ageing::*;
+pub use capture::*;
 pub use cluster::*;
 pub use drill::*;
+pub use dropped::*;
 pub use events::*;
 pub use explain::*;
 pub use fault::*;
 pub use gateway::*;
 pub use groups::*;
+pub use hosts::*;
 pub use impact::*;
 pub use neighbours::*;
 pub use operator::Operator;

@@ -123,6 +123,15 @@ questions! {
     Members: SessionDigests InQuery "/v1/verify/digests", Nothing => api::Digests;
     Members: DigestedBucket InQuery "/v1/verify/bucket", api::BucketQuery => api::BucketSessions;
 
+    // A POST, so that those who may only read may not ask it: payloads hold passwords.
+    Operators and Members: Capture InBody "/v1/sessions/capture", api::CaptureRequest => Lines<api::CaptureLine>;
+    Members: Clock InQuery "/v1/clock", Nothing => i64;
+    Operators and Members: WatchDrops InQuery "/v1/drops/watch", api::SessionQuery => Lines<api::DropLine>;
+    Operators: Hosts InQuery "/v1/sessions/top", api::HostsQuery => api::TopHosts;
+    Members: OwnHosts InQuery "/v1/sessions/top", api::HostsQuery => Lines<api::TopHosts>;
+    Operators: ExplainHost InQuery "/v1/explain/host", api::HostQuery => api::HostExplained;
+    Members: ExplainHostHere InQuery "/v1/explain/host", api::HostQuery => api::HostAtNode;
+
     Operators: Explain InQuery "/v1/explain", api::ExplainQuery => api::Explained;
     Members: ExplainHere InQuery "/v1/explain", api::ExplainQuery => api::Explanation;
     Operators: Events InQuery "/v1/events", api::EventQuery => api::EventList;

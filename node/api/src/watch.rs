@@ -42,6 +42,19 @@ pub enum WatchLine {
     },
 }
 
+/// Who takes part in a stream of all nodes: what [`WatchLine::Watching`] says.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Watched {
+    /// The node that was asked.
+    pub node: String,
+    /// Every node that tells.
+    pub nodes: Vec<String>,
+    /// Workers of the asked node that take no part.
+    pub unanswered_workers: Vec<u16>,
+    /// Nodes that did not answer: they are asked again.
+    pub unanswered_nodes: Vec<super::UnansweredNode>,
+}
+
 /// What happened to a session or a refused flow, at one moment. Addresses and ports are those of the first
 /// direction.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]

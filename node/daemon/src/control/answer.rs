@@ -5,6 +5,7 @@ use super::error::ApiError;
 use super::{
     apply, clear, drills, events, explain, faults, gateway, groups, readiness, sessions, usage, verify, watch,
 };
+use super::{capture, dropped, hosts};
 use crate::node::Node;
 use crate::parts::neighbours;
 use axum::Router;
@@ -50,6 +51,11 @@ fn router(node: Arc<Node>) -> Router {
         .answer(question::SummarizeSessions, sessions::summary_own)
         .answer(question::ClearSessions, clear::clear_own)
         .stream(question::WatchSessions, watch::watch_own)
+        .stream(question::WatchDrops, dropped::follow_own)
+        .stream_for(question::Capture, capture::capture_own)
+        .answer(question::Clock, capture::clock)
+        .stream(question::OwnHosts, hosts::top_own)
+        .answer(question::ExplainHostHere, explain::host::own)
         .answer(question::SessionDigests, verify::digests)
         .answer(question::DigestedBucket, verify::bucket)
         .answer(question::OwnEvents, events::own)

@@ -106,8 +106,21 @@ impl<Who> Dispatch<Who> {
         Q: AskedBy<Who> + Question<Answer = Lines<T>>,
         R: Future<Output = StreamAnswer> + Send,
     {
-        self.respond(question, move |node, _, request| {
-            let answer = answer(node, request);
+        self.stream_for(question, move |node, _, request| answer(node, request))
+    }
+
+    /// The same where it matters who asks.
+    pub(super) fn stream_for<Q, T, R>(
+        self,
+        question: Q,
+        answer: impl Fn(Arc<Node>, Operator, Q::Request) -> R + Clone + Send + Sync + 'static,
+    ) -> Self
+    where
+        Q: AskedBy<Who> + Question<Answer = Lines<T>>,
+        R: Future<Output = StreamAnswer> + Send,
+    {
+        self.respond(question, move |node, by, request| {
+            let answer = answer(node, by, request);
             async move { answer.await.into_response() }
         })
     }

@@ -33,7 +33,7 @@ pub(super) fn passed_on(query: &SessionQuery) -> SessionQuery {
 }
 
 /// The same by this node's view: all who are asked answer by one.
-fn by_one_view(node: &Node, query: SessionQuery) -> SessionQuery {
+pub(super) fn by_one_view(node: &Node, query: SessionQuery) -> SessionQuery {
     SessionQuery { view: belief(node), ..query }
 }
 
@@ -312,7 +312,7 @@ pub(super) async fn summary(node: &Arc<Node>, query: &SessionQuery) -> Result<Se
 }
 
 /// Another node's silent workers, as that node's silence.
-fn there(member: &OtherMember, silent: &[u16]) -> Option<UnansweredNode> {
+pub(super) fn there(member: &OtherMember, silent: &[u16]) -> Option<UnansweredNode> {
     (!silent.is_empty()).then(|| member.unanswered(workers(silent)))
 }
 

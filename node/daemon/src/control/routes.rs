@@ -6,6 +6,7 @@ use super::{
     apply, candidate, cluster, drills, events, explain, faults, gateway, groups, impact, occupancy, policy,
     readiness, session_verbs, stolen, sync, verify, watch,
 };
+use super::{capture, dropped, hosts};
 use crate::node::Node;
 use crate::report::metrics::MetricsRenderer;
 use crate::report::page;
@@ -25,6 +26,10 @@ pub(crate) fn control_router(node: Arc<Node>, metrics: Arc<MetricsRenderer>) -> 
     let dataplane = Dispatch::<Operators>::new()
         .answer(question::Ports, apply::own_ports)
         .answer(question::Drops, drops)
+        .stream(question::WatchDrops, dropped::follow)
+        .stream_for(question::Capture, capture::capture)
+        .answer(question::Hosts, hosts::top)
+        .answer(question::ExplainHost, explain::host::explain)
         .answer(question::Explain, explain::explain)
         .stream(question::Sessions, session_verbs::list)
         .answer(question::Session, session_verbs::show)

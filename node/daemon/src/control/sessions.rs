@@ -165,29 +165,16 @@ fn is_owned_by(view: &SessionView, owner: Option<u16>) -> bool {
 /// Walks all of the table, then sends the first `limit` sessions in that order.
 async fn sorted(node: &Node, asked: CheckedListing, order: SortOrder, sender: &Sender) -> Option<ListEnd> {
     let CheckedListing { filter, owner, limit, .. } = asked;
-    let filter = Arc::new(filter);
     let mut end = ListEnd::default();
     let mut top = Top::new(order, usize::try_from(limit).unwrap_or(usize::MAX));
-    for worker in 0..node.core.workers.count() {
-        let mut cursor = Some(0);
-        let mut pace = ListPace::start();
-        while let Some(at) = cursor {
-            if sender.is_closed() {
-                return None;
-            }
-            let began = Instant::now();
-            let Some((views, next, forwarded)) = slice(node, worker, at, &filter).await else {
-                end.unanswered_workers.push(worker);
-                break;
-            };
-            cursor = next;
-            let meant = views.into_iter().filter(|view| is_owned_by(view, owner));
-            meant.for_each(|view| top.push(view, worker));
-            let rest = pace.rest(began, forwarded);
-            if !rest.is_zero() {
-                tokio::time::sleep(rest).await;
-            }
+    let push = |view: SessionView, worker| {
+        if is_owned_by(&view, owner) {
+            top.push(view, worker);
         }
+    };
+    tokio::select! {
+        silent = each(node, filter, push) => end.unanswered_workers = silent,
+        () = sender.closed() => return None,
     }
     end.matched = Some(top.seen);
     let (names, wall) = (node.names(), SystemTime::now());
@@ -197,6 +184,34 @@ async fn sorted(node: &Node, asked: CheckedListing, order: SortOrder, sender: &S
         end.listed += 1;
     }
     Some(end)
+}
+
+/// Shows each session that matches, with its worker. Returns the workers that did not answer.
+pub(super) async fn each(
+    node: &Node,
+    filter: SessionFilter,
+    mut see: impl FnMut(SessionView, u16),
+) -> Vec<u16> {
+    let filter = Arc::new(filter);
+    let mut silent = Vec::new();
+    for worker in 0..node.core.workers.count() {
+        let mut cursor = Some(0);
+        let mut pace = ListPace::start();
+        while let Some(at) = cursor {
+            let began = Instant::now();
+            let Some((views, next, forwarded)) = slice(node, worker, at, &filter).await else {
+                silent.push(worker);
+                break;
+            };
+            cursor = next;
+            views.into_iter().for_each(|view| see(view, worker));
+            let rest = pace.rest(began, forwarded);
+            if !rest.is_zero() {
+                tokio::time::sleep(rest).await;
+            }
+        }
+    }
+    silent
 }
 
 /// Lets traffic go first.

@@ -6,27 +6,20 @@
 use super::error::{ApiError, StreamAnswer};
 use super::lines::{CHUNKS, Sender, line, lines};
 use super::query::Vocabulary;
+use super::relay::{self, OwnPart, Relayed};
 use super::targets::Targets;
 use super::{everywhere, query, targets};
 use crate::node::Node;
 use crate::parts::flowlog::{SessionWatcher, WATCHERS_MAX, WallClock, WatcherItem, watch_line};
-use crate::parts::members::{self, AnswerLines, NoMemberAnswer, OtherMember, SOON};
-use bytes::BytesMut;
-use futures::future::join_all;
+use crate::parts::members::{self, AnswerLines, OtherMember};
 use std::sync::Arc;
-use std::time::Duration;
 use tidegate_api::question::WatchSessions;
 use tidegate_api::{SessionQuery, WatchLine};
 use tidegate_dataplane::engine::SessionFilter;
 use tokio::sync::mpsc;
-use tokio::task::JoinSet;
 
 /// Bytes of one chunk, about: what waits is sent together.
 const CHUNK_BYTES: usize = 32 * 1024;
-/// Bytes of another node's lines that wait for the reader.
-const WAITING_BYTES_MAX: usize = 1 << 20;
-/// How soon a node that was lost is asked again.
-const AGAIN: Duration = Duration::from_secs(1);
 
 pub(super) async fn watch(node: Arc<Node>, query: SessionQuery) -> StreamAnswer {
     let filter = query::unordered(&query, &Vocabulary::of(&node))?;
@@ -70,118 +63,20 @@ pub(super) fn too_many() -> ApiError {
 /// This node's events and those of the others, until the reader goes away.
 async fn together(
     node: Arc<Node>,
-    mut own: Option<SessionWatcher>,
+    own: Option<SessionWatcher>,
     (others, query): (Vec<OtherMember>, SessionQuery),
     owned: bool,
     sender: Sender,
 ) {
-    // Everybody is asked before the first line says that everything is told from here on.
-    let opened = join_all(others.iter().map(|member| open(&node, member, &query))).await;
-    let mut nodes: Vec<String> = own.iter().map(|_| node.name()).collect();
-    let mut unanswered_nodes = Vec::new();
-    for (member, lines) in others.iter().zip(&opened) {
-        match lines {
-            Ok(_) => nodes.push(member.name.clone()),
-            Err(why) => unanswered_nodes.push(member.unanswered(why.clone())),
-        }
-    }
-    let unanswered_workers = own.as_mut().map(|w| std::mem::take(&mut w.unanswered_workers));
-    let first = WatchLine::Watching {
-        node: node.name(),
-        nodes,
-        unanswered_workers: unanswered_workers.unwrap_or_default(),
-        unanswered_nodes,
-    };
-    if sender.send(Ok(line(&first))).await.is_err() {
-        return;
-    }
-    // Ends with this function: so do the other nodes' answers.
-    let mut passing = JoinSet::new();
-    for (member, lines) in others.into_iter().zip(opened) {
-        let (node, query, sender) = (node.clone(), query.clone(), sender.clone());
-        passing.spawn(async move { pass_on(&node, &member, &query, lines.ok(), &sender).await });
-    }
-    match own {
-        Some(watch) => tell(&node, watch, owned, &sender).await,
-        None => sender.closed().await,
-    }
+    let own = own.map(|mut watch| OwnPart {
+        unanswered_workers: std::mem::take(&mut watch.unanswered_workers),
+        tell: tell(&node, watch, owned, &sender),
+    });
+    relay::together(&node, own, others, (WatchSessions, query), &sender).await;
 }
 
-/// Asks another node; its first line has been read.
-async fn open(node: &Node, member: &OtherMember, query: &SessionQuery) -> Result<AnswerLines, String> {
-    let asked = member.follow(&node.core, WatchSessions, query).await;
-    let mut lines = asked.map_err(NoMemberAnswer::why)?;
-    let first = tokio::time::timeout(SOON, lines.next()).await.map_err(|_| "it told nothing in time")??;
-    match first {
-        Some(_) => Ok(lines),
-        None => Err("its answer was cut off".to_owned()),
-    }
-}
-
-/// Passes another node's lines on; asks it again when it is lost.
-async fn pass_on(
-    node: &Node,
-    member: &OtherMember,
-    query: &SessionQuery,
-    lines: Option<AnswerLines>,
-    sender: &Sender,
-) {
-    let mut lines = lines;
-    loop {
-        if let Some(lines) = &mut lines {
-            let why = pass_lines(lines, sender).await;
-            let lost = WatchLine::Lost(member.unanswered(why));
-            if sender.send(Ok(line(&lost))).await.is_err() {
-                return;
-            }
-        }
-        tokio::time::sleep(AGAIN).await;
-        lines = open(node, member, query).await.ok();
-        let found = WatchLine::Found { node: member.name.clone() };
-        if lines.is_some() && sender.send(Ok(line(&found))).await.is_err() {
-            return;
-        }
-    }
-}
-
-/// Until the other node is lost: why. What the reader does not take in time waits, bounded, and is left out beyond
-/// that: the way to the other node stays free.
-async fn pass_lines(lines: &mut AnswerLines, sender: &Sender) -> String {
-    let mut waiting = BytesMut::new();
-    let mut left_out = 0;
-    loop {
-        let next = tokio::select! {
-            next = lines.next() => next,
-            place = sender.reserve(), if !waiting.is_empty() => {
-                let Ok(place) = place else { return "nobody watches".to_owned() };
-                place.send(Ok(waiting.split().freeze()));
-                continue;
-            }
-        };
-        let why = match next {
-            Ok(Some(next)) if waiting.len() + next.len() > WAITING_BYTES_MAX => {
-                left_out += 1;
-                drop(next);
-                continue;
-            }
-            Ok(Some(next)) => {
-                if left_out > 0 {
-                    waiting.extend_from_slice(&line(&WatchLine::LeftOut {
-                        count: std::mem::take(&mut left_out),
-                    }));
-                }
-                waiting.extend_from_slice(&next);
-                continue;
-            }
-            Ok(None) => "its answer was cut off".to_owned(),
-            Err(why) => why,
-        };
-        if !waiting.is_empty() {
-            // A reader that went away needs no more.
-            let _ = sender.send(Ok(waiting.freeze())).await;
-        }
-        return why;
-    }
+impl Relayed for WatchSessions {
+    type Line = WatchLine;
 }
 
 /// This node's events.

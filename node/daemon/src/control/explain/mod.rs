@@ -5,10 +5,14 @@
 //! | `way` | what the engines would decide about its first packet, step by step |
 //! | `then` | the same by the policy of another day |
 //! | `itself` | what is for the node itself |
+//! | `past` | what workers remember of flows that failed |
+//! | `host` | one address instead of a flow |
 //! | `addresses` | addresses that no packet through a node may have |
 
 mod addresses;
+pub(super) mod host;
 mod itself;
+mod past;
 mod then;
 mod way;
 
@@ -17,18 +21,14 @@ use super::everywhere;
 use super::query::{Vocabulary, protocol};
 use crate::node::Node;
 use crate::parts::members::{SOON, ask_each};
-use crate::parts::view::shown_port;
 use itself::OwnEnd;
 use std::sync::Arc;
 use std::time::Duration;
 use tidegate_api::question::ExplainHere;
-use tidegate_api::{
-    ExplainQuery, ExplainStep, Explained, Explanation, RecentDropShow, SessionQuery, UnansweredFlowShow,
-};
+use tidegate_api::{ExplainQuery, ExplainStep, Explained, Explanation, SessionQuery};
 use tidegate_dataplane::addr::{ICMP_ECHO_PORT, Tuple, proto};
 use tidegate_dataplane::engine::Engine;
 use tidegate_dataplane::route::{PortId, TUNNEL_PORT};
-use tidegate_dataplane::time::Now;
 use tokio::time::timeout;
 use way::{MissingNeighbour, Way, end};
 
@@ -152,8 +152,11 @@ async fn here(node: &Node, flow: &AskedFlow) -> Explanation {
         }
     }
     (found.node, found.node_id) = (node.name(), node.id());
-    found.recent_drops = recent_drops(node, flow).await;
-    found.unanswered = unanswered(node, flow).await;
+    let tuple = flow.tuple;
+    let between = move |engine: &Engine| engine.forwarder.recent_drops([tuple.src, tuple.dst]);
+    found.recent_drops = past::dropped(node, between).await;
+    let like_it = move |engine: &Engine| Vec::from_iter(engine.book.unanswered(&tuple));
+    found.unanswered = past::unanswered(node, like_it).await.into_iter().next();
     found
 }
 
@@ -185,49 +188,4 @@ async fn look(node: &Node, flow: &AskedFlow) -> (Explanation, MissingNeighbour) 
         is_past: false,
     };
     way.of(&flow.tuple, flow.input)
-}
-
-/// What was dropped lately between the two hosts, the last first.
-async fn recent_drops(node: &Node, flow: &AskedFlow) -> Vec<RecentDropShow> {
-    let between = [flow.tuple.src, flow.tuple.dst];
-    let ask = move |engine: &mut Engine, now: Now| {
-        let drops = engine.forwarder.recent_drops(between);
-        drops.into_iter().map(|drop| (now.since(drop.at), drop)).collect::<Vec<_>>()
-    };
-    let (answers, _) = node.core.workers.all(ask).await;
-    let names = node.names();
-    let mut drops: Vec<_> = answers.into_iter().flat_map(|(_, drops)| drops).collect();
-    drops.sort_by_key(|(ago_ms, _)| *ago_ms);
-    let shown = drops.into_iter().map(|(ago_ms, drop)| {
-        let [source, destination] = ends(&drop.tuple);
-        RecentDropShow {
-            reason: drop.reason.name().to_owned(),
-            description: drop.reason.describe().trim().to_owned(),
-            source,
-            destination,
-            port: names.port(Some(drop.port)),
-            packets: drop.packets.into(),
-            ago_s: ago_ms / 1000,
-        }
-    });
-    shown.collect()
-}
-
-/// The last flow like it that was sent on and got no answer.
-async fn unanswered(node: &Node, flow: &AskedFlow) -> Option<UnansweredFlowShow> {
-    let tuple = flow.tuple;
-    let ask = move |engine: &mut Engine, now: Now| {
-        engine.book.unanswered(&tuple).map(|flow| (now.since(flow.at), flow))
-    };
-    let (answers, _) = node.core.workers.all(ask).await;
-    let (ago_ms, last) =
-        answers.into_iter().filter_map(|(_, flow)| flow).min_by_key(|(ago_ms, _)| *ago_ms)?;
-    let [source, destination] = ends(&last.tuple);
-    Some(UnansweredFlowShow { source, destination, packets: last.packets, ago_s: ago_ms / 1000 })
-}
-
-/// Both ends as they are shown.
-fn ends(tuple: &Tuple) -> [String; 2] {
-    let at = |address, port| end(address, shown_port(tuple, port).unwrap_or(0));
-    [at(tuple.src, tuple.src_port), at(tuple.dst, tuple.dst_port)]
 }

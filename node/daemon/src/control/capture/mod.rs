@@ -1,0 +1,179 @@
+//! `question::Capture`: packets of all nodes, as they come and as they leave, for a while.
+//!
+//! | file | holds |
+//! |---|---|
+//! | `own` | this node's packets, within the limits |
+//! | `words` | what is said of each |
+//! | `clock` | another node's clock, compared with this one's |
+//!
+//! The reader puts the nodes' packets into one order, and writes the file.
+
+mod clock;
+mod own;
+mod words;
+
+use super::error::{Answer, ApiError, StreamAnswer};
+use super::lines::{Sender, line, lines};
+use super::query::{self, Vocabulary};
+use super::relay::{self, CUT_OFF, OwnPart, Relayed};
+use super::targets::{Targets, targets};
+use super::{everywhere, session_verbs};
+use crate::node::Node;
+use crate::parts::members::{AnswerLines, NoMemberAnswer, OtherMember, SOON};
+use clock::{COMPARE_EVERY, ClockOffset};
+use own::OwnCapture;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use tidegate_api::question::{self, Capture, Nothing};
+use tidegate_api::{CAPTURE_MS_MAX, CaptureLine, CaptureRequest, NodeClock, Operator, SessionQuery};
+use tokio::time::{sleep, timeout};
+
+/// Round trips of one comparison of clocks: the shortest counts.
+const ROUND_TRIPS: usize = 8;
+/// Another node goes on for so much longer than it was asked to: the end is for the asking node to say.
+const MEMBERS_MARGIN: Duration = Duration::from_secs(5);
+/// Fewer bytes of a frame would not show its ports.
+const SNAP_MIN: u16 = 64;
+
+pub(super) async fn capture(
+    node: Arc<Node>,
+    Operator(by): Operator,
+    request: CaptureRequest,
+) -> StreamAnswer {
+    let lasts = checked(&request)?;
+    let filter = query::unordered(&request.query, &Vocabulary::of(&node))?;
+    let Targets { here, others } = match request.query.local {
+        true => Targets { here: true, others: Vec::new() },
+        false => targets(&node, &request.query)?,
+    };
+    if let Some(id) = &request.query.id {
+        // An id with a mistake would give an empty file, a minute later.
+        session_verbs::show(node.clone(), SessionQuery { id: Some(id.clone()), ..SessionQuery::default() })
+            .await?;
+    }
+    let own = match here {
+        true => Some(OwnCapture::open(&node, filter, request.snap_bytes).await?),
+        false => None,
+    };
+    note(&by, &request);
+    let passed = CaptureRequest { query: everywhere::passed_on(&request.query), ..request };
+    Ok(lines(move |sender| async move {
+        let own = own.map(|own| OwnPart {
+            unanswered_workers: own.unanswered_workers(),
+            tell: async {
+                if sender.send(Ok(clock_line(&node, node.name(), ClockOffset::default()))).await.is_ok() {
+                    own.tell(&node, &sender).await;
+                }
+            },
+        });
+        if timeout(lasts, relay::together(&node, own, others, (Capture, passed), &sender)).await.is_err() {
+            // A reader that went away needs no end.
+            let _ = sender.send(Ok(line(&CaptureLine::End))).await;
+        }
+    }))
+}
+
+/// The same as another member asks it.
+pub(super) async fn capture_own(
+    node: Arc<Node>,
+    Operator(by): Operator,
+    request: CaptureRequest,
+) -> StreamAnswer {
+    let lasts = checked(&request)? + MEMBERS_MARGIN;
+    let filter = query::unordered(&request.query, &Vocabulary::of(&node))?;
+    let own = OwnCapture::open(&node, filter, request.snap_bytes).await?;
+    note(&by, &request);
+    Ok(lines(move |sender| async move {
+        let own = OwnPart { unanswered_workers: own.unanswered_workers(), tell: own.tell(&node, &sender) };
+        let _ =
+            timeout(lasts, relay::together(&node, Some(own), Vec::new(), (Capture, request), &sender)).await;
+    }))
+}
+
+/// `question::Clock`.
+pub(super) async fn clock(node: Arc<Node>) -> Answer<i64> {
+    Ok(now_us(&node))
+}
+
+/// How long it lasts.
+fn checked(request: &CaptureRequest) -> Result<Duration, ApiError> {
+    if !(1..=CAPTURE_MS_MAX).contains(&request.lasts_ms) {
+        return Err(ApiError::usage("--for: out of range\n  help: a capture lasts for an hour at most"));
+    }
+    if request.snap_bytes.is_some_and(|snap| snap < SNAP_MIN) {
+        return Err(ApiError::usage(format!(
+            "--snaplen: too short for the headers\n  help: {SNAP_MIN} or more"
+        )));
+    }
+    Ok(Duration::from_millis(request.lasts_ms))
+}
+
+/// Payloads hold passwords: the log says who has read which.
+fn note(by: &str, request: &CaptureRequest) {
+    let filter = serde_json::to_string(&request.query).unwrap_or_default();
+    tracing::info!(by, filter, lasts_ms = request.lasts_ms, "packets are captured");
+}
+
+/// The engines' clock.
+fn now_us(node: &Node) -> i64 {
+    node.core.started.elapsed().as_micros() as i64
+}
+
+/// How the times of a node are read whose clock is so far from this one's.
+fn clock_line(node: &Node, of: String, ClockOffset { offset_us, error_us, .. }: ClockOffset) -> bytes::Bytes {
+    let unix_us = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as i64;
+    let zero_unix_us = unix_us - now_us(node);
+    line(&CaptureLine::Clock(NodeClock { node: of, offset_us, error_us, zero_unix_us }))
+}
+
+impl Relayed for Capture {
+    type Line = CaptureLine;
+
+    /// Leaves nothing out: when the reader is slow, the other node does that, and counts the packets.
+    async fn pass(node: &Node, member: &OtherMember, lines: &mut AnswerLines, sender: &Sender) -> String {
+        let passed = async {
+            let first = compare(node, member).await?;
+            send(sender, clock_line(node, member.name.clone(), first)).await?;
+            tokio::select! {
+                lost = pass_packets(lines, sender) => lost,
+                lost = keep_comparing(node, member, first, sender) => lost,
+            }
+        };
+        let Err(why) = passed.await;
+        why
+    }
+}
+
+/// Never `Ok`.
+type Lost = Result<std::convert::Infallible, String>;
+
+async fn send(sender: &Sender, line: bytes::Bytes) -> Result<(), String> {
+    sender.send(Ok(line)).await.map_err(|_| "nobody reads".to_owned())
+}
+
+async fn pass_packets(lines: &mut AnswerLines, sender: &Sender) -> Lost {
+    loop {
+        send(sender, lines.next().await?.ok_or(CUT_OFF)?).await?;
+    }
+}
+
+/// A comparison that fails ends nothing: the error grows.
+async fn keep_comparing(node: &Node, member: &OtherMember, mut known: ClockOffset, sender: &Sender) -> Lost {
+    loop {
+        sleep(COMPARE_EVERY).await;
+        known = known.or_better(compare(node, member).await.ok(), now_us(node));
+        send(sender, clock_line(node, member.name.clone(), known)).await?;
+    }
+}
+
+async fn compare(node: &Node, member: &OtherMember) -> Result<ClockOffset, String> {
+    let mut best = None;
+    for _ in 0..ROUND_TRIPS {
+        let asked_us = now_us(node);
+        let theirs_us = member.ask(&node.core, question::Clock, &Nothing {}, SOON).await;
+        let found =
+            ClockOffset::of_round_trip(asked_us, theirs_us.map_err(NoMemberAnswer::why)?, now_us(node));
+        best = Some(found.or_better(best, now_us(node)));
+    }
+    Ok(best.unwrap_or_default())
+}
