@@ -210,6 +210,9 @@ fn a_group_may_read_and_change_nothing() {
     };
     assert_eq!(asks(NOBODY, "GET", "/v1/status"), "200");
     assert_eq!(asks(NOBODY, "POST", "/v1/policy/reload"), "403");
+    // Payloads hold passwords.
+    assert_eq!(asks(NOBODY, "POST", "/v1/sessions/capture"), "403");
+    assert_eq!(asks(NOBODY, "GET", "/v1/sessions/capture?lasts_ms=1"), "405");
     assert_eq!(asks(NOBODY - 1, "GET", "/v1/status"), "403");
     lab.json(&["policy", "reload"]).unwrap();
 }
