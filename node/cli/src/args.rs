@@ -1,7 +1,9 @@
 //! The command line: verbs, filters, and help that teaches.
 
+use super::args_capture::CaptureArgs;
 use super::args_cluster::ClusterVerb;
 use super::args_drill::DrillVerb;
+use super::args_drops::DropsArgs;
 use super::args_gateway::GatewayVerb;
 use super::args_group::{GroupVerb, NodeVerb};
 use super::args_policy::PolicyVerb;
@@ -114,7 +116,9 @@ pub enum Verb {
 Examples:
   tidegate top
   tidegate top --interval 10s --sort bytes --zone inside
-  tidegate top --batch 1 > screen.txt")]
+  tidegate top --batch 1 > screen.txt
+  tidegate top --by source --most bytes
+  tidegate top --by port --most refused --interval 10s -o json")]
     Top(Box<TopArgs>),
     /// What happened on all nodes, in one order: roles, ageing, members, policies, and nodes that came and went.
     ///
@@ -166,35 +170,38 @@ Examples:
     /// Says what would become of its first packet now: port, zones, route, rule with its line, neighbour, translation; then its
     /// sessions, and what was dropped lately between the two. Nodes with another answer are shown too. Asks the neighbour, and
     /// sends nothing else.
+    ///
+    /// With one address: where each node has that host, its sessions, and what of its traffic failed lately.
     #[command(after_help = "\
 Examples:
   tidegate explain tcp 10.0.4.7 192.0.2.10:443
+  tidegate explain 10.0.4.7
   tidegate explain icmp 10.0.4.7 192.0.2.10
   tidegate explain tcp [2001:db8::7]:40000 [2001:db8:1::1]:22 --interface dmz
   tidegate explain tcp 10.0.4.7 192.0.2.10:443 --at '2026-01-31 03:12'")]
     Explain {
-        /// Protocol: tcp, udp, icmp, icmpv6, sctp, gre, esp, or a number.
+        /// Protocol: tcp, udp, icmp, icmpv6, sctp, gre, esp, or a number. Or one address, and nothing else.
+        #[arg(value_name = "PROTOCOL|ADDRESS")]
         protocol: String,
         /// Who begins it: an address, and a port if that matters.
-        source: FlowEnd,
+        #[arg(requires = "destination")]
+        source: Option<FlowEnd>,
         /// Whom it is for: an address, and its port.
-        destination: FlowEnd,
+        destination: Option<FlowEnd>,
         /// The port or network interface that it comes in by; otherwise the one that leads back to its source.
-        #[arg(long, value_name = "PORT")]
+        #[arg(long, value_name = "PORT", requires = "source")]
         interface: Option<String>,
         /// By the policy of then, with the zones and routes of now: how long ago, or a time in UTC. Only in a cluster.
-        #[arg(long, value_name = "DURATION|TIME")]
+        #[arg(long, value_name = "DURATION|TIME", requires = "source")]
         at: Option<String>,
     },
-    /// Why packets were dropped: every reason with its count.
-    #[command(
-        after_help = "Examples:\n  tidegate drops\n  tidegate drops --nonzero\n  tidegate drops -o json"
-    )]
-    Drops {
-        /// Leave out reasons that no packet was dropped for.
-        #[arg(long)]
-        nonzero: bool,
-    },
+    /// Why packets were dropped: every reason with its count, or each flow as it happens.
+    #[command(after_help = "\
+Examples:
+  tidegate drops --nonzero
+  tidegate drops --follow
+  tidegate drops --follow --source-prefix 10.0.4.7 -o json")]
+    Drops(Box<DropsArgs>),
     /// Traffic between two hosts that shows every gap, loss and break on the way. Needs no daemon.
     #[command(subcommand)]
     Probe(ProbeVerb),
@@ -308,6 +315,16 @@ Examples:
         #[arg(long)]
         local: bool,
     },
+    /// Write the packets of a session, or of a filter, on all nodes into one pcapng file. Only for root.
+    ///
+    /// tcpdump on a port does not see what is forwarded. Each packet is there as it came and as it left, with its verdict as a
+    /// comment; dropped ones too. Exit code 5 if the file lacks something, such as the part of a node that died.
+    #[command(after_help = "\
+Examples:
+  tidegate session capture 1-6b01a2c3-42 -w session.pcapng
+  tidegate session capture --source-prefix 10.0.4.7 --for 5m --snaplen 128 -w host.pcapng
+  tidegate session capture --destination-port 53 -w - | tshark -r -")]
+    Capture(Box<CaptureArgs>),
     /// How many sessions there are, by protocol and state, and how full the table is.
     ///
     /// Sums over all nodes of the cluster, each of which counts the sessions that it owns; then each node by itself.

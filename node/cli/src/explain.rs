@@ -5,7 +5,9 @@ use super::output::{duration, print, print_json};
 use tidegate_api::client::ControlClient;
 use tidegate_api::exit::{Exit, VerbResult};
 use tidegate_api::question;
-use tidegate_api::{ExplainQuery, ExplainStep, Explained, Explanation, RecentDropShow, SessionShow};
+use tidegate_api::{
+    ExplainQuery, ExplainStep, Explained, Explanation, RecentDropShow, SessionShow, UnansweredFlowShow,
+};
 
 pub(super) async fn explain(
     client: &ControlClient,
@@ -87,11 +89,33 @@ fn outcome(it: &Explanation, answer: Answer) -> String {
 /// Each step in a line; with `unlike` only those that differ from its.
 fn steps(it: &Explanation, unlike: Option<&Explanation>) -> String {
     let differs = |step: &&_| unlike.is_none_or(|other| !other.steps.contains(step));
-    let line = |step: &ExplainStep| {
-        let mark = if step.fails { "  <- it ends here" } else { "" };
-        format!("  {:<12} {}{mark}\n", step.about.replace('_', " "), step.says)
-    };
-    it.steps.iter().filter(differs).map(line).collect()
+    it.steps.iter().filter(differs).map(step).collect()
+}
+
+pub(super) fn step(step: &ExplainStep) -> String {
+    let mark = if step.fails { "  <- it ends here" } else { "" };
+    format!("  {:<12} {}{mark}\n", step.about.replace('_', " "), step.says)
+}
+
+pub(super) fn no_answer(flow: &UnansweredFlowShow) -> String {
+    format!(
+        "  {:<12} {} -> {}: {} packets there, 0 back, until it aged out {}s ago\n",
+        "no answer", flow.source, flow.destination, flow.packets, flow.ago_s
+    )
+}
+
+pub(super) fn dropped(drop: &RecentDropShow) -> String {
+    let port = drop.port.as_ref().map(|port| format!(" on port {port}")).unwrap_or_default();
+    let why = drop.rule.as_ref().map_or(drop.description.clone(), |rule| format!("rule {rule}"));
+    let flow = format!("{} {} -> {}", drop.protocol, drop.source, drop.destination);
+    format!(
+        "  {:<12} {}{port}: {} packets, the last one {}s ago: {} ({why})\n",
+        "dropped",
+        flow.trim_start(),
+        drop.packets,
+        drop.ago_s,
+        drop.reason
+    )
 }
 
 fn is_same(a: &Explanation, b: &Explanation) -> bool {
@@ -114,26 +138,14 @@ fn session(it: &SessionShow) -> String {
 
 /// What became of packets between the two lately: those of the port that was asked for, if there are any.
 fn past(it: &Explanation, port: Option<u16>) -> String {
-    let mut text = it.unanswered.as_ref().map_or(String::new(), |flow| {
-        format!(
-            "  {:<12} {} -> {}: {} packets there, 0 back, until it aged out {}s ago\n",
-            "no answer", flow.source, flow.destination, flow.packets, flow.ago_s
-        )
-    });
+    let mut text = it.unanswered.as_ref().map_or(String::new(), no_answer);
     let port = port.map(|port| format!(":{port}"));
     let is_asked = |drop: &&RecentDropShow| {
         port.as_ref().is_some_and(|port| drop.destination.ends_with(port) || drop.source.ends_with(port))
     };
     let (asked, others): (Vec<_>, Vec<_>) = it.recent_drops.iter().partition(is_asked);
     let shown = if asked.is_empty() { others } else { asked };
-    let line = |drop: &&RecentDropShow| {
-        let port = drop.port.as_ref().map(|port| format!(" on port {port}")).unwrap_or_default();
-        format!(
-            "  {:<12} {} -> {}{port}: {} packets, the last one {}s ago: {} ({})\n",
-            "dropped", drop.source, drop.destination, drop.packets, drop.ago_s, drop.reason, drop.description
-        )
-    };
-    text.extend(shown.iter().take(DROPS_SHOWN).map(line));
+    text.extend(shown.iter().copied().take(DROPS_SHOWN).map(dropped));
     if let Some(more) =
         it.recent_drops.len().checked_sub(DROPS_SHOWN.min(shown.len())).filter(|more| *more > 0)
     {
@@ -145,7 +157,6 @@ fn past(it: &Explanation, port: Option<u16>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidegate_api::UnansweredFlowShow;
 
     #[test]
     fn a_refusal_is_no_answer() {

@@ -1,8 +1,9 @@
 //! Printing lines as the daemon sends them.
 
 use super::OutputFormat;
-use super::output::print;
+use super::output::{note_unanswered, print};
 use serde::de::DeserializeOwned;
+use tidegate_api::UnansweredNode;
 use tidegate_api::client::ControlClient;
 use tidegate_api::exit::{Exit, VerbFailure, VerbResult};
 use tidegate_api::question::{Lines, Question};
@@ -44,4 +45,24 @@ pub(super) async fn follow<Q: Question<Answer = Lines<T>>, T: DeserializeOwned>(
         };
         print(&(text + "\n"))?;
     }
+}
+
+/// Says on stderr who is not heard when a stream of all nodes begins.
+pub(super) fn note_silent(workers: &[u16], nodes: &[UnansweredNode]) -> Exit {
+    let mut exit = note_unanswered(workers);
+    for node in nodes {
+        eprintln!("tidegate: node {} did not answer: {}; it is asked again", node.node, node.why);
+        exit = Exit::Degraded;
+    }
+    exit
+}
+
+/// The line about a node that is lost.
+pub(super) fn lost(node: &UnansweredNode) -> String {
+    format!("... nothing is heard of {} any more: {}", node.node, node.why)
+}
+
+/// The line about one that is back.
+pub(super) fn found(node: &str) -> String {
+    format!("... {node} is heard again")
 }

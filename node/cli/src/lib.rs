@@ -5,8 +5,10 @@
 
 mod apply;
 mod args;
+mod args_capture;
 mod args_cluster;
 mod args_drill;
+mod args_drops;
 mod args_gateway;
 mod args_group;
 mod args_policy;
@@ -15,11 +17,14 @@ mod args_top;
 mod args_tunnel;
 mod ask;
 mod candidate;
+mod capture;
 mod chart;
 mod cluster;
 pub mod drill;
+mod dropped;
 mod events;
 mod explain;
+mod explain_host;
 mod follow;
 mod gateway;
 mod groups;
@@ -41,8 +46,10 @@ mod vendor;
 mod watch;
 
 pub use args::{Cli, FlowEnd, OutputFormat, PortVerb, SessionVerb, SyncVerb, Verb};
+pub use args_capture::CaptureArgs;
 pub use args_cluster::{ClusterVerb, MemberRole, TokenVerb};
 pub use args_drill::{DrillVerb, ReportFormat};
+pub use args_drops::DropsArgs;
 pub use args_gateway::GatewayVerb;
 pub use args_group::{GroupVerb, NodeVerb};
 pub use args_policy::{ImportVendor, PolicyVerb};
@@ -154,7 +161,7 @@ async fn ask(verb: Verb, client: ControlClient, output: OutputFormat, yes: bool)
             }
         }
         Verb::Port(PortVerb::List) => status::ports(&client, output).await,
-        Verb::Explain { protocol, source, destination, interface, at } => {
+        Verb::Explain { protocol, source: Some(source), destination: Some(destination), interface, at } => {
             let query = ExplainQuery {
                 protocol,
                 source: source.address,
@@ -166,7 +173,8 @@ async fn ask(verb: Verb, client: ControlClient, output: OutputFormat, yes: bool)
             };
             explain::explain(&client, output, &query).await
         }
-        Verb::Drops { nonzero } => status::drops(&client, output, nonzero).await,
+        Verb::Explain { protocol: address, .. } => explain_host::explain(&client, output, &address).await,
+        Verb::Drops(arguments) => dropped::drops(&client, output, *arguments).await,
         Verb::Session(verb) => match *verb {
             SessionVerb::List { filter, limit, sort, local } => {
                 session::list(&client, output, SessionQuery { limit, sort, local, ..filter }).await
@@ -174,6 +182,7 @@ async fn ask(verb: Verb, client: ControlClient, output: OutputFormat, yes: bool)
             SessionVerb::Watch { filter, local } => {
                 watch::watch(&client, output, SessionQuery { local, ..filter }).await
             }
+            SessionVerb::Capture(arguments) => capture::capture(&client, output, yes, *arguments).await,
             SessionVerb::Show { id, local } => session::show(&client, output, &id, local).await,
             SessionVerb::Summary { filter, local } => {
                 session::summary(&client, output, SessionQuery { local, ..filter }).await

@@ -1,8 +1,8 @@
 //! `session watch`: prints what happens to sessions until Ctrl-C.
 
 use super::OutputFormat;
-use super::follow::follow;
-use super::output::{duration, note_unanswered};
+use super::follow::{follow, found, lost, note_silent};
+use super::output::duration;
 use super::session::{end, note_host_bits};
 use tidegate_api::client::ControlClient;
 use tidegate_api::exit::{Exit, VerbResult};
@@ -19,12 +19,7 @@ pub(super) async fn watch(client: &ControlClient, output: OutputFormat, query: S
 /// Says on stderr who is not heard, once it is known whose sessions are watched.
 fn silent(line: &WatchLine) -> Option<Exit> {
     let WatchLine::Watching { unanswered_workers, unanswered_nodes, .. } = line else { return None };
-    let mut exit = note_unanswered(unanswered_workers);
-    for node in unanswered_nodes {
-        eprintln!("tidegate: node {} did not answer: {}; it is asked again", node.node, node.why);
-        exit = Exit::Degraded;
-    }
-    Some(exit)
+    Some(note_silent(unanswered_workers, unanswered_nodes))
 }
 
 /// A line for people.
@@ -34,8 +29,8 @@ fn text(line: &WatchLine) -> String {
             let all = if nodes.is_empty() { node.clone() } else { nodes.join(", ") };
             format!("watching the sessions of {all}; Ctrl-C ends it")
         }
-        WatchLine::Lost(node) => format!("... nothing is heard of {} any more: {}", node.node, node.why),
-        WatchLine::Found { node } => format!("... {node} is heard again"),
+        WatchLine::Lost(node) => lost(node),
+        WatchLine::Found { node } => found(node),
         WatchLine::Ageing(turn) => ageing(turn),
         WatchLine::LeftOut { count } => format!("... {count} events left out"),
         WatchLine::Created(r) => row(r, "created", r.policy.clone()),

@@ -4,7 +4,8 @@
 //! time for somebody who looks. Nothing is asked for that no screen shows.
 
 use super::event::TopEvent;
-use super::state::{TopNews, TopSessions};
+use super::hosts::HostsView;
+use super::state::{TopNews, TopSessions, silent};
 use crate::TopOrder;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,7 +13,7 @@ use tidegate_api::client::ControlClient;
 use tidegate_api::exit::{Exit, VerbFailure};
 use tidegate_api::question;
 use tidegate_api::{
-    ClusterOccupancy, EventLine, GroupList, ListEnd, ListLine, SessionQuery, UnansweredNode, WatchLine,
+    ClusterOccupancy, EventLine, GroupList, HostsQuery, ListEnd, ListLine, SessionQuery, TopHosts, WatchLine,
 };
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
@@ -21,6 +22,10 @@ use tokio::time::{Instant, sleep, timeout};
 const FIGURES_MAX: Duration = Duration::from_secs(5);
 /// To sort the sessions of a large table takes its time.
 const SESSIONS_MAX: Duration = Duration::from_secs(120);
+/// For so long refused tries are counted when a key has just asked for them.
+const FIRST_LOOK: Duration = Duration::from_millis(500);
+/// Hosts that a daemon tells.
+const HOSTS_MAX: u16 = 1_000;
 /// Sessions among which the fastest are looked for. The daemon knows no rates.
 const CANDIDATES: u16 = 100;
 /// A new session with a high rate has not moved much yet: those that are younger are looked for by themselves.
@@ -38,6 +43,8 @@ pub(super) struct WantedSessions {
     pub(super) filter: SessionQuery,
     pub(super) order: TopOrder,
     pub(super) count: u16,
+    /// Added up like this, instead of one by one.
+    pub(super) view: Option<HostsView>,
 }
 
 impl WantedSessions {
@@ -91,16 +98,24 @@ pub(super) async fn sessions(
             if number == 0 {
                 all.matched = end.matched.unwrap_or(end.listed);
             }
-            all.silent.extend(end.unanswered_nodes);
-            all.silent.extend(end.unanswered_workers.iter().map(|worker| UnansweredNode {
-                node: "this node".to_owned(),
-                node_id: 0,
-                why: format!("worker {worker} did not answer"),
-            }));
+            all.silent.extend(silent(&end.unanswered_nodes, &end.unanswered_workers));
         }
         Ok(all)
     };
     timeout(SESSIONS_MAX, ask).await.unwrap_or_else(|_| Err(late(SESSIONS_MAX)))
+}
+
+/// The top hosts, with the tries that are refused from now on for so long.
+pub(super) async fn hosts(
+    client: &ControlClient,
+    wanted: &WantedSessions,
+    HostsView { by, most }: HostsView,
+    over: Duration,
+) -> Result<TopHosts, VerbFailure> {
+    let (limit, over_ms) = (wanted.count.min(HOSTS_MAX), over.as_millis() as u64);
+    let query = HostsQuery { by, most, limit, over_ms, filter: wanted.filter.clone() };
+    let within = SESSIONS_MAX + over;
+    timeout(within, client.ask(question::Hosts, &query)).await.unwrap_or_else(|_| Err(late(within)))
 }
 
 async fn list(
@@ -157,17 +172,34 @@ async fn lists(
     began: Instant,
     news: &mpsc::Sender<TopNews>,
 ) {
-    let mut took = Duration::ZERO;
+    let (mut took, mut is_new) = (Duration::ZERO, false);
     loop {
+        let now = wanted.borrow_and_update().clone();
+        let look = async {
+            let Some(view) = now.view else {
+                sleep(if is_new { Duration::ZERO } else { interval.max(took) }).await;
+                let at = began.elapsed();
+                let answer = sessions(client, &now).await.map_err(|e| e.message);
+                return (began.elapsed() - at, TopNews::Sessions(at, answer));
+            };
+            // Refused tries are counted during the question, so that is where the interval passes.
+            sleep(if is_new { Duration::ZERO } else { took }).await;
+            let (at, over) = (Instant::now(), if is_new { interval.min(FIRST_LOOK) } else { interval });
+            let answer = hosts(client, &now, view, over).await.map_err(|e| e.message);
+            (
+                if answer.is_ok() { at.elapsed().saturating_sub(over) } else { interval },
+                TopNews::Hosts(answer),
+            )
+        };
         // Another order, or a larger terminal, is answered at once.
-        tokio::select! {
-            () = sleep(interval.max(took)) => {}
-            changed = wanted.changed() => if changed.is_err() { return },
-        }
-        let (at, now) = (began.elapsed(), wanted.borrow_and_update().clone());
-        let answer = sessions(client, &now).await.map_err(|e| e.message);
-        took = began.elapsed() - at;
-        if news.send(TopNews::Sessions(at, answer)).await.is_err() {
+        let found = tokio::select! {
+            found = look => Some(found),
+            changed = wanted.changed() => if changed.is_err() { return } else { None },
+        };
+        is_new = found.is_none();
+        let Some((needed, found)) = found else { continue };
+        took = needed;
+        if news.send(found).await.is_err() {
             return;
         }
     }
@@ -242,7 +274,7 @@ mod tests {
     fn only_the_first_sessions_are_asked_for() {
         // Ask without a limit, and every look fetches the whole table.
         let filter = SessionQuery { protocol: Some("tcp".into()), ..SessionQuery::default() };
-        let mut wanted = WantedSessions { filter, order: TopOrder::Remaining, count: 30 };
+        let mut wanted = WantedSessions { filter, order: TopOrder::Remaining, count: 30, view: None };
         let [query] = &wanted.queries()[..] else { panic!("one question") };
         assert_eq!((query.sort.as_deref(), query.limit), (Some("remaining"), Some(30)));
         assert_eq!(query.protocol.as_deref(), Some("tcp"));

@@ -1,5 +1,6 @@
 //! The screen: from what is known to characters. No I/O.
 
+use super::hosts::{self, HostsView};
 use super::state::{TopRow, TopState, bytes as moved};
 use crate::TopOrder;
 use crate::chart::{bar, sparkline};
@@ -26,7 +27,8 @@ const CUT_MIN: u16 = 6;
 /// Between two columns.
 const GAP: u16 = 2;
 
-const KEYS: &str = "r rate   b bytes   d duration   m remaining   q quit";
+const KEYS: &str = "r rate   b bytes   d duration   m remaining   h hosts   q quit";
+const HOSTS_KEYS: &str = "h by what   s sessions   p packets   b bytes   f refused   r back   q quit";
 
 type TopColumn = (&'static str, fn(&TopRow) -> String);
 
@@ -107,7 +109,9 @@ impl Heights {
 fn height(state: &TopState, look: Look) -> u16 {
     let h = Heights::of(state, look, u16::MAX);
     // Summary and trend, a line between the parts, and what is above sessions and events.
-    (state.rows.len() as u16).saturating_add(h.problems + h.nodes + h.events + h.keys + 8)
+    let rows =
+        if state.view.is_some() { state.hosts().map_or(0, |it| it.rows.len() + 1) } else { state.rows.len() };
+    (rows as u16).saturating_add(h.problems + h.nodes + h.events + h.keys + 8)
 }
 
 /// Draws all of it.
@@ -130,10 +134,13 @@ pub(super) fn draw(state: &TopState, look: Look, area: Rect, buffer: &mut Buffer
         Line::styled(problem, look.loud(Color::Red)).render(row, buffer);
     }
     draw_nodes(state, look, nodes, buffer);
-    draw_sessions(state, sessions, buffer);
+    match state.view {
+        Some(view) => draw_hosts(state, view, sessions, buffer),
+        None => draw_sessions(state, sessions, buffer),
+    }
     draw_events(state, events, buffer);
     if look.terminal {
-        Line::raw(KEYS).render(keys, buffer);
+        Line::raw(if state.view.is_some() { HOSTS_KEYS } else { KEYS }).render(keys, buffer);
     }
 }
 
@@ -213,9 +220,21 @@ fn draw_sessions(state: &TopState, area: Rect, buffer: &mut Buffer) {
     let rows = state.rows.iter().take(usize::from(area.height));
     let rows = rows.map(|row| (columns.iter().map(|(_, cell)| cell(row)).collect(), Style::new())).collect();
     let title = format!("{} of {} sessions, by {}", state.rows.len(), state.matched, state.order.name());
+    grid(&columns.map(|(name, _)| name), rows, below(title, area, buffer), buffer);
+}
+
+fn draw_hosts(state: &TopState, view: HostsView, area: Rect, buffer: &mut Buffer) {
+    let header: Vec<&str> = std::iter::once(view.column()).chain(hosts::HEADER).collect();
+    let rows =
+        state.hosts().map(hosts::rows).unwrap_or_default().into_iter().map(|cells| (cells, Style::new()));
+    grid(&header, rows.collect(), below(view.title(state.hosts()), area, buffer), buffer);
+}
+
+/// Draws a title, and returns what is left below it.
+fn below(title: String, area: Rect, buffer: &mut Buffer) -> Rect {
     let [top, rest] = Layout::vertical([Constraint::Length(1), Constraint::Min(0)]).areas(area);
     Line::styled(title, Style::new().add_modifier(Modifier::BOLD)).render(top, buffer);
-    grid(&columns.map(|(name, _)| name), rows, rest, buffer);
+    rest
 }
 
 fn draw_events(state: &TopState, area: Rect, buffer: &mut Buffer) {

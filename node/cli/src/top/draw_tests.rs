@@ -95,9 +95,44 @@ fn a_screen_shows_nodes_sessions_and_events() {
         "",
         "Last events, UTC",
         "03-04 10:15:30  fw-1: tcp 198.51.100.7:50000 -> 192.0.2.5:443 began, outside/inside/web",
-        "r rate   b bytes   d duration   m remaining   q quit",
+        "r rate   b bytes   d duration   m remaining   h hosts   q quit",
     ];
     assert_eq!(shown, wanted);
+}
+
+#[test]
+fn keys_lead_to_the_top_hosts_and_back() {
+    // Red when a key does nothing, or the rows of one view stand under the title of another.
+    use crate::top::state::wish;
+    use tidegate_api::{Grouping, HostFigures, HostRow, Measure, TopHosts};
+    let mut state = full(2, 2);
+    let press = |state: &mut TopState, keys: &str| {
+        keys.chars().filter_map(wish).for_each(|wish| state.grant(wish));
+        lines(&terminal(state, PLAIN, 120, 18))[8..12].to_vec()
+    };
+    let figures = HostFigures { sessions: 3, packets: 40, bytes: 2_048, refused: 7 };
+    let rows = vec![HostRow { name: "192.0.2.5".to_owned(), figures }];
+    let (by, most) = (Grouping::Destination, Measure::Bytes);
+    state.take(TopNews::Hosts(Ok(TopHosts {
+        by,
+        most,
+        over_ms: 2_000,
+        rows,
+        total: figures,
+        ..TopHosts::default()
+    })));
+    assert_eq!(
+        press(&mut state, "h"),
+        ["Most sessions, by source", "SOURCE  SESSIONS  PACKETS  BYTES  REFUSED", "", ""]
+    );
+    let wanted = [
+        "Most bytes, by destination; refused: in the last 2.0s",
+        "DESTINATION  SESSIONS  PACKETS  BYTES    REFUSED",
+        "all          3         40       2.0 KiB  7",
+        "192.0.2.5    3         40       2.0 KiB  7",
+    ];
+    assert_eq!(press(&mut state, "hb"), wanted);
+    assert_eq!(press(&mut state, "r")[0], "2 of 2 sessions, by rate");
 }
 
 #[test]

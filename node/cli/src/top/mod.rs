@@ -5,22 +5,27 @@
 //! | `state` | what is known, and rates; pure |
 //! | `draw` | the screen, of a terminal or as text; pure |
 //! | `event` | what happened, as a line |
+//! | `hosts` | top hosts: which are looked at, and their table; pure |
 //! | `ask` | questions to the daemon |
 //! | `terminal` | the terminal, keys, signals |
 
 mod ask;
 mod draw;
 mod event;
+mod hosts;
 mod state;
 pub(super) mod terminal;
 
-use super::output::print;
+use super::output::{note_unanswered, print, print_json};
+use super::session::note_nodes;
 use super::{OutputFormat, TopArgs};
 use ask::WantedSessions;
 use draw::Look;
+use hosts::HostsView;
 use ratatui::crossterm::terminal::size;
 use state::{TopNews, TopState, TopWish, wish};
 use std::io::IsTerminal;
+use std::time::Duration;
 use terminal::{EndSignals, KeyInput, Screen};
 use tidegate_api::SessionQuery;
 use tidegate_api::client::ControlClient;
@@ -40,28 +45,37 @@ const NICE: i32 = 10;
 
 /// `top`.
 pub(super) async fn top(client: &ControlClient, output: OutputFormat, args: TopArgs) -> VerbResult {
-    if output == OutputFormat::Json {
+    let is_json = output == OutputFormat::Json;
+    if is_json && args.by.is_none() {
         return Err(VerbFailure::usage(
-            "top prints no JSON\n  help: `tidegate cluster occupancy -o json` and `tidegate session list --sort bytes:desc --limit 20 -o json` do",
+            "top prints no JSON without --by\n  help: `tidegate top --by source -o json`, `tidegate cluster occupancy -o json` and `tidegate session list --sort bytes:desc --limit 20 -o json` do",
         ));
     }
-    if args.batch.is_none() {
+    if args.batch.is_none() && !is_json {
         terminal::check()?;
     }
     // If it is refused, nothing is lost.
     let _ = rustix::process::nice(NICE);
     let began = Instant::now();
     let mut state = TopState::new(args.sort, args.interval);
-    let sessions = args.limit.unwrap_or_else(|| room(args.batch.is_some()));
+    let sessions = args.limit.unwrap_or_else(|| room(args.batch.is_some() || is_json));
+    state.view = args.by.map(|by| HostsView { by, most: args.most.unwrap_or_default() });
     let wanted = WantedSessions {
         filter: SessionQuery { local: args.local, ..args.filter },
         order: args.sort,
         count: sessions,
+        view: state.view,
     };
+    if let Some(view) = state.view.filter(|_| is_json) {
+        return hosts_as_json(client, (&wanted, view), args.interval, args.batch.unwrap_or(1)).await;
+    }
     // What cannot be answered at all is an error, and no screen.
     state.take(TopNews::Occupancy(Ok(ask::occupancy(client).await?)));
     ask::groups(client).await.map(|groups| state.take(TopNews::Groups(groups)));
-    state.take(TopNews::Sessions(began.elapsed(), Ok(ask::sessions(client, &wanted).await?)));
+    state.take(match wanted.view {
+        Some(view) => TopNews::Hosts(Ok(ask::hosts(client, &wanted, view, Duration::ZERO).await?)),
+        None => TopNews::Sessions(began.elapsed(), Ok(ask::sessions(client, &wanted).await?)),
+    });
     let (wishes, wishing) = watch::channel(wanted);
     let (sender, news) = mpsc::channel(NEWS_MAX);
     let asking = ask::everything(client, args.interval, wishing, began, sender);
@@ -75,6 +89,23 @@ pub(super) async fn top(client: &ControlClient, output: OutputFormat, args: TopA
         exit = showing => exit,
         () = async { asking.await; std::future::pending().await } => unreachable!("pending"),
     }
+}
+
+/// Prints so many looks at the top hosts.
+async fn hosts_as_json(
+    client: &ControlClient,
+    (wanted, view): (&WantedSessions, HostsView),
+    interval: Duration,
+    count: u32,
+) -> VerbResult {
+    let mut exit = Exit::Ok;
+    for _ in 0..count {
+        let found = ask::hosts(client, wanted, view, interval).await?;
+        print_json(&found)?;
+        let of_nodes = note_nodes(&found.unanswered_nodes, "its part is missing above");
+        exit = exit.max(of_nodes).max(note_unanswered(&found.unanswered_workers));
+    }
+    Ok(exit)
 }
 
 /// Sessions that are shown.
@@ -92,7 +123,7 @@ async fn batch(mut state: TopState, count: u32, shown: u16, mut news: mpsc::Rece
         while !(figures && sessions) {
             let Some(next) = news.recv().await else { return Ok(exit) };
             figures |= matches!(next, TopNews::Occupancy(_));
-            sessions |= matches!(next, TopNews::Sessions(..));
+            sessions |= matches!(next, TopNews::Sessions(..) | TopNews::Hosts(_));
             state.take(next);
         }
         // More were looked at, to find the fastest.
@@ -135,7 +166,7 @@ async fn interactive(
         };
         wishes.send_if_modified(|wanted| {
             let count = limit.unwrap_or_else(|| room(false));
-            let now = WantedSessions { order: state.order, count, ..wanted.clone() };
+            let now = WantedSessions { order: state.order, count, view: state.view, ..wanted.clone() };
             let is_new = *wanted != now;
             *wanted = now;
             is_new
@@ -149,8 +180,8 @@ async fn interactive(
                     Some(KeyInput::Resized) => changed = true,
                     Some(KeyInput::Key(key)) => match wish(key) {
                         Some(TopWish::Quit) => return Ok(Exit::Ok),
-                        Some(TopWish::Order(order)) => {
-                            state.set_order(order);
+                        Some(wish) => {
+                            state.grant(wish);
                             changed = true;
                         }
                         None => {}

@@ -1,11 +1,12 @@
 //! What `top` knows, and what keys and answers do to it. No I/O and no clock.
 
 use super::event::TopEvent;
+use super::hosts::HostsView;
 use crate::TopOrder;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tidegate_api::exit::Exit;
-use tidegate_api::{ClusterOccupancy, GroupList, SessionShow, UnansweredNode};
+use tidegate_api::{ClusterOccupancy, GroupList, Measure, SessionShow, TopHosts, UnansweredNode};
 
 /// Events of sessions that are kept, and as many of the cluster: more than any terminal shows.
 const EVENTS_MAX: usize = 50;
@@ -32,6 +33,7 @@ pub(super) enum TopNews {
     Occupancy(Result<ClusterOccupancy, String>),
     /// With the time of the question.
     Sessions(Duration, Result<TopSessions, String>),
+    Hosts(Result<TopHosts, String>),
     Groups(GroupList),
     Event(TopEvent),
     /// So many events were not told.
@@ -42,6 +44,9 @@ pub(super) enum TopNews {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum TopWish {
     Order(TopOrder),
+    /// Top hosts, or the next way to add them up.
+    Hosts,
+    Most(Measure),
     Quit,
 }
 
@@ -52,6 +57,10 @@ pub(super) fn wish(key: char) -> Option<TopWish> {
         'b' => TopWish::Order(TopOrder::Bytes),
         'd' => TopWish::Order(TopOrder::Duration),
         'm' => TopWish::Order(TopOrder::Remaining),
+        'h' => TopWish::Hosts,
+        's' => TopWish::Most(Measure::Sessions),
+        'p' => TopWish::Most(Measure::Packets),
+        'f' => TopWish::Most(Measure::Refused),
         'q' => TopWish::Quit,
         _ => return None,
     })
@@ -59,6 +68,9 @@ pub(super) fn wish(key: char) -> Option<TopWish> {
 
 pub(super) struct TopState {
     pub(super) order: TopOrder,
+    /// Top hosts are shown instead of sessions.
+    pub(super) view: Option<HostsView>,
+    hosts: Option<TopHosts>,
     pub(super) occupancy: ClusterOccupancy,
     pub(super) groups: GroupList,
     pub(super) rows: Vec<TopRow>,
@@ -89,6 +101,8 @@ impl TopState {
     pub(super) fn new(order: TopOrder, interval: Duration) -> TopState {
         TopState {
             order,
+            view: None,
+            hosts: None,
             occupancy: ClusterOccupancy::default(),
             groups: GroupList::default(),
             rows: Vec::new(),
@@ -111,7 +125,11 @@ impl TopState {
             TopNews::Occupancy(Ok(occupancy)) => (self.occupancy, self.no_occupancy) = (occupancy, None),
             TopNews::Occupancy(Err(why)) => self.no_occupancy = Some(why),
             TopNews::Sessions(at, Ok(listed)) => self.look(at, listed),
-            TopNews::Sessions(_, Err(why)) => self.no_sessions = Some(why),
+            TopNews::Sessions(_, Err(why)) | TopNews::Hosts(Err(why)) => self.no_sessions = Some(why),
+            TopNews::Hosts(Ok(hosts)) => {
+                self.silent = silent(&hosts.unanswered_nodes, &hosts.unanswered_workers);
+                (self.hosts, self.no_sessions) = (Some(hosts), None);
+            }
             TopNews::Groups(groups) => {
                 // The tables come right after.
                 self.groups = groups;
@@ -185,9 +203,27 @@ impl TopState {
         shown
     }
 
-    /// Another order. What is known is sorted at once.
+    /// The top hosts that are wanted, once they have come.
+    pub(super) fn hosts(&self) -> Option<&TopHosts> {
+        self.hosts.as_ref().filter(|it| self.view == Some(HostsView { by: it.by, most: it.most }))
+    }
+
+    /// Does what a key asks for. Bytes are asked of what is shown, sessions or hosts.
+    pub(super) fn grant(&mut self, wish: TopWish) {
+        match (wish, self.view) {
+            (TopWish::Order(TopOrder::Bytes), Some(view)) => {
+                self.view = Some(HostsView { most: Measure::Bytes, ..view })
+            }
+            (TopWish::Order(order), _) => self.set_order(order),
+            (TopWish::Hosts, view) => self.view = Some(view.map_or_else(HostsView::default, HostsView::next)),
+            (TopWish::Most(most), view) => self.view = Some(HostsView { most, ..view.unwrap_or_default() }),
+            (TopWish::Quit, _) => {}
+        }
+    }
+
+    /// Sessions, in another order. What is known is sorted at once.
     pub(super) fn set_order(&mut self, order: TopOrder) {
-        self.order = order;
+        (self.order, self.view) = (order, None);
         self.sort();
     }
 
@@ -235,6 +271,16 @@ impl TopState {
             (None, false) => Exit::Degraded,
         }
     }
+}
+
+/// Nodes that did not answer, and this one for each such worker.
+pub(super) fn silent(nodes: &[UnansweredNode], workers: &[u16]) -> Vec<UnansweredNode> {
+    let of_worker = |worker| UnansweredNode {
+        node: "this node".to_owned(),
+        node_id: 0,
+        why: format!("worker {worker} did not answer"),
+    };
+    nodes.iter().cloned().chain(workers.iter().map(of_worker)).collect()
 }
 
 /// Of both directions.

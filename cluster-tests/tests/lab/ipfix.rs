@@ -1,0 +1,1 @@
+//! Flow export, read by a real collector.

@@ -1,0 +1,1 @@
+//! Routing daemons that follow whether a node can forward.

@@ -1,0 +1,226 @@
+//! `session capture`: the packets of all nodes, in one pcapng file.
+//!
+//! | file | holds |
+//! |---|---|
+//! | `merge` | one order for the packets of all nodes; pure |
+//! | `file` | the file's blocks |
+//! | `report` | what it has of each node, and what it lacks |
+
+mod file;
+mod merge;
+mod report;
+
+use super::follow::{found, lost, note_silent};
+use super::output::{duration, print_json, write_failure};
+use super::session::note_host_bits;
+use super::top::terminal::EndSignals;
+use super::{CaptureArgs, OutputFormat};
+use file::CaptureFile;
+use merge::Merger;
+use std::fs::OpenOptions;
+use std::io::{self, BufWriter, IsTerminal, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+use std::time::Duration;
+use tidegate_api::client::{ControlClient, StreamedLines};
+use tidegate_api::exit::{Exit, VerbFailure, VerbResult};
+use tidegate_api::{CaptureLine, CaptureRequest, SessionQuery, Watched, question};
+use tokio::time::{Instant, sleep_until};
+
+/// After Ctrl-C the packets of the last moment are still on their way.
+const LAST_MOMENT: Duration = Duration::from_millis(200);
+const MEGABYTE: u64 = 1_000_000;
+
+pub(super) async fn capture(
+    client: &ControlClient,
+    output: OutputFormat,
+    yes: bool,
+    args: CaptureArgs,
+) -> VerbResult {
+    let CaptureArgs { session, write, lasts, max_size, snaplen, local, filter } = args;
+    let to_stdout = write == Path::new("-");
+    if to_stdout && (io::stdout().is_terminal() || output == OutputFormat::Json) {
+        return Err(VerbFailure::usage(
+            "-w - writes packets to stdout, which goes with no terminal and no -o json\n  help: name a file, or add `| tshark -r -`",
+        ));
+    }
+    let query = SessionQuery { id: session.or(filter.id.clone()), local, ..filter };
+    note_host_bits(&query);
+    let about =
+        format!("tidegate session capture, filter {}", serde_json::to_string(&query).unwrap_or_default());
+    let request = CaptureRequest { query, lasts_ms: lasts.as_millis() as u64, snap_bytes: snaplen };
+    // First: a filter with a mistake leaves no file behind, and replaces none.
+    let lines = client.follow(question::Capture, &request).await?;
+    let name = if to_stdout { "stdout".to_owned() } else { write.display().to_string() };
+    let cannot_write = |e: io::Error| match to_stdout {
+        true => write_failure(e),
+        false => VerbFailure::error(format!("cannot write {name}: {e}")),
+    };
+    let out: Box<dyn Write> = if to_stdout { Box::new(io::stdout()) } else { Box::new(create(&write, yes)?) };
+    let file = CaptureFile::begin(BufWriter::new(out), about, snaplen).map_err(cannot_write)?;
+    let mut running = Running {
+        file,
+        merger: Merger::default(),
+        began: Instant::now(),
+        lasts,
+        size_max: max_size * MEGABYTE,
+    };
+    let ended = running.read(lines, EndSignals::new()?).await.map_err(cannot_write)?;
+    if !matches!(ended, Ended::Size) {
+        running.write(Merger::next_held).map_err(cannot_write)?;
+    }
+    let mut report = running.file.end().map_err(cannot_write)?;
+    (report.file, report.ended_by) = (name, ended.name());
+    match output {
+        OutputFormat::Json => print_json(&report)?,
+        _ => eprint!("{}", report.in_words()),
+    }
+    match ended {
+        Ended::Daemon(why) => Err(why),
+        _ => Ok(report.exit()),
+    }
+}
+
+/// A file for its owner alone. One that exists is not written into: its mode, or where it links to, is somebody else's choice.
+fn create(path: &Path, may_replace: bool) -> Result<std::fs::File, VerbFailure> {
+    let name = path.display();
+    if path.symlink_metadata().is_ok_and(|it| !it.is_file()) {
+        return Err(VerbFailure::usage(format!(
+            "{name} exists and is no plain file\n  help: name a new file, or - for a pipe"
+        )));
+    }
+    if may_replace {
+        // If it stays, that is said below.
+        let _ = std::fs::remove_file(path);
+    }
+    OpenOptions::new().write(true).create_new(true).mode(0o600).open(path).map_err(|e| match e.kind() {
+        io::ErrorKind::AlreadyExists if !may_replace => VerbFailure::new(
+            Exit::Refused,
+            format!("{name} exists\n  help: name another file, or give --yes to replace it"),
+        ),
+        _ => VerbFailure::error(format!("cannot create {name}: {e}")),
+    })
+}
+
+/// Why a capture is over.
+enum Ended {
+    Time,
+    Size,
+    Interrupted,
+    Daemon(VerbFailure),
+}
+
+impl Ended {
+    fn name(&self) -> &'static str {
+        match self {
+            Ended::Time => "time",
+            Ended::Size => "size",
+            Ended::Interrupted => "interrupted",
+            Ended::Daemon(_) => "daemon",
+        }
+    }
+}
+
+struct Running<W: Write> {
+    file: CaptureFile<W>,
+    merger: Merger,
+    began: Instant,
+    lasts: Duration,
+    size_max: u64,
+}
+
+impl<W: Write> Running<W> {
+    async fn read(
+        &mut self,
+        mut lines: StreamedLines<CaptureLine>,
+        mut signals: EndSignals,
+    ) -> io::Result<Ended> {
+        let mut last_moment = None;
+        loop {
+            let next = tokio::select! {
+                next = lines.next() => next,
+                () = signals.wait(), if last_moment.is_none() => {
+                    last_moment = Some(Instant::now() + LAST_MOMENT);
+                    continue;
+                }
+                () = sleep_until(last_moment.unwrap_or(self.began)), if last_moment.is_some() => {
+                    return Ok(Ended::Interrupted);
+                }
+            };
+            let ended =
+                || VerbFailure::new(Exit::Unreachable, "the daemon ended; the file has what came until then");
+            let read = next.and_then(|line| {
+                CaptureLine::read(&line.ok_or_else(ended)?)
+                    .map_err(|e| VerbFailure::error(format!("the daemon's answer is not understood: {e}")))
+            });
+            let has_room = match read {
+                Ok(CaptureLine::End) => return Ok(Ended::Time),
+                Ok(line) => self.take(line)?,
+                Err(why) => return Ok(Ended::Daemon(why)),
+            };
+            if !has_room {
+                return Ok(Ended::Size);
+            }
+        }
+    }
+
+    /// `false`: the file is full.
+    fn take(&mut self, line: CaptureLine) -> io::Result<bool> {
+        let now = self.began.elapsed();
+        match line {
+            CaptureLine::Watching(watched) => self.begin(watched),
+            CaptureLine::Lost(who) => {
+                eprintln!("{}", lost(&who));
+                self.file.report.node(&who.node).unheard = Some(who.why);
+            }
+            CaptureLine::Found { node } => {
+                eprintln!("{}", found(&node));
+                if !self.write(Merger::next_held)? {
+                    return Ok(false);
+                }
+                self.merger.expect(&node, now);
+            }
+            CaptureLine::Clock(clock) => {
+                self.merger.set_clock(&clock);
+                self.file.zero_unix_us.get_or_insert(clock.zero_unix_us);
+                let known = &mut self.file.report.node(&clock.node).clock_error_us;
+                *known = clock.error_us.max(*known);
+            }
+            CaptureLine::Packets(part) => {
+                part.ports.iter().try_for_each(|port| self.file.interface(&part.node, port).map(drop))?;
+                self.file.report.node(&part.node).count(&part);
+                self.merger.add(part, now);
+            }
+            CaptureLine::End => {}
+        }
+        self.write(|merger| merger.next_due(now))
+    }
+
+    fn begin(&mut self, Watched { node, nodes, unanswered_workers, unanswered_nodes }: Watched) {
+        nodes.iter().for_each(|node| self.merger.expect(node, self.began.elapsed()));
+        note_silent(&unanswered_workers, &unanswered_nodes);
+        if !unanswered_workers.is_empty() {
+            self.file.report.node(&node).unheard =
+                Some(format!("workers {unanswered_workers:?} did not answer"));
+        }
+        for silent in unanswered_nodes {
+            self.file.report.node(&silent.node).unheard = Some(silent.why);
+        }
+        let (on, lasts) = (
+            if nodes.is_empty() { "no node yet".to_owned() } else { nodes.join(", ") },
+            self.lasts.as_secs_f64(),
+        );
+        eprintln!("capturing on {on} for {}; Ctrl-C ends it sooner", duration(Some(lasts)));
+    }
+
+    /// Writes what `next` gives. `false`: the file is full.
+    fn write(&mut self, next: impl Fn(&mut Merger) -> Option<merge::MergedPacket>) -> io::Result<bool> {
+        while let Some(packet) = next(&mut self.merger) {
+            if !self.file.frame(packet, self.size_max)? {
+                return Ok(false);
+            }
+        }
+        self.file.flush()?;
+        Ok(true)
+    }
+}

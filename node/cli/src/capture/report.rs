@@ -1,0 +1,92 @@
+//! What a capture has of each node, and what it lacks: said in the file, and at the end.
+
+use serde::Serialize;
+use std::collections::BTreeMap;
+use tidegate_api::exit::Exit;
+use tidegate_api::{CAPTURE_SESSIONS_MAX, CapturedPackets};
+
+/// `session capture -o json`.
+#[derive(Debug, Default, Serialize)]
+pub(super) struct CaptureReport {
+    pub(super) file: String,
+    /// Why it ended: `time`, `size`, `interrupted` or `daemon`.
+    pub(super) ended_by: &'static str,
+    /// Frames in the file. A packet that is forwarded is two.
+    pub(super) frames: u64,
+    pub(super) size_bytes: u64,
+    pub(super) nodes: BTreeMap<String, NodeReport>,
+}
+
+/// One node's part.
+#[derive(Debug, Default, Serialize)]
+pub(super) struct NodeReport {
+    pub(super) frames: u64,
+    /// The largest error of its times against those of the node that was asked.
+    pub(super) clock_error_us: u64,
+    /// Frames that are meant and missing.
+    pub(super) left_out: u64,
+    /// Packets of any flow that were dropped before a worker saw them.
+    pub(super) dropped_unseen: u64,
+    pub(super) is_lane_limit_reached: bool,
+    /// Why it, or a part of it, was not heard for a while: the last reason.
+    pub(super) unheard: Option<String>,
+}
+
+impl NodeReport {
+    pub(super) fn count(&mut self, part: &CapturedPackets) {
+        self.left_out += part.left_out;
+        self.dropped_unseen += part.dropped_unseen;
+        self.is_lane_limit_reached |= part.is_lane_limit_reached;
+    }
+
+    /// What of it is not in the file, a sentence each.
+    fn gaps(&self) -> Vec<String> {
+        let unheard = self.unheard.as_ref().map(|why| format!("not heard all the time: {why}"));
+        let left_out = (self.left_out > 0)
+            .then(|| format!("{} frames are left out: they came too fast; narrow the filter", self.left_out));
+        let lanes = self.is_lane_limit_reached.then(|| {
+            format!(
+                "sessions beyond {CAPTURE_SESSIONS_MAX} stayed in the express lane, unseen; narrow the filter"
+            )
+        });
+        [unheard, left_out, lanes].into_iter().flatten().collect()
+    }
+
+    pub(super) fn in_words(&self) -> String {
+        let mut parts = vec![format!("{} frames", self.frames), clock_error(self.clock_error_us)];
+        parts.extend(self.gaps());
+        if self.dropped_unseen > 0 {
+            parts.push(format!(
+                "{} packets of any flow were dropped before a worker saw them",
+                self.dropped_unseen
+            ));
+        }
+        parts.join("; ")
+    }
+}
+
+pub(super) fn clock_error(error_us: u64) -> String {
+    format!("clock error up to {error_us} us")
+}
+
+impl CaptureReport {
+    pub(super) fn node(&mut self, name: &str) -> &mut NodeReport {
+        self.nodes.entry(name.to_owned()).or_default()
+    }
+
+    /// Degraded if the file lacks something that was asked for.
+    pub(super) fn exit(&self) -> Exit {
+        if self.nodes.values().all(|node| node.gaps().is_empty()) { Exit::Ok } else { Exit::Degraded }
+    }
+
+    pub(super) fn in_words(&self) -> String {
+        let why = match self.ended_by {
+            "time" => ": the time is over (--for)",
+            "size" => ": it is full (--max-size)",
+            _ => "",
+        };
+        let size = crate::output::bytes(self.size_bytes);
+        let nodes = self.nodes.iter().map(|(name, node)| format!("  {name}: {}\n", node.in_words()));
+        format!("{} frames, {size} in {}{why}\n{}", self.frames, self.file, nodes.collect::<String>())
+    }
+}
