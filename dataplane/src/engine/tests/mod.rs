@@ -23,6 +23,7 @@ mod resets;
 mod selective;
 mod sending;
 mod sessions;
+mod taps;
 mod tcp;
 mod trial;
 mod two_ways;
