@@ -2,6 +2,7 @@
 
 use super::super::error::{Answer, ApiError};
 use super::super::everywhere;
+use super::listed;
 use super::past::{dropped, unanswered};
 use crate::node::Node;
 use crate::parts::members::{SOON, ask_each};
@@ -55,10 +56,13 @@ async fn sessions(node: &Arc<Node>, filter: SessionQuery) -> Answer<(u64, Vec<Se
 /// What this node knows of it.
 pub(in crate::control) async fn own(node: Arc<Node>, query: HostQuery) -> Answer<HostAtNode> {
     let host = Addr::from(query.address);
+    let mut steps = whereabouts(&node, host);
+    let block = listed::block(&node.core.lists.in_force(), &[host]);
+    steps.extend(block.map(|says| ExplainStep { about: "block".to_owned(), says, fails: true }));
     Ok(HostAtNode {
         node: node.name(),
         node_id: node.id(),
-        steps: whereabouts(&node, host),
+        steps,
         recent_drops: dropped(&node, move |engine: &Engine| engine.forwarder.recent_drops_of(host)).await,
         unanswered: unanswered(&node, move |engine: &Engine| engine.book.unanswered_of(host)).await,
     })

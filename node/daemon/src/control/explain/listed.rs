@@ -1,15 +1,14 @@
 //! What blocks and address lists have to do with a flow, in words.
 
 use tidegate_api::moment::rfc3339_ms;
-use tidegate_dataplane::addr::Tuple;
+use tidegate_dataplane::addr::{Addr, Tuple};
 use tidegate_rules::{PolicyFile, RuleInfo};
 use tidegate_sync::cluster::lists::AddressLists;
 
-/// The block that holds one of its ends.
-pub(super) fn block(lists: &AddressLists, flow: &Tuple) -> Option<String> {
-    let ends = [flow.src.to_ip(), flow.dst.to_ip()];
+/// The block that holds one of them.
+pub(super) fn block(lists: &AddressLists, ends: &[Addr]) -> Option<String> {
     let (number, block) =
-        lists.blocks.iter().find(|(_, it)| ends.iter().any(|end| it.prefix.contains(end)))?;
+        lists.blocks.iter().find(|(_, it)| ends.iter().any(|end| it.prefix.contains(&end.to_ip())))?;
     let why = if block.why.is_empty() { String::new() } else { format!(": {}", block.why) };
     let since = rfc3339_ms(block.at_unix_ms);
     Some(format!(

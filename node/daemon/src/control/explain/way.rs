@@ -370,7 +370,7 @@ impl Way<'_> {
     }
 
     fn unless_blocked(&self, flow: &Tuple, steps: &mut Steps) -> Result<(), Stopped> {
-        listed::block(self.lists, flow)
+        listed::block(self.lists, &[flow.src, flow.dst])
             .map_or(Ok(()), |says| Err(steps.drop("block", says, DropReason::Blocked)))
     }
 
