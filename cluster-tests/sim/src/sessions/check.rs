@@ -260,6 +260,10 @@ impl SessionWorld {
                 if closed.is_none_or(|at| at + SETTLED > self.time.now) {
                     continue;
                 }
+                // Born on both sides of a cut: the end of one session says nothing of the other.
+                if self.oracle.sessions.values().filter(|life| life.flow == flow).count() > 1 {
+                    continue;
+                }
                 if self.oracle.lingering.contains(&session.id) {
                     let what = format!(
                         "node {} goes on with {}, which both hosts have closed",

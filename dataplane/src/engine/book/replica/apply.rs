@@ -1,5 +1,6 @@
 //! Copies of live sessions that peers send: inserted, merged, refused or answered.
 
+use super::collide::is_over_for_good;
 use super::sending::OVERDUE_MS;
 use super::side::side_flag;
 use super::tombs::KnownEnd;
@@ -136,13 +137,17 @@ impl Book {
     }
 
     /// A session that had ended here lives on by another's word. What was known of it stays known: if it was closing, it still
-    /// is.
+    /// is, and the other hears so: the tombstone that would have told it is gone.
     fn remember_how_it_ended(&mut self, received: &ReceivedCopy<'_>, ended: KnownEnd) {
         if let Some(bits) = ended.filter(|_| received.key.protocol == proto::TCP)
             && let Some(slot) = self.sessions.find_id(received.copy.birth.id, &received.copy.birth.tuple)
         {
             let facts = bits.map(|bits| WingFacts { bits, ..WingFacts::default() });
             self.join_facts_of(slot, &facts, [false; 2]);
+            let told = received.copy.facts.map(|wing| wing.bits);
+            if is_over_for_good(proto::TCP, bits) && !is_over_for_good(proto::TCP, told) {
+                self.log_slot(slot);
+            }
         }
     }
 

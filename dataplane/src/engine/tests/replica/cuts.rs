@@ -92,6 +92,25 @@ fn a_closed_session_that_a_late_word_brings_back_is_still_closed() {
 }
 
 #[test]
+fn an_owner_that_brings_a_closed_session_back_hears_that_it_closed() {
+    // Red when the replica keeps that to itself: its end was lost with the link, and the owner's copy has taken its tombstone.
+    let mut c = EngineCluster::new(2);
+    c.of(1).connect(4000, 80);
+    let Some(SentNews::Copy(copy)) = c.read(1, 2).pop() else { panic!("no copy") };
+    c.apply(1, 2, &SentNews::Copy(copy));
+    c.view(2, &[2]);
+    close_on(&mut c, 2);
+    c.of(2).wait_ms(10_000);
+    c.read(2, 1);
+    c.view(2, &[1, 2]);
+    c.apply(1, 2, &SentNews::Copy(crate::session::copy::SessionCopy { age_ms: 50, ..copy }));
+    for word in c.read(2, 1) {
+        c.apply(2, 1, &word);
+    }
+    assert_eq!(c.of(1).only().state, State::Closed);
+}
+
+#[test]
 fn copies_that_come_before_the_first_policy_get_their_timeout_with_it() {
     // Red when they count as idle beyond any timeout: they never end once this node owns them.
     let mut c = EngineCluster::with(2, &format!("{POLICY}\n[timeouts]\nudp = 20"));
