@@ -193,6 +193,7 @@ mod tests {
             members: ["10.9.0.2".parse().unwrap()].into(),
             cluster: [7400, 7401].into(),
             metrics: Some(9477),
+            blocked: Vec::new(),
         };
         rules(&file, &guarded)
     }
