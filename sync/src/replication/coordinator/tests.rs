@@ -313,7 +313,7 @@ fn a_resync_is_started_once_when_views_agree_and_not_too_often() {
         orders(it).into_iter().filter_map(number).collect::<Vec<_>>()
     };
     it.resync_to(2, Now(1_000), Now(1_000));
-    assert_eq!(resyncs(&mut it), [], "B's view is another one yet");
+    assert_eq!(resyncs(&mut it), [0_u64; 0], "B's view is another one yet");
     let agreeing = Heartbeat { view: it.view().digest(), ..beat(B, true, &[ME]) };
     it.heard(&agreeing, Now(1_010));
     assert_eq!(resyncs(&mut it), [1]);
@@ -321,14 +321,14 @@ fn a_resync_is_started_once_when_views_agree_and_not_too_often() {
     it.resync_to(2, Now(1_009), Now(1_011));
     it.peer_wants(2, Now(1_200));
     run(&mut it, 1_200, 2_500, std::slice::from_ref(&agreeing));
-    assert_eq!(resyncs(&mut it), []);
+    assert_eq!(resyncs(&mut it), [0_u64; 0]);
     it.peer_wants(2, Now(2_500));
     assert_eq!(resyncs(&mut it), [2]);
     // What is found missing while one is on its way: another one, after a rest. Red when that wish is forgotten, for
     // whoever wishes says so again ever more rarely.
     it.resync_to(2, Now(2_600), Now(2_600));
     run(&mut it, 2_600, 3_500, std::slice::from_ref(&agreeing));
-    assert_eq!(resyncs(&mut it), []);
+    assert_eq!(resyncs(&mut it), [0_u64; 0]);
     run(&mut it, 3_500, 3_520, std::slice::from_ref(&agreeing));
     assert_eq!(resyncs(&mut it), [3]);
     // Views that never agree do not hold it up for ever.
@@ -336,7 +336,7 @@ fn a_resync_is_started_once_when_views_agree_and_not_too_often() {
     run(&mut it, 3_520, 5_000, std::slice::from_ref(&other));
     it.peer_wants(2, Now(5_000));
     run(&mut it, 5_000, 5_990, std::slice::from_ref(&other));
-    assert_eq!(resyncs(&mut it), []);
+    assert_eq!(resyncs(&mut it), [0_u64; 0]);
     run(&mut it, 5_990, 6_020, std::slice::from_ref(&other));
     assert_eq!(resyncs(&mut it), [4]);
     // Not without a link, and not to a node that is no member.
@@ -344,7 +344,7 @@ fn a_resync_is_started_once_when_views_agree_and_not_too_often() {
     run(&mut it, 6_020, 8_000, &[other]);
     it.peer_wants(2, Now(8_000));
     it.peer_wants(9, Now(8_000));
-    assert_eq!(resyncs(&mut it), []);
+    assert_eq!(resyncs(&mut it), [0_u64; 0]);
 }
 
 #[test]

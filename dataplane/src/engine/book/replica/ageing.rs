@@ -3,8 +3,8 @@
 //! The owner alone ages: exactly on time what only it has seen, and after a question to the others what
 //! they have reported packets of. A replica waits the staleness bound longer, then lets go without a tombstone.
 
-use super::collide::is_over_for_good;
 use super::side::side_flag;
+use super::tombs::is_over_for_good;
 use super::{Applied, Book, TRANSIT_MARGIN_MS};
 use crate::addr::{Tuple, proto};
 use crate::planted::{Fault, is_planted};

@@ -1,9 +1,8 @@
 //! Copies of live sessions that peers send: inserted, merged, refused or answered.
 
-use super::collide::is_over_for_good;
 use super::sending::OVERDUE_MS;
 use super::side::side_flag;
-use super::tombs::KnownEnd;
+use super::tombs::{KnownEnd, is_over_for_good};
 use super::{Applied, Book, Peer, Refusal, TRANSIT_MARGIN_MS};
 use crate::addr::{Key, Tuple, proto};
 use crate::engine::book::leaves::marks_of;

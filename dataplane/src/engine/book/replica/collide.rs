@@ -2,13 +2,14 @@
 
 use super::apply::ReceivedCopy;
 use super::side::side_flag;
+use super::tombs::is_over_for_good;
 use super::{Applied, Book, Peer, TRANSIT_MARGIN_MS};
 use crate::addr::{Tuple, proto};
 use crate::planted::{Fault, is_planted};
+use crate::session::EndReason;
 use crate::session::copy::{EndNote, SessionCopy};
 use crate::session::record::{SessionId, WingFacts};
-use crate::session::tcp::{self, fact};
-use crate::session::{EndReason, State};
+use crate::session::tcp::fact;
 use crate::table::SlotId;
 use crate::time::Now;
 
@@ -314,12 +315,6 @@ impl Book {
 fn is_over(protocol: u8, bits: [u8; 2]) -> bool {
     let one_sided = bits[1] & (fact::SYN | fact::MID) == 0;
     one_sided || is_over_for_good(protocol, bits)
-}
-
-/// Whether it may whatever else comes to be known of it. Without TCP nothing but the lower identity takes a tuple, and
-/// that for good.
-pub(super) fn is_over_for_good(protocol: u8, bits: [u8; 2]) -> bool {
-    protocol != proto::TCP || State::is_closing(tcp::derive(bits[0], bits[1]))
 }
 
 /// Facts with the wings as a session has them that runs the same way, or the other one.

@@ -1,6 +1,6 @@
 //! Ends that peers send.
 
-use super::collide::is_over_for_good;
+use super::tombs::is_over_for_good;
 use super::{Applied, Book, Peer, Refusal};
 use crate::planted::{Fault, is_planted};
 use crate::session::EndReason;

@@ -1,9 +1,9 @@
 //! Tombstones: ends by identity, in a bounded ring of their own. The oldest is overwritten first.
 
-use crate::addr::Tuple;
-use crate::session::EndReason;
+use crate::addr::{Tuple, proto};
 use crate::session::copy::EndNote;
 use crate::session::record::SessionId;
+use crate::session::{EndReason, State, tcp};
 use crate::time::Now;
 
 const NONE: u32 = u32::MAX;
@@ -12,6 +12,12 @@ const LOST_PLACES: usize = 1 << 16;
 
 /// Fact bits of a session that had ended here, if it had: who brings it back may know less of it.
 pub(super) type KnownEnd = Option<[u8; 2]>;
+
+/// Whether a session with these facts may lose its tuple to a new one, whatever else comes to be known of it. Without TCP nothing
+/// but the lower identity takes a tuple, and that for good.
+pub(super) fn is_over_for_good(protocol: u8, bits: [u8; 2]) -> bool {
+    protocol != proto::TCP || State::is_closing(tcp::derive(bits[0], bits[1]))
+}
 
 /// One end.
 #[derive(Clone, Copy, Debug)]
