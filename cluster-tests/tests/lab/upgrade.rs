@@ -30,7 +30,7 @@ const FORMAT_0: &[u8] = include_bytes!("../data/format-0.tar.gz");
 
 /// A policy with a key that came with the newest format.
 fn newer_policy() -> String {
-    format!("{DEFAULT_POLICY}\n[[source_nat]]\nname = \"none\"\naddress = \"keep\"\n")
+    format!("{DEFAULT_POLICY}\n[[address_list]]\nname = \"none\"\n")
 }
 
 fn unpack(to: &Path) {
@@ -246,6 +246,8 @@ fn members_of_two_releases_are_one_cluster_whichever_is_upgraded_first() {
             let refused = apply(lab.at(first), &newer_policy(), &[]).unwrap_err();
             let older_one = format!("node{second}");
             assert!(refused.code == Some(4) && refused.said.contains(&older_one), "{refused:?}");
+            let refused = lab.at(first).tidegate(&["block", "192.0.2.1"]).unwrap();
+            assert!(refused.code == Some(4) && refused.stderr.contains("format 6"), "{}", refused.stderr);
         }
         assert_eq!(format(lab.at(first)), agreed);
         assert_eq!(deaths(&lab), before, "a node was taken for dead");
