@@ -233,7 +233,7 @@ async fn change(node: &Node, changes: Vec<ListChange>, by: &str) -> Answer<Block
     let (format, needed) =
         (cluster.state().borrow().format, Command::ChangeLists { changes: Vec::new() }.format());
     if format < needed {
-        return Err(ApiError::conflict(format!(
+        return Err(ApiError::gate(format!(
             "blocks need format {needed}, and this cluster has {format}\n  help: upgrade all members; until then a [[rule]] denies an address"
         )));
     }
