@@ -88,7 +88,7 @@ test: test-build test-unit test-lab test-planted ## everything that must pass
 	@echo "all tests passed"
 
 test-build: setup ## compile all that `make test` runs
-	@echo "make test takes up to 50 minutes on two slow cores, half of them to compile when nothing is compiled yet"
+	@echo "make test takes about 30 minutes on two cores, 12 of them to compile when nothing is compiled yet"
 	@mkdir -p target; rm -f $(FAILED_FIRST); began=$$(date +%s); set -o pipefail; \
 	$(BUILD) --release --bin tidegate --bin tidegate-lab && \
 	$(TEST) --no-run $(UNIT_TESTS) $(LAB_TESTS) --test planted 2>&1 | tee target/test-build.log && \
