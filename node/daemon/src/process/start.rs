@@ -210,7 +210,7 @@ async fn daemon(
         policy,
         in_force.as_ref(),
         walls,
-        (member_starter, faults, gateway),
+        (member_starter.with_boot(boot), faults, gateway),
         &mut tasks,
     )?;
     node.core.membership.take(member);

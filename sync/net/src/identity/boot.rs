@@ -16,9 +16,8 @@ pub struct BootNumber {
 impl Directory {
     /// The boot number of a start at `clock_s` (seconds since 1970): that, unless an earlier start had it or a later
     /// one, because two followed one another within a second or the clock was set back. Written down before this returns, so
-    /// that no number is used twice; if it cannot be, only the clock sees to that: wait until it is past the number. The start in
-    /// which the node became a member was numbered by the clock alone, perhaps in this very second: what is written down first
-    /// comes after that.
+    /// that no number is used twice; if it cannot be, only the clock sees to that: wait until it is past the number. Where nothing
+    /// is written down, the start in which the node became a member may have been in this very second.
     ///
     /// # Errors
     /// What is there cannot be read, or there are no numbers left.
@@ -43,11 +42,20 @@ impl Directory {
                 clock_s.max(next)
             }
         };
-        let kept = files::write(&path, format!("{number}\n").as_bytes(), 0o600);
-        if let Err(error) = &kept {
-            tracing::warn!("the number of this start is not kept: {error}");
+        Ok(BootNumber { number, is_kept: self.write_boot(number) })
+    }
+
+    /// Writes down the start in which the node has become a member, which the clock alone has numbered. If the next one had a
+    /// lower number, other members would take its heartbeats for those of a start that is over.
+    pub fn keep_first_boot(&self, number: u32) {
+        if !self.path().join(super::BOOT).exists() {
+            self.write_boot(number);
         }
-        Ok(BootNumber { number, is_kept: kept.is_ok() })
+    }
+
+    fn write_boot(&self, number: u32) -> bool {
+        let kept = files::write(&self.path().join(super::BOOT), format!("{number}\n").as_bytes(), 0o600);
+        kept.inspect_err(|error| tracing::warn!("the number of this start is not kept: {error}")).is_ok()
     }
 }
 
@@ -64,6 +72,9 @@ mod tests {
             [100, 100, 90, 300].iter().map(|clock| directory.next_boot(*clock).unwrap().number).collect();
         // 100 is the start in which it joined.
         assert_eq!(boots, [101, 102, 103, 300]);
+        let joined = Directory::create(&dir.path().join("joined")).unwrap();
+        [100, 50].into_iter().for_each(|number| joined.keep_first_boot(number));
+        assert_eq!(joined.next_boot(90).unwrap().number, 101);
         for bad in ["", "x", "4294967295", "99999999999"] {
             std::fs::write(directory.path().join("boot"), bad).unwrap();
             assert!(directory.next_boot(100).is_err(), "{bad}");

@@ -2,18 +2,26 @@
 
 use std::path::Path;
 use tidegate_sync_net::cluster::{Cluster, FoundingOptions, Join, MemberOpenError, Options};
+use tidegate_sync_net::identity::Directory;
 use tokio::runtime::Handle;
 
 /// What every member of this process has: all that it does runs in one runtime, which is not the caller's.
 pub(crate) struct MemberStarter {
     network: Handle,
     options: Options,
+    /// The number of this start, once it has one.
+    boot: Option<u32>,
 }
 
 impl MemberStarter {
     /// Members that run in `network`.
     pub(crate) fn new(network: Handle, options: Options) -> Self {
-        MemberStarter { network, options }
+        MemberStarter { network, options, boot: None }
+    }
+
+    /// The same for a start with that number.
+    pub(crate) fn with_boot(self, boot: u32) -> Self {
+        MemberStarter { boot: Some(boot), ..self }
     }
 
     /// Founds a cluster.
@@ -22,14 +30,24 @@ impl MemberStarter {
         directory: &Path,
         found: FoundingOptions,
     ) -> Result<Cluster, MemberOpenError> {
-        let (directory, options) = (directory.to_owned(), self.options.clone());
-        self.run(async move { Cluster::found(&directory, found, options).await }).await
+        let (own, options) = (directory.to_owned(), self.options.clone());
+        self.run(async move { Cluster::found(&own, found, options).await })
+            .await
+            .inspect(|_| self.keep_boot(directory))
     }
 
     /// Joins one.
     pub(crate) async fn join(&self, directory: &Path, join: Join) -> Result<Cluster, MemberOpenError> {
-        let (directory, options) = (directory.to_owned(), self.options.clone());
-        self.run(async move { Cluster::join(&directory, join, options).await }).await
+        let (own, options) = (directory.to_owned(), self.options.clone());
+        self.run(async move { Cluster::join(&own, join, options).await })
+            .await
+            .inspect(|_| self.keep_boot(directory))
+    }
+
+    fn keep_boot(&self, directory: &Path) {
+        if let (Some(boot), Ok(directory)) = (self.boot, Directory::create(directory)) {
+            directory.keep_first_boot(boot);
+        }
     }
 
     /// Runs the member that the directory holds; `None`: it holds none.
