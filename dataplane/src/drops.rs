@@ -89,6 +89,8 @@ drop_reasons! {
     ForThisNode = "for_this_node",
     /// It asks for a virtual address that another node answers for, or is sent to one of this node and is no ping.
     VirtualAddress = "virtual_address",
+    /// The first fragment of a datagram to the tunnel gateway, which takes only whole ones.
+    GatewayFragment = "gateway_fragment",
     /// The port that it came in by belongs to no zone, or to one that the policy does not declare.
     NoZone = "no_zone",
     /// A session has this tuple, but bound to another ingress zone (J1).

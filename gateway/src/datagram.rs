@@ -1,4 +1,4 @@
-//! UDP datagrams with their IP headers: how the gateway's QUIC packets look to the dataplane.
+//! UDP datagrams with their IP headers: how the gateway's own packets look to the dataplane.
 
 use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
@@ -88,6 +88,33 @@ impl DatagramHead {
         header[6..].copy_from_slice(&if sum == 0 { u16::MAX } else { sum }.to_be_bytes());
         Some(ip + UDP)
     }
+}
+
+/// Source and destination of an IP packet.
+#[inline]
+pub fn addresses(packet: &[u8]) -> Option<(IpAddr, IpAddr)> {
+    match packet.first()? >> 4 {
+        4 => {
+            let header = packet.first_chunk::<20>()?;
+            let ip = |at: usize| IpAddr::from([header[at], header[at + 1], header[at + 2], header[at + 3]]);
+            Some((ip(12), ip(16)))
+        }
+        6 => {
+            let header = packet.first_chunk::<40>()?;
+            let ip = |at: usize| header[at..].first_chunk::<16>().map(|octets| IpAddr::from(*octets));
+            Some((ip(8)?, ip(24)?))
+        }
+        _ => None,
+    }
+}
+
+/// An IP packet without the padding behind it; `None`: it is shorter than it says.
+#[inline]
+pub fn without_padding(padded: &[u8]) -> Option<&[u8]> {
+    let number =
+        |at: usize| padded.get(at..)?.first_chunk().map(|bytes| usize::from(u16::from_be_bytes(*bytes)));
+    let length = if padded.first()? >> 4 == 4 { number(2)? } else { IPV6 + number(4)? };
+    padded.get(..length)
 }
 
 #[cfg(test)]

@@ -12,12 +12,14 @@
 //! | [`capsule`], [`datagram`] | what the two ends of a tunnel tell each other beside its packets; UDP datagrams with their IP headers |
 //! | [`radius`] | questions to servers that know users |
 //! | [`login`] | what somebody logged in by, and whether policy still lets that in |
-//! | [`too_big`] | packets that do not go into a tunnel |
+//! | [`wireguard`] | peers with stock WireGuard |
+//! | [`too_big`], [`drops`] | packets that do not go into a tunnel; why one is dropped |
 //! | `pool`, [`tally`] | addresses for clients; numbers |
 #![forbid(unsafe_code)]
 
 pub mod capsule;
 pub mod datagram;
+pub mod drops;
 pub mod federation;
 pub mod federations;
 pub mod login;
@@ -28,3 +30,4 @@ pub mod stage;
 pub mod tally;
 pub mod token;
 pub mod too_big;
+pub mod wireguard;

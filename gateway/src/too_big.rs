@@ -26,6 +26,11 @@ pub fn no_route(packet: &[u8]) -> Option<Vec<u8>> {
     error_about(packet, ErrorKind::NetUnreachable)
 }
 
+/// Says that the peer which has a packet's destination is gone; `None`: no error may be sent about it.
+pub fn host_unreachable(packet: &[u8]) -> Option<Vec<u8>> {
+    error_about(packet, ErrorKind::HostUnreachable)
+}
+
 /// As from the packet's destination.
 fn error_about(packet: &[u8], kind: ErrorKind) -> Option<Vec<u8>> {
     let (frame, parsed) = framed(packet)?;

@@ -6,21 +6,21 @@ use crate::read_rules::PolicyObjects;
 use crate::reader::{Section, TableKeys};
 use crate::report::Reporter;
 use crate::{
-    origin, read_aging, read_destination_nat, read_gateway, read_groups, read_lists, read_log, read_nat,
-    read_objects, read_replication, read_rules, read_services, read_tcp, read_timeouts, toml_repair,
-    warnings,
+    hidden, origin, read_aging, read_destination_nat, read_gateway, read_groups, read_lists, read_log,
+    read_nat, read_objects, read_replication, read_rules, read_services, read_tcp, read_timeouts,
+    read_wireguard, toml_repair, warnings,
 };
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use tidegate_rules::{CLUSTER_BYTES_MAX, CompileError, LONG_HELP, Matcher, PolicyFile, Zone};
+use tidegate_rules::{CLUSTER_BYTES_MAX, CompileError, GatewayPlace, LONG_HELP, Matcher, PolicyFile, Zone};
 use toml::de::DeTable;
 
 /// Largest policy file: 64 MiB, room for a million IPv6 prefixes.
 pub const FILE_BYTES_MAX: usize = 64 << 20;
 
 /// Tables that are written `[[name]]`.
-const LISTS: [&str; 16] = [
+const LISTS: [&str; 17] = [
     "session_ttl.port",
     "group",
     "group.monitors",
@@ -31,6 +31,7 @@ const LISTS: [&str; 16] = [
     "auth_group",
     "user",
     "radius",
+    "wireguard.peer",
     "zone",
     "address_set",
     "address_list",
@@ -58,6 +59,7 @@ const ROOT: TableKeys = TableKeys {
         "auth_group",
         "user",
         "radius",
+        "wireguard",
         "zone",
         "address_set",
         "address_list",
@@ -98,6 +100,12 @@ pub fn check_agreed(text: &str, file_name: &str) -> CheckReport {
 }
 
 fn check_text(text: &str, file_name: &str, is_agreed: bool, now_unix_s: Option<i64>) -> CheckReport {
+    let mut report = find_all(text, file_name, is_agreed, now_unix_s);
+    hidden::hide_in_findings(&mut report.errors, text);
+    report
+}
+
+fn find_all(text: &str, file_name: &str, is_agreed: bool, now_unix_s: Option<i64>) -> CheckReport {
     if text.len() > FILE_BYTES_MAX {
         let mut r = Reporter::new("", file_name);
         let message = format!("the file has {} bytes; at most {FILE_BYTES_MAX} are read", text.len());
@@ -202,12 +210,14 @@ fn read(document: &DeTable<'_>, text: &str, r: &mut Reporter<'_>) -> PolicyFile 
     let zone_list = zone_tables.into_iter().map(with_services).collect();
     let rules = read_rules::rules(&root, &mut objects, r);
     let (gateway, target_sets) = read_gateway::gateway(&root, &mut objects, (&groups, &address_sets), r);
-    let (nat_pools, source_nat, source_places) =
-        read_nat::nat(&root, &mut objects, &groups, gateway.as_ref(), r);
+    let wireguard = read_wireguard::wireguard(&root, &objects, (&groups, gateway.as_ref()), r);
+    let pools = gateway.iter().flat_map(|it| &it.auth_groups).flat_map(|group| group.pool.iter().copied());
+    let clients: Vec<_> = pools.chain(wireguard.iter().flat_map(|it| it.prefixes())).collect();
+    let place = GatewayPlace::of(gateway.as_ref(), wireguard.as_ref());
+    let (nat_pools, source_nat, source_places) = read_nat::nat(&root, &mut objects, &groups, &clients, r);
     let (static_nat, prefix_nat) =
         read_destination_nat::static_nat(&root, &objects, (&nat_pools, &groups), r);
-    let destination_nat =
-        read_destination_nat::destination_nat(&root, &mut objects, (&groups, gateway.as_ref()), r);
+    let destination_nat = read_destination_nat::destination_nat(&root, &mut objects, (&groups, place), r);
     let file = PolicyFile {
         timeouts,
         tcp,
@@ -224,6 +234,7 @@ fn read(document: &DeTable<'_>, text: &str, r: &mut Reporter<'_>) -> PolicyFile 
         static_nat,
         prefix_nat,
         gateway: gateway.map(Arc::new),
+        wireguard: wireguard.map(Arc::new),
         zones: zone_list,
         address_sets,
         address_lists,

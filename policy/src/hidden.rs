@@ -1,29 +1,56 @@
-//! Password hashes in a policy's text, as others see it: `"hidden:1a2b3c4d"` stands for each.
+//! Password hashes and preshared keys in a policy's text, as others see it: `"hidden:1a2b3c4d"` stands for each.
 //!
 //! Why it exists: whoever may read a policy need not have what passwords can be guessed from. The digits are of a
 //! SHA-256 over the hash, so a difference still shows that a password has changed, and a text that was exported can be
 //! applied again: each hash then stays as it is. Only these values change, all else is the same byte for byte.
 //!
-//! In the log of a cluster, which witnesses keep too, a hash is sealed: `"sealed:1a2b3c4d:..."`, with the same digits. The
+//! In the log of a cluster, which witnesses keep too, each is sealed: `"sealed:1a2b3c4d:..."`, with the same digits. The
 //! caller knows who can seal and open.
 
 use crate::diagnostic::Diagnostic;
+use crate::fields::each;
 use crate::place::quote;
 use crate::report::Reporter;
 use sha2::{Digest, Sha256};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::Range;
-use toml::de::{DeTable, DeValue};
+use toml::de::DeTable;
 
 const MARK: &str = "hidden:";
 const SEALED: &str = "sealed:";
 /// Hexadecimal digits behind the mark.
 const DIGITS: usize = 8;
 
-/// The password of one `[[user]]`.
-struct Password<'t> {
-    user: &'t str,
+/// A kind of secret: the tables that have one, and the words for it.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Kind {
+    tables: &'static [&'static str],
+    key: &'static str,
+    what: &'static str,
+    help: &'static str,
+}
+
+const KINDS: [Kind; 2] = [
+    Kind {
+        tables: &["user"],
+        key: "password",
+        what: "password hash for user",
+        help: "write the hash itself; `tidegate gateway hash-password` makes a new one",
+    },
+    Kind {
+        tables: &["wireguard", "peer"],
+        key: "preshared_key",
+        what: "preshared key for peer",
+        help: "write the key itself, as the peer has it; a peer keeps a hidden one only under its name",
+    },
+];
+
+/// The secret of one table.
+struct Secret<'t> {
+    kind: &'static Kind,
+    /// The table's `name`.
+    owner: &'t str,
     value: &'t str,
     /// Where the value stands, its quotes included.
     span: Range<usize>,
@@ -58,23 +85,26 @@ fn stand_in(value: &str) -> String {
     format!("{MARK}{digits}")
 }
 
-/// Every password in a policy, in the order of the text.
-fn passwords<'t>(document: &'t DeTable<'_>) -> Vec<Password<'t>> {
-    let users = document.get("user").and_then(|users| users.get_ref().as_array());
-    let mut found: Vec<_> = users
-        .into_iter()
-        .flat_map(|users| users.iter())
-        .filter_map(|user| {
-            let user = user.get_ref().as_table()?;
-            let password = user.get("password")?;
-            let name = user.get("name").and_then(|name| name.get_ref().as_str()).unwrap_or_default();
-            match password.get_ref() {
-                DeValue::String(value) => Some(Password { user: name, value, span: password.span() }),
-                _ => None,
-            }
+/// Without parsing it.
+fn may_have_secrets(text: &str) -> bool {
+    KINDS.iter().any(|kind| text.contains(kind.key))
+}
+
+/// Every secret in a policy, in the order of the text.
+fn secrets<'t>(document: &'t DeTable<'_>) -> Vec<Secret<'t>> {
+    let of_kind = |kind: &'static Kind| {
+        let below = |tables: Vec<&'t DeTable<'_>>, key: &&str| {
+            let values = tables.into_iter().filter_map(|table| table.get(*key)).flat_map(each);
+            values.filter_map(|value| value.get_ref().as_table()).collect()
+        };
+        kind.tables.iter().fold(vec![document], below).into_iter().filter_map(move |table| {
+            let secret = table.get(kind.key)?;
+            let owner = table.get("name").and_then(|name| name.get_ref().as_str()).unwrap_or_default();
+            Some(Secret { kind, owner, value: secret.get_ref().as_str()?, span: secret.span() })
         })
-        .collect();
-    found.sort_by_key(|password| password.span.start);
+    };
+    let mut found: Vec<_> = KINDS.iter().flat_map(of_kind).collect();
+    found.sort_by_key(|secret| secret.span.start);
     found
 }
 
@@ -89,24 +119,24 @@ fn replaced(text: &str, pieces: impl IntoIterator<Item = (Range<usize>, String)>
     out + &text[done..]
 }
 
-/// A policy's text without its password hashes, for everybody outside the process.
+/// A policy's text without its secrets, for everybody outside the process.
 pub fn hide(text: &str) -> Cow<'_, str> {
-    if !text.contains("password") {
+    if !may_have_secrets(text) {
         return Cow::Borrowed(text);
     }
     let Ok(document) = DeTable::parse(text) else { return Cow::Owned(hide_in_lines(text)) };
-    let found = passwords(document.get_ref());
-    let shown = found.into_iter().filter(|password| !is_hidden(password.value));
+    let found = secrets(document.get_ref());
+    let shown = found.into_iter().filter(|secret| !is_hidden(secret.value));
     Cow::Owned(replaced(text, shown.map(|p| (p.span, format!("\"{}\"", stand_in(p.value))))))
 }
 
-/// The text with each password hash as `change` writes it; those that it leaves alone stay.
-fn with_passwords(text: &str, change: impl Fn(&str) -> Option<String>) -> Cow<'_, str> {
-    if !text.contains("password") {
+/// The text with each secret as `change` writes it; those that it leaves alone stay.
+fn with_secrets(text: &str, change: impl Fn(&str) -> Option<String>) -> Cow<'_, str> {
+    if !may_have_secrets(text) {
         return Cow::Borrowed(text);
     }
     let Ok(document) = DeTable::parse(text) else { return Cow::Borrowed(text) };
-    let found = passwords(document.get_ref()).into_iter();
+    let found = secrets(document.get_ref()).into_iter();
     let pieces = found.filter_map(|p| Some((p.span, format!("\"{}\"", change(p.value)?))));
     match pieces.collect::<Vec<_>>() {
         pieces if pieces.is_empty() => Cow::Borrowed(text),
@@ -114,33 +144,55 @@ fn with_passwords(text: &str, change: impl Fn(&str) -> Option<String>) -> Cow<'_
     }
 }
 
-/// A policy's text for the log of a cluster: `seal` gives the secret part of each hash.
+/// A policy's text for the log of a cluster: `seal` gives the unreadable part of each secret.
 pub fn seal(text: &str, seal: impl Fn(&str) -> Option<String>) -> Cow<'_, str> {
-    with_passwords(text, |value| {
+    with_secrets(text, |value| {
         let is_open = !is_hidden(value) && !is_sealed(value);
         is_open.then(|| seal(value)).flatten().map(|secret| format!("{SEALED}{}:{secret}", digits(value)))
     })
 }
 
-/// The text with the hashes that [`seal`] sealed. One that `open` cannot open stays, and no password fits it.
+/// The text with the secrets that [`seal`] sealed. One that `open` cannot open stays, and lets nobody in.
 pub fn unseal(text: &str, open: impl Fn(&str) -> Option<String>) -> Cow<'_, str> {
-    with_passwords(text, |value| open(sealed_parts(value)?.1))
+    with_secrets(text, |value| open(sealed_parts(value)?.1))
 }
 
-/// A text with errors, to quote lines from: lines stay where they are, and each ends where a password may begin.
+/// Where a secret may begin in a line that may be no TOML, and its key.
+fn secret_in(line: &str) -> Option<(usize, &'static str)> {
+    let words = [("password", "password"), ("$argon2", "password"), ("preshared", "preshared_key")];
+    let lower = line.to_ascii_lowercase();
+    words.into_iter().filter_map(|(word, key)| Some((lower.find(word)?, key))).min()
+}
+
+/// A text with errors, to quote lines from: lines stay where they are, and each ends where a secret may begin.
 pub fn hide_in_lines(text: &str) -> String {
     let cut = |line: &str| {
-        let place = ["password", "$argon2"].iter().filter_map(|word| line.find(word)).min();
-        place.map_or(line.to_owned(), |place| format!("{}password hidden", &line[..place]))
+        secret_in(line).map_or(line.to_owned(), |(place, key)| format!("{}{key} hidden", &line[..place]))
     };
     text.split('\n').map(cut).collect::<Vec<_>>().join("\n")
 }
 
-/// A text from outside with the hashes that [`hide`] took out of it: those that the policy in force has for users of the
+/// Findings go into logs. Those about a line with a secret, such as one without its quotes, repeat nothing long of it.
+pub(super) fn hide_in_findings(findings: &mut [Diagnostic], text: &str) {
+    const LONG: usize = 12;
+    let lines: Vec<&str> = if findings.is_empty() { Vec::new() } else { text.split('\n').collect() };
+    for finding in findings {
+        let line = lines.get((finding.line as usize).wrapping_sub(1));
+        let Some(secret) = line.and_then(|line| line.get(secret_in(line)?.0..)) else { continue };
+        for words in std::iter::once(&mut finding.message).chain(&mut finding.suggestion) {
+            let runs = words.split(|it: char| !it.is_ascii_alphanumeric() && !matches!(it, '+' | '/'));
+            let is_secret =
+                |run: &&str| run.len() >= LONG && secret.contains(run) && secret_in(run).is_none();
+            *words = runs.filter(is_secret).fold(words.clone(), |words, run| words.replace(run, "..."));
+        }
+    }
+}
+
+/// A text from outside with the secrets that [`hide`] took out of it: those that the policy in force has under the
 /// same names. `file_name` is what findings call the text.
 ///
 /// # Errors
-/// The policy in force does not have such a hash: a finding for each.
+/// The policy in force does not have such a secret: a finding for each.
 pub fn reveal<'t>(
     text: &'t str,
     file_name: &str,
@@ -153,19 +205,19 @@ pub fn reveal<'t>(
     let Ok(document) = DeTable::parse(text) else { return Ok(Cow::Borrowed(text)) };
     let in_force = in_force.unwrap_or_default();
     let known = DeTable::parse(in_force).ok();
-    let known = known.as_ref().map(|document| passwords(document.get_ref())).unwrap_or_default();
-    let known: BTreeMap<&str, &Password<'_>> = known.iter().map(|p| (p.user, p)).collect();
+    let known = known.as_ref().map(|document| secrets(document.get_ref())).unwrap_or_default();
+    let known: BTreeMap<_, &Secret<'_>> = known.iter().map(|it| ((it.kind, it.owner), it)).collect();
     let mut r = Reporter::new(text, file_name);
     let mut pieces = Vec::new();
-    for password in passwords(document.get_ref()).into_iter().filter(|p| is_hidden(p.value)) {
-        match known.get(password.user).filter(|known| stand_in(known.value) == password.value) {
+    for Secret { kind, owner, value, span } in
+        secrets(document.get_ref()).into_iter().filter(|it| is_hidden(it.value))
+    {
+        match known.get(&(kind, owner)).filter(|known| stand_in(known.value) == value) {
             // As it is written there, so that a text that was only exported is the same again.
-            Some(known) => pieces.push((password.span, in_force[known.span.clone()].to_owned())),
+            Some(known) => pieces.push((span, in_force[known.span.clone()].to_owned())),
             None => {
-                let user = quote(password.user);
-                let message = format!("the policy in force has no such password hash for user {user}");
-                let help = "write the hash itself; `tidegate gateway hash-password` makes a new one";
-                r.error(password.span.start, message, help.to_string());
+                let message = format!("the policy in force has no such {} {}", kind.what, quote(owner));
+                r.error(span.start, message, kind.help.to_string());
             }
         }
     }

@@ -13,7 +13,7 @@
 //! | `read_*` | a table of the policy each |
 //! | `shadow`, `warnings` | rules that never match, overlaps, names that nothing uses |
 //! | [`hidden`] | passwords and keys that are not shown |
-//! | `port_uses` | ports that groups name: whether there are such is known on the nodes |
+//! | `port_uses` | ports that groups name, and prefixes of peers: whether they fit is known on the nodes |
 //! | [`origin`] | which revision an exported file comes from |
 //! | [`import`] | Junos, FortiOS, nftables and iptables |
 //!
@@ -45,6 +45,7 @@ mod read_rules;
 mod read_services;
 mod read_tcp;
 mod read_timeouts;
+mod read_wireguard;
 pub mod reader;
 pub mod report;
 mod revocation;
@@ -60,6 +61,6 @@ mod warnings;
 pub use check::{CheckReport, FILE_BYTES_MAX, check, check_agreed, check_at};
 pub use credentials::until_unix_s;
 pub use diagnostic::{Diagnostic, Severity};
-pub use port_uses::{PortUse, port_uses};
+pub use port_uses::{PortUse, peer_prefixes, port_uses};
 pub use report::DIAGNOSTICS_MAX;
 pub use revocation::{certificate_id, list_warning};

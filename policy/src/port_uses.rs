@@ -1,10 +1,11 @@
-//! The ports that `[[group]]` names, each with its place in the text.
+//! The ports that `[[group]]` names and the prefixes of `[wireguard]`, each with its place in the text.
 //!
 //! Why it exists: which ports there are is known on the nodes and not in the policy. Whoever has asked them says of each name
 //! whether it is right, and where it stands.
 
 use crate::fields::each;
 use crate::place::LineStarts;
+use ipnet::IpNet;
 use std::net::IpAddr;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
@@ -42,6 +43,20 @@ pub fn port_uses(text: &str) -> Vec<PortUse> {
         place: lines.position(at),
     };
     found.into_iter().map(used).collect()
+}
+
+/// All that `[wireguard]` routes to tunnels, each with its line and column: none may be behind a port.
+pub fn peer_prefixes(text: &str) -> Vec<(IpNet, (u32, u32))> {
+    let document = text.contains("wireguard").then(|| DeTable::parse(text).ok()).flatten();
+    let section = document.as_ref().and_then(|it| it.get_ref().get("wireguard")?.get_ref().as_table());
+    let Some(section) = section else { return Vec::new() };
+    let peers = section.get("peer").into_iter().flat_map(each);
+    let allowed = peers.filter_map(|peer| peer.get_ref().as_table()?.get("allowed"));
+    let lines = LineStarts::new(text);
+    let read = |(at, text): (usize, &str)| {
+        Some((text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from)).ok()?, lines.position(at)))
+    };
+    section.get("pool").into_iter().chain(allowed).flat_map(strings).filter_map(read).collect()
 }
 
 /// A string, or those of a list, with their places.

@@ -53,7 +53,7 @@ const AUTH_GROUP: TableKeys = TableKeys {
 const USER: TableKeys = TableKeys { known: &["name", "password", "group", "address"], later: &[], node: &[] };
 
 /// Prefixes that no host has an address of (RFC 6890), as the packet path refuses them.
-const NO_HOSTS: [IpNet; 7] = [
+pub(super) const NO_HOSTS: [IpNet; 7] = [
     IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::UNSPECIFIED, 8)),
     IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8)),
     IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(169, 254, 0, 0), 16)),
@@ -129,7 +129,7 @@ fn check_addresses(
 }
 
 /// Servers that clients ask for names.
-fn dns(section: &Section<'_>, r: &mut Reporter<'_>) -> Vec<IpAddr> {
+pub(super) fn dns(section: &Section<'_>, r: &mut Reporter<'_>) -> Vec<IpAddr> {
     let texts = section.strings("dns", r).unwrap_or_default();
     too_many(section, "dns", texts.get(DNS_MAX), DNS_MAX, r);
     texts.into_iter().take(DNS_MAX).filter_map(|(at, text)| address(text, at, r)).collect()
@@ -150,13 +150,9 @@ fn search(section: &Section<'_>, r: &mut Reporter<'_>) -> Vec<Arc<str>> {
         let message = format!("`search` in {} has no effect without `dns`", section.label);
         r.warn(at(value), message, "add dns = [\"...\"], the servers that know these domains".to_string());
     }
-    let is_label = |label: &str| {
-        let is_fine = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_');
-        (1..=63).contains(&label.len()) && label.bytes().all(is_fine) && !label.starts_with('-')
-    };
     let mut names = Vec::new();
     for (at, text) in texts.into_iter().take(SEARCH_MAX) {
-        if text.len() <= 253 && text.split('.').all(is_label) {
+        if is_domain(text) {
             names.push(text.into());
         } else {
             let help = "write such as \"corp.example\", without a dot at the end";
@@ -166,7 +162,15 @@ fn search(section: &Section<'_>, r: &mut Reporter<'_>) -> Vec<Arc<str>> {
     names
 }
 
-fn too_many(
+pub(super) fn is_domain(text: &str) -> bool {
+    let is_label = |label: &str| {
+        let is_fine = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_');
+        (1..=63).contains(&label.len()) && label.bytes().all(is_fine) && !label.starts_with('-')
+    };
+    text.len() <= 253 && text.split('.').all(is_label)
+}
+
+pub(super) fn too_many(
     section: &Section<'_>,
     key: &str,
     one: Option<&(usize, &str)>,
@@ -304,7 +308,7 @@ impl AuthReader<'_, '_> {
     }
 }
 
-fn overlap(a: IpNet, b: IpNet) -> bool {
+pub(super) fn overlap(a: IpNet, b: IpNet) -> bool {
     a.contains(&b) || b.contains(&a)
 }
 

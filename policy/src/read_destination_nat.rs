@@ -13,8 +13,8 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use tidegate_rules::addr::proto;
 use tidegate_rules::{
-    AddressRef, DestinationNat, GatewaySettings, Group, NAT_ADDRESSES_MAX, NAT_TABLES_MAX, NatPool,
-    PortRange, PrefixMap, PrefixNat, StaticNat, ZoneRef,
+    AddressRef, DestinationNat, GatewayPlace, Group, NAT_ADDRESSES_MAX, NAT_TABLES_MAX, NatPool, PortRange,
+    PrefixMap, PrefixNat, StaticNat, ZoneRef,
 };
 
 const DESTINATION_NAT: TableKeys = TableKeys::new(&[
@@ -157,7 +157,7 @@ impl Statics<'_> {
 pub(super) fn destination_nat(
     root: &Section<'_>,
     objects: &mut PolicyObjects<'_>,
-    (groups, gateway): (&[Group], Option<&GatewaySettings>),
+    (groups, gateway): (&[Group], Option<GatewayPlace>),
     r: &mut Reporter<'_>,
 ) -> Vec<DestinationNat> {
     root.came_with(3, "destination_nat", r);
@@ -294,7 +294,7 @@ fn ports(section: &Section<'_>, r: &mut Reporter<'_>) -> (Vec<u8>, Vec<PortRange
 fn check_gateway(
     section: &Section<'_>,
     nat: &DestinationNat,
-    (groups, gateway): (&[Group], Option<&GatewaySettings>),
+    (groups, gateway): (&[Group], Option<GatewayPlace>),
     r: &mut Reporter<'_>,
 ) {
     let Some(gateway) = gateway else { return };
@@ -302,11 +302,14 @@ fn check_gateway(
         let own = groups.iter().filter(|group| group.id == gateway.group).flat_map(|group| &group.addresses);
         own.into_iter().any(|(_, its)| *its == address)
     };
-    let names_port = nat.ports.is_empty() || nat.ports.iter().any(|ports| ports.contains(gateway.port));
+    let is_named = |port: &u16| nat.ports.is_empty() || nat.ports.iter().any(|ports| ports.contains(*port));
     let names_it =
         nat.destination.iter().any(|prefix| prefix.prefix_len() == 32 && is_its_address(prefix.addr()));
-    if names_it && names_port && (nat.protocols.is_empty() || nat.protocols.contains(&proto::UDP)) {
-        let message = format!("UDP port {} in {} is the gateway's", gateway.port, section.label);
+    if !names_it || !(nat.protocols.is_empty() || nat.protocols.contains(&proto::UDP)) {
+        return;
+    }
+    for port in gateway.ports().filter(is_named) {
+        let message = format!("UDP port {port} in {} is the gateway's", section.label);
         r.warn(section.at, message, "its packets go to the gateway, all others to the server".to_string());
     }
 }

@@ -29,7 +29,6 @@ pub(super) fn gateway(
     for key in ["gateway", "auth_group", "user"] {
         root.came_with(1, key, r);
     }
-    let has_zone = objects.zones.contains_key(TUNNEL_ZONE);
     let addresses = groups.iter().flat_map(|group| &group.addresses);
     let mut reader = AuthReader {
         objects,
@@ -50,10 +49,7 @@ pub(super) fn gateway(
         return (None, target_sets);
     };
     let section = Section::open(table, start, "[gateway]".into(), GATEWAY, r);
-    if !has_zone {
-        let message = format!("[gateway] needs the zone `{TUNNEL_ZONE}`: its clients are in it");
-        r.missing(start, message, format!("add [[zone]] name = \"{TUNNEL_ZONE}\", and rules from it"));
-    }
+    require_zone(&section, objects, r);
     if root.get("auth_group").is_none() {
         let help = "add an [[auth_group]], and a [[user]] of it";
         r.missing(start, "[gateway] admits nobody: there is no [[auth_group]]", help.to_string());
@@ -69,7 +65,11 @@ pub(super) fn gateway(
     let Some(group) = group(&section, groups, r) else { return (None, target_sets) };
     let inside = inside(&section, group, r);
     if let Some(inside) = &inside {
-        check_families(&section, (group, inside), &auth_groups, r);
+        let owner = |is_v6: bool| {
+            let has = |group: &&AuthGroup| group.pool.iter().any(|pool| pool.addr().is_ipv6() == is_v6);
+            auth_groups.iter().find(has).map(|group| format!("auth_group `{}`", group.name))
+        };
+        check_families(&section, (group, inside), ("pool", &owner), r);
     }
     let settings = inside.zip(certificate).map(|(inside, certificate)| GatewaySettings {
         group: group.id,
@@ -83,8 +83,20 @@ pub(super) fn gateway(
     (settings, target_sets)
 }
 
+/// The zone that tunnels are in is declared.
+pub(super) fn require_zone(section: &Section<'_>, objects: &PolicyObjects<'_>, r: &mut Reporter<'_>) {
+    if !objects.zones.contains_key(TUNNEL_ZONE) {
+        let message = format!("{} needs the zone `{TUNNEL_ZONE}`: its clients are in it", section.label);
+        r.missing(section.at, message, format!("add [[zone]] name = \"{TUNNEL_ZONE}\", and rules from it"));
+    }
+}
+
 /// The redundancy group whose holder is the gateway.
-fn group<'g>(section: &Section<'_>, groups: &'g [Group], r: &mut Reporter<'_>) -> Option<&'g Group> {
+pub(super) fn group<'g>(
+    section: &Section<'_>,
+    groups: &'g [Group],
+    r: &mut Reporter<'_>,
+) -> Option<&'g Group> {
     let value = section.require("group", "add group = 1, the `id` of a [[group]]", r)?;
     let id = section.integer("group", 1..=255, r)?;
     let found = groups.iter().find(|group| u32::from(group.id.0) == id);
@@ -100,14 +112,14 @@ fn group<'g>(section: &Section<'_>, groups: &'g [Group], r: &mut Reporter<'_>) -
 }
 
 /// The port behind which the group's addresses are that pools are routed to (B8).
-fn inside(section: &Section<'_>, group: &Group, r: &mut Reporter<'_>) -> Option<Arc<str>> {
+pub(super) fn inside(section: &Section<'_>, group: &Group, r: &mut Reporter<'_>) -> Option<Arc<str>> {
     let ports: BTreeSet<&Arc<str>> = group.addresses.iter().map(|(port, _)| port).collect();
     let names = || ports.iter().map(|port| format!("\"{port}\"")).collect::<Vec<_>>().join(", ");
     if section.get("inside").is_none() {
         if ports.len() > 1 {
             let message = format!(
-                "[gateway] has no `inside`, and group {} has addresses behind several ports",
-                group.id.0
+                "{} has no `inside`, and group {} has addresses behind several ports",
+                section.label, group.id.0
             );
             let help = format!("name the one behind which the other nodes reach this one: {}", names());
             r.missing(section.at, message, help);
@@ -124,11 +136,12 @@ fn inside(section: &Section<'_>, group: &Group, r: &mut Reporter<'_>) -> Option<
     found
 }
 
-/// Other nodes route each pool to an address of its family (B8). A link-local one says nothing without a port.
-fn check_families(
+/// Other nodes route each pool to an address of its family (B8). A link-local one says nothing without a port. `owner` says who
+/// has `what` of IPv4, or with `true` of IPv6.
+pub(super) fn check_families(
     section: &Section<'_>,
     (group, inside): (&Group, &Arc<str>),
-    auth_groups: &[AuthGroup],
+    (what, owner): (&str, &dyn Fn(bool) -> Option<String>),
     r: &mut Reporter<'_>,
 ) {
     let has = |is_v6: bool| {
@@ -138,13 +151,12 @@ fn check_families(
         })
     };
     for (is_v6, family) in [(false, "IPv4"), (true, "IPv6")] {
-        let needs = |group: &&AuthGroup| group.pool.iter().any(|pool| pool.addr().is_ipv6() == is_v6);
-        let Some(auth_group) = auth_groups.iter().find(needs).filter(|_| !has(is_v6)) else { continue };
+        let Some(owner) = owner(is_v6).filter(|_| !has(is_v6)) else { continue };
         let message = format!(
-            "auth_group `{}` has an {family} pool, but group {} no {family} address behind `{inside}` to route it to",
-            auth_group.name, group.id.0
+            "{owner} has an {family} {what}, but group {} no {family} address behind `{inside}` to route it to",
+            group.id.0
         );
-        let help = format!("add one to `addresses` of group {}, or remove the pool", group.id.0);
+        let help = format!("add one to `addresses` of group {}, or remove the {what}", group.id.0);
         r.missing(section.get("inside").map_or(section.at, at), message, help);
     }
 }

@@ -12,8 +12,7 @@ use ipnet::{IpNet, Ipv4Net};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use tidegate_rules::{
-    AddressRef, GatewaySettings, Group, NAT_ADDRESSES_MAX, NAT_TABLES_MAX, NatAddress, NatPool, PolicyFile,
-    SourceNat, ZoneRef,
+    AddressRef, Group, NAT_ADDRESSES_MAX, NAT_TABLES_MAX, NatAddress, NatPool, PolicyFile, SourceNat, ZoneRef,
 };
 
 const POOL: TableKeys = TableKeys::new(&["name", "description", "addresses", "full_cone"]);
@@ -33,12 +32,12 @@ pub(super) fn nat(
     root: &Section<'_>,
     objects: &mut PolicyObjects<'_>,
     groups: &[Group],
-    gateway: Option<&GatewaySettings>,
+    clients: &[IpNet],
     r: &mut Reporter<'_>,
 ) -> (Vec<NatPool>, Vec<SourceNat>, Vec<usize>) {
     ["nat_pool", "source_nat"].into_iter().for_each(|key| root.came_with(3, key, r));
     let mut names = IndexByName::new();
-    let pools = pools(root, &mut names, gateway, r);
+    let pools = pools(root, &mut names, clients, r);
     let sections = named(root, ("source_nat", SOURCE_NAT, NAT_TABLES_MAX), &mut IndexByName::new(), r);
     let mut used = BTreeSet::new();
     let (mut sources, mut places) = (Vec::new(), Vec::new());
@@ -93,11 +92,10 @@ pub(super) fn check_sources(file: &PolicyFile, places: &[usize], r: &mut Reporte
 fn pools(
     root: &Section<'_>,
     names: &mut IndexByName,
-    gateway: Option<&GatewaySettings>,
+    clients: &[IpNet],
     r: &mut Reporter<'_>,
 ) -> Vec<(usize, NatPool)> {
-    let clients = gateway.iter().flat_map(|gateway| &gateway.auth_groups).flat_map(|group| &group.pool);
-    let clients = DisjointNets::of(clients.filter_map(|pool| match pool {
+    let clients = DisjointNets::of(clients.iter().filter_map(|pool| match pool {
         IpNet::V4(v4) => Some(*v4),
         IpNet::V6(_) => None,
     }));

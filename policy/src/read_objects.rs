@@ -58,6 +58,7 @@ fn fewer(key: &str) -> &'static str {
         "zone" => "join zones between which the same rules hold",
         "address_set" => "join sets that rules use together, or write single prefixes into the rules",
         "application" => "write an application with several terms for those that rules use together",
+        "wireguard.peer" => "let devices that stand together share the tunnel of a router",
         _ => "join tables that differ in addresses only by wider prefixes",
     }
 }
@@ -70,7 +71,7 @@ pub(super) fn named<'t>(
     index: &mut IndexByName,
     r: &mut Reporter<'_>,
 ) -> Vec<(Section<'t>, Option<Arc<str>>)> {
-    let tables = root.tables(key, key, r);
+    let tables = root.tables(key.rsplit('.').next().unwrap_or(key), key, r);
     if let Some((at, _)) = tables.get(max) {
         r.error(*at, format!("more than {max} [[{key}]] tables"), fewer(key).to_string());
     }

@@ -12,7 +12,7 @@
 //! | 3 | `[[nat_pool]]` and `[[source_nat]]` in the policy; who draws which ports; sessions say what they leave with |
 //! | 4 | `services` in `[[zone]]` |
 //! | 5 | the cluster's CA can change; password hashes in the policy are sealed; keys of the gateway: RADIUS, revocation lists, names, own addresses |
-//! | 6 | address lists and blocks in the state, `[[address_list]]`; `translated` in `[[rule]]`; `full_cone` in `[[nat_pool]]`; `source`, lists and `address = "keep"` in `[[destination_nat]]`; IPv6 in `[[static_nat]]` |
+//! | 6 | address lists and blocks in the state, `[[address_list]]`; `translated` in `[[rule]]`; `full_cone` in `[[nat_pool]]`; `source`, lists and `address = "keep"` in `[[destination_nat]]`; IPv6 in `[[static_nat]]`; `[wireguard]` |
 //!
 //! To add something to the state, append a part behind those of the format before ([`ClusterState::to_bytes`]); a new
 //! command says its format in [`Command::format`], a new key of the policy where it is read (`Section::came_with`).

@@ -8,6 +8,7 @@ use crate::applications::{Applications, Label};
 use crate::early::EarlyClasses;
 use crate::error::CompileError;
 use crate::idle_timeout::{Levels, TtlTable, class};
+use crate::judgement::{Judgement, RuleInfo, ZoneInfo};
 use crate::lists::{AddressRanges, ListConditions, ListedAddresses};
 use crate::matcher::{Flow, Matcher, PrefixPlace};
 use crate::model::PolicyFile;
@@ -17,7 +18,6 @@ use crate::replication::{ReplicationSettings, SetupAck};
 use crate::services::Pingers;
 use crate::tcp::{TcpPolicy, tcp};
 use crate::timeouts::{TimeoutClass, TimeoutSource};
-use serde::Serialize;
 use siphasher::sip128::{Hasher128, SipHasher13};
 use std::collections::BTreeMap;
 use std::hash::Hasher;
@@ -26,63 +26,6 @@ use std::sync::Arc;
 /// `never` sessions may take this share of the table; beyond it [`Policy::never_fallback`] is used
 /// and counted (F6).
 pub const NEVER_SHARE_PERCENT: u32 = 10;
-
-/// What the policy says about a flow's first packet.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Judgement {
-    /// What to do.
-    pub action: Action,
-    /// The rule that said so; `None` is the default deny.
-    pub rule: Option<RuleId>,
-    /// Whether the rule wants its flows logged.
-    pub log: bool,
-    /// Whether the rule answers a TCP packet that is no SYN and belongs to no session (J7).
-    pub tcp_rst: bool,
-    /// Whether peers are told of the flow's session.
-    pub sync: bool,
-    /// Whether its first packet waits for peers; never so without `sync`.
-    pub setup_ack: SetupAck,
-    /// Whether its session may use the reserve of the table.
-    pub critical: bool,
-    /// The application that matched; 0 is none.
-    pub application: AppId,
-    /// Idle timeout of the flow's session (F5).
-    pub class: ClassId,
-    /// Whether it is an FTP control connection, for a helper to read (J12).
-    pub ftp: bool,
-    /// Whether one of its ends is blocked: then no rule was asked.
-    pub is_blocked: bool,
-}
-
-/// A zone of the policy, for show.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
-pub struct ZoneInfo {
-    /// Its number.
-    #[serde(skip)]
-    pub id: ZoneId,
-    /// Its name.
-    pub name: Arc<str>,
-    /// What an operator says about it.
-    pub description: Option<Arc<str>>,
-}
-
-/// A rule of the policy, for hit counters; what it says is in the file at the same place.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
-pub struct RuleInfo {
-    /// Its number; its name in [`Names`] is `from/to/name`.
-    #[serde(skip)]
-    pub id: RuleId,
-    /// Its name within its zones.
-    pub name: Arc<str>,
-    /// Zone name, or `any`.
-    pub from: Arc<str>,
-    /// Zone name, or `any`.
-    pub to: Arc<str>,
-    /// A rule that is not enabled matches nothing.
-    pub enabled: bool,
-    /// Line in the policy file.
-    pub line: u32,
-}
 
 /// What `evaluate` reads of a rule.
 #[derive(Debug)]
@@ -136,6 +79,7 @@ pub struct Compiled {
     groups: Vec<crate::Group>,
     nat: Option<Arc<crate::Nat>>,
     gateway: Option<Arc<crate::GatewaySettings>>,
+    wireguard: Option<Arc<crate::WireGuardSettings>>,
     early: EarlyClasses,
     icmp_reply: ClassId,
     log_default_deny: bool,
@@ -204,6 +148,7 @@ pub fn compile(file: &PolicyFile, revision: u32, names: &mut Names) -> Result<Po
         groups: file.groups.clone(),
         nat,
         gateway: file.gateway.clone(),
+        wireguard: file.wireguard.clone(),
         early,
         icmp_reply,
         log_default_deny: file.log.default_deny,
@@ -372,9 +317,19 @@ impl Policy {
         self.nat.as_ref()
     }
 
-    /// Its tunnel gateway.
+    /// Its `[gateway]`.
     pub fn gateway(&self) -> Option<&Arc<crate::GatewaySettings>> {
         self.gateway.as_ref()
+    }
+
+    /// Its `[wireguard]`.
+    pub fn wireguard(&self) -> Option<&Arc<crate::WireGuardSettings>> {
+        self.wireguard.as_ref()
+    }
+
+    /// Where its tunnel gateway is reached, if it has one.
+    pub fn gateway_place(&self) -> Option<crate::GatewayPlace> {
+        crate::GatewayPlace::of(self.gateway.as_deref(), self.wireguard.as_deref())
     }
 
     /// The class with the timeout of `class` for a session whose service class is `service`: they go by one cutoff while

@@ -1,14 +1,48 @@
 //! `[gateway]`, `[[auth_group]]` and `[[user]]`: the tunnel gateway, and who may come in (B1 to B7).
 
-use crate::GroupId;
+use crate::{GroupId, WireGuardSettings};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-/// The zone that tunnels are in. A policy with `[gateway]` declares it.
+/// The zone that tunnels are in. A policy with `[gateway]` or `[wireguard]` declares it.
 pub const TUNNEL_ZONE: &str = "tunnel";
+
+/// Where clients and peers reach the tunnel gateway.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct GatewayPlace {
+    /// At this group's addresses.
+    pub group: GroupId,
+    /// The UDP port of CONNECT-IP there.
+    pub connect_ip: Option<u16>,
+    /// That of WireGuard.
+    pub wireguard: Option<u16>,
+}
+
+impl GatewayPlace {
+    /// Of a policy with these sections; `None`: it has neither.
+    pub fn of(gateway: Option<&GatewaySettings>, wireguard: Option<&WireGuardSettings>) -> Option<Self> {
+        let group = gateway.map(|it| it.group).or(wireguard.map(|it| it.group))?;
+        Some(GatewayPlace {
+            group,
+            connect_ip: gateway.map(|it| it.port),
+            wireguard: wireguard.map(|it| it.port),
+        })
+    }
+
+    /// Its UDP ports.
+    pub fn ports(self) -> impl Iterator<Item = u16> {
+        self.connect_ip.into_iter().chain(self.wireguard)
+    }
+
+    /// Whether that is one of them.
+    #[inline]
+    pub fn has_port(self, port: u16) -> bool {
+        self.connect_ip == Some(port) || self.wireguard == Some(port)
+    }
+}
 
 /// `[gateway]`, with all that belongs to it.
 #[derive(Clone, PartialEq, Eq, Debug)]

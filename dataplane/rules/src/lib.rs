@@ -20,6 +20,7 @@ mod gateway;
 mod group;
 mod idle_timeout;
 mod intervals;
+mod judgement;
 mod lists;
 mod matcher;
 mod model;
@@ -36,20 +37,22 @@ mod source_nat;
 mod tcp;
 pub mod timeouts;
 pub mod used_numbers;
+mod wireguard;
 
 pub use aging::{
     AgingSettings, EARLY_MAX, EarlyAgeout, EarlyScope, LimitSettings, RESERVE_PERCENT_CLUSTERED,
 };
-pub use compiled::{Judgement, NEVER_SHARE_PERCENT, Policy, RuleInfo, ZoneInfo, compile};
+pub use compiled::{NEVER_SHARE_PERCENT, Policy, compile};
 pub use destination_nat::{DestinationNat, PrefixNat, StaticNat};
 pub use early::are_too_many;
 pub use error::CompileError;
 pub use gateway::{
-    AuthGroup, CertificateId, GatewaySettings, GatewayUser, Issuer, RadiusServer, TUNNEL_ZONE,
+    AuthGroup, CertificateId, GatewayPlace, GatewaySettings, GatewayUser, Issuer, RadiusServer, TUNNEL_ZONE,
 };
 pub use group::{ADDRESSES_MAX, GROUPS_MAX, Group, GroupId, Monitor, PRIORITY_DEFAULT};
 pub use idle_timeout::{PORT_PROTOCOLS, precedence};
 pub use intervals::{PrefixesByFamily, families};
+pub use judgement::{Judgement, RuleInfo, ZoneInfo};
 pub use lists::{AddressRanges, ListedAddresses};
 pub use matcher::{Flow, Matcher, PrefixPlace};
 pub use model::{
@@ -70,3 +73,7 @@ pub use replication::{
 pub use services::{NODE_SERVICES, NodeService, OwnConnection, Place, ServicePlace};
 pub use source_nat::{NAT_ADDRESSES_MAX, NAT_TABLES_MAX, NatAddress, NatPool, SourceNat};
 pub use tcp::{TcpPolicy, TimeWait};
+pub use wireguard::{
+    Endpoint, NoKey, PEER_MTU_MAX, PresharedKey, PublicKey, SecretKey, TUNNEL_MTU, WireGuardPeer,
+    WireGuardSettings,
+};

@@ -219,6 +219,8 @@ pub struct PolicyFile {
     pub prefix_nat: Vec<crate::PrefixNat>,
     /// `[gateway]`.
     pub gateway: Option<Arc<crate::GatewaySettings>>,
+    /// `[wireguard]`.
+    pub wireguard: Option<Arc<crate::WireGuardSettings>>,
     /// `[[zone]]`, in file order.
     pub zones: Vec<Zone>,
     /// `[[address_set]]`, in file order.

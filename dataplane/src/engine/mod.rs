@@ -41,7 +41,6 @@ use crate::route::Snapshot;
 use crate::table::TableError;
 use crate::time::Now;
 use arrayvec::ArrayVec;
-use forwarder::gateway::GatewayPlace;
 use std::sync::Arc;
 use tidegate_rules::Policy;
 
@@ -125,7 +124,7 @@ impl Engine {
     /// worker to do.
     pub fn set_policy(&mut self, policy: Arc<Policy>) -> Option<Arc<Policy>> {
         self.forwarder.hits.follow(self.book.policy.as_deref(), &policy);
-        self.forwarder.gateway = GatewayPlace::of(&policy);
+        self.forwarder.gateway = policy.gateway_place();
         let before = self.book.set_policy(policy);
         self.forwarder.set_parking(&self.book);
         before

@@ -1,7 +1,8 @@
 //! Ports, the forwarding table and the neighbours at one moment.
 
 use super::table::{NextHop, Route, RouteTable};
-use super::{MulticastWays, PortId, RouteKey, RoutingRule, TableId, Then, rules};
+use super::tunnels::{TunnelEnd, TunnelEnds};
+use super::{MulticastWays, PortId, RouteKey, RoutingRule, TUNNEL_PORT, TableId, Then, rules};
 use crate::addr::{Addr, Mac};
 use crate::drops::DropReason;
 use crate::names::ZoneId;
@@ -105,6 +106,9 @@ pub struct Snapshot {
     route_mtus: Vec<u32>,
     multicast: MulticastWays,
     tunnels_by: Option<PortId>,
+    tunnels: TunnelEnds,
+    /// For each way to the tunnels, its twin that leads into another zone.
+    twins: BTreeMap<(u32, ZoneId), u32>,
 }
 
 impl Snapshot {
@@ -127,6 +131,22 @@ impl Snapshot {
     /// The port by which other nodes hand over what is for tunnels that end here.
     pub fn tunnels_by(&self) -> Option<PortId> {
         self.tunnels_by
+    }
+
+    /// The zone of a host behind a port: that of the port, unless its tunnel has another one.
+    #[inline]
+    pub fn zone_of(&self, port: &PortInfo, host: Addr) -> Option<ZoneId> {
+        if port.id == TUNNEL_PORT { self.tunnels.zone(host).or(port.zone) } else { port.zone }
+    }
+
+    /// The same by the number of the port.
+    pub fn zone_behind(&self, port: PortId, host: Addr) -> Option<ZoneId> {
+        self.zone_of(self.port(port)?, host)
+    }
+
+    /// The tunnel that a host is behind.
+    pub fn tunnel_to(&self, host: Addr) -> Option<TunnelEnd> {
+        self.tunnels.find(host)
     }
 
     /// All ports.
@@ -155,8 +175,19 @@ impl Snapshot {
             return Resolution::No(DropReason::PortDown);
         }
         let next_hop = hop.gateway.unwrap_or(key.dst);
-        let egress = self.neighbours.get(&(port, next_hop)).map(|a| self.egress_id(*a, hop.mtu));
+        let egress = self.neighbours.get(&(port, next_hop)).map(|a| match port {
+            TUNNEL_PORT => self.tunnel_egress(*a, key.dst),
+            _ => self.egress_id(*a, hop.mtu),
+        });
         Resolution::Way { port, next_hop, egress }
+    }
+
+    /// The way to a host behind a tunnel. Only the node that has the tunnel cuts packets to its size.
+    fn tunnel_egress(&self, adjacency: u32, host: Addr) -> EgressId {
+        let end = self.tunnels.find(host);
+        let twin = end.and_then(|end| self.twins.get(&(adjacency, end.zone?)));
+        let is_here = self.adjacencies.get(adjacency as usize).is_some_and(|it| it.port == TUNNEL_PORT);
+        self.egress_id(*twin.unwrap_or(&adjacency), end.filter(|_| is_here).map(|end| end.mtu.into()))
     }
 
     /// Where packets to groups lead.
@@ -264,6 +295,8 @@ impl SnapshotBuilder {
             route_mtus: Vec::new(),
             multicast: MulticastWays::default(),
             tunnels_by: None,
+            tunnels: TunnelEnds::default(),
+            twins: BTreeMap::new(),
         })
     }
 
@@ -280,6 +313,13 @@ impl SnapshotBuilder {
     /// Tunnels end here, and other nodes hand over what is for them by this port.
     pub fn tunnels_by(&mut self, port: Option<PortId>) -> &mut Self {
         self.0.tunnels_by = port;
+        self
+    }
+
+    /// These addresses are behind such a tunnel.
+    pub fn tunnel(&mut self, prefix: IpNet, end: TunnelEnd) -> &mut Self {
+        self.note_mtu(end.mtu.into());
+        self.0.tunnels.insert(prefix, end);
         self
     }
 
@@ -306,10 +346,12 @@ impl SnapshotBuilder {
             Route::BySource(routes) => return routes.iter().for_each(|(_, route)| self.note_mtus(route)),
             _ => return,
         };
-        for mtu in hops.iter().filter_map(|h| h.mtu) {
-            if !self.0.route_mtus.contains(&mtu) && self.0.route_mtus.len() < ROUTE_MTUS_MAX {
-                self.0.route_mtus.push(mtu);
-            }
+        hops.iter().filter_map(|h| h.mtu).for_each(|mtu| self.note_mtu(mtu));
+    }
+
+    fn note_mtu(&mut self, mtu: u32) {
+        if !self.0.route_mtus.contains(&mtu) && self.0.route_mtus.len() < ROUTE_MTUS_MAX {
+            self.0.route_mtus.push(mtu);
         }
     }
 
@@ -359,7 +401,14 @@ impl SnapshotBuilder {
     }
 
     /// The snapshot.
-    pub fn build(self) -> Snapshot {
+    pub fn build(mut self) -> Snapshot {
+        let Snapshot { neighbours, adjacencies, tunnels, twins, .. } = &mut self.0;
+        for (_, way) in neighbours.iter().filter(|((port, _), _)| *port == TUNNEL_PORT) {
+            for zone in tunnels.zones.iter().take((ADJACENCIES_MAX - 1).saturating_sub(adjacencies.len())) {
+                twins.insert((*way, *zone), adjacencies.len() as u32);
+                adjacencies.push(Adjacency { zone: Some(*zone), ..adjacencies[*way as usize] });
+            }
+        }
         let used = self.0.adjacencies.iter().map(|_| AtomicBool::default()).collect();
         Snapshot { used, ..self.0 }
     }

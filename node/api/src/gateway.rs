@@ -26,6 +26,57 @@ pub struct GatewaySessions {
     pub dormant: TallyShow,
     /// Every federation.
     pub federations: Vec<FederationShow>,
+    /// Every peer of `[wireguard]`, by name.
+    #[serde(default)]
+    pub peers: Vec<PeerShow>,
+}
+
+/// A peer of `[wireguard]`.
+#[derive(Serialize, Deserialize, Clone, Debug, Default)]
+pub struct PeerShow {
+    /// Its name.
+    pub name: String,
+    /// Its key.
+    pub public_key: String,
+    /// Its zone.
+    pub zone: String,
+    /// Its prefixes.
+    pub allowed: Vec<String>,
+    /// Where it was heard from last; `null`: nowhere yet.
+    pub endpoint: Option<String>,
+    /// Whether it has keys to send with.
+    pub connected: bool,
+    /// Since they were made.
+    pub handshake_s: Option<f64>,
+    /// Packets that came from it at this node.
+    pub rx_packets: u64,
+    /// Their bytes.
+    pub rx_bytes: u64,
+    /// Packets that went to it.
+    pub tx_packets: u64,
+    /// Their bytes.
+    pub tx_bytes: u64,
+}
+
+/// `[wireguard]` in `gateway show`.
+#[derive(Serialize, Deserialize, Clone, Debug, Default)]
+pub struct WireGuardShow {
+    /// Where peers reach it, by UDP.
+    pub addresses: Vec<String>,
+    /// Its key.
+    pub public_key: String,
+    /// Peers in the policy.
+    pub peers: u64,
+    /// Those with keys to send with.
+    pub connected: u64,
+    /// Initiations that this node has sent.
+    pub calls: u64,
+    /// Those of them that were answered.
+    pub calls_answered: u64,
+    /// Initiations of peers that it has answered.
+    pub responses: u64,
+    /// Initiations that it has answered with a cookie, because there were too many.
+    pub cookies: u64,
 }
 
 /// A federation: all apps of one user's device that come and go together.
@@ -85,7 +136,7 @@ pub struct GatewayShow {
     pub problem: Option<String>,
     /// Its redundancy group.
     pub group: u8,
-    /// Where clients reach it, by UDP.
+    /// Where clients of `[gateway]` reach it, by UDP.
     pub addresses: Vec<String>,
     /// End of the certificate that it shows, as Unix time in seconds.
     pub certificate_until_unix_s: Option<i64>,
@@ -100,6 +151,9 @@ pub struct GatewayShow {
     pub tokens_refused: Vec<ReasonCount>,
     /// Dropped packets of tunnels, by reason.
     pub dropped: Vec<ReasonCount>,
+    /// `null`: the policy has no `[wireguard]`.
+    #[serde(default)]
+    pub wireguard: Option<WireGuardShow>,
 }
 
 /// The revocation lists of one `[[auth_group]]`.
@@ -154,6 +208,9 @@ pub struct GatewayClear {
     pub id: Option<String>,
     /// Those of this user.
     pub user: Option<String>,
+    /// The tunnel of this peer. Left out where it is not given: older members refuse what they do not know.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub peer: Option<String>,
     /// All: nothing else is given.
     #[serde(default)]
     pub all: bool,
@@ -167,6 +224,6 @@ pub struct GatewayClear {
 pub struct GatewayCleared {
     /// Federations that it ended.
     pub federations: u64,
-    /// Tunnels that ended with them.
+    /// Tunnels that ended with them, and those of peers.
     pub tunnels: u64,
 }

@@ -9,6 +9,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::marker::PhantomData;
 use tidegate_gateway::record::FederationRecord;
+use tidegate_gateway::wireguard::PeerNews;
 use tidegate_rules::OwnConnection;
 
 /// A question to a daemon.
@@ -185,6 +186,7 @@ questions! {
     Operators and Members: GatewaySessions InQuery "/v1/gateway/sessions", Nothing => api::GatewaySessions;
     Operators and Members: ClearGateway InBody "/v1/gateway/clear", api::GatewayClear => api::GatewayCleared;
     Members: GatewayRecords InQuery "/v1/gateway/records", Nothing => Lines<FederationRecord>;
+    Members: PeerRecords InQuery "/v1/gateway/peers", Nothing => Lines<PeerNews>;
 
     Operators: Drills InQuery "/v1/drills", Nothing => api::DrillList;
     Operators: PlanDrill InBody "/v1/drills/plan", api::DrillRequest => api::DrillPlan;

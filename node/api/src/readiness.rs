@@ -74,6 +74,8 @@ pub enum Lack {
     },
     /// Ports for new translated connections.
     NoNatPorts,
+    /// The tunnel gateway of the policy, or a part of it, does not run.
+    NoGateway,
     /// Sessions of other nodes.
     NoSessions,
     /// The newest policy.
@@ -175,6 +177,9 @@ impl fmt::Display for Lack {
                 )
             }
             Lack::NoNatPorts => f.write_str("there are no ports for new translated connections yet"),
+            Lack::NoGateway => {
+                f.write_str("the tunnel gateway does not run (`tidegate status` there says why)")
+            }
             Lack::NoSessions => f.write_str("sessions of other nodes are missing"),
             Lack::OldPolicy => f.write_str("the policy that was agreed on is not in force"),
             Lack::NoStore => f.write_str(

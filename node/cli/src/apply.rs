@@ -97,6 +97,11 @@ fn report(output: OutputFormat, a: &PolicyApplied, how: &str) -> VerbResult {
     } else {
         print(&(changes(a) + &in_words(a, how)))?;
     }
+    Ok(say_who_is_late(a))
+}
+
+/// Names the nodes that do not enforce a change yet.
+pub(super) fn say_who_is_late(a: &PolicyApplied) -> Exit {
     for n in a.nodes.iter().filter(|n| !n.enforced) {
         let why = n.problem.as_deref().unwrap_or("no answer");
         match n.connected {
@@ -108,7 +113,7 @@ fn report(output: OutputFormat, a: &PolicyApplied, how: &str) -> VerbResult {
         }
     }
     let late = a.nodes.iter().any(|n| n.connected && !n.enforced);
-    Ok(if late { Exit::Degraded } else { Exit::Ok })
+    if late { Exit::Degraded } else { Exit::Ok }
 }
 
 /// What a change has made of the policy before it.

@@ -5,11 +5,11 @@ use super::ask::{confirm, gate};
 use super::output::{bytes, duration, or_dash, print, print_facts, print_json, print_table};
 use std::time::{Duration, SystemTime};
 use tidegate_api::client::ControlClient;
-use tidegate_api::exit::{Exit, VerbResult};
+use tidegate_api::exit::{Exit, VerbFailure, VerbResult};
 use tidegate_api::question;
 use tidegate_api::{
-    FederationShow, GatewayClear, GatewayCleared, GatewaySessions, GatewayShow, ReasonCount, TallyShow,
-    TunnelAppShow,
+    FederationShow, GatewayClear, GatewayCleared, GatewaySessions, GatewayShow, PeerShow, ReasonCount,
+    TallyShow, TunnelAppShow,
 };
 
 /// `gateway sessions`.
@@ -19,6 +19,33 @@ pub(super) async fn sessions(client: &ControlClient, output: OutputFormat) -> Ve
         print_json(&all)?;
         return Ok(Exit::Ok);
     }
+    let has_clients = all.peers.is_empty() || !all.federations.is_empty() || all.short_lived.total > 0;
+    if has_clients {
+        print_clients(&all, output)?;
+    }
+    if !all.peers.is_empty() {
+        print(if has_clients { "\n" } else { "" })?;
+        let mut header = vec!["PEER", "ZONE", "ALLOWED", "ENDPOINT", "HANDSHAKE", "IN", "OUT"];
+        header.extend((output == OutputFormat::Wide).then_some("PUBLIC KEY"));
+        print_table(&header, all.peers.iter().map(|it| peer_row(it, output == OutputFormat::Wide)))?;
+    }
+    Ok(Exit::Ok)
+}
+
+fn peer_row(it: &PeerShow, wide: bool) -> Vec<String> {
+    let row = [
+        it.name.clone(),
+        it.zone.clone(),
+        it.allowed.join(" "),
+        or_dash(it.endpoint.as_deref()),
+        duration(it.handshake_s),
+        bytes(it.rx_bytes),
+        bytes(it.tx_bytes),
+    ];
+    row.into_iter().chain(wide.then(|| it.public_key.clone())).collect()
+}
+
+fn print_clients(all: &GatewaySessions, output: OutputFormat) -> Result<(), VerbFailure> {
     let tally = |name: &str, TallyShow { current, peak, total }: TallyShow| {
         vec![name.to_owned(), current.to_string(), peak.to_string(), total.to_string()]
     };
@@ -29,7 +56,7 @@ pub(super) async fn sessions(client: &ControlClient, output: OutputFormat) -> Ve
         let header = ["ID", "STATE", "USER", "DEVICE", "FEDERATION", "APPS", "IDLE", "ENDS IN"];
         print_table(&header, all.federations.iter().map(|it| row(it, output == OutputFormat::Wide)))?;
     }
-    Ok(Exit::Ok)
+    Ok(())
 }
 
 fn row(it: &FederationShow, wide: bool) -> Vec<String> {
@@ -72,18 +99,35 @@ pub(super) async fn show(client: &ControlClient, output: OutputFormat) -> VerbRe
     };
     let shown = it.authentications.iter().filter(|it| it.count > 0);
     let shown: Vec<String> = shown.map(|it| format!("{} {} {}", it.count, it.means, it.result)).collect();
-    print_facts(&[
-        ("node", it.node.clone()),
-        ("serves clients", serves),
-        ("group", it.group.to_string()),
-        ("addresses (UDP)", it.addresses.join(", ")),
-        ("certificate", or_dash(it.certificate_until_unix_s.and_then(until))),
-        ("authentications", or_dash((!shown.is_empty()).then(|| shown.join(", ")))),
-        ("tokens refused", counts(&it.tokens_refused)),
-        ("packets dropped", counts(&it.dropped)),
-    ])?;
+    let mut facts =
+        vec![("node", it.node.clone()), ("serves clients", serves), ("group", it.group.to_string())];
+    if !it.addresses.is_empty() {
+        facts.extend([
+            ("addresses (UDP)", it.addresses.join(", ")),
+            ("certificate", or_dash(it.certificate_until_unix_s.and_then(until))),
+            ("authentications", or_dash((!shown.is_empty()).then(|| shown.join(", ")))),
+            ("tokens refused", counts(&it.tokens_refused)),
+        ]);
+    }
+    if let Some(it) = &it.wireguard {
+        let handshakes = format!(
+            "{} calls, {} of them answered; {} responses, {} cookies",
+            it.calls, it.calls_answered, it.responses, it.cookies
+        );
+        facts.extend([
+            ("WireGuard (UDP)", it.addresses.join(", ")),
+            ("public key", it.public_key.clone()),
+            ("peers", format!("{} of {} connected", it.connected, it.peers)),
+            ("handshakes", handshakes),
+        ]);
+    }
+    facts.push(("packets dropped", counts(&it.dropped)));
+    print_facts(&facts)?;
     for warning in it.revocation.iter().flat_map(|lists| &lists.warnings) {
         print(&format!("warning: {warning}\n"))?;
+    }
+    if it.pools.is_empty() {
+        return Ok(exit);
     }
     print("\n")?;
     let pools = it

@@ -3,6 +3,7 @@
 // The clock is an argument in the pure crates; this is the shell that reads it.
 #![allow(clippy::disallowed_methods)]
 
+mod add_peer;
 mod apply;
 mod args;
 mod args_capture;
@@ -33,6 +34,7 @@ mod hash_password;
 mod impact;
 mod import;
 mod lists;
+mod make_key;
 mod occupancy;
 mod output;
 mod policy;
@@ -52,7 +54,7 @@ pub use args_capture::CaptureArgs;
 pub use args_cluster::{ClusterVerb, MemberRole, TokenVerb};
 pub use args_drill::{DrillVerb, ReportFormat};
 pub use args_drops::DropsArgs;
-pub use args_gateway::GatewayVerb;
+pub use args_gateway::{AddPeerArgs, GatewayVerb};
 pub use args_group::{GroupVerb, NodeVerb};
 pub use args_lists::*;
 pub use args_policy::{ImportVendor, PolicyVerb};
@@ -138,6 +140,7 @@ fn dispatch(cli: Cli, daemon: &DaemonVerbs) -> VerbResult {
             import::import((from, options), &files, verbose, output)
         }
         Verb::Gateway(GatewayVerb::HashPassword) => hash_password::hash_password(output),
+        Verb::Gateway(GatewayVerb::MakeKey { file }) => make_key::make_key(&file, output),
         Verb::HoldParent { ms } => (daemon.hold_parent)(ms).map(|()| Exit::Ok),
         Verb::Cluster(ClusterVerb::Reissue { config }) => reissue::reissue(&config, output),
         Verb::Tunnel(verb) => tunnel::tunnel(verb, output),
@@ -201,6 +204,7 @@ async fn ask(verb: Verb, client: ControlClient, output: OutputFormat, yes: bool)
         Verb::Gateway(GatewayVerb::Clear(wanted)) => {
             gateway::clear(&client, output, wanted.into(), yes).await
         }
+        Verb::Gateway(GatewayVerb::AddPeer(wanted)) => add_peer::add_peer(&client, output, wanted, yes).await,
         Verb::List(verb) => lists::list(&client, output, yes, verb).await,
         Verb::Block(arguments) => lists::block(&client, output, yes, arguments).await,
         Verb::Unblock { which } => lists::unblock(&client, output, which).await,
@@ -213,7 +217,7 @@ async fn ask(verb: Verb, client: ControlClient, output: OutputFormat, yes: bool)
         | Verb::Completions { .. }
         | Verb::Version
         | Verb::HoldParent { .. }
-        | Verb::Gateway(GatewayVerb::HashPassword)
+        | Verb::Gateway(GatewayVerb::HashPassword | GatewayVerb::MakeKey { .. })
         | Verb::Tunnel(_)
         | Verb::Port(PortVerb::Release { .. }) => {
             unreachable!("handled without a daemon")

@@ -5,17 +5,21 @@ use std::path::{Path, PathBuf};
 use tidegate_policy::reader::{Section, TableKeys};
 use tidegate_policy::report::Reporter;
 
-const GATEWAY: TableKeys = TableKeys::new(&["key", "radius_secret"]);
+const GATEWAY: TableKeys = TableKeys::new(&["key", "radius_secret", "wireguard_key"]);
 
 pub(super) fn gateway(root: &Section<'_>, r: &mut Reporter<'_>) -> GatewayFiles {
     const KEY: &str =
         "write the whole path of the certificate's private key: key = \"/etc/tidegate/gateway.key\"";
     const SECRET: &str = "write the whole path of a file that holds the secret alone: \
                           radius_secret = \"/etc/tidegate/radius.secret\"";
+    const WIREGUARD: &str = "write the whole path of a file that `tidegate gateway make-key` has made: \
+                             wireguard_key = \"/etc/tidegate/wireguard.key\"";
     let Some(section) = root.section("gateway", "gateway", GATEWAY, r) else {
         return GatewayFiles::default();
     };
-    section.require("key", KEY, r);
+    if section.get("wireguard_key").is_none() && !section.was_meant("wireguard_key", r) {
+        section.require("key", KEY, r);
+    }
     let mut path = |key: &str, how: &str| -> Option<PathBuf> {
         let (at, text) = section.string(key, r)?;
         if !Path::new(text).is_absolute() {
@@ -24,5 +28,9 @@ pub(super) fn gateway(root: &Section<'_>, r: &mut Reporter<'_>) -> GatewayFiles 
         }
         Some(text.into())
     };
-    GatewayFiles { key: path("key", KEY), radius_secret: path("radius_secret", SECRET) }
+    GatewayFiles {
+        key: path("key", KEY),
+        radius_secret: path("radius_secret", SECRET),
+        wireguard_key: path("wireguard_key", WIREGUARD),
+    }
 }

@@ -76,6 +76,8 @@ pub struct GatewayFiles {
     pub key: Option<PathBuf>,
     /// What it shares with the RADIUS servers of the policy (B2).
     pub radius_secret: Option<PathBuf>,
+    /// The private key of `[wireguard]`.
+    pub wireguard_key: Option<PathBuf>,
 }
 
 /// A checked configuration.

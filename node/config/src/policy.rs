@@ -26,7 +26,7 @@ pub fn check_agreed(name: &str, text: &str) -> CheckedPolicy {
     sorted(tidegate_policy::check_agreed(text, name))
 }
 
-/// A text from outside with the password hashes that were hidden in it, as the policy in force has them.
+/// A text from outside with the secrets that were hidden in it, as the policy in force has them.
 ///
 /// # Errors
 /// A finding for each that it does not have.

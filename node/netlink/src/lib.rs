@@ -35,4 +35,4 @@ pub use packet_filter::FilterChanges;
 pub use quicken::quicken;
 pub use resolver::{Resolver, ResolverStats};
 pub use routes::KernelRoutes;
-pub use tunnels::{TUNNEL_MACS, TUNNEL_MTU, TunnelRoutes, WayToTunnels};
+pub use tunnels::{TUNNEL_MACS, TunnelRoutes, WayToTunnels};

@@ -7,11 +7,9 @@ use std::net::{IpAddr, Ipv6Addr};
 use tidegate_dataplane::addr::{Addr, Mac};
 use tidegate_dataplane::names::ZoneId;
 use tidegate_dataplane::route::{
-    NextHop, PortId, PortInfo, Route, RoutingRule, SnapshotBuilder, TUNNEL_PORT, TableId, Then,
+    NextHop, PortId, PortInfo, Route, RoutingRule, SnapshotBuilder, TUNNEL_PORT, TableId, Then, TunnelEnd,
 };
 
-/// Longest packet that every tunnel carries: what IPv6 asks for (RFC 8200 section 5).
-pub const TUNNEL_MTU: u32 = 1280;
 /// Link addresses at the two ends of the port that tunnels are behind.
 pub const TUNNEL_MACS: [Mac; 2] = [Mac([2, 0x74, 0x67, 0, 0, 1]), Mac([2, 0x74, 0x67, 0, 0, 2])];
 /// What stands for all clients as next hop.
@@ -39,9 +37,9 @@ pub enum WayToTunnels {
 /// The tunnel gateway, as far as forwarding depends on it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct TunnelRoutes {
-    /// Addresses of clients.
-    pub pools: Vec<IpNet>,
-    /// The zone that tunnels are in.
+    /// Addresses of clients and peers, and what their tunnels are like. The longest prefix counts.
+    pub prefixes: Vec<(IpNet, TunnelEnd)>,
+    /// The zone of tunnels that have none of their own.
     pub zone: Option<ZoneId>,
     /// How they are reached.
     pub way: WayToTunnels,
@@ -70,14 +68,12 @@ impl TunnelRoutes {
 
     /// Adds port and neighbours of the ways, and their routes in a table of their own. Returns the rules that lead there.
     pub(super) fn put_into(&self, b: &mut SnapshotBuilder, table: TableId) -> Vec<RoutingRule> {
-        if self.pools.is_empty() {
-            return Vec::new();
-        }
+        let Some(mtu) = self.prefixes.iter().map(|(_, end)| end.mtu).max() else { return Vec::new() };
         b.port(PortInfo {
             id: TUNNEL_PORT,
             name: "tunnel".into(),
             mac: TUNNEL_MACS[0],
-            mtu: TUNNEL_MTU,
+            mtu: mtu.into(),
             up: true,
             zone: self.zone,
             ipv4: self.answers_from[0],
@@ -98,23 +94,19 @@ impl TunnelRoutes {
                 }
             }
         }
-        let rule = |pool: &IpNet| {
-            b.route_in(table, *pool, self.route(pool));
-            let from = match pool {
-                IpNet::V4(_) => Ipv4Net::default().into(),
-                IpNet::V6(_) => Ipv6Net::default().into(),
-            };
-            RoutingRule { to: *pool, ..RoutingRule::all(from, Then::Ask { table, longer_than: None }) }
-        };
-        self.pools.iter().map(rule).collect()
+        for (prefix, end) in &self.prefixes {
+            b.route_in(table, *prefix, self.route(prefix)).tunnel(*prefix, *end);
+        }
+        let rule = |all: IpNet| RoutingRule::all(all, Then::Ask { table, longer_than: None });
+        vec![rule(Ipv4Net::default().into()), rule(Ipv6Net::default().into())]
     }
 
-    fn route(&self, pool: &IpNet) -> Route {
+    fn route(&self, prefix: &IpNet) -> Route {
         let next_hop = match self.way {
             WayToTunnels::None => None,
             WayToTunnels::Here => Some(Addr::from(CLIENTS)),
             WayToTunnels::Through { holder: [v4, v6], .. } => {
-                if pool.addr().is_ipv4() {
+                if prefix.addr().is_ipv4() {
                     v4
                 } else {
                     v6
@@ -142,6 +134,7 @@ mod tests {
 
     const INSIDE: PortId = PortId(1);
     const TUNNELS: ZoneId = ZoneId(7);
+    const BRANCH: ZoneId = ZoneId(8);
 
     fn addr(text: &str) -> Addr {
         text.parse::<IpAddr>().unwrap().into()
@@ -160,7 +153,10 @@ mod tests {
             partial_checksums: false,
         };
         let tunnels = TunnelRoutes {
-            pools: vec!["10.99.0.0/24".parse().unwrap()],
+            prefixes: vec![
+                ("10.99.0.0/24".parse().unwrap(), TunnelEnd { zone: None, mtu: 1280 }),
+                ("10.99.0.8/32".parse().unwrap(), TunnelEnd { zone: Some(BRANCH), mtu: 1420 }),
+            ],
             zone: Some(TUNNELS),
             way,
             inside: Some(INSIDE),
@@ -175,7 +171,11 @@ mod tests {
     }
 
     fn way(snapshot: &Snapshot) -> Option<Egress> {
-        let key = RouteKey { src: addr("10.0.2.5"), dst: addr("10.99.0.7"), input: Some(INSIDE) };
+        way_to(snapshot, "10.99.0.7")
+    }
+
+    fn way_to(snapshot: &Snapshot, host: &str) -> Option<Egress> {
+        let key = RouteKey { src: addr("10.0.2.5"), dst: addr(host), input: Some(INSIDE) };
         match snapshot.resolve(&key, 0) {
             Resolution::Way { egress: Some(id), .. } => snapshot.egress(id),
             _ => None,
@@ -197,5 +197,19 @@ mod tests {
         let there = way(&snapshot(&through, 1)).unwrap();
         assert_eq!((there.port, there.dst_mac, there.zone), (INSIDE, Mac([9; 6]), Some(TUNNELS)));
         assert_eq!(way(&snapshot(&derived(WayToTunnels::None), 1)), None);
+    }
+
+    #[test]
+    fn a_peer_has_its_own_zone_on_all_nodes_and_its_own_mtu() {
+        // Red when all tunnels are alike, or the node that hands packets over takes the peer to be in another zone.
+        let here = snapshot(&derived(WayToTunnels::Here), 1);
+        let of = |snapshot: &Snapshot, host| way_to(snapshot, host).map(|way| (way.zone, way.mtu));
+        assert_eq!(of(&here, "10.99.0.7"), Some((Some(TUNNELS), 1280)));
+        assert_eq!(of(&here, "10.99.0.8"), Some((Some(BRANCH), 1420)));
+        assert_eq!(here.zone_behind(TUNNEL_PORT, addr("10.99.0.8")), Some(BRANCH));
+        assert_eq!(here.zone_behind(INSIDE, addr("10.99.0.8")), Some(ZoneId(1)), "only out of its tunnel");
+        let (holder, macs) = ([Some(addr("10.0.2.1")), None], [Some(Mac([9; 6])), None]);
+        let there = snapshot(&derived(WayToTunnels::Through { port: INSIDE, holder, macs }), 1);
+        assert_eq!(of(&there, "10.99.0.8"), Some((Some(BRANCH), 1500)));
     }
 }

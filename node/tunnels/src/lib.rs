@@ -1,9 +1,11 @@
 //! Packets between the workers and the tunnel gateway's connections: those inside tunnels here, those that carry them in
-//! [`socket`]. Everything else about the gateway is the daemon's; this is what each packet of a client passes, and
+//! [`socket`], and both of WireGuard in [`wireguard`]. Everything else about the gateway is the daemon's; this is what each packet of a client passes, and
 //! optimised for it.
 #![forbid(unsafe_code)]
 
 pub mod socket;
+pub mod wireguard;
+mod wires;
 
 use dashmap::DashMap;
 use ipnet::IpNet;
@@ -11,6 +13,8 @@ use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use tidegate_dataplane::time::{Now, Started};
+use tidegate_gateway::datagram::addresses;
+use tidegate_gateway::drops::TunnelDrop;
 use tidegate_gateway::federation::TunnelId;
 use tidegate_gateway::too_big::{TooLong, too_long};
 use tidegate_gateway_net::packets::InnerPackets;
@@ -18,50 +22,11 @@ use tidegate_gateway_net::packets::NotSent;
 use tidegate_gateway_net::tunnel::TunnelHandle;
 use tidegate_xdp::process_port::{FarEnd, ProcessPort};
 use tokio::sync::Notify;
+use wireguard::WireGuard;
+use wires::{BATCH, DropCounts, PACKET_MAX};
 
-/// Longest packet that workers send into a tunnel.
-const PACKET_MAX: usize = 4_096;
 /// Between two errors about packets for one client that were too long.
 const TELL_EVERY_MS: u64 = 10;
-
-/// Why a packet of a tunnel was dropped.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum TunnelDrop {
-    /// A client sent it from an address that is not its own (B1).
-    ForeignSource,
-    /// An app tunnel does not reach its destination (B1).
-    NoTarget,
-    /// It is no IP packet.
-    Malformed,
-    /// The workers did not keep up.
-    WorkerFull,
-    /// No client with its destination is connected.
-    NoTunnel,
-    /// The path to the client carries only shorter ones.
-    TooBig,
-}
-
-impl TunnelDrop {
-    const ALL: [TunnelDrop; 6] = [
-        TunnelDrop::ForeignSource,
-        TunnelDrop::NoTarget,
-        TunnelDrop::Malformed,
-        TunnelDrop::WorkerFull,
-        TunnelDrop::NoTunnel,
-        TunnelDrop::TooBig,
-    ];
-
-    fn name(self) -> &'static str {
-        match self {
-            TunnelDrop::ForeignSource => "foreign_source",
-            TunnelDrop::NoTarget => "no_target",
-            TunnelDrop::Malformed => "malformed",
-            TunnelDrop::WorkerFull => "worker_full",
-            TunnelDrop::NoTunnel => "no_tunnel",
-            TunnelDrop::TooBig => "too_big",
-        }
-    }
-}
 
 /// Packets and bytes in one direction.
 #[derive(Default, Debug)]
@@ -139,7 +104,8 @@ pub struct Tunnels {
     port: OnceLock<Arc<ProcessPort>>,
     by_id: DashMap<TunnelId, Arc<Tunnel>>,
     by_address: DashMap<IpAddr, Arc<Tunnel>>,
-    drops: [AtomicU64; TunnelDrop::ALL.len()],
+    wireguard: Arc<WireGuard>,
+    drops: Arc<DropCounts>,
     /// Of all tunnels, those that ended included.
     total: [Traffic; 2],
     /// By worker: there are packets for clients.
@@ -149,12 +115,14 @@ pub struct Tunnels {
 impl Tunnels {
     /// None yet.
     pub fn new(started: Started, workers: u16) -> Arc<Tunnels> {
+        let drops = Arc::<DropCounts>::default();
         Arc::new(Tunnels {
             started,
             port: OnceLock::new(),
             by_id: DashMap::new(),
             by_address: DashMap::new(),
-            drops: Default::default(),
+            wireguard: Arc::new(WireGuard::new(started, drops.clone())),
+            drops,
             total: Default::default(),
             arrivals: (0..workers).map(|_| Notify::new()).collect(),
         })
@@ -163,6 +131,11 @@ impl Tunnels {
     /// Packets come and go by this port from now on.
     pub fn join(&self, port: Arc<ProcessPort>) {
         let _ = self.port.set(port);
+    }
+
+    /// Those of WireGuard.
+    pub fn wireguard(&self) -> &Arc<WireGuard> {
+        &self.wireguard
     }
 
     /// Packets for the tunnel's addresses go into it from now on.
@@ -199,17 +172,21 @@ impl Tunnels {
     }
 
     fn drop_packet(&self, why: TunnelDrop) {
-        self.drops[why as usize].fetch_add(1, Ordering::Relaxed);
+        self.drops.count(why);
     }
 
     /// Dropped packets by reason.
     pub fn drops(&self) -> impl Iterator<Item = (&'static str, u64)> {
-        TunnelDrop::ALL.into_iter().map(|why| (why.name(), self.drops[why as usize].load(Ordering::Relaxed)))
+        TunnelDrop::ALL.into_iter().map(|why| (why.name(), self.drops.get(why)))
     }
 
     /// Packets and bytes from clients, and to them.
     pub fn total(&self) -> [(u64, u64); 2] {
-        [self.total[0].get(), self.total[1].get()]
+        let of_peers = self.wireguard.look(|device, _| device.traffic()).unwrap_or_default();
+        [0, 1].map(|way| {
+            let (packets, bytes) = self.total[way].get();
+            (packets + of_peers[way].0, bytes + of_peers[way].1)
+        })
     }
 
     /// Brings what one worker has for clients into their tunnels. Never ends.
@@ -218,22 +195,28 @@ impl Tunnels {
         loop {
             self.arrivals[worker].notified().await;
             let Some(port) = self.port.get() else { continue };
-            let now = self.started.reading();
-            let mut last: Option<Arc<Tunnel>> = None;
-            let mut sent = 0;
-            while let Some(length) = port.receive(worker, &mut packet) {
-                self.deliver_one(&packet[..length], &mut last, now);
-                sent += 1;
+            while self.deliver_batch(port, worker, &mut packet) {
                 // Others have their turn: whoever encrypts the packets runs on the same threads.
-                if sent % 64 == 0 {
-                    tokio::task::yield_now().await;
-                }
+                tokio::task::yield_now().await;
             }
         }
     }
 
+    /// `true`: more may wait.
+    fn deliver_batch(&self, port: &ProcessPort, worker: usize, room: &mut [u8]) -> bool {
+        let (mut peers, mut last) = (self.wireguard.batch(), None);
+        let now = self.started.reading();
+        for _ in 0..BATCH {
+            let Some(length) = port.receive(worker, room) else { return false };
+            if !peers.as_mut().is_some_and(|peers| peers.send(&room[..length])) {
+                self.deliver_one(&room[..length], &mut last, now);
+            }
+        }
+        true
+    }
+
     fn deliver_one(&self, packet: &[u8], last: &mut Option<Arc<Tunnel>>, now: Now) {
-        let Some((_, dst)) = ends(packet) else { return self.drop_packet(TunnelDrop::Malformed) };
+        let Some((_, dst)) = addresses(packet) else { return self.drop_packet(TunnelDrop::Malformed) };
         // Packets come in runs.
         if !last.as_ref().is_some_and(|tunnel| tunnel.addresses.contains(&Some(dst))) {
             *last = self.by_address.get(&dst).map(|tunnel| tunnel.clone());
@@ -288,23 +271,6 @@ impl FarEnd for Tunnels {
     fn has_room(&self, _: usize) {}
 }
 
-/// Source and destination of an IP packet.
-fn ends(packet: &[u8]) -> Option<(IpAddr, IpAddr)> {
-    match packet.first()? >> 4 {
-        4 => {
-            let header = packet.first_chunk::<20>()?;
-            let ip = |at: usize| IpAddr::from([header[at], header[at + 1], header[at + 2], header[at + 3]]);
-            Some((ip(12), ip(16)))
-        }
-        6 => {
-            let header = packet.first_chunk::<40>()?;
-            let ip = |at: usize| header[at..].first_chunk::<16>().map(|octets| IpAddr::from(*octets));
-            Some((ip(8)?, ip(24)?))
-        }
-        _ => None,
-    }
-}
-
 /// Takes what one client sends.
 pub struct ClientPackets {
     /// All of the node.
@@ -323,7 +289,7 @@ pub struct ClientPackets {
 
 impl ClientPackets {
     fn check(&mut self, packet: &[u8]) -> Result<(), TunnelDrop> {
-        let (src, dst) = ends(packet).ok_or(TunnelDrop::Malformed)?;
+        let (src, dst) = addresses(packet).ok_or(TunnelDrop::Malformed)?;
         if !self.tunnel.addresses.contains(&Some(src)) {
             return Err(TunnelDrop::ForeignSource);
         }

@@ -16,6 +16,7 @@ mod replication;
 mod rules;
 mod services;
 mod size;
+mod wireguard;
 
 use crate::{CheckReport, check};
 use std::net::IpAddr;

@@ -52,7 +52,7 @@ impl Book {
         }
         match self.routes.resolve(&RouteKey { src, dst, input: None }, 0) {
             Resolution::Way { port, egress, .. } => {
-                let of_port = self.routes.port(port).and_then(|port| port.zone);
+                let of_port = self.routes.zone_behind(port, dst);
                 let there =
                     egress.and_then(|id| self.routes.egress(id)).map_or(of_port, |egress| egress.zone);
                 there != Some(zone)

@@ -90,7 +90,8 @@ impl Forwarder {
         let untracked = Verdict::Drop(DropReason::FragmentUntracked);
         let Err(NoWay::Await(verdict)) = book.resolve(&w.route_key(), w.hash) else { return untracked };
         let Verdict::AwaitNeighbour { port, .. } = verdict else { return untracked };
-        let (Some(policy), Some(to)) = (&book.policy, book.routes.port(port).and_then(|p| p.zone)) else {
+        let (Some(policy), Some(to)) = (&book.policy, book.routes.zone_behind(port, w.route_key().dst))
+        else {
             return untracked;
         };
         let permitted = policy.evaluate_dnat(w.zone, to, &w.tuple, w.is_dnat()).action == Action::Permit;

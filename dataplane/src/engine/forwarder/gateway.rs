@@ -6,55 +6,39 @@ use crate::drops::DropReason;
 use crate::engine::book::way::NoWay;
 use crate::engine::packet_context::Work;
 use crate::engine::{Book, Forwarder, Frame, Verdict};
-use crate::group::GroupId;
 use crate::names::ZoneId;
 use crate::packet::{Fragment, Packet};
-use crate::route::{GATEWAY_PORT, RouteKey, TUNNEL_PORT};
+use crate::route::{GATEWAY_PORT, RouteKey, TUNNEL_PORT, WIREGUARD_PORT};
 use crate::time::Now;
 use std::net::IpAddr;
-use tidegate_rules::Policy;
+use tidegate_rules::GatewayPlace;
 
 /// Where the link header ends.
 const ETHERNET: usize = 14;
-
-/// Where clients reach the gateway.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::engine) struct GatewayPlace {
-    group: GroupId,
-    /// UDP port.
-    port: u16,
-}
 
 /// Whether another node hands a packet over that is for a tunnel here. It has looked where the packet came from: here it
 /// comes by the port between the nodes.
 #[cold]
 pub(super) fn is_handed_over(book: &Book, w: &Work, out_zone: ZoneId) -> bool {
-    let tunnels = book.routes.port(TUNNEL_PORT).and_then(|port| port.zone);
-    book.routes.tunnels_by() == Some(w.port) && tunnels == Some(out_zone)
-}
-
-impl GatewayPlace {
-    pub(in crate::engine) fn of(policy: &Policy) -> Option<GatewayPlace> {
-        policy.gateway().map(|gateway| GatewayPlace { group: gateway.group, port: gateway.port })
-    }
-
-    /// Its UDP port.
-    pub(in crate::engine) fn port(self) -> u16 {
-        self.port
-    }
+    let zone = || book.routes.zone_behind(TUNNEL_PORT, w.packet.tuple.dst);
+    book.routes.tunnels_by() == Some(w.port) && zone() == Some(out_zone)
 }
 
 impl Forwarder {
     /// What becomes of a packet to the gateway; `None`: it is to somebody else.
     #[inline]
     pub(in crate::engine) fn give_to_gateway(&self, packet: &Packet, now: Now) -> Option<Verdict> {
-        let GatewayPlace { group, port } = self.gateway?;
-        let tuple = &packet.tuple;
-        let may_be = tuple.dst_port == port && tuple.protocol == proto::UDP;
-        if !may_be || packet.fragment != Fragment::Whole || !self.is_address_of(group, tuple.dst) {
+        let (place, tuple) = (self.gateway?, &packet.tuple);
+        let may_be = place.has_port(tuple.dst_port) && tuple.protocol == proto::UDP;
+        if !may_be
+            || matches!(packet.fragment, Fragment::Later(_))
+            || !self.is_address_of(place.group, tuple.dst)
+        {
             return None;
         }
-        Some(match self.holds(group, now) {
+        Some(match self.holds(place.group, now) {
+            true if packet.fragment != Fragment::Whole => Verdict::Drop(DropReason::GatewayFragment),
+            true if place.wireguard == Some(tuple.dst_port) => Verdict::Transmit(WIREGUARD_PORT),
             true => Verdict::Transmit(GATEWAY_PORT),
             false => Verdict::Drop(DropReason::VirtualAddress),
         })
@@ -81,6 +65,10 @@ impl Forwarder {
             }
             Err(NoWay::Drop(reason)) => return Verdict::Drop(reason),
         };
+        if egress.port == TUNNEL_PORT && frame.port() == WIREGUARD_PORT {
+            // A peer seems to be behind a tunnel, perhaps its own: the packet would go round.
+            return Verdict::Drop(DropReason::NoRoute);
+        }
         let data = frame.data_mut();
         if data.len() - ETHERNET > egress.mtu as usize {
             // A probe for a longer path (RFC 8899): its loss says that there is none.

@@ -42,7 +42,6 @@ mod translate;
 mod virtual_addresses;
 mod way;
 
-use crate::engine::forwarder::gateway::GatewayPlace;
 use crate::engine::forwarder::hold::SetupQueue;
 use crate::engine::forwarder::limit::RateLimit;
 use crate::engine::forwarder::multicast::WaitingStreams;
@@ -58,7 +57,7 @@ use crate::fragment::FragmentCache;
 pub struct Forwarder {
     /// Others forward new flows, by a newer policy.
     pub(in crate::engine) is_behind: bool,
-    pub(in crate::engine) gateway: Option<GatewayPlace>,
+    pub(in crate::engine) gateway: Option<tidegate_rules::GatewayPlace>,
     list_walk: Option<relist::ListWalk>,
     /// Early packets; none while the node does not replicate, and while one of them is decided about.
     pub(in crate::engine) park: Option<Box<Park>>,

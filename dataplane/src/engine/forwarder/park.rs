@@ -188,7 +188,7 @@ impl Forwarder {
             return false;
         }
         let Resolution::Way { port, .. } = book.routes.resolve(&w.route_key(), w.hash) else { return false };
-        let Some(to) = book.routes.port(port).and_then(|p| p.zone) else { return false };
+        let Some(to) = book.routes.zone_behind(port, w.route_key().dst) else { return false };
         // An ICMP error runs against the packet that it is about.
         let flow = if matches!(w.packet.l4_info, L4::IcmpError(_)) { w.tuple.reversed() } else { w.tuple };
         [(w.zone, to, flow), (to, w.zone, flow.reversed())].iter().any(|(from, to, tuple)| {

@@ -8,7 +8,7 @@ use crate::engine::book::track::Track;
 use crate::engine::packet_context::Work;
 use crate::engine::{BATCH_MAX, Book, Forwarder, Frame, Verdict, hot_flag};
 use crate::packet::{self, L4, ParseOptions, tcp_flags};
-use crate::route::GATEWAY_PORT;
+use crate::route::{GATEWAY_PORT, WIREGUARD_PORT};
 use crate::session::{EndReason, tcp};
 use crate::table::{HotLine, SlotId, shard_of};
 use crate::time::Now;
@@ -115,7 +115,7 @@ impl Forwarder {
         now: Now,
     ) -> Result<Work, Verdict> {
         let port = frame.port();
-        if port == GATEWAY_PORT {
+        if matches!(port, GATEWAY_PORT | WIREGUARD_PORT) {
             return Err(self.send_for_gateway(book, frame, now));
         }
         let Some(info) = book.routes.port(port) else { return Err(Verdict::Drop(DropReason::NoZone)) };
@@ -128,7 +128,9 @@ impl Forwarder {
         if packet.vlan {
             return Err(Verdict::Drop(DropReason::VlanTransit));
         }
-        let Some(zone) = info.zone else { return Err(Verdict::Drop(DropReason::NoZone)) };
+        let Some(zone) = book.routes.zone_of(info, packet.tuple.src) else {
+            return Err(Verdict::Drop(DropReason::NoZone));
+        };
         if let Some(verdict) = self.give_to_gateway(&packet, now) {
             let is_blocked = book.policy.as_ref().is_some_and(|policy| policy.blocks(packet.tuple.src));
             return Err(if is_blocked { Verdict::Drop(DropReason::Blocked) } else { verdict });

@@ -84,7 +84,7 @@ impl Forwarder {
             return false;
         }
         let Resolution::Way { port, .. } = book.routes.resolve(&w.route_key(), w.hash) else { return false };
-        let Some(to) = book.routes.port(port).and_then(|p| p.zone) else { return false };
+        let Some(to) = book.routes.zone_behind(port, w.route_key().dst) else { return false };
         // Whether the other end once came by an outside address is not known any more.
         let own = policy.evaluate_dnat(w.zone, to, &w.tuple, w.is_dnat());
         let back = || policy.evaluate_dnat(to, w.zone, &w.tuple.reversed(), true);

@@ -7,7 +7,7 @@ use crate::engine::{Book, Forwarder, Frame, Verdict};
 use crate::packet::build::{self, ErrorKind};
 use crate::packet::rewrite::NewEnds;
 use crate::packet::{self, L4};
-use crate::route::{Egress, PortId, TUNNEL_PORT};
+use crate::route::{Egress, Snapshot, TUNNEL_PORT};
 use crate::time::Now;
 use tidegate_rules::TcpPolicy;
 
@@ -25,7 +25,7 @@ impl Forwarder {
         packet::rewrite::forward(frame.data_mut(), &w.packet, egress.src_mac, egress.dst_mac);
         if let L4::Tcp(t) = &w.packet.l4_info
             && let (Some(mss), Some(p)) = (t.mss, &book.policy)
-            && let Some(max) = largest_mss(p.tcp(), w.port, egress.port).filter(|max| *max < mss)
+            && let Some(max) = largest_mss(p.tcp(), &book.routes, w, egress).filter(|max| *max < mss)
         {
             packet::rewrite::lower_mss(frame.data_mut(), &w.packet, t, max);
             self.note_mss(book, w, max);
@@ -110,8 +110,16 @@ impl Forwarder {
     }
 }
 
-/// What a SYN on its way between these ports may offer at most (J8).
-fn largest_mss(tcp: &TcpPolicy, from: PortId, to: PortId) -> Option<u16> {
-    let of_tunnels = tcp.mss_tunnel.filter(|_| from == TUNNEL_PORT || to == TUNNEL_PORT);
-    of_tunnels.or(tcp.mss_max)
+/// What a SYN on that way may offer at most (J8). Hosts behind a site's router know nothing of its tunnel, so segments are made
+/// to fit that.
+fn largest_mss(tcp: &TcpPolicy, routes: &Snapshot, w: &Work, egress: &Egress) -> Option<u16> {
+    let (comes_out, goes_in) = (w.port == TUNNEL_PORT, egress.port == TUNNEL_PORT);
+    if !comes_out && !goes_in {
+        return tcp.mss_max;
+    }
+    let behind = comes_out.then(|| routes.tunnel_to(w.packet.tuple.src)).flatten().map(|end| end.mtu);
+    let ahead = u16::try_from(egress.mtu).ok().filter(|_| goes_in);
+    let headers = if w.packet.v4 { 40 } else { 60 };
+    let fitting = behind.into_iter().chain(ahead).map(|mtu| mtu.saturating_sub(headers));
+    fitting.chain(tcp.mss_tunnel.or(tcp.mss_max)).min()
 }

@@ -63,7 +63,7 @@ impl Forwarder {
         let (to, out, way) = match book.resolve(&w.route_key(), w.hash) {
             Ok((id, egress)) => (egress.zone, egress.port, Ok((id, egress))),
             Err(NoWay::Await(Verdict::AwaitNeighbour { port, next_hop })) => (
-                book.routes.port(port).and_then(|p| p.zone),
+                book.routes.zone_behind(port, w.route_key().dst),
                 port,
                 Err(NoWay::Await(Verdict::AwaitNeighbour { port, next_hop })),
             ),

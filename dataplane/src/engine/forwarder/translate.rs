@@ -250,7 +250,7 @@ impl Forwarder {
 
     /// Whether the tunnel gateway has that port of its group's addresses.
     fn is_gateways(&self, w: &Work, port: u16) -> bool {
-        w.tuple.protocol == proto::UDP && self.gateway.is_some_and(|gateway| gateway.port() == port)
+        w.tuple.protocol == proto::UDP && self.gateway.is_some_and(|gateway| gateway.has_port(port))
     }
 
     /// Whether replies to a session's outside address come back by the port that its packets leave by.

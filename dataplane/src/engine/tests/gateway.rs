@@ -2,8 +2,9 @@
 
 use super::*;
 use crate::group::{GroupId, Holding, VirtualAddress, VirtualAddresses};
-use crate::route::GATEWAY_PORT;
-use tidegate_rules::GatewaySettings;
+use crate::packet::checksum;
+use crate::route::{GATEWAY_PORT, WIREGUARD_PORT};
+use tidegate_rules::{GatewaySettings, PublicKey, WireGuardSettings};
 
 const GROUP: GroupId = GroupId(1);
 const GATEWAY: &str = "10.1.0.254";
@@ -19,6 +20,18 @@ fn lab() -> (EngineLab, Arc<Holding>) {
         auth_groups: Vec::new(),
         users: Vec::new(),
         radius: Vec::new(),
+    }));
+    file.wireguard = Some(Arc::new(WireGuardSettings {
+        group: GROUP,
+        port: 51_820,
+        inside: "inside".into(),
+        public_key: PublicKey([1; 32]),
+        pool: Vec::new(),
+        mtu: 1280,
+        endpoint: None,
+        routes: Vec::new(),
+        dns: Vec::new(),
+        peers: Vec::new(),
     }));
     let compiled = tidegate_rules::compile(&file, 9, &mut lab.names).unwrap();
     lab.engine.set_policy(Arc::new(compiled));
@@ -120,4 +133,23 @@ fn answers_for_tunnels_may_come_through_another_node() {
     assert_eq!(lab.verdict(IN, answer(IN)), Verdict::Drop(DropReason::ZoneMismatch));
     lab.routes(routes(Some(IN)));
     assert_eq!(lab.verdict(IN, answer(IN)), Verdict::Transmit(TUNNEL_PORT));
+}
+
+#[test]
+fn wireguard_has_a_port_of_its_own_and_takes_no_fragments() {
+    // Red when its messages go to QUIC, fragments vanish among other drops, or a message to a peer goes into a tunnel again.
+    let (mut lab, holding) = lab();
+    holding.hold(GROUP, 1);
+    let hello = datagram(CLIENT, GATEWAY, [5000, 51_820]);
+    assert_eq!(lab.verdict(OUT, hello), Verdict::Transmit(WIREGUARD_PORT));
+    let head = [&5000_u16.to_be_bytes()[..], &51_820_u16.to_be_bytes(), &[0, 99, 0, 0], &[0; 8]].concat();
+    let mut first = ipv4(CLIENT, GATEWAY, 64, proto::UDP, None, &head);
+    (first[20], first[24], first[25]) = (0x20, 0, 0);
+    let sum = checksum::finish(checksum::sum(&first[14..34]));
+    first[24..26].copy_from_slice(&sum.to_be_bytes());
+    assert_eq!(lab.verdict(OUT, first), Verdict::Drop(DropReason::GatewayFragment));
+    let answer = |to| datagram(GATEWAY, to, [51_820, 5000]);
+    assert_eq!(lab.verdict(WIREGUARD_PORT, answer(CLIENT)), Verdict::Transmit(OUT));
+    lab.routes(LabRoutes { server_port: TUNNEL_PORT, ..LabRoutes::default() });
+    assert_eq!(lab.verdict(WIREGUARD_PORT, answer(SERVER)), Verdict::Drop(DropReason::NoRoute));
 }

@@ -71,6 +71,7 @@ fn router(node: Arc<Node>) -> Router {
         .answer(question::GatewaySessions, gateway::sessions_here)
         .answer(question::ClearGateway, gateway::clear_here)
         .stream(question::GatewayRecords, gateway::records)
+        .stream(question::PeerRecords, gateway::peer_records)
         .answer(question::KeepBlocks, lists::keep_blocks)
         .answer(question::WishForGroup, groups::wish)
         .answer(question::Neighbours, async |node: Arc<Node>| Ok(neighbours::own(&node.core)))

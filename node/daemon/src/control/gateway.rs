@@ -14,10 +14,10 @@ use tidegate_api::{GatewayClear, GatewayCleared, GatewaySessions, GatewayShow};
 /// Another node that has the gateway, if one does.
 fn elsewhere(node: &Node) -> Result<Option<OtherMember>, ApiError> {
     let policy = node.core.policy.current();
-    let group = policy.as_ref().and_then(|in_force| in_force.policy.gateway()).map(|gateway| gateway.group);
+    let group = policy.as_ref().and_then(|in_force| in_force.policy.gateway_place()).map(|place| place.group);
     let group = group.ok_or_else(|| {
         ApiError::conflict(
-            "the policy has no tunnel gateway\n  help: add [gateway] to it (docs/operating/tunnel-gateway.md)",
+            "the policy has no tunnel gateway\n  help: add [wireguard] or [gateway] to it (docs/operating/wireguard.md, tunnel-gateway.md)",
         )
     })?;
     let holder = node.redundancy.shown().borrow().group(group).and_then(|group| group.claim.holder);
@@ -76,8 +76,15 @@ pub(super) async fn clear(
 ) -> Answer<GatewayCleared> {
     let wanted = GatewayClear { by: Some(by), ..wanted };
     let names_some = wanted.id.is_some() || wanted.user.is_some();
-    if wanted.all == names_some {
-        return Err(ApiError::usage("say which: --id, --user, or --all for every one"));
+    if [wanted.all, names_some, wanted.peer.is_some()].iter().filter(|is_given| **is_given).count() != 1 {
+        return Err(ApiError::usage("say which: --id, --user, --peer, or --all for every one"));
+    }
+    let policy = node.core.policy.current();
+    let peers = policy.iter().filter_map(|it| it.policy.wireguard()).flat_map(|it| &it.peers);
+    if let Some(name) = wanted.peer.as_deref().filter(|name| peers.clone().all(|peer| *peer.name != **name)) {
+        return Err(ApiError::usage(format!(
+            "there is no peer `{name}`\n  help: `tidegate gateway sessions` names all"
+        )));
     }
     match elsewhere(&node)? {
         Some(member) => ask(&node, &member, question::ClearGateway, &wanted).await,
@@ -89,7 +96,14 @@ pub(super) async fn clear(
 pub(super) async fn clear_here(node: Arc<Node>, wanted: GatewayClear) -> Answer<GatewayCleared> {
     let cleared = node.gateway.clear(&wanted);
     let (federations, cause) = (cleared.federations, wanted.by.unwrap_or_default());
-    tracing::info!(federations, by = cause, "an operator has ended sessions of the tunnel gateway");
+    tracing::info!(
+        federations,
+        tunnels = cleared.tunnels,
+        by = cause,
+        "an operator has ended sessions of the tunnel gateway"
+    );
+    // A peer has no federation: its tunnel is its session.
+    let federations = if wanted.peer.is_some() { cleared.tunnels } else { federations };
     node.core.journal.note(Happening::GatewayCleared { federations, cause });
     Ok(cleared)
 }
@@ -98,4 +112,10 @@ pub(super) async fn clear_here(node: Arc<Node>, wanted: GatewayClear) -> Answer<
 pub(super) async fn records(node: Arc<Node>, _: Nothing) -> StreamAnswer {
     let gateway = Arc::clone(&node.gateway);
     Ok(lines(move |sender| gateway.tell(sender)))
+}
+
+/// The same of peers.
+pub(super) async fn peer_records(node: Arc<Node>, _: Nothing) -> StreamAnswer {
+    let gateway = Arc::clone(&node.gateway);
+    Ok(lines(move |sender| gateway.tell_of_peers(sender)))
 }

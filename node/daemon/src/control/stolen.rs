@@ -72,11 +72,19 @@ async fn still_away(
 
 /// What a full node knows and no new CA can take back.
 fn known_to_it(policy: Option<&PolicyFile>) -> Vec<String> {
-    let Some(gateway) = policy.and_then(|file| file.gateway.as_ref()) else { return Vec::new() };
-    let key = "the private key of the tunnel gateway: make a new one, and a new certificate".to_owned();
-    let users = gateway.users.len();
-    let hashes = format!("password hashes of {users} users of the tunnel gateway: give them new passwords");
-    std::iter::once(key).chain((users > 0).then_some(hashes)).collect()
+    let mut known = Vec::new();
+    if let Some(gateway) = policy.and_then(|file| file.gateway.as_ref()) {
+        known.push("the private key of the tunnel gateway: make a new one, and a new certificate".to_owned());
+        let users = gateway.users.len();
+        let hashes =
+            format!("password hashes of {users} users of the tunnel gateway: give them new passwords");
+        known.extend((users > 0).then_some(hashes));
+    }
+    if let Some(wireguard) = policy.and_then(|file| file.wireguard.as_ref()) {
+        let peers = wireguard.peers.len();
+        known.push(format!("the private key of [wireguard], and preshared keys: make new ones, and give its {peers} peers new files"));
+    }
+    known
 }
 
 pub(super) async fn remove(

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tidegate_api::lock;
 use tidegate_dataplane::addr::{Tuple, proto};
 use tidegate_dataplane::engine::{Engine, SessionFilter, TAPS_MAX, Tap, TapKind, TapOwner, TapTake};
-use tidegate_dataplane::route::{GATEWAY_PORT, PortId};
+use tidegate_dataplane::route::{GATEWAY_PORT, PortId, WIREGUARD_PORT};
 use tidegate_workers::NodeWorkers;
 
 /// Between two looks at taps for drops.
@@ -102,7 +102,13 @@ pub(super) fn unseen_drops(node: &Node) -> Vec<(&'static str, u64)> {
 
 /// A port's name, also of those without a device.
 pub(super) fn port_name(names: &NamesView, port: PortId) -> String {
-    let unnamed = || if port == GATEWAY_PORT { "gateway".to_owned() } else { format!("port {}", port.0) };
+    let unnamed = || {
+        if matches!(port, GATEWAY_PORT | WIREGUARD_PORT) {
+            "gateway".to_owned()
+        } else {
+            format!("port {}", port.0)
+        }
+    };
     names.port(Some(port)).unwrap_or_else(unnamed)
 }
 

@@ -3,6 +3,7 @@
 use arc_swap::{ArcSwap, ArcSwapOption};
 use sha2::{Digest, Sha256};
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::SystemTime;
@@ -51,8 +52,11 @@ impl PolicyInForce {
     /// Says which zones none of a node's ports is in. A witness has no ports, and nothing to say.
     pub(crate) fn zones_without_port(&self, ports: &[PortConfig]) -> Option<String> {
         // Tunnels have no port of a device.
-        let is_of_gateway = |name: &&str| *name == TUNNEL_ZONE && self.policy.gateway().is_some();
-        let zones = self.policy.zones().iter().map(|zone| &*zone.name).filter(|name| !is_of_gateway(name));
+        let peers = self.policy.wireguard().into_iter().flat_map(|it| &it.peers);
+        let of_tunnels: BTreeSet<&str> =
+            peers.map(|peer| &*peer.zone).chain(self.policy.gateway_place().map(|_| TUNNEL_ZONE)).collect();
+        let zones =
+            self.policy.zones().iter().map(|zone| &*zone.name).filter(|name| !of_tunnels.contains(name));
         let empty: Vec<&str> = zones.filter(|zone| !ports.iter().any(|port| port.zone == *zone)).collect();
         let says =
             || format!("no port is in zone {}: its rules match nothing on this node", empty.join(", "));

@@ -179,6 +179,9 @@ fn at_once(node: &Node) -> Vec<Lack> {
     if draws_ports && cluster.state().borrow().nat_ports.drawn_by(cluster.id()).is_empty() {
         lacks.push(Lack::NoNatPorts);
     }
+    if node.gateway.has_problem() {
+        lacks.push(Lack::NoGateway);
+    }
     if node.redundancy.shown().borrow().is_served_unheard() {
         lacks.push(Lack::NoSessions);
     }

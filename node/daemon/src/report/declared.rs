@@ -104,6 +104,13 @@ pub(crate) const DECLARED: &[Declared] = &[
     ("gateway_tokens_refused_total", Counter, "Reconnect tokens that were refused, by reason (B7)"),
     ("gateway_packets_total", Counter, "Packets through tunnels, by direction: from clients, to clients"),
     ("gateway_bytes_total", Counter, "Their bytes"),
+    ("wireguard_peers", Gauge, "Peers of WireGuard in the policy"),
+    ("wireguard_peers_connected", Gauge, "Those that have a tunnel at this node"),
+    (
+        "wireguard_handshakes_total",
+        Counter,
+        "Initiations sent and answered; those of peers answered by a response or a cookie",
+    ),
     (
         "gateway_dropped_packets_total",
         Counter,

@@ -5,7 +5,7 @@ use tidegate_api::Setting;
 use tidegate_rules::{
     AddressRef, AgingSettings, AuthGroup, EarlyAgeout, EarlyScope, GatewaySettings, LimitSettings,
     LogSettings, MssSettings, PolicyFile, Protocols, RESERVE_PERCENT_CLUSTERED, ReplicationSettings, Service,
-    SessionTtl, TcpSettings, TimeWaitSetting, Timeouts, Zone,
+    SessionTtl, TcpSettings, TimeWaitSetting, Timeouts, WireGuardSettings, Zone,
 };
 
 /// All of them, in the order of the file format.
@@ -89,6 +89,7 @@ pub(crate) fn settings(file: &PolicyFile) -> Vec<Setting> {
         all.push(Setting { key, value: services(file, zone), from: from.to_owned() });
     }
     all.extend(file.gateway.iter().flat_map(|gateway| self::gateway(gateway, &written)));
+    all.extend(file.wireguard.iter().flat_map(|it| wireguard(it, written.get("wireguard"))));
     all
 }
 
@@ -139,6 +140,28 @@ fn gateway(settings: &GatewaySettings, written: &toml::Table) -> Vec<Setting> {
         all.push(Setting { key: format!("radius {}", server.address), value, from: "file".to_owned() });
     }
     all
+}
+
+fn wireguard(settings: &WireGuardSettings, table: Option<&toml::Value>) -> Vec<Setting> {
+    let WireGuardSettings { group, port, inside, public_key, pool, mtu, endpoint, routes, dns, peers } =
+        settings;
+    let values = [
+        ("group", group.0.to_string()),
+        ("port", port.to_string()),
+        ("inside", inside.to_string()),
+        ("public_key", public_key.to_string()),
+        ("pool", words(pool)),
+        ("mtu", mtu.to_string()),
+        ("endpoint", endpoint.as_ref().map_or("the group's address".to_owned(), ToString::to_string)),
+        ("routes", if routes.is_empty() { "everything".to_owned() } else { words(routes) }),
+        ("dns", words(dns)),
+        ("peer", format!("{} peers", peers.len())),
+    ];
+    let setting = |(key, value): (&str, String)| {
+        let from = if table.is_some_and(|table| table.get(key).is_some()) { "file" } else { "default" };
+        Setting { key: format!("wireguard.{key}"), value, from: from.to_owned() }
+    };
+    values.map(setting).into()
 }
 
 fn words(all: &[impl ToString]) -> String {

@@ -210,6 +210,19 @@ fn gateway(node: &Node) {
         set("gateway_tunnels", &[("state", state)], tally.current as f64);
         set("gateway_tunnels_total", &[("state", state)], tally.total as f64);
     }
+    if let Some(it) = &show.wireguard {
+        set("wireguard_peers", &[], it.peers as f64);
+        set("wireguard_peers_connected", &[], it.connected as f64);
+        let counts = [
+            ("call", it.calls),
+            ("call_answered", it.calls_answered),
+            ("response", it.responses),
+            ("cookie", it.cookies),
+        ];
+        for (kind, count) in counts {
+            set("wireguard_handshakes_total", &[("kind", kind)], count as f64);
+        }
+    }
     for it in &show.authentications {
         let labels = [("means", it.means.as_str()), ("result", it.result.as_str())];
         set("gateway_authentications_total", &labels, it.count as f64);

@@ -237,7 +237,7 @@ impl Taps {
         };
         let slot =
             tuple.and_then(|it| own(it).or_else(|| translated(it)).or_else(|| translated(it.reversed())));
-        let zones = [book.routes.port(port).and_then(|port| port.zone), None];
+        let zones = [book.routes.zone_behind(port, tuple.map(|it| it.src).unwrap_or_default()), None];
         let Meant { by, seen } = match slot {
             Some(slot) => self.meet(book, slot, book.clock),
             None => {

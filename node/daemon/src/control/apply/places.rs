@@ -1,4 +1,4 @@
-//! Whether the nodes have the ports that a policy's groups name, and subnets for the addresses.
+//! Whether the nodes have the ports that a policy's groups name, and subnets for the addresses; and none of what peers have.
 //!
 //! Why it exists: a node that lacks a port of a group does not serve all of it. With a slip of the pen in the name that is
 //! true of every node at once.
@@ -14,7 +14,7 @@ use tidegate_api::PortList;
 use tidegate_api::question::{self, Nothing};
 use tidegate_policy::diagnostic::{Diagnostic, Severity};
 use tidegate_policy::suggest::nearest;
-use tidegate_policy::{PortUse, port_uses};
+use tidegate_policy::{DIAGNOSTICS_MAX, PortUse, peer_prefixes, port_uses};
 
 /// A forwarding node, and its ports by name with their addresses.
 struct NodePorts {
@@ -35,6 +35,7 @@ impl NodePorts {
 ///
 /// # Errors
 /// A group names a port that no node has. `is_meant`: it comes later. One that the policy in force names was meant before.
+/// Or a network of a port would be routed into a tunnel.
 pub(super) async fn checked_there(
     node: &Arc<Node>,
     (file, text): (&str, &str),
@@ -45,6 +46,13 @@ pub(super) async fn checked_there(
         return Ok(Vec::new());
     }
     let nodes = ask(node).await;
+    let taken = behind_ports(file, &peer_prefixes(text), &nodes);
+    if !taken.is_empty() {
+        return Err(ApiError::usage(format!(
+            "{file}: hosts behind a port would be cut off; nothing was changed"
+        ))
+        .with(taken));
+    }
     let in_force = node.core.policy.current();
     let meant_before = in_force.map_or(Vec::new(), |it| port_uses(it.policy.source_text()));
     let may_lack = |port: &str| is_meant || meant_before.iter().any(|it| it.port == port);
@@ -69,6 +77,24 @@ async fn ask(node: &Arc<Node>) -> Vec<NodePorts> {
     nodes.extend(answers.given.into_iter().map(|(it, ports)| NodePorts::of(it.name.clone(), Ok(ports))));
     nodes.extend(answers.silent.into_iter().map(|it| NodePorts::of(it.node, Err(it.why))));
     nodes
+}
+
+/// Prefixes of `[wireguard]` that overlap the network of a port: their routes come before the kernel's.
+fn behind_ports(file: &str, prefixes: &[(IpNet, (u32, u32))], nodes: &[NodePorts]) -> Vec<Diagnostic> {
+    let ports = nodes.iter().flat_map(|it| it.ports.iter().flatten().map(move |port| (&it.node, port)));
+    let nets: Vec<_> = ports
+        .flat_map(|(node, (port, nets))| nets.iter().map(move |net| (net.trunc(), node, port)))
+        .collect();
+    let finding = |(prefix, place): &(IpNet, (u32, u32))| {
+        let (net, node, port) = nets.iter().find(|(net, ..)| net.contains(prefix) || prefix.contains(net))?;
+        let error = Diagnostic::error_at(
+            file,
+            *place,
+            format!("{prefix} overlaps {net}, behind port `{port}` of {node}"),
+        );
+        Some(error.suggest("the two ends of a tunnel need networks of their own".to_owned()))
+    };
+    prefixes.iter().filter_map(finding).take(DIAGNOSTICS_MAX).collect()
 }
 
 /// `may_lack`: no node needs to have that port.

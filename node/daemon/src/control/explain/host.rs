@@ -94,7 +94,7 @@ fn whereabouts(node: &Node, host: Addr) -> Vec<ExplainStep> {
         return vec![step("route", "it is behind a port that is down".to_owned(), true)];
     };
     let by = if next_hop == host { String::new() } else { format!(", next hop {next_hop}") };
-    let zone = match egress.map_or(info.zone, |egress| egress.zone) {
+    let zone = match egress.map_or(routes.zone_of(info, host), |egress| egress.zone) {
         Some(zone) => step("zone", node.core.policy.names().zone_name(zone).to_owned(), false),
         None => step("zone", format!("port {} is in no zone of the policy", info.name), true),
     };

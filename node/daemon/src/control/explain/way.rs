@@ -177,7 +177,8 @@ impl Way<'_> {
             Resolution::No(DropReason::NoRoute) if self.routes.route(&back).is_some() => None,
             Resolution::No(reason) => return Self::nothing_leads_back(tuple, reason, steps),
         };
-        let zone = port.and_then(|port| port.zone).and_then(|zone| self.zone(zone));
+        let zone =
+            port.and_then(|port| self.routes.zone_of(port, tuple.src)).and_then(|zone| self.zone(zone));
         let zone = zone.map(|zone| self.names_zone(zone));
         match (port, zone) {
             (Some(port), Some(zone)) => steps.add("comes_in", format!("port {}, zone {zone}", port.name)),
@@ -231,8 +232,8 @@ impl Way<'_> {
     /// What becomes of a flow to a virtual address.
     fn ends_at(&self, group: &Group, tuple: &Tuple, from: ZoneId, steps: &mut Steps) -> Stopped {
         let Tuple { src, dst, dst_port, protocol, .. } = *tuple;
-        let is_tunnel = self.policy.gateway().is_some_and(|gateway| {
-            (gateway.group, gateway.port, proto::UDP) == (group.id, dst_port, protocol)
+        let is_tunnel = self.policy.gateway_place().is_some_and(|place| {
+            place.group == group.id && place.has_port(dst_port) && protocol == proto::UDP
         });
         let is_ping = matches!(protocol, proto::ICMP | proto::ICMPV6) && dst_port == ICMP_ECHO_PORT;
         let says = |what: &str| format!("{dst} is a virtual address: {what}");
@@ -287,7 +288,7 @@ impl Way<'_> {
         if !info.up {
             return Err(steps.drop("comes_in", format!("port {} is down", info.name), DropReason::PortDown));
         }
-        match info.zone.and_then(|zone| self.zone(zone)) {
+        match self.routes.zone_of(info, tuple.src).and_then(|zone| self.zone(zone)) {
             Some(zone) => {
                 steps.add("comes_in", format!("port {}, zone {}", info.name, self.names_zone(zone)));
                 Ok((port, zone))
@@ -362,10 +363,14 @@ impl Way<'_> {
             }
             _ => String::new(),
         };
-        let back = if port == input { "; OUT AGAIN BY THE PORT THAT IT COMES IN BY" } else { "" };
+        let back = if port == input && port != TUNNEL_PORT {
+            "; OUT AGAIN BY THE PORT THAT IT COMES IN BY"
+        } else {
+            ""
+        };
         steps.add("route", format!("port {}{by}{others}{back}", info.name));
         let egress = egress.and_then(|id| self.routes.egress(id));
-        let zone = egress.map_or(info.zone, |egress| egress.zone);
+        let zone = egress.map_or(self.routes.zone_of(info, real.dst), |egress| egress.zone);
         Ok(Hop { port: info, next_hop, zone, mac: egress.map(|egress| egress.dst_mac) })
     }
 

@@ -1,4 +1,4 @@
-//! Password hashes of the policy on their way into the cluster's log, which witnesses keep too, and out of it.
+//! Secrets of the policy on their way into the cluster's log, which witnesses keep too, and out of it.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -27,7 +27,7 @@ pub(crate) fn opened(cluster: &Cluster, text: &Arc<str>) -> Arc<str> {
             let hash = sealer.open(sealed);
             if hash.is_none() {
                 tracing::error!(
-                    "a password hash in the cluster's policy cannot be opened here: nobody can log in with it"
+                    "a password hash or preshared key in the cluster's policy cannot be opened here: it lets nobody in"
                 );
             }
             hash

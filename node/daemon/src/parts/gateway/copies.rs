@@ -1,4 +1,4 @@
-//! What nodes tell each other of federations (B8): each follows what every other one has to say. Only members hear it, by
+//! What nodes tell each other of federations (B8) and of peers: each follows what every other one has to say. Only members hear it, by
 //! their own connections; it is never written anywhere.
 
 use super::Gateway;
@@ -11,8 +11,9 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 use tidegate_api::lock;
-use tidegate_api::question::{GatewayRecords, Nothing};
+use tidegate_api::question::{GatewayRecords, Nothing, PeerRecords};
 use tidegate_gateway::record::FederationRecord;
+use tidegate_gateway::wireguard::PeerNews;
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 
@@ -22,13 +23,16 @@ const LOOK: Duration = Duration::from_millis(250);
 const AGAIN: Duration = Duration::from_millis(250);
 /// Changes within this time are told together.
 const GATHER: Duration = Duration::from_millis(2);
+/// The gateway's time is told at least so often: clocks drift, and are set.
+const TIME_EVERY: Duration = Duration::from_secs(1);
 
 /// Follows all other nodes while the policy has a gateway. Never ends.
 pub(super) async fn follow(core: Arc<NodeCore>, gateway: Arc<Gateway>, replication: Arc<Replication>) {
     let mut tasks = JoinSet::new();
     let mut followed: BTreeMap<u16, AbortHandle> = BTreeMap::new();
     loop {
-        let wanted = if gateway.settings.load().is_some() { others(&core, &replication) } else { Vec::new() };
+        let is_there = gateway.settings.load().is_some() || gateway.peer_settings.borrow().is_some();
+        let wanted = if is_there { others(&core, &replication) } else { Vec::new() };
         followed.retain(|id, task| {
             let stays = wanted.iter().any(|member| member.id == *id);
             if !stays {
@@ -38,16 +42,22 @@ pub(super) async fn follow(core: Arc<NodeCore>, gateway: Arc<Gateway>, replicati
         });
         for member in wanted {
             followed.entry(member.id).or_insert_with(|| {
-                tasks.spawn(learn_from(core.clone(), gateway.clone(), member.patiently()))
+                let (core, gateway, member) = (core.clone(), gateway.clone(), member.patiently());
+                tasks.spawn(async move {
+                    tokio::join!(
+                        learn_federations(&core, &gateway, &member),
+                        learn_peers(&core, &gateway, &member)
+                    );
+                })
             });
         }
         tokio::time::sleep(LOOK).await;
     }
 }
 
-async fn learn_from(core: Arc<NodeCore>, gateway: Arc<Gateway>, member: OtherMember) {
+async fn learn_federations(core: &NodeCore, gateway: &Gateway, member: &OtherMember) {
     loop {
-        if let Ok(mut lines) = member.follow(&core, GatewayRecords, &Nothing {}).await {
+        if let Ok(mut lines) = member.follow(core, GatewayRecords, &Nothing {}).await {
             while let Ok(Some(line)) = lines.next().await {
                 match serde_json::from_slice::<FederationRecord>(&line) {
                     Ok(record) => gateway.learn(record),
@@ -62,7 +72,54 @@ async fn learn_from(core: Arc<NodeCore>, gateway: Arc<Gateway>, member: OtherMem
     }
 }
 
+/// By a question of its own: a member of 0.3 ends the other one at a line that it does not know. It is asked anew with each
+/// policy, because records of peers that this node did not have yet were passed over.
+async fn learn_peers(core: &NodeCore, gateway: &Gateway, member: &OtherMember) {
+    let mut settings = gateway.peer_settings.subscribe();
+    let learn = async || {
+        let Ok(mut lines) = member.follow(core, PeerRecords, &Nothing {}).await else { return };
+        while let Ok(Some(line)) = lines.next().await {
+            match serde_json::from_slice::<PeerNews>(&line) {
+                Ok(news) => gateway.tunnels.wireguard().change(|device, now| device.learn(news, now)),
+                Err(error) => {
+                    return tracing::warn!(node = member.name, %error, "a node's word of peers is not understood");
+                }
+            };
+        }
+    };
+    while settings.wait_for(Option::is_some).await.is_ok() {
+        tokio::select! {
+            () = learn() => tokio::time::sleep(AGAIN).await,
+            _ = settings.changed() => {}
+        }
+    }
+}
+
 impl Gateway {
+    /// Tells another node all about peers, and then what changes, until it goes away or the policy changes.
+    pub(crate) async fn tell_of_peers(self: Arc<Self>, sender: mpsc::Sender<Result<Bytes, Infallible>>) {
+        let (wireguard, settings) = (self.tunnels.wireguard(), self.peer_settings.subscribe());
+        let (mut changes, mut told) = (wireguard.changes(), 0);
+        // Another device counts its changes anew.
+        while settings.has_changed().is_ok_and(|has_changed| !has_changed) {
+            let newest = *changes.borrow_and_update();
+            let Some((news, until)) = wireguard.look(|device, now| device.news_after(told, now)) else {
+                return;
+            };
+            told = until;
+            // It holds no map: it always serializes.
+            let mut line = serde_json::to_vec(&news).unwrap_or_default();
+            line.push(b'\n');
+            if sender.send(Ok(line.into())).await.is_err() {
+                return;
+            }
+            if told >= newest {
+                let _ = tokio::time::timeout(TIME_EVERY, changes.changed()).await;
+                tokio::time::sleep(GATHER).await;
+            }
+        }
+    }
+
     fn learn(&self, record: FederationRecord) {
         let ended = lock(&self.federations).learn(record, self.started.reading());
         self.tunnels.close(ended, "the federation has ended, or the address is another client's");

@@ -1,29 +1,26 @@
 //! Runs the gateway as policy, configuration and redundancy group say.
 
 use super::certificates::{CertificateGroups, certificates};
-use super::secret::{named_in_secret, secret};
-use super::{Gateway, Settings, copies, radius};
+use super::routes::routes;
+use super::secret::{KEY_BYTES_MAX, named_in_secret, read_private, secret};
+use super::wires::Wires;
+use super::{Gateway, Settings, copies, endpoints, peers, radius};
 use crate::parts::core::NodeCore;
 use crate::parts::groups::Redundancy;
 use crate::parts::journal::Happening;
 use crate::parts::replicate::Replication;
 use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject;
-use std::net::IpAddr;
-use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tidegate_api::lock;
-use tidegate_dataplane::addr::Addr;
-use tidegate_dataplane::route::{GATEWAY_PORT, PortId, TUNNEL_PORT};
 use tidegate_gateway_net::gatekeeper::Gatekeeper;
 use tidegate_gateway_net::server::{GatewayServer, ServerConfig};
-use tidegate_netlink::{TUNNEL_MACS, TunnelRoutes, WayToTunnels};
-use tidegate_rules::{GatewaySettings, Policy, TUNNEL_ZONE};
+use tidegate_netlink::{TunnelRoutes, WayToTunnels};
+use tidegate_rules::GatewaySettings;
 use tidegate_sync::cluster::ClusterId;
-use tidegate_tunnels::socket::{GatewaySocket, SocketWakers};
-use tidegate_xdp::process_port::{FarEnd, ProcessMacs, ProcessPort};
+use tidegate_tunnels::socket::GatewaySocket;
 use tokio::time::MissedTickBehavior;
 
 /// Connections at the same time; a further client is refused.
@@ -35,12 +32,6 @@ const HANDSHAKES_MAX: usize = 512;
 const UP_WITHIN: Duration = Duration::from_secs(30);
 /// How often federations age, and what failed is tried again.
 const LOOK: Duration = Duration::from_secs(1);
-
-/// The ports between gateway and workers, opened with the first policy that has a gateway.
-struct Wires {
-    outer: Arc<ProcessPort>,
-    wakers: Arc<SocketWakers>,
-}
 
 /// A server that runs, and the settings that it was started with.
 struct Running {
@@ -59,7 +50,9 @@ pub(crate) async fn follow(
 ) {
     tokio::join!(
         keep(&core, &gateway, &redundancy),
-        copies::follow(core.clone(), gateway.clone(), replication)
+        copies::follow(core.clone(), gateway.clone(), replication),
+        endpoints::follow(&core, &gateway),
+        peers::log_tunnels(&gateway),
     );
 }
 
@@ -67,23 +60,27 @@ async fn keep(core: &NodeCore, gateway: &Arc<Gateway>, redundancy: &Redundancy) 
     let (mut policies, mut shown) = (core.delivery.policies(), redundancy.shown());
     let mut look = tokio::time::interval(LOOK);
     look.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut wires, mut running, mut held): (Option<Wires>, Option<Running>, bool) = (None, None, false);
+    let (mut wires, mut running, mut held): (Wires, Option<Running>, bool) = (Wires::default(), None, false);
+    // Of CONNECT-IP, and of WireGuard.
+    let mut problems: [Option<String>; 2] = Default::default();
     loop {
         let policy = policies.borrow_and_update().policy.clone();
         let wanted = policy.as_ref().and_then(|policy| policy.gateway()).cloned();
         let turned = shown.borrow_and_update().clone();
-        let holds =
-            wanted.as_ref().is_some_and(|it| turned.group(it.group).is_some_and(|group| group.turn != 0));
+        let place = policy.as_ref().and_then(|policy| policy.gateway_place());
+        let holds = place.and_then(|it| turned.group(it.group)).is_some_and(|group| group.turn != 0);
         // Clients must find the way to their new node before they are let in there.
         core.mirror
             .set_tunnels(policy.as_deref().map_or_else(TunnelRoutes::default, |it| routes(core, it, holds)));
         let cluster = core.membership.cluster().and_then(|it| named_in_secret(&it.state().borrow()));
         let is_new = running.as_ref().map(|it| &it.settings) != wanted.as_ref()
             || running.as_ref().is_some_and(|it| it.cluster != cluster);
-        if is_new || lock(&gateway.problem).is_some() || gateway.lacks_secret() {
-            let result = go_by(core, gateway, (wanted, cluster), &mut wires, &mut running).await;
-            gateway.note_problem(core, result.err());
+        if is_new || problems[0].is_some() || gateway.lacks_secret() {
+            problems[0] = go_by(core, gateway, (wanted, cluster), &mut wires, &mut running).await.err();
         }
+        let of_peers = policy.as_ref().and_then(|policy| policy.wireguard());
+        problems[1] = peers::go_by(core, gateway, (of_peers, holds), &mut wires).await.err();
+        gateway.note_problem(core, problems.iter().flatten().cloned().reduce(|a, b| format!("{a}; {b}")));
         if holds != held {
             gateway.turn(core, holds);
             held = holds;
@@ -112,7 +109,7 @@ async fn go_by(
     core: &NodeCore,
     gateway: &Arc<Gateway>,
     (wanted, cluster): (Option<Arc<GatewaySettings>>, Option<ClusterId>),
-    wires: &mut Option<Wires>,
+    wires: &mut Wires,
     running: &mut Option<Running>,
 ) -> Result<(), String> {
     let Some(wanted) = wanted else {
@@ -144,14 +141,11 @@ async fn go_by(
     let key = read_key(core.config.gateway.key.as_deref())?;
     let chain =
         certificates(&wanted.certificate).map_err(|why| format!("the certificate of [gateway]: {why}"))?;
-    if wires.is_none() {
-        *wires = Some(open_wires(core, gateway).await?);
-    }
-    let Some(Wires { outer, wakers }) = wires else { return Ok(()) };
+    let (outer, wakers) = wires.quic(core, gateway).await?;
     if let Some(Running { server, .. }) = running.take() {
         server.close();
     }
-    let socket = GatewaySocket::new(outer.clone(), wakers.clone(), wanted.port);
+    let socket = GatewaySocket::new(outer, wakers, wanted.port);
     let config = ServerConfig {
         certificates: chain,
         client_cas: gateway.settings.load().as_ref().map_or(Vec::new(), |it| it.certificates.authorities()),
@@ -180,56 +174,8 @@ fn read_key(file: Option<&Path>) -> Result<PrivateKeyDer<'static>, String> {
          in node.toml",
     )?;
     let unusable = |why: String| format!("the gateway's key {}: {why}", file.display());
-    let mode = std::fs::metadata(file).map_err(|e| unusable(e.to_string()))?.permissions().mode();
-    if mode & 0o077 != 0 {
-        return Err(unusable(format!("others can read it (mode {:o}); `chmod 600` it", mode & 0o777)));
-    }
-    PrivateKeyDer::from_pem_file(file).map_err(|e| unusable(e.to_string()))
-}
-
-async fn open_wires(core: &NodeCore, gateway: &Gateway) -> Result<Wires, String> {
-    let (ports, tunnels) = (core.ports.clone(), gateway.tunnels.clone());
-    let wakers = Arc::<SocketWakers>::default();
-    let far_ends: [(PortId, Arc<dyn FarEnd>); 2] =
-        [(TUNNEL_PORT, tunnels.clone()), (GATEWAY_PORT, wakers.clone())];
-    let macs = ProcessMacs { port: TUNNEL_MACS[0], far_end: TUNNEL_MACS[1] };
-    let open = move || far_ends.map(|(port, far_end)| ports.open_process_port(port, macs, &far_end));
-    let [inner, outer] = tokio::task::spawn_blocking(open).await.map_err(|e| e.to_string())?;
-    let (inner, outer) = (Arc::new(inner?), Arc::new(outer?));
-    tunnels.join(inner);
-    for worker in 0..outer.workers() {
-        gateway.runtime.spawn(tunnels.clone().deliver(worker));
-    }
-    Ok(Wires { outer, wakers })
-}
-
-/// Where clients are: here, or behind the address of the group that the nodes have in common.
-fn routes(core: &NodeCore, policy: &Policy, holds: bool) -> TunnelRoutes {
-    let Some(settings) = policy.gateway() else { return TunnelRoutes::default() };
-    let group = policy.groups().iter().find(|group| group.id == settings.group);
-    let inside = |v6: bool| {
-        let addresses = group.map_or(&[][..], |group| &group.addresses);
-        let fits = addresses.iter().filter(|(port, ip)| *port == settings.inside && ip.is_ipv6() == v6);
-        // One that is good everywhere, if there is one.
-        let is_global = |ip: &IpAddr| !matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
-        fits.map(|(_, ip)| ip).max_by_key(|ip| is_global(ip)).map(|ip| Addr::from(*ip))
-    };
-    let inside = [inside(false), inside(true)];
-    let port = core.config.ports.iter().position(|port| *port.name == *settings.inside);
-    let way = match (holds, port) {
-        (true, _) => WayToTunnels::Here,
-        (false, Some(port)) => {
-            WayToTunnels::Through { port: PortId(port as u8), holder: inside, macs: [None; 2] }
-        }
-        (false, None) => WayToTunnels::None,
-    };
-    TunnelRoutes {
-        pools: settings.auth_groups.iter().flat_map(|group| group.pool.iter().copied()).collect(),
-        zone: policy.zones().iter().find(|zone| *zone.name == *TUNNEL_ZONE).map(|zone| zone.id),
-        way,
-        inside: port.map(|port| PortId(port as u8)),
-        answers_from: inside,
-    }
+    PrivateKeyDer::from_pem_slice(&read_private(file, KEY_BYTES_MAX).map_err(unusable)?)
+        .map_err(|e| unusable(e.to_string()))
 }
 
 impl Gateway {
@@ -244,7 +190,10 @@ impl Gateway {
                 self.tunnels.close(ended, "the policy has changed");
             }
             let federations = lock(&self.federations).all().count() as u64;
-            core.journal.note(Happening::GatewayServes { federations });
+            let peers =
+                self.tunnels.wireguard().look(|it, _| it.peers().filter(|it| it.endpoint.is_some()).count());
+            core.journal
+                .note(Happening::GatewayServes { federations: federations + peers.unwrap_or(0) as u64 });
         } else {
             lock(&self.federations).let_go();
             let all = self.tunnels.all();

@@ -21,8 +21,8 @@ use tidegate_gateway::token::{FederationId, Seed, Token};
 use tidegate_gateway_net::gatekeeper::{Gatekeeper, Opening, Proof, Refusal, TunnelKind, TunnelRequest};
 use tidegate_gateway_net::tunnel::GivenSeed;
 use tidegate_gateway_net::tunnel::TunnelHandle;
-use tidegate_netlink::TUNNEL_MTU;
 use tidegate_rules::AuthGroup;
+use tidegate_rules::TUNNEL_MTU;
 use tidegate_tunnels::{ClientPackets, Tunnel};
 
 /// Wrong credentials of any kind are answered after so long: how long a check took says nothing.
@@ -375,7 +375,7 @@ fn arrival(request: &TunnelRequest, group: &AuthGroup) -> Result<Arrival, Refusa
     Ok(Arrival {
         app: request.app.clone().unwrap_or_default(),
         full,
-        carries_v6: request.tunnel.longest() >= TUNNEL_MTU as usize,
+        carries_v6: request.tunnel.longest() >= TUNNEL_MTU.into(),
         takes_seed: request.takes_seed,
         tunnel: TunnelId(request.tunnel.id()),
         grant: Grant::default(),

@@ -5,7 +5,9 @@
 //! |---|---|
 //! | `follow` | starts and stops it as policy and group say, and ages federations |
 //! | `gatekeeper`, `credentials`, `certificates`, `radius` | who is let in |
-//! | `copies` | what other nodes hear of federations, and tell |
+//! | `peers`, `endpoints` | WireGuard; where the peers are that it calls first |
+//! | `wires`, `routes` | its ports to the workers; where the addresses of clients and peers lead |
+//! | `copies` | what other nodes hear of federations and peers, and tell |
 //! | `secret` | what the gateways of all nodes have in common |
 //! | `counts`, `report` | numbers, and what is shown |
 //!
@@ -15,11 +17,15 @@ mod certificates;
 mod copies;
 mod counts;
 mod credentials;
+mod endpoints;
 mod follow;
 mod gatekeeper;
+mod peers;
 mod radius;
 pub(crate) mod report;
+mod routes;
 mod secret;
+mod wires;
 
 pub(crate) use follow::follow;
 
@@ -35,7 +41,7 @@ use tidegate_dataplane::time::Started;
 use tidegate_gateway::federation::TunnelId;
 use tidegate_gateway::federations::Federations;
 use tidegate_gateway::tally::Tally;
-use tidegate_rules::GatewaySettings;
+use tidegate_rules::{GatewaySettings, WireGuardSettings};
 use tidegate_tunnels::Tunnels;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -57,6 +63,8 @@ pub(crate) struct Gateway {
     /// Where tunnels are encrypted: not on the threads of the control side.
     runtime: Handle,
     settings: ArcSwapOption<Settings>,
+    /// What the device of WireGuard goes by; `None`: there is none.
+    peer_settings: watch::Sender<Option<Arc<WireGuardSettings>>>,
     federations: Mutex<Federations>,
     tunnels: Arc<Tunnels>,
     checks: Checks,
@@ -80,6 +88,7 @@ impl Gateway {
             started,
             runtime,
             settings: ArcSwapOption::empty(),
+            peer_settings: watch::Sender::default(),
             federations: Mutex::default(),
             tunnels: Tunnels::new(started, workers),
             checks: Checks::default(),
@@ -90,6 +99,11 @@ impl Gateway {
             changes: watch::Sender::default(),
             problem: Mutex::default(),
         })
+    }
+
+    /// Whether something of it does not run although the policy wants it.
+    pub(crate) fn has_problem(&self) -> bool {
+        lock(&self.problem).is_some()
     }
 
     /// Somebody may mend the file at any time.

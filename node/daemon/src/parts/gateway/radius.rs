@@ -5,13 +5,13 @@
 //! A server may wait for a tap on a phone. So a question outlives the client's attempt, and its next attempt hears the answer:
 //! a new question would be a new push.
 
+use super::secret::read_private;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -71,15 +71,7 @@ pub(super) fn read_secret(file: Option<&Path>) -> Result<Vec<u8>, String> {
          node.toml",
     )?;
     let unusable = |why: String| format!("the RADIUS secret {}: {why}", file.display());
-    let metadata = std::fs::metadata(file).map_err(|e| unusable(e.to_string()))?;
-    let mode = metadata.permissions().mode();
-    if mode & 0o077 != 0 {
-        return Err(unusable(format!("others can read it (mode {:o}); `chmod 600` it", mode & 0o777)));
-    }
-    if metadata.len() > SECRET_BYTES_MAX {
-        return Err(unusable(format!("it has more than {SECRET_BYTES_MAX} bytes")));
-    }
-    let text = std::fs::read(file).map_err(|e| unusable(e.to_string()))?;
+    let text = read_private(file, SECRET_BYTES_MAX).map_err(unusable)?;
     let secret = text.split(|byte| matches!(byte, b'\n' | b'\r')).next().unwrap_or_default();
     match secret.is_empty() {
         true => Err(unusable("its first line is empty".to_owned())),

@@ -3,6 +3,7 @@
 use super::Gateway;
 use crate::parts::core::NodeCore;
 use crate::parts::groups::Redundancy;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tidegate_api::lock;
@@ -58,21 +59,21 @@ impl Gateway {
     /// `gateway show`; `None`: the policy has no gateway.
     pub(crate) fn report(&self, core: &NodeCore, redundancy: &Redundancy) -> Option<GatewayShow> {
         let policy = core.policy.current()?.policy.clone();
-        let settings = policy.gateway()?;
-        let group = policy.groups().iter().find(|group| group.id == settings.group);
-        let at = |ip: &std::net::IpAddr| std::net::SocketAddr::new(*ip, settings.port).to_string();
+        let (place, settings) = (policy.gateway_place()?, policy.gateway());
+        let addresses = policy.groups().iter().filter(|it| it.id == place.group).flat_map(|it| &it.addresses);
+        let at =
+            |port: u16| addresses.clone().map(|(_, ip)| SocketAddr::new(*ip, port).to_string()).collect();
         let count = |(reason, count): (&str, u64)| ReasonCount { reason: reason.to_owned(), count };
         let problem = lock(&self.problem).clone();
-        let holds = redundancy.shown().borrow().group(settings.group).is_some_and(|group| group.turn != 0);
+        let holds = redundancy.shown().borrow().group(place.group).is_some_and(|group| group.turn != 0);
         Some(GatewayShow {
             node: core.name(),
             serves: holds && problem.is_none(),
             problem,
-            group: settings.group.0,
-            addresses: group
-                .map_or(Vec::new(), |group| group.addresses.iter().map(|(_, ip)| at(ip)).collect()),
-            certificate_until_unix_s: until_unix_s(&settings.certificate),
-            revocation: settings.auth_groups.iter().filter_map(show_revocation).collect(),
+            group: place.group.0,
+            addresses: place.connect_ip.map(at).unwrap_or_default(),
+            certificate_until_unix_s: settings.and_then(|it| until_unix_s(&it.certificate)),
+            revocation: settings.iter().flat_map(|it| &it.auth_groups).filter_map(show_revocation).collect(),
             pools: self.pools(),
             authentications: self
                 .counts
@@ -85,6 +86,7 @@ impl Gateway {
                 .collect(),
             tokens_refused: self.counts.tokens_refused().map(count).collect(),
             dropped: self.tunnels.drops().map(count).collect(),
+            wireguard: policy.wireguard().map(|it| self.show_wireguard(it, at(it.port))),
         })
     }
 
@@ -92,6 +94,7 @@ impl Gateway {
     pub(crate) fn sessions(&self, node: String) -> GatewaySessions {
         let (now, settings) = (self.started.reading(), self.settings.load_full());
         let short_lived = show_tally(*lock(&self.short_lived));
+        let peers = self.peers();
         let federations = lock(&self.federations);
         let tallies = federations.tallies();
         let show = |(id, it): (&FederationId, &Federation)| {
@@ -104,6 +107,7 @@ impl Gateway {
             cached: show_tally(tallies.cached),
             dormant: show_tally(tallies.dormant),
             federations: federations.all().map(show).collect(),
+            peers,
         }
     }
 
@@ -143,11 +147,12 @@ impl Gateway {
     /// `gateway clear`.
     pub(crate) fn clear(&self, wanted: &GatewayClear) -> GatewayCleared {
         let matches = |id: &FederationId, it: &Federation| {
-            wanted.id.as_ref().is_none_or(|wanted| *wanted == id.to_string())
+            wanted.peer.is_none()
+                && wanted.id.as_ref().is_none_or(|wanted| *wanted == id.to_string())
                 && wanted.user.as_ref().is_none_or(|user| *user == it.identity.user)
         };
         let (tunnels, federations) = lock(&self.federations).clear(matches, self.started.reading());
-        let count = tunnels.len() as u64;
+        let count = tunnels.len() as u64 + self.clear_peers(wanted);
         self.tunnels.close(tunnels, "an operator has ended the session: authenticate again");
         self.tell_others();
         GatewayCleared { federations: federations as u64, tunnels: count }

@@ -1,14 +1,32 @@
 //! What the gateways of one cluster have in common: a node that takes over ends the connections of the one before by it
-//! (B8).
+//! (B8). And the files that secrets are read from.
 
 use rustls::pki_types::PrivateKeyDer;
 use sha2::{Digest, Sha256};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
 use tidegate_dataplane::group::GroupId;
 use tidegate_sync::cluster::{ClusterId, ClusterState};
 use tidegate_sync::format::Format;
 
 /// Members that speak this format make another secret in each cluster; older ones make it of key and group alone.
 const OWN_SECRET: Format = Format(2);
+
+/// Longest file with a key.
+pub(super) const KEY_BYTES_MAX: u64 = 1 << 20;
+
+/// Reads a file that only this daemon may read, or says why not.
+pub(super) fn read_private(file: &Path, bytes_max: u64) -> Result<Vec<u8>, String> {
+    let metadata = std::fs::metadata(file).map_err(|e| e.to_string())?;
+    let mode = metadata.permissions().mode();
+    if mode & 0o077 != 0 {
+        return Err(format!("others can read it (mode {:o}); `chmod 600` it", mode & 0o777));
+    }
+    if metadata.len() > bytes_max {
+        return Err(format!("it has more than {bytes_max} bytes"));
+    }
+    std::fs::read(file).map_err(|e| e.to_string())
+}
 
 /// The cluster whose secret is its own; none while a member could not make it.
 pub(super) fn named_in_secret(state: &ClusterState) -> Option<ClusterId> {

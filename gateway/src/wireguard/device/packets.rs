@@ -1,0 +1,242 @@
+//! What goes into tunnels, and what comes by the gateway's UDP port. With keys at hand nothing is allocated.
+
+use super::super::call::{Call, Line};
+use super::super::load::Admission;
+use super::super::message::{Kind, index};
+use super::super::record::Ends;
+use super::{Device, PeerId, Wires};
+use crate::datagram::{addresses, without_padding};
+use crate::drops::TunnelDrop;
+use crate::too_big::host_unreachable;
+use std::net::IpAddr;
+use tidegate_dataplane::time::Now;
+
+/// Packets that wait for the keys of one peer, and of all; further ones are dropped.
+const STAGED_OF_PEER_MAX: usize = 64;
+const STAGED_MAX: usize = 16_384;
+/// Responses that wait to be read; further ones are dropped, and their peers called again.
+const RESPONSES_MAX: usize = 4_096;
+/// Between two errors about packets for a peer that is gone.
+const ERROR_EVERY_MS: u64 = 10;
+/// Between two calls to where a peer may have moved: anybody who has seen a message of it can ask for one.
+const MOVED_EVERY_MS: u64 = 1_000;
+/// Between two keepalives to a peer that has not noticed its new keys.
+const REMINDER_EVERY_MS: u64 = 100;
+
+fn count(traffic: &mut (u64, u64), packet: &[u8]) {
+    *traffic = (traffic.0 + 1, traffic.1 + packet.len() as u64);
+}
+
+impl Device {
+    /// The peer that has an address.
+    #[inline]
+    fn owner(&self, address: IpAddr) -> Option<PeerId> {
+        let (_, (prefix, id)) = self.by_prefix.range(..=address).next_back()?;
+        prefix.contains(&address).then_some(*id)
+    }
+
+    /// Sends an IP packet to the peer that has its destination; `false`: none has.
+    pub fn send(&mut self, packet: &[u8], now: Now, wires: &mut impl Wires) -> bool {
+        let Some(id) = addresses(packet).and_then(|(_, dst)| self.owner(dst)) else { return false };
+        match self.serves {
+            true => self.send_to(id, packet, now, wires),
+            false => wires.dropped(TunnelDrop::NoTunnel),
+        }
+        true
+    }
+
+    #[inline]
+    fn send_to(&mut self, id: PeerId, packet: &[u8], now: Now, wires: &mut impl Wires) {
+        let Some(peer) = self.peers.get_mut(id).and_then(Option::as_mut) else { return };
+        if packet.len() > peer.settings.mtu.into() {
+            // The engine has not heard of a shorter `mtu` yet.
+            return wires.dropped(TunnelDrop::TooBig);
+        }
+        let Some((ends, message)) = peer.seal(packet, now, &mut self.sealed) else {
+            return self.stage(id, packet, now, wires);
+        };
+        if !wires.send(ends, message) {
+            return wires.dropped(TunnelDrop::WorkerFull);
+        }
+        count(&mut peer.traffic[1], packet);
+        count(&mut self.traffic[1], packet);
+    }
+
+    pub(super) fn keep_alive(&mut self, id: PeerId, now: Now, wires: &mut impl Wires) {
+        let peer = self.peers.get_mut(id).and_then(Option::as_mut);
+        if let Some((ends, message)) = peer.and_then(|peer| peer.seal(&[], now, &mut self.sealed)) {
+            wires.send(ends, message);
+        }
+    }
+
+    /// A packet waits for keys, unless its peer is gone.
+    #[cold]
+    fn stage(&mut self, id: PeerId, packet: &[u8], now: Now, wires: &mut impl Wires) {
+        self.call(id, now);
+        let Some(peer) = self.peers.get_mut(id).and_then(Option::as_mut) else { return };
+        if peer.is_gone(now) {
+            self.refuse(id, packet, now, wires);
+        } else if peer.staged.len() < STAGED_OF_PEER_MAX && self.staged < STAGED_MAX {
+            peer.staged.push(packet.to_vec());
+            self.staged += 1;
+        } else {
+            wires.dropped(TunnelDrop::NoTunnel);
+        }
+    }
+
+    /// Drops a packet for a peer that is gone. The error goes back as if the peer had sent it: the session leads it on.
+    pub(super) fn refuse(&mut self, id: PeerId, packet: &[u8], now: Now, wires: &mut impl Wires) {
+        wires.dropped(TunnelDrop::NoTunnel);
+        if self.peer(id).is_some_and(|peer| peer.errors.may(ERROR_EVERY_MS, now))
+            && let Some(error) = host_unreachable(packet)
+        {
+            wires.deliver(id, &error);
+        }
+    }
+
+    pub(super) fn take_staged(&mut self, id: PeerId) -> Vec<Vec<u8>> {
+        let staged = self.peer(id).map(|peer| std::mem::take(&mut peer.staged)).unwrap_or_default();
+        self.staged -= staged.len();
+        staged
+    }
+
+    /// A peer has new keys to send with: its call is over, other nodes hear of it, and what has waited leaves.
+    pub(super) fn begin_with_keys(&mut self, id: PeerId, now: Now, wires: &mut impl Wires) {
+        if let Some(peer) = self.peer(id) {
+            (peer.call, peer.unanswered_since) = (None, None);
+        }
+        self.settle(id, now);
+        self.write_record(id, now);
+        self.take_staged(id).iter().for_each(|packet| self.send_to(id, packet, now, wires));
+    }
+
+    /// Takes a datagram that has come by these ends, and overwrites it. A handshake waits for [`Device::work`].
+    pub fn receive(&mut self, ends: Ends, datagram: &mut [u8], now: Now, wires: &mut impl Wires) {
+        let taken = match Kind::of(datagram) {
+            _ if !self.serves => Err(TunnelDrop::NoKeys),
+            Some(Kind::Data) => self.take_data(ends, datagram, now, wires),
+            Some(Kind::Initiation) => self.take_initiation(ends, datagram, now, wires),
+            Some(Kind::Response) => self.take_response(ends, datagram),
+            Some(Kind::CookieReply) => self.take_cookie(datagram, now),
+            None => Err(TunnelDrop::Malformed),
+        };
+        taken.unwrap_or_else(|why| wires.dropped(why));
+    }
+
+    #[inline]
+    fn take_data(
+        &mut self,
+        ends: Ends,
+        message: &mut [u8],
+        now: Now,
+        wires: &mut impl Wires,
+    ) -> Result<(), TunnelDrop> {
+        let index = index(message, 0);
+        let id = *self.by_index.get(&index).ok_or(TunnelDrop::NoKeys)?;
+        let peer = self.peer(id).ok_or(TunnelDrop::NoKeys)?;
+        let Some(keys) = peer.keys.named(index, now) else {
+            self.remind(id, (ends, index), now, wires);
+            return Err(TunnelDrop::NoKeys);
+        };
+        let padded = keys.open(message)?;
+        let has_moved = peer.heard(ends, !padded.is_empty(), now);
+        let is_confirmed = peer.keys.confirm(index);
+        if !peer.inherited.is_empty() && (is_confirmed || peer.call.is_none()) {
+            self.inherit(id, Vec::new(), now);
+        }
+        if is_confirmed {
+            self.begin_with_keys(id, now, wires);
+        } else if has_moved {
+            self.write_record(id, now);
+        }
+        if padded.is_empty() {
+            return Ok(());
+        }
+        let packet = without_padding(padded).ok_or(TunnelDrop::Malformed)?;
+        let (src, _) = addresses(packet).ok_or(TunnelDrop::Malformed)?;
+        if self.owner(src) != Some(id) {
+            return Err(TunnelDrop::ForeignSource);
+        }
+        if !wires.deliver(id, packet) {
+            return Err(TunnelDrop::WorkerFull);
+        }
+        count(&mut self.traffic[0], packet);
+        self.peer(id).into_iter().for_each(|peer| count(&mut peer.traffic[0], packet));
+        Ok(())
+    }
+
+    /// A message names keys that another node had. Nobody can tell whether the peer has sent it, so it moves nothing: only
+    /// the answer to a call there does.
+    #[cold]
+    fn remind(&mut self, id: PeerId, (ends, index): (Ends, u32), now: Now, wires: &mut impl Wires) {
+        let Some(peer) = self.peer(id).filter(|peer| peer.inherited.contains(&index) && peer.can_be_called())
+        else {
+            return;
+        };
+        if peer.call.is_none() && peer.keys.sending(now).is_some() {
+            // The first message with the new keys is lost, or still on its way.
+            if peer.reminders.may(REMINDER_EVERY_MS, now) {
+                self.keep_alive(id, now, wires);
+            }
+        } else if peer.ends == Some(ends) {
+            self.call(id, now);
+        } else if peer.moves.may(MOVED_EVERY_MS, now) {
+            peer.call.get_or_insert_with(|| Call::at_takeover(now)).moved_to = Some(ends);
+            self.line_up(id, Line::First);
+        }
+    }
+
+    fn take_initiation(
+        &mut self,
+        ends: Ends,
+        message: &[u8],
+        now: Now,
+        wires: &mut impl Wires,
+    ) -> Result<(), TunnelDrop> {
+        if !self.macs.has_mac1(message) {
+            return Err(TunnelDrop::Unauthentic);
+        }
+        match self.load.admit((message, ends.remote), self.initiations.len(), now, &mut self.entropy) {
+            Admission::Read => {
+                self.initiations.push_back((ends, message.try_into().map_err(|_| TunnelDrop::Malformed)?));
+                return Ok(());
+            }
+            Admission::Cookie(cookie, nonce) => {
+                let reply = self.macs.cookie_reply(message, cookie, &nonce);
+                self.counts.cookies += u64::from(reply.is_some_and(|reply| wires.send(ends, &reply)));
+            }
+            Admission::Drop => {}
+        }
+        Err(TunnelDrop::UnderLoad)
+    }
+
+    /// Needs no cookie, however many come: it names a call of ours.
+    fn take_response(&mut self, ends: Ends, message: &[u8]) -> Result<(), TunnelDrop> {
+        self.called(index(message, 1)).ok_or(TunnelDrop::NoKeys)?;
+        if !self.macs.has_mac1(message) {
+            return Err(TunnelDrop::Unauthentic);
+        }
+        if self.responses.len() >= RESPONSES_MAX {
+            return Err(TunnelDrop::UnderLoad);
+        }
+        self.responses.push_back((ends, message.try_into().map_err(|_| TunnelDrop::Malformed)?));
+        Ok(())
+    }
+
+    /// The peer whose last initiation has that index.
+    pub(super) fn called(&self, index: u32) -> Option<PeerId> {
+        let id = *self.by_index.get(&index)?;
+        let (sent, _) = self.peers.get(id)?.as_ref()?.call.as_ref()?.sent.as_ref()?;
+        (*sent == index).then_some(id)
+    }
+
+    fn take_cookie(&mut self, reply: &[u8], now: Now) -> Result<(), TunnelDrop> {
+        let id = *self.by_index.get(&index(reply, 0)).ok_or(TunnelDrop::NoKeys)?;
+        let peer = self.peer(id).ok_or(TunnelDrop::NoKeys)?;
+        let is_new = peer.take_cookie(reply, now).ok_or(TunnelDrop::Unauthentic)?;
+        if let Some(call) = peer.call.as_mut().filter(|_| is_new) {
+            call.hurry(now);
+        }
+        Ok(())
+    }
+}

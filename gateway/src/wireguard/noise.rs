@@ -1,0 +1,214 @@
+//! The handshake (sections 5.4.2, 5.4.3). It is `snow`'s; here are the primitives that it is given, so that it draws no random
+//! number itself and computes no public key twice.
+
+use super::record::Timestamp;
+use blake2::{Blake2s256, Digest};
+use curve25519_dalek::MontgomeryPoint;
+use snow::params::{CipherChoice, DHChoice, HashChoice};
+use snow::resolvers::{CryptoResolver, RingResolver};
+use snow::types::{Cipher, Dh, Hash, Random};
+use snow::{Builder, Error, HandshakeState};
+use tidegate_rules::{PresharedKey, PublicKey, SecretKey};
+
+const PROTOCOL: &str = "Noise_IKpsk2_25519_ChaChaPoly_BLAKE2s";
+const PROLOGUE: &[u8] = b"WireGuard v1 zx2c4 Jason@zx2c4.com";
+/// The message that the preshared key goes into.
+const PRESHARED_AT: usize = 2;
+
+/// The public key of a private one.
+pub fn public_key(private: &SecretKey) -> PublicKey {
+    PublicKey(MontgomeryPoint::mul_base_clamped(private.0).0)
+}
+
+/// The keys of the two directions.
+pub(super) struct Agreed {
+    pub(super) sending: [u8; 32],
+    pub(super) receiving: [u8; 32],
+}
+
+/// A private key with its public one.
+#[derive(Clone)]
+pub(super) struct KeyPair {
+    private: SecretKey,
+    pub(super) public: PublicKey,
+}
+
+/// An initiation that waits for its response.
+pub(super) struct Initiated(HandshakeState);
+
+/// An initiation that was read, and is not answered yet.
+pub(super) struct Heard {
+    state: HandshakeState,
+    pub(super) from: PublicKey,
+    pub(super) timestamp: Timestamp,
+}
+
+impl KeyPair {
+    pub(super) fn of(private: SecretKey) -> KeyPair {
+        KeyPair { public: public_key(&private), private }
+    }
+
+    fn builder(&self, ephemeral: [u8; 32]) -> Option<Builder<'_>> {
+        let primitives = Box::new(Primitives { own: self.clone(), ephemeral });
+        let builder = Builder::with_resolver(PROTOCOL.parse().ok()?, primitives);
+        builder.prologue(PROLOGUE).ok()?.local_private_key(&self.private.0).ok()
+    }
+
+    /// Writes Noise's part of an initiation. `None`: that is no key to agree on anything with.
+    pub(super) fn initiate(
+        &self,
+        to: &PublicKey,
+        timestamp: Timestamp,
+        ephemeral: [u8; 32],
+        out: &mut [u8],
+    ) -> Option<Initiated> {
+        let mut state = self.builder(ephemeral)?.remote_public_key(&to.0).ok()?.build_initiator().ok()?;
+        state.write_message(&timestamp.to_bytes(), out).ok()?;
+        Some(Initiated(state))
+    }
+
+    /// Reads it. `ephemeral` is for the response.
+    pub(super) fn hear(&self, initiation: &[u8], ephemeral: [u8; 32]) -> Option<Heard> {
+        let mut state = self.builder(ephemeral)?.build_responder().ok()?;
+        let mut timestamp = [0; 12];
+        state.read_message(initiation, &mut timestamp).ok()?;
+        let from = PublicKey(state.get_remote_static()?.try_into().ok()?);
+        Some(Heard { state, from, timestamp: Timestamp::from_bytes(timestamp) })
+    }
+}
+
+fn share(state: &mut HandshakeState, preshared: &PresharedKey) -> Option<()> {
+    let key = match preshared {
+        PresharedKey::None => &[0; 32],
+        PresharedKey::Known(key) => &key.0,
+        PresharedKey::Hidden => return None,
+    };
+    state.set_psk(PRESHARED_AT, key).ok()
+}
+
+impl Heard {
+    /// Writes Noise's part of the response.
+    pub(super) fn respond(mut self, preshared: &PresharedKey, out: &mut [u8]) -> Option<Agreed> {
+        share(&mut self.state, preshared)?;
+        self.state.write_message(&[], out).ok()?;
+        let (receiving, sending) = self.state.dangerously_get_raw_split();
+        Some(Agreed { sending, receiving })
+    }
+}
+
+impl Initiated {
+    /// Reads it. After a wrong one the right one is still taken.
+    pub(super) fn finish(&mut self, preshared: &PresharedKey, response: &[u8]) -> Option<Agreed> {
+        share(&mut self.0, preshared)?;
+        self.0.read_message(response, &mut []).ok()?;
+        let (sending, receiving) = self.0.dangerously_get_raw_split();
+        Some(Agreed { sending, receiving })
+    }
+}
+
+/// For one handshake.
+struct Primitives {
+    own: KeyPair,
+    ephemeral: [u8; 32],
+}
+
+impl CryptoResolver for Primitives {
+    fn resolve_rng(&self) -> Option<Box<dyn Random>> {
+        Some(Box::new(Drawn(Some(self.ephemeral))))
+    }
+
+    fn resolve_dh(&self, _: &DHChoice) -> Option<Box<dyn Dh>> {
+        Some(Box::new(self.own.clone()))
+    }
+
+    fn resolve_hash(&self, _: &HashChoice) -> Option<Box<dyn Hash>> {
+        Some(Box::new(Blake2s(Blake2s256::new())))
+    }
+
+    fn resolve_cipher(&self, choice: &CipherChoice) -> Option<Box<dyn Cipher>> {
+        RingResolver.resolve_cipher(choice)
+    }
+}
+
+/// Random bytes for one key.
+struct Drawn(Option<[u8; 32]>);
+
+impl Random for Drawn {
+    fn try_fill_bytes(&mut self, out: &mut [u8]) -> Result<(), Error> {
+        let bytes = self.0.take().filter(|bytes| bytes.len() == out.len()).ok_or(Error::Rng)?;
+        out.copy_from_slice(&bytes);
+        Ok(())
+    }
+}
+
+impl Dh for KeyPair {
+    fn name(&self) -> &'static str {
+        "25519"
+    }
+
+    fn pub_len(&self) -> usize {
+        32
+    }
+
+    fn priv_len(&self) -> usize {
+        32
+    }
+
+    /// Only the static key is ever set, and each pair begins as that.
+    fn set(&mut self, private: &[u8]) {
+        debug_assert!(private == self.private.0);
+    }
+
+    fn generate(&mut self, random: &mut dyn Random) -> Result<(), Error> {
+        let mut private = [0; 32];
+        random.try_fill_bytes(&mut private)?;
+        *self = KeyPair::of(SecretKey(private));
+        Ok(())
+    }
+
+    fn pubkey(&self) -> &[u8] {
+        &self.public.0
+    }
+
+    fn privkey(&self) -> &[u8] {
+        &self.private.0
+    }
+
+    fn dh(&self, public: &[u8], out: &mut [u8]) -> Result<(), Error> {
+        let shared = MontgomeryPoint(*public.first_chunk().ok_or(Error::Dh)?).mul_clamped(self.private.0);
+        // A point of low order: everybody knows what comes of it (RFC 7748 section 6.1).
+        if shared == MontgomeryPoint([0; 32]) {
+            return Err(Error::Dh);
+        }
+        *out.first_chunk_mut().ok_or(Error::Dh)? = shared.0;
+        Ok(())
+    }
+}
+
+struct Blake2s(Blake2s256);
+
+impl Hash for Blake2s {
+    fn name(&self) -> &'static str {
+        "BLAKE2s"
+    }
+
+    fn block_len(&self) -> usize {
+        64
+    }
+
+    fn hash_len(&self) -> usize {
+        32
+    }
+
+    fn reset(&mut self) {
+        self.0 = Blake2s256::new();
+    }
+
+    fn input(&mut self, data: &[u8]) {
+        self.0.update(data);
+    }
+
+    fn result(&mut self, out: &mut [u8]) {
+        out[..32].copy_from_slice(&std::mem::take(&mut self.0).finalize());
+    }
+}

@@ -1,0 +1,258 @@
+//! `gateway add-peer`: keys and an address for a peer of WireGuard, its table for the policy, and its own file.
+
+use super::make_key::draw_key;
+use super::output::{print, print_json};
+use super::{AddPeerArgs, OutputFormat};
+use ipnet::IpNet;
+use qrcode::render::unicode::Dense1x2;
+use qrcode::{EcLevel, QrCode};
+use serde::Serialize;
+use std::io::{self, IsTerminal};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use tidegate_api::client::ControlClient;
+use tidegate_api::exit::{Exit, VerbFailure, VerbResult};
+use tidegate_api::{ApplyRequest, PolicyApplied, PolicyText, PolicyTextQuery, question};
+use tidegate_config::policy::check_agreed;
+use tidegate_gateway::wireguard::public_key;
+use tidegate_policy::diagnostic::Severity;
+use tidegate_rules::{Endpoint, PolicyFile, SecretKey, WireGuardSettings};
+
+/// So often a peer keeps the way through its NAT open, in seconds: a new holder calls it by that way.
+const KEEPALIVE_S: u32 = 25;
+/// Black on white, whatever the terminal's colours are: an inverted code is not read.
+const QR_COLOURS: [&str; 2] = ["\x1b[38;5;16;48;5;231m", "\x1b[0m"];
+
+#[derive(Serialize)]
+struct NewPeer {
+    name: String,
+    public_key: String,
+    addresses: Vec<IpAddr>,
+    /// Its table for the policy.
+    table: String,
+    /// Its own file.
+    file: String,
+    /// The one that has it; `None`: nothing was applied.
+    revision: Option<u32>,
+}
+
+/// `gateway add-peer`.
+pub(super) async fn add_peer(
+    client: &ControlClient,
+    output: OutputFormat,
+    wanted: AddPeerArgs,
+    yes: bool,
+) -> VerbResult {
+    let in_force: PolicyText = client.ask(question::PolicyText, &PolicyTextQuery { revision: None }).await?;
+    let (mut peer, text) = new_peer(&in_force.text, &wanted, [draw_key()?, draw_key()?])?;
+    let mut exit = Exit::Ok;
+    if wanted.apply {
+        let (file, base) = (format!("gateway add-peer {}", wanted.name), Some(in_force.revision));
+        let request = ApplyRequest { file, text, base, dry_run: false, confirm_within_ms: None, yes };
+        let applied: PolicyApplied = client.ask(question::ApplyPolicy, &request).await?;
+        peer.revision = Some(applied.revision);
+        exit = super::apply::say_who_is_late(&applied);
+    }
+    if output == OutputFormat::Json {
+        print_json(&peer)?;
+    } else {
+        match peer.revision {
+            Some(revision) => {
+                eprintln!("revision {revision} in force: it has the peer {}. Its file:\n", peer.name)
+            }
+            None => eprintln!(
+                "Nothing is changed yet. Add this to the policy:\n{}\nThe peer's file:\n",
+                peer.table
+            ),
+        }
+        print(&peer.file)?;
+    }
+    if wanted.qr || (output != OutputFormat::Json && io::stderr().is_terminal()) {
+        eprint!(
+            "\n{}",
+            qr_code(&peer.file).unwrap_or_else(|| "The file is too long for a QR code.\n".to_owned())
+        );
+    }
+    Ok(exit)
+}
+
+/// The peer, and the policy with it.
+fn new_peer(
+    policy: &str,
+    wanted: &AddPeerArgs,
+    [private, preshared]: [SecretKey; 2],
+) -> Result<(NewPeer, String), VerbFailure> {
+    let file = checked(policy, "the policy in force cannot be read by this release")?;
+    let settings = file.wireguard.as_deref().ok_or_else(|| {
+        VerbFailure::usage(
+            "the policy has no [wireguard]\n  help: docs/operating/wireguard.md says how to set it up",
+        )
+    })?;
+    let addresses = addresses(settings)?;
+    if addresses.is_empty() && wanted.network.is_empty() {
+        return Err(VerbFailure::usage(
+            "[wireguard] has no `pool` to take an address from\n  help: add pool = [\"10.98.0.0/16\"]",
+        ));
+    }
+    let own: Vec<IpNet> = addresses.iter().map(|address| IpNet::from(*address)).collect();
+    let (public_key, quoted) =
+        (public_key(&private).to_string(), |text: &str| serde_json::Value::from(text).to_string());
+    let allowed: Vec<String> =
+        own.iter().chain(&wanted.network).map(|prefix| format!("\"{prefix}\"")).collect();
+    let table = format!(
+        "\n[[wireguard.peer]]\nname = {}\npublic_key = \"{public_key}\"\npreshared_key = \"{}\"\nallowed = [{}]\n{}",
+        quoted(&wanted.name),
+        preshared.reveal(),
+        allowed.join(", "),
+        wanted.zone.as_deref().map_or(String::new(), |zone| format!("zone = {}\n", quoted(zone))),
+    );
+    let text = format!("{policy}{}{table}", if policy.ends_with('\n') { "" } else { "\n" });
+    checked(&text, "the policy cannot have this peer; nothing was changed")?;
+    let everything = ["0.0.0.0/0", "::/0"].map(str::to_owned).to_vec();
+    let routes = [&wanted.route, &settings.routes].into_iter().find(|routes| !routes.is_empty());
+    // A site's router keeps its own resolver.
+    let dns = if wanted.network.is_empty() { &settings.dns[..] } else { &[] };
+    let file = [
+        "[Interface]\n".to_owned(),
+        line("PrivateKey", &[private.reveal()]),
+        line("Address", &own),
+        line("DNS", dns),
+        line("MTU", &[settings.mtu]),
+        "\n[Peer]\n".to_owned(),
+        line("PublicKey", &[settings.public_key]),
+        line("PresharedKey", &[preshared.reveal()]),
+        line("Endpoint", &[endpoint(&file, settings)?]),
+        routes.map_or_else(|| line("AllowedIPs", &everything), |routes| line("AllowedIPs", routes)),
+        line("PersistentKeepalive", &[KEEPALIVE_S]),
+    ];
+    Ok((
+        NewPeer {
+            name: wanted.name.clone(),
+            public_key,
+            addresses,
+            table,
+            file: file.concat(),
+            revision: None,
+        },
+        text,
+    ))
+}
+
+/// Findings name no line: nobody has this text before them.
+fn checked(text: &str, otherwise: &str) -> Result<PolicyFile, VerbFailure> {
+    let (found, file) = check_agreed("the policy", text);
+    let first = found.iter().find(|it| it.severity == Severity::Error);
+    let help =
+        first.and_then(|it| it.suggestion.as_ref()).map_or(String::new(), |help| format!("\n  help: {help}"));
+    file.ok_or_else(|| {
+        VerbFailure::usage(format!("{otherwise}: {}{help}", first.map_or("", |it| &it.message)))
+    })
+}
+
+/// Nothing, without values.
+fn line(key: &str, values: &[impl ToString]) -> String {
+    let values: Vec<String> = values.iter().map(ToString::to_string).collect();
+    if values.is_empty() { String::new() } else { format!("{key} = {}\n", values.join(", ")) }
+}
+
+/// That of the policy, or the group's first address that is not behind `inside`: of IPv4, which every network has.
+fn endpoint(file: &PolicyFile, settings: &WireGuardSettings) -> Result<Endpoint, VerbFailure> {
+    let all =
+        file.groups.iter().filter(|group| group.id == settings.group).flat_map(|group| &group.addresses);
+    let usable = all.filter(|(_, ip)| !matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local()));
+    let own = usable.min_by_key(|(port, ip)| (*port == settings.inside, ip.is_ipv6()));
+    let own = own.map(|(_, ip)| Endpoint::Address(SocketAddr::new(*ip, settings.port)));
+    settings.endpoint.clone().or(own).ok_or_else(|| {
+        VerbFailure::usage(
+            "the group has no address that a peer could call\n  help: write `endpoint` into [wireguard]",
+        )
+    })
+}
+
+/// The lowest free one of each family that has a pool.
+fn addresses(settings: &WireGuardSettings) -> Result<Vec<IpAddr>, VerbFailure> {
+    let mut taken: Vec<IpNet> = settings.peers.iter().flat_map(|peer| &peer.allowed).copied().collect();
+    taken.sort_unstable();
+    let of_family = |is_v6: bool| {
+        let mut pools = settings.pool.iter().filter(|pool| pool.addr().is_ipv6() == is_v6).peekable();
+        let first = **pools.peek()?;
+        let full = || {
+            VerbFailure::usage(format!(
+                "the pool {first} has no free address\n  help: add another one to `pool`"
+            ))
+        };
+        Some(pools.find_map(|pool| free_in(*pool, &taken)).ok_or_else(full))
+    };
+    [false, true].into_iter().filter_map(of_family).collect()
+}
+
+/// Neither the first nor the last address of a pool. `taken` is sorted.
+fn free_in(pool: IpNet, taken: &[IpNet]) -> Option<IpAddr> {
+    let number = |ip: IpAddr| match ip {
+        IpAddr::V4(ip) => u128::from(ip.to_bits()),
+        IpAddr::V6(ip) => ip.to_bits(),
+    };
+    let mut free = number(pool.network()).checked_add(1)?;
+    for prefix in taken.iter().filter(|prefix| prefix.addr().is_ipv6() == pool.addr().is_ipv6()) {
+        if (number(prefix.network())..=number(prefix.broadcast())).contains(&free) {
+            free = number(prefix.broadcast()).checked_add(1)?;
+        }
+    }
+    (free < number(pool.broadcast())).then(|| match pool {
+        IpNet::V4(_) => Ipv4Addr::from_bits(free as u32).into(),
+        IpNet::V6(_) => Ipv6Addr::from_bits(free).into(),
+    })
+}
+
+/// For a terminal; `None`: the text is too long.
+fn qr_code(text: &str) -> Option<String> {
+    let code = QrCode::with_error_correction_level(text, EcLevel::L).ok()?;
+    let [colours, plain] = QR_COLOURS;
+    Some(code.render::<Dense1x2>().build().lines().map(|line| format!("{colours}{line}{plain}\n")).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const POLICY: &str = r#"[[zone]]
+name = "tunnel"
+[[group]]
+id = 1
+addresses = { inside = ["10.0.2.1", "fd00:2::1"], outside = ["2001:db8::1", "203.0.113.1"] }
+[wireguard]
+group = 1
+inside = "inside"
+public_key = "AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE="
+pool = ["10.98.0.0/30", "fd98::/64"]
+dns = "10.0.2.53""#;
+
+    fn add(policy: &str, name: &str, number: u8) -> Result<(NewPeer, String), String> {
+        let wanted = AddPeerArgs {
+            name: name.into(),
+            apply: false,
+            network: vec![],
+            route: vec![],
+            zone: None,
+            qr: false,
+        };
+        new_peer(policy, &wanted, [SecretKey([number; 32]), SecretKey([9; 32])])
+            .map_err(|it| format!("{it:?}"))
+    }
+
+    /// Red when two peers get one address, a full pool gives its last one, or a private key goes to the cluster.
+    #[test]
+    fn each_peer_gets_the_next_free_addresses_until_there_are_none() {
+        let (ann, policy) = add(POLICY, "ann", 16).unwrap();
+        for part in
+            ["Address = 10.98.0.1/32, fd98::1/128\n", "Endpoint = 203.0.113.1:51820\n", "DNS = 10.0.2.53\n"]
+        {
+            assert!(ann.file.contains(part), "{}", ann.file);
+        }
+        assert!(policy.contains(&ann.public_key) && !policy.contains(&SecretKey([16; 32]).reveal()));
+        assert!(add(&policy, "ann", 32).err().unwrap().contains("exists already"));
+        assert!(add(&policy, "a\"\nb", 32).err().unwrap().contains("is not a name"));
+        let (bob, policy) = add(&policy, "bob", 32).unwrap();
+        assert!(bob.file.contains("Address = 10.98.0.2/32, fd98::2/128\n"), "{}", bob.file);
+        assert!(add(&policy, "cy", 48).err().unwrap().contains("10.98.0.0/30 has no free address"));
+    }
+}
