@@ -9,7 +9,8 @@ SUDO := $(shell [ "$$(id -u)" = 0 ] || echo sudo)
 RUN_TESTS := CARGO_TARGET_$(shell uname -m | tr a-z A-Z)_UNKNOWN_LINUX_GNU_RUNNER=cluster-tests/run-test.sh
 
 BUILD_PACKAGES := clang llvm libbpf-dev libelf-dev zlib1g-dev pkg-config gcc g++ make protobuf-compiler
-LAB_PACKAGES := iproute2 iputils-ping nftables ethtool iperf3 tcpdump curl openssl procps mount e2fsprogs python3 python3-venv
+LAB_PACKAGES := iproute2 iputils-ping nftables ethtool iperf3 tcpdump curl openssl procps mount e2fsprogs python3 python3-venv \
+  wireguard-go wireguard-tools zbar-tools libfaketime
 BENCH_PACKAGES := etcd-server conntrack conntrackd keepalived openvpn
 PACKAGES := $(BUILD_PACKAGES) $(LAB_PACKAGES)
 

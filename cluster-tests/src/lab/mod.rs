@@ -16,6 +16,7 @@ mod removal;
 mod route;
 mod spec;
 mod tunnels;
+mod wireguard;
 mod wiring;
 
 pub use daemon::{Daemon, http_get};
@@ -35,6 +36,7 @@ pub use removal::down;
 pub use route::{HostRoute, reroute};
 pub use spec::{Forwarder, LabSpec, NODES_MAX, QUEUES_MAX, Routing};
 pub use tunnels::{GatewayKit, Outsider};
+pub use wireguard::{PeerKeys, PlayedPeer, StockWireGuard, WIREGUARD_AT};
 pub use wiring::set_kernel_forwarding;
 
 use crate::LabError;

@@ -56,7 +56,8 @@ fn guests(plan: &LabPlan) -> Vec<String> {
 
 /// Deletes what a lab makes in a namespace. Deleting one end of a pair deleted the other: most are gone already.
 fn remove_links(netns: &Netns) {
-    for kind in ["veth", "bridge"] {
+    // A `wireguard-go` ends with its device.
+    for kind in ["veth", "bridge", "tun"] {
         let listing = netns.ip(&format!("-o link show type {kind}")).unwrap_or_default();
         for ifname in listing.lines().filter_map(ifname_of) {
             let _ = netns.ip(&format!("link del {ifname}"));

@@ -10,16 +10,35 @@ use argon2::{Algorithm, Argon2, Params, Version};
 use rcgen::{CertificateParams, KeyPair, SanType};
 
 use super::Lab;
+use super::wireguard::PeerKeys;
 use crate::LabError;
 use crate::sys::{Netns, write_file};
 
 /// Where clients reach the gateway: the group's addresses on the client's side.
 const ADDRESSES: [&str; 2] = ["10.81.1.254", "fd81:1::254"];
 
+/// The zone of tunnels, from which the server's side is reached.
+const TUNNELS: &str = r#"
+[[zone]]
+name = "tunnel"
+
+[[rule]]
+name = "tunnels"
+from = "tunnel"
+to = "inside"
+source = "any"
+destination = "any"
+application = "any"
+action = "permit"
+
+"#;
+
 /// What the members of a lab need to have a gateway. Its directory goes with it.
 pub struct GatewayKit {
     directory: PathBuf,
     certificate: String,
+    /// Of `[wireguard]`.
+    pub keys: PeerKeys,
 }
 
 /// Where the files of that lab's gateway are.
@@ -39,11 +58,21 @@ impl GatewayKit {
         let directory = folder(lab);
         let io = |source| LabError::File { action: "cannot write", path: directory.clone(), source };
         std::fs::create_dir_all(&directory).map_err(io)?;
-        let kit = GatewayKit { directory: directory.clone(), certificate };
+        let kit = GatewayKit { directory: directory.clone(), certificate, keys: PeerKeys::new()? };
         write_file(&kit.ca(), &kit.certificate)?;
-        write_file(&kit.file("key.pem"), &key.serialize_pem())?;
-        std::fs::set_permissions(kit.file("key.pem"), PermissionsExt::from_mode(0o600)).map_err(io)?;
+        kit.secret("key.pem", &key.serialize_pem())?;
+        kit.secret("wireguard.key", &kit.keys.private.reveal())?;
         Ok(kit)
+    }
+
+    /// Writes a file beside them that only its owner reads.
+    pub fn secret(&self, name: &str, text: &str) -> Result<PathBuf, LabError> {
+        let path = self.file(name);
+        write_file(&path, text)?;
+        match std::fs::set_permissions(&path, PermissionsExt::from_mode(0o600)) {
+            Ok(()) => Ok(path),
+            Err(source) => Err(LabError::File { action: "cannot write", path, source }),
+        }
     }
 
     /// A file beside them.
@@ -61,24 +90,26 @@ impl GatewayKit {
         format!("\n[gateway]\nkey = \"{}\"\n", self.file("key.pem").display())
     }
 
+    /// The same for WireGuard alone.
+    pub fn wireguard_node_extra(&self) -> String {
+        format!("\n[gateway]\nwireguard_key = \"{}\"\n", self.file("wireguard.key").display())
+    }
+
+    /// What goes behind a policy with the lab's group: the rule that lets tunnels reach the server's side, and `[wireguard]`.
+    /// More of its keys, and its peers, may follow.
+    pub fn wireguard_policy(&self) -> String {
+        format!(
+            "{TUNNELS}[wireguard]\ngroup = 1\ninside = \"inside\"\npublic_key = \"{}\"\n\
+             pool = [\"10.98.0.0/16\", \"fd98::/64\"]\n",
+            self.keys.public
+        )
+    }
+
     /// What goes behind a policy with the lab's group: the gateway, with these auth groups and users, and a rule that lets
     /// tunnels reach the server's side.
     pub fn policy(&self, groups_and_users: &str) -> String {
         format!(
-            r#"
-[[zone]]
-name = "tunnel"
-
-[[rule]]
-name = "tunnels"
-from = "tunnel"
-to = "inside"
-source = "any"
-destination = "any"
-application = "any"
-action = "permit"
-
-[gateway]
+            r#"{TUNNELS}[gateway]
 group = 1
 inside = "inside"
 certificate = """
@@ -123,6 +154,22 @@ impl Outsider {
     /// Its namespace.
     pub fn netns(&self) -> &Netns {
         &self.0
+    }
+
+    /// Makes it the router of a host of that name, which has `network`.2 and sends everything to `network`.1.
+    pub fn with_host(&self, name: &str, network: &str) -> Result<Outsider, LabError> {
+        let netns = Netns::new(format!("{}-{name}", self.0.name()));
+        netns.create()?;
+        let host = Outsider(netns);
+        self.0.set_sysctl("net/ipv4/ip_forward", "1")?;
+        self.0.ip(&format!("link add {name} type veth peer name eth0 netns {}", host.0.name()))?;
+        for (netns, device, number) in [(&self.0, name, 1), (&host.0, "eth0", 2)] {
+            netns.ip(&format!("address add {network}.{number}/24 dev {device}"))?;
+            netns.ip(&format!("link set {device} up"))?;
+        }
+        host.0.ip("link set lo up")?;
+        host.0.ip(&format!("route add default via {network}.1"))?;
+        Ok(host)
     }
 }
 

@@ -5,7 +5,7 @@
 //! | `bench_frames`, `raw_ends` | what they send must all arrive, and an end that waits for the processor loses some |
 //! | `connections` | compares retransmissions with those through the kernel, at another time |
 //! | `drills` | judges pauses by what the product promises |
-//! | `first_sync`, `flood` | sessions must begin at a certain rate |
+//! | `first_sync`, `flood`, `wireguard_flood` | sessions and handshakes must begin at a certain rate |
 //! | `fragment_torture`, `table_full` | counts packets sent at once |
 //! | `switchover` | a worker that is kept from the processor loses datagrams that the move would not |
 //! | `million`, `simulation`, `tcp_model` | take all processors for as long as they run, and others would wait |
@@ -25,3 +25,4 @@ mod simulation;
 mod switchover;
 mod table_full;
 mod tcp_model;
+mod wireguard_flood;

@@ -17,6 +17,7 @@ pub mod repl;
 pub mod tcp;
 pub mod two_policies;
 pub mod unpacked;
+pub mod wireguard;
 
 use std::collections::BTreeMap;
 use std::fmt::Display;

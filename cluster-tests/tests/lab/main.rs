@@ -68,3 +68,5 @@ mod two_ways;
 mod upgrade;
 mod vlans;
 mod why;
+mod wireguard;
+mod wireguard_takeover;

@@ -38,7 +38,7 @@ impl Stand {
         let mut lab = Lab::up(spec, stop, |_| ())?;
         until("the gateway serves clients", stop, || Ok(lab.json(&["gateway", "show"])?["serves"] == true))?;
         let server = lab.daemon()?.process();
-        Ok(Stand { programs: Vec::new(), kit, server, lab })
+        Ok(Stand { programs: Vec::new(), stock: Vec::new(), kit, server, lab })
     }
 
     /// Sends all that the lab's client sends through a tunnel.

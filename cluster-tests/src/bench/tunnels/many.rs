@@ -22,7 +22,7 @@ const THEIRS: u32 = 200;
 /// Clients that show their passwords at the same time. The gateway has room for 512.
 const AT_ONCE: usize = 256;
 /// Files that this process has open beside the clients' sockets.
-const OTHER_FILES: u64 = 1_000;
+pub(super) const OTHER_FILES: u64 = 1_000;
 /// What is asked of the ratios to theirs.
 const GATE: f64 = 1.0;
 
@@ -129,7 +129,7 @@ where
 }
 
 /// Lets this process open so many files.
-fn allow_files(count: u64) -> Result<(), LabError> {
+pub(super) fn allow_files(count: u64) -> Result<(), LabError> {
     let failed = |errno| LabError::system(format!("allow {count} open files"), errno);
     let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).map_err(failed)?;
     setrlimit(Resource::RLIMIT_NOFILE, soft.max(count), hard.max(count)).map_err(failed)

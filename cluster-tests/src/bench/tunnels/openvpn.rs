@@ -34,7 +34,7 @@ impl Stand {
         // All clients have one certificate.
         command.args(["--dh", "none", "--duplicate-cn", "--log"]).arg(kit.file(LOG));
         let server = Program::start(command)?;
-        let stand = Stand { server: server.process()?, programs: vec![server], kit, lab };
+        let stand = Stand { server: server.process()?, programs: vec![server], stock: Vec::new(), kit, lab };
         until("OpenVPN serves clients", stop, || {
             stand.has_said(LOG, "Initialization Sequence Completed", 1)
         })?;

@@ -4,7 +4,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use crate::LabError;
-use crate::lab::{GatewayKit, Lab};
+use crate::lab::{GatewayKit, Lab, StockWireGuard};
 use crate::sys::{ProcessId, Stop, read_file};
 
 /// How long anything may take: it only ends a hang.
@@ -23,6 +23,8 @@ pub(super) const DEVICE: &str = "tunnel0";
 pub(super) struct Stand {
     // Last comes the lab: what runs in its namespaces ends before.
     pub(super) programs: Vec<Program>,
+    /// The client is the last one.
+    pub(super) stock: Vec<StockWireGuard>,
     pub(super) kit: GatewayKit,
     /// The process that serves tunnels.
     pub(super) server: ProcessId,

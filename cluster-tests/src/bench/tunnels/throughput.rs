@@ -5,22 +5,23 @@ use std::process::Stdio;
 use super::super::report::{BenchRun, Better};
 use super::super::{BenchResult, Scale, in_turn};
 use super::stand::{DEVICE, Program, Stand, until};
-use super::{METHOD, NAME, PEER};
+use super::{METHOD, NAME};
 use crate::LabError;
 use crate::sys::{Stop, run_in};
 
 /// What is asked of the ratio to theirs.
 const GATE: f64 = 1.0;
 /// The ways, and what iperf3 is told for them.
-const WAYS: [(&str, &[&str]); 2] =
-    [("one, TCP to the server", &[]), ("one, TCP to the client", &["--reverse"])];
+const WAYS: [(&str, &[&str]); 2] = [("TCP to the server", &[]), ("TCP to the client", &["--reverse"])];
 
-/// Measures both in turn.
-pub(super) fn run(scale: &Scale, stop: &Stop, progress: &mut dyn FnMut(&str)) -> BenchResult {
-    progress(&format!("{NAME}: connecting one client each"));
-    let mut stands = [Stand::ours(stop)?, Stand::theirs(stop)?];
-    stands[0].connect_ours(stop)?;
-    stands[1].connect_theirs(stop)?;
+/// Measures ours and theirs in turn, each with its client connected. The rows begin with `kind`.
+pub(super) fn run(
+    mut stands: [Stand; 2],
+    (kind, peer): (&str, &str),
+    scale: &Scale,
+    stop: &Stop,
+    progress: &mut dyn FnMut(&str),
+) -> BenchResult {
     for stand in &mut stands {
         let mut server = stand.lab.server().command("iperf3");
         // It complains when it is ended.
@@ -32,6 +33,7 @@ pub(super) fn run(scale: &Scale, stop: &Stop, progress: &mut dyn FnMut(&str)) ->
     let seconds = scale.window.as_secs().max(1).to_string();
     let mut rows = Vec::new();
     for (case, way) in WAYS {
+        let case = format!("{kind}, {case}");
         let arguments = [&["--time", &seconds, "--omit", "1"], way].concat();
         let mut runs = Vec::new();
         for round in 0..scale.rounds {
@@ -40,10 +42,10 @@ pub(super) fn run(scale: &Scale, stop: &Stop, progress: &mut dyn FnMut(&str)) ->
                 let measured = megabits(&stands[which], &arguments)?;
                 measured.ok_or_else(|| LabError::Check(format!("{case}: iperf3 did not get through")))
             })?;
-            progress(&format!("{NAME}: {case}: tidegate {ours:.0}, {PEER} {theirs:.0} Mbit/s"));
+            progress(&format!("{NAME}: {case}: tidegate {ours:.0}, {peer} {theirs:.0} Mbit/s"));
             runs.push(BenchRun::new(ours, theirs));
         }
-        rows.push(METHOD.row(case, PEER, "Mbit/s", Better::Higher, scale.gate(GATE), runs));
+        rows.push(METHOD.row(&case, peer, "Mbit/s", Better::Higher, scale.gate(GATE), runs));
     }
     Ok(rows)
 }
@@ -51,7 +53,8 @@ pub(super) fn run(scale: &Scale, stop: &Stop, progress: &mut dyn FnMut(&str)) ->
 /// What arrives of a TCP connection that leaves by the tunnel's device and no other; `None`: it did not come about.
 fn megabits(stand: &Stand, arguments: &[&str]) -> Result<Option<f64>, LabError> {
     let server = &stand.lab.plan().server.ipv4;
-    let all = [&["--json", "--bind-dev", DEVICE, "--client", server], arguments].concat();
+    let device = stand.stock.last().map_or(DEVICE, |client| &client.device);
+    let all = [&["--json", "--bind-dev", device, "--client", server], arguments].concat();
     let output = run_in(Some(&stand.lab.client()), "iperf3", &all)?;
     let report: serde_json::Value = serde_json::from_str(&output.stdout).unwrap_or_default();
     Ok(report["end"]["sum_received"]["bits_per_second"]
