@@ -144,7 +144,7 @@ impl ClusterState {
             let reason = reason.to_owned();
             let turn = AgeingTurn { epoch, on, reason, via: asked.via, at_unix_ms: asked.at_unix_ms };
             if self.ageing_turns.len() == Self::AGEING_TURNS {
-                self.ageing_turns.pop_front();
+                self.ageing_turns.drop_front();
             }
             self.ageing_turns.push_back(turn);
         }

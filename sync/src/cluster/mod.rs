@@ -4,8 +4,10 @@
 //! [`ClusterState`] is a function of the log: every node that applied the same entries holds the same
 //! bytes. It reads no clock; times in it were put into the commands by the node that proposed them.
 
+mod answers;
 mod apply;
 mod command;
+mod history;
 mod ids;
 pub mod lists;
 mod member;
@@ -17,6 +19,7 @@ mod token;
 mod trial;
 
 pub use command::{Command, Lease, Proposal};
+pub use history::History;
 pub use ids::{ClusterId, NodeId, RequestId, StoreId, TokenId};
 pub use member::{Member, Role};
 pub use nat_ports::NatPorts;

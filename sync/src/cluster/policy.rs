@@ -1,11 +1,11 @@
 //! Policy revisions, and which of them is in force.
 
 use super::command::Lease;
+use super::history::History;
 use super::ids::NodeId;
 use super::outcome::{Outcome, ProposalRefusal};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
-use std::collections::VecDeque;
 use std::sync::Arc;
 
 /// Where a revision's text came from.
@@ -58,7 +58,7 @@ pub struct Revision {
 /// All revisions that are remembered, oldest first.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct PolicyLog {
-    revisions: VecDeque<Revision>,
+    revisions: History<Revision>,
     newest: u32,
     confirmed: u32,
 }
@@ -248,18 +248,28 @@ impl PolicyLog {
         while self.revisions.len() > Self::REMEMBERED
             && self.revisions.front().is_some_and(|r| r.number != self.confirmed)
         {
-            self.revisions.pop_front();
+            // The entry stays until its page goes; its text may be long.
+            self.drop_text(0);
+            self.revisions.drop_front();
         }
         let (confirmed, mut kept, mut bytes) = (self.confirmed, 0, 0);
-        for revision in self.revisions.iter_mut().rev() {
+        let mut too_old = Vec::new();
+        for (place, revision) in self.revisions.iter().enumerate().rev() {
             if revision.text.is_none() {
                 continue;
             }
             kept += 1;
             bytes += revision.bytes;
             if kept > Self::TEXTS && bytes > Self::TEXT_BYTES && revision.number != confirmed {
-                revision.text = None;
+                too_old.push(place);
             }
+        }
+        too_old.into_iter().for_each(|place| self.drop_text(place));
+    }
+
+    fn drop_text(&mut self, place: usize) {
+        if let Some(revision) = self.revisions.get_mut(place) {
+            revision.text = None;
         }
     }
 }

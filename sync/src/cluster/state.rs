@@ -1,5 +1,7 @@
 //! The replicated state.
 
+use super::answers::Answers;
+use super::history::History;
 use super::ids::{ClusterId, NodeId, RequestId, StoreId, TokenId};
 use super::lists::AddressLists;
 use super::member::{Member, Role};
@@ -10,7 +12,7 @@ use crate::codec::{self, CodecError};
 use crate::format::{Format, NewerFormat};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -115,7 +117,7 @@ pub struct Founding {
     pub policy: Option<Arc<str>>,
 }
 
-/// Everything that is agreed.
+/// Everything that is agreed. Each commit changes a copy, so whatever can grow long in it is shared between copies.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ClusterState {
     /// The cluster.
@@ -137,11 +139,11 @@ pub struct ClusterState {
     /// The ageing epoch.
     pub ageing: Ageing,
     /// The newest entries of the audit history, oldest first.
-    pub audit: VecDeque<AuditEntry>,
+    pub audit: History<AuditEntry>,
     /// The newest changes of the ageing epoch, oldest first: apart from the audit, from which they would push out what
     /// people did. Part of the state since format 1.
     #[serde(skip)]
-    pub ageing_turns: VecDeque<AgeingTurn>,
+    pub ageing_turns: History<AgeingTurn>,
     /// Who draws which ports for translated flows. Part of the state since format 3.
     #[serde(skip)]
     pub nat_ports: NatPorts,
@@ -157,9 +159,9 @@ pub struct ClusterState {
     /// Index of the last entry that was applied.
     pub applied: u64,
     /// Answers to the newest proposals, so that one sent twice takes effect once.
-    pub(super) answered: BTreeMap<RequestId, Outcome>,
+    pub(super) answered: Answers,
     /// Their order.
-    pub(super) answered_order: VecDeque<RequestId>,
+    pub(super) answered_order: History<RequestId>,
 }
 
 impl ClusterState {
@@ -192,15 +194,15 @@ impl ClusterState {
             tokens: BTreeMap::new(),
             policy: PolicyLog::default(),
             ageing: Ageing::default(),
-            audit: VecDeque::new(),
-            ageing_turns: VecDeque::new(),
+            audit: History::default(),
+            ageing_turns: History::default(),
             nat_ports: NatPorts::among(&[NodeId(1)]),
             ca_change: CaChange::default(),
             lists: AddressLists::default(),
             format: Format::NEWEST,
             applied: 0,
-            answered: BTreeMap::new(),
-            answered_order: VecDeque::new(),
+            answered: Answers::default(),
+            answered_order: History::default(),
         };
         if let Some(text) = founding.policy {
             state.policy.found(text, &founding.by, founding.at_unix_ms);
@@ -300,7 +302,7 @@ impl ClusterState {
             return Ok(codec::decode::<ClusterState, LIMIT>(body)?);
         }
         let (state, rest) = codec::decode_part::<ClusterState, LIMIT>(body)?;
-        let (ageing_turns, rest) = codec::decode_part::<VecDeque<AgeingTurn>, LIMIT>(rest)?;
+        let (ageing_turns, rest) = codec::decode_part::<History<AgeingTurn>, LIMIT>(rest)?;
         let (nat_ports, rest) = match format >= Format(3) {
             true => codec::decode_part::<NatPorts, LIMIT>(rest)?,
             false => (NatPorts::default(), rest),
@@ -326,7 +328,7 @@ impl ClusterState {
 
     pub(super) fn note(&mut self, entry: AuditEntry) {
         if self.audit.len() == Self::AUDIT {
-            self.audit.pop_front();
+            self.audit.drop_front();
         }
         self.audit.push_back(entry);
     }
@@ -336,8 +338,9 @@ impl ClusterState {
             self.answered_order.push_back(id);
         }
         if self.answered_order.len() > Self::ANSWERS
-            && let Some(oldest) = self.answered_order.pop_front()
+            && let Some(oldest) = self.answered_order.front().copied()
         {
+            self.answered_order.drop_front();
             self.answered.remove(&oldest);
         }
     }

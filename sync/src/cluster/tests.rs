@@ -341,3 +341,65 @@ fn a_new_ca_ends_tokens_and_waits_for_the_members_of_now() {
     log.apply(Command::Remove { node: NodeId(2) });
     assert!(log.state.ca_change.waits_for.is_empty());
 }
+
+/// A state whose histories are all full, with a list and a block.
+fn with_full_history() -> CommandLog {
+    let mut log = CommandLog::new();
+    for epoch in 1..=ClusterState::AGEING_TURNS as u64 {
+        log.apply(Command::SetAgeing { epoch, on: true, reason: "full".to_owned() });
+    }
+    let prefix = "192.0.2.0/24".parse().unwrap();
+    let (list, edit) = ("x".to_owned(), lists::ListEdit::Add);
+    let (why, by) = Default::default();
+    let changes = vec![
+        lists::ListChange::Edit { list, edit, prefixes: vec![prefix], hosts: Vec::new() },
+        lists::ListChange::Block(1, lists::Block { prefix, until_unix_ms: None, why, by, at_unix_ms: 0 }),
+    ];
+    assert_eq!(log.apply(Command::ChangeLists { changes }), Outcome::Done);
+    for base in 0..PolicyLog::REMEMBERED as u32 + 100 {
+        assert_eq!(log.policy(base, &base.to_string(), None), revision(base + 1));
+    }
+    log
+}
+
+/// How many of the entries are in another place in memory than all those before.
+fn copied<'a, T: 'a>(before: impl Iterator<Item = &'a T>, after: impl Iterator<Item = &'a T>) -> usize {
+    let places: std::collections::BTreeSet<_> = before.map(std::ptr::from_ref).collect();
+    after.filter(|entry| !places.contains(&std::ptr::from_ref(*entry))).count()
+}
+
+fn answers(state: &ClusterState) -> impl Iterator<Item = &Outcome> {
+    state.answered_order.iter().filter_map(|id| state.answer(id))
+}
+
+#[test]
+fn a_commit_shares_history_and_lists_with_the_state_that_readers_hold() {
+    // Red when a copy of the state copies one of its histories, or a change touches every page of one.
+    let mut log = with_full_history();
+    let held = log.state.clone();
+    let (bytes, newest) = (held.to_bytes(), held.policy.in_force().unwrap().number);
+    assert_eq!(log.policy(newest, "next", None), revision(newest + 1));
+    let now = &log.state;
+    assert_eq!((now.audit.len(), now.policy.all().count()), (ClusterState::AUDIT, PolicyLog::REMEMBERED));
+    let counts = [
+        copied(held.audit.iter(), now.audit.iter()),
+        copied(held.policy.all(), now.policy.all()),
+        copied(held.ageing_turns.iter(), now.ageing_turns.iter()),
+        copied(held.answered_order.iter(), now.answered_order.iter()),
+        copied(answers(&held), answers(now)),
+    ];
+    // At most one page at each end.
+    assert!(counts.iter().all(|count| *count <= 2 * history::PAGE), "{counts:?}");
+    assert!(Arc::ptr_eq(&held.lists.lists["x"], &now.lists.lists["x"]));
+    assert!(Arc::ptr_eq(&held.lists.blocks, &now.lists.blocks));
+    assert!(held.to_bytes() == bytes, "what a reader holds has changed");
+}
+
+#[test]
+fn a_revision_that_is_forgotten_lets_go_of_its_text() {
+    // Red when the text stays as long as the page of its revision: 64 long ones would be 512 MiB.
+    let mut log = with_full_history();
+    let text = Arc::downgrade(log.state.policy.all().next().unwrap().text.as_ref().unwrap());
+    log.policy(log.state.policy.in_force().unwrap().number, "next", None);
+    assert!(text.upgrade().is_none());
+}

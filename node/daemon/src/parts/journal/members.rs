@@ -50,7 +50,9 @@ async fn note_all(journal: &Journal, cluster: &Cluster) {
         // What was before this node joined is no news to it. A node that is no member learns nothing.
         let joined_ms = state.members.get(&cluster.id()).map_or(u64::MAX, |member| member.joined_unix_ms);
         let since_ms = joined_ms.max(unix_ms().saturating_sub(LATE_MS));
-        for entry in state.audit.iter().filter(|entry| seen.is_none_or(|seen| entry.index > seen)) {
+        let is_new = |entry: &&AuditEntry| seen.is_none_or(|seen| entry.index > seen);
+        let new: Vec<_> = state.audit.iter().rev().take_while(is_new).collect();
+        for entry in new.into_iter().rev() {
             let Some(what) = change(entry, since_ms) else { continue };
             // A node that has just started reads again what it noted before.
             if seen.is_some() || !journal.has_noted(&members_name(what, entry.index)) {

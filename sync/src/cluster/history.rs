@@ -1,0 +1,167 @@
+//! A long row of entries whose copy is cheap.
+//!
+//! Readers hold the state while the next entry is applied, so each commit changes a copy of it. A history is made of
+//! pages that its copies share: a change copies one page, however many there are.
+
+use serde::ser::SerializeSeq;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use std::collections::VecDeque;
+use std::fmt;
+use std::sync::Arc;
+
+/// Entries of a page: the root of the longest history, so a copy has as many pages to share as a change has entries to
+/// copy.
+pub(super) const PAGE: usize = 64;
+
+/// Entries, oldest first. Its bytes are those of a plain sequence.
+#[derive(Clone)]
+pub struct History<T> {
+    /// All are full but the last, and none is empty.
+    pages: VecDeque<Arc<Vec<T>>>,
+    /// Entries at the beginning of the first page that are no part of it any more. They go with their page.
+    gone: usize,
+}
+
+impl<T> History<T> {
+    /// How many entries it has.
+    pub fn len(&self) -> usize {
+        self.pages.back().map_or(0, |last| (self.pages.len() - 1) * PAGE + last.len() - self.gone)
+    }
+
+    /// Whether it has none.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// The entry that has so many before it.
+    pub fn get(&self, place: usize) -> Option<&T> {
+        let at = place.checked_add(self.gone)?;
+        self.pages.get(at / PAGE)?.get(at % PAGE)
+    }
+
+    /// The oldest entry.
+    pub fn front(&self) -> Option<&T> {
+        self.get(0)
+    }
+
+    /// The newest entry.
+    pub fn back(&self) -> Option<&T> {
+        self.get(self.len().checked_sub(1)?)
+    }
+
+    /// All entries, oldest first.
+    pub fn iter(&self) -> impl DoubleEndedIterator<Item = &T> + ExactSizeIterator {
+        (self.gone..self.gone + self.len()).map(|at| &self.pages[at / PAGE][at % PAGE])
+    }
+
+    /// Forgets all entries.
+    pub fn clear(&mut self) {
+        *self = History::default();
+    }
+
+    /// Forgets the oldest entry, if there is one.
+    pub(super) fn drop_front(&mut self) {
+        self.gone += usize::from(!self.is_empty());
+        if self.gone == PAGE {
+            self.pages.pop_front();
+            self.gone = 0;
+        }
+    }
+}
+
+impl<T: Clone> History<T> {
+    /// The same as [`History::get`], to be changed: its page is this history's own from now on.
+    pub(super) fn get_mut(&mut self, place: usize) -> Option<&mut T> {
+        let at = place.checked_add(self.gone)?;
+        Arc::make_mut(self.pages.get_mut(at / PAGE)?).get_mut(at % PAGE)
+    }
+
+    /// Adds the newest entry.
+    pub(super) fn push_back(&mut self, entry: T) {
+        match self.pages.back_mut().filter(|last| last.len() < PAGE) {
+            Some(last) => Arc::make_mut(last).push(entry),
+            None => self.pages.push_back(Arc::new(vec![entry])),
+        }
+    }
+}
+
+impl<T> Default for History<T> {
+    fn default() -> Self {
+        History { pages: VecDeque::new(), gone: 0 }
+    }
+}
+
+/// Where pages begin is no part of the state: it differs on a node that has read a snapshot.
+impl<T: PartialEq> PartialEq for History<T> {
+    fn eq(&self, other: &Self) -> bool {
+        self.iter().eq(other.iter())
+    }
+}
+
+impl<T: Eq> Eq for History<T> {}
+
+impl<T: fmt::Debug> fmt::Debug for History<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self.iter()).finish()
+    }
+}
+
+impl<T: Serialize> Serialize for History<T> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut sequence = serializer.serialize_seq(Some(self.len()))?;
+        self.iter().try_for_each(|entry| sequence.serialize_element(entry))?;
+        sequence.end()
+    }
+}
+
+impl<'de, T: Deserialize<'de> + Clone> Deserialize<'de> for History<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let mut history = History::default();
+        Vec::deserialize(deserializer)?.into_iter().for_each(|entry| history.push_back(entry));
+        Ok(history)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::codec;
+    use proptest::prelude::*;
+
+    proptest! {
+        /// Red when an entry is lost or comes back at the border of a page, a change shows in an older copy, or the bytes
+        /// are others than those that releases have written.
+        #[test]
+        fn a_history_is_a_plain_queue_to_all_who_look(
+            steps in prop::collection::vec((0..3_u8, 0..3 * PAGE), 1..24),
+        ) {
+            let (mut history, mut plain) = (History::default(), VecDeque::new());
+            let mut copies = Vec::new();
+            for (step, (kind, count)) in steps.into_iter().enumerate() {
+                match kind {
+                    0 => (0..count).for_each(|n| {
+                        history.push_back((step, n));
+                        plain.push_back((step, n));
+                    }),
+                    1 => (0..count).for_each(|_| {
+                        history.drop_front();
+                        plain.pop_front();
+                    }),
+                    _ => {
+                        history.get_mut(count).into_iter().for_each(|it| it.1 += 1_000);
+                        plain.get_mut(count).into_iter().for_each(|it| it.1 += 1_000);
+                    }
+                }
+                copies.push((history.clone(), plain.clone()));
+            }
+            for (history, plain) in copies {
+                prop_assert!(history.iter().eq(&plain));
+                prop_assert_eq!((history.front(), history.back()), (plain.front(), plain.back()));
+                prop_assert_eq!((history.len(), history.get(plain.len())), (plain.len(), None));
+                let bytes = codec::encode(&plain);
+                prop_assert_eq!(&codec::encode(&history), &bytes);
+                prop_assert_eq!(codec::decode::<History<(usize, usize)>, { 1 << 20 }>(&bytes).unwrap(), history);
+            }
+        }
+    }
+}
