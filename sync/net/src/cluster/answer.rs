@@ -36,7 +36,7 @@ pub(crate) async fn answer(shared: &Arc<MemberShared>, from: NodeId, request: Rp
             let within = Duration::from_millis(timeout_ms).min(WAIT);
             RpcAnswer::Enforced(wait_enforced(shared, revision, sha256, within).await)
         }
-        RpcRequest::Report => RpcAnswer::Report(shared.report()),
+        RpcRequest::Report => RpcAnswer::Report(shared.report().await),
         RpcRequest::Rotate { by, timeout_ms } => {
             let by = format!("{} (asked at node {from})", printable(&by, 200));
             let within = Duration::from_millis(timeout_ms).min(WAIT);

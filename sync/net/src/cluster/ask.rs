@@ -94,7 +94,7 @@ pub(crate) async fn reports(
         |_| true,
         |id| async move {
             if id == shared.id {
-                return Ok(shared.report());
+                return Ok(shared.report().await);
             }
             match ask(shared, id, RpcRequest::Report, within).await? {
                 RpcAnswer::Report(report) => Ok(report),

@@ -7,6 +7,7 @@ use super::{Cluster, MemberOpenError, MembershipState, Options, addresses, new_c
 use crate::clock::since_boot;
 use crate::identity::{Directory, Identity};
 use crate::member::counters::{Counting, LogGate};
+use crate::member::digest::LastDigest;
 use crate::member::input::ThreadInput;
 use crate::member::lobby::Lobby;
 use crate::member::peers::Peers;
@@ -144,6 +145,7 @@ fn share(
         endpoints: OnceLock::new(),
         counting: Counting::default(),
         gate: LogGate::new(LOG_EVERY),
+        digest: LastDigest::default(),
         renewal_error: Mutex::new(None),
         renewing: tokio::sync::Mutex::new(()),
         changing_ca: tokio::sync::Mutex::default(),

@@ -8,12 +8,14 @@
 //! | `dial`, `greet`, `lobby` | hellos with members that this node dials, and with those that dial it; callers that have not said hello yet |
 //! | `tls` | certificates in use |
 //! | `request` | what daemons ask each other |
+//! | `digest` | the digest of the state, for reports |
 //! | `checks` | names and addresses that a node may have |
 //! | `error`, `health`, `standing`, `options`, `counters` | what the node hears of its member, and what it sets |
 
 pub(crate) mod checks;
 pub(crate) mod counters;
 pub(crate) mod dial;
+pub(crate) mod digest;
 pub(crate) mod error;
 pub(crate) mod greet;
 pub(crate) mod health;

@@ -1,6 +1,7 @@
 //! What all tasks of one member share.
 
 use super::checks;
+use super::digest::LastDigest;
 use super::error::MembershipState;
 use super::health::EnforcedPolicy;
 use super::health::{Health, NodeReport};
@@ -74,6 +75,7 @@ pub(crate) struct MemberShared {
     pub(crate) endpoints: OnceLock<Endpoints>,
     pub(crate) counting: Counting,
     pub(crate) gate: LogGate,
+    pub(crate) digest: LastDigest,
     pub(crate) renewal_error: Mutex<Option<String>>,
     /// One renewal at a time.
     pub(crate) renewing: tokio::sync::Mutex<()>,
@@ -293,14 +295,15 @@ impl MemberShared {
     }
 
     /// What this node says of itself.
-    pub(crate) fn report(&self) -> NodeReport {
+    pub(crate) async fn report(&self) -> NodeReport {
         let state = self.state();
+        let state_sha256 = self.digest.of(&state).await;
         NodeReport {
             build: self.options.build.clone(),
             enforced: *self.enforced.borrow(),
             certificate_not_after_unix_s: self.tls.load().not_after_unix_s,
             applied: state.applied,
-            state_sha256: state.digest(),
+            state_sha256,
             uptime_s: self.started.elapsed().as_secs(),
         }
     }
