@@ -21,8 +21,6 @@ const FIRST_RTT: Duration = Duration::from_millis(100);
 const RECEIVED: u32 = 16 << 20;
 /// Bytes that a caller may send ahead before it has shown who it is: a hello, or a join request.
 const STRANGER: u32 = 16 << 10;
-/// Packets of session records that a peer may take before it acknowledges them at once.
-const PACKETS_UNACKED: u32 = 24;
 /// How long one address is tried.
 pub(crate) const CONNECT: Duration = Duration::from_secs(2);
 
@@ -120,11 +118,9 @@ fn client_with(tls: rustls::ClientConfig, transport: TransportConfig) -> Result<
 /// other side opens one stream, for its acknowledgements.
 pub(crate) fn sync_client(tls: rustls::ClientConfig) -> Result<quinn::ClientConfig, String> {
     let mut transport = settings(0, 1);
-    // A batch is several packets: it is acknowledged once, with the peer's own word on it or after a millisecond.
-    let mut ack = acknowledgements();
-    ack.ack_eliciting_threshold(VarInt::from_u32(PACKETS_UNACKED));
+    // The packets of a batch come together, and are acknowledged while the peer is awake for them. An acknowledgement that
+    // waited for more packets would wake it once more.
     transport
-        .ack_frequency_config(Some(ack))
         .send_window(2 << 20)
         .stream_receive_window(VarInt::from_u32(256 << 10))
         .receive_window(VarInt::from_u32(512 << 10));

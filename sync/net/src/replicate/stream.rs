@@ -5,18 +5,19 @@
 //! | records, opened by the dialler, one for each of its workers | `R`, version, number of the stream (2 bytes) | batches, each after its length (4 bytes) |
 //! | way back, opened by the acceptor | `B`, version, 0, 0 | messages, each after its length (4 bytes) |
 //!
-//! What is in a batch is of no interest here. What comes in is hostile: every length has a limit, and memory is taken
-//! only as bytes come.
+//! What is in a batch is of no interest here. What comes in is hostile: every length has a limit, and a stream has
+//! room for one message.
 
 use super::counters::PeerCounters;
 use super::wiring::{BACK_BYTES_MAX, BATCH_BYTES_MAX, Intake};
 use crate::member::counters::count;
-use crate::quic::frame::{MessageError, read_body};
-use bytes::Bytes;
+use crate::quic::frame::MessageError;
+use bytes::{Bytes, BytesMut};
 use quinn::{Connection, ReadExactError, RecvStream, SendStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
+use tokio::io::AsyncReadExt;
 use tokio::sync::mpsc::Receiver;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -206,6 +207,7 @@ async fn read(
     mut intake: Box<dyn Intake>,
     meter: Meter,
 ) -> Result<(), StreamEnd> {
+    let mut room = BytesMut::new();
     loop {
         let mut length = [0; 4];
         match stream.read_exact(&mut length).await {
@@ -218,8 +220,20 @@ async fn read(
             let limit = what.longest();
             return Err(StreamEnd::Violation(format!("{length} bytes announced; 1 to {limit} are taken")));
         }
-        let message = read_body(&mut stream, length).await?;
+        let message = read_into(&mut room, &mut stream, length).await?;
         meter.note(length);
         intake.take(message).await.map_err(StreamEnd::Violation)?;
     }
+}
+
+/// Reads a message into the memory of the one before, once that is dropped. Each read takes all packets that have come.
+async fn read_into(room: &mut BytesMut, stream: &mut RecvStream, length: usize) -> Result<Bytes, StreamEnd> {
+    room.reserve(length);
+    let mut rest = stream.take(length as u64);
+    while room.len() < length {
+        if rest.read_buf(room).await.map_err(closed)? == 0 {
+            return Err(MessageError::Short.into());
+        }
+    }
+    Ok(room.split().freeze())
 }

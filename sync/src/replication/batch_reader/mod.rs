@@ -225,6 +225,8 @@ impl BatchReader {
         self.judge.set_now(now);
         self.names.follow(names.known());
         let shards = usize::from(self.config.shards);
+        // With one shard there is nothing to choose, and no hash is computed.
+        let shard_of = if shards == 1 { &|_: &Tuple| 0 } else { shard_of };
         let part = rest.len() / RECORD_BYTES / shards.max(1) + 8;
         let parts = (0..shards).map(|_| Vec::with_capacity(part)).collect();
         let mut decoded = Decoded { number, sent_at: Now(sent_at), shards: parts, ..Decoded::default() };

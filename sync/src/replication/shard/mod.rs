@@ -58,6 +58,8 @@ pub struct ShardConfig {
     pub gather_ms: u64,
     /// The same while many changes wait.
     pub gather_many_ms: u64,
+    /// Full batches that may gather within that time while nobody waits: they leave together, and wake the peer once.
+    pub gather_batches: usize,
     /// Records that one call of [`Shard::run`] takes in, about, and sends to each peer.
     pub records_per_run: usize,
     /// Batches to a peer that may wait for acknowledgement: beyond, nothing more is sent, and changes wait in the
@@ -78,6 +80,7 @@ impl Default for ShardConfig {
             flush_ms: FLUSH_MS.into(),
             gather_ms: GATHER_MS.into(),
             gather_many_ms: GATHER_MANY_MS.into(),
+            gather_batches: 4,
             records_per_run: 512,
             unacked_max: 1024,
             answer_ms: 200,

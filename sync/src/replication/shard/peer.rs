@@ -314,10 +314,11 @@ impl PeerExchange {
     /// How long what the log has to tell still waits, so that more leaves together; 0 when it is time.
     pub(super) fn pause_ms(&self, book: &Book, config: &ShardConfig, now: Now) -> u64 {
         let waiting = book.log_head().saturating_sub(self.cursor) as usize;
-        if self.is_behind || self.writer.len() + waiting * RECORD_BYTES >= config.flush_bytes {
+        let is_waited_for = self.is_waited_for(book, now);
+        let batches = if is_waited_for { 1 } else { config.gather_batches };
+        if self.is_behind || self.writer.len() + waiting * RECORD_BYTES >= batches * config.flush_bytes {
             return 0;
         }
-        let is_waited_for = self.is_waited_for(book, now);
         let from_one_to_the_next = match is_waited_for {
             true => config.flush_ms,
             false if waiting >= MANY => config.gather_many_ms,

@@ -82,6 +82,23 @@ fn what_comes_after_silence_leaves_at_once_and_what_follows_leaves_together() {
 }
 
 #[test]
+fn full_batches_that_nobody_waits_for_leave_together() {
+    let mut world = ShardWorld::cluster(&[Make::default(); 2]);
+    world.run(20);
+    let told = |world: &ShardWorld| world.status(0, 1).sent.changes;
+    assert!(world.send(0, 0, true));
+    world.work();
+    (1..1_000).for_each(|n| assert!(world.send(0, n, true)));
+    world.run(1);
+    // Red when each batch leaves as soon as it is full.
+    assert_eq!(told(&world), 1);
+    (1_000..1_500).for_each(|n| assert!(world.send(0, n, true)));
+    world.run(5);
+    // Red when any number of them gathers until the time is over.
+    assert_eq!(told(&world), 1_500);
+}
+
+#[test]
 fn who_forwards_packets_of_others_sessions_hears_of_them_within_a_millisecond() {
     let mut world = ShardWorld::cluster(&[Make::default(); 2]);
     let batches = |world: &ShardWorld| world.status(0, 1).sent.batches;
