@@ -3,6 +3,9 @@
 //!
 //! `apply` is what an operator waits for: committed, and enforced by all engines of all nodes. `commit` is the
 //! agreement alone, shown with a join token, which is made and taken back.
+//!
+//! The first commits of the cluster are measured with an empty history. Then policies are applied until audit, revisions
+//! and answers are all as long as they get, and all other figures are taken.
 
 use std::fs::File;
 use std::io::Write;
@@ -13,7 +16,7 @@ use serde_json::{Value, json};
 use super::etcd::{self, Etcd};
 use super::http::HttpConnection;
 use super::report::{BenchRow, BenchRun, Better, Method, median};
-use super::{BenchResult, Scale};
+use super::{BenchResult, Scale, in_turn};
 use crate::LabError;
 use crate::lab::{DEFAULT_POLICY, Lab, LabSpec, NodePlan};
 use crate::sys::Stop;
@@ -24,6 +27,10 @@ pub const NAME: &str = "policy_commit";
 const CLIENTS: usize = 16;
 /// Bytes of what etcd commits and of what the disk takes; a token's entry is about as long.
 const SMALL: usize = 256;
+/// Revisions, and lines of the audit, that a cluster remembers.
+const HISTORY: usize = 4_096;
+/// Calls of one run with an empty history: all runs together fill a tenth of it.
+const FIRST_CALLS: usize = 40;
 
 const METHOD: Method<'_> = Method {
     name: NAME,
@@ -39,6 +46,10 @@ pub fn run(scale: &Scale, stop: &Stop, progress: &mut dyn FnMut(&str)) -> BenchR
     let lab = cluster("commit", 1, stop)?;
     let etcd = Etcd::start(&lab, stop)?;
     let bench = CommitBench { lab: &lab, etcd: &etcd, window: scale.window, stop };
+    let empty: Vec<_> =
+        (0..scale.rounds).map(|round| bench.first_commits(round)).collect::<Result<_, _>>()?;
+    progress(&format!("{NAME}: filling the history"));
+    bench.fill_history()?;
     let mut runs: [Vec<BenchRun>; 4] = Default::default();
     for round in 0..scale.rounds {
         let figures = bench.round(round)?;
@@ -49,10 +60,14 @@ pub fn run(scale: &Scale, stop: &Stop, progress: &mut dyn FnMut(&str)) -> BenchR
     }
     let [apply, commit, disk, rate] = runs;
     let lower = Better::Lower;
+    let growth =
+        commit.iter().zip(&empty).map(|(full, empty)| BenchRun::new(full.ours, empty.ours)).collect();
     Ok(vec![
         row("apply p50, 1 client", "etcd", "us", lower, apply),
         row("commit p50, 1 client", "etcd", "us", lower, commit),
         row("commit p50, 1 client", "fsync", "us", lower, disk),
+        row("commit p50, empty history", "etcd", "us", lower, empty),
+        row("commit p50, full history", "empty history", "us", lower, growth),
         row(&format!("commits, {CLIENTS} clients"), "etcd", "1/s", Better::Higher, rate),
     ])
 }
@@ -99,6 +114,29 @@ struct CommitBench<'a> {
 }
 
 impl CommitBench<'_> {
+    /// A few commits, so that the history stays short.
+    fn first_commits(&self, round: u32) -> Result<BenchRun, LabError> {
+        let small = "x".repeat(SMALL);
+        let [ours, theirs] = in_turn(round, |which| {
+            if which == 0 {
+                let mut connection = connect_to_leader(self.lab)?;
+                return Ok(self.median_us(FIRST_CALLS, || token(&mut connection, 0))? / 2.0);
+            }
+            let mut connection = self.etcd.connect()?;
+            self.median_us(2 * FIRST_CALLS, || etcd::put(&mut connection, &small))
+        })?;
+        Ok(BenchRun::new(ours, theirs))
+    }
+
+    /// Each policy adds a revision, a line of the audit and an answer.
+    fn fill_history(&self) -> Result<(), LabError> {
+        let mut connection = connect_to_leader(self.lab)?;
+        (0..HISTORY).try_for_each(|number| {
+            self.stop.check()?;
+            apply(&mut connection, &format!("{DEFAULT_POLICY}\n# history {number}\n"))
+        })
+    }
+
     /// Apply, commit, commit against the disk, rate. Ours and theirs change places from round to round.
     fn round(&self, round: u32) -> Result<[BenchRun; 4], LabError> {
         let policy = |number: u64| format!("{DEFAULT_POLICY}\n# {round:04} {number:015}\n");
@@ -134,19 +172,23 @@ impl CommitBench<'_> {
     fn latency(&self, side: &CommitSide<'_>) -> Result<f64, LabError> {
         let mut connection = (side.connect)()?;
         let mut number = 0;
-        let median = self.median_us(|| {
+        let median = self.median_us(usize::MAX, || {
             number += 1;
             (side.once)(&mut connection, number)
         })?;
         Ok(median / side.commits)
     }
 
-    /// Median of how long it takes, in microseconds.
-    fn median_us(&self, mut once: impl FnMut() -> Result<(), LabError>) -> Result<f64, LabError> {
+    /// Median of how long it takes, in microseconds; of at most so many calls.
+    fn median_us(
+        &self,
+        calls_max: usize,
+        mut once: impl FnMut() -> Result<(), LabError>,
+    ) -> Result<f64, LabError> {
         once()?;
         let end = Instant::now() + self.window;
         let mut times = Vec::new();
-        while Instant::now() < end || times.is_empty() {
+        while (Instant::now() < end && times.len() < calls_max) || times.is_empty() {
             self.stop.check()?;
             let start = Instant::now();
             once()?;
@@ -184,7 +226,9 @@ impl CommitBench<'_> {
         let path = self.lab.plan().dir.join("fsync");
         let fail = |source| LabError::File { action: "write", path: path.clone(), source };
         let mut file = File::create(&path).map_err(fail)?;
-        self.median_us(|| file.write_all(&[0x5a; SMALL]).and_then(|()| file.sync_data()).map_err(fail))
+        self.median_us(usize::MAX, || {
+            file.write_all(&[0x5a; SMALL]).and_then(|()| file.sync_data()).map_err(fail)
+        })
     }
 }
 
