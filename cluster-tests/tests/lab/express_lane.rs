@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use tidegate_lab::lab::{DEFAULT_POLICY, LabSpec};
 use tidegate_lab::sys::{Netns, Stop, run_in};
-use tidegate_lab::traffic::{Pulse, UdpEcho};
+use tidegate_lab::traffic::{Pulse, UdpEcho, paced_churn};
 
 use crate::common::load::{TCP_PORT, uses_the_lane};
+use crate::common::repl::{held, replicating};
 use crate::common::{PATIENCE, TestLab, lab, narrow, pause, until};
 
 const EVERY: Duration = Duration::from_millis(1);
@@ -120,6 +121,34 @@ fn every_packet_of_the_lane_counts() {
             assert!((ROUNDS..ROUNDS + 50).contains(&counted), "{way} of {}: {counted}", now["name"]);
         }
     }
+}
+
+/// Red when real connections need the engine for their last acknowledgements and their FINs, or the other node does not hear
+/// that they have closed in the lane: it would keep them for minutes.
+#[test]
+fn short_connections_close_in_the_lane_and_on_the_other_node() {
+    const CONNECTIONS: u64 = 200;
+    let lab = replicating("short", 2, |spec| {
+        spec.express = true;
+        spec.node_extra = "[express]\nmode = \"on\"\n".to_owned();
+    });
+    lab.route_via(1).unwrap();
+    drop(pulse(&lab));
+    let by_engine = || {
+        let metrics = lab.at(1).metrics().unwrap();
+        let packets = |name| metrics.sum(name, &[]).unwrap() as u64;
+        packets("tidegate_forwarded_packets_total") - packets("tidegate_express_packets_total")
+    };
+    let (before, plan) = (by_engine(), lab.churn_plan(CONNECTIONS, 4, TCP_PORT..TCP_PORT + 1));
+    let report = paced_churn(&lab.client(), &lab.server(), &plan, 500, &Stop::default()).unwrap();
+    assert_eq!((report.completed, report.resets), (CONNECTIONS, 0), "{report:?}");
+    for node in [1, 2] {
+        until(&format!("node{node} has let them go"), || {
+            held(lab.at(node), &["--protocol", "tcp"]).is_empty()
+        });
+    }
+    let needed = by_engine() - before;
+    assert!((2 * CONNECTIONS..3 * CONNECTIONS).contains(&needed), "the engine forwarded {needed} segments");
 }
 
 /// Red when a flow in the lane keeps the way that it had: to a MAC that nobody has, by a link that is down, in packets that

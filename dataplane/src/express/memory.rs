@@ -1,4 +1,4 @@
-//! The words that engines and XDP program share. `dataplane/xdp/bpf/express.h` has the same layout as C.
+//! The words that engines and XDP program share. `dataplane/xdp/bpf/express_memory.h` has the same layout as C.
 
 use crate::addr::{Addr, Mac, Tuple};
 use std::sync::atomic::AtomicU64;
@@ -11,7 +11,7 @@ const _: () = assert!(cfg!(target_endian = "little"));
 pub const BUCKET_WORDS: usize = 8;
 /// Words of a lane.
 pub const LANE_WORDS: usize = 16;
-/// Words of a shard's line: until when its lanes count, and its stamp with its time.
+/// Words of a shard's line: until when its lanes count, its stamp with its time, and where its marks are.
 pub const SHARD_WORDS: usize = 8;
 
 /// Words of a lane before those of its wings.
@@ -30,6 +30,8 @@ pub struct ExpressMemory {
     pub lanes: &'static [AtomicU64],
     /// A line for each shard.
     pub shards: &'static [AtomicU64],
+    /// Pages of marks; each shard has as many.
+    pub marks: &'static [AtomicU64],
     /// Random: nobody can choose flows that share a bucket.
     pub key: [u64; 2],
 }
@@ -55,6 +57,11 @@ impl ExpressMemory {
         self.shards.get(usize::from(shard) * SHARD_WORDS + 1)
     }
 
+    /// The next word: what is added to the number of a lane to find its mark.
+    pub(super) fn marks_offset(&self, shard: u16) -> Option<&'static AtomicU64> {
+        self.shards.get(usize::from(shard) * SHARD_WORDS + 2)
+    }
+
     pub(super) fn lane(&self, number: u32) -> Option<Lane> {
         let first = number as usize * LANE_WORDS;
         self.lanes.get(first..first + LANE_WORDS).and_then(|words| words.first_chunk()).map(Lane)
@@ -70,6 +77,12 @@ impl ExpressMemory {
             self.withdraw(flow, lane);
         }
         is_in
+    }
+
+    /// Whether the buckets of a flow would be at most half full with it.
+    pub(super) fn has_room_to_spare(&self, flow: &LaneFlow) -> bool {
+        let used = |ends| self.place(ends, 0).0.iter().filter(|word| word.load(Relaxed) != 0).count();
+        flow.ends().all(|ends| used(ends) < BUCKET_WORDS / 2)
     }
 
     /// Leads them there no more.
@@ -119,7 +132,7 @@ const FLOW_BITS: u64 = (1 << 40) - 1;
 /// The ends of a session's first direction: as its packets come, and as they leave. Replies come to the latter.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct LaneFlow {
-    pub(super) arriving: FlowWords,
+    arriving: FlowWords,
     leaving: FlowWords,
 }
 
@@ -192,6 +205,8 @@ pub(super) struct LaneRoute {
     pub(super) shifts: [u8; 2],
     /// Wings whose checksums may be left to be completed, a bit for each.
     pub(super) partial: u8,
+    /// TCP: a FIN is the engine's.
+    pub(super) no_fins: bool,
 }
 
 /// What the program notes of a wing, beside its packets.
@@ -207,6 +222,8 @@ pub(crate) struct LanePosition {
     pub(crate) edge: u32,
     /// TCP: largest window that it granted.
     pub(crate) window: u32,
+    /// TCP: bits of [`crate::session::tcp::phase`].
+    pub(crate) phase: u8,
 }
 
 /// One session's lane.
@@ -218,6 +235,8 @@ const STAMP_AT: usize = 5;
 
 /// In the last word of a lane's route: its ends are translated.
 const TRANSLATED: u64 = 1 << 58;
+/// There too: a FIN is the engine's.
+const NO_FINS: u64 = 1 << 59;
 
 impl Lane {
     pub(super) fn flow(self) -> LaneFlow {
@@ -253,8 +272,27 @@ impl Lane {
         self.0[6].store(way(route.macs[0], route.mtu), Relaxed);
         let translated = if flow.is_translated() { TRANSLATED } else { 0 };
         let back = way(route.macs[1], u16::from_le_bytes([shifts, route.partial]));
-        self.0[7].store(back | translated, Relaxed);
+        self.0[7].store(back | translated | if route.no_fins { NO_FINS } else { 0 }, Relaxed);
         self.0[STAMP_AT].store(u64::from(route.stamp) | u64::from(route.idle_ms) << 32, Release);
+    }
+
+    /// How long its session may idle. Only of one that is open.
+    pub(super) fn idle_ms(self) -> u32 {
+        (self.0[STAMP_AT].load(Relaxed) >> 32) as u32
+    }
+
+    /// Changes how long its session may idle. Only of one that is open.
+    pub(super) fn set_idle(self, idle_ms: u32) {
+        self.0[STAMP_AT].store(u64::from(self.stamp()) | u64::from(idle_ms) << 32, Release);
+    }
+
+    /// Leaves FINs to the engine, until it is opened again.
+    pub(super) fn refuse_fins(self) {
+        let word = self.0[7].load(Relaxed);
+        // Every packet reads this line.
+        if word & NO_FINS == 0 {
+            self.0[7].store(word | NO_FINS, Release);
+        }
     }
 
     /// As in [`LaneRoute`].
@@ -280,18 +318,20 @@ impl Lane {
     }
 
     pub(super) fn position(self, wing: usize) -> LanePosition {
-        let word = |at: usize| self.0[WINGS_AT + wing * WING_WORDS + at].load(Relaxed);
+        let word = |at: usize| self.0[WINGS_AT + wing * WING_WORDS + at].load(Acquire);
         let halves = |word: u64| (word as u32, (word >> 32) as u32);
+        // The phase first: the program writes it last, so the numbers are at least as new.
+        let (window, phase) = halves(word(3));
         let ((seen_ms, sent), (acked, edge)) = (halves(word(1)), halves(word(2)));
-        LanePosition { seen_ms, sent, acked, edge, window: word(3) as u32 }
+        LanePosition { seen_ms, sent, acked, edge, window, phase: phase as u8 }
     }
 
     pub(super) fn set_position(self, wing: usize, position: &LanePosition) {
-        let LanePosition { seen_ms, sent, acked, edge, window } = *position;
+        let LanePosition { seen_ms, sent, acked, edge, window, phase } = *position;
         let words = [
             u64::from(seen_ms) | u64::from(sent) << 32,
             u64::from(acked) | u64::from(edge) << 32,
-            u64::from(window),
+            u64::from(window) | u64::from(phase) << 32,
         ];
         let first = WINGS_AT + wing * WING_WORDS + 1;
         self.0[first..].iter().zip(words).for_each(|(word, value)| word.store(value, Relaxed));
@@ -314,6 +354,7 @@ impl ExpressMemory {
             index: words(buckets * BUCKET_WORDS),
             lanes: words(lanes * LANE_WORDS),
             shards: words(SHARD_WORDS),
+            marks: words(super::mark_pages(lanes as u32) as usize * super::MARK_PAGE_WORDS),
             key: [3, 4],
         }
     }

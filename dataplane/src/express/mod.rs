@@ -1,4 +1,4 @@
-//! The express lane: packets of established sessions that the XDP program forwards by itself
+//! The express lane: packets of answered sessions that the XDP program forwards by itself
 //! (`docs/internals/express-lane.md`).
 //!
 //! Engines and program share memory. Each session in the first slots of a shard's table has a lane there, with all that
@@ -8,12 +8,15 @@
 //!
 //! | file | holds |
 //! |---|---|
-//! | `memory` | the words that both sides read and write, as `dataplane/xdp/bpf/express.h` declares them |
+//! | `memory` | the words that both sides read and write, as `dataplane/xdp/bpf/express_memory.h` declares them |
+//! | `marks` | the lanes in which a connection has opened or closed since the engine last looked |
 //! | `shard` | the lanes of one engine: who is in, and what was counted |
 
+mod marks;
 mod memory;
 mod shard;
 
+pub use marks::{MARK_PAGE_WORDS, mark_pages};
 pub(crate) use memory::LanePosition;
 pub use memory::{BUCKET_WORDS, ExpressMemory, LANE_WORDS, SHARD_WORDS};
 pub(crate) use shard::{ExpressShard, LaneAdmission, LaneNews};

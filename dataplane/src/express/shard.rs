@@ -1,11 +1,12 @@
 //! The lanes of one engine.
 
 use super::PortTraffic;
-use super::memory::{ExpressMemory, FlowWords, Lane, LaneFlow, LanePosition, LaneRoute};
+use super::marks::{LaneMarks, MARK_PAGE_WORDS, PAGE_LANES, mark_pages};
+use super::memory::{ExpressMemory, Lane, LaneFlow, LanePosition, LaneRoute};
 use crate::addr::{Mac, Tuple, proto};
 use crate::route::{PORTS_MAX, PortId, PortSet};
-use crate::session::record::Cold;
-use crate::session::tcp::{LEARN_AFTER_MS, seq_max};
+use crate::session::record::{Cold, SessionId};
+use crate::session::tcp::{LEARN_AFTER_MS, phase, seq_max, take_phase};
 use crate::table::{HotLine, SlotId};
 use std::sync::atomic::Ordering::Release;
 
@@ -15,6 +16,10 @@ const REST_MS: u32 = 1_000;
 const LEFT_MAX: usize = 1_024;
 /// Numbers in sequence space compare only while less than this was sent since.
 const NEAR_BYTES: u64 = 1 << 30;
+/// Most unfinished handshakes that have a lane, and one for so many lanes at most. The others are finished by the engine, and
+/// get theirs then.
+const HANDSHAKES_MAX: u32 = 1_024;
+const LANES_PER_HANDSHAKE: u32 = 16;
 
 /// What lets a session into its lane.
 #[derive(Clone, Copy, Debug)]
@@ -31,6 +36,8 @@ pub(crate) struct LaneAdmission {
     pub(crate) idle_ms: u32,
     /// TCP: by how many bits the windows are scaled that each wing grants.
     pub(crate) shifts: [u8; 2],
+    /// TCP: a FIN is the engine's.
+    pub(crate) no_fins: bool,
 }
 
 /// What the lane of a session counted since the engine last looked.
@@ -51,7 +58,7 @@ impl LaneNews {
         })
     }
 
-    /// Adds it to what is known of the session.
+    /// Adds it to what is known of the session. New facts are noted as [`Cold::unfollowed`].
     pub(crate) fn join(&self, hot: &mut HotLine, cold: &mut Cold) {
         let near = self.bytes[0] + self.bytes[1] < NEAR_BYTES;
         let later = |known: u32, lane: u32| if near { seq_max(known, lane) } else { lane };
@@ -61,6 +68,7 @@ impl LaneNews {
             cold.bytes[w] += self.bytes[w];
             hot.last_seen_ms = seq_max(hot.last_seen_ms, at.seen_ms);
             if hot.protocol == proto::TCP {
+                cold.unfollowed |= u8::from(take_phase(&mut cold.wings, w, at.phase, at.acked));
                 let own = &mut cold.wings[w];
                 own.seq_max = later(own.seq_max, at.sent);
                 own.ack_max = later(own.ack_max, at.acked);
@@ -83,7 +91,11 @@ pub(crate) struct ExpressShard {
     /// A bit for each slot whose session has a lane.
     held: Vec<u64>,
     held_total: u32,
-    left: Vec<SlotId>,
+    /// A bit for each of them whose handshake is unfinished, as far as the engine has followed it.
+    handshakes: Vec<u64>,
+    handshakes_total: u32,
+    marks: LaneMarks,
+    left: Vec<(SlotId, SessionId)>,
     /// Ports whose packets may go by lanes.
     ports: PortSet,
     /// While no session is let in: whether one was refused.
@@ -108,12 +120,19 @@ impl ExpressShard {
     pub(crate) fn new(memory: ExpressMemory, shard: u16, shards: u16, capacity: u32) -> ExpressShard {
         let each = memory.lanes_total() / u32::from(shards.max(1));
         let lanes = each.min(capacity);
+        let (first, first_page) = (each * u32::from(shard), mark_pages(each) * u32::from(shard));
+        if let Some(word) = memory.marks_offset(shard) {
+            word.store(u64::from(first_page * PAGE_LANES - first), Release);
+        }
+        let pages = memory.marks.get(first_page as usize * MARK_PAGE_WORDS..).unwrap_or_default();
         ExpressShard {
             memory: Some(memory),
             shard,
-            first: each * u32::from(shard),
+            first,
             lanes,
             held: vec![0; lanes.div_ceil(64) as usize],
+            handshakes: vec![0; lanes.div_ceil(64) as usize],
+            marks: LaneMarks(pages.get(..mark_pages(lanes) as usize * MARK_PAGE_WORDS).unwrap_or_default()),
             left: Vec::with_capacity(LEFT_MAX),
             stamp: 1,
             by_port: vec![PortTraffic::default(); PORTS_MAX],
@@ -176,6 +195,25 @@ impl ExpressShard {
         self.held_total
     }
 
+    /// Whether one more unfinished handshake may have one.
+    pub(crate) fn takes_handshake(&self) -> bool {
+        self.handshakes_total < HANDSHAKES_MAX.min(self.lanes.div_ceil(LANES_PER_HANDSHAKE))
+    }
+
+    /// Notes whether the lane of a slot is that of an unfinished handshake; returns whether it was.
+    fn set_handshake(&mut self, slot: SlotId, is_one: bool) -> bool {
+        let (bits, bit) = (&mut self.handshakes[slot.0 as usize / 64], 1 << (slot.0 % 64));
+        let was_one = *bits & bit != 0;
+        *bits = if is_one { *bits | bit } else { *bits & !bit };
+        self.handshakes_total = self.handshakes_total + u32::from(is_one) - u32::from(was_one);
+        was_one
+    }
+
+    /// Where the program marks the lanes whose phase it has changed.
+    pub(crate) fn marks(&self) -> LaneMarks {
+        self.marks
+    }
+
     /// The first slot from `from` on, and before `end`, whose session has one.
     pub(crate) fn next_held(&self, from: u32, end: u32) -> Option<SlotId> {
         let mut at = from as usize / 64;
@@ -222,8 +260,10 @@ impl ExpressShard {
         by: &LaneAdmission,
     ) {
         let (Some(memory), Some(lane)) = (self.memory, self.lane(slot)) else { return };
+        let is_handshake = positions[0].phase & phase::OWES_ACK != 0;
         if let Some(was_refused) = &mut self.bar {
-            *was_refused = true;
+            // A flood must not use up the places of a capture.
+            *was_refused |= !is_handshake;
             return;
         }
         let flow = LaneFlow::new(arriving, leaving);
@@ -231,6 +271,9 @@ impl ExpressShard {
         if !held {
             let rests = lane.stamp() == 0 && self.now_ms.wrapping_sub(lane.closed_ms()) < REST_MS;
             if rests && lane.closed_ms() != 0 && lane.flow() != flow {
+                return;
+            }
+            if is_handshake && !memory.has_room_to_spare(&flow) {
                 return;
             }
             self.settle(lane);
@@ -245,6 +288,7 @@ impl ExpressShard {
             macs: by.macs,
             shifts: by.shifts,
             partial: u8::from(by.partial[0]) | u8::from(by.partial[1]) << 1,
+            no_fins: by.no_fins,
         };
         (0..2).for_each(|w| lane.set_position(w, &positions[w]));
         lane.open(&flow, &route);
@@ -256,6 +300,21 @@ impl ExpressShard {
             self.held[slot.0 as usize / 64] |= 1 << (slot.0 % 64);
             self.held_total += 1;
         }
+        self.set_handshake(slot, is_handshake);
+    }
+
+    /// The connection in a lane is past its handshake, and may idle for so long now. The program goes on meanwhile.
+    pub(crate) fn go_on(&mut self, slot: SlotId, idle_ms: u32) {
+        if let Some(lane) = self.lane(slot).filter(|_| self.holds(slot)) {
+            lane.set_idle(idle_ms);
+            self.set_handshake(slot, false);
+        }
+    }
+
+    /// The engine has taken data that the lane of a slot does not know of. So the program cannot tell whether a FIN is behind all
+    /// data.
+    pub(crate) fn refuse_fins(&self, slot: SlotId) {
+        self.lane(slot).into_iter().for_each(Lane::refuse_fins);
     }
 
     /// Wakes a lane whose wings, or one of them, have not been seen for so long that the program leaves all packets to the engine.
@@ -270,14 +329,19 @@ impl ExpressShard {
 
     /// Takes a session out of its lane.
     #[cold]
-    pub(crate) fn leave(&mut self, slot: SlotId) {
+    pub(crate) fn leave(&mut self, slot: SlotId, id: SessionId) {
         let (Some(memory), Some(lane)) = (self.memory, self.lane(slot)) else { return };
         memory.withdraw(&lane.flow(), self.first + slot.0);
-        lane.close(self.now_ms.max(1));
+        // A handshake that nobody has finished has rested since its lane stopped waiting for that.
+        let seen_ms = seq_max(lane.position(0).seen_ms, lane.position(1).seen_ms);
+        let idle_ms = (self.now_ms.wrapping_sub(seen_ms) as i32).max(0) as u32;
+        let rested_ms =
+            if self.set_handshake(slot, false) { idle_ms.saturating_sub(lane.idle_ms()) } else { 0 };
+        lane.close(self.now_ms.wrapping_sub(rested_ms).max(1));
         self.held[slot.0 as usize / 64] &= !(1 << (slot.0 % 64));
         self.held_total -= 1;
         if self.left.len() < LEFT_MAX {
-            self.left.push(slot);
+            self.left.push((slot, id));
         }
     }
 
@@ -295,15 +359,10 @@ impl ExpressShard {
         LaneNews::of(lane, Lane::traffic)
     }
 
-    /// A slot whose session left its lane: a packet may have been on its way by it.
+    /// A session that left its lane, and its slot: a packet may have been on its way by it.
     #[inline]
-    pub(crate) fn next_left(&mut self) -> Option<SlotId> {
+    pub(crate) fn next_left(&mut self) -> Option<(SlotId, SessionId)> {
         self.left.pop()
-    }
-
-    /// Whether a lane was that of this flow when it was left.
-    pub(crate) fn was_of(&self, slot: SlotId, tuple: &Tuple) -> bool {
-        self.lane(slot).is_some_and(|lane| lane.flow().arriving == FlowWords::from(tuple))
     }
 
     /// Counts what nobody has taken of a lane that gets another session.

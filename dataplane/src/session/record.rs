@@ -146,8 +146,8 @@ pub struct Cold {
     pub ingress: [u8; 2],
     /// Bits of [`mark`].
     pub marks: u8,
-    /// Unused; zero. The table's memory is plain bytes, so there is no hidden padding.
-    pub reserved: u8,
+    /// 1 while it has facts from the express lane that state and timeout have not followed yet.
+    pub unfollowed: u8,
 }
 
 const _: () = assert!(size_of::<Cold>() == 128 && std::mem::offset_of!(Cold, packets) == 64);

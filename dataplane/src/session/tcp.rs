@@ -15,7 +15,7 @@ mod window;
 pub use learn::Claims;
 pub use observe::{Connection, Observation};
 pub use peer_facts::{PeerFacts, hear};
-pub use plain::plain_shifts;
+pub use plain::{phase, phase_of, plain_shifts, take_phase};
 pub use reset::reset_for;
 pub use window::LEARN_AFTER_MS;
 

@@ -2,102 +2,8 @@
 //
 // The express lane (docs/internals/express-lane.md): forwards the packets of sessions that an engine has let in, as the engine
 // would. Whatever is not certain to be forwarded goes the common way, to the engine.
-//
-// The memory is shared with the engines: dataplane/src/express/memory.rs has the same layout in words.
-#include <linux/tcp.h>
-
-#define BUCKET_ENTRIES 8
-#define EXPRESS_PORTS 65
-// In the first word of a wing: packets from this bit on, bytes below.
-#define PACKETS_AT 38
-// As LEARN_AFTER_MS in dataplane/src/session/tcp/window.rs: how long one wing's bounds hold without the other.
-#define ALONE_MAX_MS 5000
-// As WINDOW_MIN and REACH_MAX there.
-#define WINDOW_MIN 66000
-#define REACH_MAX (1 << 30)
-// In the second of a lane's ways: its packets leave with other ends than they come with. As in memory.rs.
-#define TRANSLATED 0x0400
-// No operation twice, then timestamps: the options that every segment of a connection has (RFC 7323 appendix A).
-#define TIMESTAMPS bpf_htonl(0x0101080a)
-
-struct end {
-	__u64 high, low;
-};
-
-struct wing {
-	__u64 traffic;
-	__u32 seen_ms;
-	__u32 sent, acked, edge, window;
-	__u32 spare;
-};
-
-// IPv4 needs only the lower word of an end. What a translated session's first direction leaves with is in the upper ones: both
-// addresses, and both ports.
-struct lane {
-	struct end from, to;
-	__be16 from_port, to_port;
-	__u8 protocol, shard;
-	__u8 ports[2];
-	__u32 stamp, idle_ms;
-	struct {
-		__u8 mac[ETH_ALEN];
-		// Of the first way the MTU of both; of the second the shifts of the windows, and whose checksums may be partial.
-		__u16 rest;
-	} ways[2];
-	struct wing wings[2];
-};
-
-_Static_assert(sizeof(struct lane) == 128, "two cache lines");
-
-struct shard {
-	__u64 lease_ns;
-	__u32 stamp, now_ms;
-	__u64 spare[6];
-};
-
-struct bucket {
-	__u64 entries[BUCKET_ENTRIES];
-};
-
-// All of them are shared by the programs of all ports: src/express.rs makes them, with their true sizes.
-struct {
-	__uint(type, BPF_MAP_TYPE_ARRAY);
-	__uint(map_flags, BPF_F_MMAPABLE);
-	__uint(max_entries, 1);
-	__type(key, __u32);
-	__type(value, struct bucket);
-} express_index SEC(".maps");
-
-struct {
-	__uint(type, BPF_MAP_TYPE_ARRAY);
-	__uint(map_flags, BPF_F_MMAPABLE);
-	__uint(max_entries, 1);
-	__type(key, __u32);
-	__type(value, struct lane);
-} express_lanes SEC(".maps");
-
-struct {
-	__uint(type, BPF_MAP_TYPE_ARRAY);
-	__uint(map_flags, BPF_F_MMAPABLE);
-	__uint(max_entries, 1);
-	__type(key, __u32);
-	__type(value, struct shard);
-} express_shards SEC(".maps");
-
-// The address of each port, by its number plus one; 0 where nothing may leave.
-struct {
-	__uint(type, BPF_MAP_TYPE_ARRAY);
-	__uint(max_entries, EXPRESS_PORTS);
-	__type(key, __u32);
-	__type(value, __u64);
-} express_macs SEC(".maps");
-
-struct {
-	__uint(type, BPF_MAP_TYPE_DEVMAP);
-	__uint(max_entries, EXPRESS_PORTS);
-	__uint(key_size, sizeof(__u32));
-	__uint(value_size, sizeof(struct bpf_devmap_val));
-} express_out SEC(".maps");
+#include "express_memory.h"
+#include "express_tcp.h"
 
 // A packet that may go by the lane, as far as its headers tell.
 struct candidate {
@@ -110,6 +16,8 @@ struct candidate {
 	__u8 protocol;
 	// What it leaves with, if that is not what it came with: addresses and ports as they stand in the headers.
 	__be32 new_from, new_to, new_ports;
+	// The number of its lane.
+	__u32 lane;
 };
 
 static __always_inline __u64 hash_end(const struct end *end, __be16 port, const __u64 *key)
@@ -120,7 +28,7 @@ static __always_inline __u64 hash_end(const struct end *end, __be16 port, const 
 	return (x ^ x >> 29 ^ port) * 0x9e3779b97f4a7c15ULL;
 }
 
-static __always_inline struct lane *find_lane(const struct candidate *p, const struct sockets *here)
+static __always_inline struct lane *find_lane(struct candidate *p, const struct sockets *here)
 {
 	__u64 hash = hash_end(&p->from, p->from_port, here->key) + hash_end(&p->to, p->to_port, here->key) + p->protocol;
 	struct bucket *bucket;
@@ -141,7 +49,8 @@ static __always_inline struct lane *find_lane(const struct candidate *p, const s
 	}
 	if (!number--)
 		return 0;
-	return bpf_map_lookup_elem(&express_lanes, &number);
+	p->lane = number;
+	return bpf_map_lookup_elem(&express_lanes, &p->lane);
 }
 
 // 0 if the lane's session has this direction.
@@ -150,15 +59,6 @@ static __always_inline __u64 differs(const struct lane *lane, const struct end *
 {
 	return (lane->from.high ^ from->high) | (lane->from.low ^ from->low) | (lane->to.high ^ to->high) |
 	       (lane->to.low ^ to->low) | (lane->from_port ^ from_port) | (lane->to_port ^ to_port);
-}
-
-// Whether so many bytes are there. The compiler may not compute with `end`: the verifier forbids that.
-static __always_inline int is_there(void *at, __u32 bytes, void *end)
-{
-	void *behind = at + bytes;
-
-	asm volatile("" : "+r"(behind));
-	return behind <= end;
 }
 
 // Where the last `left` of so many bytes begin. Computed anew each time: a pointer that only moves on is another state for the
@@ -223,59 +123,6 @@ static __always_inline __s32 complete(struct xdp_md *ctx, void *upper, void *end
 	return sum ? sum : 0xffff;
 }
 
-// How far behind the newest number an old one may lie: half of what the engine allows, which may have taken newer segments than
-// the lane knows of.
-static __always_inline __s32 reach(__u32 window)
-{
-	if (window < WINDOW_MIN)
-		return WINDOW_MIN;
-	return window < REACH_MAX / 2 ? window : REACH_MAX / 2;
-}
-
-static __always_inline __u32 later(__u32 a, __u32 b)
-{
-	return (__s32)(b - a) >= 0 ? b : a;
-}
-
-// Where a plain segment leaves its wing. 0 if it is none, or not inside the bounds of both wings: see `is_inside` and `take` in
-// dataplane/src/session/tcp.
-static __always_inline int follow(struct tcphdr *tcp, void *end, const struct candidate *p, struct wing *own,
-				  const struct wing *other, __u32 shift, __u32 now_ms)
-{
-	__u32 header = sizeof(*tcp), seq, ack, behind, window;
-
-	if (!is_there(tcp, sizeof(*tcp), end))
-		return 0;
-	// Of all flags only ACK, and PSH if it likes.
-	if ((((__u8 *)tcp)[13] & ~0x08) != 0x10 || now_ms - own->seen_ms > ALONE_MAX_MS ||
-	    now_ms - other->seen_ms > ALONE_MAX_MS)
-		return 0;
-	if (tcp->doff == 8) {
-		if (!is_there(tcp + 1, 4, end) || *(__be32 *)(tcp + 1) != TIMESTAMPS)
-			return 0;
-		header += 12;
-	} else if (tcp->doff != 5) {
-		return 0;
-	}
-	if (p->upper < header)
-		return 0;
-	seq = bpf_ntohl(tcp->seq);
-	ack = bpf_ntohl(tcp->ack_seq);
-	behind = seq + p->upper - header;
-	if ((__s32)(other->edge - seq) < 0 || (__s32)(own->sent - behind) > reach(other->window) ||
-	    (__s32)(later(other->sent, own->acked) - ack) < 0 || (__s32)(other->sent - ack) > reach(own->window))
-		return 0;
-	window = (__u32)bpf_ntohs(tcp->window) << (shift & 15);
-	if (!window)
-		window = 1;
-	own->sent = later(own->sent, behind);
-	own->acked = later(own->acked, ack);
-	own->edge = later(own->edge, ack + window);
-	if (window > own->window)
-		own->window = window;
-	return 1;
-}
-
 // Which wing of a lane a packet is of; -1: of none.
 static __always_inline int wing_of(const struct lane *lane, struct candidate *p)
 {
@@ -330,6 +177,7 @@ static __always_inline int take_lane(struct xdp_md *ctx, const struct sockets *h
 	void *end = (void *)(long)ctx->data_end;
 	struct lane *lane = find_lane(p, here);
 	__u32 w, number, idle, now_ms, out;
+	enum followed followed = TAKEN;
 	__s32 completed;
 	int wing;
 	struct wing *own, *other;
@@ -364,7 +212,10 @@ static __always_inline int take_lane(struct xdp_md *ctx, const struct sockets *h
 	completed = complete(ctx, upper, end, p, *field, lane->ways[1].rest >> (8 + w) & 1);
 	if (completed < 0)
 		return 0;
-	if (p->protocol == IPPROTO_TCP && !follow(upper, end, p, own, other, lane->ways[1].rest >> 4 * w, now_ms))
+	if (p->protocol == IPPROTO_TCP)
+		followed = follow(upper, end, p->upper, own, other, lane->ways[1].rest >> 4 * w, lane->ways[1].rest & NO_FINS,
+				  now_ms);
+	if (followed == NOT_TAKEN)
 		return 0;
 	if (completed)
 		*field = completed;
@@ -372,6 +223,8 @@ static __always_inline int take_lane(struct xdp_md *ctx, const struct sockets *h
 		translate_sum(field, p);
 	own->seen_ms = now_ms;
 	__sync_fetch_and_add(&own->traffic, (1ULL << PACKETS_AT) + p->length);
+	if (followed == NEW_PHASE)
+		mark_lane(p->lane + shard->marks_offset);
 	__builtin_memcpy(eth->h_dest, w ? lane->ways[1].mac : lane->ways[0].mac, ETH_ALEN);
 	__builtin_memcpy(eth->h_source, mac, ETH_ALEN);
 	return bpf_redirect_map(&express_out, out, 0);

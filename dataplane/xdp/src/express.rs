@@ -9,13 +9,15 @@ use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd};
 use std::sync::atomic::AtomicU64;
-use tidegate_dataplane::express::{BUCKET_WORDS, ExpressMemory, LANE_WORDS, SHARD_WORDS};
+use tidegate_dataplane::express::{
+    BUCKET_WORDS, ExpressMemory, LANE_WORDS, MARK_PAGE_WORDS, SHARD_WORDS, mark_pages,
+};
 use tidegate_dataplane::route::PortId;
 
 pub(crate) static EXPRESS: &[u8] =
     aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/tidegate-express.bpf.o"));
 
-/// Most sessions that have a lane, in all shards: 144 MiB. The first slots of a table are those that are in use.
+/// Most sessions that have a lane, in all shards: 145 MiB. The first slots of a table are those that are in use.
 const LANES_MAX: u32 = 1 << 20;
 /// Lanes for each bucket of the index: half of its entries.
 const LANES_PER_BUCKET: u32 = 4;
@@ -44,12 +46,14 @@ impl ExpressMaps {
         let shards = u32::from(shards.max(1));
         let lanes = (sessions.div_ceil(shards)).min(LANES_MAX / shards).max(1) * shards;
         let buckets = lanes.div_ceil(LANES_PER_BUCKET).next_power_of_two();
+        let pages = mark_pages(lanes / shards) * shards;
         let mut maps = BTreeMap::new();
         for (name, declared) in express_maps().map_err(|e| cannot(&e))? {
             let entries = match name.as_str() {
                 "express_index" => buckets,
                 "express_lanes" => lanes,
                 "express_shards" => shards,
+                "express_marks" => pages,
                 _ => declared.max_entries(),
             };
             // Without the names of its types, which are part of another object.
@@ -69,6 +73,7 @@ impl ExpressMaps {
             index: words("express_index", buckets as usize * BUCKET_WORDS)?,
             lanes: words("express_lanes", lanes as usize * LANE_WORDS)?,
             shards: words("express_shards", shards as usize * SHARD_WORDS)?,
+            marks: words("express_marks", pages as usize * MARK_PAGE_WORDS)?,
             key,
         };
         Ok(ExpressMaps { trusts_veth: false, maps, memory })

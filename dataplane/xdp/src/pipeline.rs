@@ -31,6 +31,10 @@ pub trait Pipeline: Send + 'static {
     fn process(&mut self, frames: &mut [PortFrame], verdicts: &mut ArrayVec<Verdict, BATCH_MAX>, now: Now);
     /// Ages; called after batches, and at least as often as the idle sleep of the worker is long.
     fn begin_pass(&mut self, now: Now);
+    /// A command is about to look at it, or to change it.
+    fn begin_task(&mut self, now: Now) {
+        let _ = now;
+    }
     /// Packets of its own.
     fn outbox(&mut self) -> &mut Outbox;
     /// Hands over what the control side must hear of.

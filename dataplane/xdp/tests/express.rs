@@ -2,6 +2,8 @@
 //! nothing else. Frames go to the XDP program first, and what it leaves to an engine. Needs root.
 #![allow(clippy::disallowed_methods)]
 
+#[path = "express/connections.rs"]
+mod connections;
 #[allow(dead_code)]
 #[path = "../../../cluster-tests/fuzz/src/tcp/mod.rs"]
 mod tcp;
@@ -29,13 +31,20 @@ struct KernelLane {
     maps: ExpressMaps,
     programs: [Program; 2],
     forwarded: u64,
+    /// Of these, TCP segments of IPv4 with a FIN.
+    fins: u64,
+    lets_engine_sleep: bool,
 }
 
 impl KernelLane {
     fn new(sessions: u32) -> KernelLane {
+        KernelLane::of_shards(sessions, 1)
+    }
+
+    fn of_shards(sessions: u32, shards: u16) -> KernelLane {
         let uid = std::os::unix::fs::MetadataExt::uid(&std::fs::metadata("/proc/self").unwrap());
         assert_eq!(uid, 0, "this test loads an XDP program: run `make test`, which uses sudo");
-        let mut maps = ExpressMaps::create(sessions, 1, [5, 6]).unwrap();
+        let mut maps = ExpressMaps::create(sessions, shards, [5, 6]).unwrap();
         for port in SIDES {
             // Nothing is sent: the kernel only wants an interface that exists.
             let device = CandidatePort {
@@ -52,8 +61,8 @@ impl KernelLane {
             maps.open(port, &device).unwrap();
         }
         let programs = SIDES.map(|port| Program::load_express(port, mac(port).0, &maps).unwrap());
-        maps.memory().lease(0).unwrap().store(u64::MAX, Ordering::Relaxed);
-        KernelLane { maps, programs, forwarded: 0 }
+        (0..shards).for_each(|shard| maps.memory().lease(shard).unwrap().store(u64::MAX, Ordering::Relaxed));
+        KernelLane { maps, programs, forwarded: 0, fins: 0, lets_engine_sleep: false }
     }
 }
 
@@ -66,7 +75,12 @@ impl tcp::drive::PacketLane for KernelLane {
     fn forward(&mut self, port: PortId, frame: &mut Vec<u8>) -> bool {
         let goes = self.programs[usize::from(port.0)].run(frame).unwrap() == Answer::Forwarded;
         self.forwarded += u64::from(goes);
+        self.fins += u64::from(goes && frame[12..14] == [8, 0] && frame[23] == 6 && frame[47] & 1 != 0);
         goes
+    }
+
+    fn lets_engine_sleep(&self) -> bool {
+        self.lets_engine_sleep
     }
 }
 
@@ -110,14 +124,48 @@ fn j4_j5_j6_j7_the_lane_agrees_with_the_model_of_the_tracker() {
                 step.copy_from_slice(&[plain, 0, 0, 0, 0, soon]);
             }
         }
-        let mut told = Vec::new();
-        let ran = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-            tcp::drive::run_beside(Some(&mut lane), &data, |line| told.push(line));
-        }));
-        assert!(ran.is_ok(), "input {seed}:\n{}", told.join("\n"));
+        compare_with_model(&mut lane, seed, &data);
     }
     println!("{} of {} segments went by the lane", lane.forwarded, 1_500 * 40);
     assert!(lane.forwarded > 1_500 * 10, "the lane was hardly used: {}", lane.forwarded);
+}
+
+/// The same for short connections, whose engine follows after each segment or only when it must. Red when the lane takes a FIN in
+/// front of data or data behind a FIN, restarts the timer of a close, or forwards anything of a connection that is closed.
+#[test]
+fn j4_j6_connections_open_and_close_in_the_lane_as_the_model_says() {
+    const INPUTS: u64 = 12_000;
+    let mut lane = KernelLane::new(16);
+    for seed in 1..=INPUTS {
+        let mut random = Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
+        let mut data: Vec<u8> = (0..2 + 10 * 6).map(|_| random.next() as u8).collect();
+        for (n, step) in data[2..].chunks_mut(6).enumerate() {
+            let soon = if random.one_in(8) { step[5] } else { step[5] & 0x5f };
+            // ACK, with PSH, with FIN, and with URG, which is the engine's.
+            let flags = [4, 4, 6, 8, 8, 8, 14, step[0] & 0x0e][random.below(8) as usize];
+            let (first, near) = (step[0] & !0x0e | flags, random.below(3) as u8);
+            match (n, random.below(10)) {
+                (0 | 1, _) => step.copy_from_slice(&[[0, 3][n], 0, 0, 0, 0, step[5] & 0x1f]),
+                (2, 0..6) => step.copy_from_slice(&[step[0] & 0x70 | 4, 0, 0, 0, 0, soon]),
+                (_, 0) => {}
+                (_, 1) => step.copy_from_slice(&[first, step[1] & 0x8f, near, 0, 0, soon]),
+                (_, 2) => step.copy_from_slice(&[first, 0, 0, step[3] & 0x8f, near, soon]),
+                _ => step.copy_from_slice(&[first, 0, 0, 0, 0, soon]),
+            }
+        }
+        lane.lets_engine_sleep = seed.is_multiple_of(2);
+        compare_with_model(&mut lane, seed, &data);
+    }
+    println!("{} segments went by the lane, {} with a FIN", lane.forwarded, lane.fins);
+    assert!(lane.fins > INPUTS / 4, "the lane has hardly closed anything: {} FINs", lane.fins);
+}
+
+fn compare_with_model(lane: &mut KernelLane, seed: u64, data: &[u8]) {
+    let mut told = Vec::new();
+    let ran = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+        tcp::drive::run_beside(Some(lane), data, |line| told.push(line));
+    }));
+    assert!(ran.is_ok(), "input {seed}:\n{}", told.join("\n"));
 }
 
 fn mac(port: PortId) -> Mac {
@@ -129,8 +177,8 @@ const TRANSLATED: &str = "[[nat_pool]]\nname = \"p\"\naddresses = \"10.2.0.5\"\n
     [[source_nat]]\nname = \"p\"\nsource = \"10.1.0.2\"\naddress = \"p\"\n\
     [[destination_nat]]\nname = \"d\"\ndestination = \"10.2.0.3\"\naddress = \"10.2.0.4\"\n";
 
-fn engine(tables: &str) -> Engine {
-    let config = EngineConfig {
+fn config() -> EngineConfig {
+    EngineConfig {
         shard: 0,
         shards: 1,
         capacity: 64,
@@ -139,7 +187,14 @@ fn engine(tables: &str) -> Engine {
         boot: 1,
         icmp_errors_per_s: 0,
         fragments: FragmentConfig { datagrams: 16, timeout_ms: 1_000 },
-    };
+    }
+}
+
+fn engine(tables: &str) -> Engine {
+    engine_with(config(), tables)
+}
+
+fn engine_with(config: EngineConfig, tables: &str) -> Engine {
     let mut names = Names::default();
     let zones = "[[zone]]\nname = \"a\"\n[[zone]]\nname = \"b\"\n";
     let rule = |from, to| {
@@ -201,6 +256,7 @@ struct Flow {
     v4: bool,
     tcp: bool,
     host: u8,
+    client_port: u16,
     numbers: [u32; 2],
     /// The ends of its replies, once they are known: translated ones are drawn.
     reply: Option<Tuple>,
@@ -234,7 +290,7 @@ impl Flow {
         let reply = self.reply.filter(|_| from == 1);
         let ports = match reply {
             Some(reply) => [reply.src_port, reply.dst_port],
-            None => [[4000u16, 53], [53, 4000]][from],
+            None => [[self.client_port, 53], [53, self.client_port]][from],
         };
         let mut upper: Vec<u8> = ports.iter().flat_map(|port| port.to_be_bytes()).collect();
         let field = if self.tcp {
@@ -354,6 +410,7 @@ fn a_node_with_the_lane_does_what_a_node_without_it_does() {
                 v4: n & 1 == 0,
                 tcp: n & 2 == 0,
                 host: 2 + n / 4,
+                client_port: 4000,
                 numbers: [1_000, 4_294_960_000],
                 reply: None,
             })
@@ -388,6 +445,7 @@ fn a_node_with_the_lane_does_what_a_node_without_it_does() {
             let by_lane = tcp::drive::PacketLane::forward(&mut lane, port, &mut goes);
             of_v4 += u32::from(by_lane && flow.v4);
             let forwarded = if by_lane { Some(goes) } else { judge(&mut with, port, frame.clone(), now) };
+            with.book.follow_lanes(now);
             let expected = judge(&mut alone, port, frame, now);
             assert_eq!(forwarded, expected, "seed {seed}, step {step}, by the lane: {by_lane}");
             assert_eq!(

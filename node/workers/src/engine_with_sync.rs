@@ -56,6 +56,10 @@ impl Pipeline for EngineWithSync {
         self.engine.sweep(now);
     }
 
+    fn begin_task(&mut self, now: Now) {
+        self.engine.book.follow_lanes(now);
+    }
+
     fn outbox(&mut self) -> &mut Outbox {
         self.engine.forwarder.outbox()
     }

@@ -41,6 +41,10 @@ pub trait PacketLane {
     fn join(&mut self, engine: &mut Engine);
     /// Forwards a frame that came in by a port. `false`: it is the engine's.
     fn forward(&mut self, port: PortId, frame: &mut Vec<u8>) -> bool;
+    /// Whether the engine sleeps for as long as no time passes and the lane takes all segments.
+    fn lets_engine_sleep(&self) -> bool {
+        false
+    }
 }
 
 /// An engine alone.
@@ -81,12 +85,17 @@ pub fn run_beside<L: PacketLane>(mut lane: Option<&mut L>, data: &[u8], mut tell
         let mut model = TcpModel::new(switches);
         let mut now = START_MS;
         for step in steps.as_chunks::<STEP>().0 {
-            now += [0, 0, 1, 900, 2_100, 5_100, 11_000, 21_000][usize::from(step[5] >> 5)];
+            let pause_ms = [0, 0, 1, 900, 2_100, 5_100, 11_000, 21_000][usize::from(step[5] >> 5)];
+            if pause_ms > 0 {
+                node.wake(&model);
+            }
+            now += pause_ms;
             let segment = segment(step, &model);
             let fate = model.arrive(&segment, now);
             tell(format!("{now} {segment:?} -> {fate:?} {:?}", model.shown(now)));
             node.compare(lane.as_deref_mut(), &segment, fate, &model, now);
         }
+        node.wake(&model);
     });
 }
 
@@ -174,6 +183,8 @@ fn moved(number: u32, how: u8, amount: u8) -> u32 {
 struct DrivenEngine {
     engine: Engine,
     has_lane: bool,
+    /// The lane has forwarded segments of which the engine knows nothing yet.
+    sleeps: bool,
     names: Names,
     policies: BTreeMap<Switches, Arc<Policy>>,
     /// When the last packet came.
@@ -205,6 +216,7 @@ impl DrivenEngine {
         DrivenEngine {
             engine,
             has_lane: false,
+            sleeps: false,
             names,
             policies: BTreeMap::new(),
             last: Now(0),
@@ -241,13 +253,34 @@ impl DrivenEngine {
         let port = SIDES[usize::from(!segment.from_client)];
         self.last = Now(now);
         let mut bytes = frame(segment);
+        let may_sleep = lane.as_ref().is_some_and(|lane| lane.lets_engine_sleep());
         let goes_beside = lane.is_some_and(|lane| {
-            // The lane tells the time by the engine's last pass.
-            self.engine.sweep(Now(now));
+            if !self.sleeps {
+                // The lane tells the time by the engine's last pass.
+                self.engine.sweep(Now(now));
+            }
             lane.forward(port, &mut bytes)
         });
         let got = if goes_beside { SegmentFate::Forwarded } else { self.judge(port, bytes, now) };
         assert_eq!(got, fate, "model: the verdicts differ");
+        self.sleeps = goes_beside;
+        if !goes_beside {
+            self.compare_session(model);
+        } else if !may_sleep {
+            self.wake(model);
+        }
+    }
+
+    /// The engine follows what the lane has done.
+    fn wake(&mut self, model: &TcpModel) {
+        if std::mem::take(&mut self.sleeps) {
+            self.engine.book.follow_lanes(self.last);
+            self.compare_session(model);
+        }
+    }
+
+    fn compare_session(&self, model: &TcpModel) {
+        let now = self.last.0;
         let mut views = Vec::new();
         self.engine.book.list(0, u32::MAX, &SessionFilter::default(), Now(now), &mut views);
         assert!(views.len() <= 1, "model: {} sessions", views.len());

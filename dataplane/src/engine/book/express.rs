@@ -1,4 +1,4 @@
-//! Who may go by the express lane (`docs/internals/express-lane.md`): established sessions of which the next plain packet is
+//! Who may go by the express lane (`docs/internals/express-lane.md`): sessions of which the next plain packet is
 //! certain to be forwarded, and how.
 
 use crate::addr::proto;
@@ -41,6 +41,9 @@ impl Book {
         }
         self.sessions.settle_left();
         self.sessions.express.begin(self.clock.ms32(), false);
+        if self.followed_at != self.clock {
+            self.follow_lanes(self.clock);
+        }
         let (packets, bytes) = self.sessions.express.take_forwarded();
         self.counters.forwarded_packets += packets;
         self.counters.forwarded_bytes += bytes;
@@ -57,7 +60,8 @@ impl Book {
     }
 
     fn settle_lane(&mut self, slot: SlotId, gap_ms: u32) {
-        if self.sessions.express.is_current(slot) {
+        let is_closing = State::from_u8(self.sessions.hot(slot).state).is_closing();
+        if self.sessions.express.is_current(slot) && !is_closing {
             self.sessions.express.wake(slot, &[0, 1].map(|wing| self.sessions.position(slot, wing)));
             return;
         }
@@ -89,14 +93,22 @@ impl Book {
     /// What a session goes by the lane with; `None` while its next packet may need the engine.
     fn lane_admission(&self, slot: SlotId) -> Option<LaneAdmission> {
         let (hot, cold, now_ms) = (self.sessions.hot(slot), self.sessions.cold(slot), self.clock.ms32());
-        let shifts = match (hot.protocol, State::from_u8(hot.state)) {
-            (proto::UDP, State::Replied) => [0; 2],
-            (proto::TCP, State::Established) => {
-                let lately = |seen: u32| seen != 0 && now_ms.wrapping_sub(seen) as i32 <= LEARN_AFTER_MS;
-                plain_shifts(&cold.wings).filter(|_| cold.tcp_seen_ms.into_iter().all(lately))?
+        // Then the segments of a wing that has closed restart no timer (J6), and all of the lane do.
+        let no_fins = self.policy.as_ref()?.tcp().half_close_time_wait;
+        let (expiry, state) = (&self.sessions.expiry, State::from_u8(hot.state));
+        let idle_ms = match (hot.protocol, state) {
+            (proto::UDP, State::Replied) | (proto::TCP, State::Established) => expiry.expiry_ms(hot.class)[0],
+            (proto::TCP, State::HalfClosed) if !no_fins => expiry.expiry_ms(hot.class)[0],
+            (proto::TCP, State::SynReceived) if self.sessions.express.takes_handshake() => {
+                expiry.handshake_lane_ms(hot.class)?
             }
             _ => return None,
         };
+        let lately = |seen: u32| seen != 0 && now_ms.wrapping_sub(seen) as i32 <= LEARN_AFTER_MS;
+        // The lane counts the idle time from when it has seen a wing: no later than the timer was restarted.
+        let is_seen = || cold.tcp_seen_ms.into_iter().all(lately) && hot.last_seen_ms == now_ms;
+        let shifts =
+            if state == State::Replied { [0; 2] } else { plain_shifts(&cold.wings).filter(|_| is_seen())? };
         let is_read = cold.marks & (mark::CONTROL | mark::MULTICAST | mark::LEAVING) != 0;
         let is_judged = hot.judged_by == self.stamp && hot.flags & (hot_flag::REJUDGE | hot_flag::HELD) == 0;
         // Another prefix is written by the engine.
@@ -116,8 +128,9 @@ impl Book {
             macs: ways.map(|way| way.dst_mac),
             mtu: ways[0].mtu.min(ways[1].mtu),
             partial: ports.map(|port| self.routes.port(port).is_some_and(|port| port.partial_checksums)),
-            idle_ms: self.sessions.expiry.expiry_ms(hot.class)[0],
+            idle_ms,
             shifts,
+            no_fins,
         })
     }
 }

@@ -11,6 +11,7 @@
 //! | `track` | what a packet does to its session's state and timeout |
 //! | `translate` | sessions whose packets leave with other ends than they come with |
 //! | `way`, `express` | where a packet leads, and who may go by the express lane |
+//! | `follow` | what becomes of connections that open and close in the express lane |
 //! | `lost_ways` | sessions of other nodes that this one has no route for |
 //! | `helper` | data connections that FTP announces |
 //! | `inspect`, `filter` | list, show, summary, clear |
@@ -29,6 +30,7 @@ pub(super) mod events;
 pub(super) mod express;
 pub(super) mod fill;
 pub(super) mod filter;
+mod follow;
 pub(super) mod hand;
 pub(super) mod helper;
 pub(super) mod inspect;
@@ -121,6 +123,8 @@ pub struct Book {
     pub(in crate::engine) watched: bool,
     /// The `now` of the running call.
     pub(in crate::engine) clock: Now,
+    /// When it last took the marks of the express lane.
+    followed_at: Now,
     pub(in crate::engine) hand: SweepHand,
     pub(in crate::engine) awaited: Awaited,
     pub(in crate::engine) learned: Learned,
@@ -152,6 +156,7 @@ impl Book {
             member_since: Now(0),
             watched: false,
             clock: Now(0),
+            followed_at: Now(0),
             hand: SweepHand::default(),
             awaited: Awaited::default(),
             learned: Learned { arrived: Vec::new(), held_by: (u64::MAX, u64::MAX), round_trip_us: None },
@@ -295,6 +300,9 @@ impl Book {
     /// Ends a session: counted, and its slot is free at once.
     pub(in crate::engine) fn end(&mut self, slot: SlotId, reason: EndReason) {
         self.sessions.leave_lane(slot);
+        if self.sessions.cold(slot).unfollowed != 0 {
+            self.follow_facts(slot);
+        }
         if reason == EndReason::Aged {
             let hot = self.sessions.hot(slot);
             let (class, idle_ms) = (hot.class, hot.idle_ms(self.clock.ms32()));

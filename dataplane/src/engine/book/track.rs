@@ -57,7 +57,7 @@ impl Book {
         let unsynced = self.sessions.is_unsynced(slot);
         let claims = self.replication.as_mut().filter(|_| !unsynced).map(|r| r.claims_mut(slot));
         let cold = self.sessions.counted_mut(slot);
-        let before = cold.wings.map(|f| f.bits);
+        let (before, sent) = (cold.wings.map(|f| f.bits), cold.wings[wing].seq_max);
         if checks.strict_syn_check && is_early(cold, claims.as_deref(), wing, t, now) {
             return Track::Refused(DropReason::TcpEarlyData);
         }
@@ -66,9 +66,17 @@ impl Book {
         let observation = connection.observe(wing, t, now.ms32(), fragmented);
         let sighted = connection.sighted;
         let bits = cold.wings.map(|f| f.bits);
-        if observation != Observation::Taken {
-            // The other wing may be elsewhere too.
-            self.sessions.leave_lane(slot);
+        let is_further = cold.wings[wing].seq_max != sent;
+        if self.sessions.express.holds(slot) {
+            // After a segment that is not in place the other wing may be elsewhere too. And the lane judges the
+            // acknowledgement of a SYN or a FIN by the very number of that.
+            let moves_end =
+                tcp::in_handshake(before[0], before[1]) || is_further && before[wing] & fact::FIN != 0;
+            if observation != Observation::Taken || moves_end {
+                self.sessions.leave_lane(slot);
+            } else if is_further {
+                self.sessions.express.refuse_fins(slot);
+            }
         }
         let restarts = match observation {
             Observation::NewConnection => return Track::NewConnection,
@@ -181,6 +189,12 @@ impl Book {
         };
         let class = self.policy.as_ref().map_or(class, |p| p.class_like(class, service));
         self.sessions.hot_mut(slot).class = class;
+    }
+
+    /// The class that a connection has in a state without resets.
+    pub(super) fn tcp_class_in(&self, slot: SlotId, base: State) -> ClassId {
+        let service = self.sessions.cold(slot).service_class;
+        self.policy.as_ref().map_or(service, |p| p.class_like(tcp_class(p.tcp(), base, service), service))
     }
 
     /// Ends a session that a valid RST (J5) or the completed close (J6) has finished, when the policy

@@ -53,7 +53,7 @@ impl Forwarder {
         let mut slots = [None; BATCH_MAX];
         book.sessions.lookup_batch(&keys, &hashes, &mut slots[..keys.len()]);
         book.sessions.touch_cold(&slots[..keys.len()]);
-        slots.iter().flatten().for_each(|slot| book.sessions.catch_up(*slot));
+        slots.iter().flatten().for_each(|slot| book.follow_lane(*slot));
         self.place_new(book, &mut work, &slots);
         let made = book.sessions_made;
         for (w, slot) in work.iter().zip(slots) {

@@ -1,5 +1,5 @@
 //! The express lane, as far as the engine has to do with it. What the XDP program does is a stand-in here
-//! (`ExpressMemory::forward`); the real one is held to the same by `cluster-tests/tests/alone/express_model.rs`.
+//! (`ExpressMemory::forward`); the real one is held to the same by `dataplane/xdp/tests/express.rs`.
 
 use super::*;
 use crate::addr::Tuple;
@@ -145,7 +145,7 @@ fn what_ends_a_connection_is_judged_by_what_the_lane_has_seen() {
     assert_eq!(dropped(old), DropReason::TcpRstOutOfWindow);
     assert_eq!(x.lab.verdict(OUT, tcp(true, 4000, 80, FIN | ACK, sent, 5011, 0)), Verdict::Transmit(IN));
     assert_eq!(x.only().state, State::HalfClosed);
-    assert!(!x.goes(&tuple), "its end is the engine's");
+    assert!(x.lanes.forward(&tuple.reversed(), 40, None), "the server may go on");
     assert_eq!(x.lab.verdict(IN, tcp(false, 4000, 80, RST, 5011, 0, 0)), Verdict::Transmit(OUT));
     assert_eq!(x.only().state, State::Reset, "it is exactly where the lane has seen the server");
 }

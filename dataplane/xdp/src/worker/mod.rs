@@ -279,6 +279,7 @@ impl<P: Pipeline, Q: PacketIo> Worker<P, Q> {
                     }
                 },
             };
+            self.pipeline.begin_task(now);
             task(self, now);
             self.stats.commands += 1;
             // Routes come by command: what waits for a neighbour may go now.

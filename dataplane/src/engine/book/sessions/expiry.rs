@@ -6,7 +6,7 @@
 //! It gets longer again no faster than time passes. So what was over stays over, though the sweep may not have been there
 //! yet; and what was not gets the longer time.
 
-use super::half_open::HalfOpen;
+use super::half_open::{CUTOFF_MIN_MS, HalfOpen};
 use crate::engine::book::counters::Reaped;
 use crate::names::ClassId;
 use crate::planted::{Fault, is_planted};
@@ -93,8 +93,8 @@ pub(in crate::engine) struct ExpiryTimes {
     early_ageout_s: u32,
     is_aggressive: bool,
     is_held: bool,
-    /// Some sessions may idle for a shorter time than a moment ago. Unfinished handshakes do not count: none of them is in the
-    /// express lane.
+    /// Some sessions may idle for a shorter time than a moment ago. Unfinished handshakes do not count: see
+    /// [`ExpiryTimes::handshake_lane_ms`].
     is_shortened: bool,
     /// How long another node's death may go unnoticed; `None` while nothing is replicated.
     detection_ms: Option<u32>,
@@ -240,7 +240,13 @@ impl ExpiryTimes {
         known.copied().unwrap_or_else(|| self.foreign_expiry_ms(class))
     }
 
-    /// The same for all classes of the policy.
+    /// For how long the express lane may wait for the end of a handshake: a time that neither a flood nor an epoch can
+    /// shorten. `None` while unfinished handshakes are too many.
+    pub(in crate::engine) fn handshake_lane_ms(&self, class: ClassId) -> Option<u32> {
+        (!self.half_open.is_cut_off()).then(|| self.expiry_ms(class)[0].min(CUTOFF_MIN_MS))
+    }
+
+    /// When lookups take the sessions of each class of the policy for expired.
     pub(in crate::engine) fn expiries_ms(&self) -> &[[u32; 2]] {
         &self.expiries_ms
     }

@@ -10,6 +10,8 @@ use crate::table::HotLine;
 const STEP_BITS: u32 = 8;
 /// Steps; the last one holds all that is older.
 const STEPS: usize = 64;
+/// No cutoff is shorter.
+pub(super) const CUTOFF_MIN_MS: u32 = 1 << STEP_BITS;
 /// No cutoff.
 const NONE: u32 = u32::MAX;
 
@@ -44,6 +46,11 @@ impl HalfOpen {
     #[inline]
     pub(in crate::engine) fn cutoff_ms(&self) -> u32 {
         self.cutoff_ms
+    }
+
+    /// Whether they are too many, or were a moment ago.
+    pub(in crate::engine) fn is_cut_off(&self) -> bool {
+        self.cutoff_ms != NONE
     }
 
     /// The sweep passes a session.

@@ -5,7 +5,10 @@
 
 use super::Sessions;
 use crate::express::{LaneNews, LanePosition};
+use crate::names::ClassId;
+use crate::session::State;
 use crate::session::record::Cold;
+use crate::session::tcp::{phase, phase_of};
 use crate::table::{HotLine, SlotId};
 
 impl Sessions {
@@ -38,7 +41,7 @@ impl Sessions {
     #[inline]
     pub(in crate::engine) fn leave_lane(&mut self, slot: SlotId) {
         if self.express.holds(slot) {
-            self.express.leave(slot);
+            self.express.leave(slot, self.table.cold(slot).id());
             self.take_news(slot);
         }
     }
@@ -46,9 +49,12 @@ impl Sessions {
     /// Packets that were on their way by a lane while its session left it.
     #[inline]
     pub(in crate::engine) fn settle_left(&mut self) {
-        while let Some(slot) = self.express.next_left() {
-            let is_there =
-                self.table.hot(slot).in_use() && self.express.was_of(slot, &self.first_tuple(slot));
+        while let Some((slot, id)) = self.express.next_left() {
+            if self.express.holds(slot) {
+                // What it has counted is of the session that has it now.
+                continue;
+            }
+            let is_there = self.table.hot(slot).in_use() && self.table.cold(slot).id() == id;
             match self.express.take(slot) {
                 Some(news) if is_there => {
                     let (hot, cold) = self.table.both_mut(slot);
@@ -74,6 +80,12 @@ impl Sessions {
         self.table.hot_mut(slot).last_seen_ms = now_ms32;
     }
 
+    /// A session gets the state and the class that the facts of its lane lead to. It stays in the lane.
+    pub(in crate::engine) fn follow(&mut self, slot: SlotId, state: State, class: ClassId) {
+        let hot = self.table.hot_mut(slot);
+        (hot.state, hot.class) = (state as u8, class);
+    }
+
     /// The lines that packets are counted in, and where the wings of a connection are.
     #[inline]
     pub(in crate::engine) fn counted_mut(&mut self, slot: SlotId) -> &mut Cold {
@@ -86,12 +98,15 @@ impl Sessions {
         let facts = &cold.wings[wing];
         // Only of TCP it matters which wing it was.
         let seen_ms = if cold.tcp_seen_ms[wing] == 0 { hot.last_seen_ms } else { cold.tcp_seen_ms[wing] };
+        let phase = phase_of(facts, &cold.wings[1 - wing]);
         LanePosition {
             seen_ms,
             sent: facts.seq_max,
-            acked: facts.ack_max,
+            // What it has not said yet will be just this.
+            acked: if phase & phase::OWES_ACK == 0 { facts.ack_max } else { cold.wings[1 - wing].seq_max },
             edge: facts.edge_max,
             window: facts.window_max,
+            phase,
         }
     }
 }

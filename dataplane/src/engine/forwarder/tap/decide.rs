@@ -145,7 +145,8 @@ impl Forwarder {
         now: Now,
     ) -> (Verdict, Option<Meant>) {
         let slot = book.sessions.find(&w.key, w.hash);
-        slot.into_iter().for_each(|slot| book.sessions.catch_up(slot));
+        slot.into_iter().for_each(|slot| book.follow_lane(slot));
+        let slot = slot.filter(|slot| book.sessions.hot(*slot).in_use());
         let live = slot.filter(|slot| !book.sessions.is_expired(*slot, now));
         // Now: the packet may end its session.
         let known = live.map(|slot| taps.meet(book, slot, now));
