@@ -6,7 +6,7 @@
 // place `generate` makes of the copy the frame of the next flow, unless it is to be left out. Flow numbers
 // go round; each flow is one UDP tuple with correct checksums. `sink` counts and drops what carries our
 // mark, in all and for a sample of flows; where `answers` says so, it sends it back as an answer. `pass` makes the receiving end of a veth pair take frames
-// that XDP sent for the kernel.
+// that XDP sent for the kernel. `redirect` is the least that any forwarder does.
 #include <linux/bpf.h>
 #include <linux/if_ether.h>
 #include <linux/ip.h>
@@ -39,6 +39,8 @@ const volatile __u32 REVERSE = 0;
 const volatile __u64 GAP_NS = 0;
 const volatile __u64 DESTINATION_MAC = 0;
 const volatile __u64 SOURCE_MAC = 0;
+// The interface that `redirect` sends by.
+const volatile __u32 OUT = 0;
 
 struct frame {
 	struct ethhdr eth;
@@ -277,6 +279,18 @@ SEC("xdp")
 int pass(struct xdp_md *ctx)
 {
 	return XDP_PASS;
+}
+
+SEC("xdp")
+int redirect(struct xdp_md *ctx)
+{
+	struct ethhdr *eth = (void *)(long)ctx->data;
+
+	if ((void *)(eth + 1) > (void *)(long)ctx->data_end || eth->h_proto != bpf_htons(ETH_P_IP))
+		return XDP_PASS;
+	set_mac(eth->h_dest, DESTINATION_MAC);
+	set_mac(eth->h_source, SOURCE_MAC);
+	return bpf_redirect(OUT, 0);
 }
 
 char _license[] SEC("license") = "Apache-2.0";

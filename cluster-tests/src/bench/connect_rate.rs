@@ -3,8 +3,9 @@
 //! Both ends are kernel stacks on the same two CPUs as the forwarder, and take most of their time.
 
 use super::bed::{self, BedKind};
+use super::redirect::{self, BareRedirect};
 use super::report::{BenchRun, Better, Method};
-use super::{BenchResult, Scale, in_turn};
+use super::{BenchResult, Scale, three_in_turn};
 use crate::LabError;
 use crate::lab::Lab;
 use crate::sys::Stop;
@@ -27,28 +28,26 @@ const METHOD: Method<'_> = Method {
     cpu_placement: "two CPUs, clients, servers and forwarder where the kernel runs them",
 };
 
-/// Measures against the kernel with equal rules.
+/// Measures against the kernel with equal rules, and against a bare redirect.
 pub fn run(scale: &Scale, stop: &Stop, progress: &mut dyn FnMut(&str)) -> BenchResult {
     progress(&format!("{NAME}: making the labs"));
-    let labs =
-        [bed::idle_lab(BedKind::Tidegate, false, stop)?, bed::idle_lab(BedKind::Conntrack, false, stop)?];
-    let mut runs = Vec::new();
+    let (ours, kernel) =
+        (bed::idle_lab(BedKind::Tidegate, false, stop)?, bed::idle_lab(BedKind::Conntrack, false, stop)?);
+    let bare = BareRedirect::make(stop)?;
+    let labs = [&ours, &kernel, bare.lab()];
+    let (mut runs, mut ceiling) = (Vec::new(), Vec::new());
     for round in 0..scale.rounds {
-        let [ours, theirs] = in_turn(round, |which| rate(&labs[which], scale, stop))?;
+        let [ours, theirs, most] = three_in_turn(round, |which| rate(labs[which], scale, stop))?;
         progress(&format!(
-            "{NAME}: round {}: tidegate {ours:.0}, nf_conntrack {theirs:.0} a second",
+            "{NAME}: round {}: tidegate {ours:.0}, nf_conntrack {theirs:.0}, bare redirect {most:.0} a second",
             round + 1
         ));
         runs.push(BenchRun::new(ours, theirs));
+        ceiling.push(BenchRun::new(ours, most));
     }
-    Ok(vec![METHOD.row(
-        "32 at a time",
-        BedKind::Conntrack.name(),
-        "connections/s",
-        Better::Higher,
-        scale.gate(GATE),
-        runs,
-    )])
+    let row =
+        |peer, gate, runs| METHOD.row("32 at a time", peer, "connections/s", Better::Higher, gate, runs);
+    Ok(vec![row(BedKind::Conntrack.name(), scale.gate(GATE), runs), row(redirect::PEER, None, ceiling)])
 }
 
 /// Connections a second.

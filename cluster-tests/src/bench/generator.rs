@@ -200,6 +200,6 @@ impl Drop for OwnLink {
     }
 }
 
-fn mac_number(mac: [u8; 6]) -> u64 {
+pub(super) fn mac_number(mac: [u8; 6]) -> u64 {
     mac.iter().fold(0, |number, byte| number << 8 | u64::from(*byte))
 }

@@ -15,6 +15,7 @@ pub mod new_flows;
 pub mod policy_apply;
 pub mod policy_commit;
 pub mod raw;
+pub mod redirect;
 pub mod replication;
 pub mod report;
 pub mod rtt;
@@ -143,6 +144,18 @@ pub fn run(quick: bool, only: Option<&str>, stop: &Stop) -> Result<(), LabError>
         true => Ok(()),
         false => Err(LabError::Check(failed.join("\n"))),
     }
+}
+
+/// Measures three in turn; who comes first changes from round to round.
+fn three_in_turn<T: Default>(
+    round: u32,
+    mut measure: impl FnMut(usize) -> Result<T, LabError>,
+) -> Result<[T; 3], LabError> {
+    let mut all: [T; 3] = Default::default();
+    for which in (0..3).map(|turn| (round as usize + turn) % 3) {
+        all[which] = measure(which)?;
+    }
+    Ok(all)
 }
 
 /// Measures ours and theirs; who comes first changes from round to round.

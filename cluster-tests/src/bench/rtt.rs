@@ -4,8 +4,9 @@ use std::net::UdpSocket;
 use std::time::{Duration, Instant};
 
 use super::bed::{self, BedKind};
-use super::report::{BenchRow, BenchRun, Better, Method};
-use super::{BenchResult, Scale, in_turn};
+use super::redirect::{self, BareRedirect};
+use super::report::{BenchRun, Better, Method};
+use super::{BenchResult, Scale, three_in_turn};
 use crate::LabError;
 use crate::lab::Lab;
 use crate::sys::{Stop, pin};
@@ -13,8 +14,8 @@ use crate::traffic::UdpEcho;
 
 /// Name of the bench.
 pub const NAME: &str = "rtt";
-/// What is asked of the median, ours to the kernel's.
-const GATE_P50: f64 = 0.7;
+/// What is asked of the median, ours to that of a bare redirect: the rest of a round trip is spent in the hosts.
+const GATE_P50: f64 = 1.15;
 const PORT: u16 = 5001;
 /// Client and server are two machines: neither wakes the other on its own CPU.
 const CLIENT_CPU: usize = 0;
@@ -29,31 +30,33 @@ const METHOD: Method<'_> = Method {
     cpu_placement: "CPU 0: client; CPU 1: server; the forwarder where the kernel runs it",
 };
 
-/// Measures against the kernel with equal rules.
+/// Measures against the kernel with equal rules, and against a bare redirect.
 pub fn run(scale: &Scale, stop: &Stop, progress: &mut dyn FnMut(&str)) -> BenchResult {
-    let kernel = bed::idle_lab(BedKind::Conntrack, false, stop)?;
+    let (kernel, bare) = (bed::idle_lab(BedKind::Conntrack, false, stop)?, BareRedirect::make(stop)?);
     let mut rows = Vec::new();
     for (case, keep_awake) in [("", false), (", kept awake", true)] {
         progress(&format!("{NAME}{case}: making the lab"));
         let ours = bed::idle_lab(BedKind::Tidegate, keep_awake, stop)?;
-        let (mut p50, mut p99) = (Vec::new(), Vec::new());
+        let labs = [&ours, &kernel, bare.lab()];
+        let (mut p50, mut p99, mut floor) = (Vec::new(), Vec::new(), Vec::new());
         for round in 0..scale.rounds {
-            let [mine, peers] =
-                in_turn(round, |which| percentiles([&ours, &kernel][which], scale.round_trips, stop))?;
+            let [mine, peers, least] =
+                three_in_turn(round, |which| percentiles(labs[which], scale.round_trips, stop))?;
             progress(&format!(
-                "{NAME}{case}: round {}: p50 {:.1} and p99 {:.1} us; kernel {:.1} and {:.1} us",
-                round + 1,
-                mine.0,
-                mine.1,
-                peers.0,
-                peers.1
+                "{NAME}{case}: round {}: p50 and p99 {mine:.1?} us; kernel {peers:.1?}; bare redirect {least:.1?}",
+                round + 1
             ));
             p50.push(BenchRun::new(mine.0, peers.0));
             p99.push(BenchRun::new(mine.1, peers.1));
+            floor.push(BenchRun::new(mine.0, least.0));
         }
+        let row = |share: &str, peer, gate, runs| {
+            METHOD.row(&format!("{share}{case}"), peer, "us", Better::Lower, gate, runs)
+        };
         rows.extend([
-            row(&format!("p50{case}"), scale.gate(GATE_P50), p50),
-            row(&format!("p99{case}"), None, p99),
+            row("p50", redirect::PEER, scale.gate(GATE_P50), floor),
+            row("p50", BedKind::Conntrack.name(), None, p50),
+            row("p99", BedKind::Conntrack.name(), None, p99),
         ]);
     }
     Ok(rows)
@@ -91,8 +94,4 @@ fn ping_pong(address: &str, round_trips: usize, stop: &Stop) -> Result<Vec<Durat
         }
     }
     Ok(times)
-}
-
-fn row(case: &str, gate: Option<f64>, runs: Vec<BenchRun>) -> BenchRow {
-    METHOD.row(case, "nf_conntrack", "us", Better::Lower, gate, runs)
 }
