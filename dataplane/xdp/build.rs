@@ -15,5 +15,6 @@ fn main() {
     compile("bpf/tidegate.bpf.c", &["-DEXPRESS"], "tidegate-express.bpf.o");
     compile("bpf/tidegate.bpf.c", &["-DEXPRESS", "-DVLAN_BESIDE"], "tidegate-express-beside.bpf.o");
     compile("bpf/cut.bpf.c", &[], "cut.bpf.o");
+    compile("bpf/multiply.bpf.c", &[], "multiply.bpf.o");
     compile("bpf/lost.bpf.c", &[], "lost.bpf.o");
 }

@@ -203,3 +203,44 @@ fn a_port_whose_far_end_takes_no_frames_stays_out_of_the_lane() {
     let counted = drops.as_array().unwrap().iter().find(|it| it["reason"] == "port_transmit_full");
     assert_eq!(counted.unwrap()["packets"], lost);
 }
+
+/// Red when batches of small frames leave by AF_XDP, one is cut or has bytes of another, they overtake a long one, or
+/// the last batch, which is not full, stays behind or counts as lost.
+#[test]
+fn batches_of_small_frames_arrive_whole_and_in_order() {
+    let lab = express("small", |_| ());
+    let (to, node) = (lab.server_v4(4000), lab.at(1));
+    let server = lab.server().run(|| UdpSocket::bind(to).unwrap()).unwrap();
+    nix::sys::socket::setsockopt(&server, nix::sys::socket::sockopt::RcvBufForce, &(16 << 20)).unwrap();
+    server.set_read_timeout(Some(PATIENCE)).unwrap();
+    let client = lab.client().run(|| UdpSocket::bind("0.0.0.0:0").unwrap()).unwrap();
+    let mut room = [0; 1_500];
+    // Nobody answers, so the flow has no lane.
+    client.send_to(b"neighbours", to).unwrap();
+    server.recv(&mut room).unwrap();
+    let devices = node.netns().ip("-o link show").unwrap();
+    assert!(!devices.contains("trigger"), "other programs see its link: {devices}");
+    // Frames of 42 to 256 bytes, and two that are one byte longer.
+    let length = |n: usize| if n % 300 == 299 { 215 } else { n % 215 };
+    let all: Vec<Vec<u8>> = (0..860).map(|n| (0..length(n)).map(|at| (n + at) as u8).collect()).collect();
+    // They wait for the worker, which then finds full batches.
+    node.freeze().unwrap();
+    all.iter().for_each(|datagram| assert_eq!(client.send_to(datagram, to).unwrap(), datagram.len()));
+    node.thaw().unwrap();
+    for (n, sent) in all.iter().enumerate() {
+        let length = server.recv(&mut room).unwrap();
+        assert_eq!(&room[..length], sent, "datagram {n}");
+    }
+    let multiplied = || {
+        let ports = lab.json(&["port", "list"]).unwrap();
+        ports["ports"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .filter_map(|it| it["kernel_counters"]["multiplied"].as_u64())
+            .sum::<u64>()
+    };
+    until("most of them have left by the multiplier", || multiplied() > 430);
+    assert!(multiplied() < 860);
+    assert_eq!(node.drops("port_transmit_full").unwrap(), 0);
+}

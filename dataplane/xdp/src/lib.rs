@@ -8,12 +8,13 @@
 //! | [`process_port`], [`queue`] | ports whose far end is in this process, and queues of either kind |
 //! | [`program`] | the XDP program that outlives the process: the second wall of fail closed |
 //! | [`express`], `cards` | the express lane: maps that programs, engines and workers share, ports that take part, and cards that cannot |
+//! | `multiplier` | a cheaper way out for batches of small frames |
 //! | [`awake`] | CPUs that have just received packets do not halt |
 //! | [`sysctl`] | the first wall: the kernel's own forwarding is off, and stays off |
 //! | [`area`], [`socket`], [`io`], [`fake`] | packet memory, AF_XDP sockets, and a fake of them in memory |
 //! | [`stats`], [`published`], [`error`] | every number, how it is read, every error |
 //!
-//! Only `area`, `express`, `socket`, `sys` and `ethtool` hold `unsafe`; each block says what it relies on.
+//! Only `area`, `express`, `multiplier`, `socket`, `sys` and `ethtool` hold `unsafe`; each block says what it relies on.
 #![deny(unsafe_code)]
 // This is a shell: it reads the clock, and waits.
 #![allow(clippy::disallowed_methods)]
@@ -33,6 +34,7 @@ mod frame_audit;
 pub mod io;
 mod ledger;
 mod losses;
+mod multiplier;
 mod netdev;
 mod netlink;
 pub mod pipeline;

@@ -15,6 +15,7 @@ mod care;
 mod counted;
 mod devices;
 mod express;
+mod multipliers;
 mod process;
 
 use crate::error::{PortError, WorkerError};

@@ -13,6 +13,8 @@ pub struct QueueStats {
     pub tx_packets: u64,
     /// Bytes given to the transmit ring, Ethernet headers included.
     pub tx_bytes: u64,
+    /// Those of the frames that left by a multiplier.
+    pub tx_multiplied: u64,
     /// Frames that found the transmit ring full (dropped as `transmit_full`).
     pub tx_full: u64,
     /// Times that the kernel found nothing in the fill ring (`rx_fill_ring_empty_descs`).
@@ -46,6 +48,7 @@ impl QueueStats {
             rx_bytes,
             tx_packets,
             tx_bytes,
+            tx_multiplied,
             tx_full,
             fill_empty,
             rx_ring_full,
@@ -59,6 +62,7 @@ impl QueueStats {
             (rx_bytes, other.rx_bytes),
             (tx_packets, other.tx_packets),
             (tx_bytes, other.tx_bytes),
+            (tx_multiplied, other.tx_multiplied),
             (tx_full, other.tx_full),
             (fill_empty, other.fill_empty),
             (rx_ring_full, other.rx_ring_full),

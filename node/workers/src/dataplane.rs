@@ -370,6 +370,7 @@ fn port_counters(stats: &PortStats) -> PortCounters {
             ("invalid_descriptors", t.invalid_descriptors),
             ("ledger_refused", t.ledger_refused),
             ("kick_errors", t.kick_errors),
+            ("multiplied", t.tx_multiplied),
             ("pass_local", p.pass_local),
             ("pass_arp", p.pass_arp),
             ("pass_link_local", p.pass_link_local),

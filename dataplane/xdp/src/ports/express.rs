@@ -16,6 +16,8 @@ pub(super) struct ExpressPorts {
     ports: PortSet,
     /// Ports of which only the driver's name speaks, or the configuration.
     presumed: BTreeMap<PortId, Presumed>,
+    /// How many multipliers each port of the lane has.
+    pub(super) multipliers: BTreeMap<PortId, usize>,
 }
 
 /// What a port that presumably takes redirected frames has refused, as of the last look.
@@ -37,7 +39,12 @@ impl Presumed {
 
 impl ExpressPorts {
     pub(super) fn new(maps: Result<ExpressMaps, String>) -> ExpressPorts {
-        ExpressPorts { maps, ports: PortSet::default(), presumed: BTreeMap::new() }
+        ExpressPorts {
+            maps,
+            ports: PortSet::default(),
+            presumed: BTreeMap::new(),
+            multipliers: BTreeMap::new(),
+        }
     }
 
     fn with(&self, port: PortId, takes_part: bool) -> PortSet {
@@ -112,6 +119,7 @@ impl<P: Pipeline> OpenPorts<P> {
         }
         device.program.set_express(Some(port), now.mac, maps)?;
         self.set_express(table, port, true);
+        self.add_multipliers(table, port, now);
         Ok(())
     }
 
@@ -122,6 +130,7 @@ impl<P: Pipeline> OpenPorts<P> {
         }
         // First the engines: from then on no session has a lane to it.
         self.set_express(table, port, false);
+        self.remove_multipliers(table, port);
         let Ok(maps) = &mut table.express.maps else { return };
         let device = table.open.get(&port).and_then(|open| table.devices.get_mut(&open.segment.device));
         let told = device.map_or(Ok(()), |device| device.program.set_express(None, device.info.mac, maps));

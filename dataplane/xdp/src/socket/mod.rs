@@ -12,6 +12,7 @@
 //! - Its errors are negative numbers, and a kick says nothing of what it left in the ring (a copy-mode
 //!   kick sends 32 frames): [`PacketIo::flush`] kicks by itself until the ring is drained.
 
+mod multiplied;
 mod quiet;
 mod rings;
 
@@ -21,6 +22,7 @@ use crate::area::{Area, PortFrame, RawArea, RawBuffer, Tag};
 use crate::error::PortError;
 use crate::io::{Batch, PacketIo};
 use crate::ledger::Ledger;
+use crate::multiplier::Multiplier;
 use crate::port::CandidatePort;
 use crate::stats::QueueStats;
 use crate::sys::{self, Kick};
@@ -72,6 +74,11 @@ pub struct XskQueue {
     undrained: bool,
     received: QueueRings,
     staged: QueueRings,
+    /// No frame of `staged` is longer.
+    longest: usize,
+    multiplier: Option<Box<Multiplier>>,
+    /// Frames that it has copied, and that are not taken back yet.
+    copied: Vec<PortFrame>,
     scratch: Vec<RawBuffer>,
     stats: QueueStats,
 }
@@ -165,6 +172,9 @@ impl XskQueue {
             undrained: false,
             received: Box::new(ArrayDeque::new()),
             staged: Box::new(ArrayDeque::new()),
+            longest: 0,
+            multiplier: None,
+            copied: Vec::with_capacity(multiplied::COPIED_MAX),
             scratch,
             stats: QueueStats::default(),
         };
@@ -175,6 +185,18 @@ impl XskQueue {
         // SAFETY: `_socket` owns this descriptor and closes it in its teardown only, which cannot come
         // before the end of this borrow of `self`.
         unsafe { BorrowedFd::borrow_raw(self.fd) }
+    }
+
+    /// Has the kernel send what is in the transmit ring.
+    fn kick(&mut self) {
+        match sys::kick_tx(self.borrow_fd()) {
+            Kick::More => {}
+            Kick::Drained | Kick::Gone => self.undrained = false,
+            Kick::Failed => {
+                self.undrained = false;
+                self.stats.kick_errors += 1;
+            }
+        }
     }
 
     /// Gives staged frames to the transmit ring; `afxdp` kicks once a call.
@@ -231,6 +253,7 @@ impl PacketIo for XskQueue {
         }
         self.stats.tx_packets += 1;
         self.stats.tx_bytes += frame.data().len() as u64;
+        self.longest = frame.data().len().max(if self.staged.is_empty() { 0 } else { self.longest });
         // There is room: the queue holds twice the largest ring, and `Wrapping` would push out the oldest.
         let pushed_out = self.staged.push_back(frame.0);
         debug_assert!(pushed_out.is_none());
@@ -238,6 +261,9 @@ impl PacketIo for XskQueue {
     }
 
     fn flush(&mut self) {
+        if self.flush_by_multiplier() {
+            return;
+        }
         if !self.staged.is_empty() {
             while !self.staged.is_empty() {
                 let sent = self.send_staged();
@@ -259,17 +285,11 @@ impl PacketIo for XskQueue {
         if !self.tx.needs_wakeup() {
             return;
         }
-        match sys::kick_tx(self.borrow_fd()) {
-            Kick::More => {}
-            Kick::Drained | Kick::Gone => self.undrained = false,
-            Kick::Failed => {
-                self.undrained = false;
-                self.stats.kick_errors += 1;
-            }
-        }
+        self.kick();
     }
 
     fn complete(&mut self, out: &mut Batch) {
+        out.extend(self.copied.drain(self.copied.len().saturating_sub(out.remaining_capacity())..));
         let room = out.remaining_capacity().min(self.tx_lent as usize);
         if room == 0 {
             return;
@@ -310,7 +330,7 @@ impl PacketIo for XskQueue {
     }
 
     fn busy(&self) -> bool {
-        self.undrained && self.tx_lent > 0
+        self.undrained && self.tx_lent > 0 || self.multiplier.as_ref().is_some_and(|it| it.is_sending())
     }
 
     fn fd(&self) -> Option<RawFd> {
@@ -331,14 +351,16 @@ impl PacketIo for XskQueue {
     fn each_frame(&self, report: &mut dyn FnMut(u32)) {
         self.lent.iter().for_each(&mut *report);
         self.staged.iter().for_each(|b| report(number(&self.area, b)));
+        self.copied.iter().for_each(|frame| report(self.area.number(frame)));
     }
 
     fn frames(&self) -> u32 {
-        self.lent.len() + self.staged.len() as u32
+        self.lent.len() + (self.staged.len() + self.copied.len()) as u32
     }
 
     fn close(mut self) -> Vec<PortFrame> {
-        let mut frames: Vec<PortFrame> = self.staged.drain(..).map(PortFrame).collect();
+        let mut frames: Vec<PortFrame> =
+            self.staged.drain(..).map(PortFrame).chain(self.copied.drain(..)).collect();
         let area = Arc::clone(&self.area);
         let lent = std::mem::replace(&mut self.lent, Ledger::new(0));
         // Closing waits until the kernel has no packet in flight towards these rings.

@@ -352,6 +352,13 @@ impl<P: Pipeline, Q: PacketIo> Worker<P, Q> {
         self.resolve();
     }
 
+    /// The queue of its own by which it sends what leaves by a port.
+    pub(crate) fn queue_to(&mut self, port: PortId) -> Option<&mut Q> {
+        let at = usize::from(port.0);
+        let place = matches!(self.egress.get(at)?, TransmitPath::Queue(_)).then_some(self.place[at])?;
+        Some(&mut self.queues.get_mut(usize::from(place))?.io)
+    }
+
     /// Finds the places of all egress queues anew, and what to poll.
     fn resolve(&mut self) {
         for (port, egress) in self.egress.iter_mut().enumerate() {

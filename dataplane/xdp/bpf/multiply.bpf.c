@@ -1,0 +1,126 @@
+// SPDX-License-Identifier: Apache-2.0
+//
+// The kernel's part of a multiplier (`src/multiplier/`). `multiply` broadcasts a trigger to all places of a device map, which
+// lead to one port. Behind each place `fill` makes of its copy the next frame of `ring`.
+//
+// There is a map for each power of two, so that no copy is left over: the kernel would count it as lost, and if it is the
+// last one, not tell the driver to send.
+#include <linux/bpf.h>
+#include <linux/if_ether.h>
+#include <bpf/bpf_endian.h>
+#include <bpf/bpf_helpers.h>
+
+// The same numbers stand in `src/multiplier/`.
+#define SLOTS 512
+#define FRAME_MAX 256
+#define TRIGGER 0x88b5
+
+struct slot {
+	__u64 length;
+	__u8 bytes[FRAME_MAX];
+};
+
+// In the slot behind the last one. Frames are numbered from 0.
+struct control {
+	// The worker's: the frame that it writes next, and the first one that it has not given up.
+	__u64 head;
+	__u64 first;
+	// Ours: the frame that leaves next, and the first one for which no copy is made yet.
+	__u64 tail;
+	__u64 copied;
+};
+
+struct {
+	__uint(type, BPF_MAP_TYPE_ARRAY);
+	__uint(max_entries, SLOTS + 1);
+	__uint(map_flags, BPF_F_MMAPABLE);
+	__type(key, __u32);
+	__type(value, struct slot);
+} ring SEC(".maps");
+
+#define COPIES(count) \
+	struct { \
+		__uint(type, BPF_MAP_TYPE_DEVMAP); \
+		__uint(max_entries, count); \
+		__uint(key_size, sizeof(__u32)); \
+		__uint(value_size, sizeof(struct bpf_devmap_val)); \
+	} copies_##count SEC(".maps")
+
+COPIES(1);
+COPIES(2);
+COPIES(4);
+COPIES(8);
+COPIES(16);
+COPIES(32);
+COPIES(64);
+
+#define COPY_IF_LEFT(count) \
+	if (copied + count <= head) { \
+		control->copied = copied + count; \
+		return bpf_redirect_map(&copies_##count, 0, BPF_F_BROADCAST); \
+	}
+
+SEC("xdp")
+int multiply(struct xdp_md *ctx)
+{
+	struct ethhdr *eth = (void *)(long)ctx->data;
+	__u32 key = SLOTS;
+	volatile struct control *control = bpf_map_lookup_elem(&ring, &key);
+	__u64 head, first, copied;
+
+	if (!control || (void *)(eth + 1) > (void *)(long)ctx->data_end || eth->h_proto != bpf_htons(TRIGGER))
+		return XDP_DROP;
+	head = control->head;
+	first = control->first;
+	copied = control->copied;
+	if (copied < first)
+		copied = first;
+	COPY_IF_LEFT(64);
+	COPY_IF_LEFT(32);
+	COPY_IF_LEFT(16);
+	COPY_IF_LEFT(8);
+	COPY_IF_LEFT(4);
+	COPY_IF_LEFT(2);
+	COPY_IF_LEFT(1);
+	return XDP_DROP;
+}
+
+// The link has one queue, so one of these runs at a time.
+SEC("xdp/devmap")
+int fill(struct xdp_md *ctx)
+{
+	__u32 key = SLOTS;
+	volatile struct control *control = bpf_map_lookup_elem(&ring, &key);
+	__u64 head, first, tail, left, length;
+	struct slot *slot;
+	int is_filled;
+
+	if (!control)
+		return XDP_DROP;
+	head = control->head;
+	first = control->first;
+	tail = control->tail;
+	if (tail < first)
+		tail = first;
+	if (tail >= head)
+		return XDP_DROP;
+	// The slot is found by way of `head`, so no processor reads it before that.
+	left = head - tail;
+	asm volatile("" : "+r"(left));
+	key = (head - left) % SLOTS;
+	slot = bpf_map_lookup_elem(&ring, &key);
+	if (!slot)
+		return XDP_DROP;
+	length = *(volatile __u64 *)&slot->length;
+	is_filled = !bpf_xdp_adjust_tail(ctx, length - bpf_xdp_get_buff_len(ctx));
+	// The verifier is to see the bounds on the very register that the call gets.
+	asm volatile("" : "+r"(length));
+	if (length < ETH_HLEN || length > FRAME_MAX || !is_filled)
+		return XDP_DROP;
+	if (bpf_xdp_store_bytes(ctx, 0, slot->bytes, length))
+		return XDP_DROP;
+	control->tail = tail + 1;
+	return XDP_PASS;
+}
+
+char _license[] SEC("license") = "Apache-2.0";

@@ -1,0 +1,48 @@
+//! Which queues have a multiplier: those of ports in the express lane, which take redirected frames.
+
+use super::{OpenPorts, PortTable};
+use crate::multiplier::Multiplier;
+use crate::pipeline::Pipeline;
+use crate::port::CandidatePort;
+use crate::queue::PortQueue;
+use tidegate_dataplane::route::PortId;
+
+/// Of a node: each takes some hundredths of a second to make. Further queues send by AF_XDP alone.
+const MULTIPLIERS_MAX: usize = 64;
+
+impl<P: Pipeline> OpenPorts<P> {
+    /// Once for each time that a port joins the lane. Without them it works all the same.
+    pub(super) fn add_multipliers(&self, table: &mut PortTable, port: PortId, device: &CandidatePort) {
+        if table.express.multipliers.contains_key(&port) {
+            return;
+        }
+        let room = MULTIPLIERS_MAX.saturating_sub(table.express.multipliers.values().sum());
+        let has_queue = |worker: &u16| {
+            self.workers.call_worker(*worker, move |w, _| w.queue_to(port).is_some()).unwrap_or(false)
+        };
+        let count = table.express.multipliers.entry(port).or_default();
+        for worker in (0..self.workers.count()).filter(has_queue).take(room) {
+            match Multiplier::new(device.ifindex) {
+                Ok(multiplier) => self.set_multiplier(worker, port, Some(Box::new(multiplier))),
+                Err(error) => {
+                    return tracing::warn!(interface = device.name, %error, "batches of small frames leave by AF_XDP, which is slower");
+                }
+            }
+            *count += 1;
+        }
+    }
+
+    pub(super) fn remove_multipliers(&self, table: &mut PortTable, port: PortId) {
+        if table.express.multipliers.remove(&port).is_some_and(|count| count > 0) {
+            (0..self.workers.count()).for_each(|worker| self.set_multiplier(worker, port, None));
+        }
+    }
+
+    /// The one that is left over is dropped here, not on the worker.
+    fn set_multiplier(&self, worker: u16, port: PortId, multiplier: Option<Box<Multiplier>>) {
+        drop(self.workers.call_worker(worker, move |w, _| match w.queue_to(port) {
+            Some(PortQueue::Device(queue)) => queue.set_multiplier(multiplier),
+            _ => multiplier,
+        }));
+    }
+}
