@@ -21,7 +21,7 @@ use crate::sys::{Stop, read_file};
 /// Name of the bench.
 pub const NAME: &str = "forward_new_flows";
 /// What is asked of the ratio to nf_conntrack.
-const GATE: f64 = 1.25;
+const GATE: f64 = 1.8;
 /// Sessions that both tables hold: more than any forwarder sets up in a run.
 pub(super) const SESSIONS: u32 = 4_000_000;
 /// Flows of the generator: more than it sends frames in a run, so that none comes twice.
