@@ -17,7 +17,13 @@ const TRANSLATION: &str = include_str!("policy.toml");
 const GROUP: u32 = 1;
 const CAPACITY: u32 = 20_000;
 /// What a daemon logs that must never happen.
-const ALARMS: [&str; 2] = ["panicked at", "FAIL CLOSED IS NOT ASSURED"];
+const ALARMS: [&str; 5] = [
+    "panicked at",
+    "FAIL CLOSED IS NOT ASSURED",
+    "is not forwarding",
+    "bypassed the XDP program",
+    "has no packet buffers",
+];
 
 /// The pair. All is well when it begins.
 #[derive(Debug)]

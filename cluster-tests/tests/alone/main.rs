@@ -8,7 +8,7 @@
 //! | `first_sync`, `flood`, `wireguard_flood` | sessions and handshakes must begin at a certain rate |
 //! | `fragment_torture`, `table_full` | counts packets sent at once |
 //! | `switchover` | a worker that is kept from the processor loses datagrams that the move would not |
-//! | `million`, `simulation`, `tcp_model` | take all processors for as long as they run, and others would wait |
+//! | `million`, `no_false_alarm`, `simulation`, `tcp_model` | take all processors for as long as they run, and others would wait |
 
 #[path = "../common/mod.rs"]
 mod common;
@@ -20,6 +20,7 @@ mod first_sync;
 mod flood;
 mod fragment_torture;
 mod million;
+mod no_false_alarm;
 mod raw_ends;
 mod simulation;
 mod switchover;

@@ -38,6 +38,7 @@ mod metrics;
 mod multicast;
 mod nat;
 mod next_hops;
+mod not_forwarding;
 mod occupancy;
 mod page;
 mod policy;

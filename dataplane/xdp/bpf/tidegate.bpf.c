@@ -54,6 +54,7 @@ enum counter {
 	DROP_NO_SOCKET,
 	DROP_TOO_LARGE,
 	DROP_OTHER_DEVICE,
+	REACHED_STACK,
 	COUNTERS,
 	// No counter, but what is decided of a frame that none of them counts.
 	TO_SOCKET,
@@ -572,6 +573,16 @@ int tidegate_xdp(struct xdp_md *ctx)
 		return to_socket(ctx, beside);
 	count(decided);
 	return XDP_PASS;
+}
+
+// The filter of a packet socket on the same interface (src/program/bypass.rs). Counts the frames that reach the kernel's stack,
+// and queues none. Oversized frames are left out, because some drivers skip XDP for a frame that spans several buffers.
+SEC("socket")
+int tidegate_stack(struct __sk_buff *skb)
+{
+	if (skb->len <= ETH_FRAME_LEN + sizeof(struct tag))
+		count(REACHED_STACK);
+	return 0;
 }
 
 // The kernel does not know "Apache-2.0 OR GPL-2.0-only".

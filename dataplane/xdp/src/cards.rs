@@ -1,15 +1,28 @@
-//! Which network cards take frames that XDP redirects to them, as the source of their drivers (Linux 6.1 and 6.12) has it.
+//! Properties of NIC drivers that the kernel does not report, taken from their sources in Linux 6.1 and 7.3.
 
-/// Why a card takes no part in the express lane, and what helps; `None`: nothing is known against it.
-pub(crate) fn obstacle(name: &str, driver: &str, tx_queues: u32, processors: u32) -> Option<String> {
+use crate::socket::SocketMode;
+
+/// The bytes of a frame beyond the MTU, as Intel's drivers count them: Ethernet header, two VLAN tags and FCS.
+const FRAME_OVERHEAD: u32 = 26;
+/// The size of igb's own receive buffers at an MTU above 1500.
+const IGB_BUFFER_BYTES: u32 = 3072;
+
+/// Returns why a NIC cannot use the XDP fast path, with the fix, or `None` if nothing is known against it.
+pub(crate) fn obstacle(
+    name: &str,
+    driver: &str,
+    sockets: SocketMode,
+    tx_queues: u32,
+    processors: u32,
+) -> Option<String> {
     match driver {
-        // Its sockets work without copies, and share the transmit ring with redirected frames: the kernel then gives packet
-        // buffers back that are still in flight.
-        "i40e" | "ice" => {
-            Some(format!("the driver {driver} mixes up redirected frames and those of sockets"))
-        }
-        // Each processor has the queue of its own number, or none.
-        "mlx5_core" if tx_queues < processors => Some(format!(
+        // Zero-copy sockets share the XDP transmit ring with redirected frames, and the driver then completes packet buffers
+        // that are still in flight. Copy-mode sockets use the ordinary transmit rings.
+        "i40e" | "ice" if sockets == SocketMode::ZeroCopy => Some(format!(
+            "the driver {driver} cannot send redirected frames beside zero-copy sockets: remove `frames.zero_copy`"
+        )),
+        // Each CPU sends on the queue with its own number, and drops the frame if there is no such queue.
+        "i40e" | "mlx5_core" if tx_queues < processors => Some(format!(
             "the driver {driver} loses redirected frames with fewer queues than processors: `ethtool -L {name} combined \
              {processors}`"
         )),
@@ -17,22 +30,57 @@ pub(crate) fn obstacle(name: &str, driver: &str, tx_queues: u32, processors: u32
     }
 }
 
-/// Whether a driver sends redirected frames while our program is on the device: for kernels before Linux 6.3, which cannot
-/// be asked.
+/// Returns true if the driver transmits redirected frames while our program is attached. Used before Linux 6.3, where the
+/// kernel cannot be asked.
 pub(crate) fn sends_redirected(driver: &str) -> bool {
-    matches!(driver, "ena" | "igb" | "ixgbe" | "mlx5_core" | "virtio_net")
+    matches!(driver, "ena" | "i40e" | "ice" | "igb" | "ixgbe" | "mlx5_core" | "virtio_net")
+}
+
+/// Returns true if the driver accepts a native program at this MTU although it may then split a frame.
+///
+/// Above the standard MTU, igb lets the NIC accept frames of up to 9,728 bytes, and runs the program on each receive buffer
+/// of such a frame. The sender would choose the headers of the second part, VLAN tag included. If the MTU itself does not fit
+/// into one buffer, the driver refuses the program.
+pub(crate) fn splits_oversized_frames(driver: &str, mtu: u32) -> bool {
+    driver == "igb" && mtu > 1500 && mtu + FRAME_OVERHEAD <= IGB_BUFFER_BYTES
+}
+
+/// Returns the largest MTU at which a NIC receives every frame into one zero-copy buffer of `capacity` bytes. Several Intel
+/// NICs round the buffer size down to whole KiB, so that is assumed for all drivers.
+pub(crate) fn zero_copy_mtu_max(capacity: u32) -> u32 {
+    capacity / 1024 * 1024 - FRAME_OVERHEAD
+}
+
+/// Returns true if the driver keeps its program when the link goes down, and replacing the program would take the link down
+/// again. igc does that in Linux 6.1.
+pub(crate) fn resets_link_on_replace(driver: &str) -> bool {
+    driver == "igc"
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use SocketMode::{Copy, ZeroCopy};
 
-    // Red when a card joins the lane though its driver would lose what the lane sends there, or when one that would not is out.
     #[test]
-    fn cards_that_lose_redirected_frames_are_known() {
-        let out = |driver, queues| obstacle("eth0", driver, queues, 8).is_some();
-        assert_eq!(["ice", "i40e"].map(|driver| out(driver, 8)), [true; 2]);
-        assert_eq!([4, 8, 16].map(|queues| out("mlx5_core", queues)), [true, false, false]);
-        assert_eq!(["veth", "virtio_net", "ena"].map(|driver| out(driver, 1)), [false; 3]);
+    fn fast_path_depends_on_socket_mode_and_queues() {
+        let is_out = |driver, sockets, queues| obstacle("eth0", driver, sockets, queues, 8).is_some();
+        assert_eq!(["ice", "i40e"].map(|driver| is_out(driver, ZeroCopy, 8)), [true; 2]);
+        assert_eq!(["ice", "i40e"].map(|driver| is_out(driver, Copy, 8)), [false; 2]);
+        assert_eq!(["ice", "i40e", "mlx5_core"].map(|driver| is_out(driver, Copy, 4)), [false, true, true]);
+        assert_eq!(["veth", "virtio_net", "ena"].map(|driver| is_out(driver, Copy, 1)), [false; 3]);
+    }
+
+    // A 2,048-byte buffer holds 1,792 bytes, of which the NIC uses 1,024.
+    #[test]
+    fn zero_copy_buffers_count_in_whole_kib() {
+        assert_eq!([1792, 3840].map(zero_copy_mtu_max), [998, 3046]);
+    }
+
+    #[test]
+    fn igb_splits_frames_above_the_standard_mtu() {
+        let splits = [1500, 1501, 3046, 3047].map(|mtu| splits_oversized_frames("igb", mtu));
+        assert_eq!(splits, [false, true, true, false]);
+        assert!(!splits_oversized_frames("virtio_net", 2000));
     }
 }

@@ -116,6 +116,16 @@ pub enum PortError {
         /// Kernel's answer.
         source: io::Error,
     },
+    /// The driver refused to remove the program.
+    #[error("cannot remove the XDP program from {name}: {source}{advice}", advice = detach_advice(name, *mtu, source))]
+    Detach {
+        /// The interface.
+        name: String,
+        /// Its MTU.
+        mtu: u32,
+        /// The kernel's error.
+        source: io::Error,
+    },
     /// The packet memory was refused.
     #[error("cannot register packet memory for {name}: {source}{advice}", advice = memlock_advice(source))]
     Umem {
@@ -209,6 +219,14 @@ fn frames_advice(mtu: u32, frame_bytes: u32) -> String {
         return String::new();
     }
     format!(", or `frames.size_bytes = 4096` in node.toml, which holds an MTU of up to {most}")
+}
+
+/// In Linux 6.1, virtio_net applies its MTU limit for XDP also when a program is removed.
+fn detach_advice(name: &str, mtu: u32, error: &io::Error) -> String {
+    if error.kind() == io::ErrorKind::InvalidInput && mtu > 1500 {
+        return format!("\nLower the MTU first: `ip link set dev {name} mtu 1500`");
+    }
+    capability_advice(is_permission(error)).to_owned()
 }
 
 fn is_permission(e: &io::Error) -> bool {

@@ -7,6 +7,7 @@ const SIOCETHTOOL: libc::c_ulong = 0x8946;
 const ETHTOOL_GDRVINFO: u32 = 0x03;
 const ETHTOOL_GFLAGS: u32 = 0x25;
 const ETHTOOL_SFLAGS: u32 = 0x26;
+const ETHTOOL_GFEATURES: u32 = 0x3a;
 const ETHTOOL_GCHANNELS: u32 = 0x3c;
 /// The hardware takes VLAN tags out of received frames (`rxvlan`), or puts them into sent ones (`txvlan`).
 const ETH_FLAG_RXVLAN: u32 = 1 << 8;
@@ -39,10 +40,25 @@ struct EthtoolValue {
     data: u32,
 }
 
+/// The number of 32-bit words of features that are read. The kernel has two.
+const FEATURE_WORDS: usize = 4;
+
+/// The offloads that are switched on (`ethtool -k`), as a bitmask.
+pub(crate) type Features = [u32; FEATURE_WORDS];
+
+/// `struct ethtool_gfeatures` with room for `size` blocks, each of which is: available, requested, active, never changed.
+#[repr(C)]
+struct FeatureBlocks {
+    command: u32,
+    size: u32,
+    blocks: [[u32; 4]; FEATURE_WORDS],
+}
+
 /// A structure that begins with the number of a command which reads and writes that structure alone.
 trait EthtoolCommand {}
 impl EthtoolCommand for Channels {}
 impl EthtoolCommand for DriverInfo {}
+impl EthtoolCommand for FeatureBlocks {}
 impl EthtoolCommand for EthtoolValue {}
 
 /// Whether the driver answered.
@@ -72,6 +88,14 @@ fn ask<C: EthtoolCommand>(name: &str, command: &mut C) -> bool {
 pub(crate) fn channels(name: &str) -> Option<(u32, u32)> {
     let mut channels = Channels { command: ETHTOOL_GCHANNELS, ..Channels::default() };
     ask(name, &mut channels).then_some((channels.rx + channels.combined, channels.tx + channels.combined))
+}
+
+/// Returns the active features of an interface, or zeros if they cannot be read.
+pub(crate) fn features(name: &str) -> Features {
+    let mut features: FeatureBlocks =
+        FeatureBlocks { command: ETHTOOL_GFEATURES, size: FEATURE_WORDS as u32, blocks: Default::default() };
+    ask(name, &mut features);
+    features.blocks.map(|[_, _, active, _]| active)
 }
 
 /// The name of its driver; empty when it does not say.

@@ -2,7 +2,7 @@
 //! ([`crate::socket`]) or a fake in memory ([`crate::fake`]).
 
 use crate::area::PortFrame;
-use crate::stats::QueueStats;
+use crate::stats::{QueueStats, SocketState};
 use arrayvec::ArrayVec;
 use std::os::fd::RawFd;
 use tidegate_dataplane::engine::BATCH_MAX;
@@ -50,6 +50,11 @@ pub trait PacketIo: Send + Sized + 'static {
 
     /// Counters since it was opened.
     fn stats(&mut self) -> QueueStats;
+
+    /// Returns the state of the rings, if the queue is an AF_XDP socket.
+    fn socket_state(&self) -> Option<SocketState> {
+        None
+    }
 
     /// Reports the number of every frame inside.
     fn each_frame(&self, report: &mut dyn FnMut(u32));

@@ -7,7 +7,7 @@
 //! | [`ports`], [`port`] | opening and closing ports at run time; which interface a port is |
 //! | [`process_port`], [`queue`] | ports whose far end is in this process, and queues of either kind |
 //! | [`program`] | the XDP program that outlives the process: the second wall of fail closed |
-//! | [`express`], `cards` | the express lane: maps that programs, engines and workers share, ports that take part, and cards that cannot |
+//! | [`express`], `cards` | the express lane: maps that programs, engines and workers share, ports that take part; what is known about NIC drivers |
 //! | `multiplier` | a cheaper way out for batches of small frames |
 //! | [`awake`] | CPUs that have just received packets do not halt |
 //! | [`sysctl`] | the first wall: the kernel's own forwarding is off, and stays off |

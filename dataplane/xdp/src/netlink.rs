@@ -63,6 +63,8 @@ pub(crate) struct Interface {
     pub(crate) mac: Option<[u8; 6]>,
     pub(crate) mtu: u32,
     pub(crate) up: bool,
+    pub(crate) has_carrier: bool,
+    pub(crate) carrier_changes: u32,
     pub(crate) ethernet: bool,
     pub(crate) loopback: bool,
     pub(crate) kind: Option<String>,
@@ -171,6 +173,8 @@ fn describe(message: &LinkMessage) -> Interface {
         mac: None,
         mtu: 0,
         up: message.header.flags.contains(LinkFlags::Up),
+        has_carrier: message.header.flags.contains(LinkFlags::LowerUp),
+        carrier_changes: 0,
         ethernet: message.header.link_layer_type == LinkLayerType::Ether,
         loopback: message.header.flags.contains(LinkFlags::Loopback),
         kind: None,
@@ -184,6 +188,7 @@ fn describe(message: &LinkMessage) -> Interface {
             LinkAttribute::IfName(name) => link.name.clone_from(name),
             LinkAttribute::Address(bytes) => link.mac = bytes.as_slice().try_into().ok(),
             LinkAttribute::Mtu(mtu) => link.mtu = *mtu,
+            LinkAttribute::CarrierChanges(n) => link.carrier_changes = *n,
             LinkAttribute::NumRxQueues(n) => link.num_rx_queues = *n,
             LinkAttribute::LinkInfo(infos) => {
                 link.kind = infos.iter().find_map(|i| match i {

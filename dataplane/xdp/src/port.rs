@@ -9,6 +9,7 @@ use crate::ethtool;
 use crate::netlink::{self, Interface, Vlan};
 use ipnet::IpNet;
 use std::net::IpAddr;
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use tidegate_dataplane::route::PortId;
 
@@ -57,6 +58,15 @@ pub struct PortSpec {
     pub selector: PortSelector,
 }
 
+/// The state of an interface's link.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LinkState {
+    /// The interface is administratively up and has carrier.
+    pub is_up: bool,
+    /// How often the carrier has come or gone. This reveals a flap between two checks.
+    pub carrier_changes: u32,
+}
+
 /// An interface that can be a port, as it was when asked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CandidatePort {
@@ -70,6 +80,8 @@ pub struct CandidatePort {
     pub mtu: u32,
     /// Administratively up.
     pub up: bool,
+    /// The state of its link.
+    pub link: LinkState,
     /// Receive queues in use.
     pub rx_queues: u32,
     /// Transmit queues in use.
@@ -122,11 +134,13 @@ impl CandidatePort {
             let n = link.num_rx_queues.max(1);
             (n, n)
         });
+        let tx_queues: u32 = tx_queues.min(stack_tx_queues(&link).unwrap_or(u32::MAX));
         Ok(CandidatePort {
             ifindex: link.ifindex,
             mac,
             mtu: link.mtu,
             up: link.up,
+            link: LinkState { is_up: link.up && link.has_carrier, carrier_changes: link.carrier_changes },
             rx_queues: rx_queues.max(1),
             tx_queues: tx_queues.max(1),
             kind: link.kind,
@@ -155,6 +169,20 @@ impl CandidatePort {
     }
 }
 
+/// Returns the number of transmit queues that the kernel's stack, and so a socket, can use on a NIC. `ethtool` may report
+/// more: virtio_net includes the queues that it reserves for XDP, and a socket on one of those never sends.
+fn stack_tx_queues(link: &Interface) -> Option<u32> {
+    if link.kind.is_some() {
+        return None;
+    }
+    let directory: PathBuf = Path::new("/sys/class/net").join(&link.name);
+    // sysfs may show another network namespace.
+    let ifindex: u32 = std::fs::read_to_string(directory.join("ifindex")).ok()?.trim().parse().ok()?;
+    let queues = std::fs::read_dir(directory.join("queues")).ok()?.flatten();
+    let count: usize = queues.filter(|queue| queue.file_name().to_string_lossy().starts_with("tx-")).count();
+    (ifindex == link.ifindex && count > 0).then_some(count as u32)
+}
+
 #[cfg(test)]
 impl CandidatePort {
     /// An interface that is not there.
@@ -165,6 +193,7 @@ impl CandidatePort {
             mac: [2; 6],
             mtu: 1500,
             up: true,
+            link: LinkState { is_up: true, carrier_changes: 0 },
             rx_queues: 1,
             tx_queues: 1,
             kind: kind.map(str::to_owned),

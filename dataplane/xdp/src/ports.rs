@@ -10,23 +10,31 @@
 //!
 //! A port is on a device: its interface, or for a VLAN's interface the parent, if frames are seen there with their tags.
 //! All ports of a device share its program and its sockets. See [`devices`].
+//!
+//! `care` checks open ports periodically, with the help of `health` (symptoms of not forwarding) and `recovery` (limits on
+//! repairs). `queues` binds the sockets.
 
 mod care;
 mod counted;
 mod devices;
 mod express;
+mod health;
 mod multipliers;
 mod process;
+mod queues;
+mod recovery;
+mod too_large;
 
 use crate::error::{PortError, WorkerError};
 use crate::express::ExpressMaps;
 use crate::losses::LaneLosses;
+use crate::netlink::XdpMode;
 use crate::pipeline::Pipeline;
 use crate::port::{CandidatePort, PortSelector, PortSpec};
 use crate::program::{self, Program, QUEUES_MAX};
 use crate::published::Published;
 use crate::queue::PortQueue;
-use crate::socket::RingSizes;
+use crate::socket::{RingSizes, SocketMode};
 use crate::stats::PortStats;
 use crate::sys;
 use crate::worker::PortSegment;
@@ -35,11 +43,24 @@ pub use care::Care;
 use counted::Counted;
 use devices::Device;
 use express::ExpressPorts;
+use recovery::Recovery;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr, UdpSocket};
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tidegate_dataplane::route::PortId;
+
+/// The settings that apply to the sockets of all interfaces.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct PortSettings {
+    /// The sizes of each socket's rings.
+    pub rings: RingSizes,
+    /// The preferred mode. An interface that cannot use zero-copy falls back to copy mode.
+    pub socket_mode: SocketMode,
+    /// The number of sockets among which a worker divides its buffers, even before they are open: see
+    /// [`sockets_per_worker`].
+    pub sockets_per_worker: u32,
+}
 
 struct OpenPort {
     info: CandidatePort,
@@ -54,6 +75,8 @@ struct PortTable {
     open: BTreeMap<PortId, OpenPort>,
     /// By the numbers of their interfaces. Each has a port.
     devices: BTreeMap<u32, Device>,
+    /// The repair history of each interface, by index. It is kept when reopening the interface fails.
+    recovery: BTreeMap<u32, Recovery>,
     local: BTreeSet<IpAddr>,
     /// Whether translated flows have these, too.
     shares_local: bool,
@@ -66,7 +89,7 @@ struct PortTable {
 /// milliseconds): from an async runtime, call them on a blocking thread.
 pub struct OpenPorts<P: Pipeline> {
     workers: Arc<Workers<P, PortQueue>>,
-    rings: RingSizes,
+    settings: PortSettings,
     /// Held while a port is opened or closed, which may take long.
     table: Mutex<PortTable>,
     /// Every port that was ever open. Held for moments only.
@@ -81,7 +104,7 @@ impl<P: Pipeline> OpenPorts<P> {
     /// No port yet. `express`: the express lane, or why there is none.
     pub fn new(
         workers: Arc<Workers<P, PortQueue>>,
-        rings: RingSizes,
+        settings: PortSettings,
         express: Result<ExpressMaps, String>,
     ) -> OpenPorts<P> {
         let count = |_| {
@@ -92,6 +115,7 @@ impl<P: Pipeline> OpenPorts<P> {
         let table = PortTable {
             open: BTreeMap::new(),
             devices: BTreeMap::new(),
+            recovery: BTreeMap::new(),
             local: BTreeSet::new(),
             shares_local: false,
             behind: BTreeMap::new(),
@@ -99,7 +123,7 @@ impl<P: Pipeline> OpenPorts<P> {
         };
         OpenPorts {
             workers,
-            rings,
+            settings,
             table: Mutex::new(table),
             counted: Mutex::default(),
             loaded: Mutex::default(),
@@ -126,7 +150,7 @@ impl<P: Pipeline> OpenPorts<P> {
         if let Some((_, other)) = table.open.iter().find(|(_, o)| o.info.ifindex == info.ifindex) {
             return Err(PortError::AlreadyOpen { name: other.info.name.clone() });
         }
-        self.rings.check()?;
+        self.settings.rings.check()?;
         let segment = self.device_of(&mut table, &info)?;
         self.connect(&table, spec.id, segment)?;
         // Without the groups a port still forwards, and IPv4 hosts find their gateway.
@@ -164,6 +188,7 @@ impl<P: Pipeline> OpenPorts<P> {
             return Ok(true);
         }
         self.take_down(&mut table, segment.device)?;
+        table.recovery.remove(&segment.device);
         self.count_programs(&table);
         let moving = self.workers.frames_moving.lock().unwrap_or_else(PoisonError::into_inner);
         let audit = self.workers.audit_now()?;
@@ -203,9 +228,22 @@ impl<P: Pipeline> OpenPorts<P> {
         self.table().device(port).is_none_or(|device| device.program.sees_tags())
     }
 
-    /// Why an open port works in the kernel's slower generic mode, if that can be mended.
-    pub fn slow_because(&self, port: PortId) -> Option<String> {
-        self.table().device(port)?.program.slow_because().map(str::to_owned)
+    /// Returns the XDP mode and the socket mode of an open port.
+    pub fn modes(&self, port: PortId) -> Option<(XdpMode, SocketMode)> {
+        self.table().device(port).map(|device| (device.program.mode(), device.socket_mode))
+    }
+
+    /// Returns one sentence for each of the two modes in which an open port is slower than configured, with the reason.
+    pub fn mode_notes(&self, port: PortId) -> Vec<String> {
+        let table = self.table();
+        let Some(Device { info, program, copy_reason, .. }) = table.device(port) else { return Vec::new() };
+        let name: &str = &info.name;
+        let generic: Option<String> = program
+            .generic_reason()
+            .map(|reason| format!("{name} works in the slower generic XDP mode, because {}", reason.text));
+        let copy: Option<String> =
+            copy_reason.as_ref().map(|reason| format!("{name} works in copy mode, because {reason}"));
+        generic.into_iter().chain(copy).collect()
     }
 
     /// Tells all programs the addresses of this node: what they pass to the kernel.

@@ -4,7 +4,7 @@
 //! takes no lock and asks no worker: however often it is done, no packet waits for it, and a worker that stands still
 //! can be read too.
 
-use crate::stats::{QueueReport, QueueStats, WorkerStats};
+use crate::stats::{QueueReport, QueueStats, SocketState, WorkerStats};
 use arc_swap::ArcSwap;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,6 +24,8 @@ pub struct Published<F> {
     pub stats: WorkerStats,
     /// Its open queues.
     pub queues: Vec<QueueReport>,
+    /// Its AF_XDP sockets, by interface index and queue.
+    pub sockets: BTreeMap<(u32, u32), SocketState>,
     /// What its closed queues had counted, by port.
     pub closed: BTreeMap<PortId, QueueStats>,
     /// What its pipeline says.

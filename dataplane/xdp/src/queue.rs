@@ -4,7 +4,7 @@ use crate::area::PortFrame;
 use crate::io::{Batch, PacketIo};
 use crate::process_port::ProcessQueue;
 use crate::socket::XskQueue;
-use crate::stats::QueueStats;
+use crate::stats::{QueueStats, SocketState};
 use std::os::fd::RawFd;
 
 /// What a node's workers receive from and send by.
@@ -65,6 +65,9 @@ impl PacketIo for PortQueue {
     }
     fn stats(&mut self) -> QueueStats {
         of_either!(self, io => io.stats())
+    }
+    fn socket_state(&self) -> Option<SocketState> {
+        of_either!(self, io => io.socket_state())
     }
     fn each_frame(&self, report: &mut dyn FnMut(u32)) {
         of_either!(self, io => io.each_frame(report))

@@ -90,6 +90,23 @@ pub struct QueueReport {
     pub stats: QueueStats,
 }
 
+/// The state of one AF_XDP socket's rings, for the health checks of its interface.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SocketState {
+    /// Frames received so far.
+    pub rx_packets: u64,
+    /// Buffers that the kernel now holds for receiving.
+    pub rx_buffers: u32,
+    /// The socket holds far more than its share of buffers, and its worker is running out of them.
+    pub has_surplus: bool,
+    /// Frames in the transmit ring or in the driver now.
+    pub tx_pending: u32,
+    /// Frames whose transmission has completed so far.
+    pub tx_completed: u64,
+    /// Frames that found the transmit ring full, plus failed kicks, so far.
+    pub tx_failures: u64,
+}
+
 /// One worker.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WorkerStats {
@@ -164,6 +181,11 @@ pub struct ProgramStats {
 }
 
 impl ProgramStats {
+    /// Returns the number of frames that the program passed to the kernel.
+    pub(crate) fn passed(&self) -> u64 {
+        self.pass_local + self.pass_arp + self.pass_link_local + self.pass_link_control + self.pass_to_cut
+    }
+
     /// Adds what another program counted.
     pub(crate) fn add(&mut self, other: &ProgramStats) {
         self.with(other, u64::saturating_add);

@@ -47,10 +47,51 @@ pub fn unacknowledged_bytes(connection: &impl AsFd) -> io::Result<u32> {
     if ret == 0 { Ok(bytes.unsigned_abs()) } else { Err(io::Error::last_os_error()) }
 }
 
+/// Opens a packet socket. It receives nothing until it is bound to a protocol.
+pub(crate) fn packet_socket() -> io::Result<OwnedFd> {
+    Ok(socket_with(AddressFamily::PACKET, SocketType::RAW, SocketFlags::CLOEXEC, None)?)
+}
+
+/// Binds a packet socket to an interface, to send there and to receive the frames of one EtherType (0: none).
+pub(crate) fn bind_packet_socket(socket: &OwnedFd, ifindex: u32, protocol: u16) -> io::Result<()> {
+    let address = libc::sockaddr_ll {
+        sll_family: libc::AF_PACKET as libc::c_ushort,
+        sll_protocol: protocol.to_be(),
+        sll_ifindex: ifindex as libc::c_int,
+        sll_hatype: 0,
+        sll_pkttype: 0,
+        sll_halen: 0,
+        sll_addr: [0; 8],
+    };
+    let length = size_of::<libc::sockaddr_ll>() as libc::socklen_t;
+    // SAFETY: the pointer is to a whole `sockaddr_ll`, and the length says so.
+    let ret = unsafe { libc::bind(socket.as_raw_fd(), std::ptr::from_ref(&address).cast(), length) };
+    if ret == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
+/// Makes a packet socket receive every frame that arrives on an interface, and none that leaves by it.
+pub(crate) fn receive_incoming_frames(socket: &OwnedFd, ifindex: u32) -> io::Result<()> {
+    let on: libc::c_int = 1;
+    // SAFETY: the pointer is to a whole `int`, and the length says so.
+    let ret = unsafe {
+        libc::setsockopt(
+            socket.as_raw_fd(),
+            libc::SOL_PACKET,
+            libc::PACKET_IGNORE_OUTGOING,
+            std::ptr::from_ref(&on).cast(),
+            size_of::<libc::c_int>() as libc::socklen_t,
+        )
+    };
+    if ret != 0 {
+        return Err(io::Error::last_os_error());
+    }
+    bind_packet_socket(socket, ifindex, libc::ETH_P_ALL as u16)
+}
+
 /// Has an interface receive frames to all groups, as long as the socket that it returns lives: with the process that
 /// ends too.
 pub(crate) fn receive_all_groups(ifindex: u32) -> io::Result<OwnedFd> {
-    let socket = socket_with(AddressFamily::PACKET, SocketType::RAW, SocketFlags::CLOEXEC, None)?;
+    let socket = packet_socket()?;
     let membership = libc::packet_mreq {
         mr_ifindex: ifindex as libc::c_int,
         mr_type: libc::PACKET_MR_ALLMULTI as libc::c_ushort,

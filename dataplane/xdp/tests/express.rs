@@ -48,6 +48,7 @@ impl KernelLane {
         for port in SIDES {
             // Nothing is sent: the kernel only wants an interface that exists.
             let device = CandidatePort {
+                link: Default::default(),
                 ifindex: 1,
                 name: "lo".into(),
                 mac: mac(port).0,

@@ -1,6 +1,10 @@
 //! Ports of every kind, and what happens to them while they are open. Needs root.
 #![allow(clippy::disallowed_methods)]
 
+#[path = "kinds/buffers.rs"]
+mod buffers;
+#[path = "kinds/modes.rs"]
+mod modes;
 mod support;
 
 use aya::programs::loaded_programs;
@@ -36,7 +40,7 @@ fn open_on(lab: &VethLab, ports: &Arc<OpenPorts<Router>>, name: &str) {
 }
 
 fn slow_because(ports: &Arc<OpenPorts<Router>>) -> String {
-    ports.slow_because(OUTSIDE).unwrap_or_default()
+    ports.mode_notes(OUTSIDE).concat()
 }
 
 // Red when a program that somebody took off stays away, is not counted, or comes back with sockets that it does not know.

@@ -18,6 +18,11 @@ pub enum Lack {
         /// The port.
         port: String,
     },
+    /// An interface has carrier and does not forward.
+    NotForwarding {
+        /// The port.
+        port: String,
+    },
     /// Any packet at a port since it has its carrier: the switch may not pass frames yet.
     NothingHeard {
         /// The port.
@@ -105,6 +110,7 @@ impl Lack {
             self,
             Lack::NoPort { .. }
                 | Lack::NoCarrier { .. }
+                | Lack::NotForwarding { .. }
                 | Lack::OtherZone { .. }
                 | Lack::OwnAddress { .. }
                 | Lack::NoNeighbour { .. }
@@ -148,6 +154,7 @@ impl fmt::Display for Lack {
         match self {
             Lack::NoPort { port } => write!(f, "there is no port {port} for the group's addresses"),
             Lack::NoCarrier { port } => write!(f, "port {port} has no carrier"),
+            Lack::NotForwarding { port } => write!(f, "port {port} is not forwarding"),
             Lack::NothingHeard { port } => {
                 write!(
                     f,
@@ -259,6 +266,9 @@ pub struct PortReadiness {
     pub zone: String,
     /// Whether it carries traffic.
     pub up: bool,
+    /// True if `up` is false although the link is up. Release 0.4.0 does not send this.
+    #[serde(default)]
+    pub not_forwarding: bool,
     /// Longest packet in bytes.
     pub mtu: Option<u32>,
 }

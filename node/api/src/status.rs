@@ -1,6 +1,6 @@
 //! The node's state: what runs, what forwards, what is wrong.
 
-use crate::words::{MemberRole, PortState};
+use crate::words::{MemberRole, PortState, SocketMode, XdpMode};
 use serde::{Deserialize, Serialize};
 
 /// `tidegate status`.
@@ -150,6 +150,15 @@ pub struct PortShow {
     /// Why it is not up, or does not carry all traffic.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
+    /// True if the link is up and the interface does not forward; `problem` names the symptom.
+    #[serde(default)]
+    pub not_forwarding: bool,
+    /// `native` or `generic`; null while the port is not open.
+    #[serde(default)]
+    pub xdp_mode: Option<XdpMode>,
+    /// `copy` or `zero-copy`; null while the port is not open.
+    #[serde(default)]
+    pub socket_mode: Option<SocketMode>,
     /// What to know of it though it works.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
@@ -181,6 +190,13 @@ pub struct PortShow {
     pub tx_bytes: u64,
     /// What kernel and XDP program counted on it, by cause.
     pub kernel_counters: std::collections::BTreeMap<String, u64>,
+}
+
+impl PortShow {
+    /// Returns true if the port is up and shows no symptom of not forwarding.
+    pub fn carries_traffic(&self) -> bool {
+        self.state == PortState::Up && !self.not_forwarding
+    }
 }
 
 /// `port list`.

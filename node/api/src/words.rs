@@ -90,6 +90,22 @@ words! {
         Absent = "absent",
     }
 
+    /// Where the XDP program of an interface runs.
+    XdpMode {
+        /// In the driver.
+        Native = "native",
+        /// In the kernel's receive path, which is slower.
+        Generic = "generic",
+    }
+
+    /// How frames get between an interface and its AF_XDP sockets.
+    SocketMode {
+        /// The kernel copies them.
+        Copy = "copy",
+        /// The NIC uses the daemon's buffers directly.
+        ZeroCopy = "zero-copy",
+    }
+
     /// What a node is to a redundancy group.
     GroupRole {
         /// It answers for the addresses.

@@ -94,7 +94,17 @@ pub(super) async fn ports(client: &ControlClient, output: OutputFormat) -> VerbR
     match output {
         OutputFormat::Json => print_json(&list)?,
         OutputFormat::Table => print_table(
-            &["PORT", "ZONE", "INTERFACE", "STATE", "ADDRESSES", "RX PACKETS", "TX PACKETS"],
+            &[
+                "PORT",
+                "ZONE",
+                "INTERFACE",
+                "STATE",
+                "XDP",
+                "SOCKETS",
+                "ADDRESSES",
+                "RX PACKETS",
+                "TX PACKETS",
+            ],
             list.ports.iter().map(|p| {
                 vec![
                     p.name.clone(),
@@ -103,6 +113,8 @@ pub(super) async fn ports(client: &ControlClient, output: OutputFormat) -> VerbR
                     p.problem
                         .as_ref()
                         .map_or_else(|| p.state.to_string(), |why| format!("{}: {why}", p.state)),
+                    or_dash(p.xdp_mode.as_ref()),
+                    or_dash(p.socket_mode.as_ref()),
                     or_dash(Some(p.addresses.join(" ")).filter(|a| !a.is_empty())),
                     p.rx_packets.to_string(),
                     p.tx_packets.to_string(),
@@ -123,6 +135,8 @@ pub(super) async fn ports(client: &ControlClient, output: OutputFormat) -> VerbR
                 "MAC",
                 "MTU",
                 "QUEUES",
+                "XDP",
+                "SOCKETS",
                 "PARTIAL",
                 "EXPRESS",
                 "ADDRESSES",
@@ -155,6 +169,8 @@ fn wide_row(p: &PortShow) -> Vec<String> {
         or_dash(p.mac.as_deref()),
         or_dash(p.mtu),
         p.queues.to_string(),
+        or_dash(p.xdp_mode.as_ref()),
+        or_dash(p.socket_mode.as_ref()),
         if p.partial_checksums { "yes" } else { "no" }.to_owned(),
         if p.express { "yes".to_owned() } else { or_dash(p.no_express.as_deref()) },
         or_dash(Some(p.addresses.join(" ")).filter(|a| !a.is_empty())),

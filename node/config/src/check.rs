@@ -49,7 +49,7 @@ const ROOT: TableKeys = TableKeys::new(&[
 const NODE: TableKeys = TableKeys::new(&["name", "id", "role"]);
 const WORKERS: TableKeys = TableKeys::new(&["count", "cpus", "spin_us", "keep_awake"]);
 const TABLE: TableKeys = TableKeys::new(&["capacity"]);
-const FRAMES: TableKeys = TableKeys::new(&["per_worker", "size_bytes"]);
+const FRAMES: TableKeys = TableKeys::new(&["per_worker", "size_bytes", "zero_copy"]);
 const FRAGMENTS: TableKeys = TableKeys::new(&["datagrams", "timeout_ms"]);
 const EXPRESS: TableKeys = TableKeys::new(&["mode"]);
 const CONTROL: TableKeys = TableKeys::new(&["socket", "read_group"]);
@@ -161,15 +161,23 @@ fn cpus(value: PlacedValue<'_>, count: u16, r: &mut Reporter<'_>) -> Option<Vec<
 }
 
 fn frames(section: Option<Section<'_>>, workers: u16, r: &mut Reporter<'_>) -> FramesConfig {
-    let Some(section) = section else { return FramesConfig { per_worker: None, size_bytes: 2048 } };
-    let size_bytes = section.integer("size_bytes", 0..=u32::MAX, r).unwrap_or(2048);
+    let Some(section) = section else {
+        return FramesConfig { per_worker: None, size_bytes: 2048, zero_copy: false };
+    };
+    let zero_copy: bool = section.boolean("zero_copy", r).unwrap_or_default();
+    let size_bytes =
+        section.integer("size_bytes", 0..=u32::MAX, r).unwrap_or(if zero_copy { 4096 } else { 2048 });
+    if let (true, 2048, Some(value)) = (zero_copy, size_bytes, section.get("size_bytes")) {
+        let message = "`size_bytes` in [frames] is 2048, but `zero_copy` needs 4096";
+        r.error(at(value), message, "remove `size_bytes`, or write 4096".to_owned());
+    }
     if let (false, Some(value)) = ([2048, 4096].contains(&size_bytes), section.get("size_bytes")) {
         let help = "write 2048 (MTU up to 1778) or 4096 (MTU up to 3826)";
         r.error(at(value), format!("`size_bytes` in [frames] is {size_bytes}"), help.to_owned());
     }
     let most = FRAMES_TOTAL_MAX / u32::from(workers);
     let per_worker = section.integer("per_worker", *FRAMES_RANGE.start()..=most, r);
-    FramesConfig { per_worker, size_bytes }
+    FramesConfig { per_worker, size_bytes, zero_copy }
 }
 
 fn fragments(section: Option<Section<'_>>, r: &mut Reporter<'_>) -> FragmentConfig {

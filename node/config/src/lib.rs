@@ -248,6 +248,8 @@ pub struct FramesConfig {
     pub per_worker: Option<u32>,
     /// Bytes of a frame, 2048 or 4096.
     pub size_bytes: u32,
+    /// Whether sockets use zero-copy mode on the interfaces that can. It implies 4096-byte frames.
+    pub zero_copy: bool,
 }
 
 /// `express.mode`.

@@ -48,6 +48,23 @@ fn a_small_file_gets_the_documented_defaults() {
 }
 
 #[test]
+fn zero_copy_implies_large_buffers() {
+    let frames = |keys: &str| {
+        let frames = parse(Path::new("node.toml"), format!("{GOOD}{keys}")).unwrap().frames;
+        (frames.zero_copy, frames.size_bytes)
+    };
+    assert_eq!(frames(""), (false, 2048));
+    assert_eq!(frames("[frames]\nsize_bytes = 4096"), (false, 4096));
+    assert_eq!(frames("[frames]\nzero_copy = true"), (true, 4096));
+    assert_eq!(
+        findings(&format!("{GOOD}[frames]\nzero_copy = true\nsize_bytes = 2048")),
+        [
+            "19:14 `size_bytes` in [frames] is 2048, but `zero_copy` needs 4096 | remove `size_bytes`, or write 4096"
+        ]
+    );
+}
+
+#[test]
 fn every_mistake_is_reported_in_one_go_with_its_place() {
     // Stop at the first finding (what serde does by itself) and all but one line go missing.
     let text = r#"policy = "p.toml"

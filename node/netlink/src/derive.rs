@@ -55,6 +55,9 @@ pub struct Derived {
     pub multicast: MulticastWays,
     /// Where clients of the tunnel gateway are; the mirror fills it in, for it is told.
     pub tunnels: TunnelRoutes,
+    /// Ports that the dataplane has found not to forward; the mirror fills this in. They stay up in the snapshot, because a
+    /// node that has no standby should still forward what it can.
+    pub not_forwarding: BTreeSet<PortId>,
 }
 
 /// Which port an interface of the kernel is.
@@ -82,7 +85,7 @@ pub fn derive(kernel: &Kernel, bindings: &[PortBinding], open: &dyn Fn(PortId, u
         .collect();
     let (routes, local) = (routes(kernel, &by_link), local(kernel));
     let (multicast, tunnels) = (MulticastWays::default(), TunnelRoutes::default());
-    Derived { ports, infos, routes, local, neighbours, multicast, tunnels }
+    Derived { ports, infos, routes, local, neighbours, multicast, tunnels, not_forwarding: BTreeSet::new() }
 }
 
 /// The snapshot of what was derived.

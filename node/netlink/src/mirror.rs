@@ -18,7 +18,7 @@ use rtnetlink::packet_core::{NetlinkMessage, NetlinkPayload};
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::link::LinkMessage;
 use rtnetlink::packet_route::route::RouteMessage;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -63,6 +63,7 @@ pub struct MirrorStatus {
 struct Inputs {
     bindings: Vec<PortBinding>,
     open: BTreeMap<PortId, u32>,
+    not_forwarding: BTreeSet<PortId>,
     tunnels: TunnelRoutes,
     /// Where other nodes answer for virtual addresses. The kernel does not hear of it.
     holders: BTreeMap<(PortId, Addr), Mac>,
@@ -105,6 +106,17 @@ impl MirrorHandle {
     pub fn set_opened(&self, ports: &[(PortId, u32)]) {
         if !ports.is_empty() {
             lock(&self.inputs).open.extend(ports.iter().copied());
+            self.changed.notify_one();
+        }
+    }
+
+    /// Records whether the dataplane has found that a port does not forward.
+    pub fn set_not_forwarding(&self, port: PortId, is_not_forwarding: bool) {
+        let has_changed: bool = match is_not_forwarding {
+            true => lock(&self.inputs).not_forwarding.insert(port),
+            false => lock(&self.inputs).not_forwarding.remove(&port),
+        };
+        if has_changed {
             self.changed.notify_one();
         }
     }
@@ -318,6 +330,7 @@ impl KernelMirror {
             let is_open = |port, link| inputs.open.get(&port) == Some(&link);
             Derived {
                 tunnels: inputs.tunnels.clone().with_holders(&inputs.holders),
+                not_forwarding: inputs.not_forwarding.clone(),
                 ..derive(&self.kernel, &inputs.bindings, &is_open)
             }
         };

@@ -9,16 +9,16 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use tidegate_dataplane::express::PortTraffic;
 use tidegate_dataplane::route::PortId;
-use tidegate_xdp::EventSink;
 use tidegate_xdp::error::WorkerError;
 use tidegate_xdp::express::ExpressMaps;
 use tidegate_xdp::port::{PortSelector, PortSpec};
-use tidegate_xdp::ports::OpenPorts;
+use tidegate_xdp::ports::{OpenPorts, PortSettings};
 use tidegate_xdp::process_port::{FarEnd, ProcessMacs, ProcessPort};
 use tidegate_xdp::queue::PortQueue;
-use tidegate_xdp::socket::RingSizes;
+use tidegate_xdp::socket::SocketMode;
 use tidegate_xdp::stats::{PortStats, WorkerStats};
 use tidegate_xdp::workers::WorkerThreadsConfig;
+use tidegate_xdp::{EventSink, XdpMode};
 
 pub use tidegate_xdp::program::LOCAL_ADDRESSES_MAX;
 
@@ -62,6 +62,10 @@ pub struct PortCare {
     pub mended: Option<String>,
     /// Why it does not carry all traffic, and what helps.
     pub trouble: Option<String>,
+    /// True if `trouble` means that the interface does not forward.
+    pub is_not_forwarding: bool,
+    /// The modes that the interface works in.
+    pub modes: Option<(XdpMode, SocketMode)>,
     /// What an operator should know of it, though it works.
     pub note: Option<String>,
     /// Why its packets do not go by the express lane; `None`: they may.
@@ -179,12 +183,13 @@ pub fn spawn(
 /// express lane, or why there is none.
 pub fn workers_and_ports(
     workers: Option<&Arc<XdpWorkers>>,
+    settings: PortSettings,
     express: Result<ExpressMaps, String>,
 ) -> (NodeWorkers, Arc<dyn Ports>) {
     let Some(xdp) = workers else {
         return (NodeWorkers::new(Arc::new(NoDataplane)), Arc::new(NoDataplane));
     };
-    let ports = OpenPorts::new(xdp.clone(), RingSizes::default(), express);
+    let ports = OpenPorts::new(xdp.clone(), settings, express);
     (NodeWorkers::new(Arc::new(XdpSink(xdp.clone()))), Arc::new(XdpPorts(ports)))
 }
 
@@ -273,11 +278,13 @@ impl Ports for XdpPorts {
     fn look_after(&self, port: PortId) -> Result<PortCare, String> {
         let care = self.0.look_after(port).map_err(|e| e.to_string())?;
         let vlans = (!self.0.sees_vlans(port)).then(|| VLANS_HIDDEN.to_owned());
-        let notes: Vec<String> = self.0.slow_because(port).into_iter().chain(vlans).collect();
+        let notes: Vec<String> = self.0.mode_notes(port).into_iter().chain(vlans).collect();
         Ok(PortCare {
             queues: care.queues as u16,
             mended: care.mended,
             trouble: care.trouble,
+            is_not_forwarding: care.is_not_forwarding,
+            modes: self.0.modes(port),
             note: (!notes.is_empty()).then(|| notes.join("; ")),
             no_express: care.no_express,
         })

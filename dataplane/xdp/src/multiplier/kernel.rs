@@ -2,12 +2,12 @@
 //! sees it, and it goes with the process however that ends.
 
 use super::{COPIES, FRAME_MAX, SLOT_WORDS, SLOTS};
-use crate::netlink;
+use crate::{netlink, sys};
 use aya::Ebpf;
 use aya::maps::{DevMap, Map};
 use aya::programs::Xdp;
 use memmap2::{MmapOptions, MmapRaw};
-use rustix::net::{AddressFamily, SendFlags, SocketFlags, SocketType, send, socket_with};
+use rustix::net::{SendFlags, send};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::sync::atomic::AtomicU64;
@@ -114,18 +114,7 @@ pub(super) fn leave_network() -> io::Result<()> {
 
 /// A socket that sends frames by an interface, and receives none.
 fn sender(ifindex: u32) -> io::Result<OwnedFd> {
-    let socket = socket_with(AddressFamily::PACKET, SocketType::RAW, SocketFlags::CLOEXEC, None)?;
-    let address = libc::sockaddr_ll {
-        sll_family: libc::AF_PACKET as libc::c_ushort,
-        sll_protocol: 0,
-        sll_ifindex: ifindex as libc::c_int,
-        sll_hatype: 0,
-        sll_pkttype: 0,
-        sll_halen: 0,
-        sll_addr: [0; 8],
-    };
-    let length = size_of::<libc::sockaddr_ll>() as libc::socklen_t;
-    // SAFETY: the pointer is to a whole `sockaddr_ll`, and the length says so.
-    let ret = unsafe { libc::bind(socket.as_raw_fd(), std::ptr::from_ref(&address).cast(), length) };
-    if ret == 0 { Ok(socket) } else { Err(io::Error::last_os_error()) }
+    let socket: OwnedFd = sys::packet_socket()?;
+    sys::bind_packet_socket(&socket, ifindex, 0)?;
+    Ok(socket)
 }

@@ -1,45 +1,20 @@
-//! Looking after open ports: what changes under them is followed, what somebody took away is put back, and what cannot be
-//! mended is told with what helps.
+//! The periodic check of an open port: it follows changes of the interface, repairs what it can, and reports the rest.
 
+use super::devices::Device;
+use super::health::{Sample, Symptom};
+use super::queues::CopyReason;
 use super::{OpenPort, OpenPorts, PortTable};
 use crate::cutter::Cutter;
 use crate::error::PortError;
 use crate::netlink::XdpMode;
 use crate::pipeline::Pipeline;
 use crate::port::CandidatePort;
-use crate::program::QUEUES_MAX;
+use crate::program::{self, GenericReason, QUEUES_MAX};
+use crate::socket::SocketMode;
 use crate::worker::TAG_LEN;
-use std::time::{Duration, Instant};
+use crate::{cards, ethtool};
+use std::time::Instant;
 use tidegate_dataplane::route::PortId;
-
-/// How long after the last packet that was too large the port is said to lose such.
-const TOO_LARGE_SHOWN: Duration = Duration::from_secs(60);
-
-/// Frames that a device lost because they were larger than its MTU, as of the last look.
-pub(super) struct TooLarge {
-    count: u64,
-    mtu: u32,
-    /// When there were more than before, with the MTU that the device has now.
-    at: Option<Instant>,
-}
-
-impl TooLarge {
-    /// None yet, at the MTU with which the device was opened.
-    pub(super) fn new(mtu: u32) -> Self {
-        TooLarge { count: 0, mtu, at: None }
-    }
-
-    /// Takes a look, and says whether such frames were lost lately. Another MTU is a new start.
-    fn lately(&mut self, count: u64, mtu: u32) -> bool {
-        if mtu != self.mtu {
-            self.at = None;
-        } else if count > self.count {
-            self.at = Some(Instant::now());
-        }
-        (self.count, self.mtu) = (count, mtu);
-        self.at.is_some_and(|at| at.elapsed() < TOO_LARGE_SHOWN)
-    }
-}
 
 /// What a look at an open port found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -50,30 +25,53 @@ pub struct Care {
     pub mended: Option<String>,
     /// Why it does not carry all traffic, and what helps.
     pub trouble: Option<String>,
+    /// True if `trouble` means that the interface does not forward, which counts like a lost carrier.
+    pub is_not_forwarding: bool,
     /// Why its packets do not go by the express lane; `None`: they may.
     pub no_express: Option<String>,
 }
 
+/// A decision to close an interface's sockets and open it again.
+struct Reopen {
+    /// What has changed, for the log.
+    cause: String,
+    /// Why native mode must not be tried.
+    generic: Option<GenericReason>,
+}
+
 impl<P: Pipeline> OpenPorts<P> {
-    /// Looks whether an open port still fits its interface, and mends what can be mended; packets may be lost meanwhile. On an
-    /// error the port is closed, and may be opened again. To be called about every second.
+    /// Checks an open port and repairs what it can; packets may be lost during a repair. Call it about once a second, and
+    /// after a link event. On an error the port is closed, and may be opened again.
     pub fn look_after(&self, port: PortId) -> Result<Care, PortError> {
         let mut table = self.table();
         let Some(index) = table.open.get(&port).map(|open| open.segment.device) else {
             return Err(PortError::Closed);
         };
         let mut care = Care::default();
-        // One that is deleted is closed by whoever follows the kernel's interfaces.
+        // The port of a deleted interface is closed by the caller, which follows the kernel's interfaces.
         if let Ok(now) = CandidatePort::at(index) {
-            match self.put_program_back(&mut table, port, index, &now) {
-                Ok(mended) => care.mended = mended,
-                Err(foreign) => care.trouble = Some(foreign.to_string()),
-            }
-            if care.trouble.is_none()
-                && let Some((why, mode)) = changed(&table, index, &now)
-            {
-                self.renew(&mut table, index, mode)?;
-                care.mended = Some(why);
+            let reopen: Option<Reopen> = match self.put_program_back(&mut table, port, &now) {
+                Ok(mended) => {
+                    care.mended = mended;
+                    self.reason_to_reopen(&table, &now)
+                }
+                // The interface has changed while it had no program, and needs the other XDP mode now.
+                Err(error @ PortError::Attach { .. }) => {
+                    Some(Reopen { cause: error.to_string(), generic: None })
+                }
+                Err(error) => {
+                    care.is_not_forwarding = matches!(error, PortError::ForeignProgram { .. });
+                    care.trouble = Some(error.to_string());
+                    None
+                }
+            };
+            if let Some(Reopen { cause, generic }) = reopen {
+                self.renew(&mut table, index, generic)?;
+                care.mended = Some(format!("{} was opened again: {cause}", now.name));
+            } else if care.trouble.is_none() {
+                care.mended = self.check_program_runs(&mut table, &now).or(care.mended);
+                care.trouble = table.devices.get(&index).and_then(describe_symptom);
+                care.is_not_forwarding = care.trouble.is_some();
             }
             care.no_express = self.follow_express(&mut table, port, &now);
             care.trouble = care.trouble.or_else(|| self.trouble(&mut table, index, now));
@@ -82,22 +80,68 @@ impl<P: Pipeline> OpenPorts<P> {
         Ok(care)
     }
 
+    /// Attaches the program again if somebody has removed it. Returns a line for the log if so.
     fn put_program_back(
         &self,
         table: &mut PortTable,
         port: PortId,
-        index: u32,
         now: &CandidatePort,
     ) -> Result<Option<String>, PortError> {
-        let Some(device) = table.devices.get(&index).filter(|device| !device.is_sound()) else {
+        let Some(device) = table.devices.get(&now.ifindex).filter(|device| !device.is_sound()) else {
             return Ok(None);
         };
         device.program.put_again(now)?;
+        table.record_attach(now.ifindex);
         self.counted().entry(port).or_default().put_back += 1;
         Ok(Some(format!("somebody had taken the XDP program off {}: it was put back", now.name)))
     }
 
-    /// What keeps a device from carrying all traffic.
+    /// Samples the health of an interface, and replaces its program if the driver may have lost it: after a link-up, and when
+    /// frames bypass the program. Returns a line for the log in the second case.
+    fn check_program_runs(&self, table: &mut PortTable, now: &CandidatePort) -> Option<String> {
+        let device: &mut Device = table.devices.get_mut(&now.ifindex)?;
+        let is_bypassed: bool = self.sample_health(device, now);
+        if device.program.mode() == XdpMode::Generic {
+            return None;
+        }
+        let recovery = table.recovery.entry(now.ifindex).or_default();
+        let is_back_up: bool = recovery.observe_link(now.link, Instant::now())
+            && !cards::resets_link_on_replace(&ethtool::driver(&now.name));
+        if !(is_back_up || is_bypassed && recovery.bypass_repairs.try_acquire(Instant::now())) {
+            return None;
+        }
+        let replaced = device.program.replace_in_place(now, table.express.maps.as_ref().ok());
+        table.record_attach(now.ifindex);
+        self.sample_health(table.devices.get_mut(&now.ifindex)?, now);
+        match replaced {
+            Ok(()) => is_bypassed
+                .then(|| format!("frames bypassed the XDP program of {}: it was replaced", now.name)),
+            Err(error) => Some(error.to_string()),
+        }
+    }
+
+    /// Gives the health check a sample if one is due. Returns true if the check asks for a repair.
+    fn sample_health(&self, device: &mut Device, now: &CandidatePort) -> bool {
+        if !device.health.is_due(Instant::now()) {
+            return false;
+        }
+        let segmenter: Option<u32> = device.cutter.as_ref().map(|cutter| cutter.receives.ifindex);
+        let published = self.workers.published();
+        let sockets = published.iter().flat_map(|worker| &worker.sockets);
+        let sockets =
+            sockets.filter(|((ifindex, _), _)| *ifindex == now.ifindex || Some(*ifindex) == segmenter);
+        let sample: Sample = Sample {
+            is_link_up: now.link.is_up,
+            is_zero_copy: device.socket_mode == SocketMode::ZeroCopy,
+            // Read in this order, every frame that is counted in the stack is also counted as passed.
+            stack_frames: device.program.stack_frames(),
+            passed_frames: device.program.stats().passed(),
+            sockets: sockets.map(|(key, state)| (*key, *state)).collect(),
+        };
+        device.health.observe(sample, Instant::now())
+    }
+
+    /// Returns why an interface loses some of its traffic, with the fix.
     fn trouble(&self, table: &mut PortTable, index: u32, now: CandidatePort) -> Option<String> {
         let has_vlans = |open: &OpenPort| open.segment.device == index && open.segment.vlan != 0;
         let tag = if table.open.values().any(has_vlans) { TAG_LEN as u32 } else { 0 };
@@ -112,41 +156,72 @@ impl<P: Pipeline> OpenPorts<P> {
         if let Err(error) = fits {
             return Some(error.to_string());
         }
-        lately.then(|| PortError::TooLarge { name, mtu, count }.to_string())
+        match device.health.queues_without_buffers() {
+            0 => lately.then(|| PortError::TooLarge { name, mtu, count }.to_string()),
+            starved => Some(format!(
+                "{name} has no packet buffers for {starved} of its receive queues, which drop all transit traffic: raise \
+                 `frames.per_worker` in node.toml, or use fewer queues (`ethtool -L`)"
+            )),
+        }
+    }
+
+    /// Returns why an interface must be opened again, or `None` if its program and sockets still fit it.
+    fn reason_to_reopen(&self, table: &PortTable, now: &CandidatePort) -> Option<Reopen> {
+        let device: &Device = table.devices.get(&now.ifindex)?;
+        let before: &CandidatePort = &device.info;
+        let generic: Option<&GenericReason> = device.program.generic_reason();
+        let reopen =
+            |cause: String| Some(Reopen { cause, generic: generic.filter(|it| it.is_permanent).cloned() });
+        let mtu_change = || format!("its MTU changed from {} to {}", before.mtu, now.mtu);
+        if (now.rx_queues, now.tx_queues) != (before.rx_queues, before.tx_queues)
+            && now.rx_queues <= QUEUES_MAX
+        {
+            return reopen(format!(
+                "it has {} receive queues in place of {}",
+                now.rx_queues, before.rx_queues
+            ));
+        }
+        if device.health.has_surplus_buffers() {
+            let cause: String = "its idle queues held packet buffers that other interfaces need".to_owned();
+            return Some(Reopen { cause, generic: generic.cloned() });
+        }
+        if let Some(reason) = generic {
+            if now.mtu != before.mtu {
+                return reopen(mtu_change());
+            }
+            if !reason.is_permanent && ethtool::features(&now.name) != device.features {
+                return reopen("its features changed".to_owned());
+            }
+            // The GSO segmenter depends on the MAC address.
+            let is_intact: bool =
+                now.mac == before.mac && device.cutter.as_ref().is_none_or(Cutter::is_sound);
+            let cause: &str = "its MAC address changed, or its veth pair for segmentation is gone";
+            return (!is_intact).then(|| Reopen { cause: cause.to_owned(), generic: generic.cloned() });
+        }
+        if device.program.stats().drop_other_device > 0 {
+            let reason: &str = "it receives through another device, whose queues have no sockets";
+            let cause: String = format!("{reason}, so it now uses generic XDP");
+            return Some(Reopen { cause, generic: Some(GenericReason::permanent(reason)) });
+        }
+        let fits_zero_copy: bool =
+            CopyReason::find(XdpMode::Driver, now.mtu, self.frame_capacity()).is_none();
+        let could_split: bool = (device.socket_mode == SocketMode::ZeroCopy && !fits_zero_copy)
+            || (now.mtu != before.mtu && program::native_obstacle(now).is_some());
+        let may_use_zero_copy: bool =
+            fits_zero_copy && matches!(device.copy_reason, Some(CopyReason::MtuAbove(_)));
+        if could_split || may_use_zero_copy { reopen(mtu_change()) } else { None }
     }
 }
 
-/// Why a device must be opened anew, and in which mode if not in the best one.
-fn changed(table: &PortTable, index: u32, now: &CandidatePort) -> Option<(String, Option<XdpMode>)> {
-    let device = table.devices.get(&index)?;
-    let (name, before) = (&now.name, &device.info);
-    if (now.rx_queues, now.tx_queues) != (before.rx_queues, before.tx_queues) && now.rx_queues <= QUEUES_MAX {
-        let why = format!("{name} has {} receive queues in place of {}", now.rx_queues, before.rx_queues);
-        return Some((why, None));
-    }
-    if device.program.mode() == XdpMode::Driver {
-        let why =
-            format!("{name} receives through another device: its XDP program works in the generic mode");
-        let elsewhere = device.program.stats().drop_other_device > 0;
-        return elsewhere.then_some((why, Some(XdpMode::Generic)));
-    }
-    // What cuts large packets knows the device's address and MTU.
-    let same = (now.mac, now.mtu) == (before.mac, before.mtu);
-    let cuts = same && device.cutter.as_ref().is_none_or(Cutter::is_sound);
-    (!cuts).then(|| (format!("address or MTU of {name} changed, or its veth pair is gone"), None))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn losses_count_for_the_mtu_at_which_they_happened() {
-        let mut lost = TooLarge::new(3000);
-        assert!(lost.lately(1, 3000));
-        assert!(lost.lately(1, 3000));
-        assert!(!lost.lately(2, 1500), "they were lost before the change");
-        assert!(!lost.lately(2, 1500));
-        assert!(lost.lately(3, 1500));
-    }
+/// Returns the message for an interface that does not forward, or `None` if it shows no symptom.
+fn describe_symptom(device: &Device) -> Option<String> {
+    let name: &str = &device.info.name;
+    let symptom: String = match device.health.symptom()? {
+        Symptom::Bypass => "the kernel receives packets there that the XDP program never saw".to_owned(),
+        Symptom::TransmitStall { queue } => format!("transmissions on queue {queue} never complete"),
+    };
+    Some(format!(
+        "{name} is not forwarding: {symptom}. Check `dmesg` for driver errors, then set the link down and up, or restart the \
+         daemon"
+    ))
 }

@@ -5,21 +5,22 @@
 //! bridge, veth before Linux 6.8), the VLAN's interface is a device by itself, in generic mode; its parent cannot be a
 //! port then, for it would take the VLAN's frames for its own.
 
-use super::care::TooLarge;
+use super::health::Health;
+use super::queues::CopyReason;
+use super::too_large::TooLarge;
 use super::{OpenPorts, PortTable};
-use crate::area::PortFrame;
 use crate::cutter::{self, Cutter};
 use crate::error::{PortError, WorkerError};
-use crate::io::PacketIo;
+use crate::ethtool::{self, Features};
 use crate::netlink::{Vlan, XdpMode};
 use crate::pipeline::Pipeline;
 use crate::port::CandidatePort;
-use crate::program::{self, InVlan, Program, QUEUES_MAX};
-use crate::queue::PortQueue;
-use crate::socket::XskQueue;
-use crate::worker::{DeviceQueue, PortSegment, TAG_LEN, TransmitPath};
+use crate::program::{self, GenericReason, InVlan, Program, QUEUES_MAX};
+use crate::socket::SocketMode;
+use crate::worker::{PortSegment, TAG_LEN, TransmitPath};
 use std::collections::BTreeSet;
 use std::sync::PoisonError;
+use std::time::Instant;
 use tidegate_dataplane::route::PortId;
 
 /// An interface with our program and our sockets.
@@ -29,6 +30,12 @@ pub(super) struct Device {
     /// In the generic mode.
     pub(super) cutter: Option<Cutter>,
     pub(super) too_large: TooLarge,
+    pub(super) socket_mode: SocketMode,
+    /// Why the sockets are in copy mode although zero-copy is configured.
+    pub(super) copy_reason: Option<CopyReason>,
+    /// The features after the program was attached, which can itself change them.
+    pub(super) features: Features,
+    pub(super) health: Health,
 }
 
 impl Device {
@@ -42,6 +49,30 @@ impl PortTable {
     /// What an open port is on.
     pub(super) fn device(&self, port: PortId) -> Option<&Device> {
         self.devices.get(&self.open.get(&port)?.segment.device)
+    }
+
+    /// Records that a program was just attached to an interface, which may have taken its link down.
+    pub(super) fn record_attach(&mut self, ifindex: u32) {
+        if let Ok(info) = CandidatePort::at(ifindex) {
+            self.recovery.entry(ifindex).or_default().record_attach(info.link);
+        }
+        if let Some(device) = self.devices.get_mut(&ifindex) {
+            device.health.restart();
+        }
+    }
+
+    /// Returns why an interface must stay in generic mode, or `None` if native mode may be tried. Counts the attempt.
+    fn reserve_native_attempt(&mut self, info: &CandidatePort) -> Option<GenericReason> {
+        program::native_obstacle(info).or_else(|| {
+            let is_allowed: bool = !program::has_generic_program(info)
+                || self.recovery.entry(info.ifindex).or_default().native_retries.try_acquire(Instant::now());
+            (!is_allowed).then(|| {
+                GenericReason::temporary(
+                    "native XDP has been tried too often. It is tried again at the next start, or at a change of MTU or \
+                     features after a minute without one",
+                )
+            })
+        })
     }
 
     /// Tells a device's program the virtual addresses behind its ports, each with its VLAN.
@@ -121,12 +152,12 @@ impl<P: Pipeline> OpenPorts<P> {
         }
     }
 
-    /// Puts the program on a device, in a certain mode if one is given, and binds its sockets.
+    /// Attaches the program to an interface and binds its sockets. Native mode is tried unless `generic` gives a reason not to.
     fn open_device(
         &self,
         table: &mut PortTable,
         info: &CandidatePort,
-        mode: Option<XdpMode>,
+        generic: Option<GenericReason>,
     ) -> Result<(), PortError> {
         if info.rx_queues > QUEUES_MAX {
             let (name, queues) = (info.name.clone(), info.rx_queues);
@@ -134,24 +165,48 @@ impl<P: Pipeline> OpenPorts<P> {
         }
         // The kernel puts no program below another one, and none of an open port is there: an earlier process left it.
         program::detach_vlans(info)?;
-        let room = self.workers.area().frame_capacity() as u32;
+        let generic: Option<GenericReason> = generic.or_else(|| table.reserve_native_attempt(info));
         let program = self.loaded().pop().map_or_else(|| Program::load(&table.local), Ok)?;
-        let mut program = program.attach(info, mode, room, &table.local, table.express.maps.as_ref().ok())?;
+        let mut program = program.attach(
+            info,
+            generic,
+            self.frame_capacity(),
+            &table.local,
+            table.express.maps.as_ref().ok(),
+        )?;
         if table.shares_local {
             program.share_local(true)?;
         }
         let moving = self.workers.frames_moving.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Err(error) = self.open_queues(info) {
-            // Another daemon may have the sockets, and needs its own program; if that cannot be put back,
-            // ours stays and drops transit. The first error says more than a second.
-            let _ = program.put_back(info);
-            return Err(error);
-        }
+        let (socket_mode, copy_reason) = match self.open_queues(info, program.mode()) {
+            Ok(opened) => opened,
+            Err(error) => {
+                // Another daemon may have the sockets, and needs its own program; if that cannot be put back,
+                // ours stays and drops transit. The first error says more than a second.
+                let _ = program.put_back(info);
+                return Err(error);
+            }
+        };
         drop(moving);
         program.keep();
         let is_generic = program.mode() == XdpMode::Generic;
-        let device = Device { info: info.clone(), program, cutter: None, too_large: TooLarge::new(info.mtu) };
+        if !cutter::is_end(&info.name)
+            && let Err(error) = program.count_stack_frames(info)
+        {
+            tracing::warn!(device = info.name, %error, "frames that bypass the XDP program will not be detected");
+        }
+        let device: Device = Device {
+            info: info.clone(),
+            program,
+            cutter: None,
+            too_large: TooLarge::new(info.mtu),
+            socket_mode,
+            copy_reason,
+            features: ethtool::features(&info.name),
+            health: Health::default(),
+        };
         table.devices.insert(info.ifindex, device);
+        table.record_attach(info.ifindex);
         if is_generic && !cutter::is_end(&info.name) {
             // Without it the port works, but for packets that a sender nearby did not cut.
             if let Err(error) = self.open_cutter(table, info) {
@@ -165,7 +220,7 @@ impl<P: Pipeline> OpenPorts<P> {
     fn open_cutter(&self, table: &mut PortTable, info: &CandidatePort) -> Result<(), PortError> {
         let (cutter, uncut) = Cutter::new(info)?;
         let end = cutter.receives.ifindex;
-        self.open_device(table, &cutter.receives, Some(XdpMode::Driver))?;
+        self.open_device(table, &cutter.receives, None)?;
         if table.devices.get(&end).is_none_or(|end| end.program.mode() != XdpMode::Driver) {
             self.take_down(table, end).map_err(|_| PortError::Stopped)?;
             let source = std::io::Error::other("the driver of veth pairs takes no XDP program");
@@ -183,6 +238,7 @@ impl<P: Pipeline> OpenPorts<P> {
         self.close_queues(device)?;
         if let Some(cutter) = cutter {
             table.devices.remove(&cutter.receives.ifindex);
+            table.recovery.remove(&cutter.receives.ifindex);
             self.close_queues(cutter.receives.ifindex)?;
         }
         Ok(())
@@ -193,7 +249,7 @@ impl<P: Pipeline> OpenPorts<P> {
         &self,
         table: &mut PortTable,
         device: u32,
-        mode: Option<XdpMode>,
+        generic: Option<GenericReason>,
     ) -> Result<(), PortError> {
         let on_it = table.open.iter().filter(|(_, open)| open.segment.device == device);
         let ports: Vec<(PortId, PortSegment)> = on_it.map(|(port, open)| (*port, open.segment)).collect();
@@ -202,7 +258,7 @@ impl<P: Pipeline> OpenPorts<P> {
             self.disconnect(*port).map_err(|_| PortError::Stopped)?;
         }
         self.take_down(table, device).map_err(|_| PortError::Stopped)?;
-        let opened = CandidatePort::at(device).and_then(|info| self.open_device(table, &info, mode));
+        let opened = CandidatePort::at(device).and_then(|info| self.open_device(table, &info, generic));
         let opened = opened.and_then(|()| table.tell_virtual(device));
         if opened.is_err() {
             ports.iter().for_each(|(port, _)| drop(table.open.remove(port)));
@@ -212,56 +268,6 @@ impl<P: Pipeline> OpenPorts<P> {
         }
         self.count_programs(table);
         opened
-    }
-
-    fn open_queues(&self, info: &CandidatePort) -> Result<(), PortError> {
-        let workers = u32::from(self.workers.count());
-        let most = info.rx_queues.div_ceil(workers);
-        let mut by_worker: Vec<Vec<DeviceQueue<PortQueue>>> = (0..workers).map(|_| Vec::new()).collect();
-        for queue in 0..info.rx_queues {
-            let worker = queue % workers;
-            match self.open_queue(info, queue, worker as u16, most) {
-                Ok(io) => by_worker[worker as usize].push(DeviceQueue::new(
-                    info.ifindex,
-                    queue,
-                    PortQueue::Device(io),
-                )),
-                Err(e) => {
-                    let made = by_worker.into_iter().flatten();
-                    self.give_home(made.flat_map(|queue| queue.io.close()).collect())?;
-                    return Err(e);
-                }
-            }
-        }
-        for (worker, queues) in by_worker.into_iter().enumerate().filter(|(_, queues)| !queues.is_empty()) {
-            let install = move |w: &mut crate::worker::Worker<P, PortQueue>, _| w.install(queues);
-            self.workers.call_worker(worker as u16, install).map_err(|_| PortError::Stopped)?;
-        }
-        Ok(())
-    }
-
-    /// One of `coming` queues that the worker gets.
-    fn open_queue(
-        &self,
-        info: &CandidatePort,
-        queue: u32,
-        worker: u16,
-        coming: u32,
-    ) -> Result<XskQueue, PortError> {
-        let want = self.rings.fill;
-        let frames = self
-            .workers
-            .call_worker(worker, move |w, _| {
-                let from = w.pool.len().saturating_sub(want.min(w.share(coming)) as usize);
-                w.pool.split_off(from)
-            })
-            .map_err(|_| PortError::Stopped)?;
-        XskQueue::open(self.workers.area(), info, queue, self.rings, frames).map_err(|(e, frames)| match self
-            .give_home(frames)
-        {
-            Ok(()) => e,
-            Err(stopped) => stopped,
-        })
     }
 
     /// Has every worker take a port's frames for its own, and send by it: first those that can by themselves, so that
@@ -292,20 +298,6 @@ impl<P: Pipeline> OpenPorts<P> {
             self.workers.call_worker(worker, move |w, _| w.disconnect(port))?;
         }
         Ok(())
-    }
-
-    fn close_queues(&self, device: u32) -> Result<(), WorkerError> {
-        let mut frames = Vec::new();
-        for worker in 0..self.workers.count() {
-            for queue in self.workers.call_worker(worker, move |w, _| w.remove(device))? {
-                frames.extend(queue.io.close());
-            }
-        }
-        self.workers.give_home(frames)
-    }
-
-    fn give_home(&self, frames: Vec<PortFrame>) -> Result<(), PortError> {
-        self.workers.give_home(frames).map_err(|_| PortError::Stopped)
     }
 }
 

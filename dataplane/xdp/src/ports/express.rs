@@ -69,7 +69,7 @@ impl<P: Pipeline> OpenPorts<P> {
         let (index, is_vlan) = (open.segment.device, open.segment.vlan != 0);
         let place = match table.devices.get(&index) {
             _ if is_vlan => LanePlace::No("its frames have a VLAN tag".to_owned()),
-            Some(device) => lane::place(now, &device.program, trusts_veth),
+            Some(device) => lane::place(now, &device.program, device.socket_mode, trusts_veth),
             None => LanePlace::No("it is not open".to_owned()),
         };
         let obstacle = match place {
@@ -96,7 +96,7 @@ impl<P: Pipeline> OpenPorts<P> {
             );
         };
         let presumed = table.express.presumed.entry(port).or_default();
-        presumed.look(losses.refusals(port), carrier_changes(&now.name));
+        presumed.look(losses.refusals(port), now.link.carrier_changes.into());
         presumed.refuses.then(|| {
             "its driver, or the other end of its veth pair, has refused redirected frames: it is out until the daemon \
              starts again"
@@ -150,12 +150,6 @@ impl<P: Pipeline> OpenPorts<P> {
             let _ = self.workers.call_worker(worker, move |w, _| w.pipeline.set_express_ports(ports));
         }
     }
-}
-
-/// How often an interface has got or lost its carrier.
-fn carrier_changes(name: &str) -> u64 {
-    let text = std::fs::read_to_string(format!("/sys/class/net/{name}/carrier_changes"));
-    text.ok().and_then(|text| text.trim().parse().ok()).unwrap_or_default()
 }
 
 #[cfg(test)]

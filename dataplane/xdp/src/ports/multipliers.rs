@@ -5,6 +5,7 @@ use crate::multiplier::Multiplier;
 use crate::pipeline::Pipeline;
 use crate::port::CandidatePort;
 use crate::queue::PortQueue;
+use crate::socket::SocketMode;
 use tidegate_dataplane::route::PortId;
 
 /// Of a node: each takes some hundredths of a second to make. Further queues send by AF_XDP alone.
@@ -13,7 +14,9 @@ const MULTIPLIERS_MAX: usize = 64;
 impl<P: Pipeline> OpenPorts<P> {
     /// Once for each time that a port joins the lane. Without them it works all the same.
     pub(super) fn add_multipliers(&self, table: &mut PortTable, port: PortId, device: &CandidatePort) {
-        if table.express.multipliers.contains_key(&port) {
+        // A multiplier copies each frame, which a zero-copy socket does not need to do.
+        let is_zero_copy: bool = table.device(port).is_some_and(|it| it.socket_mode == SocketMode::ZeroCopy);
+        if is_zero_copy || table.express.multipliers.contains_key(&port) {
             return;
         }
         let room = MULTIPLIERS_MAX.saturating_sub(table.express.multipliers.values().sum());

@@ -1,9 +1,8 @@
 use super::*;
 use crate::area::AreaConfig;
 use crate::pipeline::Pipeline;
-use crate::ports::OpenPorts;
+use crate::ports::{OpenPorts, PortSettings};
 use crate::queue::PortQueue;
-use crate::socket::RingSizes;
 use crate::worker::Idle;
 use crate::workers::{WorkerThreadsConfig, Workers};
 use arrayvec::ArrayVec;
@@ -83,7 +82,7 @@ fn packets_pass_from_one_far_end_to_the_other_and_wake_who_sleeps() {
     let workers =
         Workers::<SendOn, PortQueue>::spawn(&config, vec![SendOn::default()], |_| Box::new(|_| true))
             .unwrap();
-    let ports = OpenPorts::new(Arc::new(workers), RingSizes::default(), Err("none".into()));
+    let ports = OpenPorts::new(Arc::new(workers), PortSettings::default(), Err("none".into()));
     let macs = ProcessMacs { port: Mac([2; 6]), far_end: Mac([4; 6]) };
     let bells = Arc::<Bells>::default();
     let far_end: Arc<dyn FarEnd> = bells.clone();

@@ -1,17 +1,17 @@
 //! Builds of the program beyond the plain one: which a device gets, and the express lane that some have.
 
 use super::sockets::SocketFacts;
-use super::tags::Tags;
 use super::variant::{self, Variant};
 use super::{COUNTERS, Program, load_error};
 use crate::error::PortError;
 use crate::express::{self, ExpressMaps};
-use crate::netlink::{self, XdpMode};
+use crate::netlink::XdpMode;
 use crate::port::CandidatePort;
+use crate::socket::SocketMode;
 use crate::{cards, ethtool, netdev, sys};
 use std::collections::BTreeSet;
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use tidegate_dataplane::route::PortId;
 
 impl Program {
@@ -51,7 +51,7 @@ impl Program {
         Ok(program)
     }
 
-    fn load_variant(
+    pub(super) fn load_variant(
         &self,
         variant: Variant,
         device: Option<&CandidatePort>,
@@ -62,38 +62,6 @@ impl Program {
             shared.or_else(|| self.bpf.map(name)).or_else(|| (name == COUNTERS).then_some(&self.counters.map))
         };
         variant::load(variant, map, device.map(|device| device.ifindex))
-    }
-
-    /// Puts the build on the device that can do most there; whether there is one beyond the plain one.
-    pub(super) fn put_variant(
-        &mut self,
-        device: &CandidatePort,
-        tags: Tags,
-        express: Option<&ExpressMaps>,
-    ) -> bool {
-        // Where the kernel cannot be asked for tags, frames of other VLANs pass for the device's own by either way.
-        let beside = tags == Tags::Beside && variant::can_ask_for_tags();
-        let builds = [Variant { beside, express: true }, Variant { beside, express: false }];
-        for variant in builds.into_iter().filter(|v| if v.express { express.is_some() } else { v.beside }) {
-            let loaded = self.load_variant(variant, Some(device), express);
-            let put = loaded.and_then(|fd| {
-                netlink::set_xdp(device.ifindex, Some(fd.as_fd()), XdpMode::Driver)?;
-                Ok(fd)
-            });
-            match put {
-                Ok(fd) => {
-                    (self.variant, self.sees_tags) = (Some(fd), beside || tags == Tags::InFrame);
-                    return true;
-                }
-                Err(error) => {
-                    tracing::debug!(device = device.name, ?variant, %error, "a build of the XDP program is refused");
-                    if variant.express {
-                        self.without_express = Some(format!("the kernel refuses its XDP program ({error})"));
-                    }
-                }
-            }
-        }
-        false
     }
 }
 
@@ -109,7 +77,12 @@ pub(crate) enum LanePlace {
 }
 
 /// Whether packets of the lane can come and go by a device. `trusts_veth`: see [`ExpressMaps::trusts_veth`].
-pub(crate) fn place(device: &CandidatePort, program: &Program, trusts_veth: bool) -> LanePlace {
+pub(crate) fn place(
+    device: &CandidatePort,
+    program: &Program,
+    sockets: SocketMode,
+    trusts_veth: bool,
+) -> LanePlace {
     let no = |why: &str| LanePlace::No(why.to_owned());
     if program.mode() != XdpMode::Driver {
         return no("its XDP program works in the generic mode");
@@ -118,7 +91,9 @@ pub(crate) fn place(device: &CandidatePort, program: &Program, trusts_veth: bool
         return no(refused);
     }
     let (driver, is_veth) = (ethtool::driver(&device.name), device.kind.as_deref() == Some("veth"));
-    if let Some(obstacle) = cards::obstacle(&device.name, &driver, device.tx_queues, sys::processors()) {
+    if let Some(obstacle) =
+        cards::obstacle(&device.name, &driver, sockets, device.tx_queues, sys::processors())
+    {
         return LanePlace::No(obstacle);
     }
     match netdev::takes_frames(device.ifindex) {

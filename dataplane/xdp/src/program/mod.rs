@@ -10,6 +10,8 @@
 //! [`tags`].
 
 mod addresses;
+mod attach;
+mod bypass;
 pub(crate) mod lane;
 mod mode;
 mod sockets;
@@ -17,11 +19,11 @@ mod tags;
 mod variant;
 
 pub use addresses::InVlan;
+pub(crate) use mode::{GenericReason, native_obstacle};
 
 use crate::cutter;
 use crate::error::PortError;
-use crate::express::ExpressMaps;
-use crate::netlink::{self, Attached, KernelRefusal, XdpMode};
+use crate::netlink::{self, Attached, XdpMode};
 use crate::port::CandidatePort;
 use crate::stats::ProgramStats;
 use crate::sys;
@@ -36,6 +38,7 @@ use std::net::IpAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::{Arc, OnceLock};
 use tags::Tags;
+use variant::Variant;
 
 /// The object that build.rs compiled from bpf/tidegate.bpf.c.
 static OBJECT: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/tidegate.bpf.o"));
@@ -65,6 +68,7 @@ enum Counter {
     DropNoSocket,
     DropTooLarge,
     DropOtherDevice,
+    ReachedStack,
 }
 
 /// The program's counters, which can be read while the program is being changed.
@@ -78,10 +82,7 @@ pub(crate) struct ProgramCounters {
 impl ProgramCounters {
     /// What it has counted, over all CPUs.
     pub(crate) fn read(&self) -> ProgramStats {
-        let Ok(counters) = PerCpuArray::<_, u64>::try_from(&self.map) else { return ProgramStats::default() };
-        let sum = |which: Counter| {
-            counters.get(&(which as u32), 0).map_or(0, |values| values.iter().copied().sum::<u64>())
-        };
+        let sum = |which: Counter| self.sum(which);
         let uncut = self.uncut.get().and_then(|map| Array::<_, u64>::try_from(map).ok()?.get(&0, 0).ok());
         ProgramStats {
             pass_local: sum(Counter::PassLocal),
@@ -93,6 +94,12 @@ impl ProgramCounters {
             drop_too_large: sum(Counter::DropTooLarge) + uncut.unwrap_or_default(),
             drop_other_device: sum(Counter::DropOtherDevice),
         }
+    }
+
+    /// Returns one counter, summed over all CPUs.
+    fn sum(&self, which: Counter) -> u64 {
+        let values = PerCpuArray::<_, u64>::try_from(&self.map).and_then(|map| map.get(&(which as u32), 0));
+        values.map_or(0, |values| values.iter().sum())
     }
 }
 
@@ -112,11 +119,16 @@ pub enum Answer {
 pub struct Program {
     bpf: Ebpf,
     counters: Arc<ProgramCounters>,
-    mode: XdpMode,
-    /// Why it is not in the driver's mode, if that can be mended.
-    slow_because: Option<String>,
-    /// In place of the one in `bpf`, where another build is loaded.
+    /// Why the program is in generic mode; `None` in native mode.
+    generic: Option<GenericReason>,
+    /// The build that is attached.
+    build: Variant,
+    /// The attached program, unless that is the one in `bpf`.
     variant: Option<OwnedFd>,
+    /// A loaded copy of the attached program, for the next replacement.
+    spare: Option<OwnedFd>,
+    /// The packet socket whose filter counts the frames that reach the kernel's stack.
+    stack_socket: Option<OwnedFd>,
     /// Why it has no express lane.
     without_express: Option<String>,
     sockets: SocketFacts,
@@ -130,52 +142,6 @@ pub struct Program {
 }
 
 impl Program {
-    /// Takes a program that was loaded before for a device whose sockets take frames of up to `room` bytes, fills in the local
-    /// addresses, and puts it there in place of a leftover: in the mode that is given, or in the best one.
-    pub(crate) fn attach(
-        mut self,
-        device: &CandidatePort,
-        mode: Option<XdpMode>,
-        room: u32,
-        local: &BTreeSet<IpAddr>,
-        express: Option<&ExpressMaps>,
-    ) -> Result<Program, PortError> {
-        let leftover = leftover(device)?;
-        let program = &mut self;
-        program.set_local(local)?;
-        program.sockets =
-            SocketFacts { ifindex: device.ifindex, room, mac: device.mac, ..SocketFacts::default() };
-        program.tell_sockets()?;
-        program.before = leftover.and_then(|a| Some((loaded(a.id)?.fd().ok()?, a.mode?)));
-        let found = leftover.and_then(|a| a.mode);
-        program.put(device, found, mode.unwrap_or_else(|| mode::wanted(device, found)), express)?;
-        let there = netlink::link(device.ifindex).ok().flatten().and_then(|link| link.xdp);
-        program.id = there.map(|attached| attached.id);
-        Ok(self)
-    }
-
-    /// It stays: what it replaced is let go.
-    pub fn keep(&mut self) {
-        self.before = None;
-    }
-
-    /// It was put there in vain: what it replaced, which may be another daemon's, is put back. Without
-    /// such it stays, and drops transit.
-    pub fn put_back(self, port: &CandidatePort) -> Result<(), PortError> {
-        let Some((fd, mode)) = &self.before else { return Ok(()) };
-        make_way(port, Some(self.mode), *mode)?;
-        netlink::set_xdp(port.ifindex, Some(fd.as_fd()), *mode)
-            .map_err(|refused| cannot_attach(port, refused))
-    }
-
-    /// Puts it on its device again, after somebody has taken it off. Its sockets are still bound, and known to it.
-    pub(crate) fn put_again(&self, device: &CandidatePort) -> Result<(), PortError> {
-        make_way(device, leftover(device)?.and_then(|a| a.mode), self.mode)?;
-        let fd = self.loaded()?;
-        netlink::set_xdp(device.ifindex, Some(fd), self.mode)
-            .map_err(|refused| cannot_attach(device, refused))
-    }
-
     /// Loads a program without putting it anywhere.
     pub fn load(local: &BTreeSet<IpAddr>) -> Result<Program, PortError> {
         let mut bpf = EbpfLoader::new().load(OBJECT).map_err(|e| load_error(&e))?;
@@ -199,9 +165,11 @@ impl Program {
         let mut program = Program {
             bpf,
             counters,
-            mode: XdpMode::Driver,
-            slow_because: None,
+            generic: None,
+            build: Variant { beside: false, express: false },
             variant: None,
+            spare: None,
+            stack_socket: None,
             without_express: None,
             sockets: SocketFacts::default(),
             sees_tags: false,
@@ -233,12 +201,12 @@ impl Program {
 
     /// How it is attached.
     pub fn mode(&self) -> XdpMode {
-        self.mode
+        if self.generic.is_some() { XdpMode::Generic } else { XdpMode::Driver }
     }
 
-    /// Why it works in the kernel's generic mode, if that can be mended.
-    pub fn slow_because(&self) -> Option<&str> {
-        self.slow_because.as_deref()
+    /// Returns why the program is in generic mode, or `None` in native mode.
+    pub(crate) fn generic_reason(&self) -> Option<&GenericReason> {
+        self.generic.as_ref()
     }
 
     /// Whether it sees the VLAN tags of frames. If not, those of other VLANs pass for the device's own.
@@ -310,56 +278,17 @@ impl Program {
             .map(AsFd::as_fd)
             .ok_or_else(|| PortError::Load { reason: "the program is not loaded".into(), permission: false })
     }
-
-    /// Puts it on the device, in the generic mode if the driver refuses. A leftover in the same mode is replaced in one step.
-    fn put(
-        &mut self,
-        device: &CandidatePort,
-        found: Option<XdpMode>,
-        first: XdpMode,
-        express: Option<&ExpressMaps>,
-    ) -> Result<(), PortError> {
-        let tags = tags::find(device);
-        make_way(device, found, first)?;
-        if first == XdpMode::Driver && self.put_variant(device, tags, express) {
-            self.mode = first;
-            return Ok(());
-        }
-        let fd = self.plain()?;
-        let set = |mode| netlink::set_xdp(device.ifindex, Some(fd), mode);
-        let mut slow_because = None;
-        let result = match set(first) {
-            Err(refused) if first == XdpMode::Driver && mode::other_may_do(&refused.error) => {
-                slow_because = mode::cure(device, &refused);
-                make_way(device, found, XdpMode::Generic)?;
-                set(XdpMode::Generic).map(|()| XdpMode::Generic)
-            }
-            other => other.map(|()| first),
-        };
-        self.slow_because = slow_because;
-        self.mode = result.map_err(|refused| cannot_attach(device, refused))?;
-        self.sees_tags = tags == Tags::InFrame;
-        Ok(())
-    }
-}
-
-fn cannot_attach(device: &CandidatePort, refused: KernelRefusal) -> PortError {
-    PortError::Attach { name: device.name.clone(), source: refused.into() }
-}
-
-/// Takes a program of ours off a device whose next one runs in another mode: the kernel refuses both at once.
-fn make_way(device: &CandidatePort, found: Option<XdpMode>, next: XdpMode) -> Result<(), PortError> {
-    match found {
-        Some(mode) if mode != next => {
-            netlink::set_xdp(device.ifindex, None, mode).map_err(|refused| cannot_attach(device, refused))
-        }
-        _ => Ok(()),
-    }
 }
 
 /// Whether no program on a device can see the VLAN tags of its frames.
 pub(crate) fn hides_tags(device: &CandidatePort) -> bool {
     tags::find(device) == Tags::Hidden
+}
+
+/// Returns true if an XDP program is attached to the interface in generic mode.
+pub(crate) fn has_generic_program(device: &CandidatePort) -> bool {
+    let link = netlink::link(device.ifindex).ok().flatten();
+    link.and_then(|link| link.xdp?.mode) == Some(XdpMode::Generic)
 }
 
 /// Names of the interfaces that our program is on, whether a daemon runs or not.
@@ -382,9 +311,13 @@ pub fn interfaces() -> Result<Vec<String>, PortError> {
 pub fn detach(port: &CandidatePort) -> Result<bool, PortError> {
     cutter::remove(port.ifindex);
     match leftover(port)? {
-        Some(Attached { mode: Some(mode), .. }) => netlink::set_xdp(port.ifindex, None, mode)
-            .map(|()| true)
-            .map_err(|refused| cannot_attach(port, refused)),
+        Some(Attached { mode: Some(mode), .. }) => {
+            netlink::set_xdp(port.ifindex, None, mode).map(|()| true).map_err(|refused| PortError::Detach {
+                name: port.name.clone(),
+                mtu: port.mtu,
+                source: refused.into(),
+            })
+        }
         _ => Ok(false),
     }
 }

@@ -1,69 +1,113 @@
-//! Where a program runs: in the device's driver, or in the generic path that the kernel has for every device.
+//! The choice between native XDP (in the driver) and generic XDP (in the kernel's receive path, on any interface).
 
-use crate::netlink::{KernelRefusal, XdpMode};
+use crate::netlink::KernelRefusal;
 use crate::port::CandidatePort;
+use crate::{cards, ethtool};
 use std::io;
 
-/// The mode to try first, given that of a program that is there already.
-pub(super) fn wanted(device: &CandidatePort, found: Option<XdpMode>) -> XdpMode {
-    match (device.kind.as_deref(), found) {
-        // In its driver's mode the program runs on the members, whose queues are not those that the sockets are bound to.
-        (Some("bond"), _) => XdpMode::Generic,
-        // What kept a veth out of its driver's mode lies at its other end, and may be gone.
-        (Some("veth"), _) | (_, None) => XdpMode::Driver,
-        (_, Some(found)) => found,
+/// What the kernel answers for a driver that has no XDP support at all.
+const NO_NATIVE_XDP: &str = "does not support XDP in native mode";
+
+/// Why an interface is in generic mode.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct GenericReason {
+    /// A clause that can follow "because".
+    pub(crate) text: String,
+    /// True if no change of MTU or features can make native mode possible.
+    pub(crate) is_permanent: bool,
+}
+
+impl GenericReason {
+    /// Returns a reason that a change of the interface may remove.
+    pub(crate) fn temporary(text: impl Into<String>) -> GenericReason {
+        GenericReason { text: text.into(), is_permanent: false }
+    }
+
+    /// Returns a reason that lasts as long as the interface.
+    pub(crate) fn permanent(text: impl Into<String>) -> GenericReason {
+        GenericReason { text: text.into(), is_permanent: true }
     }
 }
 
-/// Whether the generic mode may do where the driver refused.
-pub(super) fn other_may_do(refused: &io::Error) -> bool {
+/// Returns why native mode must not be tried on an interface, or `None` if it may be.
+pub(crate) fn native_obstacle(device: &CandidatePort) -> Option<GenericReason> {
+    match device.kind.as_deref() {
+        // A native program would run on the members, whose queues are not the ones that the sockets are bound to.
+        Some("bond") => Some(GenericReason::permanent("Tidegate does not use native XDP on bonds")),
+        Some(kind @ ("bridge" | "macvlan" | "vlan")) => {
+            Some(GenericReason::permanent(format!("a {kind} interface has no native XDP")))
+        }
+        _ => {
+            let driver: String = ethtool::driver(&device.name);
+            cards::splits_oversized_frames(&driver, device.mtu).then(|| {
+                GenericReason::temporary(format!(
+                    "at an MTU above 1500 the {driver} driver would pass the tail of an oversized frame to a native program \
+                     as a separate frame"
+                ))
+            })
+        }
+    }
+}
+
+/// Returns true if generic mode may work after native mode failed with this error.
+pub(super) fn allows_fallback(refused: &io::Error) -> bool {
     use libc::{EACCES, EBUSY, EEXIST, ENODEV, ENOMEM, EPERM};
     !matches!(refused.raw_os_error(), Some(EACCES | EBUSY | EEXIST | ENODEV | ENOMEM | EPERM))
 }
 
-/// Why the driver refused, and what helps: for what lies at the other end of a veth, and what a driver says itself.
-pub(super) fn cure(device: &CandidatePort, refused: &KernelRefusal) -> Option<String> {
-    let name = &device.name;
-    let is_veth = device.kind.as_deref() == Some("veth");
-    let because = match refused.error.raw_os_error() {
-        Some(libc::ERANGE) if is_veth => {
-            format!("the MTU of its other end is too large for the fast one: set {} there too", device.mtu)
+/// Explains why the driver refused native mode, with the driver's own message if it gave one.
+pub(super) fn explain_refusal(device: &CandidatePort, refused: &KernelRefusal) -> GenericReason {
+    let name: &str = &device.name;
+    let is_veth: bool = device.kind.as_deref() == Some("veth");
+    match (refused.error.raw_os_error(), refused.said.as_deref()) {
+        (Some(libc::ERANGE), _) if is_veth => GenericReason::temporary(format!(
+            "the MTU of its other end is too large for native XDP: set {} there too",
+            device.mtu
+        )),
+        (Some(libc::ENOSPC), _) if is_veth => GenericReason::temporary(format!(
+            "its other end has more transmit queues than {name} has receive queues: `ethtool -L {name} rx NUMBER`"
+        )),
+        (_, Some(message)) if message.contains(NO_NATIVE_XDP) => {
+            GenericReason::permanent("its driver has no native XDP")
         }
-        Some(libc::ENOSPC) if is_veth => {
-            format!(
-                "its other end has more transmit queues than {name} has receive queues: `ethtool -L {name} rx NUMBER`"
-            )
+        (_, Some(message)) => {
+            GenericReason::temporary(format!("its driver refuses native XDP: \"{message}\""))
         }
-        // It has none.
-        Some(libc::EOPNOTSUPP) => return None,
-        _ => format!("its driver refuses the fast one: \"{}\"", refused.said.as_ref()?),
-    };
-    Some(format!("{name} works in the slower generic XDP mode, because {because}"))
+        (_, None) => GenericReason::temporary(format!(
+            "its driver refuses native XDP: {}. `dmesg` may show the reason",
+            refused.error
+        )),
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    // Red when what a driver says itself is kept back, or when a device without XDP is called slow as if something helped.
-    #[test]
-    fn a_drivers_own_words_are_shown() {
-        let refused = |code| KernelRefusal {
-            error: io::Error::from_raw_os_error(code),
-            said: Some("at most half of the channels".to_owned()),
-        };
-        let card = CandidatePort::example(None);
-        assert!(cure(&card, &refused(libc::EINVAL)).unwrap().contains("at most half of the channels"));
-        assert_eq!(cure(&card, &refused(libc::EOPNOTSUPP)), None);
+    fn explain(code: i32, message: Option<&str>) -> GenericReason {
+        let refused =
+            KernelRefusal { error: io::Error::from_raw_os_error(code), said: message.map(str::to_owned) };
+        explain_refusal(&CandidatePort::example(None), &refused)
     }
 
-    // Red when a bond gets the mode in which all its transit is lost, or a mended veth stays slow.
+    // virtio and Hyper-V refuse with EOPNOTSUPP and a message; mlx5 and ixgbe refuse without a message.
     #[test]
-    fn the_first_mode_depends_on_the_device() {
-        use XdpMode::{Driver, Generic};
-        let first = |kind: Option<&str>, found| wanted(&CandidatePort::example(kind), found);
-        assert_eq!([first(None, None), first(None, Some(Generic))], [Driver, Generic]);
-        assert_eq!([first(Some("bond"), None), first(Some("bond"), Some(Driver))], [Generic; 2]);
-        assert_eq!(first(Some("veth"), Some(Generic)), Driver);
+    fn every_refusal_is_explained() {
+        for code in [libc::EINVAL, libc::EOPNOTSUPP] {
+            let reason = explain(code, Some("disable GRO_HW/CSUM first"));
+            assert!(reason.text.contains("disable GRO_HW/CSUM first") && !reason.is_permanent, "{reason:?}");
+        }
+        let silent = explain(libc::EINVAL, None);
+        assert!(silent.text.contains("Invalid argument") && !silent.is_permanent, "{silent:?}");
+        let none = explain(libc::EOPNOTSUPP, Some("Underlying driver does not support XDP in native mode"));
+        assert!(none.is_permanent, "{none:?}");
+    }
+
+    // In native mode a bond would lose all transit traffic.
+    #[test]
+    fn bonds_never_try_native_mode() {
+        let obstacle = |kind| native_obstacle(&CandidatePort::example(kind));
+        assert!(obstacle(Some("bond")).unwrap().is_permanent);
+        assert_eq!([obstacle(None), obstacle(Some("veth"))], [None, None]);
     }
 }

@@ -5,7 +5,7 @@
 //! other ports. aya does none of it, so these objects are read by the library that aya reads with, and loaded by a call of
 //! our own.
 
-use super::PROGRAM;
+use super::{OBJECT, PROGRAM};
 use crate::express::EXPRESS;
 use crate::sys;
 use aya::Btf;
@@ -52,7 +52,8 @@ pub(super) fn load<'p>(
     let object = match variant {
         Variant { beside: true, express: true } => BOTH,
         Variant { express: true, .. } => EXPRESS,
-        _ => BESIDE,
+        Variant { beside: true, .. } => BESIDE,
+        _ => OBJECT,
     };
     let mut object = aya_obj::Object::parse(object).map_err(io::Error::other)?;
     let wanted = object.maps.clone();

@@ -12,10 +12,12 @@
 //! - Its errors are negative numbers, and a kick says nothing of what it left in the ring (a copy-mode
 //!   kick sends 32 frames): [`PacketIo::flush`] kicks by itself until the ring is drained.
 
+mod mode;
 mod multiplied;
 mod quiet;
 mod rings;
 
+pub use mode::SocketMode;
 pub use rings::RingSizes;
 
 use crate::area::{Area, PortFrame, RawArea, RawBuffer, Tag};
@@ -24,7 +26,7 @@ use crate::io::{Batch, PacketIo};
 use crate::ledger::Ledger;
 use crate::multiplier::Multiplier;
 use crate::port::CandidatePort;
-use crate::stats::QueueStats;
+use crate::stats::{QueueStats, SocketState};
 use crate::sys::{self, Kick};
 use afxdp::PENDING_LEN;
 use afxdp::socket::{Socket, SocketNewError, SocketOptions, SocketRx, SocketTx};
@@ -61,6 +63,9 @@ pub struct XskQueue {
     _umem: Arc<Umem<'static, Tag>>,
     /// Owned by `_socket`.
     fd: RawFd,
+    /// The interface index and the queue that the socket is bound to.
+    bound_to: (u32, u32),
+    mode: SocketMode,
     area: Arc<Area>,
     lent: Ledger,
     rings: RingSizes,
@@ -69,6 +74,7 @@ pub struct XskQueue {
     tx_most: u32,
     fill_lent: u32,
     tx_lent: u32,
+    tx_completed: u64,
     kick_frames: usize,
     /// The last kick may have left frames in the transmit ring.
     undrained: bool,
@@ -91,13 +97,14 @@ impl XskQueue {
         device: &CandidatePort,
         queue: u32,
         rings: RingSizes,
+        mode: SocketMode,
         frames: Vec<PortFrame>,
     ) -> Result<XskQueue, (PortError, Vec<PortFrame>)> {
         install_panic_filter();
         let mut frames = frames;
         let mut waits = REBIND_WAITS_MS.iter();
         loop {
-            match Self::try_open(area, device, queue, rings, frames) {
+            match Self::try_open(area, device, queue, rings, mode, frames) {
                 Ok(socket) => return Ok(socket),
                 Err((e, back)) => {
                     let busy = matches!(&e, PortError::Socket { source, .. } if source.raw_os_error() == Some(libc::EBUSY));
@@ -116,6 +123,7 @@ impl XskQueue {
         device: &CandidatePort,
         queue: u32,
         rings: RingSizes,
+        mode: SocketMode,
         mut frames: Vec<PortFrame>,
     ) -> Result<XskQueue, (PortError, Vec<PortFrame>)> {
         let umem_error = |source| PortError::Umem { name: device.name.clone(), source };
@@ -128,13 +136,19 @@ impl XskQueue {
         let mut scratch = Vec::with_capacity(BATCH_MAX);
         lend(area, &mut fill, &mut lent, &mut frames, &mut scratch, rings.fill);
         let fill_lent = lent.len();
+        let is_zero_copy: bool = mode == SocketMode::ZeroCopy;
         let made = Socket::new(
             Arc::clone(&umem),
             &device.name,
             queue as usize,
             rings.rx,
             rings.tx,
-            SocketOptions { zero_copy_mode: false, copy_mode: false, ..SocketOptions::default() },
+            // With neither flag, the kernel would choose zero-copy wherever the driver has it.
+            SocketOptions {
+                zero_copy_mode: is_zero_copy,
+                copy_mode: !is_zero_copy,
+                ..SocketOptions::default()
+            },
         );
         let (socket, rx, tx) = match made {
             Ok(made) => made,
@@ -143,8 +157,11 @@ impl XskQueue {
                     SocketNewError::Create(e) => kernel_error(&e),
                     SocketNewError::RingNotPowerOfTwo => io::Error::from_raw_os_error(libc::EINVAL),
                 };
-                // Closes the descriptor: from here on the kernel has no frame of these rings.
+                // Closes the descriptor. The failure may have come after a successful bind.
                 drop((fill, completion, umem));
+                if is_zero_copy && source.kind() != io::ErrorKind::ResourceBusy {
+                    mode::wait_for_release(device.ifindex, queue);
+                }
                 frames.extend(area.recover(lent));
                 return Err((PortError::Socket { name: device.name.clone(), queue, source }, frames));
             }
@@ -161,6 +178,8 @@ impl XskQueue {
             fill,
             _umem: umem,
             fd,
+            bound_to: (device.ifindex, queue),
+            mode: SocketMode::of(borrowed).unwrap_or(mode),
             area: Arc::clone(area),
             lent,
             rings,
@@ -168,6 +187,7 @@ impl XskQueue {
             tx_most: rings.tx,
             fill_lent,
             tx_lent: 0,
+            tx_completed: 0,
             kick_frames: if whole_ring { rings.tx as usize } else { KICK_FRAMES },
             undrained: false,
             received: Box::new(ArrayDeque::new()),
@@ -179,6 +199,11 @@ impl XskQueue {
             stats: QueueStats::default(),
         };
         Ok(socket)
+    }
+
+    /// Returns the mode that the kernel reports for the socket.
+    pub fn mode(&self) -> SocketMode {
+        self.mode
     }
 
     fn borrow_fd(&self) -> BorrowedFd<'_> {
@@ -249,6 +274,8 @@ impl PacketIo for XskQueue {
     fn transmit(&mut self, frame: PortFrame) -> Result<(), PortFrame> {
         if self.tx_lent as usize + self.staged.len() >= self.tx_most as usize {
             self.stats.tx_full += 1;
+            // A kick that failed while the link was down has left the ring full, and nothing else would repeat it.
+            self.undrained = true;
             return Err(frame);
         }
         self.stats.tx_packets += 1;
@@ -298,6 +325,7 @@ impl PacketIo for XskQueue {
         if self.completion.service(&mut self.scratch, room).is_err() {
             return;
         }
+        self.tx_completed += self.scratch.len() as u64;
         for buffer in self.scratch.drain(..) {
             match self.area.accept(&mut self.lent, buffer) {
                 Some(frame) => {
@@ -311,7 +339,7 @@ impl PacketIo for XskQueue {
 
     fn fill(&mut self, pool: &mut Vec<PortFrame>) {
         let lack = self.fill_target.saturating_sub(self.fill_lent);
-        if lack < FILL_STEP {
+        if lack < FILL_STEP.min(self.fill_target / 2) {
             return;
         }
         let given = lend(&self.area, &mut self.fill, &mut self.lent, pool, &mut self.scratch, lack);
@@ -322,7 +350,9 @@ impl PacketIo for XskQueue {
     }
 
     fn limit(&mut self, frames: u32) {
-        (self.fill_target, self.tx_most) = (self.rings.fill.min(frames), self.rings.tx.min(frames));
+        self.fill_target = self.rings.fill.min(frames);
+        // Transmitted frames come back by themselves, so a socket may always take a whole batch.
+        self.tx_most = self.rings.tx.min(frames.max(BATCH_MAX as u32));
     }
 
     fn starved(&self) -> bool {
@@ -348,6 +378,17 @@ impl PacketIo for XskQueue {
         }
     }
 
+    fn socket_state(&self) -> Option<SocketState> {
+        Some(SocketState {
+            rx_packets: self.stats.rx_packets,
+            rx_buffers: self.fill_lent,
+            has_surplus: false,
+            tx_pending: self.tx_lent,
+            tx_completed: self.tx_completed,
+            tx_failures: self.stats.tx_full + self.stats.kick_errors,
+        })
+    }
+
     fn each_frame(&self, report: &mut dyn FnMut(u32)) {
         self.lent.iter().for_each(&mut *report);
         self.staged.iter().for_each(|b| report(number(&self.area, b)));
@@ -363,8 +404,12 @@ impl PacketIo for XskQueue {
             self.staged.drain(..).map(PortFrame).chain(self.copied.drain(..)).collect();
         let area = Arc::clone(&self.area);
         let lent = std::mem::replace(&mut self.lent, Ledger::new(0));
-        // Closing waits until the kernel has no packet in flight towards these rings.
+        let ((ifindex, queue), mode) = (self.bound_to, self.mode);
+        // In copy mode, closing waits until the kernel has no packet in flight towards these rings.
         drop(self);
+        if mode == SocketMode::ZeroCopy {
+            mode::wait_for_release(ifindex, queue);
+        }
         frames.extend(area.recover(lent));
         frames
     }

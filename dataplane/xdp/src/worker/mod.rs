@@ -9,6 +9,7 @@
 //! then sleeps in one poll over all its sockets and its eventfd.
 
 mod act;
+mod buffers;
 mod fragments;
 mod hold;
 mod mesh;
@@ -45,8 +46,6 @@ pub(crate) type Task<P, Q> = Box<dyn FnOnce(&mut Worker<P, Q>, Now) + Send>;
 /// Takes events to the control side. Must not block; false when there was no room.
 pub type EventSink = Box<dyn FnMut(Event) -> bool + Send>;
 
-/// Frames that a queue may have in any case: a batch.
-const SHARE_MIN: u32 = BATCH_MAX as u32;
 /// Commands carried out in one pass, so that a burst of them does not hold up packets.
 const TASKS_PER_PASS: usize = 4;
 
@@ -88,6 +87,8 @@ pub(crate) struct Worker<P: Pipeline, Q> {
     /// Numbers of its own frames.
     own: std::ops::Range<u32>,
     queues: Vec<DeviceQueue<Q>>,
+    /// The number of sockets that it will have once all configured interfaces are open.
+    planned_sockets: u32,
     /// Where each port's frames are.
     segments: [Option<PortSegment>; PORT_NUMBERS],
     egress: [TransmitPath; PORT_NUMBERS],
@@ -146,6 +147,7 @@ impl<P: Pipeline, Q: PacketIo> Worker<P, Q> {
             pipeline,
             pool,
             queues: Vec::new(),
+            planned_sockets: 0,
             segments: [None; PORT_NUMBERS],
             egress: [TransmitPath::None; PORT_NUMBERS],
             place: [0; PORT_NUMBERS],
@@ -287,20 +289,6 @@ impl<P: Pipeline, Q: PacketIo> Worker<P, Q> {
             any = true;
         }
         any
-    }
-
-    /// Frames that each queue may keep for receiving, and as many for sending, when so many more come: one that has
-    /// nothing to do, or a slow way out, leaves the others theirs.
-    pub(crate) fn share(&self, coming: u32) -> u32 {
-        // Ports without a device keep few, whatever they may.
-        let of_devices = self.queues.iter().filter(|queue| queue.io.fd().is_some()).count();
-        let queues = of_devices as u32 + coming;
-        (self.own.len() as u32 / 2 / queues.max(1)).max(SHARE_MIN)
-    }
-
-    fn share_frames(&mut self) {
-        let share = self.share(0);
-        self.queues.iter_mut().for_each(|queue| queue.io.limit(share));
     }
 
     /// Adds queues of a device. Their frames are nobody's until a port is connected.

@@ -24,6 +24,7 @@ impl<P: Pipeline, Q: PacketIo> Worker<P, Q> {
             times: self.board.load().times + 1,
             stats,
             queues,
+            sockets: self.socket_states(),
             closed: self.closed.clone(),
             pipeline: self.pipeline.figures(),
         }));

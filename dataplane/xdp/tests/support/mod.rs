@@ -22,7 +22,7 @@ use tidegate_dataplane::time::{Now, Started};
 use tidegate_xdp::area::{AreaConfig, PortFrame};
 use tidegate_xdp::pipeline::Pipeline;
 use tidegate_xdp::port::{PortSelector, PortSpec};
-use tidegate_xdp::ports::OpenPorts;
+use tidegate_xdp::ports::{OpenPorts, PortSettings};
 use tidegate_xdp::published::Published;
 use tidegate_xdp::queue::PortQueue;
 use tidegate_xdp::socket::RingSizes;
@@ -32,6 +32,21 @@ use tidegate_xdp::{EventSink, Idle};
 pub const OUTSIDE: PortId = PortId(0);
 pub const INSIDE: PortId = PortId(1);
 pub const RINGS: RingSizes = RingSizes { rx: 512, tx: 512, fill: 512 };
+
+/// The packet memory and the socket settings of a node.
+#[derive(Clone, Copy)]
+pub struct Setup {
+    pub frames_per_worker: u32,
+    pub frame_bytes: u32,
+    pub settings: PortSettings,
+}
+
+impl Default for Setup {
+    fn default() -> Setup {
+        let settings = PortSettings { rings: RINGS, ..PortSettings::default() };
+        Setup { frames_per_worker: 4096, frame_bytes: 2048, settings }
+    }
+}
 
 /// Runs `ip` with the words of `args`; panics with its words when it fails.
 pub fn ip(args: &str) {
@@ -176,6 +191,15 @@ impl VethLab {
         within(&self.node, move || start_workers(workers))
     }
 
+    /// Starts one worker, and opens no port.
+    pub fn start_with(&self, setup: Setup) -> Arc<OpenPorts<Router>> {
+        within(&self.node, move || {
+            let ports = spawn_with(vec![Router::new(0, 1)], setup);
+            ports.set_local_addresses(local()).unwrap();
+            ports
+        })
+    }
+
     pub fn open(&self, ports: &Arc<OpenPorts<Router>>, port: PortId) {
         let ports = Arc::clone(ports);
         within(&self.node, move || ports.open(&VethLab::spec(port)).map(|_| ())).unwrap();
@@ -203,9 +227,14 @@ fn start_workers(workers: u16) -> Arc<OpenPorts<Router>> {
 
 /// Starts a worker for each pipeline, in the namespace of the caller.
 pub fn spawn_workers<P: Pipeline>(pipelines: Vec<P>) -> Arc<OpenPorts<P>> {
+    spawn_with(pipelines, Setup::default())
+}
+
+fn spawn_with<P: Pipeline>(pipelines: Vec<P>, setup: Setup) -> Arc<OpenPorts<P>> {
+    let Setup { frames_per_worker, frame_bytes, settings } = setup;
     let workers = pipelines.len() as u16;
     let config = WorkerThreadsConfig {
-        area: AreaConfig { workers, frames_per_worker: 4096, frame_bytes: 2048 },
+        area: AreaConfig { workers, frames_per_worker, frame_bytes },
         cpus: Vec::new(),
         idle: Idle::default(),
         start: Started::now(|| SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap()),
@@ -213,7 +242,7 @@ pub fn spawn_workers<P: Pipeline>(pipelines: Vec<P>) -> Arc<OpenPorts<P>> {
     };
     let sink = |_| -> EventSink { Box::new(|_| true) };
     let workers = Workers::<P, PortQueue>::spawn(&config, pipelines, sink).unwrap();
-    Arc::new(OpenPorts::new(Arc::new(workers), RINGS, Err("none".into())))
+    Arc::new(OpenPorts::new(Arc::new(workers), settings, Err("none".into())))
 }
 
 /// Sends what comes in by one port out of the other. With several workers, the last byte of the two

@@ -8,7 +8,7 @@
 use crate::parts::delivery::WantedPolicy;
 use crate::parts::troubles::Troubles;
 use dashmap::DashMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
@@ -16,8 +16,10 @@ use std::time::Duration;
 use tidegate_config::programs::udp_ports;
 use tidegate_dataplane::nat::ReplyIndex;
 use tidegate_dataplane::route::PortId;
-use tidegate_netlink::{MirrorHandle, PortState, Update};
+use tidegate_netlink::{KernelLink, MirrorHandle, PortState, Update};
 use tidegate_workers::dataplane::{LOCAL_ADDRESSES_MAX, PortCare, Ports};
+use tidegate_xdp::XdpMode;
+use tidegate_xdp::socket::SocketMode;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 
@@ -39,6 +41,10 @@ pub(crate) struct PortRuntime {
     pub queues: u16,
     /// Why it is not open, or does not carry all traffic.
     pub problem: Option<String>,
+    /// True if `problem` means that the open interface does not forward.
+    pub is_not_forwarding: bool,
+    /// The modes of the open interface.
+    pub modes: Option<(XdpMode, SocketMode)>,
     /// What an operator should know of it though it is open.
     pub note: Option<String>,
     /// Why its packets do not go by the express lane.
@@ -65,6 +71,8 @@ pub(crate) struct PortKeeper {
     groups: BTreeSet<(PortId, u32)>,
     /// Opened just now, with their interfaces, and not in the routes yet.
     opened: Vec<(PortId, u32)>,
+    /// The interface of each port as of the last update, to notice link events.
+    links: BTreeMap<PortId, KernelLink>,
     troubles: Arc<Troubles>,
 }
 
@@ -89,6 +97,7 @@ impl PortKeeper {
             shares_local: false,
             groups: BTreeSet::new(),
             opened: Vec::new(),
+            links: BTreeMap::new(),
             troubles,
         }
     }
@@ -118,23 +127,36 @@ impl PortKeeper {
         let open: Vec<PortId> =
             self.table.iter().filter(|port| port.value().open.is_some()).map(|port| *port.key()).collect();
         for id in open {
-            let care = self.blocking(move |ports| ports.look_after(id)).await;
-            self.take_care(id, care);
+            self.look_after(id).await;
         }
+    }
+
+    async fn look_after(&self, id: PortId) {
+        let care: Result<PortCare, String> = self.blocking(move |ports| ports.look_after(id)).await;
+        self.take_care(id, care);
     }
 
     /// Notes what a look at an open port found.
     fn take_care(&self, id: PortId, care: Result<PortCare, String>) {
         let Some(before) = self.table.get(&id).map(|runtime| runtime.clone()) else { return };
         match care {
-            Ok(PortCare { queues, mended, trouble, note, no_express }) => {
+            Ok(PortCare { queues, mended, trouble, is_not_forwarding, modes, note, no_express }) => {
                 if let Some(what) = mended {
                     tracing::warn!(port = id.0, "{what}");
                 }
-                if let Some(problem) = trouble.as_ref().filter(|_| before.problem.is_none()) {
+                let is_new: bool =
+                    before.problem.is_none() || (is_not_forwarding && !before.is_not_forwarding);
+                if let Some(problem) = trouble.as_ref().filter(|_| is_new) {
                     tracing::error!(port = id.0, %problem, "a port does not carry all traffic");
                 }
-                self.note(id, PortRuntime { open: before.open, queues, problem: trouble, note, no_express });
+                if before.is_not_forwarding && !is_not_forwarding {
+                    tracing::info!(port = id.0, "the interface no longer shows a forwarding fault");
+                }
+                let (open, problem) = (before.open, trouble);
+                self.note(
+                    id,
+                    PortRuntime { open, queues, problem, is_not_forwarding, modes, note, no_express },
+                );
             }
             Err(problem) => {
                 tracing::error!(port = id.0, %problem, "a port was closed");
@@ -274,7 +296,12 @@ impl PortKeeper {
             self.note(id, PortRuntime { problem: state.problem.clone(), ..PortRuntime::default() });
             return true;
         };
+        let has_changed: bool = self.links.insert(id, link.clone()).as_ref() != Some(link);
         if before.open == wanted {
+            // A new MTU or a link-up can need a repair, which should not wait for the next periodic check.
+            if has_changed {
+                self.look_after(id).await;
+            }
             return true;
         }
         if !link.admin_up {
@@ -314,6 +341,7 @@ impl PortKeeper {
     }
 
     fn note(&self, id: PortId, runtime: PortRuntime) {
+        self.mirror.set_not_forwarding(id, runtime.is_not_forwarding);
         self.table.insert(id, runtime);
     }
 

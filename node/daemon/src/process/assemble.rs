@@ -47,8 +47,8 @@ use tidegate_workers::engine_with_sync::EngineWithSync;
 use tidegate_xdp::Idle;
 use tidegate_xdp::area::AreaConfig;
 use tidegate_xdp::port::PortSelector;
-use tidegate_xdp::ports::sockets_per_worker;
-use tidegate_xdp::socket::RingSizes;
+use tidegate_xdp::ports::{PortSettings, sockets_per_worker};
+use tidegate_xdp::socket::{RingSizes, SocketMode};
 use tidegate_xdp::workers::WorkerThreadsConfig;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -83,16 +83,18 @@ pub(crate) fn assemble(
     let replies = Arc::new(ReplyIndex::new(shards, config.capacity.div_ceil(u32::from(shards).max(1))));
     let list_store = ListStore::open(&config.cluster.directory).map_err(VerbFailure::usage)?;
     let (list_editor, list_edits) = ListEditor::new();
+    let port_settings: PortSettings = port_settings(&config);
     let xdp = match forwards {
         true => {
             let rules = (in_force, list_store.addresses().borrow().clone());
             let engines = engines(&config, rules, &origin, (redundancy.holding(), &replies), &express)?;
             let started = origin.started;
-            Some(start_workers(&config, engines, started, &express, &events, event_senders, tasks)?)
+            let area: AreaConfig = packet_memory(&config, &port_settings);
+            Some(start_workers(&config, (engines, area), started, &express, &events, event_senders, tasks)?)
         }
         false => None,
     };
-    let (workers, ports) = workers_and_ports(xdp.as_ref(), express.0);
+    let (workers, ports) = workers_and_ports(xdp.as_ref(), port_settings, express.0);
     let hub = Watchers::new(workers.clone(), config.exports_all_sessions());
     let logs = Arc::new(Logs::start(&config, &mirror_handle, tasks));
     let delivery = Delivery::start(
@@ -226,19 +228,13 @@ fn engines(
 
 fn start_workers(
     config: &Config,
-    engines: Vec<EngineWithSync>,
+    (engines, area): (Vec<EngineWithSync>, AreaConfig),
     start: Started,
     express: &ExpressLane,
     events: &Arc<WorkerEvents>,
     event_senders: Vec<EventSender>,
     tasks: &mut JoinSet<()>,
 ) -> Result<Arc<XdpWorkers>, VerbFailure> {
-    let count = config.workers.count;
-    let area = AreaConfig {
-        workers: count,
-        frames_per_worker: config.frames.per_worker.unwrap_or_else(|| frames_for(config)),
-        frame_bytes: config.frames.size_bytes,
-    };
     let settings = WorkerThreadsConfig {
         area,
         cpus: config.workers.cpus.iter().flatten().map(|c| usize::from(*c)).collect(),
@@ -261,17 +257,31 @@ fn start_workers(
     .map_err(|e| VerbFailure::error(e.to_string()))
 }
 
-/// Frames of each worker when none are written: as many as its sockets can use.
-fn frames_for(config: &Config) -> u32 {
+/// Returns the socket settings. They count the queues of all configured interfaces, before the first one is opened.
+fn port_settings(config: &Config) -> PortSettings {
     let selector = |port: &PortConfig| match &port.select {
         Select::Interface(name) => PortSelector::Name(name.clone()),
         Select::Address(address) => PortSelector::Address(*address),
         Select::Prefix(prefix) => PortSelector::Prefix(*prefix),
     };
     let ports: Vec<PortSelector> = config.ports.iter().map(selector).collect();
-    let sockets = sockets_per_worker(&ports, config.workers.count);
-    let most = FRAMES_UNWRITTEN_MAX.min(FRAMES_TOTAL_MAX / u32::from(config.workers.count));
-    RingSizes::default().frames_per_worker(sockets).min(most)
+    PortSettings {
+        rings: RingSizes::default(),
+        socket_mode: if config.frames.zero_copy { SocketMode::ZeroCopy } else { SocketMode::Copy },
+        sockets_per_worker: sockets_per_worker(&ports, config.workers.count),
+    }
+}
+
+/// Returns the layout of the packet memory. Unless the configuration says otherwise, each worker gets as many buffers as its
+/// sockets can use.
+fn packet_memory(config: &Config, ports: &PortSettings) -> AreaConfig {
+    let most: u32 = FRAMES_UNWRITTEN_MAX.min(FRAMES_TOTAL_MAX / u32::from(config.workers.count));
+    let usable: u32 = ports.rings.frames_per_worker(ports.sockets_per_worker).min(most);
+    AreaConfig {
+        workers: config.workers.count,
+        frames_per_worker: config.frames.per_worker.unwrap_or(usable),
+        frame_bytes: config.frames.size_bytes,
+    }
 }
 
 async fn handle_events(mut receiver: mpsc::Receiver<Event>, events: Arc<WorkerEvents>) {

@@ -33,7 +33,10 @@ fn of_port(mine: &PortReadiness, theirs: &PortReadiness) -> Vec<Lack> {
         lacks.push(Lack::OtherZone { port: port(), zone: mine.zone.clone(), elsewhere: theirs.zone.clone() });
     }
     if theirs.up && !mine.up {
-        lacks.push(Lack::NoCarrier { port: port() });
+        lacks.push(match mine.not_forwarding {
+            true => Lack::NotForwarding { port: port() },
+            false => Lack::NoCarrier { port: port() },
+        });
     }
     if let (Some(mtu), Some(elsewhere)) = (mine.mtu, theirs.mtu)
         && mtu < elsewhere
@@ -85,6 +88,7 @@ mod tests {
             port: (*port).to_owned(),
             zone: (*zone).to_owned(),
             up: *up,
+            not_forwarding: false,
             mtu: Some(1500),
         };
         let route = |(prefix, zone): &(&str, &str)| ZoneRoute {
@@ -114,6 +118,9 @@ mod tests {
         assert_eq!(beside(&unplugged, &unplugged), [""; 0]);
         let swapped = node(&[("wan", "lan", true), ("lan", "wan", true)], &[("0.0.0.0/0", "lan")]);
         assert_eq!(beside(&swapped, &whole), ["other_zone", "other_zone", "no_route"]);
+        let mut faulty = whole.clone();
+        (faulty.ports[1].up, faulty.ports[1].not_forwarding) = (false, true);
+        assert_eq!(beside(&faulty, &whole), ["not_forwarding"]);
         let mut narrow = whole.clone();
         narrow.ports[0].mtu = Some(1400);
         assert_eq!(beside(&narrow, &whole), ["shorter_packets"]);

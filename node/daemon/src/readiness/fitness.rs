@@ -5,7 +5,7 @@
 use crate::node::Node;
 use crate::parts::cluster::report;
 use std::sync::atomic::Ordering;
-use tidegate_api::{Fitness, PortState, lacks_in_words};
+use tidegate_api::{Fitness, PortShow, lacks_in_words};
 use tidegate_workers::dataplane::DataplaneNumbers;
 
 /// What this node finds of itself.
@@ -27,7 +27,7 @@ impl SelfCheck {
             (node.alive.iter().any(|it| !it.load(Ordering::Relaxed)), "a worker does not answer"),
             (node.core.policy.current().is_none(), "no policy is in force"),
             (!node.core.mirror.status().in_sync, "the kernel's routes have not been read"),
-            (ports.iter().all(|port| port.state != PortState::Up), "no port is up"),
+            (!ports.iter().any(PortShow::carries_traffic), "no port is up"),
         ];
         let status = node.core.membership.cluster();
         let status = status.map(|it| report::status_with(&it, &node.core.membership.view(), Vec::new()));

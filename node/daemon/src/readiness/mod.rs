@@ -25,7 +25,6 @@ use quiet::QuietPorts;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tidegate_api::PortState;
 use tidegate_api::question::{self, Nothing};
 use tidegate_api::{Fitness, Lack, NodeReadiness, PortReadiness, ZoneRoute};
 use tidegate_dataplane::engine::{Engine, LostWay};
@@ -138,7 +137,8 @@ fn accepted_names(node: &Node, others: &BTreeMap<u16, NodeReadiness>) -> Vec<Str
 pub(crate) fn own(node: &Node) -> NodeReadiness {
     let ports = node.port_list(&DataplaneNumbers::default()).ports.into_iter();
     let ports = ports.map(|port| PortReadiness {
-        up: port.state == PortState::Up,
+        up: port.carries_traffic(),
+        not_forwarding: port.not_forwarding,
         port: port.name,
         zone: port.zone,
         mtu: port.mtu,

@@ -12,7 +12,6 @@ use metrics_exporter_prometheus::PrometheusBuilder;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tidegate_api::PortList;
-use tidegate_api::PortState;
 use tidegate_api::Standing;
 use tidegate_dataplane::drops::DropCounters;
 use tidegate_dataplane::engine::HelperRefusal;
@@ -374,7 +373,7 @@ fn engines(node: &Node, numbers: &Numbers) {
 fn ports(list: &PortList) {
     for port in &list.ports {
         let labels = [("port", port.name.as_str())];
-        set("port_up", &labels, f64::from(u8::from(port.state == PortState::Up)));
+        set("port_up", &labels, f64::from(u8::from(port.carries_traffic())));
         set("port_opened_total", &labels, port.opened as f64);
         set("port_receive_packets_total", &labels, port.rx_packets as f64);
         set("port_receive_bytes_total", &labels, port.rx_bytes as f64);

@@ -17,6 +17,8 @@ use tidegate_dataplane::engine::Summary;
 use tidegate_dataplane::route::PortId;
 use tidegate_workers::dataplane::DataplaneNumbers;
 use tidegate_workers::numbers::Numbers;
+use tidegate_xdp::XdpMode;
+use tidegate_xdp::socket::SocketMode;
 
 impl Node {
     /// The ports as they are now, with those numbers.
@@ -51,6 +53,15 @@ impl Node {
                 select: config.select.to_string(),
                 interface: link.map(|l| l.name.clone()),
                 ifindex: link.map(|l| l.index),
+                not_forwarding: word == PortState::Up && runtime.is_not_forwarding,
+                xdp_mode: runtime.modes.map(|(mode, _)| match mode {
+                    XdpMode::Driver => api::XdpMode::Native,
+                    XdpMode::Generic => api::XdpMode::Generic,
+                }),
+                socket_mode: runtime.modes.map(|(_, mode)| match mode {
+                    SocketMode::Copy => api::SocketMode::Copy,
+                    SocketMode::ZeroCopy => api::SocketMode::ZeroCopy,
+                }),
                 state: word,
                 problem,
                 note: runtime.note.clone(),
@@ -186,7 +197,7 @@ impl Node {
             cluster,
             sync,
             failover,
-            ports_up: ports.ports.iter().filter(|p| p.state == PortState::Up).count() as u32,
+            ports_up: ports.ports.iter().filter(|p| p.carries_traffic()).count() as u32,
             ports_configured: ports.ports.len() as u32,
             workers_alive: self.alive_workers(),
             workers_started: self.core.workers.count(),
@@ -241,7 +252,7 @@ impl Node {
             return api::HealthProbe { ok: problems.is_empty(), problems };
         }
         let ports = self.port_list(&DataplaneNumbers::default());
-        problems.extend(port_problems(&ports, |port| port.state != PortState::Up));
+        problems.extend(port_problems(&ports, |port| !port.carries_traffic()));
         if problems.is_empty() {
             problems.extend(self.late_workers());
         }
@@ -278,7 +289,15 @@ impl Node {
     /// What this node lacks and others have, without what is said of its ports and its store anyway.
     fn lacks_in_words(&self) -> Vec<String> {
         let mut lacks = readiness::lacks(self);
-        lacks.retain(|it| !matches!(it, Lack::NoCarrier { .. } | Lack::NothingHeard { .. } | Lack::NoStore));
+        lacks.retain(|it| {
+            !matches!(
+                it,
+                Lack::NoCarrier { .. }
+                    | Lack::NotForwarding { .. }
+                    | Lack::NothingHeard { .. }
+                    | Lack::NoStore
+            )
+        });
         let words = |lack: &Lack| match lack.name() {
             Some(name) => format!("{lack} (if that is meant: `tidegate node accept {name}`)"),
             None => lack.to_string(),

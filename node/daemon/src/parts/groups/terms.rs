@@ -57,6 +57,10 @@ impl TermFacts<'_> {
         self.derived.infos.iter().any(|info| info.id == id && info.up)
     }
 
+    fn carries_traffic(&self, id: PortId) -> bool {
+        self.has_carrier(id) && !self.derived.not_forwarding.contains(&id)
+    }
+
     /// The port behind which an address is.
     pub(super) fn port_to(&self, address: IpAddr) -> Option<PortId> {
         let leads = |net: &IpNet| net.prefix_len() < net.max_prefix_len() && net.contains(&address);
@@ -72,7 +76,8 @@ impl TermFacts<'_> {
     fn look(&self, monitor: &Monitor) -> Option<Lack> {
         match monitor {
             Monitor::Port(name) => match self.port(name) {
-                Some(id) if self.has_carrier(id) => None,
+                Some(id) if self.carries_traffic(id) => None,
+                Some(id) if self.has_carrier(id) => Some(Lack::NotForwarding { port: name.to_string() }),
                 Some(_) => Some(Lack::NoCarrier { port: name.to_string() }),
                 None => Some(Lack::NoPort { port: name.to_string() }),
             },
@@ -82,7 +87,7 @@ impl TermFacts<'_> {
             Monitor::Route(prefix) => {
                 let leads = |route: &Route| {
                     matches!(route, Route::Via(hops) if hops.iter().any(|hop| {
-                        hop.port.is_some_and(|port| self.has_carrier(port))
+                        hop.port.is_some_and(|port| self.carries_traffic(port))
                     }))
                 };
                 (!self.derived.routes.main.get(prefix).is_some_and(leads))

@@ -117,6 +117,19 @@ fn what_fails_counts_for_a_while_after_it_is_well() {
 }
 
 #[test]
+fn interface_that_does_not_forward_counts_like_lost_carrier() {
+    for port in 0..2 {
+        let (mut unplugged, mut faulty) = (well(), well());
+        unplugged.infos[usize::from(port)].up = false;
+        faulty.not_forwarding.insert(PortId(port));
+        let [unplugged, faulty] =
+            [unplugged, faulty].map(|it| judge(&mut Failures::default(), &it, false, 0));
+        assert_eq!(faulty.terms, unplugged.terms);
+        assert!(matches!(faulty.lacks[&GroupId(1)][0], Lack::NotForwarding { .. }), "{faulty:?}");
+    }
+}
+
+#[test]
 fn a_neighbour_that_is_asked_for_the_first_time_has_time_to_answer() {
     // Count it at once, and a policy with a new monitor moves groups to and fro.
     let mut failures = Failures::default();

@@ -1,0 +1,154 @@
+//! Detects from counters that an interface does not forward, whatever the cause.
+//!
+//! Each check looks for something that traffic cannot produce. Overload and malformed frames make the driver, the XDP program
+//! or a worker drop frames, but they neither carry a frame past the program nor stop all transmit completions.
+
+use crate::stats::SocketState;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+/// The least time between two samples. The interface is checked about once a second, and after every link event.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(900);
+/// A symptom is reported once this many samples have shown it, with no healthy sample in between.
+const ALARM_SAMPLES: u8 = 3;
+/// The stack may see a passed frame twice, because IPsec feeds the decrypted packet to the same interface again.
+const STACK_FRAMES_PER_PASS: u64 = 2;
+/// A bypass alarm ends when the program receives frames and none has bypassed it for this long.
+const BYPASS_HOLD: Duration = Duration::from_secs(3);
+/// On an interface that receives nothing at all, it ends after this long.
+const BYPASS_IDLE_HOLD: Duration = Duration::from_secs(60);
+
+/// The counters of one interface at one moment.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Sample {
+    pub(super) is_link_up: bool,
+    pub(super) is_zero_copy: bool,
+    /// Frames that reached the kernel's stack.
+    pub(super) stack_frames: u64,
+    /// Frames that the XDP program passed to the stack.
+    pub(super) passed_frames: u64,
+    /// The sockets, by interface index and queue. In generic mode these include the socket of the GSO segmenter.
+    pub(super) sockets: BTreeMap<(u32, u32), SocketState>,
+}
+
+/// The evidence that an interface does not forward.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Symptom {
+    /// The kernel receives frames that the XDP program never saw.
+    Bypass,
+    /// Frames given to this transmit queue never complete.
+    TransmitStall { queue: u32 },
+}
+
+/// The health of one interface, derived from successive samples.
+#[derive(Debug, Default)]
+pub(super) struct Health {
+    previous: Option<(Instant, Sample)>,
+    bypass_samples: u8,
+    last_bypass: Option<Instant>,
+    /// For each socket, the samples in which it was given frames and completed none.
+    stalled_samples: BTreeMap<(u32, u32), u8>,
+    queues_without_buffers: usize,
+    has_surplus_buffers: bool,
+}
+
+impl Health {
+    /// Returns true if enough time has passed for the next sample.
+    pub(super) fn is_due(&self, now: Instant) -> bool {
+        self.previous.as_ref().is_none_or(|(at, _)| now.duration_since(*at) >= SAMPLE_INTERVAL)
+    }
+
+    /// Discards what was counted since the last sample, after a repair. The next sample is only a baseline.
+    pub(super) fn restart(&mut self) {
+        self.previous = None;
+    }
+
+    /// Compares a sample with the previous one. Returns true if frames bypass the program and the next such sample would raise
+    /// the alarm: the caller can still try a repair.
+    pub(super) fn observe(&mut self, sample: Sample, now: Instant) -> bool {
+        let bypass_samples: u8 = self.bypass_samples;
+        if let Some((_, previous)) = self.previous.take() {
+            self.check_buffers(&previous, &sample);
+            self.check_transmit(&previous, &sample);
+            self.check_bypass(&previous, &sample, now);
+        }
+        self.previous = Some((now, sample));
+        self.bypass_samples > bypass_samples && self.bypass_samples == ALARM_SAMPLES - 1
+    }
+
+    /// Returns the evidence that the interface does not forward, or `None` if there is none.
+    pub(super) fn symptom(&self) -> Option<Symptom> {
+        if self.bypass_samples >= ALARM_SAMPLES {
+            return Some(Symptom::Bypass);
+        }
+        let stalled = self.stalled_samples.iter().find(|(_, samples)| **samples >= ALARM_SAMPLES);
+        stalled.map(|((_, queue), _)| Symptom::TransmitStall { queue: *queue })
+    }
+
+    /// Returns the number of receive queues that have had no buffer since the previous sample.
+    pub(super) fn queues_without_buffers(&self) -> usize {
+        self.queues_without_buffers
+    }
+
+    /// Returns true if idle queues of this interface hold buffers that other queues need.
+    pub(super) fn has_surplus_buffers(&self) -> bool {
+        self.has_surplus_buffers
+    }
+
+    fn check_bypass(&mut self, previous: &Sample, sample: &Sample, now: Instant) {
+        let in_stack: u64 = sample.stack_frames.saturating_sub(previous.stack_frames);
+        let passed: u64 = sample.passed_frames.saturating_sub(previous.passed_frames);
+        if in_stack > passed * STACK_FRAMES_PER_PASS {
+            self.bypass_samples = self.bypass_samples.saturating_add(1);
+            self.last_bypass = Some(now);
+            return;
+        }
+        let program_ran: bool =
+            passed > 0 || sockets(previous, sample).any(|(_, old, new)| old.rx_packets != new.rx_packets);
+        let hold: Duration = match (program_ran, self.bypass_samples >= ALARM_SAMPLES) {
+            (true, false) => Duration::ZERO,
+            (true, true) => BYPASS_HOLD,
+            (false, _) => BYPASS_IDLE_HOLD,
+        };
+        if self.last_bypass.is_some_and(|at| now.duration_since(at) >= hold) {
+            (self.bypass_samples, self.last_bypass) = (0, None);
+        }
+    }
+
+    fn check_transmit(&mut self, previous: &Sample, sample: &Sample) {
+        for (key, old, new) in sockets(previous, sample) {
+            if new.tx_completed != old.tx_completed || old.tx_pending == 0 {
+                self.stalled_samples.remove(&key);
+                continue;
+            }
+            // Some zero-copy drivers report completions only in large batches. There, pending frames alone prove nothing.
+            let is_waiting: bool = new.tx_failures != old.tx_failures
+                || (new.tx_pending > old.tx_pending && !sample.is_zero_copy);
+            if is_waiting && previous.is_link_up && sample.is_link_up {
+                let samples: &mut u8 = self.stalled_samples.entry(key).or_default();
+                *samples = samples.saturating_add(1);
+            }
+        }
+    }
+
+    fn check_buffers(&mut self, previous: &Sample, sample: &Sample) {
+        let pairs = || sockets(previous, sample);
+        let has_none = |old: &SocketState, new: &SocketState| {
+            old.rx_buffers == 0 && new.rx_buffers == 0 && old.rx_packets == new.rx_packets
+        };
+        self.queues_without_buffers = pairs().filter(|(_, old, new)| has_none(old, new)).count();
+        self.has_surplus_buffers = pairs().any(|(_, old, new)| old.has_surplus && new.has_surplus);
+    }
+}
+
+/// Returns the old and the new state of each socket that is in both samples.
+fn sockets<'a>(
+    previous: &'a Sample,
+    sample: &'a Sample,
+) -> impl Iterator<Item = ((u32, u32), &'a SocketState, &'a SocketState)> {
+    sample.sockets.iter().filter_map(|(key, new)| Some((*key, previous.sockets.get(key)?, new)))
+}
+
+#[cfg(test)]
+#[path = "health_tests.rs"]
+mod tests;

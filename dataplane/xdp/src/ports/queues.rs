@@ -1,0 +1,154 @@
+//! Opening and closing the sockets of an interface, in copy or zero-copy mode.
+
+use super::OpenPorts;
+use crate::area::PortFrame;
+use crate::cards;
+use crate::error::{PortError, WorkerError};
+use crate::io::PacketIo;
+use crate::netlink::XdpMode;
+use crate::pipeline::Pipeline;
+use crate::port::CandidatePort;
+use crate::queue::PortQueue;
+use crate::socket::{SocketMode, XskQueue};
+use crate::worker::DeviceQueue;
+use std::{fmt, io};
+
+/// Why an interface is in copy mode although zero-copy is configured.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum CopyReason {
+    /// Zero-copy drivers neither receive nor transmit without a native program.
+    GenericXdp,
+    /// The NIC would split large frames, and the second part would be parsed as a frame of its own.
+    MtuAbove(u32),
+    /// Binding a zero-copy socket failed with this error.
+    Refused(String),
+}
+
+impl CopyReason {
+    /// Returns why zero-copy must not be tried with this XDP mode, MTU and buffer capacity, or `None` if it may be.
+    pub(super) fn find(xdp_mode: XdpMode, mtu: u32, capacity: u32) -> Option<CopyReason> {
+        let mtu_max: u32 = cards::zero_copy_mtu_max(capacity);
+        match xdp_mode {
+            XdpMode::Generic => Some(CopyReason::GenericXdp),
+            XdpMode::Driver => (mtu > mtu_max).then_some(CopyReason::MtuAbove(mtu_max)),
+        }
+    }
+}
+
+impl fmt::Display for CopyReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            CopyReason::GenericXdp => f.write_str("zero-copy needs native XDP"),
+            CopyReason::MtuAbove(mtu) => write!(f, "the NIC could split frames at an MTU above {mtu}"),
+            CopyReason::Refused(error) => write!(f, "its driver refuses zero-copy: {error}"),
+        }
+    }
+}
+
+impl<P: Pipeline> OpenPorts<P> {
+    /// Binds a socket to each receive queue and gives the sockets to the workers. Returns the mode that the kernel reports
+    /// for them, and the reason if that is not the configured mode.
+    pub(super) fn open_queues(
+        &self,
+        info: &CandidatePort,
+        xdp_mode: XdpMode,
+    ) -> Result<(SocketMode, Option<CopyReason>), PortError> {
+        let mut reason: Option<CopyReason> = None;
+        if self.settings.socket_mode == SocketMode::ZeroCopy {
+            reason = CopyReason::find(xdp_mode, info.mtu, self.frame_capacity());
+            if reason.is_none() {
+                match self.bind_queues(info, SocketMode::ZeroCopy) {
+                    Err(PortError::Socket { source, .. }) if source.kind() != io::ErrorKind::ResourceBusy => {
+                        reason = Some(CopyReason::Refused(source.to_string()));
+                    }
+                    result => return Ok((result?, None)),
+                }
+            }
+        }
+        Ok((self.bind_queues(info, SocketMode::Copy)?, reason))
+    }
+
+    /// Binds all queues in one mode, or none. Returns the mode that the kernel reports.
+    fn bind_queues(&self, info: &CandidatePort, mode: SocketMode) -> Result<SocketMode, PortError> {
+        let workers: u32 = u32::from(self.workers.count());
+        let per_worker: u32 = info.rx_queues.div_ceil(workers);
+        let mut by_worker: Vec<Vec<DeviceQueue<PortQueue>>> = (0..workers).map(|_| Vec::new()).collect();
+        let mut reported: SocketMode = mode;
+        for queue in 0..info.rx_queues {
+            let worker: u32 = queue % workers;
+            match self.bind_queue(info, queue, mode, worker as u16, per_worker) {
+                Ok(socket) => {
+                    reported = socket.mode();
+                    let socket: PortQueue = PortQueue::Device(socket);
+                    by_worker[worker as usize].push(DeviceQueue::new(info.ifindex, queue, socket));
+                }
+                Err(error) => {
+                    let bound = by_worker.into_iter().flatten();
+                    self.give_home(bound.flat_map(|queue| queue.io.close()).collect())?;
+                    return Err(error);
+                }
+            }
+        }
+        for (worker, queues) in (0..).zip(by_worker).filter(|(_, queues)| !queues.is_empty()) {
+            self.workers
+                .call_worker(worker, move |w, _| w.install(queues))
+                .map_err(|_| PortError::Stopped)?;
+        }
+        Ok(reported)
+    }
+
+    /// Binds one queue with its share of the worker's buffers. The worker is about to get `adding` sockets.
+    fn bind_queue(
+        &self,
+        info: &CandidatePort,
+        queue: u32,
+        mode: SocketMode,
+        worker: u16,
+        adding: u32,
+    ) -> Result<XskQueue, PortError> {
+        let (rings, planned) = (self.settings.rings, self.settings.sockets_per_worker);
+        let frames: Vec<PortFrame> = self
+            .workers
+            .call_worker(worker, move |w, _| {
+                w.plan_sockets(planned);
+                let from: usize = w.pool.len().saturating_sub(rings.fill.min(w.share(adding)) as usize);
+                w.pool.split_off(from)
+            })
+            .map_err(|_| PortError::Stopped)?;
+        XskQueue::open(self.workers.area(), info, queue, rings, mode, frames)
+            .or_else(|(error, frames)| self.give_home(frames).and(Err(error)))
+    }
+
+    /// Closes the sockets of an interface, and returns their buffers to the workers.
+    pub(super) fn close_queues(&self, device: u32) -> Result<(), WorkerError> {
+        let mut frames: Vec<PortFrame> = Vec::new();
+        for worker in 0..self.workers.count() {
+            for queue in self.workers.call_worker(worker, move |w, _| w.remove(device))? {
+                frames.extend(queue.io.close());
+            }
+        }
+        self.workers.give_home(frames)
+    }
+
+    /// Returns the bytes that one packet buffer holds.
+    pub(super) fn frame_capacity(&self) -> u32 {
+        self.workers.area().frame_capacity() as u32
+    }
+
+    fn give_home(&self, frames: Vec<PortFrame>) -> Result<(), PortError> {
+        self.workers.give_home(frames).map_err(|_| PortError::Stopped)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn zero_copy_needs_native_xdp_and_unsplit_frames() {
+        assert_eq!(CopyReason::find(XdpMode::Driver, 3046, 3840), None);
+        assert_eq!(CopyReason::find(XdpMode::Driver, 3047, 3840), Some(CopyReason::MtuAbove(3046)));
+        assert_eq!(CopyReason::find(XdpMode::Driver, 1500, 1792), Some(CopyReason::MtuAbove(998)));
+        assert_eq!(CopyReason::find(XdpMode::Generic, 1500, 3840), Some(CopyReason::GenericXdp));
+    }
+}

@@ -1,0 +1,108 @@
+//! Decides when the XDP program of an interface may be attached again.
+//!
+//! Attaching a program takes the link down on many drivers, and the link's return is itself a reason to attach. So the
+//! link-up that follows an attach is ignored, and each kind of repair is limited to a few attempts in a row.
+
+use crate::port::LinkState;
+use std::time::{Duration, Instant};
+
+/// The number of attempts in a row that are allowed.
+const ATTEMPTS_MAX: u8 = 3;
+/// Attempts are allowed again after nothing has asked for one for this long.
+const QUIET_PERIOD: Duration = Duration::from_secs(60);
+
+/// Limits the attempts at one kind of repair.
+#[derive(Debug, Default)]
+pub(super) struct Attempts {
+    count: u8,
+    last_request: Option<Instant>,
+}
+
+impl Attempts {
+    /// Returns true if an attempt is allowed now. A refused request also restarts the quiet period, so a cause that keeps
+    /// recurring gets no further attempts.
+    pub(super) fn try_acquire(&mut self, now: Instant) -> bool {
+        if self.last_request.replace(now).is_some_and(|last| now.duration_since(last) >= QUIET_PERIOD) {
+            self.count = 0;
+        }
+        self.count = self.count.saturating_add(1);
+        self.count <= ATTEMPTS_MAX
+    }
+}
+
+/// The repair history of one interface. It outlives the interface's program and sockets.
+#[derive(Debug, Default)]
+pub(super) struct Recovery {
+    /// Attempts to get from generic to native mode.
+    pub(super) native_retries: Attempts,
+    /// Replacements of the program because frames bypassed it.
+    pub(super) bypass_repairs: Attempts,
+    link_up_repairs: Attempts,
+    link: LinkState,
+    /// The link was down right after an attach, so the next link-up is probably the result of that attach.
+    expects_link_up: bool,
+}
+
+impl Recovery {
+    /// Records the state of the link right after a program was attached.
+    pub(super) fn record_attach(&mut self, link: LinkState) {
+        self.link = link;
+        self.expects_link_up = !link.is_up;
+    }
+
+    /// Records the state of the link. Returns true if the link has come back up and the program should be replaced.
+    pub(super) fn observe_link(&mut self, link: LinkState, now: Instant) -> bool {
+        let came_up: bool = std::mem::replace(&mut self.link, link) != link && link.is_up;
+        came_up && !std::mem::take(&mut self.expects_link_up) && self.link_up_repairs.try_acquire(now)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn link(is_up: bool, carrier_changes: u32) -> LinkState {
+        LinkState { is_up, carrier_changes }
+    }
+
+    #[test]
+    fn program_is_replaced_once_for_each_link_up() {
+        let (now, mut recovery) = (Instant::now(), Recovery::default());
+        recovery.record_attach(link(true, 1));
+        let states = [link(true, 1), link(false, 2), link(true, 3), link(true, 3), link(true, 5)];
+        // The last flap began and ended between two checks.
+        assert_eq!(states.map(|state| recovery.observe_link(state, now)), [false, false, true, false, true]);
+    }
+
+    #[test]
+    fn link_up_caused_by_attach_is_ignored() {
+        let (now, mut recovery) = (Instant::now(), Recovery::default());
+        recovery.record_attach(link(false, 2));
+        assert!(!recovery.observe_link(link(true, 3), now));
+        assert!(recovery.observe_link(link(true, 5), now));
+    }
+
+    // This driver takes the link down only after the attach has returned, so the flap looks like somebody else's.
+    #[test]
+    fn delayed_link_reset_does_not_loop() {
+        let (start, mut recovery) = (Instant::now(), Recovery::default());
+        recovery.record_attach(link(true, 1));
+        let (mut changes, mut replacements) = (3, 0);
+        for second in (0..600).step_by(5) {
+            if recovery.observe_link(link(true, changes), start + Duration::from_secs(second)) {
+                recovery.record_attach(link(true, changes));
+                replacements += 1;
+                changes += 2;
+            }
+        }
+        assert_eq!(replacements, ATTEMPTS_MAX);
+    }
+
+    #[test]
+    fn attempts_return_only_after_a_quiet_period() {
+        let (start, mut attempts) = (Instant::now(), Attempts::default());
+        let allowed =
+            [0, 30, 60, 90, 120, 179, 239].map(|s| attempts.try_acquire(start + Duration::from_secs(s)));
+        assert_eq!(allowed, [true, true, true, false, false, false, true]);
+    }
+}

@@ -1,0 +1,48 @@
+//! How a worker divides its packet buffers among its sockets.
+//!
+//! Half of the buffers are for receiving, in equal shares. The kernel returns a receive buffer only with a frame in it, so an
+//! idle queue keeps what it was given. Shares therefore allow for all configured interfaces from the start.
+
+use super::Worker;
+use crate::io::PacketIo;
+use crate::pipeline::Pipeline;
+use crate::stats::SocketState;
+use std::collections::BTreeMap;
+
+/// The smallest share. Some drivers take receive buffers only in groups of this size.
+const SHARE_MIN: u32 = 16;
+
+impl<P: Pipeline, Q: PacketIo> Worker<P, Q> {
+    /// Sets the number of sockets that the worker will have once all configured interfaces are open.
+    pub(crate) fn plan_sockets(&mut self, sockets: u32) {
+        self.planned_sockets = sockets;
+    }
+
+    /// Returns the buffers that each socket may hold for receiving, and as many for sending, once `adding` more sockets are
+    /// installed.
+    pub(crate) fn share(&self, adding: u32) -> u32 {
+        // Ports without an interface hold few buffers, whatever their share.
+        let installed: u32 = self.queues.iter().filter(|queue| queue.io.fd().is_some()).count() as u32;
+        let sockets: u32 = (installed + adding).max(self.planned_sockets).max(1);
+        (self.own.len() as u32 / 2 / sockets).max(SHARE_MIN)
+    }
+
+    /// Tells each socket its share.
+    pub(super) fn share_frames(&mut self) {
+        let share: u32 = self.share(0);
+        self.queues.iter_mut().for_each(|queue| queue.io.limit(share));
+    }
+
+    /// Returns the state of each socket, by interface index and queue.
+    pub(super) fn socket_states(&self) -> BTreeMap<(u32, u32), SocketState> {
+        let states = self.queues.iter().filter_map(|q| Some(((q.device, q.queue), q.io.socket_state()?)));
+        let mut states: BTreeMap<(u32, u32), SocketState> = states.collect();
+        // This happens only if interfaces or queues have appeared that the plan did not include.
+        let lent: u32 = states.values().map(|state| state.rx_buffers).sum();
+        if lent > self.own.len() as u32 / 8 * 7 {
+            let share: u32 = self.share(0);
+            states.values_mut().for_each(|state| state.has_surplus = state.rx_buffers > share + share / 2);
+        }
+        states
+    }
+}
