@@ -141,8 +141,8 @@ soak: test-all ## then the long versions of some: every damaged bit, a thousand 
 
 # An emulated machine has what the kernel of this one may lack. Before Linux 6.3 a port that has refused frames stays out of the
 # lane, so the test that lets one in again does not fit there.
-vm-test: PACKAGES += debootstrap qemu-system-x86 e2fsprogs kmod cpio xz-utils
-vm-test: build ## VLANs, bonds, many neighbours and the express lane on Debian's own kernels, in an emulated machine: 20 minutes
+vm-test: PACKAGES += debootstrap e2fsprogs kmod cpio xz-utils
+vm-test: build ## real NIC drivers, VLANs, bonds and the XDP fast path on Debian's kernels, under QEMU from bookworm-backports: 30 minutes
 	$(SUDO) cluster-tests/vm/test.sh
 	$(subst run-test.sh,"vm/program.sh stock",$(RUN_TESTS)) $(CARGO) tests --locked --test lab -- express_lane:: --skip takes_no_frames
 

@@ -9,8 +9,8 @@ mount -t bpf bpf /sys/fs/bpf
 mount -o ro /dev/vdb /lib/modules
 hostname vm
 ip link set lo up
-# The cards by the wires that they are on, in the order of their addresses.
-modprobe virtio_net
+# Names each NIC after its link and its end of the link, which run.sh has put into its MAC address.
+modprobe -a virtio_net igb e1000e vmxnet3
 for card in /sys/class/net/eth*; do
   read -r _ _ _ _ wire end < <(tr : ' ' <"$card/address")
   ip link set "$(basename "$card")" name "hub${wire#0}$([ "$end" = 01 ] && echo a || echo b)"

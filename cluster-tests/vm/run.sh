@@ -1,107 +1,84 @@
 #!/usr/bin/env bash
-# Runs a script as root in an emulated Debian 12 with a kernel of Debian's: for what the kernel of this machine lacks.
+# Runs a script as root in an emulated Debian 12 machine, to test kernels and NIC drivers that this machine does not have.
 #
 #   run.sh KERNEL SCRIPT [ARGUMENT...]
 #
-# KERNEL is `stock` (bookworm's) or `backports` (bookworm-backports'). The script finds `tidegate` and `tidegate-lab` of
-# target/release in its PATH, and two pairs of network cards: hub0a and hub0b share a wire, and so do hub1a and hub1b.
-# They reach nothing outside. VM_FILE is copied there, too. Its output is shown, and its exit code returned. What is downloaded and made once stays in
-# target/vm. Needs root, and the packages that `make vm-test` installs. VM_ACCEL=tcg is for a /dev/kvm that starts no machine.
+# KERNEL is `stock` (bookworm), `backports` (bookworm-backports) or `latest` (trixie-backports). The script finds `tidegate` and
+# `tidegate-lab` of target/release in its PATH. Its output is shown, and its exit code is returned.
+#
+#   VM_NICS    The NIC models, one for each link (default: "virtio virtio"). Link N connects that NIC, called hubNa, to a
+#              virtio NIC called hubNb. A model is virtio, virtio:QUEUES (multi-queue, with all offloads), igb, e1000e or
+#              vmxnet3. Device options of QEMU may follow a comma. The links reach nothing outside the machine.
+#   VM_CPUS    The number of CPUs (default: 2).
+#   VM_FILE    One more file to copy into /payload.
+#   VM_ACCEL   `kvm` or `tcg` (default: KVM if it works).
+#
+# Needs root and the packages that `make vm-test` installs. Downloads are kept in target/vm.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 root=$(cd "$here/../.." && pwd)
 cache=$root/target/vm
-[ $# -ge 2 ] || { sed -n '2,9p' "$0" >&2; exit 2; }
-release=$1 script=$(readlink -f "$2")
+[ $# -ge 2 ] || { sed -n '2,16p' "$0" >&2; exit 2; }
+release=$1 kernel=$cache/$1 script=$(readlink -f "$2")
 shift 2
 mkdir -p "$cache"
-say() { echo "vm: $*" >&2; }
+. "$here/prepare.sh"
+prepare_qemu
+prepare_root
+prepare_kernel "$release"
+[ -s "$cache/accelerator" ] || find_accelerator "$release" >"$cache/accelerator"
 
-# --- Debian's packages, with the backports, by the mirror that this machine uses
-mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Created-By: Packages' | grep -v security | head -1)
-[ -n "$mirror" ] || { say "apt knows no mirror: run apt-get update"; exit 2; }
-apt=(-o Dir::Etc::sourcelist="$cache/sources.list" -o Dir::Etc::sourceparts=/dev/null -o APT::Sandbox::User=root
-  -o Dir::State::lists="$cache/lists" -o Dir::Cache="$cache/archives")
-if [ ! -e "$cache/sources.list" ]; then
-  mkdir -p "$cache"/{lists,archives/archives}/partial
-  for suite in bookworm bookworm-backports; do
-    echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror $suite main"
-  done >"$cache/sources.list.new"
-  apt-get "${apt[@]}" -o Dir::Etc::sourcelist="$cache/sources.list.new" -qq update
-  mv "$cache/sources.list.new" "$cache/sources.list"
-fi
+# QEMU runs in a network namespace of its own, which holds the tap devices of multi-queue NICs.
+run=$(mktemp -d) netns=tg-vm-$$
+trap 'rm -rf "$run"; ip netns del "$netns"' EXIT
+ip netns add "$netns"
+ip netns exec "$netns" sysctl -qw net.ipv6.conf.default.disable_ipv6=1
 
-# --- the root file system, once
-if [ ! -e "$cache/root.img" ]; then
-  say "making Debian"
-  rm -rf "$cache/root"
-  debootstrap --variant=minbase --include=iproute2,iputils-ping,ethtool,iperf3,tcpdump,procps,kmod,libelf1,python3 \
-    bookworm "$cache/root" "$mirror" >"$cache/debootstrap.log" 2>&1 || { tail -5 "$cache/debootstrap.log" >&2; exit 1; }
-  mkdir -p "$cache/root/payload" "$cache/root/lib/modules"
-  rm -rf "$cache"/root/var/{cache/apt,lib/apt/lists}/*
-  mkfs.ext4 -q -F -d "$cache/root" "$cache/root.img.new" 1G >/dev/null
-  mv "$cache/root.img.new" "$cache/root.img"
-  rm -rf "$cache/root"
-fi
-
-# --- a kernel, once: its image, its modules as a disk, and a first file system that can mount disks
-kernel=$cache/$release
-if [ ! -e "$kernel/ready" ]; then
-  case $release in
-    stock) suite=bookworm ;;
-    backports) suite=bookworm-backports ;;
-    *) say "no kernel $release: stock or backports"; exit 2 ;;
-  esac
-  package=$(apt-cache "${apt[@]}" -o APT::Default-Release="$suite" show linux-image-amd64 |
-    awk -v backport="$([ "$suite" = bookworm ] || echo bpo)" '
-      /^Version:/ { right = backport == "" ? $2 !~ /bpo/ : $2 ~ /bpo/ }
-      /^Depends:/ && right { print $2; exit }')
-  say "fetching $package"
-  rm -rf "$kernel"
-  mkdir -p "$kernel"/{tree,first/{bin,modules,root,proc,dev},lib/modules}
-  (cd "$kernel" && apt-get "${apt[@]}" -qq download "$package" busybox-static)
-  dpkg -x "$kernel"/linux-image-*.deb "$kernel/tree"
-  dpkg --fsys-tarfile "$kernel"/busybox-static_*.deb | tar -xO ./bin/busybox >"$kernel/first/bin/busybox"
-  chmod 755 "$kernel/first/bin/busybox"
-  version=$(basename "$kernel"/tree/boot/vmlinuz-* | sed 's/^vmlinuz-//')
-  mv "$kernel/tree/boot/vmlinuz-$version" "$kernel/vmlinuz"
-  mv "$(find "$kernel/tree" -type d -path "*/modules/$version" -print -quit)" "$kernel/lib/modules/"
-  depmod -b "$kernel" "$version"
-  for module in virtio_pci virtio_blk crc32c_generic ext4; do
-    modprobe -d "$kernel" -S "$version" --show-depends "$module" | awk '$1 == "insmod" { print $2 }'
-  done | awk '!seen[$0]++' | while read -r file; do
-    plain=$(basename "${file%.xz}")
-    case $file in *.xz) xz -dc "$file" ;; *) cat "$file" ;; esac >"$kernel/first/modules/$plain"
-    echo "$plain" >>"$kernel/first/modules/order"
-  done
-  mkfs.ext4 -q -F -O ^has_journal -d "$kernel/lib/modules" "$kernel/modules.img" 700M >/dev/null
-  rm -rf "$kernel"/{tree,lib,*.deb}
-  touch "$kernel/ready"
-fi
-
-# --- this run: a disk with the binaries and the script, which takes the exit code back
-run=$(mktemp -d)
-trap 'rm -rf "$run"' EXIT
+# The payload disk holds the binaries and the scripts, and takes the exit code back.
 mkdir "$run/payload"
-cp "$root"/target/release/tidegate{,-lab} "$here"/*.sh ${VM_FILE:+"$VM_FILE"} "$run/payload/"
-install -m 755 "$here/first.sh" "$kernel/first/init"
-(cd "$kernel/first" && find . | cpio -o -H newc --quiet) >"$run/initrd"
-{ printf 'exec bash /payload/%q' "$(basename "$script")"; printf ' %q' "$@"; echo; } >"$run/payload/command"
+cp "$root"/target/release/tidegate{,-lab} "$here"/*.{sh,py} ${VM_FILE:+"$VM_FILE"} "$run/payload/"
+cp "$script" "$run/payload/"
+install -m 755 "$here/first.sh" "$run/init"
+{ (cd "$kernel/first" && find . | cpio -o -H newc --quiet); (cd "$run" && echo init | cpio -o -H newc --quiet); } >"$run/initrd"
+{ printf 'exec bash /payload/%q' "$(basename "$script")"; [ $# = 0 ] || printf ' %q' "$@"; echo; } >"$run/payload/command"
 mkfs.ext4 -q -F -d "$run/payload" "$run/payload.img" 512M >/dev/null
-cards=()
-for card in 0a 0b 1a 1b; do
-  mac=52:54:00:00:0${card%?}:0$([ "${card#?}" = a ] && echo 1 || echo 2)
-  cards+=(-netdev "hubport,hubid=${card%?},id=hub$card" -device "virtio-net-pci,netdev=hub$card,mac=$mac")
+
+nics=() link=0
+for nic in ${VM_NICS:-virtio virtio}; do
+  model=${nic%%,*} options=${nic#"${nic%%,*}"} a=hub${link}a b=hub${link}b
+  if [[ $model = virtio:* ]]; then
+    # Only a tap device gives a virtio NIC several queues and offloads.
+    queues=${model#*:}
+    model=virtio-net-pci,mq=on,vectors=$((2 * queues + 2))
+    ip -n "$netns" link add "hub$link" up type bridge mcast_snooping 0
+    ip -n "$netns" tuntap add "$a" mode tap vnet_hdr multi_queue
+    ip -n "$netns" tuntap add "$b" mode tap vnet_hdr
+    for tap in "$a" "$b"; do ip -n "$netns" link set "$tap" up mtu 9500 master "hub$link"; done
+    nics+=(-netdev "tap,id=$a,ifname=$a,script=no,downscript=no,queues=$queues" -netdev "tap,id=$b,ifname=$b,script=no,downscript=no")
+  else
+    [ "$model" != virtio ] || model=virtio-net-pci
+    nics+=(-netdev "hubport,hubid=$link,id=$a" -netdev "hubport,hubid=$link,id=$b")
+  fi
+  # init.sh names the NICs by the last two bytes of their addresses.
+  nics+=(-device "$model,netdev=$a,mac=52:54:00:00:0$link:01,romfile=$options")
+  nics+=(-device "virtio-net-pci,netdev=$b,mac=52:54:00:00:0$link:02,romfile=")
+  link=$((link + 1))
 done
-[ -w /dev/kvm ] && default=kvm || default=tcg
-if [ "${VM_ACCEL:-$default}" = kvm ]; then accelerated=(-accel kvm -cpu host); else accelerated=(-accel tcg,thread=multi -cpu max,la57=off); fi
-timeout -k 10 "${VM_LIMIT_S:-900}" qemu-system-x86_64 -machine q35 "${accelerated[@]}" -smp 2 -m 2048 \
-  -display none -monitor none -no-reboot -serial stdio "${cards[@]}" -kernel "$kernel/vmlinuz" -initrd "$run/initrd" \
-  -append "console=ttyS0 panic=-1 quiet loglevel=4 net.ifnames=0" \
+
+if [ "${VM_ACCEL:-$(cat "$cache/accelerator")}" = kvm ]; then
+  accelerator=(-accel kvm -cpu host)
+else
+  accelerator=(-accel tcg,thread=multi -cpu Nehalem)
+fi
+ip netns exec "$netns" timeout --foreground -k 10 "${VM_LIMIT_S:-900}" qemu-system-x86_64 -machine q35 "${accelerator[@]}" \
+  -smp "${VM_CPUS:-2}" -m 2048 -nodefaults -display none -no-reboot -serial stdio "${nics[@]}" \
+  -kernel "$kernel/vmlinuz" -initrd "$run/initrd" \
+  -append "console=ttyS0 panic=-1 quiet loglevel=4 net.ifnames=0 mitigations=off cryptomgr.notests" \
   -drive "file=$cache/root.img,if=virtio,format=raw,snapshot=on" \
   -drive "file=$kernel/modules.img,if=virtio,format=raw,snapshot=on" \
-  -drive "file=$run/payload.img,if=virtio,format=raw,cache=unsafe" </dev/null 2> >(grep -v 'not connected to host network' >&2) | stdbuf -oL tr -d '\r' || say "the machine did not end by itself"
+  -drive "file=$run/payload.img,if=virtio,format=raw,cache=unsafe" </dev/null 2> >(grep -v 'not connected to host network' >&2) |
+  stdbuf -oL tr -d '\r' || say "the machine did not power off by itself"
 e2fsck -fy "$run/payload.img" >/dev/null 2>&1 || true
 code=$(debugfs -R "cat /exit-code" "$run/payload.img" 2>/dev/null)
-[ -n "$code" ] || { say "the script did not come to its end"; exit 1; }
+[ -n "$code" ] || { say "the script did not finish"; exit 1; }
 exit "$code"
