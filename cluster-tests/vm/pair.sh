@@ -5,8 +5,8 @@ set -u
 hosts="left right node2"
 . "$(dirname "$0")/node.sh"
 . "$(dirname "$0")/nics.sh"
-# An emulated machine can stall for a second, so a dead node is declared only after three.
-printf '[replication]\nheartbeat_interval_ms = 200\nheartbeat_misses = 15\n' >>/run/policy.toml
+# An emulated machine can stall for seconds, so a node is declared dead only after five.
+printf '[replication]\nheartbeat_interval_ms = 200\nheartbeat_misses = 25\n' >>/run/policy.toml
 netns=(unused node node2)
 at() { TIDEGATE_CONTROL=/run/node$1.sock tidegate "${@:2}"; }
 
@@ -37,6 +37,7 @@ for n in 1 2; do
     [ $n = 2 ] || echo 'policy = "/run/policy.toml"'
     printf '[node]\nname = "fw-%s"\n[control]\nsocket = "/run/node%s.sock"\n' $n $n
     printf '[cluster]\ndirectory = "/run/state%s"\n[table]\ncapacity = 20000\n' $n
+    printf '%b' "$no_fast_path"
     port left left
     port right right
   } >/run/node$n.toml
@@ -49,15 +50,15 @@ at 1 cluster token create 2>/dev/null | at 2 cluster join - --address 10.0.9.2 >
 is_in_sync() { at 1 status && at 2 status && at 1 session verify; }
 is_active() { at "$1" group list -o json | grep -qE "\"holder\": *\"fw-$1\""; }
 received() { $right ss -tinH 'sport = :5201' | grep -o 'bytes_received:[0-9]*' | cut -d: -f2 | sort -n | tail -1; }
-# Succeeds once the transfer, which must still be running, has moved another 500 kB.
+# Succeeds once the transfer, which must still be running, has moved another 250 kB.
 transfer_continues() {
-  local target=$(($(received) + 500000))
+  local target=$(($(received) + 250000))
   has_progressed() { [ "$(received)" -ge $target ]; }
   soon has_progressed && kill -0 $transfer
 }
 
 expect "the nodes are in sync" soon is_in_sync
-$left iperf3 -c 10.0.2.10 -B 10.0.1.11 -b 2M -l 8K -t 600 >/run/iperf.log 2>&1 &
+$left iperf3 -c 10.0.2.10 -B 10.0.1.11 -b 1M -l 8K -t 600 >/run/iperf.log 2>&1 &
 transfer=$!
 soon sh -c "$right ss -tnH 'sport = :5201' | grep -c 10.0.2.254 | grep -qx 2"
 expect "a TCP transfer with NAT runs" transfer_continues

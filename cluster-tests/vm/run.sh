@@ -41,7 +41,6 @@ cp "$script" "$run/payload/"
 install -m 755 "$here/first.sh" "$run/init"
 { (cd "$kernel/first" && find . | cpio -o -H newc --quiet); (cd "$run" && echo init | cpio -o -H newc --quiet); } >"$run/initrd"
 { printf 'exec bash /payload/%q' "$(basename "$script")"; [ $# = 0 ] || printf ' %q' "$@"; echo; } >"$run/payload/command"
-mkfs.ext4 -q -F -d "$run/payload" "$run/payload.img" 512M >/dev/null
 
 nics=() link=0
 for nic in ${VM_NICS:-virtio virtio}; do
@@ -70,14 +69,26 @@ if [ "${VM_ACCEL:-$(cat "$cache/accelerator")}" = kvm ]; then
 else
   accelerator=(-accel tcg,thread=multi -cpu Nehalem)
 fi
-ip netns exec "$netns" timeout --foreground -k 10 "${VM_LIMIT_S:-900}" qemu-system-x86_64 -machine q35 "${accelerator[@]}" \
-  -smp "${VM_CPUS:-2}" -m 2048 -nodefaults -display none -no-reboot -serial stdio "${nics[@]}" \
-  -kernel "$kernel/vmlinuz" -initrd "$run/initrd" \
-  -append "console=ttyS0 panic=-1 quiet loglevel=4 net.ifnames=0 mitigations=off cryptomgr.notests" \
-  -drive "file=$cache/root.img,if=virtio,format=raw,snapshot=on" \
-  -drive "file=$kernel/modules.img,if=virtio,format=raw,snapshot=on" \
-  -drive "file=$run/payload.img,if=virtio,format=raw,cache=unsafe" </dev/null 2> >(grep -v 'not connected to host network' >&2) |
-  stdbuf -oL tr -d '\r' || say "the machine did not power off by itself"
+boot() {
+  mkfs.ext4 -q -F -d "$run/payload" "$run/payload.img" 512M >/dev/null
+  ip netns exec "$netns" timeout --foreground -k 10 "${VM_LIMIT_S:-900}" qemu-system-x86_64 -machine q35 "${accelerator[@]}" \
+    -smp "${VM_CPUS:-2}" -m 2048 -nodefaults -display none -no-reboot -serial stdio "${nics[@]}" \
+    -kernel "$kernel/vmlinuz" -initrd "$run/initrd" \
+    -append "console=ttyS0 panic=-1 quiet loglevel=4 net.ifnames=0 mitigations=off cryptomgr.notests" \
+    -drive "file=$cache/root.img,if=virtio,format=raw,snapshot=on" \
+    -drive "file=$kernel/modules.img,if=virtio,format=raw,snapshot=on" \
+    -drive "file=$run/payload.img,if=virtio,format=raw,cache=unsafe" </dev/null 2> >(grep -v 'not connected to host network' >&2) |
+    stdbuf -oL tr -d '\r' | tee "$run/console"
+}
+status=0
+boot || status=$?
+# QEMU occasionally aborts on an assertion in its MSI-X code while the guest probes its NICs. No test has run by then.
+if [ $status = $((128 + $(kill -l ABRT))) ] && [ ! -s "$run/console" ]; then
+  say "QEMU aborted before the script printed anything; booting once more"
+  status=0
+  boot || status=$?
+fi
+[ $status = 0 ] || say "the machine did not power off by itself"
 e2fsck -fy "$run/payload.img" >/dev/null 2>&1 || true
 code=$(debugfs -R "cat /exit-code" "$run/payload.img" 2>/dev/null)
 [ -n "$code" ] || { say "the script did not finish"; exit 1; }
