@@ -65,14 +65,18 @@ echo "== the trunk beside them"
 seen=yes
 [ "$kind" = veth ] && [ "$(uname -r | awk -F. '{ print ($1 * 100 + $2 >= 608) }')" = 0 ] && seen=no
 if [ $seen = yes ]; then
-  start 4 < <(port grey trunk; port red trunk.10; port blue trunk.20; port green hub1a)
-  rules "beside the trunk"
-  check yes grey 2 "the trunk, permitted"
+  # Tagged frames cannot use the fast path, so the cost of a tag is measured without it.
+  start 4 < <(printf '[express]\nmode = "off"\n'; port grey trunk; port red trunk.10; port blue trunk.20; port green hub1a)
+  for host in grey red; do check yes $host 2 "without the fast path"; done
   ip netns exec green iperf3 -s -D
   sleep 1
   speeds
   echo "TCP: $plain Mbit/s without a tag, $tagged Mbit/s with one"
   [ "$tagged" -ge $((plain * 2 / 3)) ] || { echo "WRONG: a VLAN costs more than a third"; failed=1; }
+  stop
+  start 4 < <(port grey trunk; port red trunk.10; port blue trunk.20; port green hub1a)
+  rules "beside the trunk"
+  check yes grey 2 "the trunk, permitted"
   # A VLAN that is no port does not pass for the trunk's own frames.
   $node ip link delete trunk.10
   sleep 1
