@@ -317,6 +317,11 @@ impl ExpressShard {
         self.lane(slot).into_iter().for_each(Lane::refuse_fins);
     }
 
+    /// Returns the highest sequence number that the XDP program knows for direction `wing` of the session in `slot`.
+    pub(crate) fn sent(&self, slot: SlotId, wing: usize) -> Option<u32> {
+        self.lane(slot).map(|lane: Lane| lane.position(wing).sent)
+    }
+
     /// Wakes a lane whose wings, or one of them, have not been seen for so long that the program leaves all packets to the engine.
     /// While it forwards, only the program says where the wings are: what both wrote would be lost now and then.
     pub(crate) fn wake(&self, slot: SlotId, positions: &[LanePosition; 2]) {

@@ -17,7 +17,7 @@ pub use observe::{Connection, Observation};
 pub use peer_facts::{PeerFacts, hear};
 pub use plain::{phase, phase_of, plain_shifts, take_phase};
 pub use reset::reset_for;
-pub use window::LEARN_AFTER_MS;
+pub use window::{LEARN_AFTER_MS, max_fast_path_lag};
 
 use super::State;
 use super::record::WingFacts;

@@ -17,8 +17,8 @@
 // What is written before it is not written after it: engines read in the opposite order.
 #define in_order() asm volatile("" ::: "memory")
 
-// How far behind the newest number an old one may lie: half of what the engine allows, which may have taken newer segments than
-// the lane knows of.
+// Returns how far an old number may lie behind the newest one: half of what the engine allows. The other half covers segments that
+// only the engine has seen; see `max_fast_path_lag` in dataplane/src/session/tcp/window.rs.
 static __always_inline __s32 reach(__u32 window)
 {
 	if (window < WINDOW_MIN)

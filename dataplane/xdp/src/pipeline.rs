@@ -58,10 +58,6 @@ pub trait Pipeline: Send + 'static {
     fn set_express_ports(&mut self, ports: PortSet) {
         let _ = ports;
     }
-    /// Whether packets may go by the express lane now.
-    fn may_use_express(&self) -> bool {
-        true
-    }
     /// Talks to other nodes; called at the end of each pass. Bounded.
     fn exchange(&mut self, now: Now) -> Exchanged {
         let _ = now;

@@ -161,6 +161,34 @@ fn j4_j6_connections_open_and_close_in_the_lane_as_the_model_says() {
     assert!(lane.fins > INPUTS / 4, "the lane has hardly closed anything: {} FINs", lane.fins);
 }
 
+/// The engine carries most of the data, because the segments have the URG flag, and plain segments probe the old edge of the
+/// window. Fails if the XDP program checks them against sequence numbers that the engine has long passed.
+#[test]
+fn j7_old_segments_are_dropped_after_slow_path_data() {
+    const PLAIN: u8 = 4;
+    const URGENT: u8 = 14;
+    let mut lane = KernelLane::new(16);
+    for seed in 1..=500u64 {
+        let mut random = Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
+        let mut data = vec![random.next() as u8 & !4, 0];
+        [0, 3, 4, 5].into_iter().for_each(|first| data.extend([first, 0, 0, 0, 0, 0]));
+        for _ in 0..40 {
+            let sender = random.below(2) as u8;
+            // Up to 255 times 1460 bytes before the edge of the window, or after it.
+            let (offset, amount) = (0x50 | (random.next() as u8 & 0x80), random.next() as u8);
+            data.extend(match random.below(6) {
+                // At the far edge of the window.
+                0..3 => [URGENT | sender, 7, 0, 0, 0, 0],
+                3 => [PLAIN | sender, 0, 0, 0, 0, 0],
+                4 => [PLAIN | sender, offset | 9, amount, 0, 0, 0],
+                _ => [PLAIN | sender, 0, 0, offset | 10, amount, 0],
+            });
+        }
+        compare_with_model(&mut lane, seed, &data);
+    }
+    assert!(lane.forwarded > 1_000, "the fast path was hardly used: {}", lane.forwarded);
+}
+
 fn compare_with_model(lane: &mut KernelLane, seed: u64, data: &[u8]) {
     let mut told = Vec::new();
     let ran = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
@@ -440,8 +468,11 @@ fn a_node_with_the_lane_does_what_a_node_without_it_does() {
                 continue;
             }
             let (frame, port) = (flow.frame(from, &oddity), SIDES[from]);
-            with.sweep(now);
-            alone.sweep(now);
+            // As after a pause of the worker, the policy may be stale for a while.
+            for engine in [&mut with, &mut alone] {
+                engine.book.doubt_policy((200..210).contains(&step));
+                engine.sweep(now);
+            }
             let mut goes = frame.clone();
             let by_lane = tcp::drive::PacketLane::forward(&mut lane, port, &mut goes);
             of_v4 += u32::from(by_lane && flow.v4);

@@ -93,10 +93,6 @@ impl Pipeline for EngineWithSync {
         self.engine.book.set_express_ports(ports);
     }
 
-    fn may_use_express(&self) -> bool {
-        !self.engine.book.doubts_policy()
-    }
-
     fn figures(&self) -> EngineNumbers {
         let engine = &self.engine;
         EngineNumbers {

@@ -195,10 +195,13 @@ impl Book {
         self.policy.take()
     }
 
-    /// This node stood still, and the cluster may have agreed on another policy meanwhile: nothing is forwarded until that
-    /// is known.
+    /// Records whether the policy may be stale because the worker was paused. While it may be, neither the engine nor the
+    /// XDP fast path forwards anything.
     pub fn doubt_policy(&mut self, is_doubtful: bool) {
         self.is_policy_doubtful = is_doubtful;
+        if is_doubtful {
+            self.sessions.express.outdate();
+        }
     }
 
     /// Whether it waits for that.

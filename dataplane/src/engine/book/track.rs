@@ -72,7 +72,10 @@ impl Book {
             // acknowledgement of a SYN or a FIN by the very number of that.
             let moves_end =
                 tcp::in_handshake(before[0], before[1]) || is_further && before[wing] & fact::FIN != 0;
-            if observation != Observation::Taken || moves_end {
+            if observation != Observation::Taken
+                || moves_end
+                || is_further && self.sessions.is_fast_path_behind(slot, wing)
+            {
                 self.sessions.leave_lane(slot);
             } else if is_further {
                 self.sessions.express.refuse_fins(slot);

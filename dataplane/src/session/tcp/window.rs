@@ -66,6 +66,13 @@ pub(super) fn reach(window: u32) -> u32 {
     window.max(WINDOW_MIN).saturating_mul(2).min(REACH_MAX)
 }
 
+/// Returns how many bytes the XDP program's copy of a sender's sequence number may lag behind the engine's. The program
+/// accepts old numbers within half of [`reach`], so within this lag it accepts none that the engine would drop.
+#[inline]
+pub fn max_fast_path_lag(receiver: &WingFacts) -> u32 {
+    reach(receiver.window_max) / 2
+}
+
 /// Whether `number` lies more than `reach` behind `newest`.
 #[inline]
 fn is_behind(number: u32, newest: u32, reach: u32) -> bool {

@@ -49,8 +49,8 @@ pub type EventSink = Box<dyn FnMut(Event) -> bool + Send>;
 /// Commands carried out in one pass, so that a burst of them does not hold up packets.
 const TASKS_PER_PASS: usize = 4;
 
-/// For so long after a worker's last pass the express lane goes on: several times its longest sleep, and short enough for a
-/// node that hangs to fall silent before others take over.
+/// How long the XDP fast path keeps forwarding after the start of a worker's last pass. This is several times the worker's
+/// longest sleep, and short enough that a hung node stops forwarding before its peers take over.
 const LEASE_NS: u64 = 50_000_000;
 
 /// When a worker spins and how long it sleeps.
@@ -180,9 +180,8 @@ impl<P: Pipeline, Q: PacketIo> Worker<P, Q> {
     pub(crate) fn run(mut self, start: Started) -> P {
         let mut last_work_us = 0;
         while !self.stop {
-            let elapsed = start.elapsed();
-            let us = elapsed.as_micros() as u64;
-            if self.pass(Now(us / 1000)) {
+            let (us, has_worked): (u64, bool) = self.leased_pass(start);
+            if has_worked {
                 last_work_us = us;
             } else if us - last_work_us < u64::from(self.spin_us) {
                 std::thread::yield_now();
@@ -198,6 +197,22 @@ impl<P: Pipeline, Q: PacketIo> Worker<P, Q> {
             lease.store(0, Relaxed);
         }
         self.pipeline
+    }
+
+    /// Runs one pass and renews the lease of the XDP fast path. Returns the time of the pass in microseconds since `start`,
+    /// and whether there was anything to do.
+    ///
+    /// The lease counts from before the clock reading that the pipeline gets. If the worker is paused after that reading,
+    /// the pipeline only notices in the next pass, so this pass must not produce a valid lease.
+    fn leased_pass(&mut self, start: Started) -> (u64, bool) {
+        let renewal: Option<(&AtomicU64, u64)> =
+            self.lease.map(|lease| (lease, sys::monotonic_ns() + LEASE_NS));
+        let us: u64 = start.elapsed().as_micros() as u64;
+        let has_worked: bool = self.pass(Now(us / 1000));
+        if let Some((lease, until_ns)) = renewal {
+            lease.store(until_ns, Relaxed);
+        }
+        (us, has_worked)
     }
 
     /// One pass of the loop; whether there was anything to do.
@@ -222,9 +237,6 @@ impl<P: Pipeline, Q: PacketIo> Worker<P, Q> {
         self.take_returned();
         self.refill();
         self.links.bells[usize::from(self.index)].beat();
-        if let Some(lease) = self.lease.filter(|_| self.pipeline.may_use_express()) {
-            lease.store(sys::monotonic_ns() + LEASE_NS, Relaxed);
-        }
         self.publish_when_due(now);
         work
     }

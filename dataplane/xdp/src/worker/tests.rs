@@ -506,3 +506,20 @@ proptest! {
         }
     }
 }
+
+/// A worker that is paused in the middle of a pass must not wake up with a valid lease, because the policy may have changed.
+#[test]
+fn lease_counts_from_start_of_pass() {
+    static LEASE: AtomicU64 = AtomicU64::new(0);
+    static DURING_PASS_NS: AtomicU64 = AtomicU64::new(0);
+    let mut rig = WorkerRig::new(1);
+    rig.workers[0].lease = Some(&LEASE);
+    let pause: Task<Script, FakeQueue> = Box::new(|_, _| {
+        DURING_PASS_NS.store(sys::monotonic_ns(), Relaxed);
+        std::thread::sleep(Duration::from_millis(1));
+    });
+    rig.tasks[0].send(pause).unwrap();
+    let before_ns = sys::monotonic_ns();
+    rig.workers[0].leased_pass(Started::now(|| Duration::ZERO));
+    assert!((before_ns..=DURING_PASS_NS.load(Relaxed)).contains(&(LEASE.load(Relaxed) - LEASE_NS)));
+}

@@ -7,8 +7,8 @@ use super::Sessions;
 use crate::express::{LaneNews, LanePosition};
 use crate::names::ClassId;
 use crate::session::State;
-use crate::session::record::Cold;
-use crate::session::tcp::{phase, phase_of};
+use crate::session::record::{Cold, WingFacts};
+use crate::session::tcp::{max_fast_path_lag, phase, phase_of};
 use crate::table::{HotLine, SlotId};
 
 impl Sessions {
@@ -44,6 +44,16 @@ impl Sessions {
             self.express.leave(slot, self.table.cold(slot).id());
             self.take_news(slot);
         }
+    }
+
+    /// Returns true if the engine has forwarded so much data in direction `wing` that the XDP program, which has not seen
+    /// that data, could accept a segment or an acknowledgement from before the window.
+    pub(in crate::engine) fn is_fast_path_behind(&self, slot: SlotId, wing: usize) -> bool {
+        let wings: &[WingFacts; 2] = &self.table.cold(slot).wings;
+        self.express.sent(slot, wing).is_some_and(|sent: u32| {
+            // The program runs concurrently, so it may also be ahead.
+            wings[wing].seq_max.wrapping_sub(sent) as i32 > max_fast_path_lag(&wings[1 - wing]) as i32
+        })
     }
 
     /// Packets that were on their way by a lane while its session left it.
