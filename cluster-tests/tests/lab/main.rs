@@ -70,4 +70,5 @@ mod upgrade;
 mod vlans;
 mod why;
 mod wireguard;
+mod wireguard_guards;
 mod wireguard_takeover;

@@ -30,6 +30,7 @@ mod objects;
 mod order;
 pub mod predefined;
 mod prefix_nat;
+mod referenced;
 mod replication;
 mod search;
 mod services;

@@ -2,16 +2,16 @@
 
 use super::make_key::draw_key;
 use super::output::{print, print_json};
-use super::{AddPeerArgs, OutputFormat};
+use super::{AddPeerArgs, OutputFormat, peer_address};
 use ipnet::IpNet;
 use qrcode::render::unicode::Dense1x2;
 use qrcode::{EcLevel, QrCode};
 use serde::Serialize;
 use std::io::{self, IsTerminal};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use tidegate_api::client::ControlClient;
 use tidegate_api::exit::{Exit, VerbFailure, VerbResult};
-use tidegate_api::{ApplyRequest, PolicyApplied, PolicyText, PolicyTextQuery, question};
+use tidegate_api::{ApplyRequest, PolicyApplied, PolicyHistory, PolicyText, PolicyTextQuery, question};
 use tidegate_config::policy::check_agreed;
 use tidegate_gateway::wireguard::public_key;
 use tidegate_policy::diagnostic::Severity;
@@ -43,9 +43,11 @@ pub(super) async fn add_peer(
     yes: bool,
 ) -> VerbResult {
     let in_force: PolicyText = client.ask(question::PolicyText, &PolicyTextQuery { revision: None }).await?;
-    let (mut peer, text) = new_peer(&in_force.text, &wanted, [draw_key()?, draw_key()?])?;
+    let listed: Vec<IpNet> = peer_address::listed_prefixes(client).await?;
+    let (mut peer, text) = new_peer(&in_force.text, &listed, &wanted, [draw_key()?, draw_key()?])?;
     let mut exit = Exit::Ok;
     if wanted.apply {
+        refuse_unconfirmed(client, in_force.revision).await?;
         let (file, base) = (format!("gateway add-peer {}", wanted.name), Some(in_force.revision));
         let request = ApplyRequest { file, text, base, dry_run: false, confirm_within_ms: None, yes };
         let applied: PolicyApplied = client.ask(question::ApplyPolicy, &request).await?;
@@ -75,9 +77,24 @@ pub(super) async fn add_peer(
     Ok(exit)
 }
 
-/// The peer, and the policy with it.
+/// Fails if `revision` awaits confirmation: applying its text with a peer added would make it permanent. A confirmed revision
+/// stays confirmed, and the apply names `revision` as its base, so no other change can come in between.
+async fn refuse_unconfirmed(client: &ControlClient, revision: u32) -> Result<(), VerbFailure> {
+    let history: PolicyHistory = client.get(question::PolicyHistory).await?;
+    if history.revisions.iter().any(|it| it.revision == revision && it.standing == "pending") {
+        let message: String = format!(
+            "policy revision {revision} awaits confirmation, and adding a peer would make it permanent; nothing was \
+             changed\n  help: run `tidegate policy confirm` or wait for the automatic rollback, then add the peer"
+        );
+        return Err(VerbFailure::new(Exit::Refused, message));
+    }
+    Ok(())
+}
+
+/// Returns the new peer, and the text of the policy with it. `listed` holds the prefixes of address lists and blocks.
 fn new_peer(
     policy: &str,
+    listed: &[IpNet],
     wanted: &AddPeerArgs,
     [private, preshared]: [SecretKey; 2],
 ) -> Result<(NewPeer, String), VerbFailure> {
@@ -87,7 +104,8 @@ fn new_peer(
             "the policy has no [wireguard]\n  help: docs/operating/wireguard.md says how to set it up",
         )
     })?;
-    let addresses = addresses(settings)?;
+    let addresses: Vec<IpAddr> =
+        peer_address::allocate(settings, &[&file.referenced_prefixes(), listed].concat())?;
     if addresses.is_empty() && wanted.network.is_empty() {
         return Err(VerbFailure::usage(
             "[wireguard] has no `pool` to take an address from\n  help: add pool = [\"10.98.0.0/16\"]",
@@ -168,41 +186,6 @@ fn endpoint(file: &PolicyFile, settings: &WireGuardSettings) -> Result<Endpoint,
     })
 }
 
-/// The lowest free one of each family that has a pool.
-fn addresses(settings: &WireGuardSettings) -> Result<Vec<IpAddr>, VerbFailure> {
-    let mut taken: Vec<IpNet> = settings.peers.iter().flat_map(|peer| &peer.allowed).copied().collect();
-    taken.sort_unstable();
-    let of_family = |is_v6: bool| {
-        let mut pools = settings.pool.iter().filter(|pool| pool.addr().is_ipv6() == is_v6).peekable();
-        let first = **pools.peek()?;
-        let full = || {
-            VerbFailure::usage(format!(
-                "the pool {first} has no free address\n  help: add another one to `pool`"
-            ))
-        };
-        Some(pools.find_map(|pool| free_in(*pool, &taken)).ok_or_else(full))
-    };
-    [false, true].into_iter().filter_map(of_family).collect()
-}
-
-/// Neither the first nor the last address of a pool. `taken` is sorted.
-fn free_in(pool: IpNet, taken: &[IpNet]) -> Option<IpAddr> {
-    let number = |ip: IpAddr| match ip {
-        IpAddr::V4(ip) => u128::from(ip.to_bits()),
-        IpAddr::V6(ip) => ip.to_bits(),
-    };
-    let mut free = number(pool.network()).checked_add(1)?;
-    for prefix in taken.iter().filter(|prefix| prefix.addr().is_ipv6() == pool.addr().is_ipv6()) {
-        if (number(prefix.network())..=number(prefix.broadcast())).contains(&free) {
-            free = number(prefix.broadcast()).checked_add(1)?;
-        }
-    }
-    (free < number(pool.broadcast())).then(|| match pool {
-        IpNet::V4(_) => Ipv4Addr::from_bits(free as u32).into(),
-        IpNet::V6(_) => Ipv6Addr::from_bits(free).into(),
-    })
-}
-
 /// For a terminal; `None`: the text is too long.
 fn qr_code(text: &str) -> Option<String> {
     let code = QrCode::with_error_correction_level(text, EcLevel::L).ok()?;
@@ -235,7 +218,7 @@ dns = "10.0.2.53""#;
             zone: None,
             qr: false,
         };
-        new_peer(policy, &wanted, [SecretKey([number; 32]), SecretKey([9; 32])])
+        new_peer(policy, &[], &wanted, [SecretKey([number; 32]), SecretKey([9; 32])])
             .map_err(|it| format!("{it:?}"))
     }
 
@@ -254,5 +237,40 @@ dns = "10.0.2.53""#;
         let (bob, policy) = add(&policy, "bob", 32).unwrap();
         assert!(bob.file.contains("Address = 10.98.0.2/32, fd98::2/128\n"), "{}", bob.file);
         assert!(add(&policy, "cy", 48).err().unwrap().contains("10.98.0.0/30 has no free address"));
+    }
+
+    /// A new peer must not inherit what the policy still grants to the address of a removed one.
+    #[test]
+    fn referenced_addresses_are_skipped() {
+        let rule = |source: &str, destination: &str| {
+            format!(
+                "[[rule]]\nname = \"r\"\nfrom = \"any\"\nto = \"any\"\nsource = {source}\ndestination = {destination}\n\
+                 application = \"any\"\naction = \"permit\"\n"
+            )
+        };
+        let forward =
+            "[[destination_nat]]\nname = \"n\"\ndestination = \"203.0.113.9\"\naddress = \"10.98.0.1\"\n";
+        for (tables, expected) in [
+            (rule("\"10.98.0.1\"", "\"any\""), "10.98.0.2/32, fd98::1/128"),
+            (rule("\"any\"", "\"fd98::/120\"") + "enabled = false\n", "10.98.0.1/32, fd98::100/128"),
+            (
+                rule("[\"l\", \"10.98.0.1\"]", "\"any\"") + "[[address_list]]\nname = \"l\"\n",
+                "10.98.0.2/32, fd98::1/128",
+            ),
+            (
+                "[[address_set]]\nname = \"s\"\nprefixes = [\"10.98.0.0/31\"]\n".into(),
+                "10.98.0.2/32, fd98::1/128",
+            ),
+            (
+                "[[zone]]\nname = \"z\"\nservices = [{ service = \"ssh\", source = [\"fd98::1\"] }]\n".into(),
+                "10.98.0.1/32, fd98::2/128",
+            ),
+            (forward.into(), "10.98.0.2/32, fd98::1/128"),
+            // These apply to every peer.
+            (rule("[\"10.98.0.0/30\", \"fd00::/8\"]", "\"any\""), "10.98.0.1/32, fd98::1/128"),
+        ] {
+            let (peer, _) = add(&format!("{POLICY}\n{tables}"), "ann", 16).unwrap();
+            assert!(peer.file.contains(&format!("Address = {expected}\n")), "{tables}{}", peer.file);
+        }
     }
 }

@@ -37,6 +37,7 @@ mod lists;
 mod make_key;
 mod occupancy;
 mod output;
+mod peer_address;
 mod policy;
 mod probe;
 mod reissue;

@@ -1,4 +1,5 @@
-//! `port release`: takes the XDP program off interfaces; of all, and the table of services goes as well. It needs no daemon, and refuses while one runs.
+//! `port release`: detaches the XDP program from interfaces. Without names it also removes the nftables table of `services` and the
+//! unreachable routes of tunnel prefixes. It needs no daemon, and refuses while one runs.
 
 use super::OutputFormat;
 use super::output::{print, print_json};
@@ -7,6 +8,7 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use tidegate_api::exit::{Exit, VerbFailure, VerbResult};
+use tidegate_netlink::UnreachableRoutes;
 use tidegate_xdp::port::{CandidatePort, PortSelector};
 use tidegate_xdp::program;
 
@@ -34,6 +36,9 @@ pub(super) fn release(control: &Path, interfaces: Vec<String>, output: OutputFor
         // Without `nft`, or without the table, there is nothing to remove.
         let table = ["delete", "table", "inet", "tidegate"];
         let _ = Command::new("nft").args(table).stderr(Stdio::null()).status();
+        remove_unreachable_routes().map_err(|error| {
+            VerbFailure::error(format!("cannot remove the unreachable routes of tunnel prefixes: {error}"))
+        })?;
     }
     let failed = |e: tidegate_xdp::error::PortError| VerbFailure::error(e.to_string());
     let names = if interfaces.is_empty() { program::interfaces().map_err(failed)? } else { interfaces };
@@ -63,4 +68,10 @@ pub(super) fn release(control: &Path, interfaces: Vec<String>, output: OutputFor
         }
     })?;
     Ok(Exit::Ok)
+}
+
+fn remove_unreachable_routes() -> std::io::Result<()> {
+    let runtime: tokio::runtime::Runtime =
+        tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    runtime.block_on(UnreachableRoutes::default().install())
 }

@@ -3,6 +3,7 @@
 use super::kernel::{Kernel, KernelLink, LinkAddress, RouteKind};
 use super::routes::{KernelRoutes, LOCAL, routes};
 use super::tunnels::TunnelRoutes;
+use super::unreachable::UnreachableRoutes;
 use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
@@ -58,6 +59,10 @@ pub struct Derived {
     /// Ports that the dataplane has found not to forward; the mirror fills this in. They stay up in the snapshot, because a
     /// node that has no standby should still forward what it can.
     pub not_forwarding: BTreeSet<PortId>,
+    /// The directly connected networks of all interfaces, including those that are not ports.
+    pub connected: Vec<IpNet>,
+    /// The routes that the kernel has for keeping local packets out of tunnel prefixes.
+    pub unreachable: UnreachableRoutes,
 }
 
 /// Which port an interface of the kernel is.
@@ -85,7 +90,18 @@ pub fn derive(kernel: &Kernel, bindings: &[PortBinding], open: &dyn Fn(PortId, u
         .collect();
     let (routes, local) = (routes(kernel, &by_link), local(kernel));
     let (multicast, tunnels) = (MulticastWays::default(), TunnelRoutes::default());
-    Derived { ports, infos, routes, local, neighbours, multicast, tunnels, not_forwarding: BTreeSet::new() }
+    Derived {
+        ports,
+        infos,
+        routes,
+        local,
+        neighbours,
+        multicast,
+        tunnels,
+        not_forwarding: BTreeSet::new(),
+        connected: kernel.addresses.iter().map(|address| address.net.trunc()).collect(),
+        unreachable: UnreachableRoutes::installed(kernel),
+    }
 }
 
 /// The snapshot of what was derived.

@@ -24,6 +24,7 @@ mod resolver;
 mod routes;
 mod rules;
 mod tunnels;
+mod unreachable;
 
 pub use derive::{Derived, PortBinding, PortState, derive, snapshot};
 pub use kernel::{
@@ -36,3 +37,4 @@ pub use quicken::quicken;
 pub use resolver::{Resolver, ResolverStats};
 pub use routes::KernelRoutes;
 pub use tunnels::{TUNNEL_MACS, TunnelRoutes, WayToTunnels};
+pub use unreachable::UnreachableRoutes;

@@ -4,6 +4,7 @@ use super::kernel::{
     Hop, KernelLink, KernelRoute, KernelRule, LinkAddress, Neighbour, RouteKind, RuleAction,
 };
 use super::routes::{LOCAL, MAIN};
+use super::unreachable;
 use ipnet::{IpNet, Ipv6Net};
 use rtnetlink::packet_core::Nla;
 use rtnetlink::packet_route::AddressFamily;
@@ -159,13 +160,13 @@ fn kind(header: &RouteHeader) -> Option<RouteKind> {
     })
 }
 
-/// The tables that these rules ask, and the two that always count.
+/// The tables that these rules ask, and those that the mirror always reads.
 pub(super) fn tables(rules: &[KernelRule]) -> BTreeSet<u32> {
     let asked = rules.iter().filter_map(|rule| match rule.action {
         RuleAction::Ask(table) => Some(table),
         _ => None,
     });
-    asked.chain([MAIN, LOCAL]).collect()
+    asked.chain([MAIN, LOCAL, unreachable::TABLE]).collect()
 }
 
 /// The default prefix of the family: what a route without a destination attribute means.

@@ -4,6 +4,7 @@
 //! out, which would let a wider one carry its packets: they are dropped, and a note names it.
 
 use super::kernel::{Hop, Kernel, KernelRoute, KernelRule, NextHopObject, RouteKind, RuleAction};
+use super::unreachable;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -40,7 +41,7 @@ impl KernelRoutes {
 pub(super) fn routes(kernel: &Kernel, by_link: &BTreeMap<u32, PortId>) -> KernelRoutes {
     let mut notes = Vec::new();
     let mut tables: BTreeMap<u32, KernelTable<'_>> = BTreeMap::new();
-    for route in kernel.routes.iter().filter(|route| counts(route)) {
+    for route in kernel.routes.iter().filter(|route| route.table != unreachable::TABLE && counts(route)) {
         tables.entry(route.table).or_default().add(route);
     }
     let mut tables: BTreeMap<u32, BTreeMap<IpNet, Route>> = tables

@@ -16,7 +16,7 @@ use crate::parts::members::{SOON, ask_each};
 use crate::parts::policy::{LoadError, sha256};
 use crate::parts::services::connections;
 use crate::parts::view::hex;
-use change::{proposed, short_diff};
+use change::{ends_trial, proposed, short_diff};
 use places::checked_there;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -178,6 +178,7 @@ pub(super) async fn apply(
         let (state, _) = look(&cluster).await;
         base(&state, seen)?;
         let text = proposed(&cluster, &state, (&file, text), seen.is_some())?;
+        warnings.extend(ends_trial(&state, &file, &text).filter(|_| lease.is_none()));
         let now = state.policy.in_force().map(|r| (r.number, r.text.as_deref().unwrap_or_default()));
         let preview = preview(now, &file, &text, warnings);
         return Ok(PolicyApplied { effect: effect(&node, next).await?, ..preview });
@@ -185,6 +186,7 @@ pub(super) async fn apply(
     let state = cluster.read(PROPOSE_MAX).await?;
     let base = base(&state, seen)?;
     let text = proposed(&cluster, &state, (&file, text), seen.is_some())?;
+    warnings.extend(ends_trial(&state, &file, &text).filter(|_| lease.is_none()));
     let command = Command::ApplyPolicy { base, text: text.clone(), lease };
     let outcome = done(cluster.propose(command, &by, PROPOSE_MAX).await?)?;
     changed(&cluster, (outcome, warnings), &state, text).await

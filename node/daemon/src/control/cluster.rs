@@ -120,6 +120,12 @@ fn joined(cluster: &Cluster) -> Joined {
 pub(super) async fn init(node: Arc<Node>, asker: Operator, request: InitRequest) -> Answer<Joined> {
     let InitRequest { name: cluster, node: own, addresses } = request;
     let cluster = name("cluster", &cluster)?;
+    if node.trial.note().is_some() {
+        return Err(ApiError::gate(
+            "the active policy awaits confirmation, and founding a cluster would make it permanent; nothing was changed\n  \
+             help: run `tidegate policy confirm` or wait for the automatic rollback, then run `cluster init` again",
+        ));
+    }
     let forming = forming(&node, own.as_deref(), &addresses, asker)?;
     let cluster = whole(async move { node.member_starter.init(&node.core, cluster, forming).await }).await?;
     Ok(joined(&cluster))

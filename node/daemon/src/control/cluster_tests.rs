@@ -128,6 +128,32 @@ async fn who_saw_another_revision_is_told_that_it_moved() {
 }
 
 #[tokio::test]
+async fn replacing_unconfirmed_policy_warns() {
+    let rig = founded("replace").await;
+    let warns = async |request: ApplyRequest| {
+        let applied = rig.apply(&request).await.unwrap();
+        applied.warnings.iter().any(|it| it.message.contains("awaits confirmation"))
+    };
+    let trial = |text: &str| ApplyRequest { confirm_within_ms: Some(600_000), ..apply(text) };
+    assert!(!warns(trial(DENY)).await);
+    assert!(!warns(trial(&format!("{DENY}# still a trial\n"))).await);
+    assert!(warns(ApplyRequest { dry_run: true, ..apply(DENY) }).await);
+    assert!(warns(apply(DENY)).await);
+}
+
+#[tokio::test]
+async fn init_refuses_unconfirmed_policy() {
+    let rig = ControlRig::new("init-trial", 2, 1_000, 0, &[]).await;
+    let trial = ReloadRequest { confirm_within_ms: Some(600_000), yes: false };
+    let _: PolicyReload = rig.client.ask(question::ReloadPolicy, &trial).await.unwrap();
+    let init = InitRequest { name: "edge".into(), node: None, addresses: vec!["127.0.0.1:0".into()] };
+    assert_eq!(rig.client.ask(question::InitCluster, &init).await.unwrap_err().exit, Exit::Refused);
+    let _: PolicyApplied =
+        rig.client.ask(question::ConfirmPolicy, &ConfirmRequest { revision: None }).await.unwrap();
+    let _: Joined = rig.client.ask(question::InitCluster, &init).await.unwrap();
+}
+
+#[tokio::test]
 async fn a_trial_is_confirmed_and_a_rollback_is_a_new_revision() {
     // Confirm without saying which, or roll back without a text, and nothing would be right.
     let rig = founded("lease").await;

@@ -8,9 +8,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use tidegate_api::moment::rfc3339_ms;
 use tidegate_config::policy::{diff, reveal};
+use tidegate_policy::diagnostic::{Diagnostic, Severity};
 use tidegate_policy::hidden::hide;
 use tidegate_policy::origin::{Origin, split};
-use tidegate_sync::cluster::{ClusterState, Revision};
+use tidegate_sync::cluster::{ClusterState, Lease, Revision};
 use tidegate_sync_net::cluster::Cluster;
 
 /// Most that may lie between the first difference and the last one of two texts that are compared beside a change: two
@@ -54,6 +55,24 @@ pub(super) fn proposed(
         Some(now) => Err(ApiError::gate(outdated(state, file, &origin, now))),
         None => Ok(bare.into()),
     }
+}
+
+/// Returns a warning if `text` replaces a revision that awaits confirmation. A file that was exported during the trial contains
+/// the unconfirmed changes, and its author may not know that.
+pub(super) fn ends_trial(state: &ClusterState, file: &str, text: &str) -> Option<Diagnostic> {
+    let (pending, _): (&Revision, Lease) = state.policy.pending()?;
+    let fallback: u32 = state.policy.fallback()?.number;
+    let message: String = format!(
+        "this file replaces revision {}, which awaits confirmation, and cancels its automatic rollback",
+        pending.number
+    );
+    let help: String =
+        format!("`tidegate policy diff {fallback} {}` shows the unconfirmed changes", pending.number);
+    let warning: Diagnostic = Diagnostic {
+        severity: Severity::Warning,
+        ..Diagnostic::error_at(file, (1, 1), message).suggest(help)
+    };
+    (pending.text.as_deref() != Some(text)).then_some(warning)
 }
 
 /// Whether a text of that origin lacks what came in force since.

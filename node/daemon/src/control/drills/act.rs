@@ -195,9 +195,15 @@ async fn ageing(node: &Arc<Node>, aggressive: bool) -> Result<(), String> {
 async fn policy(node: &Arc<Node>, author: &Author, traces: &mut Traces) -> Result<String, String> {
     let cluster = node.core.membership.cluster().ok_or("this node is in no cluster any more")?;
     let state = cluster.read(AGREE_MAX).await.map_err(|e| e.to_string())?;
+    if let Some((pending, _)) = state.policy.pending() {
+        return Err(format!(
+            "policy revision {} awaits confirmation, and the drill would make it permanent",
+            pending.number
+        ));
+    }
     let in_force = state.policy.in_force().ok_or("there is no policy to apply again")?;
     let (base, text) = (in_force.number, in_force.text.clone().ok_or("the text in force is not kept")?);
-    let marked = format!("{}\n# Drill {}\n", text.trim_end(), author.drill);
+    let marked = format!("{}{}", text.trim_end(), policy_marker(author));
     let began = Instant::now();
     let apply = Command::ApplyPolicy { base, text: marked.into(), lease: None };
     // Before it is proposed: a drill that is stopped meanwhile takes it back.
@@ -208,6 +214,11 @@ async fn policy(node: &Arc<Node>, author: &Author, traces: &mut Traces) -> Resul
     Ok(format!("policy revision {revision} agreed on in {took_ms} ms, and the one before again"))
 }
 
+/// Returns the comment that the drill appends to the policy.
+fn policy_marker(author: &Author) -> String {
+    format!("\n# Drill {}\n", author.drill)
+}
+
 fn agreed(outcome: Result<Outcome, impl std::fmt::Display>) -> Result<u32, String> {
     match outcome {
         Ok(Outcome::Revision { number, .. }) => Ok(number),
@@ -216,13 +227,14 @@ fn agreed(outcome: Result<Outcome, impl std::fmt::Display>) -> Result<u32, Strin
     }
 }
 
-/// The policy from before the drill is in force again.
+/// Restores the policy from before the drill, unless an operator has replaced the drill's revision in the meantime.
 pub(super) async fn roll_back(node: &Arc<Node>, author: &Author, traces: &mut Traces) -> Result<(), String> {
     let Some(to) = traces.policy_before else { return Ok(()) };
     let cluster = node.core.membership.cluster().ok_or("this node is in no cluster any more")?;
     let state = cluster.read(AGREE_MAX).await.map_err(|e| e.to_string())?;
     let base = state.policy.in_force().map_or(0, |revision| revision.number);
-    if base == to {
+    let text: Option<&str> = state.policy.in_force().and_then(|revision| revision.text.as_deref());
+    if base == to || !text.is_some_and(|text| text.ends_with(&policy_marker(author))) {
         traces.policy_before = None;
         return Ok(());
     }

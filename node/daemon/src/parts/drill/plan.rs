@@ -166,6 +166,16 @@ fn may(drill: &Drill, scene: &Scene, hurt: &[&NodeLook]) -> Result<(), String> {
     if drill.needs.contains(&"switchover") && hurt.iter().all(|it| it.holds.is_empty()) {
         return Err("no node answers for a virtual address: the policy has no [[group]]".to_owned());
     }
+    let mut policies = scene.members.iter().filter_map(|it| it.status.cluster.as_ref()).map(|it| &it.policy);
+    if drill.name == "policy-under-failure"
+        && let Some(pending) = policies.find_map(|it| it.pending.as_ref())
+    {
+        return Err(format!(
+            "policy revision {} awaits confirmation, and the drill would make it permanent\n  help: run `tidegate policy \
+             confirm` or wait for the automatic rollback",
+            pending.revision
+        ));
+    }
     if drill.needs.contains(&"fill") {
         let high = hurt.iter().map(|it| it.high_watermark).max().unwrap_or(0);
         if high >= FILLED_PERCENT.into() {
@@ -337,6 +347,16 @@ mod tests {
         let refused = planned("kill-active", &scene, "b").unwrap_err();
         assert!(refused.contains("allow = [\"switchover\", \"cut\", \"exit\"]"), "{refused}");
         planned("partition", &scene, "b").unwrap();
+    }
+
+    #[test]
+    fn policy_drill_refuses_unconfirmed_policy() {
+        let mut scene = cluster();
+        let pending =
+            tidegate_api::PendingPolicy { revision: 4, remaining_s: 9.0, fallback_revision: Some(3) };
+        scene.members[1].status.cluster.as_mut().unwrap().policy.pending = Some(pending);
+        assert!(planned("policy-under-failure", &scene, "a").unwrap_err().contains("policy confirm"));
+        planned("partition", &scene, "a").unwrap();
     }
 
     #[test]

@@ -4,7 +4,7 @@ use super::certificates::{CertificateGroups, certificates};
 use super::routes::routes;
 use super::secret::{KEY_BYTES_MAX, named_in_secret, read_private, secret};
 use super::wires::Wires;
-use super::{Gateway, Settings, copies, endpoints, peers, radius};
+use super::{Gateway, Settings, copies, endpoints, peers, radius, unreachable};
 use crate::parts::core::NodeCore;
 use crate::parts::groups::Redundancy;
 use crate::parts::journal::Happening;
@@ -53,6 +53,7 @@ pub(crate) async fn follow(
         copies::follow(core.clone(), gateway.clone(), replication),
         endpoints::follow(&core, &gateway),
         peers::log_tunnels(&gateway),
+        unreachable::run(&core, &gateway),
     );
 }
 

@@ -7,6 +7,7 @@
 //! | `gatekeeper`, `credentials`, `certificates`, `radius` | who is let in |
 //! | `peers`, `endpoints` | WireGuard; where the peers are that it calls first |
 //! | `wires`, `routes` | its ports to the workers; where the addresses of clients and peers lead |
+//! | `unreachable` | kernel routes that keep the node's own packets for tunnels from leaving unencrypted |
 //! | `copies` | what other nodes hear of federations and peers, and tell |
 //! | `secret` | what the gateways of all nodes have in common |
 //! | `counts`, `report` | numbers, and what is shown |
@@ -25,6 +26,7 @@ mod radius;
 pub(crate) mod report;
 mod routes;
 mod secret;
+mod unreachable;
 mod wires;
 
 pub(crate) use follow::follow;
@@ -78,6 +80,8 @@ pub(crate) struct Gateway {
     changes: watch::Sender<u64>,
     /// Why it does not run although the policy wants it.
     problem: Mutex<Option<String>>,
+    /// Why the kernel's routes for tunnel prefixes could not be updated.
+    route_problem: Mutex<Option<String>>,
 }
 
 impl Gateway {
@@ -98,6 +102,7 @@ impl Gateway {
             short_lived: Mutex::default(),
             changes: watch::Sender::default(),
             problem: Mutex::default(),
+            route_problem: Mutex::default(),
         })
     }
 

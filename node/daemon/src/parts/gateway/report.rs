@@ -53,7 +53,8 @@ impl Gateway {
             Some(format!("users of RADIUS servers cannot log in: {why}"))
         });
         let unusable = settings.iter().flat_map(|settings| settings.unusable.clone());
-        problem.into_iter().chain(ends).chain(radius).chain(unusable).collect()
+        let routes: Option<String> = lock(&self.route_problem).clone();
+        problem.into_iter().chain(routes).chain(ends).chain(radius).chain(unusable).collect()
     }
 
     /// `gateway show`; `None`: the policy has no gateway.

@@ -43,7 +43,7 @@ pub(super) fn is_global(ip: &IpAddr) -> bool {
 }
 
 /// Pools, and what peers have that no pool stands for: thousands of phones need no route each.
-fn prefixes(policy: &Policy) -> Vec<(IpNet, TunnelEnd)> {
+pub(super) fn prefixes(policy: &Policy) -> Vec<(IpNet, TunnelEnd)> {
     let pools = policy.gateway().into_iter().flat_map(|it| &it.auth_groups).flat_map(|group| &group.pool);
     let mut all: Vec<_> = pools.map(|pool| (*pool, TunnelEnd { zone: None, mtu: TUNNEL_MTU })).collect();
     let Some(settings) = policy.wireguard() else { return all };

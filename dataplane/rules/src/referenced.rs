@@ -1,0 +1,43 @@
+//! The prefixes that a policy refers to.
+
+use crate::{AddressRef, PolicyFile};
+use ipnet::IpNet;
+use std::net::IpAddr;
+
+impl PolicyFile {
+    /// Returns every prefix by which the policy grants, denies or redirects traffic, in no order and with repetitions.
+    /// Disabled rules and unused address sets are included. The contents of address lists are not part of the policy.
+    pub fn referenced_prefixes(&self) -> Vec<IpNet> {
+        let mut addresses: Vec<&AddressRef> = Vec::new();
+        let mut prefixes: Vec<IpNet> = Vec::new();
+        for rule in &self.rules {
+            addresses.extend(rule.source.iter().chain(&rule.destination));
+            addresses.extend(rule.listed.iter().flatten().flat_map(|side| &side.others));
+        }
+        for service in self.zones.iter().flat_map(|zone| zone.services.iter().flatten()) {
+            addresses.extend(&service.source);
+        }
+        for nat in &self.source_nat {
+            addresses.extend(nat.source.iter().chain(&nat.destination));
+        }
+        for nat in &self.destination_nat {
+            addresses.extend(&nat.source);
+            prefixes.extend(nat.destination.iter().copied().map(IpNet::from));
+            prefixes.extend(nat.address.map(IpAddr::from).map(IpNet::from));
+        }
+        prefixes.extend(self.static_nat.iter().flat_map(|nat| [nat.inside, nat.outside]).map(IpNet::from));
+        prefixes.extend(
+            self.prefix_nat.iter().flat_map(|nat| [nat.map.inside(), nat.map.outside()]).map(IpNet::from),
+        );
+        prefixes.extend(self.address_sets.iter().flat_map(|set| &set.prefixes));
+        prefixes.extend(
+            self.gateway.iter().flat_map(|gateway| &gateway.auth_groups).flat_map(|group| &group.targets),
+        );
+        prefixes.extend(self.wireguard.iter().flat_map(|wireguard| &wireguard.dns).copied().map(IpNet::from));
+        prefixes.extend(addresses.into_iter().filter_map(|address: &AddressRef| match address {
+            AddressRef::Prefix(prefix) => Some(*prefix),
+            AddressRef::Any | AddressRef::Set(_) => None,
+        }));
+        prefixes
+    }
+}

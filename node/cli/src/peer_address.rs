@@ -1,0 +1,73 @@
+//! Chooses the tunnel addresses of a new WireGuard peer.
+//!
+//! Rules identify a peer by its address. An address that is still referenced after its peer was removed is therefore not free:
+//! the next peer would inherit the old one's rights.
+
+use ipnet::IpNet;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use tidegate_api::client::ControlClient;
+use tidegate_api::exit::VerbFailure;
+use tidegate_api::{Blocks, ListQuery, ListsShow, question};
+use tidegate_rules::WireGuardSettings;
+
+/// Returns the prefixes of all blocks and address lists, including lists that the active policy does not declare.
+pub(super) async fn listed_prefixes(client: &ControlClient) -> Result<Vec<IpNet>, VerbFailure> {
+    let blocks: Blocks = client.get(question::Blocks).await?;
+    let mut prefixes: Vec<IpNet> = blocks.blocks.iter().map(|block| block.prefix).collect();
+    let overview: ListsShow = client.ask(question::Lists, &ListQuery { list: None }).await?;
+    for name in overview.lists.into_iter().filter(|list| list.entries > 0).map(|list| list.name) {
+        let shown: ListsShow = client.ask(question::Lists, &ListQuery { list: Some(name) }).await?;
+        for list in shown.lists {
+            prefixes.extend(list.prefixes);
+            prefixes.extend(list.hosts.into_iter().flat_map(|host| host.addresses).map(IpNet::from));
+        }
+    }
+    Ok(prefixes)
+}
+
+/// Returns the lowest free address of each family that has a pool. An address is free if no peer has it, and no prefix in
+/// `referenced` that is narrower than its pool contains it.
+pub(super) fn allocate(
+    settings: &WireGuardSettings,
+    referenced: &[IpNet],
+) -> Result<Vec<IpAddr>, VerbFailure> {
+    let free = |pool: &IpNet| {
+        let narrower = referenced
+            .iter()
+            .filter(|prefix| pool.contains(*prefix) && prefix.prefix_len() > pool.prefix_len());
+        let mut taken: Vec<IpNet> =
+            settings.peers.iter().flat_map(|peer| &peer.allowed).chain(narrower).copied().collect();
+        taken.sort_unstable();
+        free_in(*pool, &taken)
+    };
+    let of_family = |is_v6: bool| {
+        let mut pools = settings.pool.iter().filter(|pool| pool.addr().is_ipv6() == is_v6).peekable();
+        let first: IpNet = **pools.peek()?;
+        let full = || {
+            VerbFailure::usage(format!(
+                "the pool {first} has no free address: each one belongs to a peer, or is named by the policy, an address \
+                 list or a block\n  help: add another prefix to `pool`, or remove the references to former peers"
+            ))
+        };
+        Some(pools.find_map(free).ok_or_else(full))
+    };
+    [false, true].into_iter().filter_map(of_family).collect()
+}
+
+/// Returns the lowest address of `pool` outside `taken`, which must be sorted. The pool's first and last addresses are not used.
+fn free_in(pool: IpNet, taken: &[IpNet]) -> Option<IpAddr> {
+    let number = |ip: IpAddr| match ip {
+        IpAddr::V4(ip) => u128::from(ip.to_bits()),
+        IpAddr::V6(ip) => ip.to_bits(),
+    };
+    let mut free = number(pool.network()).checked_add(1)?;
+    for prefix in taken.iter().filter(|prefix| prefix.addr().is_ipv6() == pool.addr().is_ipv6()) {
+        if (number(prefix.network())..=number(prefix.broadcast())).contains(&free) {
+            free = number(prefix.broadcast()).checked_add(1)?;
+        }
+    }
+    (free < number(pool.broadcast())).then(|| match pool {
+        IpNet::V4(_) => Ipv4Addr::from_bits(free as u32).into(),
+        IpNet::V6(_) => Ipv6Addr::from_bits(free).into(),
+    })
+}
