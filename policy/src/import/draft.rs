@@ -1,5 +1,6 @@
 //! The policy file that an import writes: only what the source said.
 
+use ipnet::IpNet;
 use serde::{Serialize, Serializer};
 use std::collections::{BTreeMap, BTreeSet};
 use tidegate_rules::Ttl;
@@ -88,13 +89,6 @@ pub(super) struct DraftPortTtl {
     pub(super) timeout: Option<DraftSeconds>,
 }
 
-#[derive(Clone, Debug, Serialize)]
-pub(super) struct DraftZone {
-    pub(super) name: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) services: Option<Vec<String>>,
-}
-
 /// A zone whose services may be for some sources only.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct DraftSourcedZone {
@@ -109,6 +103,18 @@ pub(super) struct DraftSourcedZone {
 pub(super) enum DraftService {
     Name(String),
     From { service: String, source: Vec<String> },
+}
+
+impl DraftService {
+    /// Returns the entry that opens a service to these disjoint prefixes, or `None` if there are none.
+    pub(super) fn for_sources(service: &str, sources: &[IpNet]) -> Option<Self> {
+        let service: String = service.to_owned();
+        match sources {
+            [] => None,
+            [v4, v6] if v4.prefix_len() == 0 && v6.prefix_len() == 0 => Some(DraftService::Name(service)),
+            _ => Some(DraftService::From { service, source: sources.iter().map(IpNet::to_string).collect() }),
+        }
+    }
 }
 
 #[derive(Clone, Debug, Serialize)]
@@ -261,9 +267,6 @@ pub(super) struct Draft {
     pub(super) destination_nat: Vec<DraftDestinationNat>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) source_nat: Vec<DraftSourceNat>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(super) zone: Vec<DraftZone>,
-    /// In place of `zone`: an import fills only one of the two.
     #[serde(rename = "zone", skip_serializing_if = "Vec::is_empty")]
     pub(super) sourced_zone: Vec<DraftSourcedZone>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -287,7 +290,7 @@ impl Draft {
             self.session_ttl.as_ref().map_or((0, 0), |ttl| (ttl.default.iter().len(), ttl.port.len()));
         let counts = [
             (self.rule.len(), "rule"),
-            (self.zone.len() + self.sourced_zone.len(), "zone"),
+            (self.sourced_zone.len(), "zone"),
             (self.address_set.len(), "address set"),
             (self.application.len(), "application"),
             (self.static_nat.len() + self.destination_nat.len() + self.source_nat.len(), "NAT table"),

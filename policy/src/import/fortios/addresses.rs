@@ -62,7 +62,14 @@ impl Family {
         }
     }
 
-    fn has(self, net: &IpNet) -> bool {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Family::V4 => "IPv4",
+            Family::V6 => "IPv6",
+        }
+    }
+
+    pub(super) fn has(self, net: &IpNet) -> bool {
         self.all().contains(net)
     }
 

@@ -4,14 +4,12 @@ use super::super::report::{Effect, ImportReport};
 use super::tables::Vdom;
 
 /// Tables, and what they are. One of `firewall` that is neither here nor in [`OBJECTS`] is named by its path.
-const TABLES: [(&str, &str); 17] = [
+const TABLES: [(&str, &str); 15] = [
     ("firewall central-snat-map", "central NAT"),
     ("firewall DoS-policy", "limits against floods"),
     ("firewall DoS-policy6", "limits against floods"),
     ("firewall interface-policy", "inspection at interfaces"),
     ("firewall interface-policy6", "inspection at interfaces"),
-    ("firewall local-in-policy", "rules for the firewall itself: `services` of a zone here"),
-    ("firewall local-in-policy6", "rules for the firewall itself: `services` of a zone here"),
     ("firewall multicast-policy", "multicast"),
     ("firewall proxy-policy", "the explicit proxy"),
     ("firewall security-policy", "policies by application"),
@@ -50,7 +48,7 @@ const OBJECTS: [&str; 21] = [
 ];
 
 /// Settings: their table, their key, and the value with which there is nothing to say.
-const SETTINGS: [(&str, &str, &str); 22] = [
+const SETTINGS: [(&str, &str, &str); 21] = [
     ("system settings", "central-nat", "disable"),
     ("system settings", "ngfw-mode", "profile-based"),
     ("system settings", "opmode", "nat"),
@@ -72,7 +70,6 @@ const SETTINGS: [(&str, &str, &str); 22] = [
     ("system interface", "scan-botnet-connections", "disable"),
     ("system interface", "vrf", "0"),
     ("system interface", "ipmac", "disable"),
-    ("system admin", "trusthost1", "0.0.0.0"),
 ];
 
 /// Names all of it.

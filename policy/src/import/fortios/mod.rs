@@ -6,12 +6,14 @@
 //! | `keys` | what each `set` means for traffic |
 //! | `session_ttl` | timeouts by port |
 //! | `zones` | zones and interfaces |
+//! | `access`, `trusted_hosts` | which services of the firewall itself each zone may reach |
 //! | `addresses`, `services`, `terms`, `vips`, `pools` | what policies name |
 //! | `policy`, `read_policies` | each policy with its names looked up |
 //! | `forwards`, `rules`, `source_nat` | the tables that are written of them |
 //! | `output` | the file and the report that all write to |
 //! | `missing` | what decides about traffic and is not here |
 
+mod access;
 mod addresses;
 mod commands;
 mod forwards;
@@ -27,6 +29,7 @@ mod session_ttl;
 mod source_nat;
 mod tables;
 mod terms;
+mod trusted_hosts;
 mod vips;
 mod zones;
 
@@ -117,11 +120,12 @@ fn write(
     report: &mut ImportReport,
 ) -> Result<Draft, ImportRefusal> {
     let mut out = Output::new(report);
-    let zones = zones::Zones::read(vdom, &mut out)?;
+    let zones = zones::Zones::read(vdom)?;
     let mut services = services::Services::new(vdom);
     let vips = vips::Vips::read(vdom, &zones, &mut services);
     let reader = read_policies::PolicyReader::new(vdom, (&zones, &vips), &mut services, release, options);
     let policies = reader.read(&mut out)?;
+    access::write(vdom, release, &zones, &mut services, &mut out);
     services.tell(&mut out);
     let forwards = forwards::write(&policies, &vips, &zones, &mut out);
     let permits = rules::write(&policies, (&vips, &forwards), &zones, &mut out)?;

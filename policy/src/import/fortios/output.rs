@@ -54,6 +54,12 @@ impl<'r> Output<'r> {
         self.pass_over(doubt);
     }
 
+    /// Reports that a service of the firewall is closed to clients that may reach it in the source.
+    /// The service is listed like a rule that is left out, so the summary always shows it.
+    pub(super) fn omit_service(&mut self, cause: &Doubt, service: &str) {
+        self.report.finding(cause.line, &cause.reason, Effect::LeftOut, Some(service));
+    }
+
     /// A line is not taken, and no traffic depends on it.
     pub(super) fn pass_over(&mut self, doubt: &Doubt) {
         self.report.not_taken.push((doubt.line, doubt.reason.clone()));

@@ -263,11 +263,7 @@ impl<'t, 'o> PolicyReader<'t, 'o> {
         let by_database = entry.is_on("internet-service") || entry.is_on("internet-service6");
         let list = match entry.word("service") {
             Some(_) if by_database => ServiceList::unknown(Doubt::new(entry.line, "")),
-            None => ServiceList::unknown(Doubt::new(entry.line, "a policy without `set service`")),
-            Some(_) if entry.is_on("service-negate") => {
-                self.services.of(entry).negated(entry.line_of("service-negate"))
-            }
-            Some(_) => self.services.of(entry),
+            _ => self.services.matched_by(entry),
         };
         found.doubts.extend(list.doubts.iter().filter(|_| !by_database).cloned());
         list.read(reading).to_vec()

@@ -77,7 +77,7 @@ impl ServiceList {
     }
 
     /// All flows that are in none of them.
-    pub(super) fn negated(self, line: u32) -> Self {
+    fn negated(self, line: u32) -> Self {
         let others = |all: &[Rc<Service>]| {
             let name = format!("not-{}", all.first().map_or("", |first| first.name.as_str()));
             let rest = terms::others(all.iter().flat_map(|service| service.terms.iter().copied()))?;
@@ -102,6 +102,17 @@ impl<'t> Services<'t> {
         let mut list = ServiceList::default();
         self.add((entry, "service"), &mut list, &mut BTreeSet::new(), 0);
         list
+    }
+
+    /// Returns the services that a policy matches, with `service-negate` applied.
+    pub(super) fn matched_by(&mut self, policy: &'t Entry) -> ServiceList {
+        match policy.word("service") {
+            None => ServiceList::unknown(Doubt::new(policy.line, "a policy without `set service`")),
+            Some(_) if policy.is_on("service-negate") => {
+                self.of(policy).negated(policy.line_of("service-negate"))
+            }
+            Some(_) => self.of(policy),
+        }
     }
 
     /// Says what there is to say about the services that were looked up.

@@ -14,11 +14,13 @@ const OF_RULES: [&str; 6] = [
     "system zone",
 ];
 /// Tables of entries that are read. In them a line that cannot be followed refuses the import.
-const READ: [&str; 18] = [
+const READ: [&str; 20] = [
     "firewall acl",
     "firewall acl6",
     "firewall policy",
     "firewall policy6",
+    "firewall local-in-policy",
+    "firewall local-in-policy6",
     "firewall address",
     "firewall address6",
     "firewall addrgrp",
@@ -34,6 +36,8 @@ const READ: [&str; 18] = [
     "system sdwan/members",
     "system virtual-wan-link/members",
 ];
+/// Tables that are also read, but in which an invalid line is skipped: their secrets are often redacted.
+const READ_LENIENTLY: [&str; 3] = ["system admin", "system snmp community", "system snmp user"];
 const AS_SHOWN: &str = "correct the line, or import what `show` prints on the device";
 
 /// One `set`.
@@ -49,6 +53,8 @@ pub(super) struct Entry {
     pub(super) name: String,
     pub(super) line: u32,
     pub(super) settings: BTreeMap<String, Setting>,
+    /// The tables directly within the entry, with their entries kept apart.
+    pub(super) tables: BTreeMap<String, Table>,
 }
 
 /// One `config`.
@@ -102,6 +108,11 @@ impl Entry {
         self.word(key) == Some("enable")
     }
 
+    /// Returns the entries of a table within this entry.
+    pub(super) fn entries(&self, table: &str) -> impl Iterator<Item = &Entry> + use<'_> {
+        self.tables.get(table).into_iter().flat_map(Table::entries)
+    }
+
     /// The line of a setting, else of the entry.
     pub(super) fn line_of(&self, key: &str) -> u32 {
         self.settings.get(key).map_or(self.line, |setting| setting.line)
@@ -136,7 +147,7 @@ impl Table {
         self.open = *self.by_name.entry(name.clone()).or_insert(self.entries.len());
         if self.open == self.entries.len() {
             self.order.push(self.open);
-            self.entries.push(Entry { name, line, settings: BTreeMap::new() });
+            self.entries.push(Entry { name, line, ..Entry::default() });
         }
     }
 
@@ -157,6 +168,13 @@ impl Table {
     fn follow(&mut self, command: &Command<'_>, within: &[OpenBlock]) -> Result<(), String> {
         let &Command { line, verb, words, .. } = command;
         let is_change = ["set", "unset", "append", "select", "unselect", "clear"].contains(&verb);
+        if let ([_, OpenBlock::Config(name), rest @ ..], Some(entry)) =
+            (within, self.entries.get_mut(self.open))
+            && rest.len() <= 1
+        {
+            // The match below decides whether the command is valid.
+            entry.tables.entry(name.clone()).or_default().follow(command, rest).ok();
+        }
         match (within, verb) {
             // A console confirms: `new entry '1' added`.
             (_, "config" | "next" | "end" | "show" | "get" | "new") => {}
@@ -293,7 +311,7 @@ impl<'t> Vdom<'t> {
     }
 
     pub(super) fn lines_read(self) -> impl Iterator<Item = u32> {
-        let read = self.tables().filter(|(path, _)| READ.contains(path));
+        let read = self.tables().filter(|(path, _)| READ.contains(path) || READ_LENIENTLY.contains(path));
         read.flat_map(|(_, table)| table.lines.iter().copied())
     }
 

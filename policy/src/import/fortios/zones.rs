@@ -1,7 +1,7 @@
 //! Zones: one for each zone of the source, and one for each interface that is in none.
 
 use super::super::ImportRefusal;
-use super::super::draft::{DraftGroup, DraftZone, NameBook};
+use super::super::draft::{DraftGroup, NameBook};
 use super::super::report::Effect;
 use super::addresses::subnet;
 use super::output::Output;
@@ -18,8 +18,6 @@ use tidegate_rules::{ADDRESSES_MAX, TUNNEL_ZONE};
 pub(super) const ANY: &str = "any";
 /// The zone of SD-WAN members that name none.
 const SDWAN: &str = "virtual-wan-link";
-/// Words of `allowaccess` that are applications here. The others are protocols of the vendor.
-const ACCESS: [&str; 6] = ["http", "https", "ping", "snmp", "ssh", "telnet"];
 
 /// An interface of the source.
 #[derive(Debug)]
@@ -67,16 +65,17 @@ impl<'t> Interface<'t> {
             entry.word("mode").is_some_and(|mode| mode != "static") && entry.word("status") != Some("down")
         })
     }
+}
 
-    fn access(&self) -> BTreeSet<&'t str> {
-        let all = self.entry.iter().flat_map(|entry| entry.list("allowaccess"));
-        all.map(String::as_str).filter(|word| ACCESS.contains(word)).collect()
+impl<'t> Zone<'t> {
+    /// Returns the entry of each interface; `None` for an interface that the file only names.
+    pub(super) fn interface_entries(&self) -> impl Iterator<Item = Option<&'t Entry>> {
+        self.interfaces.iter().map(|interface| interface.entry)
     }
 }
 
 impl<'t> Zones<'t> {
-    /// Reads them, and writes the `[[zone]]` tables.
-    pub(super) fn read(vdom: Vdom<'t>, out: &mut Output<'_>) -> Result<Self, ImportRefusal> {
+    pub(super) fn read(vdom: Vdom<'t>) -> Result<Self, ImportRefusal> {
         let mut zones = Zones { all: BTreeMap::new(), members: BTreeMap::new() };
         for entry in vdom.entries("system zone") {
             let zone = zones.all.entry(&entry.name).or_default();
@@ -116,7 +115,7 @@ impl<'t> Zones<'t> {
                 format!("it has {} zones and interfaces in none; {ZONES_MAX} are possible", zones.all.len());
             return Err(ImportRefusal::new(0, said).help("join interfaces in `config system zone`"));
         }
-        zones.write(vdom, out);
+        zones.assign_names_and_conditions();
         Ok(zones)
     }
 
@@ -126,10 +125,8 @@ impl<'t> Zones<'t> {
         }
     }
 
-    fn write(&mut self, vdom: Vdom<'t>, out: &mut Output<'_>) {
-        let limits_access = vdom.entries("system interface").any(|entry| entry.word("allowaccess").is_some());
+    fn assign_names_and_conditions(&mut self) {
         let mut names = NameBook::default();
-        let mut has_ssh = false;
         for (name, zone) in &mut self.all {
             zone.name = names.name(name, |name| name != TUNNEL_ZONE);
             for entry in zone.interfaces.iter().filter_map(|interface| interface.entry) {
@@ -138,30 +135,6 @@ impl<'t> Zones<'t> {
                     zone.conditions.push(Doubt::new(entry.line_of("security-mode"), reason));
                 }
             }
-            // A zone is one here: it lets in what all its interfaces do.
-            let common =
-                zone.interfaces.iter().map(Interface::access).reduce(|a, b| &a & &b).unwrap_or_default();
-            if zone.interfaces.iter().any(|interface| interface.access() != common) {
-                let line = zone
-                    .interfaces
-                    .iter()
-                    .find_map(|interface| interface.entry)
-                    .map_or(0, |entry| entry.line);
-                out.lacks(&Doubt::new(
-                    line,
-                    format!("`set allowaccess` that only some interfaces of {name} have"),
-                ));
-            }
-            has_ssh |= common.contains("ssh");
-            let services = limits_access.then(|| common.into_iter().map(str::to_owned).collect());
-            out.draft.zone.push(DraftZone { name: zone.name.clone(), services });
-        }
-        if limits_access {
-            let ssh = if has_ssh { "" } else { ". No zone lets SSH in" };
-            let said = format!(
-                "Zones reach the nodes as `allowaccess` says: add routing protocols, DNS and the like to `services`{ssh}"
-            );
-            out.report.remarks.push(said);
         }
     }
 

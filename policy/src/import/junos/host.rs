@@ -1,12 +1,14 @@
 //! `host-inbound-traffic`, what zones may reach of the firewall itself, as `services` of zones.
 
-use super::super::draft::Draft;
+use super::super::draft::{Draft, DraftService};
 use super::super::report::{Effect, ImportReport};
+use super::host_filters::HostFilter;
 use super::tree::{Id, WordTree};
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::collections::{BTreeMap, BTreeSet};
 
 const BLOCK: &str = "host-inbound-traffic";
-const NO_SSH: &str = "No zone lets SSH in, as in the source: under this policy you reach a node only by an interface that is no port, or by its \
+const NO_SSH: &str = "No zone lets SSH in: under this policy you reach a node only by an interface that is no port, or by its \
                       console";
 
 /// System services and protocols, and what they are called here. Empty: it is always let in here.
@@ -40,12 +42,17 @@ const NAMES: [(&str, &str); 24] = [
 const PROTOCOLS: [&str; 9] =
     ["bfd", "bgp", "igmp", "ndp", "ospf", "ospf3", "pim", "router-discovery", "vrrp"];
 
-/// Writes the services of all zones, by what each is called here. Nothing, if the source says nothing of them. The answer says
-/// what was taken, and why the rest was not.
+/// A service by its name in the policy, and an address family by its name in Junos.
+type FamilyService = (&'static str, &'static str);
+
+/// Writes the services of all zones. A zone without `host-inbound-traffic` gets none, as in Junos.
+/// Returns the statements that were read, each with the reason if it was not imported.
 pub(super) fn write(
     tree: &WordTree<'_>,
     top: Id,
     zones: &BTreeMap<String, String>,
+    filters: &[HostFilter<'_>],
+    ipv4_only: bool,
     draft: &mut Draft,
     report: &mut ImportReport,
 ) -> Vec<(Id, String)> {
@@ -53,21 +60,20 @@ pub(super) fn write(
     let interfaces = |zone: Id| tree.below(zone, &["interfaces"]);
     let blocks =
         |zone: Id| std::iter::once(zone).chain(interfaces(zone)).filter_map(|at| tree.at(at, &[BLOCK]));
-    if all.iter().all(|zone| blocks(*zone).next().is_none()) {
-        return Vec::new();
-    }
-    draft.zone.iter_mut().for_each(|zone| zone.services = Some(Vec::new()));
+    let mut has_ssh: bool = false;
     let mut judged = Vec::new();
     for zone in all {
         blocks(zone).for_each(|block| judge(tree, block, &mut judged));
         let own = tree.at(zone, &[BLOCK]);
         // That of an interface counts in place of its zone's. Here a zone is one: what all its interfaces let in.
-        let lets_in = |block: Option<Id>| block.map_or(BTreeSet::new(), |block| services(tree, block));
+        let lets_in =
+            |block: Option<Id>| block.map_or(BTreeSet::new(), |block| services(tree, block, ipv4_only));
         let each =
             || interfaces(zone).map(|interface| (interface, lets_in(tree.at(interface, &[BLOCK]).or(own))));
         let common = each().map(|(_, its)| its).reduce(|a, b| &a & &b).unwrap_or_else(|| lets_in(own));
         for (interface, its) in each().filter(|(_, its)| *its != common) {
-            let lost = its.difference(&common).copied().collect::<Vec<_>>().join(", ");
+            let lost: BTreeSet<&str> = its.difference(&common).map(|(service, _)| *service).collect();
+            let lost: String = Vec::from_iter(lost).join(", ");
             let said = format!(
                 "services that {} lets in, and other interfaces of zone {} do not: {lost}",
                 tree.word(interface),
@@ -76,20 +82,63 @@ pub(super) fn write(
             let block = tree.at(interface, &[BLOCK]).or(own).unwrap_or(interface);
             report.finding(tree.line(block), &said, Effect::Missing, None);
         }
+        let sources: BTreeMap<&str, Vec<IpNet>> = unfiltered(common, tree.word(zone), filters, report);
+        has_ssh |= sources.contains_key("ssh");
         let name = zones.get(tree.word(zone));
-        if let Some(written) = draft.zone.iter_mut().find(|written| Some(&written.name) == name) {
-            written.services = Some(common.into_iter().map(str::to_owned).collect());
+        if let Some(written) = draft.sourced_zone.iter_mut().find(|written| Some(&written.name) == name) {
+            written.services = Some(
+                sources
+                    .iter()
+                    .filter_map(|(service, nets)| DraftService::for_sources(service, nets))
+                    .collect(),
+            );
         }
     }
-    let has_ssh = |services: &Vec<String>| services.iter().any(|service| service == "ssh");
-    if !draft.zone.iter().filter_map(|zone| zone.services.as_ref()).any(has_ssh) {
+    if !has_ssh && !draft.sourced_zone.is_empty() {
         report.remarks.insert(0, NO_SSH.to_owned());
     }
     judged
 }
 
-/// What a block lets in, as it is called here.
-fn services(tree: &WordTree<'_>, block: Id) -> BTreeSet<&'static str> {
+/// Returns the sources of each service that no filter may deny, and reports the other services as left out.
+fn unfiltered(
+    services: BTreeSet<FamilyService>,
+    zone: &str,
+    filters: &[HostFilter<'_>],
+    report: &mut ImportReport,
+) -> BTreeMap<&'static str, Vec<IpNet>> {
+    let mut sources: BTreeMap<&str, Vec<IpNet>> = BTreeMap::new();
+    for (service, family) in services {
+        let (version, all): (&str, IpNet) = match family {
+            "inet" => ("IPv4", Ipv4Net::default().into()),
+            _ => ("IPv6", Ipv6Net::default().into()),
+        };
+        let Some(filter) = filters.iter().find(|filter| filter.applies_to(zone, family)) else {
+            sources.entry(service).or_default().push(all);
+            continue;
+        };
+        let reason: String = format!(
+            "{} may deny access to the firewall: add the permitted sources to `services`",
+            filter.description
+        );
+        let label: String = format!("{service} over {version} (zone {zone})");
+        report.finding(filter.line, &reason, Effect::LeftOut, Some(&label));
+    }
+    sources
+}
+
+/// Returns the address families in which a system service or protocol of Junos runs.
+fn families(name: &str, ipv4_only: bool) -> &'static [&'static str] {
+    match (name, ipv4_only) {
+        ("ospf3", true) => &[],
+        ("ospf3", false) => &["inet6"],
+        ("ospf", _) | (_, true) => &["inet"],
+        (_, false) => &["inet", "inet6"],
+    }
+}
+
+/// Returns the services that a `host-inbound-traffic` block permits.
+fn services(tree: &WordTree<'_>, block: Id, ipv4_only: bool) -> BTreeSet<FamilyService> {
     let (mut found, mut except) = (BTreeSet::new(), BTreeSet::new());
     for kind in
         tree.children(block).filter(|kind| ["system-services", "protocols"].contains(&tree.word(*kind)))
@@ -103,7 +152,10 @@ fn services(tree: &WordTree<'_>, block: Id) -> BTreeSet<&'static str> {
             };
             let is_except = tree.at(service, &["except"]).is_some();
             let names = NAMES.iter().filter(|(name, here)| is_meant(name) && !here.is_empty());
-            if is_except { &mut except } else { &mut found }.extend(names.map(|(_, here)| *here));
+            if is_except { &mut except } else { &mut found }
+                .extend(names.flat_map(|(name, here)| {
+                    families(name, ipv4_only).iter().map(|family| (*here, *family))
+                }));
         }
     }
     &found - &except

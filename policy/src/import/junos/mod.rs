@@ -8,7 +8,7 @@
 //! | `settings` | flow settings, helpers, IPv6 |
 //! | `statements` | what becomes of each statement, and what decides about traffic and is not here |
 //! | `interfaces` | their zones and addresses |
-//! | `host` | what zones reach of the firewall itself |
+//! | `host`, `host_filters` | what zones reach of the firewall itself |
 //! | `addresses`, `prefixes` | address books |
 //! | `applications`, `terms`, `predefined` | applications |
 //! | `policies` | the rules |
@@ -21,6 +21,7 @@ mod commands;
 mod grammar;
 mod groups;
 mod host;
+mod host_filters;
 mod interfaces;
 mod nat;
 mod policies;
@@ -145,7 +146,8 @@ pub(super) fn read(
     nat::write(&mut writer, top, &units)?;
     let policies::RuleWriter { zones, judged: of_rules, .. } = writer;
     judged.extend(of_rules);
-    judged.extend(host::write(&tree, top, &zones, &mut draft, report));
+    let filters: Vec<host_filters::HostFilter<'_>> = host_filters::find(&tree, top, &units);
+    judged.extend(host::write(&tree, top, &zones, &filters, ipv4_only, &mut draft, report));
     judged.extend(settings::tell_missing(&tree, top, report));
     if ftp_off && permits_all_of_tcp(&draft) {
         let line = tree.at(top, &["security", "alg", "ftp", "disable"]).map_or(0, |id| tree.line(id));

@@ -2,7 +2,7 @@
 //! the default policy.
 
 use super::super::ImportRefusal;
-use super::super::draft::{Draft, DraftRule, DraftZone, NameBook};
+use super::super::draft::{Draft, DraftRule, DraftSourcedZone, NameBook};
 use super::super::report::{Effect, ImportReport};
 use super::tree::{Id, WordTree};
 use super::{Books, JunosApplications, Reading, RuleSide, UnknownPart};
@@ -146,7 +146,7 @@ impl RuleWriter<'_, '_, '_> {
         }
         let own = self.zone_names.name(name, |_| true);
         self.zones.insert(name.to_owned(), own.clone());
-        self.draft.zone.push(DraftZone { name: own.clone(), services: None });
+        self.draft.sourced_zone.push(DraftSourcedZone { name: own.clone(), services: Some(Vec::new()) });
         own
     }
 

@@ -242,8 +242,7 @@ impl Audit<'_, '_> {
             "interface-set" => return,
             "lo0" => {
                 let families = tree.said(id, &["unit"]).flat_map(|unit| tree.said(unit, &["family"]));
-                let what =
-                    "the packet filter of lo0, which guards the firewall itself: narrow `services` of zones";
+                let what = "the packet filter of lo0, which guards the firewall itself";
                 return families
                     .filter_map(|id| tree.at(id, &["filter"]))
                     .for_each(|id| self.missing(id, what));

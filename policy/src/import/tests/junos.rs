@@ -444,32 +444,6 @@ fn what_is_not_here_is_named_in_the_summary() {
     assert!(!said.contains("here") && complete, "{said}");
 }
 
-/// Red when a zone reaches more or less of the firewall itself than in the source, as far as that has names here.
-#[test]
-fn what_zones_reach_of_the_firewall_becomes_their_services() {
-    let services = |lines: &[&str]| {
-        let line = |line: &&str| format!("set security zones security-zone a {line}\n");
-        let text = lines.iter().map(line).collect::<String>() + &policies(&[ANY]);
-        let imported = junos(&text);
-        let written = imported.policy.lines().filter(|line| line.starts_with("services"));
-        written.map(str::to_owned).collect::<Vec<_>>()
-    };
-    assert_eq!(services(&["tcp-rst"]), [""; 0]);
-    let block = "host-inbound-traffic";
-    let two = [&*format!("{block} system-services ssh"), &format!("{block} protocols ospf3")];
-    assert_eq!(services(&two), [r#"services = ["ospf", "ssh"]"#, "services = []"]);
-    let but = [&*format!("{block} protocols all"), &format!("{block} protocols bgp except")];
-    assert_eq!(services(&but)[0], r#"services = ["bfd", "ospf", "pim", "vrrp"]"#);
-    // An interface with a list of its own narrows what all of the zone have.
-    let own = [
-        &*format!("{block} system-services ssh"),
-        &format!("{block} system-services ping"),
-        "interfaces ge-0/0/1.0",
-        &format!("interfaces ge-0/0/2.0 {block} system-services ping"),
-    ];
-    assert_eq!(services(&own)[0], r#"services = ["ping"]"#);
-}
-
 /// Red when a tag that generators write, or a configuration that stands in a group as a whole, is refused.
 #[test]
 fn tags_and_groups_hold_whole_parts() {

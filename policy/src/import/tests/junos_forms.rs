@@ -265,18 +265,19 @@ fn groups_count_in_their_order() {
         let imported = junos(&format!("{text}{apply}"));
         (open(&imported, ("10.0.0.9", "192.0.2.1"), &[1000, 1001, 1002, 1003]), imported.remarks.len())
     };
-    let v4 = 1;
-    assert_eq!(ports("set apply-groups [ g1 g2 ]"), (vec![1001], v4));
-    assert_eq!(ports("set apply-groups g2\nset apply-groups g1"), (vec![1002], v4));
-    assert_eq!(ports("set apply-groups g1\nset applications apply-groups g2"), (vec![1002], v4));
+    // One remark is about IPv6, and one about SSH.
+    let remarks = 2;
+    assert_eq!(ports("set apply-groups [ g1 g2 ]"), (vec![1001], remarks));
+    assert_eq!(ports("set apply-groups g2\nset apply-groups g1"), (vec![1002], remarks));
+    assert_eq!(ports("set apply-groups g1\nset applications apply-groups g2"), (vec![1002], remarks));
     assert_eq!(
         ports("set apply-groups [ g1 g2 ]\nset applications apply-groups-except g1"),
-        (vec![1002], v4)
+        (vec![1002], remarks)
     );
-    assert_eq!(ports("set apply-groups \"${node}\""), (vec![1000], v4 + 1));
+    assert_eq!(ports("set apply-groups \"${node}\""), (vec![1000], remarks + 1));
     assert_eq!(
         ports("set apply-groups g1\nset applications application x destination-port 1003"),
-        (vec![1003], v4)
+        (vec![1003], remarks)
     );
-    assert_eq!(ports("set apply-groups g1\ndeactivate apply-groups g1"), (vec![], v4));
+    assert_eq!(ports("set apply-groups g1\ndeactivate apply-groups g1"), (vec![], remarks));
 }

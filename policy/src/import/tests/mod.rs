@@ -3,6 +3,7 @@
 mod fortios;
 mod junos;
 mod junos_forms;
+mod junos_host;
 mod junos_nat;
 mod junos_nat_model;
 mod junos_statements;
@@ -45,6 +46,28 @@ fn open(imported: &Imported, (source, destination): (&str, &str), ports: &[u16])
         fixture.judge("a", "b", &flow).action == Action::Permit
     };
     ports.iter().copied().filter(passes).collect()
+}
+
+/// Returns the services of a zone, each as its name followed by its sources if they are restricted.
+fn node_services(imported: &Imported, zone: &str) -> Vec<String> {
+    checked(imported);
+    let policy: toml::Table = imported.policy.parse().unwrap();
+    let zone = policy["zone"].as_array().unwrap().iter().find(|one| one["name"].as_str() == Some(zone));
+    let Some(services) = zone.unwrap().get("services") else { return vec!["everything".to_owned()] };
+    let text = |service: &toml::Value| match service.as_str() {
+        Some(name) => name.to_owned(),
+        None => {
+            let words = [&service["service"]].into_iter().chain(service["source"].as_array().unwrap());
+            words.map(|word| word.as_str().unwrap()).collect::<Vec<_>>().join(" ")
+        }
+    };
+    services.as_array().unwrap().iter().map(text).collect()
+}
+
+#[track_caller]
+fn assert_in_summary(imported: &Imported, text: &str) {
+    let summary = imported.summary(false).to_string();
+    assert!(summary.contains(text), "{text}\n{summary}");
 }
 
 fn lines(imported: &Imported) -> Vec<u32> {

@@ -1,5 +1,6 @@
 //! FortiOS: timeouts by port. Policies are in the modules below.
 
+mod access;
 mod device;
 mod files;
 mod model;

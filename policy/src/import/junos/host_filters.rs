@@ -1,0 +1,79 @@
+//! Finds input filters and `junos-host` policies, which may deny traffic that `host-inbound-traffic` permits.
+
+use super::interfaces::Units;
+use super::policies::HOST;
+use super::tree::{Id, WordTree};
+
+/// A filter or policy that is not evaluated, and so may deny any service of the firewall.
+pub(super) struct HostFilter<'a> {
+    pub(super) line: u32,
+    pub(super) description: String,
+    /// `None`: every zone.
+    zone: Option<&'a str>,
+    /// `inet` or `inet6`. `None`: both.
+    family: Option<&'a str>,
+}
+
+impl HostFilter<'_> {
+    pub(super) fn applies_to(&self, zone: &str, family: &str) -> bool {
+        self.zone.is_none_or(|own| own == zone) && self.family.is_none_or(|own| own == family)
+    }
+}
+
+/// Returns all such filters and policies of the configuration.
+pub(super) fn find<'a>(tree: &'a WordTree<'_>, top: Id, units: &Units<'a>) -> Vec<HostFilter<'a>> {
+    let mut found: Vec<HostFilter<'a>> = Vec::new();
+    let ranges: Vec<Id> = tree.said(top, &["interfaces", "interface-range"]).collect();
+    for interface in tree.said(top, &["interfaces"]).chain(ranges.iter().copied()) {
+        for unit in tree.said(interface, &["unit"]) {
+            let name: String = format!("{}.{}", tree.word(interface), tree.word(unit));
+            // The members of an interface range are not resolved, so they may be in any zone.
+            let zone: Option<&str> = match units.zone_of(&name) {
+                _ if tree.word(interface) == "lo0" || ranges.contains(&interface) => None,
+                None => continue,
+                zone => zone,
+            };
+            for family in ["inet", "inet6"] {
+                let input: Option<Id> = ["filter", "simple-filter"]
+                    .into_iter()
+                    .flat_map(|kind| tree.said(unit, &["family", family, kind]))
+                    .find(|direction| tree.word(*direction).starts_with("input"));
+                found.extend(input.map(|input| HostFilter {
+                    line: tree.line(input),
+                    description: format!("the input filter of {name}"),
+                    zone,
+                    family: Some(family),
+                }));
+            }
+        }
+    }
+    for from in tree.said(top, &["security", "policies", "from-zone"]) {
+        for policy in tree.said(from, &["to-zone", HOST, "policy"]) {
+            found.extend(restrictive_policy(tree, policy, tree.word(from)));
+        }
+    }
+    for policy in tree.said(top, &["security", "policies", "global", "policy"]) {
+        if tree.at(policy, &["match", "to-zone", HOST]).is_none() {
+            continue;
+        }
+        let mut zones: Vec<&str> =
+            tree.said(policy, &["match", "from-zone"]).map(|id| tree.word(id)).collect();
+        if zones.is_empty() {
+            zones.push("any");
+        }
+        found.extend(zones.into_iter().filter_map(|zone| restrictive_policy(tree, policy, zone)));
+    }
+    found
+}
+
+/// Returns the policy as a filter, unless it is a plain permit.
+fn restrictive_policy<'a>(tree: &WordTree<'_>, policy: Id, zone: &'a str) -> Option<HostFilter<'a>> {
+    let is_plain_permit: bool =
+        tree.at(policy, &["then", "permit"]).is_some_and(|permit| tree.said(permit, &[]).next().is_none());
+    (!is_plain_permit).then(|| HostFilter {
+        line: tree.line(policy),
+        description: format!("policy {} to `{HOST}`", tree.word(policy)),
+        zone: Some(zone).filter(|zone| *zone != "any"),
+        family: None,
+    })
+}

@@ -1,0 +1,73 @@
+//! Junos: access to the firewall itself.
+
+use super::*;
+
+const IPV6: &str = "security forwarding-options family inet6 mode flow-based";
+const SSH: &str = "ZONE a INBOUND system-services ssh";
+
+fn with(statements: &[&str]) -> Imported {
+    let text: String = statements.iter().map(|statement| format!("set {statement}\n")).collect();
+    let text =
+        text.replace("ZONE", "security zones security-zone").replace("INBOUND", "host-inbound-traffic");
+    junos(&(text + &policies(&[["rest", "any", "any", "any", "permit"]])))
+}
+
+fn services(statements: &[&str]) -> Vec<String> {
+    node_services(&with(statements), "a")
+}
+
+#[test]
+fn no_host_inbound_traffic_opens_nothing() {
+    let imported = with(&["ZONE a interfaces ge-0/0/0.0"]);
+    assert_eq!([node_services(&imported, "a"), node_services(&imported, "b")], [[""; 0]; 2]);
+    assert_in_summary(&imported, "No zone lets SSH in");
+}
+
+#[test]
+fn services_keep_their_address_family() {
+    assert_eq!(services(&[SSH]), ["ssh 0.0.0.0/0"]);
+    assert_eq!(services(&[IPV6, SSH, "ZONE a INBOUND protocols ospf3"]), ["ospf ::/0", "ssh"]);
+}
+
+#[test]
+fn except_removes_a_service() {
+    let statements = [IPV6, "ZONE a INBOUND protocols all", "ZONE a INBOUND protocols bgp except"];
+    assert_eq!(services(&statements), ["bfd", "ospf", "pim", "vrrp"]);
+}
+
+#[test]
+fn interface_list_narrows_the_zone() {
+    let statements = [
+        IPV6,
+        SSH,
+        "ZONE a INBOUND system-services ping",
+        "ZONE a interfaces ge-0/0/1.0",
+        "ZONE a interfaces ge-0/0/2.0 INBOUND system-services ping",
+    ];
+    assert_eq!(services(&statements), ["ping"]);
+}
+
+#[test]
+fn filters_and_host_policies_close_services() {
+    let cases: [(&str, &[&str]); 11] = [
+        ("interfaces lo0 unit 0 family inet filter input f", &["ssh ::/0"]),
+        ("interfaces lo0 unit 0 family inet6 filter input-list [ f g ]", &["ssh 0.0.0.0/0"]),
+        ("interfaces lo0 unit 0 family inet filter output f", &["ssh"]),
+        ("interfaces ge-0/0/0 unit 0 family inet filter input f", &["ssh ::/0"]),
+        ("interfaces ge-0/0/1 unit 0 family inet filter input f", &["ssh"]),
+        ("interfaces interface-range r unit 0 family inet filter input f", &["ssh ::/0"]),
+        ("security policies from-zone a to-zone junos-host policy p then deny", &[]),
+        ("security policies from-zone a to-zone junos-host policy p then permit", &["ssh"]),
+        ("security policies from-zone b to-zone junos-host policy p then deny", &["ssh"]),
+        ("security policies global policy p match to-zone junos-host", &[]),
+        ("security policies global policy p match from-zone b to-zone junos-host", &["ssh"]),
+    ];
+    for (statement, expected) in cases {
+        let imported =
+            with(&[IPV6, SSH, "ZONE a interfaces ge-0/0/0.0", "ZONE b interfaces ge-0/0/1.0", statement]);
+        assert_eq!(node_services(&imported, "a"), expected, "{statement}");
+        if expected != ["ssh"] {
+            assert_in_summary(&imported, "left out: ssh over IPv");
+        }
+    }
+}
