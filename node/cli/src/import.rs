@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use tidegate_api::exit::{Exit, VerbFailure, VerbResult};
 use tidegate_policy::FILE_BYTES_MAX;
-use tidegate_policy::import::{ImportRefusal, Imported, LineNote, Options, Vendor, import as convert};
+use tidegate_policy::import::{
+    ImportRefusal, Imported, LineNote, Options, Vendor, find_native_nft_rule, import as convert,
+};
 use tidegate_policy::text;
 
 /// Where programs for root are, which the `PATH` of other users may lack.
@@ -152,7 +154,23 @@ fn refuse_tables_of_nft() -> Result<(), VerbFailure> {
         Some(table) => {
             Err(refusal(table, 0, "iptables-save does not show it", Some("--from nftables reads both")))
         }
-        None => Ok(()),
+        None => refuse_native_nft_rules(),
+    }
+}
+
+/// `iptables-save` prints the rules that `nft` added to its tables without the conditions that it does not know.
+fn refuse_native_nft_rules() -> Result<(), VerbFailure> {
+    // An `nft` that was built without JSON cannot be checked.
+    let Ok(Some(ruleset)) = run("nft -j list ruleset") else { return Ok(()) };
+    match find_native_nft_rule(&ruleset.text) {
+        Ok(None) => Ok(()),
+        Ok(Some(rule)) => Err(refusal(
+            &rule,
+            0,
+            "iptables-save may not show all of this rule",
+            Some("--from nftables reads both"),
+        )),
+        Err(error) => Err(refusal(&ruleset.name, error.line, &error.message, error.help.as_deref())),
     }
 }
 

@@ -22,6 +22,7 @@ mod report;
 mod tests;
 mod words;
 
+pub use netfilter::find_native_nft_rule;
 pub use report::{Effect, ImportFinding, ImportSummary};
 
 use serde::Serialize;

@@ -68,6 +68,13 @@ impl Decision {
     pub(super) fn acts_like(&self, other: &Decision) -> bool {
         (self.fate, self.log) == (other.fate, other.log)
     }
+
+    /// Returns true if this decision covers all flows of `other`, so that `other` may be omitted. The operator may
+    /// delete or narrow a widened deny, so it replaces only other widened parts of the same source rule.
+    fn can_replace(&self, other: &Decision) -> bool {
+        (self.doubt.is_none() || other.doubt.is_some() && self.place == other.place)
+            && self.flows.covers(&other.flows)
+    }
 }
 
 pub(super) fn push(list: &mut Vec<Decision>, decision: Decision) -> Result<(), TooLarge> {
@@ -100,7 +107,7 @@ pub(super) fn then(first: &[Decision], second: &[Decision], work: &Work) -> Resu
                 _ => b.about(flows),
             };
             push(&mut list, both)?;
-            if b.flows.covers(&a.flows) {
+            if b.doubt.is_none() && b.flows.covers(&a.flows) {
                 break;
             }
         }
@@ -130,9 +137,12 @@ pub(super) fn tidy(list: Vec<Decision>) -> Vec<Decision> {
     let compared = if list.len() <= COMPARED_MAX { COMPARED_MAX } else { NEIGHBOURS };
     let (mut kept, mut seen) = (Vec::<Decision>::new(), BTreeSet::new());
     for decision in list {
-        let is_covered =
-            kept.iter().rev().take(compared).any(|earlier| earlier.flows.covers(&decision.flows));
-        if !is_covered && seen.insert(decision.flows.clone()) {
+        let is_covered: bool = kept.iter().rev().take(compared).any(|earlier| earlier.can_replace(&decision));
+        let is_repeated: bool = match decision.doubt {
+            None => !seen.insert(decision.flows.clone()),
+            Some(_) => seen.contains(&decision.flows),
+        };
+        if !is_covered && !is_repeated {
             kept.push(decision);
         }
     }
@@ -141,9 +151,9 @@ pub(super) fn tidy(list: Vec<Decision>) -> Vec<Decision> {
     for decision in kept.into_iter().rev() {
         let is_wanted = decision.weight == Weight::Written && decision.doubt.is_none();
         let mut following = later.iter().rev().take(compared);
-        let next = following.find(|next| {
-            next.flows.covers(&decision.flows)
-                || !next.acts_like(&decision) && next.flows.overlaps(&decision.flows)
+        let next: Option<&Decision> = following.find(|next| match next.acts_like(&decision) {
+            true => next.can_replace(&decision),
+            false => next.flows.overlaps(&decision.flows),
         });
         // What people wrote stays, unless it is the end of a chain that says what the policy says.
         let is_needless =

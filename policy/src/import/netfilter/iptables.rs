@@ -11,13 +11,22 @@ const EXPORT: &str = "save what `iptables-save -c` prints, as root";
 pub(super) fn read(text: &str, file: usize, ruleset: &mut Ruleset) -> Result<Vec<IpFamily>, ImportRefusal> {
     let mut family = family_of(text, file, ruleset);
     let mut families = Vec::new();
+    let mut is_nft_view: bool = false;
     let mut open: Option<(Table, u32)> = None;
     for (number, line) in (1..).zip(text.lines().map(str::trim)) {
         let refuse = |said: &str| ImportRefusal::new(number, said).help(EXPORT);
         if let Some(comment) = line.strip_prefix('#') {
-            if comment.contains("is incompatible") || comment.contains("contains incompatible") {
+            // What iptables cannot show is no loss if the JSON of nftables has the table.
+            if (comment.contains("is incompatible") || comment.contains("contains incompatible"))
+                && !ruleset
+                    .tables
+                    .iter()
+                    .any(|table| !table.is_saved && comment.contains(&format!("`{}'", table.name)))
+            {
                 let said = "nft has changed this table, and iptables cannot show it";
-                return Err(ImportRefusal::new(number, said).help("import it with --from nftables"));
+                let help: &str = "save what `nft -j list ruleset` prints, and name that file before this one, \
+                    with --from nftables";
+                return Err(ImportRefusal::new(number, said).help(help));
             }
             if comment.contains("iptables-legacy tables present")
                 || comment.contains("ip6tables-legacy tables present")
@@ -27,13 +36,20 @@ pub(super) fn read(text: &str, file: usize, ruleset: &mut Ruleset) -> Result<Vec
                     ImportRefusal::new(number, "the kernel has further rules, of iptables-legacy").help(help)
                 );
             }
-            family = family_in_header(line).unwrap_or(family);
+            if let Some(named) = family_in_header(line) {
+                (family, is_nft_view) = (named, line.contains("(nf_tables)"));
+            }
             continue;
         }
         let Some((table, _)) = &mut open else {
             if let Some(name) = line.strip_prefix('*') {
-                let table =
-                    Table { name: name.into(), family: Some(family), is_saved: true, ..Table::default() };
+                let table = Table {
+                    name: name.into(),
+                    family: Some(family),
+                    is_saved: true,
+                    is_nft_view,
+                    ..Table::default()
+                };
                 if priority(name, Hook::Input).is_none() {
                     return Err(refuse(&format!("iptables has no table `{name}`")));
                 }
@@ -81,9 +97,7 @@ pub(super) fn read(text: &str, file: usize, ruleset: &mut Ruleset) -> Result<Vec
             let words = words(counted.map_or(line, |(_, rule)| rule))
                 .ok_or_else(|| refuse("a quote is not closed"))?;
             let (name, words) = match words.as_slice() {
-                [(append, _), (name, _), words @ ..] if append == "-A" || append == "--append" => {
-                    (name, words)
-                }
+                [append, name, words @ ..] if append == "-A" || append == "--append" => (name, words),
                 _ => return Err(refuse("this is no rule (`-A`), no chain (`:`) and no COMMIT")),
             };
             let (mut rule, comment) =
@@ -141,14 +155,15 @@ fn priority(table: &str, hook: Hook) -> Option<i64> {
     })
 }
 
-/// The words of a line, each with whether it was quoted. `None`: a quote is not closed.
-fn words(line: &str) -> Option<Vec<(String, bool)>> {
+/// Splits a line as `iptables-restore` does: a quote may open within a word, and the closing quote ends the word.
+/// Returns `None` if a quote is not closed.
+fn words(line: &str) -> Option<Vec<String>> {
     let (mut words, mut characters) = (Vec::new(), line.chars().peekable());
     loop {
         while characters.next_if(|c| c.is_whitespace()).is_some() {}
-        let mut word = String::new();
-        let is_quoted = characters.next_if_eq(&'"').is_some();
-        if is_quoted {
+        let mut word: String =
+            std::iter::from_fn(|| characters.next_if(|c| !c.is_whitespace() && *c != '"')).collect();
+        if characters.next_if_eq(&'"').is_some() {
             loop {
                 match characters.next()? {
                     '"' => break,
@@ -156,12 +171,9 @@ fn words(line: &str) -> Option<Vec<(String, bool)>> {
                     c => word.push(c),
                 }
             }
-        } else {
-            word.extend(std::iter::from_fn(|| characters.next_if(|c| !c.is_whitespace())));
-            if word.is_empty() {
-                return Some(words);
-            }
+        } else if word.is_empty() {
+            return Some(words);
         }
-        words.push((word, is_quoted));
+        words.push(word);
     }
 }

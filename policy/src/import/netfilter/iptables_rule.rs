@@ -43,14 +43,50 @@ const READ_BY_OPTION: [&str; 15] = [
     "pkttype",
     "set",
 ];
+/// The options of the matches and targets that are evaluated as a whole. Every other option is read as a condition
+/// of the rule, wherever it stands.
+const EXTENSION_OPTIONS: [(&str, &str); 16] = [
+    ("limit", "--limit --limit-burst"),
+    (
+        "hashlimit",
+        "--hashlimit --hashlimit-upto --hashlimit-above --hashlimit-burst --hashlimit-mode --hashlimit-name \
+         --hashlimit-srcmask --hashlimit-dstmask --hashlimit-htable-size --hashlimit-htable-max \
+         --hashlimit-htable-expire --hashlimit-htable-gcinterval --hashlimit-rate-match --hashlimit-rate-interval",
+    ),
+    ("connlimit", "--connlimit-upto --connlimit-above --connlimit-mask --connlimit-saddr --connlimit-daddr"),
+    (
+        "recent",
+        "--set --rcheck --update --remove --seconds --reap --hitcount --rttl --name --rsource --rdest --mask",
+    ),
+    ("rpfilter", "--loose --validmark --accept-local --invert"),
+    ("policy", "--dir --pol --strict --reqid --spi --proto --mode --tunnel-src --tunnel-dst --next"),
+    ("REJECT", "--reject-with"),
+    ("DNAT", "--to-destination --random --persistent"),
+    ("SNAT", "--to-source --random --random-fully --persistent"),
+    ("MASQUERADE", "--to-ports --random --random-fully"),
+    ("REDIRECT", "--to-ports --random"),
+    ("TPROXY", "--on-port --on-ip --tproxy-mark"),
+    ("TCPMSS", "--set-mss --clamp-mss-to-pmtu"),
+    ("CT", "--notrack --helper --timeout --ctevents --expevents --zone --zone-orig --zone-reply"),
+    (
+        "LOG",
+        "--log-level --log-prefix --log-tcp-sequence --log-tcp-options --log-ip-options --log-uid --log-macdecode",
+    ),
+    ("NFLOG", "--nflog-group --nflog-prefix --nflog-range --nflog-size --nflog-threshold"),
+];
+/// Options whose value is free text, which may look like an option.
+const TEXT_OPTIONS: [&str; 6] =
+    ["--comment", "--log-prefix", "--nflog-prefix", "--ulog-prefix", "--string", "--hex-string"];
+/// Bounds the time spent on one rule: each option is compared with the options before it.
+const OPTIONS_MAX: usize = 256;
 
 /// An option with its values.
 struct RuleOption<'o> {
     name: &'o str,
     values: Vec<&'o str>,
     negated: bool,
-    /// The match or the target that it stands behind.
-    owner: &'o str,
+    /// For one of [`EXTENSION_OPTIONS`]: the index of the `-m` or `-j` option that it belongs to.
+    owner: Option<usize>,
 }
 
 impl<'o> RuleOption<'o> {
@@ -70,75 +106,58 @@ impl<'o> RuleOption<'o> {
 
 /// The rule and its comment, or what is wrong with the words.
 pub(super) fn read(
-    words: &[(String, bool)],
+    words: &[String],
     family: IpFamily,
     table: &Table,
 ) -> Result<(Rule, Option<String>), String> {
     let options = options(words)?;
     let (mut rule, mut comment) = (Rule::default(), None);
-    let find = |name: &str| options.iter().find(|option| option.name == name);
-    let mut target_name = "";
-    for option in &options {
-        let test = match option.name {
+    for (index, option) in options.iter().enumerate().filter(|(_, option)| option.owner.is_none()) {
+        let find: &FindOption<'_> =
+            &|name| options.iter().find(|own| own.owner == Some(index) && own.name == name);
+        match option.name {
             "-j" | "--jump" | "-g" | "--goto" => {
-                target_name = option.read(Some)?;
-                rule.log = matches!(target_name, "LOG" | "NFLOG" | "ULOG");
-                rule.target = target(option, table, &find)?;
-                continue;
+                rule.log = matches!(option.read(Some)?, "LOG" | "NFLOG" | "ULOG");
+                rule.target = target(option, table, find)?;
             }
-            "-m" | "--match" => match module(option.value()?, &find, &mut rule.missing) {
-                Some(test) => test,
-                None => continue,
-            },
-            "--comment" => {
-                comment = Some(option.value()?.to_owned());
-                continue;
-            }
-            name if name.starts_with("--")
-                && !option.owner.is_empty()
-                && !READ_BY_OPTION.contains(&option.owner) =>
-            {
-                // Its match or its target has read it, or is not known as a whole.
-                if option.owner == target_name || !is_general(name) {
-                    continue;
-                }
-                test(option, family)?.negated_if(option.negated)
-            }
-            _ => test(option, family)?.negated_if(option.negated),
-        };
-        rule.tests.push(test);
+            "-m" | "--match" => rule.tests.extend(module(option.read(Some)?, find, &mut rule.missing)),
+            "--comment" => comment = Some(option.value()?.to_owned()),
+            _ => rule.tests.push(test(option, family)?.negated_if(option.negated)),
+        }
     }
     Ok((rule, comment))
 }
 
-/// Whether a long option is one of iptables itself, and not of a match.
-fn is_general(name: &str) -> bool {
-    matches!(
-        name,
-        "--source" | "--destination" | "--protocol" | "--in-interface" | "--out-interface" | "--fragment"
-    )
-}
+/// Looks up an option of one match or target by its name.
+type FindOption<'o> = dyn Fn(&str) -> Option<&'o RuleOption<'o>> + 'o;
 
-fn options(words: &[(String, bool)]) -> Result<Vec<RuleOption<'_>>, String> {
+fn options(words: &[String]) -> Result<Vec<RuleOption<'_>>, String> {
     let mut options: Vec<RuleOption<'_>> = Vec::new();
-    let (mut negated, mut owner) = (false, "");
-    for (word, is_quoted) in words {
-        let is_text = options.last().is_some_and(|last| {
-            last.values.is_empty() && matches!(last.name, "--comment" | "--log-prefix" | "--nflog-prefix")
-        });
+    let mut negated: bool = false;
+    for word in words {
+        if options.len() > OPTIONS_MAX {
+            return Err(format!("the rule has more than {OPTIONS_MAX} options"));
+        }
+        let is_text: bool =
+            options.last().is_some_and(|last| last.values.is_empty() && TEXT_OPTIONS.contains(&last.name));
         match options.last_mut() {
-            _ if word == "!" && !is_quoted && !is_text => negated = true,
-            _ if word.starts_with('-') && !is_quoted && !is_text => {
-                options.push(RuleOption { name: word, values: Vec::new(), negated, owner });
+            _ if word == "!" && !is_text => negated = true,
+            _ if word.starts_with('-') && !is_text => {
+                let (name, values): (&str, Vec<&str>) =
+                    word.split_once('=').map_or((word, Vec::new()), |(name, value)| (name, vec![value]));
+                if !word.starts_with("--") && word.len() > 2 {
+                    return Err(format!(
+                        "`{word}` cannot be read: an option and its value must be separate words"
+                    ));
+                }
+                let (name, owner): (&str, Option<usize>) = resolve_option(name, &options)?;
+                options.push(RuleOption { name, values, negated, owner });
                 negated = false;
             }
             Some(last) => {
                 // Old releases print `-s ! 10.0.0.0/8`.
                 last.negated |= std::mem::take(&mut negated);
                 last.values.push(word);
-                if matches!(last.name, "-m" | "--match" | "-j" | "--jump") {
-                    owner = word;
-                }
             }
             None => return Err(format!("`{word}` is no option")),
         }
@@ -146,12 +165,31 @@ fn options(words: &[(String, bool)]) -> Result<Vec<RuleOption<'_>>, String> {
     if negated { Err("the rule ends with `!`".to_owned()) } else { Ok(options) }
 }
 
+/// Returns the full name of an option, and the index of the earlier match or target that it belongs to.
+///
+/// iptables accepts unique abbreviations. An abbreviated condition stays as it is and counts as unsupported, which
+/// is safe. An abbreviated `--jump` must be expanded, or the verdict would be lost.
+fn resolve_option<'o>(name: &'o str, earlier: &[RuleOption<'_>]) -> Result<(&'o str, Option<usize>), String> {
+    let mut known: Vec<(&str, Option<usize>)> = vec![("--jump", None), ("--goto", None), ("--match", None)];
+    for (index, option) in earlier.iter().enumerate().rev() {
+        if matches!(option.name, "-m" | "--match" | "-j" | "--jump")
+            && let Some((_, names)) =
+                EXTENSION_OPTIONS.iter().find(|(extension, _)| option.values == [*extension])
+        {
+            known.extend(names.split(' ').map(|name| (name, Some(index))));
+        }
+    }
+    known.retain(|(full, _)| full.starts_with(name));
+    match (known.iter().find(|(full, _)| *full == name), known.first()) {
+        (Some(exact), _) => Ok(*exact),
+        (None, None) => Ok((name, None)),
+        (None, Some(first)) if known.iter().all(|(full, _)| *full == first.0) => Ok(*first),
+        (None, Some(_)) => Err(format!("the abbreviation `{name}` is ambiguous")),
+    }
+}
+
 /// The test of a match as a whole. `None`: its options are read one by one.
-fn module<'o>(
-    name: &str,
-    find: &impl Fn(&str) -> Option<&'o RuleOption<'o>>,
-    missing: &mut Vec<String>,
-) -> Option<Test> {
+fn module(name: &str, find: &FindOption<'_>, missing: &mut Vec<String>) -> Option<Test> {
     let mut assume = |holds: bool, what: &str| {
         missing.push(what.to_owned());
         Some(Test::Is(holds))
@@ -166,10 +204,14 @@ fn module<'o>(
     match name {
         _ if READ_BY_OPTION.contains(&name) => None,
         "limit" => assume(is_below("", "--limit"), LIMIT),
-        "hashlimit" => assume(is_below("--hashlimit-above", "--hashlimit-upto"), LIMIT),
+        "hashlimit" => {
+            assume(is_below("--hashlimit-above", "--hashlimit-upto") && is_below("", "--hashlimit"), LIMIT)
+        }
         "connlimit" => assume(is_below("--connlimit-above", "--connlimit-upto"), LIMIT),
         "recent" if find("--set").is_some() => Some(Test::Is(is_below("", "--set"))),
-        "recent" if value("--hitcount").is_some_and(|hits| hits != "1") => {
+        "recent"
+            if value("--hitcount").is_some_and(|hits| hits.parse::<u32>().is_ok_and(|hits| hits > 1)) =>
+        {
             assume(find("--update").or(find("--rcheck")).is_some_and(|check| check.negated), LIMIT)
         }
         "rpfilter" => assume(find("--invert").is_none(), REVERSE_PATH),
@@ -198,10 +240,11 @@ fn test(option: &RuleOption<'_>, family: IpFamily) -> Result<Test, String> {
             }
         }
         "-i" | "--in-interface" | "-o" | "--out-interface" => {
-            let name = option.read(Some)?;
+            // The wildcard of iptables is `+`. It takes `*` literally, unlike `Test::Interface`.
+            let name: &str = option.read(|name| Some(name).filter(|name| !name.ends_with('*')))?;
             Test::Interface(end, name.strip_suffix('+').map_or(name.to_owned(), |start| format!("{start}*")))
         }
-        "-p" | "--protocol" => match option.read(Some)? {
+        "-p" | "--protocol" => match option.read(decimal)? {
             "all" | "0" => Test::Is(true),
             name => {
                 numbers::protocol(name).map_or_else(|| Test::unknown(&format!("-p {name}")), Test::protocol)
@@ -224,7 +267,7 @@ fn test(option: &RuleOption<'_>, family: IpFamily) -> Result<Test, String> {
         "--ctorigdstport" => Test::OriginalPort(option.read(ports)?),
         "--icmp-type" | "--icmpv6-type" => {
             let protocol = if option.name == "--icmp-type" { ICMP } else { ICMPV6 };
-            let text = option.read(Some)?;
+            let text: &str = option.read(decimal)?;
             let (name, code) = text.split_once('/').unwrap_or((text, "0"));
             match numbers::icmp_type(protocol, name) {
                 _ if name == "any" || name == "255" && protocol == ICMP => Test::Is(true),
@@ -250,9 +293,9 @@ fn test(option: &RuleOption<'_>, family: IpFamily) -> Result<Test, String> {
             "DNAT" => Test::Dnat,
             other => Test::unknown(&format!("--ctstate {other}")),
         })?,
-        "--ctdir" => Test::Reply.negated_if(option.read(Some)? != "REPLY"),
+        "--ctdir" => Test::Reply.negated_if(!option.read(Some)?.eq_ignore_ascii_case("REPLY")),
         "--src-type" | "--dst-type" => list(&|name| Test::address_type(end, name))?,
-        "--pkt-type" => Test::Is(matches!(option.read(Some)?, "unicast" | "host")),
+        "--pkt-type" => Test::Is(matches!(&*option.read(Some)?.to_ascii_lowercase(), "unicast" | "host")),
         "--match-set" => {
             Test::Unknown(format!("iptables-save does not show the ipset {}", option.value()?).into())
         }
@@ -260,14 +303,10 @@ fn test(option: &RuleOption<'_>, family: IpFamily) -> Result<Test, String> {
     })
 }
 
-fn target<'o>(
-    option: &RuleOption<'_>,
-    table: &Table,
-    find: &impl Fn(&str) -> Option<&'o RuleOption<'o>>,
-) -> Result<Target, String> {
+fn target(option: &RuleOption<'_>, table: &Table, find: &FindOption<'_>) -> Result<Target, String> {
     let name = option.value()?;
     let nat = |key: &str, target: fn(NatTarget) -> Target| {
-        let to = find(key).or(find("--to")).ok_or_else(|| format!("{name} has no {key}"))?;
+        let to = find(key).ok_or_else(|| format!("{name} has no {key}"))?;
         // Without an address, or with ports that are shifted.
         let is_odd = to.value()?.starts_with(':') || to.value()?.contains('/');
         if is_odd {
@@ -301,7 +340,7 @@ fn target<'o>(
 fn addresses(list: &str, family: IpFamily) -> Option<Option<Ranges>> {
     let mut ranges = Vec::new();
     for text in list.split(',') {
-        if text.contains(':') != (family == IpFamily::V6) {
+        if text.contains(':') != (family == IpFamily::V6) || decimal(text).is_none() {
             return None;
         }
         let masked =
@@ -329,7 +368,13 @@ fn ports(list: &str) -> Option<Ranges> {
 }
 
 fn port(text: &str) -> Option<u128> {
-    text.parse::<u16>().ok().map(u128::from)
+    decimal(text)?.parse::<u16>().ok().map(u128::from)
+}
+
+/// Returns the text unless a number in it has a leading zero, which iptables reads as octal.
+fn decimal(text: &str) -> Option<&str> {
+    let is_octal: fn(&str) -> bool = |part| part.len() > 1 && part.starts_with('0') && !part.contains(':');
+    (!text.split(['.', '/', '-']).any(is_octal)).then_some(text)
 }
 
 /// `10.0.0.1`, `10.0.0.1-10.0.0.4:80-90`, `[fd00::1]:80`.

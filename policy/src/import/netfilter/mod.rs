@@ -7,6 +7,7 @@
 //! |---|---|
 //! | `nft`, `nft_rule`, `nft_match` | the reader of `nft -j list ruleset` |
 //! | `iptables`, `iptables_rule` | the reader of `iptables-save` |
+//! | `shared_tables` | tables that both nft and iptables show |
 //! | `ruleset`, `survey`, `zones` | tables, chains and rules; which of them count; their interfaces |
 //! | `ranges`, `numbers`, `flows`, `overlaps`, `decisions` | sets of numbers, sets of flows, lists of decisions |
 //! | `matching`, `walk`, `convert` | the flows of a test, of a chain, of all hooks |
@@ -28,6 +29,7 @@ mod overlaps;
 mod ranges;
 mod rules;
 mod ruleset;
+mod shared_tables;
 mod survey;
 mod walk;
 mod zones;
@@ -36,8 +38,10 @@ use super::draft::Draft;
 use super::report::{Effect, ImportReport};
 use super::{ImportRefusal, Imported, Options, Vendor, clip, words};
 use numbers::IpFamily;
-use ruleset::{Ruleset, Target};
+use ruleset::Ruleset;
 use zones::Zones;
+
+pub use shared_tables::find_native_nft_rule;
 
 /// Imports the first text, which is of `vendor`, together with the further files of the options.
 pub(super) fn import(vendor: Vendor, text: &str, options: &Options<'_>) -> Result<Imported, ImportRefusal> {
@@ -53,7 +57,7 @@ pub(super) fn import(vendor: Vendor, text: &str, options: &Options<'_>) -> Resul
         };
         known.extend(families.map_err(|refusal| refusal.in_file(file))?);
     }
-    drop_doubles(&mut ruleset);
+    shared_tables::merge(&mut ruleset)?;
     survey::survey(&ruleset, &mut report)?;
     let zones = Zones::new(&ruleset, options.zones, options.addresses)?;
     let draft = convert::convert(&ruleset, &zones, &known, &mut report).map_err(|too_large| {
@@ -71,21 +75,6 @@ pub(super) fn import(vendor: Vendor, text: &str, options: &Options<'_>) -> Resul
         zones.zones.iter().map(|zone| format!("# zone {}: {}\n", zone.name, clip(&zones.describe(zone))));
     imported.policy = format!("{}\n{}", interfaces.collect::<String>(), imported.policy);
     Ok(imported)
-}
-
-/// Tables that iptables made are in JSON too, with gaps. What `iptables-save` says takes their place.
-fn drop_doubles(ruleset: &mut Ruleset) {
-    let (saved, mut listed): (Vec<_>, Vec<_>) =
-        std::mem::take(&mut ruleset.tables).into_iter().partition(|t| t.is_saved);
-    listed.retain(|table| {
-        let has_gaps =
-            table.chains.values().flat_map(|chain| &chain.rules).any(|rule| rule.target == Target::Hidden);
-        let mut same =
-            saved.iter().filter(|other| (&other.name, other.family) == (&table.name, table.family));
-        !(has_gaps && same.any(|other| table.chains.keys().all(|name| other.chains.contains_key(name))))
-    });
-    listed.extend(saved);
-    ruleset.tables = listed;
 }
 
 /// What holds for the whole import.

@@ -113,7 +113,11 @@ impl NatWriter<'_> {
             let why = decision.doubt.as_deref().or(lost).or(is_wider.then_some("a drop among port forwards"));
             self.name_denial(decision, why, report);
             for flows in reaching(list, i, flows, self.work)? {
-                let denial = |flows| Decision { fate: Fate::Deny, doubt: None, ..decision.about(flows) };
+                let denial = |flows| Decision {
+                    fate: Fate::Deny,
+                    doubt: why.map(Into::into),
+                    ..decision.about(flows)
+                };
                 if flows[Axis::Kind].contains(PLAIN) {
                     self.denied.extend(flows.replaced(Axis::Kind, Ranges::of([PLAIN])).map(denial));
                 }
@@ -162,7 +166,11 @@ impl NatWriter<'_> {
                 Ok(address) => address,
                 Err(why) => {
                     self.name_denial(decision, why, report);
-                    let denial = |flows| Decision { fate: Fate::Deny, doubt: None, ..decision.about(flows) };
+                    let denial = |flows| Decision {
+                        fate: Fate::Deny,
+                        doubt: why.map(Into::into),
+                        ..decision.about(flows)
+                    };
                     self.denied.extend(reached.into_iter().map(denial));
                     continue;
                 }
@@ -236,7 +244,7 @@ impl NatWriter<'_> {
         if tables >= NAT_TABLES_MAX {
             return Err(TooLarge { at: place, of: TABLES });
         }
-        Ok(self.names.name(self.ruleset.name(place), |_| true))
+        Ok(self.ruleset.allocate_name(place, &mut self.names))
     }
 
     /// The fewest flows that a `[[destination_nat]]` can match, and that hold these.

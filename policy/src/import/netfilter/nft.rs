@@ -5,7 +5,7 @@ use super::super::report::{Effect, ImportReport};
 use super::nft_match::{NamedObjects, text};
 use super::nft_rule;
 use super::numbers::IpFamily;
-use super::ruleset::{Base, Chain, End, Hook, Place, Ruleset, Table, Target, Test};
+use super::ruleset::{Base, Chain, End, Hook, Place, Rule, Ruleset, Table, Target, Test};
 use serde_json::Value;
 use std::collections::BTreeMap;
 
@@ -59,7 +59,7 @@ pub(super) fn read(
 }
 
 /// The JSON in a text, which may have prompts and warnings around it.
-fn documents(source: &str) -> Result<Vec<Value>, ImportRefusal> {
+pub(super) fn documents(source: &str) -> Result<Vec<Value>, ImportRefusal> {
     let (mut documents, mut at) = (Vec::new(), 0);
     while let Some(line) = source[at..].split_inclusive('\n').next() {
         if !line.trim_start().starts_with('{') {
@@ -156,7 +156,12 @@ fn table(
         });
         let refuse = |said: &str| ruleset.refusal(place, said).help(EXPORT);
         let statements = statements.ok_or_else(|| refuse("the rule has no `expr`"))?;
-        let rules = nft_rule::read(statements, place, &mut objects).map_err(|said| refuse(&said))?;
+        let mut rules: Vec<Rule> =
+            nft_rule::read(statements, place, &mut objects).map_err(|said| refuse(&said))?;
+        if rules.is_empty() {
+            // A rule with an empty map keeps its position, by which it is paired with a line of `iptables-save`.
+            rules.push(Rule { place, ..Rule::default() });
+        }
         table.chains.get_mut(chain).ok_or_else(|| refuse("its chain is not listed"))?.rules.extend(rules);
     }
     ruleset.set_names.extend(objects.address_sets);

@@ -60,6 +60,17 @@ impl<'j> NamedObjects<'j> {
         if left.is_null() || right.is_null() {
             return Err("a `match` lacks one of its sides".to_owned());
         }
+        if has_unknown_key(left) {
+            return Ok(unknown(left));
+        }
+        // The equivalent of `iptables -f`. Rules see reassembled packets, whose fragment offset is 0.
+        if left["&"][0]["payload"]["field"] == "frag-off"
+            && left["&"][1] == 0x1fff
+            && right == 0
+            && operator == "!="
+        {
+            return Ok(Test::Is(false));
+        }
         if let (true, Some(exists)) =
             (left["fib"]["flags"][0] == "saddr", right.as_bool().or((right == 0).then_some(false)))
         {
@@ -112,6 +123,9 @@ impl<'j> NamedObjects<'j> {
         let others = default
             .map(|value| (Test::any(tests.iter().map(|(test, _)| test.clone())).negated_if(true), value));
         tests.extend(others);
+        if has_unknown_key(left) {
+            return Ok(tests.into_iter().map(|(_, value)| (unknown(left), value)).collect());
+        }
         Ok(tests.into_iter().map(|(test, value)| (required(left, test), value)).collect())
     }
 
@@ -140,7 +154,7 @@ impl<'j> NamedObjects<'j> {
     fn among(&self, left: &Value, elements: Vec<&Value>, set: Option<&str>) -> Test {
         let is_filled = set.is_some_and(|set| self.filled.contains(set));
         let (passing, lasting): (Vec<_>, Vec<_>) =
-            elements.into_iter().partition(|element| is_filled || element["elem"].get("expires").is_some());
+            elements.into_iter().partition(|element| is_filled || is_conditional(element));
         if passing.is_empty() {
             return one_of(left, &lasting);
         }
@@ -186,6 +200,24 @@ fn byte(value: &Value, named: &dyn Fn(&str) -> Option<u128>) -> Option<u128> {
 /// An element without its comment, counter or timeout.
 fn plain(element: &Value) -> &Value {
     element.get("elem").map_or(element, |element| &element["val"])
+}
+
+/// Returns true if a set element does not always match: it expires, or has a statement such as a quota.
+fn is_conditional(element: &Value) -> bool {
+    has_other_key(&element["elem"], &["val", "comment", "counter", "timeout", "last"])
+}
+
+/// Returns true if an expression has a key that may change its meaning, such as `tunnel` for an inner header.
+fn has_unknown_key(expression: &Value) -> bool {
+    match kind(expression) {
+        ("payload", body) => has_other_key(body, &["protocol", "field"]),
+        ("meta" | "ct", body) => has_other_key(body, &["key", "dir"]),
+        (_, body) => body.as_array().is_some_and(|operands| operands.iter().any(has_unknown_key)),
+    }
+}
+
+fn has_other_key(object: &Value, known: &[&str]) -> bool {
+    object.as_object().is_some_and(|object| object.keys().any(|key| !known.contains(&key.as_str())))
 }
 
 fn unknown(left: &Value) -> Test {

@@ -13,11 +13,13 @@ pub(super) fn read<'j>(
 ) -> Result<Vec<Rule>, String> {
     let mut rule = Rule { place, ..Rule::default() };
     if statements.iter().any(|statement| statement.get("xt").is_some()) {
-        return Ok(vec![Rule { target: Target::Hidden, ..rule }]);
+        let visible: Option<Target> =
+            statements.last().map(verdict).filter(|target| !matches!(target, Target::Unknown(_)));
+        return Ok(vec![Rule { target: Target::Hidden(visible.map(Box::new)), ..rule }]);
     }
     // What a statement does in the middle of a rule, it does whatever the tests behind it say.
     let mut rules = Vec::new();
-    for statement in statements {
+    for (index, statement) in statements.iter().enumerate() {
         let (name, body) = kind(statement);
         rule.target = match name {
             "match" => {
@@ -55,7 +57,13 @@ pub(super) fn read<'j>(
             }
             "vmap" => {
                 for (test, verdict) in objects.map(body, &mut rule.missing)? {
-                    rules.push(with(&rule, test, self::verdict(verdict)));
+                    let target: Target = match self::verdict(verdict) {
+                        Target::Continue if index + 1 < statements.len() => {
+                            Target::Unknown("statements after a verdict map are not imported".into())
+                        }
+                        target => target,
+                    };
+                    rules.push(with(&rule, test, target));
                 }
                 return Ok(rules);
             }

@@ -51,6 +51,7 @@ impl RuleWriter<'_> {
         // Counters that are all zero tell of a ruleset that was just loaded.
         let has_counted = self.ruleset.places().iter().any(|place| place.packets.is_some_and(|n| n > 0));
         let (mut names, mut unused) = (NameBook::default(), BTreeSet::new());
+        let mut closed: Vec<String> = Vec::new();
         for decision in &list {
             self.work.at.set(decision.place);
             let application = objects.applications(&decision.flows, decision.fate == Fate::Pass)?;
@@ -87,10 +88,19 @@ impl RuleWriter<'_> {
                     if objects.draft.rule.len() >= RULES_MAX {
                         return Err(TooLarge { at: decision.place, of: "rules than a policy holds" });
                     }
-                    let name = names.name(wanted, |_| true);
+                    let name: String = self.ruleset.allocate_name(decision.place, &mut names);
+                    if let Some(traffic) = closed_traffic(decision, all) {
+                        closed.push(format!("{name} ({traffic} from {from} to {to})"));
+                    }
                     objects.draft.rule.push(DraftRule { name, from: from.clone(), to, ..rule.clone() });
                 }
             }
+        }
+        if !closed.is_empty() {
+            self.report.remarks.push(format!(
+                "Unlike in the source, these rules deny everything that reaches them: {}",
+                closed.join(", ")
+            ));
         }
         if !unused.is_empty() {
             let count = unused.len();
@@ -197,7 +207,8 @@ impl RuleWriter<'_> {
         let is_unused =
             |decision: &Decision| self.ruleset.place(decision.place).is_some_and(|p| p.packets == Some(0));
         let mut fitted = Vec::new();
-        for run in list.chunk_by(|a, b| a.acts_like(b) && is_unused(a) == is_unused(b)) {
+        for run in list.chunk_by(|a, b| a.acts_like(b) && a.doubt == b.doubt && is_unused(a) == is_unused(b))
+        {
             let flows = joined(run.iter().map(|decision| decision.flows.clone()).collect(), self.work)?;
             fitted.extend(flows.into_iter().map(|flows| run[0].about(flows)));
         }
@@ -221,6 +232,10 @@ impl RuleWriter<'_> {
                     effect,
                     Some(self.ruleset.name(decision.place)),
                 );
+            }
+            let mut decision: Decision = decision.clone();
+            if decision.fate.stops() && !taken.is_empty() {
+                decision.doubt.get_or_insert_with(|| MIXED_ZONE.into());
             }
             let taken: Vec<_> = taken.iter().map(|flows| of_whole_zones(flows, self.zones)).collect();
             let kept = if decision.fate.stops() {
@@ -269,6 +284,20 @@ impl RuleWriter<'_> {
         }
         Ok(ordered)
     }
+}
+
+/// Describes the traffic that a widened deny closes, if it matches every address and service of an IP family.
+fn closed_traffic(decision: &Decision, all: &Flows) -> Option<&'static str> {
+    let (addresses, traffic): (Ranges, &str) = match IpFamily::of(&decision.flows[Axis::Source]) {
+        Some(IpFamily::V4) => (IpFamily::V4.addresses(), "all IPv4"),
+        Some(IpFamily::V6) => (IpFamily::V6.addresses(), "all IPv6"),
+        None => (all[Axis::Source].clone(), "all traffic"),
+    };
+    let family: Flows = all.with(Axis::Source, &addresses)?;
+    let is_total: bool = [Axis::Kind, Axis::Source, Axis::Destination, Axis::Service, Axis::SourcePort]
+        .into_iter()
+        .all(|axis| decision.flows[axis].covers(&family[axis]));
+    (decision.doubt.is_some() && is_total).then_some(traffic)
 }
 
 /// One line of a length that a policy takes.

@@ -1,9 +1,10 @@
 //! A netfilter ruleset, whichever program printed it.
 
 use super::super::ImportRefusal;
+use super::super::draft::NameBook;
 use super::numbers::IpFamily;
 use super::ranges::Ranges;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 /// Priorities of base chains at which the kernel tracks connections, and translates destinations and sources.
@@ -17,6 +18,10 @@ pub(super) struct Ruleset {
     pub(super) tables: Vec<Table>,
     /// Rules and chains, numbered from 1 in the order in which they were read.
     places: Vec<Place>,
+    /// Makes the names of `places` unique, so that the summary and the policy mean the same rule by a name.
+    name_allocator: NameBook,
+    /// The names of all `places`.
+    reserved_names: BTreeSet<String>,
     /// Sets of addresses that have a name in the source.
     pub(super) set_names: BTreeMap<Ranges, String>,
 }
@@ -40,7 +45,9 @@ pub(super) struct Place {
 
 impl Ruleset {
     /// Returns the number of the place.
-    pub(super) fn add_place(&mut self, place: Place) -> u32 {
+    pub(super) fn add_place(&mut self, mut place: Place) -> u32 {
+        place.name = self.name_allocator.name(&place.name, |_| true);
+        self.reserved_names.insert(place.name.clone());
         self.places.push(place);
         self.places.len() as u32
     }
@@ -57,6 +64,13 @@ impl Ruleset {
     /// The name of the rule or chain at a place.
     pub(super) fn name(&self, number: u32) -> &str {
         self.place(number).map_or("default", |place| &place.name)
+    }
+
+    /// Returns a name for the next policy entry made from a source rule. The first entry gets the rule's own name,
+    /// and further entries get a suffix that no other source rule has.
+    pub(super) fn allocate_name(&self, number: u32, names: &mut NameBook) -> String {
+        let own: &str = self.name(number);
+        names.name(own, |name| name == own || !self.reserved_names.contains(name))
     }
 
     pub(super) fn refusal(&self, number: u32, message: &str) -> ImportRefusal {
@@ -90,6 +104,8 @@ pub(super) struct Table {
     pub(super) chains: BTreeMap<String, Chain>,
     /// It is from `iptables-save`, and not from JSON.
     pub(super) is_saved: bool,
+    /// The header of its file says `(nf_tables)`: it is a view of an nftables table, and not of iptables-legacy.
+    pub(super) is_nft_view: bool,
 }
 
 #[derive(Debug, Default)]
@@ -249,8 +265,8 @@ pub(super) enum Target {
     Mss(Option<u32>),
     /// Something that a policy cannot do, for this reason. Its flows are denied.
     Unknown(Rc<str>),
-    /// JSON does not say what: iptables made the rule.
-    Hidden,
+    /// iptables made the rule, and JSON hides a part of it. Holds the verdict, if JSON shows one.
+    Hidden(Option<Box<Target>>),
 }
 
 impl Target {

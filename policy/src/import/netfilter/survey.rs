@@ -76,8 +76,9 @@ fn follow<'t>(
     }
     for rule in &chain.rules {
         match &rule.target {
-            Target::Hidden => {
-                let help = "save what `iptables-save -c` and `ip6tables-save -c` print, and name these files after this one";
+            Target::Hidden(_) => {
+                let help = "save what `iptables-save -c` and `ip6tables-save -c` print, and name these files after this one. \
+                    If they call the table incompatible, first move the rules that nft wrote to a table of another name";
                 return Err(ruleset
                     .refusal(rule.place, "iptables made this rule, and JSON hides what it says")
                     .help(help));

@@ -77,12 +77,17 @@ impl Walker<'_> {
             Ok(list)
         };
         let mut by_family = Vec::new();
+        let mut both_end_in_pass: bool = true;
         for family in [IpFamily::V4, IpFamily::V6] {
             let Some(flows) = view.all.with(Axis::Source, &family.addresses()) else { continue };
             // The order of NAT chains counts, so those of both families stand among the others.
             by_family.extend(together(&flows, &|of| of == Some(family) || is_nat && of.is_none())?);
+            both_end_in_pass &= by_family.last().is_some_and(|last| last.fate == Fate::Pass);
         }
-        by_family.extend(pass(view.all));
+        // The two lists already decide every flow. A common last entry only lets `tidy` join their final permits.
+        if both_end_in_pass {
+            by_family.extend(pass(view.all));
+        }
         let by_family = tidy(by_family);
         if is_nat {
             Ok(by_family)
@@ -160,7 +165,8 @@ impl Walker<'_> {
                 Target::Mss(mss) => self.lower_mss(rule, *mss, view),
                 _ => {
                     for (flows, doubt) in matches {
-                        if doubt.is_none() {
+                        // An unsupported target becomes a widened deny, and the rules behind that are kept.
+                        if doubt.is_none() && (walk.is_nat || !matches!(rule.target, Target::Unknown(_))) {
                             here.retain(|(rest, _)| !flows.covers(rest));
                         }
                         self.verdict(walk, rule, (flows, doubt))?;
@@ -260,7 +266,7 @@ impl Walk<'_> {
 fn fate(target: &Target) -> Option<Fate> {
     Some(match target {
         Target::Accept => Fate::Pass,
-        Target::Drop | Target::Unknown(_) | Target::Hidden => Fate::Deny,
+        Target::Drop | Target::Unknown(_) | Target::Hidden(_) => Fate::Deny,
         Target::Reject => Fate::Reject,
         Target::Dnat(to) => Fate::Dnat(*to),
         Target::Snat(to) => Fate::Snat(to.addresses),

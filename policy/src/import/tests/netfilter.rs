@@ -288,3 +288,85 @@ fn a_ruleset_that_blows_up_is_refused() {
     let refusal = try_iptables(&filter(&format!("{chains}-A FORWARD -j c0\n{jumps}"))).unwrap_err();
     assert!(refusal.line > 0 && refusal.message.contains("more steps"), "{refusal:?}");
 }
+
+#[test]
+fn conditions_after_extensions_are_read() {
+    for rule in [
+        "-j ACCEPT --dport 22",
+        "-j ACCEPT --dport=22",
+        "-m limit --limit 3/sec --dport 22 -j ACCEPT",
+        "-m recent --set --dport 22 -j ACCEPT",
+        "-m comment --comment x \"--dport\" 22 -j ACCEPT",
+        "-j sub --dport 22\n-A sub -j ACCEPT",
+        "-j REJECT ! --dport 22 --reject-with tcp-reset\n-A FORWARD -j ACCEPT",
+        "! --dport 22 --jump=DROP\n-A FORWARD -j ACCEPT",
+        "! --dport 22 --ju DROP\n-A FORWARD -j ACCEPT",
+    ] {
+        assert_eq!(ports(&iptables(&filter(&format!("-A FORWARD -p tcp {rule}")))), [22], "{rule}");
+    }
+    let forward = "-A PREROUTING -d 192.0.2.1 -p tcp -j DNAT --dport 8080 --to 10.0.2.1 --random";
+    let imported = iptables(&nat(forward, "-A FORWARD -j ACCEPT"));
+    assert!(imported.policy.contains("destination_port = \"8080\""), "{}", imported.policy);
+}
+
+#[test]
+fn unusual_spellings_open_nothing() {
+    for rule in [
+        "-j ACCEPT --source 198.51.100.7",
+        "-p tcp -j ACCEPT --dpo 443",
+        "-m recent --set --name a -m recent --rcheck --name b -j ACCEPT",
+        "-m conntrack --ctdir reply -j ACCEPT",
+        "-m pkttype ! --pkt-type UNICAST -j ACCEPT",
+        "-m comment --comment a\"b -s 192.0.2.1 --comment c\" -j DROP\n-A FORWARD -j ACCEPT",
+    ] {
+        assert!(ports(&iptables(&filter(&format!("-A FORWARD {rule}")))).is_empty(), "{rule}");
+    }
+    for rule in ["-jDROP", "-p tcp --dport 022 -j ACCEPT", "-s 010.0.0.0/8 -j ACCEPT", "-i a* -j ACCEPT"] {
+        let refusal = try_iptables(&filter(&format!("-A FORWARD {rule}"))).expect_err(rule);
+        assert_eq!(refusal.line, 6, "{rule}");
+    }
+}
+
+/// Returns the import without the rule of this name, as if the operator had deleted it.
+pub(super) fn without_rule(imported: &Imported, name: &str) -> Imported {
+    let mut policy = imported.policy.parse::<toml::Table>().unwrap();
+    let rules = policy["rule"].as_array_mut().unwrap();
+    let index = rules.iter().position(|rule| rule["name"].as_str() == Some(name));
+    rules.remove(index.unwrap_or_else(|| panic!("no rule {name} in\n{}", imported.policy)));
+    Imported { policy: policy.to_string(), ..imported.clone() }
+}
+
+fn dual_stack(v4: &str) -> Imported {
+    let (zones, v6) = (zones(&[("a", "a0"), ("b", "b0")]), filter("-A FORWARD -p tcp --dport 80 -j ACCEPT"));
+    import(Vendor::Iptables, v4, &Options { zones: &zones, further: &[&v6], ..Options::default() }).unwrap()
+}
+
+#[test]
+fn dual_stack_adds_no_final_permit() {
+    let file = checked(&dual_stack(&filter("-A FORWARD -p tcp --dport 22 -j ACCEPT")));
+    let names: Vec<&str> = file.rules.iter().map(|rule| &*rule.name).collect();
+    assert_eq!(names, ["FORWARD-6", "FORWARD-policy", "FORWARD-6-v6"]);
+}
+
+#[test]
+fn rules_behind_a_widened_deny_are_kept() {
+    let (ban, ssh) = ("-m set --match-set bad src -j DROP", "-A FORWARD -p tcp --dport 22 -j ACCEPT");
+    let mangle = format!("*mangle\n:PREROUTING ACCEPT [0:0]\n-A PREROUTING {ban}\nCOMMIT\n");
+    let not_ssh = "-A FORWARD -p tcp ! --dport 22 -j DROP";
+    for (text, deny) in [
+        (filter(&format!("-A FORWARD {ban}\n{ssh}")), "FORWARD-6"),
+        (
+            filter(&format!("-A FORWARD {ban}\n{not_ssh}")).replace("FORWARD DROP", "FORWARD ACCEPT"),
+            "FORWARD-6",
+        ),
+        (filter(&format!("-A FORWARD -j NFQUEUE\n{ssh}")), "FORWARD-6"),
+        (mangle + &filter(ssh), "PREROUTING-3"),
+        (nat("-A POSTROUTING -m mark --mark 1 -j MASQUERADE", ssh), "POSTROUTING-11"),
+    ] {
+        let imported = dual_stack(&text);
+        assert!(ports(&imported).is_empty(), "{text}");
+        assert_eq!(ports(&without_rule(&imported, deny)), [22], "{text}");
+        assert!(says(&imported, &format!("{deny} (all IPv4 from any to any)")), "{}", imported.summary(true));
+        assert!(says(&imported, "leave no traffic to later ones"), "{text}");
+    }
+}
