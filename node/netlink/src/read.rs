@@ -3,8 +3,7 @@
 use super::kernel::{
     Hop, KernelLink, KernelRoute, KernelRule, LinkAddress, Neighbour, RouteKind, RuleAction,
 };
-use super::routes::{LOCAL, MAIN};
-use super::unreachable;
+use super::routes::{LOCAL, MAIN, UNREACHABLE};
 use ipnet::{IpNet, Ipv6Net};
 use rtnetlink::packet_core::Nla;
 use rtnetlink::packet_route::AddressFamily;
@@ -166,7 +165,7 @@ pub(super) fn tables(rules: &[KernelRule]) -> BTreeSet<u32> {
         RuleAction::Ask(table) => Some(table),
         _ => None,
     });
-    asked.chain([MAIN, LOCAL, unreachable::TABLE]).collect()
+    asked.chain([MAIN, LOCAL, UNREACHABLE]).collect()
 }
 
 /// The default prefix of the family: what a route without a destination attribute means.

@@ -4,7 +4,6 @@
 //! out, which would let a wider one carry its packets: they are dropped, and a note names it.
 
 use super::kernel::{Hop, Kernel, KernelRoute, KernelRule, NextHopObject, RouteKind, RuleAction};
-use super::unreachable;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -15,6 +14,8 @@ use tidegate_dataplane::route::{NextHop, PortId, Route, RoutingRule, TableId, Th
 pub(super) const MAIN: u32 = 254;
 /// Number of the table of the node's own addresses (RT_TABLE_LOCAL).
 pub(super) const LOCAL: u32 = 255;
+/// Number of the table that makes tunnel prefixes unreachable for local packets. Forwarding ignores it.
+pub(super) const UNREACHABLE: u32 = 7400;
 /// Routes that notes name; of the others they say how many there are.
 const NAMED: usize = 8;
 
@@ -41,7 +42,7 @@ impl KernelRoutes {
 pub(super) fn routes(kernel: &Kernel, by_link: &BTreeMap<u32, PortId>) -> KernelRoutes {
     let mut notes = Vec::new();
     let mut tables: BTreeMap<u32, KernelTable<'_>> = BTreeMap::new();
-    for route in kernel.routes.iter().filter(|route| route.table != unreachable::TABLE && counts(route)) {
+    for route in kernel.routes.iter().filter(|route| route.table != UNREACHABLE && counts(route)) {
         tables.entry(route.table).or_default().add(route);
     }
     let mut tables: BTreeMap<u32, BTreeMap<IpNet, Route>> = tables

@@ -5,6 +5,7 @@
 //! rule and the table stay while the daemon is stopped.
 
 use super::kernel::{Kernel, KernelRoute, KernelRule, RouteKind, RuleAction};
+use super::routes::UNREACHABLE as TABLE;
 use super::{follow, read};
 use crate::nexthop::MirrorError;
 use futures::TryStreamExt;
@@ -19,8 +20,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr};
 use tokio::task::JoinSet;
 
-/// The number of the routing table.
-pub(super) const TABLE: u32 = 7400;
 /// The priority of the rule. It comes after the `local` table, and before the usual priorities of an operator's rules.
 const PRIORITY: u32 = 50;
 /// Locally generated packets match this input interface.
