@@ -32,7 +32,8 @@ impl SessionWorld {
             Happened::Created if (event.id.origin, event.id.boot) == (me.node, me.boot) => {
                 self.counts.sessions += 1;
                 self.tell(flow, || format!("node {}: {} begins", place + 1, event.id));
-                self.oracle.sessions.entry(event.id).or_default().flow = flow;
+                let partitioned = (0..self.places.len()).filter(|other| !self.net.is_whole(place, *other));
+                self.oracle.created(event.id, flow, place, partitioned.collect());
                 let Some(flow) = flow else { return Ok(()) };
                 if self.oracle.solid.contains(&flow)
                     && self.flows[flow].lives == 1
@@ -260,8 +261,8 @@ impl SessionWorld {
                 if closed.is_none_or(|at| at + SETTLED > self.time.now) {
                     continue;
                 }
-                // Born on both sides of a cut: the end of one session says nothing of the other.
-                if self.oracle.sessions.values().filter(|life| life.flow == flow).count() > 1 {
+                // docs/reference/limits.md: the connection began on both sides of a partition and closed on one.
+                if self.oracle.was_duplicated_by_partition(session.id) {
                     continue;
                 }
                 if self.oracle.lingering.contains(&session.id) {

@@ -27,6 +27,10 @@ impl From<String> for BrokenSessionRule {
 #[derive(Default)]
 pub(super) struct SessionLife {
     pub(super) flow: Option<usize>,
+    /// The index of the node that created the session.
+    creator: usize,
+    /// The nodes from which the creator was partitioned at that moment.
+    partitioned_from: BTreeSet<usize>,
     /// Which boots have ended it, why, and when.
     pub(super) ends: BTreeMap<Boot, (EndReason, u64)>,
 }
@@ -71,6 +75,26 @@ impl Oracle {
             self.revived.insert(flow, now);
         }
         self.last.insert((flow, place), now);
+    }
+
+    /// Records that node `creator` has created a session.
+    pub(super) fn created(
+        &mut self,
+        id: SessionId,
+        flow: Option<usize>,
+        creator: usize,
+        partitioned_from: BTreeSet<usize>,
+    ) {
+        let life: &mut SessionLife = self.sessions.entry(id).or_default();
+        (life.flow, life.creator, life.partitioned_from) = (flow, creator, partitioned_from);
+    }
+
+    /// Returns true if a node on the other side of a partition created another session for the same flow.
+    pub(super) fn was_duplicated_by_partition(&self, id: SessionId) -> bool {
+        let Some(own) = self.sessions.get(&id) else { return false };
+        self.sessions.values().filter(|other| other.flow == own.flow).any(|other: &SessionLife| {
+            own.partitioned_from.contains(&other.creator) || other.partitioned_from.contains(&own.creator)
+        })
     }
 
     /// A flow begins anew.
