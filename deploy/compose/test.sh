@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # The compose cluster as a whole: it forms, traffic runs through it, and a download outlives the node that forwards it.
-# Takes the binary that is built already, target/release/tidegate. `make compose-test`
+# It uses target/release/tidegate, which `make compose-test` builds first.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 . deploy/compose/engine.sh
@@ -83,11 +83,13 @@ wait_for "the cluster is whole again" 'state: *ok' on "$other" tidegate status
 say "$active is back"
 
 # Exit code 5 is a broken promise. After 1 or 4 nobody can tell, because this machine was too busy.
-for attempt in 1 2 3 4 5; do
-    result=0
-    on fw-a tidegate drill run kill-active --yes --probe client:9478 || result=$?
-    [ "$result" = 1 ] || [ "$result" = 4 ] || break
-    sleep "$attempt"
+for drill in table-flood flood-and-kill; do
+    for attempt in 1 2 3 4 5; do
+        result=0
+        on fw-a tidegate drill run "$drill" --yes --probe client:9478 || result=$?
+        [ "$result" = 1 ] || [ "$result" = 4 ] || break
+        sleep "$attempt"
+    done
+    [ "$result" = 0 ] || fail "the drill $drill did not pass: exit code $result"
 done
-[ "$result" = 0 ] || fail "the drill kill-active did not pass: exit code $result"
 say "compose test passed"

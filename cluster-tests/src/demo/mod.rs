@@ -1,99 +1,93 @@
-//! The demo: the main job on real traffic, in under a minute, each claim checked while you watch.
+//! The demo: policy, failover and aggressive ageing on real traffic. Every claim that it prints has been checked.
 
+mod ageing;
+mod policy;
 mod show;
-mod steps;
 mod takeover;
 
-use std::path::PathBuf;
+use std::net::{IpAddr, SocketAddr};
+use std::time::{Duration, Instant};
 
 use crate::LabError;
-use crate::lab::{DEFAULT_POLICY, Lab, LabSpec, Routing, VIRTUAL_GROUP};
+use crate::lab::{DEFAULT_POLICY, Lab, LabPlan, LabSpec, Routing, VIRTUAL_GROUP};
 use crate::sys::{Netns, Stop};
+use crate::traffic::{Streams, snmp_value};
 
 use show::Show;
 
-/// Size of the file that is fetched.
-const FILE_BYTES: u64 = 256 * 1024 * 1024;
-/// UDP port whose sessions leave early, and after how long.
-const SHORT_PORT: u16 = 7777;
-const SHORT_TIMEOUT_S: u64 = 3;
+/// How long the demo waits for anything before it fails.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// The port of the TCP stream that runs through the failover and the flood.
+const STREAM_PORT: u16 = 8079;
 
-/// Runs the demo. Whatever it made is gone afterwards, also when a check fails or Ctrl-C comes.
+/// Runs the demo. The lab is removed afterwards, also after a failed check or Ctrl-C.
 pub fn run(stop: &Stop) -> Result<(), LabError> {
-    let show = Show::start();
-    let name = format!("demo-{}", std::process::id());
-    let (policy, routing) = (Some(policy()), Routing::Virtual);
-    let spec = LabSpec { policy, nodes: 2, routing, daemons_first: true, ..LabSpec::new(name) };
-    show.say("a client, a server, and two Tidegate nodes between them, each in a network namespace");
-    let lab = Lab::up(spec, stop, |step| show.say(step))?;
-    let result = all_steps(&lab, stop, &show);
-    let plan = lab.plan().clone();
-    show.say("removing the lab");
+    let show: Show = Show::start();
+    let spec: LabSpec = LabSpec {
+        policy: Some(format!("{DEFAULT_POLICY}{VIRTUAL_GROUP}{}", ageing::watermarks())),
+        nodes: 2,
+        witness: true,
+        capacity: ageing::CAPACITY,
+        routing: Routing::Virtual,
+        daemons_first: true,
+        ..LabSpec::new(format!("demo-{}", std::process::id()))
+    };
+    show.say("starting a client, a server, two firewall nodes and a witness in network namespaces");
+    let lab: Lab = Lab::up(spec, stop, |step| show.progress(step))?;
+    let result: Result<(), LabError> = all_parts(&lab, stop, &show);
+    let plan: LabPlan = lab.plan().clone();
     drop(lab);
     result?;
     let left: Vec<_> = plan.netns_names().into_iter().filter(|name| Netns::new(name).exists()).collect();
     if !left.is_empty() || plan.dir.exists() {
         return Err(LabError::Check(format!("something is left behind: {left:?} {}", plan.dir.display())));
     }
-    show.passed("nothing is left behind");
     show.end();
     Ok(())
 }
 
-fn all_steps(lab: &Lab, stop: &Stop, show: &Show) -> Result<(), LabError> {
-    let before = steps::kernel_forwarded(lab)?;
-    let gateways = &lab.plan().gateways;
-    show.say(&format!(
-        "the client's only gateway is {}, the server's {}: virtual addresses, which one node holds",
-        gateways.outside.ipv4, gateways.inside.ipv4
-    ));
-    let file = steps::TestFile::make(show)?;
-    for family in steps::IpFamily::BOTH {
-        stop.check()?;
-        steps::ping(lab, family, show)?;
-        steps::udp(lab, family, show)?;
+fn all_parts(lab: &Lab, stop: &Stop, show: &Show) -> Result<(), LabError> {
+    show.heading("1. One policy, committed through Raft");
+    policy::change_policy(lab, stop, show)?;
+    show.heading("2. Replicated sessions survive kill -9");
+    let stream: Streams = takeover::takeover(lab, stop, show)?;
+    show.heading("3. The whole cluster ages sessions under a flood");
+    ageing::flood_one_node(lab, &stream, stop, show)?;
+    match lab.members().map(|member| forwarded_by_kernel(&member.netns())).sum::<Result<u64, LabError>>()? {
+        0 => Ok(()),
+        packets => {
+            Err(LabError::Check(format!("the kernels have forwarded {packets} packets past the dataplane")))
+        }
     }
-    takeover::takeover(lab, &file, stop, show)?;
-    steps::iperf3(lab, steps::IpFamily::V4, false, stop, show)?;
-    steps::iperf3(lab, steps::IpFamily::V6, true, stop, show)?;
-    steps::denied(lab, show)?;
-    steps::timeout(lab, stop, show)?;
-    steps::dataplane_did_it(lab, before, show)
 }
 
-/// The client is behind an address of the group: the server knows it by that alone.
-const BEHIND_THE_GROUP: &str =
-    "\n[[source_nat]]\nname = \"office\"\nfrom = \"outside\"\nto = \"inside\"\naddress = \"group\"\n";
-
-/// The lab's default policy with virtual addresses, a client that shares one, and an application with a short timeout.
-fn policy() -> String {
-    let own = format!(
-        "[[application]]\nname = \"short-lived\"\nprotocol = \"udp\"\ndestination_port = {SHORT_PORT}\n\
-         inactivity_timeout = {SHORT_TIMEOUT_S}\n\n\
-         [[rule]]\nname = \"short-lived\"\nfrom = \"outside\"\nto = \"inside\"\nsource = \"any\"\n\
-         destination = \"any\"\napplication = \"short-lived\"\naction = \"permit\"\n\n"
-    );
-    // Rules are tried in the order of the file: ours comes before the one that permits all the rest.
-    let last_rule = DEFAULT_POLICY.rfind("[[rule]]").unwrap_or(DEFAULT_POLICY.len());
-    let (head, tail) = DEFAULT_POLICY.split_at(last_rule);
-    format!("{head}{own}{tail}{VIRTUAL_GROUP}{BEHIND_THE_GROUP}")
+/// Polls until `condition` returns a value, and fails after [`TIMEOUT`].
+fn wait_for<T>(
+    what: &str,
+    stop: &Stop,
+    mut condition: impl FnMut() -> Result<Option<T>, LabError>,
+) -> Result<T, LabError> {
+    let began: Instant = Instant::now();
+    while began.elapsed() < TIMEOUT {
+        if let Some(value) = condition()? {
+            return Ok(value);
+        }
+        stop.sleep(Duration::from_millis(20))?;
+    }
+    Err(LabError::Check(format!("timed out waiting until {what}")))
 }
 
-/// Where the file lies that the server serves.
-fn file_path() -> PathBuf {
-    std::env::temp_dir().join(format!("tidegate-demo-{}", std::process::id()))
+fn socket_address(address: &str, port: u16) -> Result<SocketAddr, LabError> {
+    let ip: IpAddr = address.parse().map_err(|error| LabError::Check(format!("{address}: {error}")))?;
+    Ok(SocketAddr::new(ip, port))
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Red when the short application stands behind the rule that permits everything: it would never match.
-    #[test]
-    fn the_short_rule_comes_before_the_general_one() {
-        let policy = policy();
-        let short = policy.find("name = \"short-lived\"\nfrom").unwrap();
-        assert!(short < policy.find("name = \"client-to-server\"").unwrap());
-        assert!(short > policy.find("name = \"no-discard\"").unwrap());
+fn forwarded_by_kernel(node: &Netns) -> Result<u64, LabError> {
+    let (snmp, snmp6): (String, String) = (node.proc_net("snmp")?, node.proc_net("snmp6")?);
+    let ipv6: Option<u64> =
+        snmp6.lines().find_map(|line| line.strip_prefix("Ip6OutForwDatagrams")?.trim().parse().ok());
+    match (snmp_value(&snmp, "Ip:", "ForwDatagrams"), ipv6) {
+        (Some(ipv4), Some(ipv6)) => Ok(ipv4 + ipv6),
+        _ => Err(LabError::Check("the kernel does not count forwarded packets".into())),
     }
 }

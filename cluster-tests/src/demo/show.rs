@@ -24,12 +24,9 @@ impl Show {
         self.line(&format!("{:5.1} s ok {text}", self.seconds()));
     }
 
-    /// What a command printed, set off from the rest; at most `lines_max` lines.
-    pub(super) fn output(&self, command: &str, text: &str, lines_max: usize) {
-        self.line(&format!("           $ {command}"));
-        for line in text.lines().take(lines_max) {
-            self.line(&format!("           {line}"));
-        }
+    /// Starts a part of the demo.
+    pub(super) fn heading(&self, text: &str) {
+        self.line(&format!("\n{text}"));
     }
 
     /// A passing state, on a terminal only.
@@ -44,7 +41,7 @@ impl Show {
 
     /// The end of it all.
     pub(super) fn end(&self) {
-        self.line(&format!("\nEvery check passed, in {:.1} s.", self.seconds()));
+        self.line(&format!("\nEvery check passed in {:.1} s, and the lab is removed.", self.seconds()));
     }
 
     fn line(&self, text: &str) {

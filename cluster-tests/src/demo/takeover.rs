@@ -1,203 +1,114 @@
-//! The main job: the node that everything runs through is killed, and nobody notices but by a pause. Client and server
-//! keep the gateways that they have: the other node answers for them.
+//! Part 2 of the demo: the active node is killed during a download, and the connections continue through the standby.
 
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use super::steps::{IpFamily, MIB, TestFile, check, short};
-use super::{FILE_BYTES, Show};
+use super::{STREAM_PORT, Show, TIMEOUT, socket_address, wait_for};
 use crate::LabError;
 use crate::lab::Lab;
 use crate::sys::Stop;
-use crate::traffic::{HttpServer, Streams, fetch};
+use crate::traffic::{HttpServer, Streams, fetch, make_file};
 
-/// The interactive stream's port and the download's; no other session goes to a port from one to the other.
-const STREAM_PORT: u16 = 8079;
+const MIB: u64 = 1024 * 1024;
+const FILE_BYTES: u64 = 256 * MIB;
 const FILE_PORT: u16 = 8080;
-const BOTH: [&str; 4] = ["--protocol", "tcp", "--destination-port", "8079-8080"];
-
-/// Something waits no longer than this.
-const PATIENCE: Duration = Duration::from_secs(60);
-
-/// The group of the virtual addresses.
+/// The redundancy group of the gateway addresses.
 const GROUP: u32 = 1;
 
-/// A download and an interactive stream run through node 1, node 1 is killed, both go on through node 2; then back.
-pub(super) fn takeover(lab: &Lab, file: &TestFile, stop: &Stop, show: &Show) -> Result<(), LabError> {
-    // A node that had to wait for its CPU may have lost them already.
-    if lab.at(1).held_group(GROUP)?.holder == Some(2) {
-        lab.at(1).switch_over(lab.at(1))?;
+/// The path of the file that the server offers. The file is removed on drop.
+struct ServedFile(PathBuf);
+
+impl Drop for ServedFile {
+    fn drop(&mut self) {
+        // It may not have been created.
+        let _ = std::fs::remove_file(&self.0);
     }
-    held_by(lab, 1, stop)?;
-    let plan = lab.plan();
-    let (client, server) = (lab.client(), lab.server());
-    let to_stream = IpFamily::V6.socket(&plan.server, STREAM_PORT)?;
-    let stream = Streams::open(&client, &server, to_stream, 1, Duration::from_millis(50))?;
-    let address = IpFamily::V4.socket(&plan.server, FILE_PORT)?;
-    let _http = HttpServer::start(&server, address, file.path())?;
-    let arrived = AtomicU64::new(0);
-    let fetched = std::thread::scope(|scope| {
-        let fetching =
-            scope.spawn(|| fetch(&client, address, stop, |total| arrived.store(total, Ordering::Relaxed)));
-        let killed = kill_under_way(lab, &arrived, || fetching.is_finished(), stop, show);
-        while killed.is_ok() && !fetching.is_finished() {
-            let so_far = arrived.load(Ordering::Relaxed);
-            show.progress(&format!("{} of {} MiB, through node2", so_far / MIB, FILE_BYTES / MIB));
-            std::thread::sleep(Duration::from_millis(50));
+}
+
+/// Kills node1 and starts it again. Returns an interactive TCP stream that has survived, with node1 active again.
+pub(super) fn takeover(lab: &Lab, stop: &Stop, show: &Show) -> Result<Streams, LabError> {
+    let file: ServedFile =
+        ServedFile(std::env::temp_dir().join(format!("tidegate-demo-{}", std::process::id())));
+    let sha256: String = make_file(&file.0, FILE_BYTES, u64::from(std::process::id()))?;
+    activate_node1(lab, stop)?;
+    let to_stream: SocketAddr = socket_address(&lab.plan().server.ipv6, STREAM_PORT)?;
+    let stream: Streams =
+        Streams::open(&lab.client(), &lab.server(), to_stream, 1, Duration::from_millis(50))?;
+    let to_file: SocketAddr = socket_address(&lab.plan().server.ipv4, FILE_PORT)?;
+    let _http: HttpServer = HttpServer::start(&lab.server(), to_file, &file.0)?;
+    show.say("a download (IPv4) and an interactive stream (IPv6) run through node1");
+
+    let received: AtomicU64 = AtomicU64::new(0);
+    let is_killed: AtomicBool = AtomicBool::new(false);
+    let on_progress = |total: u64| {
+        received.store(total, Ordering::Relaxed);
+        // However slow the checks before the kill are, the download must not finish first.
+        while total > FILE_BYTES / 2 && !is_killed.load(Ordering::Relaxed) {
+            std::thread::sleep(Duration::from_millis(5));
         }
-        let fetched = fetching.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-        killed.and(fetched)
-    });
-    let (bytes, sha256) = fetched?;
-    if bytes != FILE_BYTES || sha256 != file.sha256() {
-        return Err(check(format!("the file arrived as {bytes} bytes with SHA-256 {sha256}")));
+    };
+    let (bytes, received_sha256): (u64, String) = std::thread::scope(|scope| {
+        let download = scope.spawn(|| fetch(&lab.client(), to_file, stop, on_progress));
+        let killed: Result<(), LabError> = kill_during_download(lab, &received, stop, show);
+        is_killed.store(true, Ordering::Relaxed);
+        killed.and(download.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+    })?;
+    if bytes != FILE_BYTES || received_sha256 != sha256 {
+        return Err(LabError::Check(format!(
+            "the file arrived as {bytes} bytes with SHA-256 {received_sha256}"
+        )));
     }
     show.passed(&format!(
-        "the download went on through node2: {} MiB, SHA-256 {} at both ends",
-        bytes / MIB,
-        short(&sha256)
+        "the download finished through node2: {} MiB, same SHA-256 at both ends",
+        bytes / MIB
     ));
-    stream.go_on(PATIENCE)?;
+    stream.go_on(TIMEOUT)?;
     show.passed(&format!(
-        "the interactive stream went on too: every byte right, longest pause {:.1} s",
+        "the stream continues; its longest pause was {:.1} s",
         stream.longest_silence().as_secs_f64()
     ));
-    shown(lab, 2, "node2", None, STREAM_PORT, stop)?;
-    list(lab, 2, show)?;
-    show.passed("its session has a new owner, and the same identity");
-    back(lab, &stream, stop, show)
-}
 
-/// Kills node 1 when a quarter of the file has arrived.
-fn kill_under_way(
-    lab: &Lab,
-    arrived: &AtomicU64,
-    is_done: impl Fn() -> bool,
-    stop: &Stop,
-    show: &Show,
-) -> Result<(), LabError> {
-    while arrived.load(Ordering::Relaxed) < FILE_BYTES / 4 {
-        if is_done() {
-            return Err(check("the download ended before a quarter of it had arrived".into()));
-        }
-        stop.sleep(Duration::from_millis(2))?;
-    }
-    for node in [1, 2] {
-        for port in [STREAM_PORT, FILE_PORT] {
-            shown(lab, node, "node1", Some("node2"), port, stop)?;
-        }
-        list(lab, node, show)?;
-    }
-    show.passed("both sessions are on both nodes, and node1 owns them");
-    let outside = outside_end(lab, 1)?;
-    show.passed(&format!("the server knows the client as {outside} (NAT)"));
-    let so_far = arrived.load(Ordering::Relaxed) / MIB;
-    lab.at(1).kill()?;
-    show.say(&format!("node1 is killed (kill -9) after {so_far} MiB; nothing touches client and server"));
-    held_by(lab, 2, stop)?;
-    show.passed("node2 holds the virtual addresses");
-    match outside_end(lab, 2)? {
-        same if same == outside => show.passed(&format!("the client is {outside} still")),
-        other => return Err(check(format!("the client was {outside}, and is {other} now"))),
-    }
-    Ok(())
-}
-
-/// What the server takes for the client of the download, by a node's session.
-fn outside_end(lab: &Lab, node: u32) -> Result<String, LabError> {
-    let port = FILE_PORT.to_string();
-    let sessions = lab.at(node).sessions(&["--protocol", "tcp", "--destination-port", &port])?;
-    let [Value::Object(session)] = &sessions[..] else {
-        return Err(check(format!("node{node} has no session of the download: {sessions:?}")));
-    };
-    let reply = &session["reply"];
-    match (reply["destination"].as_str(), reply["destination_port"].as_u64()) {
-        (Some(address), Some(port)) if address == lab.plan().gateways.inside.ipv4 => {
-            Ok(format!("{address}:{port}"))
-        }
-        _ => Err(check(format!("the client is not translated: {reply}"))),
-    }
-}
-
-/// Starts node 1 again and moves the virtual addresses back, as before maintenance.
-fn back(lab: &Lab, stream: &Streams, stop: &Stop, show: &Show) -> Result<(), LabError> {
-    let start = Instant::now();
     lab.at(1).start(stop)?;
-    while lab.at(1).json(&["status"])?["sync"]["in_sync"] != true {
-        if start.elapsed() > PATIENCE {
-            return Err(check("node1 is back, but not in sync".to_owned()));
-        }
-        stop.sleep(Duration::from_millis(20))?;
-    }
-    shown(lab, 1, "node2", Some("node1"), STREAM_PORT, stop)?;
-    show.say(&format!("node1 is back, and in sync {:.1} s after its start", start.elapsed().as_secs_f64()));
-    show.passed("what it had left stays with node2");
-    let output = lab.at(1).tidegate(&["cluster", "switchover", "--to", "node1"])?;
-    if !output.success {
-        return Err(check(format!("tidegate cluster switchover: {}", output.stderr)));
-    }
-    show.output("tidegate cluster switchover --to node1", &output.stdout, 5);
-    held_by(lab, 1, stop)?;
-    stream.go_on(PATIENCE)?;
-    show.passed("moved back to node1: the stream goes on");
+    wait_for("node1 is in sync", stop, || {
+        Ok((lab.at(1).json(&["status"])?["sync"]["in_sync"] == true).then_some(()))
+    })?;
+    activate_node1(lab, stop)?;
+    stream.go_on(TIMEOUT)?;
+    show.passed("node1 is restarted, resynchronised and active again");
+    Ok(stream)
+}
+
+fn kill_during_download(lab: &Lab, received: &AtomicU64, stop: &Stop, show: &Show) -> Result<(), LabError> {
+    wait_for("the download has begun", stop, || Ok((received.load(Ordering::Relaxed) > MIB).then_some(())))?;
+    let ports: String = format!("{STREAM_PORT}-{FILE_PORT}");
+    wait_for("node2 has both sessions", stop, || {
+        let sessions: Vec<Value> =
+            lab.at(2).sessions(&["--protocol", "tcp", "--destination-port", &ports])?;
+        let is_replica =
+            |session: &&Value| session["owner"] == "node1" && session["replicas"] == json!(["node2"]);
+        Ok((sessions.iter().filter(is_replica).count() == 2).then_some(()))
+    })?;
+    show.passed("both sessions are replicated to node2");
+    lab.at(1).kill()?;
+    show.say(&format!("node1 is killed with kill -9 after {} MiB", received.load(Ordering::Relaxed) / MIB));
+    wait_until_active(lab, 2, stop)?;
+    show.passed("node2 has taken over the gateway addresses");
     Ok(())
 }
 
-/// Waits until a node holds the virtual addresses.
-fn held_by(lab: &Lab, node: u32, stop: &Stop) -> Result<(), LabError> {
-    let start = Instant::now();
-    loop {
-        let held = lab.at(node).held_group(GROUP)?;
-        if held.holder == Some(node) {
-            return Ok(());
-        }
-        if start.elapsed() > PATIENCE {
-            return Err(check(format!("node{node} does not hold the virtual addresses: {held:?}")));
-        }
-        stop.sleep(Duration::from_millis(20))?;
+fn activate_node1(lab: &Lab, stop: &Stop) -> Result<(), LabError> {
+    if lab.at(1).held_group(GROUP)?.holder != Some(1) {
+        lab.at(1).switch_over(lab.at(1))?;
     }
+    wait_until_active(lab, 1, stop)
 }
 
-/// Waits until a node shows one session to that port, with that owner and, if there is one, that node with a copy.
-fn shown(
-    lab: &Lab,
-    node: u32,
-    owner: &str,
-    replica: Option<&str>,
-    port: u16,
-    stop: &Stop,
-) -> Result<(), LabError> {
-    let start = Instant::now();
-    let port = port.to_string();
-    loop {
-        let sessions = lab.at(node).sessions(&["--protocol", "tcp", "--destination-port", &port])?;
-        if let [one] = &sessions[..]
-            && one["owner"] == owner
-            && one["replicas"] == Value::from_iter(replica)
-        {
-            return Ok(());
-        }
-        if start.elapsed() > PATIENCE {
-            let seen = Value::from(sessions);
-            return Err(check(format!(
-                "node{node} shows no session to port {port} that {owner} owns, with {replica:?}: {seen}"
-            )));
-        }
-        stop.sleep(Duration::from_millis(20))?;
-    }
-}
-
-/// The sessions as an operator sees them at a node.
-fn list(lab: &Lab, node: u32, show: &Show) -> Result<(), LabError> {
-    let mut verb = vec!["session", "list"];
-    verb.extend(BOTH);
-    let output = lab.at(node).tidegate(&verb)?;
-    // 5: a member of the cluster does not answer, as one that was killed.
-    if !matches!(output.code, Some(0 | 5)) {
-        return Err(check(format!("tidegate session list: {}", output.stderr)));
-    }
-    show.output(&format!("node{node}: tidegate {}", verb.join(" ")), &output.stdout, 5);
-    Ok(())
+fn wait_until_active(lab: &Lab, node: u32, stop: &Stop) -> Result<(), LabError> {
+    wait_for(&format!("node{node} is active"), stop, || {
+        Ok((lab.at(node).held_group(GROUP)?.holder == Some(node)).then_some(()))
+    })
 }

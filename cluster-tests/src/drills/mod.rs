@@ -17,8 +17,10 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use crate::LabError;
+use crate::bench::flood::flood;
 use crate::lab::{DEFAULT_POLICY, Lab, LabMember, LabSpec, Routing, VIRTUAL_GROUP};
 use crate::sys::{Stop, run, write_file};
+use crate::traffic::Flood;
 
 /// Where the summary goes.
 const SUMMARY: &str = "target/drill/summary.json";
@@ -26,6 +28,9 @@ const SUMMARY: &str = "target/drill/summary.json";
 const CAPACITY: u32 = 20_000;
 /// For so long nothing reaches the client in a control: longer than any drill promises.
 const CUT: Duration = Duration::from_secs(6);
+
+/// How long the control of `table-flood` waits for the drill's epoch.
+const EPOCH_WAIT: Duration = Duration::from_secs(60);
 
 /// Which drills, and how.
 #[derive(Debug, Clone, Default)]
@@ -103,9 +108,11 @@ pub fn one(
     let began = Instant::now();
     let report = std::thread::scope(|scope| {
         let drill = scope.spawn(|| run_drill(lab.at(1), name, Some(&probe.url)));
-        if control {
-            cut_client(lab, stop)?;
-        }
+        let _flood: Option<Flood> = match (control, name) {
+            (false, _) => None,
+            (true, "table-flood") => Some(outrun_ageing(lab, stop)?),
+            (true, _) => cut_client(lab, stop).map(|()| None)?,
+        };
         drill.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })?;
     let word = |key: &str| report[key].as_str().unwrap_or("?").to_owned();
@@ -128,6 +135,21 @@ pub fn run_drill(at: LabMember<'_>, name: &str, probe: Option<&str>) -> Result<V
     let output = at.tidegate(&verb)?;
     serde_json::from_str(&output.stdout)
         .map_err(|_| LabError::Check(format!("drill {name} left no report: {}", output.stderr.trim_end())))
+}
+
+/// Waits for the drill's epoch, then sends SYNs faster than aggressive ageing can end them, so that the tables stay above the
+/// low watermark until the result is dropped.
+fn outrun_ageing(lab: &Lab, stop: &Stop) -> Result<Flood, LabError> {
+    let flood: Flood = flood(lab, &lab.at(1).netns(), 0)?;
+    let began: Instant = Instant::now();
+    while lab.at(1).json(&["status"])?["ageing"]["aggressive"] != true {
+        if began.elapsed() > EPOCH_WAIT {
+            return Err(LabError::Check("the drill did not start aggressive ageing".to_owned()));
+        }
+        stop.sleep(Duration::from_millis(20))?;
+    }
+    flood.set_rate(CAPACITY.into());
+    Ok(flood)
 }
 
 /// Nothing reaches the client for a while, whatever the cluster does.

@@ -21,7 +21,7 @@ pub use crate::table::shard_of;
 pub use book::Book;
 pub use book::candidate::PolicyTrial;
 pub use book::counters::{Counters, Reaped, WaitingCounters};
-pub use book::fill::filled;
+pub use book::fill::{dummy_ageing_window_ms, filled};
 pub use book::filter::{Bounds, Children, Detail, Outline, PortFilter, SessionFilter, Whose};
 pub use book::helper::{HelperCounters, HelperRefusal, SharedHelpers};
 pub use book::inspect::{SessionView, Summary, Tally, WingView};

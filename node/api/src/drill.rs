@@ -56,6 +56,9 @@ pub struct DrillPlan {
     pub conductor: String,
     /// It is over by then, whatever happens.
     pub lasts_s_max: u64,
+    /// A side effect on real traffic that the operator should know before confirming.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }
 
 /// How a drill stands, or ended.
@@ -114,6 +117,20 @@ pub struct DrillReport {
     pub sessions: DrillSessions,
     /// What was judged.
     pub checks: Vec<DrillCheck>,
+    /// What aggressive ageing did. Only the flood drills have it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ageing: Option<DrillAgeing>,
+}
+
+/// The effect of aggressive ageing in a flood drill, measured before the drill removed any session.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct DrillAgeing {
+    /// The number of the aggressive epoch.
+    pub epoch: u64,
+    /// Sessions that ended before their normal timeout, on all nodes together. Null if a node runs 0.4.0 or older.
+    pub aged_out: Option<u64>,
+    /// The time from the start of the flood until the flooded table was below the low watermark.
+    pub took_ms: u64,
 }
 
 /// A member at the start of a drill.
@@ -229,6 +246,9 @@ pub struct NodeLook {
     pub state_sha256: String,
     /// Share of a session table from which ageing is aggressive, in percent.
     pub high_watermark: u32,
+    /// Sessions that aggressive ageing has ended since the daemon started. Releases up to 0.4.0 do not report it.
+    #[serde(default)]
+    pub aged_out: Option<u64>,
 }
 
 /// Body of `POST /v1/drills/end`.

@@ -1,14 +1,19 @@
-//! Sessions of nobody, with which a drill fills the table.
+//! Dummy sessions, with which a drill fills the session table.
 //!
-//! They are between addresses that every router discards (100::/64, RFC 6666), so no packet is ever of one. They idle and
-//! age like others; no other node is told of them. Who wants them gone clears what has such a source.
+//! Their addresses are in the discard prefix 100::/64 (RFC 6666), so no packet matches them. They age like other sessions,
+//! but are not replicated. To remove them, clear the sessions that match [`filled`].
 
 use crate::addr::{Addr, Tuple, proto};
 use crate::engine::{Book, SessionFilter, shard_of};
+use crate::names::ZoneId;
 use crate::session::State;
 use crate::session::record::{Cold, SessionId};
+use crate::table::HotLine;
 use crate::time::Now;
 use ipnet::IpNet;
+use std::ops::Range;
+use tidegate_rules::Policy;
+use tidegate_rules::timeouts::TimeoutClass;
 
 /// Where they lead to; their sources are in the same /64.
 const DISCARDED: Addr = Addr(0x0100 << 112);
@@ -18,16 +23,41 @@ pub fn filled() -> SessionFilter {
     SessionFilter { source: IpNet::new(DISCARDED.to_ip(), 64).ok(), ..SessionFilter::default() }
 }
 
+/// Returns the idle times, in milliseconds, at which aggressive ageing ends a dummy session and its normal timeout does not.
+/// Returns `None` if the policy has no zone, or if such a session never times out.
+pub fn dummy_ageing_window_ms(policy: &Policy) -> Option<Range<u64>> {
+    let zone: ZoneId = policy.zones().first()?.id;
+    let class: &TimeoutClass =
+        policy.classes().get(usize::from(policy.evaluate(zone, zone, &dummy_tuple(0, 1)).class.0))?;
+    Some(class.aggressive_ms(policy.aging().early_ageout_s)? + 1..class.timeout_ms?)
+}
+
+/// Returns true for a dummy session. Its destination is the lower of its two addresses.
+pub(super) fn is_dummy(hot: &HotLine) -> bool {
+    hot.low == DISCARDED
+}
+
+fn dummy_tuple(number: u64, src_port: u16) -> Tuple {
+    // Port 9 is the discard service.
+    Tuple {
+        src: Addr(DISCARDED.0 | u128::from(number)),
+        dst: DISCARDED,
+        src_port,
+        dst_port: 9,
+        protocol: proto::UDP,
+    }
+}
+
 impl Book {
-    /// Makes such sessions until `until` places of the table are taken, at most `count`. Returns how many it made; none
-    /// without a policy, which says how long they may idle.
-    pub fn fill(&mut self, until: u32, count: u32, now: Now) -> u32 {
+    /// Creates up to `count` dummy sessions that have been idle for `idle_ms`, until `until` slots are in use. Returns how
+    /// many it created, which is none without a policy.
+    pub fn fill(&mut self, until: u32, count: u32, idle_ms: u32, now: Now) -> u32 {
         self.clock = now;
         let missing = until.saturating_sub(self.sessions.len());
-        (0..missing.min(count)).take_while(|_| self.fill_one(now)).count() as u32
+        (0..missing.min(count)).take_while(|_| self.fill_one(idle_ms, now)).count() as u32
     }
 
-    fn fill_one(&mut self, now: Now) -> bool {
+    fn fill_one(&mut self, idle_ms: u32, now: Now) -> bool {
         let Some(policy) = self.policy.clone() else { return false };
         let Some(zone) = policy.zones().first().map(|zone| zone.id) else { return false };
         let number = self.sessions_made * u64::from(self.config.shards) + u64::from(self.config.shard);
@@ -42,14 +72,14 @@ impl Book {
             id_origin: self.config.node_id,
             id_boot: self.config.boot,
             id_counter: SessionId::counter_of(now, number),
-            created_ms: now.0,
+            created_ms: now.0.saturating_sub(idle_ms.into()),
             ..Cold::default()
         };
         let stamp = self.stamp;
         let hot = self.sessions.begin(slot, forward, cold);
         hot.state = State::OneWay as u8;
         hot.zone = [zone, zone];
-        hot.last_seen_ms = now.ms32();
+        hot.last_seen_ms = now.ms32().wrapping_sub(idle_ms);
         hot.judged_by = stamp;
         self.set_synced(slot, false);
         self.set_service_class(slot, policy.evaluate(zone, zone, &tuple).class);
@@ -59,14 +89,7 @@ impl Book {
 
     /// A flow of this shard that there was none of before.
     fn fill_tuple(&self, number: u64) -> Tuple {
-        let of_port = |src_port| Tuple {
-            src: Addr(DISCARDED.0 | u128::from(number)),
-            dst: DISCARDED,
-            src_port,
-            // Discard.
-            dst_port: 9,
-            protocol: proto::UDP,
-        };
+        let of_port = |src_port: u16| dummy_tuple(number, src_port);
         let is_here = |tuple: &Tuple| {
             shard_of(self.sessions.hash(&tuple.canonical().0), self.config.shards) == self.config.shard
         };

@@ -118,7 +118,8 @@ impl Book {
     /// A session is about to leave the table.
     #[inline]
     pub(in crate::engine) fn report_end(&mut self, slot: SlotId, reason: EndReason) {
-        if self.watched || self.is_logged(slot) {
+        // The mass expiry of dummy sessions would push the events of real ones out of the queue.
+        if (self.watched || self.is_logged(slot)) && !super::fill::is_dummy(self.sessions.hot(slot)) {
             self.report(slot, Happened::Ended(reason));
         }
     }

@@ -33,7 +33,7 @@ fn round(lab: &mut EngineLab, n: u32) -> u64 {
 }
 
 #[test]
-#[ignore = "a measurement, not a check"]
+#[ignore = "measurement"]
 fn cost_of_an_established_tcp_packet() {
     let mut lab = EngineLab::new(POLICY, 65_536);
     (1..=FLOWS).for_each(|sport| lab.connect(sport, 80));
@@ -80,7 +80,7 @@ fn ports(n: u32) -> (u16, u16) {
 
 /// What a takeover is made of: a packet for each of a thousand sessions, none of which was used here before.
 #[test]
-#[ignore = "a measurement, not a check"]
+#[ignore = "measurement"]
 fn cost_of_first_packets_of_copies() {
     for count in [1_000, 1_000_000] {
         let (mut lab, apply_ns) = told(count);

@@ -164,16 +164,34 @@ fn a_drill_fills_the_table_and_what_it_made_ages_and_goes() {
     let mut lab = EngineLab::new(&early(""), 1000);
     lab.verdict(OUT, udp(true, 4000, 7777, 1));
     let now = lab.now;
-    assert_eq!((lab.engine.book.fill(500, 100, now), lab.engine.book.fill(500, 10_000, now)), (100, 399));
-    assert_eq!((lab.engine.book.fill(500, 1, now), lab.engine.book.summary().in_use), (0, 500));
+    assert_eq!(
+        (lab.engine.book.fill(500, 100, 0, now), lab.engine.book.fill(500, 10_000, 0, now)),
+        (100, 399)
+    );
+    assert_eq!((lab.engine.book.fill(500, 1, 0, now), lab.engine.book.summary().in_use), (0, 500));
     lab.now = Now(lab.now.0 + 40_001);
     lab.verdict(OUT, udp(true, 4000, 7777, 1));
     lab.engine.book.set_pressure(AGGRESSIVE);
     lab.wait_ms(1_100);
     assert_eq!(lab.engine.book.summary().in_use, 1);
-    assert_eq!(lab.engine.book.fill(10, 100, lab.now), 9);
+    assert_eq!(lab.engine.book.fill(10, 100, 0, lab.now), 9);
     assert_eq!(lab.engine.book.clear(0, u32::MAX, &filled(), lab.now).1, 9);
     assert_eq!(lab.only().wings[0].tuple.src, ip(CLIENT));
+}
+
+#[test]
+fn idle_dummy_sessions_end_only_by_aggressive_ageing() {
+    let mut lab = EngineLab::new(&early(""), 1000);
+    let window = crate::engine::dummy_ageing_window_ms(lab.engine.book.policy().unwrap());
+    assert_eq!(window, Some(40_001..60_000));
+    lab.engine.book.watched = true;
+    assert_eq!(lab.engine.book.fill(900, 1000, 40_001, lab.now), 900);
+    lab.wait_ms(5_000);
+    assert_eq!(lab.engine.book.summary().in_use, 900);
+    lab.engine.book.set_pressure(AGGRESSIVE);
+    lab.wait_ms(1_100);
+    assert_eq!((lab.engine.book.summary().in_use, lab.engine.book.counters().reaped.early_ageout), (0, 900));
+    lab.engine.book.take_events(&mut |event| panic!("a dummy session was reported: {event:?}"));
 }
 
 #[test]

@@ -54,6 +54,9 @@ async fn run(client: &ControlClient, output: OutputFormat, yes: bool, request: &
         "drill {}: {}\nexpected: {}\nconducted by {}; over within {} s",
         plan.name, plan.does, plan.expects, plan.conductor, plan.lasts_s_max
     );
+    if let Some(warning) = &plan.warning {
+        eprintln!("warning: {warning}");
+    }
     gate(yes, &format!("`drill run {}` hurts {}", plan.name, plan.hurts.join(", ")))?;
     confirm(yes, "Begin?")?;
     let begun: DrillReport = client.ask(question::RunDrill, request).await?;

@@ -1,10 +1,12 @@
 //! One step of a drill.
 
+use super::flood::FloodProgress;
 use super::look;
 use super::look::LOOK;
 use crate::control::groups;
 use crate::node::Node;
 use crate::parts::drill::plan::{Act, BACK_S_MAX};
+use crate::parts::drill::scene::Scene;
 use crate::parts::members::{NoMemberAnswer, SOON};
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +19,6 @@ use tokio::time::{Instant, sleep};
 const AGREE_MAX: Duration = Duration::from_secs(8);
 
 /// What steps leave behind, for whoever puts it right.
-#[derive(Default)]
 pub(super) struct Traces {
     /// The node that had the virtual addresses before the drill moved them.
     pub(super) moved_from: Option<String>,
@@ -27,6 +28,22 @@ pub(super) struct Traces {
     pub(super) policy_before: Option<u32>,
     /// What the cluster has acknowledged last: revision and SHA-256.
     pub(super) applied: Option<(u32, String)>,
+    /// When the last fault was injected.
+    injected_at: Instant,
+    pub(super) flood: FloodProgress,
+}
+
+impl Traces {
+    pub(super) fn new(before: &Scene) -> Traces {
+        Traces {
+            moved_from: None,
+            by_hand: Vec::new(),
+            policy_before: None,
+            applied: None,
+            injected_at: Instant::now(),
+            flood: FloodProgress::new(before),
+        }
+    }
 }
 
 /// Who does it, for the history.
@@ -48,6 +65,7 @@ pub(super) async fn act(
     match act {
         Act::Fault { node: name, fault, lasts_ms } => {
             fault_at(node, name, fault.clone(), *lasts_ms, author).await?;
+            traces.injected_at = Instant::now();
             Ok(Some(in_words(fault, *lasts_ms)))
         }
         Act::Pause { ms } => {
@@ -65,9 +83,11 @@ pub(super) async fn act(
             Ok(Some(format!("the virtual addresses were moved to {to}")))
         }
         Act::Reset => reset(node, traces).await.map(|()| None),
-        Act::Back { node: name } => back(node, name).await.map(Some),
+        Act::Back { node: name } => back(node, name, traces.injected_at).await.map(Some),
         Act::Whole => whole(node).await.map(|()| None),
-        Act::Ageing { aggressive } => ageing(node, *aggressive).await.map(|()| None),
+        Act::AgeingStarted => traces.flood.started(node).await.map(|()| None),
+        Act::AgedOut { node: name } => traces.flood.aged_out(node, name).await.map(Some),
+        Act::AgeingEnded => traces.flood.ended(node).await.map(|()| None),
         Act::End => {
             end_faults(
                 node,
@@ -144,9 +164,8 @@ async fn reset(node: &Arc<Node>, traces: &mut Traces) -> Result<(), String> {
     Ok(())
 }
 
-/// Until a daemon that has just died runs again.
-async fn back(node: &Arc<Node>, name: &str) -> Result<String, String> {
-    let died = Instant::now();
+/// Waits until the daemon that was killed at `died` runs again.
+async fn back(node: &Arc<Node>, name: &str, died: Instant) -> Result<String, String> {
     while died.elapsed() < Duration::from_secs(BACK_S_MAX) {
         sleep(LOOK).await;
         // The one that is about to die is older than that.
@@ -170,22 +189,6 @@ pub(super) async fn whole(node: &Arc<Node>) -> Result<(), String> {
         }
         if began.elapsed() > Duration::from_secs(BACK_S_MAX) {
             return Err(format!("after {BACK_S_MAX} s the cluster is not whole: {}", problems.join("; ")));
-        }
-        sleep(LOOK).await;
-    }
-}
-
-/// Until all nodes age sessions so.
-async fn ageing(node: &Arc<Node>, aggressive: bool) -> Result<(), String> {
-    let began = Instant::now();
-    loop {
-        let scene = look::scene(node).await;
-        if scene.forwarding().all(|it| it.status.ageing.aggressive == aggressive) {
-            return Ok(());
-        }
-        if began.elapsed() > Duration::from_secs(BACK_S_MAX) {
-            let wanted = if aggressive { "aggressively" } else { "normally again" };
-            return Err(format!("after {BACK_S_MAX} s not all nodes age sessions {wanted}"));
         }
         sleep(LOOK).await;
     }

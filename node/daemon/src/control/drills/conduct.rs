@@ -55,7 +55,7 @@ pub(super) async fn conduct(
         None,
         format!("{} sessions, one leader, all in sync", sessions.before.len()),
     );
-    let (mut traces, mut failed_steps) = (Traces::default(), Vec::new());
+    let (mut traces, mut failed_steps) = (Traces::new(&before), Vec::new());
     let mut stop = running.stop.subscribe();
     let acts = run(&node, &plan, &running, &clock, &author, &mut traces);
     let is_stopped = tokio::select! {
@@ -94,6 +94,7 @@ pub(super) async fn conduct(
         same_sessions,
         probe,
         applied: traces.applied,
+        flood: traces.flood.result,
         failed_steps,
     };
     conclude(&running, &plan.promise, &clock, probe_began_ms, &measured, is_stopped);

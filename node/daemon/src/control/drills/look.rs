@@ -6,11 +6,13 @@ use crate::parts::ageing::watermarks;
 use crate::parts::drill::scene::Scene;
 use crate::parts::members::{SOON, ask_each};
 use crate::parts::view::hex;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 use tidegate_api::NodeLook;
 use tidegate_api::question::{LookForDrill, Nothing};
 use tidegate_dataplane::drops::DropReason;
+use tidegate_dataplane::engine::dummy_ageing_window_ms;
 use tokio::time::{Instant, sleep};
 
 /// Between two looks at something that is waited for.
@@ -34,6 +36,9 @@ async fn own_state(node: &Node) -> NodeLook {
         applied: state.as_ref().map_or(0, |state| state.applied),
         state_sha256: state.map_or(String::new(), |state| hex(&state.digest())),
         high_watermark: watermarks(&node.core).high,
+        aged_out: Some(
+            numbers.engines().map(|(_, n)| n.counters.reaped.early_ageout + n.counters.reaped.early).sum(),
+        ),
     }
 }
 
@@ -70,7 +75,14 @@ pub(super) async fn scene(node: &Node) -> Scene {
     let (own, answers) = tokio::join!(own_state(node), asked);
     let there = answers.given.into_iter().map(|(_, look)| look);
     let silent = answers.silent.into_iter().map(|it| (it.node, it.why)).collect();
-    let mut scene = Scene { members: std::iter::once(own).chain(there).collect(), silent };
+    let window: Option<Range<u64>> =
+        node.core.policy.current().and_then(|it| dummy_ageing_window_ms(&it.policy));
+    let mut scene: Scene = Scene {
+        members: std::iter::once(own).chain(there).collect(),
+        silent,
+        low_watermark: watermarks(&node.core).low,
+        dummy_ageing_window_ms: window.map_or(0, |window| window.end.saturating_sub(window.start)),
+    };
     scene.members.sort_by_key(|look| look.status.node_id);
     scene
 }

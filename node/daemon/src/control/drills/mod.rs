@@ -5,6 +5,7 @@
 //! | `look` | what members say of themselves |
 //! | `conduct` | the drill itself, from the first look to the verdict |
 //! | `act` | one step of it |
+//! | `flood` | the steps that wait for aggressive ageing |
 //! | `watch` | which sessions there were, and why they ended |
 //! | `probe` | what `tidegate probe client` measured |
 //! | `keep` | reports on disk |
@@ -14,6 +15,7 @@
 
 mod act;
 mod conduct;
+mod flood;
 mod look;
 mod probe;
 mod watch;

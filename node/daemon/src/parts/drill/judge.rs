@@ -1,5 +1,6 @@
 //! From what was measured to a verdict.
 
+use super::flood::{self, FloodResult};
 use super::plan::{AddressHolder, Promise};
 use super::scene::Scene;
 use std::collections::BTreeMap;
@@ -34,6 +35,8 @@ pub(crate) struct Measured {
     pub(crate) probe: Option<(ProbeReport, Result<ProbeReport, String>)>,
     /// Acknowledged by the cluster during the drill: revision, and SHA-256 of the text.
     pub(crate) applied: Option<(u32, String)>,
+    /// `None` unless the drill is a flood and its epoch has ended.
+    pub(crate) flood: Option<FloodResult>,
     /// Why a step did not do what it should.
     pub(crate) failed_steps: Vec<String>,
 }
@@ -79,6 +82,7 @@ pub(crate) fn judge(report: &mut DrillReport, promise: &Promise, it: &Measured) 
         }
     }
     report.sessions = it.sessions.clone();
+    report.ageing = it.flood.as_ref().map(|result| flood::measure(&it.before, result));
     report.checks = checks;
     let has = |verdict| report.checks.iter().find(|check| check.verdict == verdict);
     (report.verdict, report.summary) = match (has(DrillVerdict::Failed), has(DrillVerdict::Inconclusive)) {
@@ -236,16 +240,17 @@ fn same(it: &Measured) -> Option<DrillCheck> {
 }
 
 fn ageing(promise: &Promise, it: &Measured) -> Option<DrillCheck> {
-    let turns = |what: &str| {
-        it.events.iter().filter(|event| event.kind == EventKind::Ageing && event.what == what).count()
+    if !promise.ages {
+        let is_start = |event: &&EventShow| event.kind == EventKind::Ageing && event.what == "aggressive";
+        let starts: usize = it.events.iter().filter(is_start).count();
+        return (starts > 0).then(|| check("ageing", false, "normal", format!("aggressive {starts} times")));
+    }
+    let found: Result<String, String> = match &it.flood {
+        Some(result) => flood::evaluate(&it.before, result),
+        None => Err("the epoch did not start and end in time".to_owned()),
     };
-    let (on, off) = (turns("aggressive"), turns("normal"));
-    let (is_well, expected) = match promise.ages {
-        true => (on > 0 && off > 0, "aggressive on all nodes, and normal again"),
-        false => (on == 0, "as always"),
-    };
-    let found = format!("{on} times aggressive, {off} times normal again");
-    (promise.ages || on > 0).then(|| check("ageing", is_well, expected, found))
+    let expected: &str = "all tables aged below the low watermark in one epoch";
+    Some(check("ageing", found.is_ok(), expected, found.unwrap_or_else(|why| why)))
 }
 
 /// Each flow during the drill, those with the longest gaps first.

@@ -8,6 +8,7 @@
 //! | `judge` | from what was measured to a verdict |
 
 pub(crate) mod catalogue;
+pub(crate) mod flood;
 pub(crate) mod judge;
 pub(crate) mod keep;
 pub(crate) mod plan;

@@ -1,6 +1,7 @@
 //! From a drill's name and a scene to steps.
 
 use super::catalogue::{Drill, Hurts};
+use super::flood::{self, FILLED_PERCENT};
 use super::scene::Scene;
 use tidegate_api::MemberRole;
 use tidegate_api::{CutWay, DrillPlan, NodeFault, NodeLook};
@@ -11,8 +12,6 @@ const IMPAIRED_MS: u64 = 8_000;
 const FROZEN_MS: u64 = 5_000;
 /// How long tables stay filled, at most.
 const FILLED_MS: u64 = 55_000;
-/// How full they are made, in percent.
-const FILLED_PERCENT: u8 = 90;
 /// How long a dead daemon's supervisor may take until it runs again and has all sessions.
 pub(crate) const BACK_S_MAX: u64 = 60;
 
@@ -31,8 +30,12 @@ pub(crate) enum Act {
     Back { node: String },
     /// Until the cluster is whole again.
     Whole,
-    /// Until all nodes age sessions aggressively, or normally.
-    Ageing { aggressive: bool },
+    /// Waits until all nodes have entered the aggressive epoch.
+    AgeingStarted,
+    /// Waits until the table of this node is below the low watermark.
+    AgedOut { node: String },
+    /// Waits until all nodes have left the aggressive epoch.
+    AgeingEnded,
     /// All faults end.
     End,
     /// A policy is applied, and the one before again.
@@ -99,6 +102,7 @@ pub(crate) fn plan(
         hurts,
         conductor: conductor.status.node.clone(),
         lasts_s_max: acts.iter().map(lasts_s).sum::<u64>() + BACK_S_MAX,
+        warning: promise.ages.then(|| flood::WARNING.to_owned()),
     };
     Ok(ReadyDrill { shown, acts, promise })
 }
@@ -106,7 +110,9 @@ pub(crate) fn plan(
 fn lasts_s(act: &Act) -> u64 {
     match act {
         Act::Pause { ms } => ms.div_ceil(1_000),
-        Act::Back { .. } | Act::Whole | Act::Ageing { .. } => BACK_S_MAX,
+        Act::Back { .. } | Act::Whole | Act::AgeingStarted | Act::AgedOut { .. } | Act::AgeingEnded => {
+            BACK_S_MAX
+        }
         Act::Policy => 20,
         Act::Fault { .. } | Act::Move { .. } | Act::Reset | Act::End => 5,
     }
@@ -177,12 +183,7 @@ fn may(drill: &Drill, scene: &Scene, hurt: &[&NodeLook]) -> Result<(), String> {
         ));
     }
     if drill.needs.contains(&"fill") {
-        let high = hurt.iter().map(|it| it.high_watermark).max().unwrap_or(0);
-        if high >= FILLED_PERCENT.into() {
-            return Err(format!(
-                "it fills tables to {FILLED_PERCENT} %, and the policy's high watermark is {high} %: ageing would not become aggressive"
-            ));
-        }
+        flood::check_preconditions(scene)?;
     }
     for it in hurt {
         let allowed = &it.faults.allowed;
@@ -227,9 +228,10 @@ fn acts(drill: &Drill, scene: &Scene, hurt: &[&NodeLook]) -> Result<Vec<Act>, St
     let impaired = |fault| vec![does(&node, fault, IMPAIRED_MS), Act::Pause { ms: IMPAIRED_MS }];
     let filled = |node: &str| {
         let fill = NodeFault::Fill { percent: FILLED_PERCENT };
-        [does(node, fill, FILLED_MS), Act::Ageing { aggressive: true }].into_iter()
+        [does(node, fill, FILLED_MS), Act::AgeingStarted].into_iter()
     };
-    let emptied = [Act::End, Act::Ageing { aggressive: false }];
+    // The dummy sessions are removed only after the measurement.
+    let recovered: [Act; 2] = [Act::AgeingEnded, Act::End];
     let other = || {
         let other = scene.forwarding().find(|it| it.status.node != node);
         other.map(|it| it.status.node.clone()).ok_or_else(|| "there is no other node".to_owned())
@@ -265,13 +267,14 @@ fn acts(drill: &Drill, scene: &Scene, hurt: &[&NodeLook]) -> Result<Vec<Act>, St
         "restart-storm" => (0..3).flat_map(|_| dies(&node)).collect(),
         "slow-peer" => impaired(NodeFault::Delay { peers: everybody(), delay_ms: 200 }),
         "sync-loss" => impaired(NodeFault::Loss { peers: everybody(), percent: 10 }),
-        "table-flood" => filled(&node).chain([Act::Pause { ms: 2_000 }]).chain(emptied).collect(),
+        "table-flood" => filled(&node).chain([Act::AgedOut { node }]).chain(recovered).collect(),
         "flood-and-kill" => {
             let holder = scene.holder().map_or(node, |it| it.status.node.clone());
             let heir = scene.forwarding().find(|it| it.status.node != holder);
             let heir =
                 heir.map(|it| it.status.node.clone()).ok_or_else(|| "there is no other node".to_owned())?;
-            filled(&heir).chain(dies(&holder)).chain(emptied).collect()
+            let [kill, back]: [Act; 2] = dies(&holder);
+            filled(&heir).chain([kill, Act::AgedOut { node: heir }, back]).chain(recovered).collect()
         }
         "policy-under-failure" => {
             let cut = NodeFault::Cut { peers: everybody(), way: CutWay::Both };

@@ -10,6 +10,10 @@ pub(crate) struct Scene {
     pub(crate) members: Vec<NodeLook>,
     /// Names of those that did not answer, and why.
     pub(crate) silent: Vec<(String, String)>,
+    /// The low watermark of the policy, in percent.
+    pub(crate) low_watermark: u32,
+    /// By how much aggressive ageing shortens the timeout of a dummy session.
+    pub(crate) dummy_ageing_window_ms: u64,
 }
 
 impl Scene {
@@ -57,7 +61,11 @@ impl Scene {
         if !self.one_state() {
             all.push("members hold different states of the cluster".to_owned());
         }
-        let revisions: Vec<_> = self.forwarding().map(|it| it.status.policy_sha256.as_ref()).collect();
+        // A rollback repeats an earlier text, so equal hashes do not show that a node has the newest revision.
+        let revisions: Vec<(Option<u32>, Option<&String>)> = self
+            .forwarding()
+            .map(|it| (it.status.policy_revision, it.status.policy_sha256.as_ref()))
+            .collect();
         if revisions.windows(2).any(|two| two[0] != two[1]) {
             all.push("nodes enforce different policies".to_owned());
         }
@@ -102,7 +110,7 @@ pub(super) mod tests {
             ports_configured: 0,
             workers_alive: 0,
             workers_started: 0,
-            table: api::TableUseShow::default(),
+            table: api::TableUseShow { capacity: 10_000, ..api::TableUseShow::default() },
             ageing: api::AgeingShow::default(),
             express: api::ExpressUse::default(),
             fragments: api::FragmentUse::default(),
@@ -123,13 +131,14 @@ pub(super) mod tests {
             applied: 7,
             state_sha256: "bb".into(),
             high_watermark: 80,
+            aged_out: Some(0),
         }
     }
 
     /// Two nodes, of which `a` answers for the virtual addresses, and the witness `w`, which leads.
     pub(in crate::parts::drill) fn cluster() -> Scene {
         let members = vec![look("a", "node", &[1, 2]), look("b", "node", &[]), look("w", "witness", &[])];
-        Scene { members, silent: Vec::new() }
+        Scene { members, silent: Vec::new(), low_watermark: 60, dummy_ageing_window_ms: 20_000 }
     }
 
     /// The same without the witness.
@@ -145,13 +154,14 @@ pub(super) mod tests {
     fn a_whole_cluster_has_no_problems_and_each_lack_is_one() {
         // Leave one out, and a drill begins on a cluster that is down on one leg.
         assert_eq!(cluster().problems(), [""; 0]);
-        let lacks: [fn(&mut Scene); 6] = [
+        let lacks: [fn(&mut Scene); 7] = [
             |it| it.silent.push(("c".into(), "no answer".into())),
             |it| it.members[0].status.degraded.push("port x is down".into()),
             |it| it.members[1].status.sync.as_mut().unwrap().in_sync = false,
             |it| it.members[1].status.cluster.as_mut().unwrap().leader = Some("b".into()),
             |it| it.members[2].state_sha256 = "cc".into(),
             |it| it.members[1].status.policy_sha256 = None,
+            |it| it.members[1].status.policy_revision = Some(2),
         ];
         for (number, lack) in lacks.iter().enumerate() {
             let mut scene = cluster();

@@ -1,7 +1,9 @@
 //! Fills the session table, and empties it again.
 
+use std::ops::Range;
 use std::time::{Duration, Instant};
-use tidegate_dataplane::engine::{Engine, filled};
+use tidegate_dataplane::engine::{Engine, dummy_ageing_window_ms, filled};
+use tidegate_dataplane::time::Now;
 use tidegate_workers::NodeWorkers;
 
 /// Sessions that a worker makes, or looks through, at once: a millisecond's work.
@@ -9,19 +11,28 @@ const SLICE: u32 = 4_096;
 /// Between two slices of one worker: its packets come first.
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// Fills each worker's part up to that share, once, and takes what is left away in the end.
-pub(super) async fn fill(workers: NodeWorkers, percent: u8, until: Instant) {
-    for worker in 0..workers.count() {
-        let make = move |engine: &mut Engine, now| {
-            let (_, capacity) = engine.book.occupancy();
-            let wanted = (u64::from(capacity) * u64::from(percent) / 100) as u32;
-            engine.book.fill(wanted, SLICE, now)
-        };
-        // None made: it is full so far, or cannot take more.
-        while matches!(workers.call(worker, make).await, Ok(made) if made > 0) && Instant::now() < until {
+/// Fills the table of each worker to `percent`, and removes what is left of the dummy sessions at `until`.
+///
+/// With `is_aged`, the sessions are created idle beyond the aggressive cutoff, so aggressive ageing ends them at once. The
+/// fill then stops as soon as aggressive ageing starts, because it would replace each session that ageing ends.
+pub(super) async fn fill(workers: NodeWorkers, percent: u8, is_aged: bool, until: Instant) {
+    let make = move |engine: &mut Engine, now: Now| {
+        if is_aged && engine.book.pressure().aggressive {
+            return 0;
+        }
+        let window: Option<Range<u64>> =
+            engine.book.policy().and_then(|policy| dummy_ageing_window_ms(policy));
+        let idle_ms: u32 = window.filter(|_| is_aged).map_or(0, |window| window.start as u32);
+        let wanted: u32 = (u64::from(engine.book.occupancy().1) * u64::from(percent) / 100) as u32;
+        engine.book.fill(wanted, SLICE, idle_ms, now)
+    };
+    let shared: &NodeWorkers = &workers;
+    let fill_worker = |worker: u16| async move {
+        while matches!(shared.call(worker, make).await, Ok(made) if made > 0) && Instant::now() < until {
             tokio::time::sleep(PAUSE).await;
         }
-    }
+    };
+    futures::future::join_all((0..workers.count()).map(fill_worker)).await;
     tokio::time::sleep_until(until.into()).await;
     empty(&workers).await;
 }

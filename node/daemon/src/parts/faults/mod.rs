@@ -2,7 +2,7 @@
 //!
 //! | file | holds |
 //! |---|---|
-//! | `fill` | sessions of nobody in the session table |
+//! | `fill` | dummy sessions in the session table |
 //! | `freeze` | standing still, and the process that ends it |
 //!
 //! The configuration says what may be asked (`drill.allow`). One at a time, a minute at most, and each has its end in this
@@ -110,10 +110,11 @@ impl Faults {
         let lasts = lasts(&fault, lasts_ms)?;
         let until = Instant::now() + lasts;
         self.take_turn(core, &fault, until)?;
+        let is_drill: bool = drill.is_some();
         let cause = drill.map_or_else(|| by.to_owned(), |drill| format!("drill {drill}, asked for by {by}"));
         tracing::warn!(fault = fault.name(), lasts_ms, cause, "a drill does something to this node");
         let happening = Happening::Fault { fault: fault.clone(), lasts_ms, cause };
-        let begun = self.inflict(core, &fault, lasts, until, happening).await;
+        let begun = self.inflict(core, &fault, lasts, until, is_drill, happening).await;
         let mut now = self.now();
         match (begun, now.as_mut()) {
             (Ok(task), Some(going)) => going.task = task,
@@ -134,6 +135,7 @@ impl Faults {
         fault: &NodeFault,
         lasts: Duration,
         until: Instant,
+        is_drill: bool,
         happening: Happening,
     ) -> Result<Option<JoinHandle<()>>, FaultRefused> {
         let impossible = |why: String| Err(FaultRefused::Impossible(why));
@@ -181,7 +183,7 @@ impl Faults {
                 Ok(None)
             }
             NodeFault::Fill { percent } => {
-                Ok(Some(tokio::spawn(fill::fill(core.workers.clone(), *percent, until))))
+                Ok(Some(tokio::spawn(fill::fill(core.workers.clone(), *percent, is_drill, until))))
             }
             NodeFault::Cut { .. } | NodeFault::Loss { .. } | NodeFault::Delay { .. } => Ok(None),
         }

@@ -1,0 +1,173 @@
+//! The preconditions and the ageing check of the flood drills.
+
+use super::scene::Scene;
+use tidegate_api::{DrillAgeing, NodeLook};
+
+/// How full the drills make a session table, in percent.
+pub(super) const FILLED_PERCENT: u8 = 90;
+/// Shown before the operator confirms a flood drill.
+pub(super) const WARNING: &str = "aggressive ageing applies to all sessions on all nodes, so real sessions that have been \
+                                  idle for nearly their whole timeout may end early too";
+/// The time to start an epoch and to sweep a small table, with a margin.
+const REACTION_MS: u64 = 3_000;
+/// How many slots of a worker's table are filled and aged out per millisecond, with a margin.
+const SLOTS_PER_MS: u64 = 250;
+
+/// What the conductor observed before it removed any dummy session.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct FloodResult {
+    /// The time from the start of the flood until the flooded table was below the low watermark.
+    pub(crate) took_ms: u64,
+    /// The cluster after the epoch ended.
+    pub(crate) after: Scene,
+}
+
+/// Checks that aggressive ageing can start, and that ending the dummy sessions is enough to end it.
+///
+/// # Errors
+/// Returns the reason for refusing the drill.
+pub(super) fn check_preconditions(scene: &Scene) -> Result<(), String> {
+    let high: u32 = scene.forwarding().map(|node| node.high_watermark).max().unwrap_or(0);
+    if high >= FILLED_PERCENT.into() {
+        return Err(format!(
+            "it fills a table to {FILLED_PERCENT} %, but the policy's high watermark is {high} %, so aggressive ageing would not \
+             start\n  help: set `high_watermark` and `low_watermark` under [aging], for example to 80 and 60"
+        ));
+    }
+    for node in scene.forwarding().map(|node| &node.status) {
+        if node.ageing.aggressive || node.table.occupancy_percent >= f64::from(scene.low_watermark) {
+            return Err(format!(
+                "the table of {} is {:.0} % full, and the drill must start with normal ageing and below the low watermark of \
+                 {} %\n  help: run it when the load is lower",
+                node.node, node.table.occupancy_percent, scene.low_watermark
+            ));
+        }
+        let needed_ms: u64 =
+            REACTION_MS + node.table.capacity / u64::from(node.workers_started).max(1) / SLOTS_PER_MS;
+        if scene.dummy_ageing_window_ms < needed_ms {
+            return Err(format!(
+                "the policy cannot age out the drill's dummy sessions (UDP port 9): aggressive ageing shortens their timeout by \
+                 {} s, and the table of {} needs {} s\n  help: raise `early_ageout` under [aging], and give UDP a timeout that is \
+                 longer than that and not `never`",
+                scene.dummy_ageing_window_ms.div_ceil(1_000),
+                node.node,
+                needed_ms.div_ceil(1_000)
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the number of the aggressive epoch that a flood starts in this cluster.
+pub(crate) fn next_epoch(before: &Scene) -> u64 {
+    before.forwarding().map(|node| node.status.ageing.epoch).max().unwrap_or(0) + 1
+}
+
+/// Returns the figures for the report.
+pub(super) fn measure(before: &Scene, result: &FloodResult) -> DrillAgeing {
+    let aged_out = |node: &NodeLook| {
+        // A daemon that was restarted in between counts from 0.
+        let earlier: Option<&NodeLook> =
+            before.member(&node.status.node).filter(|then| then.status.uptime_s <= node.status.uptime_s);
+        Some(node.aged_out?.saturating_sub(earlier.and_then(|then| then.aged_out).unwrap_or(0)))
+    };
+    DrillAgeing {
+        epoch: next_epoch(before),
+        aged_out: result.after.forwarding().map(aged_out).sum(),
+        took_ms: result.took_ms,
+    }
+}
+
+/// Checks that ageing itself brought every table below the low watermark in one epoch. Returns what was found in either case.
+pub(super) fn evaluate(before: &Scene, result: &FloodResult) -> Result<String, String> {
+    let DrillAgeing { epoch, aged_out, took_ms } = measure(before, result);
+    for name in before.forwarding().map(|node| &node.status.node) {
+        let node: &NodeLook = result.after.member(name).ok_or_else(|| format!("{name} did not answer"))?;
+        if node.status.ageing.epoch != epoch + 1 || node.status.ageing.aggressive {
+            return Err(format!("{name} is in epoch {} instead of {}", node.status.ageing.epoch, epoch + 1));
+        }
+        if node.status.table.occupancy_percent >= f64::from(before.low_watermark) {
+            return Err(format!(
+                "the table of {name} is still {:.0} % full",
+                node.status.table.occupancy_percent
+            ));
+        }
+    }
+    // Normal timeouts free slots too, so ageing must account for at least half of the distance between the watermarks.
+    let distance = |node: &NodeLook| {
+        node.status.table.capacity * u64::from(node.high_watermark.saturating_sub(before.low_watermark)) / 100
+    };
+    let least: u64 = (before.forwarding().map(distance).min().unwrap_or(0) / 2).max(1);
+    match aged_out {
+        Some(count) if count < least => Err(format!("only {count} sessions were aged out")),
+        Some(count) => Ok(format!(
+            "{count} sessions aged out in epoch {epoch}, below the low watermark after {took_ms} ms"
+        )),
+        None => Ok(format!(
+            "below the low watermark after {took_ms} ms in epoch {epoch}; an older release reports no count"
+        )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::scene::tests::cluster;
+    use super::*;
+
+    fn aged() -> FloodResult {
+        let mut after = cluster();
+        after.members.iter_mut().for_each(|node| node.status.ageing.epoch = 2);
+        after.members[0].aged_out = Some(9_000);
+        FloodResult { took_ms: 700, after }
+    }
+
+    #[test]
+    fn ageing_itself_must_empty_the_tables() {
+        assert_eq!(
+            measure(&cluster(), &aged()),
+            DrillAgeing { epoch: 1, aged_out: Some(9_000), took_ms: 700 }
+        );
+        assert!(evaluate(&cluster(), &aged()).unwrap().starts_with("9000 sessions aged out"));
+        type Change = fn(&mut Scene);
+        let failures: [(&str, Change); 5] = [
+            // The table was cleared, or its sessions reached their normal timeout.
+            ("only 999 sessions", |after| after.members[0].aged_out = Some(999)),
+            ("b is in epoch 0", |after| after.members[1].status.ageing.epoch = 0),
+            ("a is in epoch 4", |after| after.members[0].status.ageing.epoch = 4),
+            ("still 60 % full", |after| after.members[1].status.table.occupancy_percent = 60.0),
+            ("b did not answer", |after| _ = after.members.remove(1)),
+        ];
+        for (expected, change) in failures {
+            let mut result = aged();
+            change(&mut result.after);
+            let found = evaluate(&cluster(), &result).unwrap_err();
+            assert!(found.contains(expected), "{found}");
+        }
+    }
+
+    #[test]
+    fn earlier_ageing_does_not_count() {
+        let mut before = cluster();
+        before.members[0].aged_out = Some(9_000);
+        assert!(evaluate(&before, &aged()).unwrap_err().contains("only 0 sessions"));
+    }
+
+    #[test]
+    fn refuses_when_ageing_cannot_work() {
+        check_preconditions(&cluster()).unwrap();
+        type Change = fn(&mut Scene);
+        let refusals: [(&str, Change); 5] = [
+            ("high watermark is 100", |scene| scene.members[0].high_watermark = 100),
+            ("60 % full", |scene| scene.members[1].status.table.occupancy_percent = 60.0),
+            ("normal ageing", |scene| scene.members[1].status.ageing.aggressive = true),
+            ("cannot age out", |scene| scene.dummy_ageing_window_ms = 0),
+            ("needs 43 s", |scene| scene.members[0].status.table.capacity = 10_000_000),
+        ];
+        for (expected, change) in refusals {
+            let mut scene = cluster();
+            change(&mut scene);
+            let reason = check_preconditions(&scene).unwrap_err();
+            assert!(reason.contains(expected), "{reason}");
+        }
+    }
+}
