@@ -17,9 +17,13 @@ PACKAGES := $(BUILD_PACKAGES) $(LAB_PACKAGES)
 # Always all members of the workspace, and what is wanted of them: another selection has other features of the
 # dependencies, and compiles them again.
 BUILD := $(CARGO) build --locked --workspace
-TEST := $(RUN_TESTS) $(LINTS) $(CARGO) tests --locked
-UNIT_TESTS := --lib --bins --test cli --test mirror --test net --test program --test express --test kinds --test veth --test virtual_addresses \
-  --test tunnel --test strangers --test aioquic
+CLIPPY_AS_COMPILER := RUSTC_WORKSPACE_WRAPPER=clippy-driver CLIPPY_ARGS=-D__CLIPPY_HACKERY__warnings__CLIPPY_HACKERY__
+CARGO_TESTS := $(CARGO) tests --locked --features tidegate-cluster-tests/root
+TEST := $(RUN_TESTS) $(LINTS) $(CARGO_TESTS)
+# Fails if a test filter of the given make targets selects no test.
+CHECK_SELECTION := $(LINTS) .ci/test-selection.py
+ROOTLESS_TESTS := --lib --bins --test cli --test net --test tunnel --test strangers --test aioquic --test interface
+UNIT_TESTS := $(ROOTLESS_TESTS) --test mirror --test program --test express --test kinds --test veth --test virtual_addresses
 LAB_TESTS := --test lab --test alone --test corrupted_fields
 # What the lab itself must do: a fault there says nothing about the product.
 LAB_ITSELF := lab_itself:: lab_luck:: lab_roads:: bench_frames:: raw_ends::
@@ -30,12 +34,15 @@ QUICKLY_BUILT := CARGO_PROFILE_RELEASE_OPT_LEVEL=0 CARGO_PROFILE_RELEASE_LTO=off
 
 PROMTOOL ?= $(or $(shell command -v promtool),target/promtool)
 
-.PHONY: help setup build deb test-deb advisories alerts demo test test-all test-build test-unit test-lab test-planted compose compose-down compose-test upgrade-test sim drill drill-controls soak bench lint lint-quick fuzz clean
+.PHONY: help setup setup-build check snapshots test-browser vm-test build deb test-deb advisories alerts demo test test-all test-build test-unit test-lab test-planted compose compose-down compose-test upgrade-test sim drill drill-controls soak bench lint lint-quick fuzz clean
 
 help: ## what there is
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "make %-12s %s\n", $$1, $$2}'
 
-setup: ## install the Debian packages and crates that building and testing need
+setup: setup-build ## install everything that building and `make test` need
+	@SUDO="$(SUDO)" cluster-tests/setup-tools.sh
+
+setup-build:
 	@command -v $(CARGO) >/dev/null || { echo "Rust is missing: install it from rustup.rs, then run make again" >&2; exit 1; }
 	@missing=""; for p in $(PACKAGES); do \
 	  [ "$$(dpkg-query -W -f='$${Status}' $$p 2>/dev/null)" = "install ok installed" ] || missing="$$missing $$p"; done; \
@@ -48,7 +55,7 @@ setup: ## install the Debian packages and crates that building and testing need
 	fi
 	@$(CARGO) fetch --locked --quiet
 
-build: setup ## both binaries, in target/release
+build: setup-build ## both binaries, in target/release
 	$(BUILD) --release --bin tidegate --bin tidegate-lab
 
 deb: build ## a Debian package, in target/debian
@@ -57,7 +64,7 @@ deb: build ## a Debian package, in target/debian
 	@for s in bash fish zsh; do target/release/tidegate completions $$s >target/completions/tidegate.$$s || exit; done
 	$(CARGO) deb --locked --no-build --strip --compress-system --quiet --package tidegate
 
-advisories: setup ## known weaknesses of what we depend on: they come without a commit, so .ci/weekly asks
+advisories: setup-build ## known weaknesses of what we depend on: they come without a commit, so .ci/weekly asks
 	@$(CARGO) deny --version >/dev/null 2>&1 || $(QUICKLY_BUILT) $(CARGO) install --locked --quiet cargo-deny
 	$(CARGO) deny --locked check advisories
 
@@ -78,14 +85,22 @@ target/promtool:
 	@dpkg-deb --fsys-tarfile target/prometheus/prometheus_*.deb | tar -xO ./usr/bin/promtool >target/prometheus/promtool
 	@chmod 755 target/prometheus/promtool && mv target/prometheus/promtool $@ && rm -r target/prometheus
 
-demo: build ## the main job on real traffic, in under a minute
+demo: build ## policy, failover and aggressive ageing on real traffic, in under a minute
 	$(SUDO) target/release/tidegate-lab demo
 
+check: setup ## the quick loop: formatting, Clippy, and all tests that need no root
+	$(CARGO) fmt --all --check
+	$(CLIPPY_AS_COMPILER) $(CARGO) tests --locked --quiet $(ROOTLESS_TESTS) --test planted
+
+snapshots: setup ## add new commands, keys, metrics and messages to the interface snapshots
+	TIDEGATE_RECORD=1 $(LINTS) $(CARGO_TESTS) --lib --test interface -- snapshot
+
+# Failed lab tests are run again, and their first failure is noted in this file. Set it to nothing to forbid reruns.
 FAILED_FIRST := $(CURDIR)/target/test-failed-first
 # Its parts count in this file which test program runs: cluster-tests/run-test.sh.
 test: export TEST_PROGRESS := $(CURDIR)/target/test-progress
 test: test-build test-unit test-lab test-planted ## everything that must pass
-	@[ ! -s $(FAILED_FIRST) ] || sed 's/^/failed at first, and passed alone: /' $(FAILED_FIRST)
+	@[ ! -s "$(FAILED_FIRST)" ] || cat "$(FAILED_FIRST)"
 	@echo "all tests passed"
 
 test-build: setup ## compile all that `make test` runs
@@ -94,11 +109,12 @@ test-build: setup ## compile all that `make test` runs
 	$(BUILD) --release --bin tidegate --bin tidegate-lab && \
 	$(TEST) --no-run $(UNIT_TESTS) $(LAB_TESTS) --test planted 2>&1 | tee target/test-build.log && \
 	echo "$$began $$(grep -c '^ *Executable ' target/test-build.log)" >target/test-progress
+	$(CHECK_SELECTION)
 
 test-unit: setup ## the pure crates and the daemon's own tests
 	$(TEST) $(UNIT_TESTS)
 
-test-lab: build ## real traffic through real devices, in namespaces
+test-lab: setup build ## real traffic through real devices, in namespaces
 	TEST_AGAIN=$(FAILED_FIRST) $(TEST) --test lab -- --test-threads=5 $(addprefix --skip ,$(LAB_ITSELF))
 	TEST_AGAIN=$(FAILED_FIRST) $(TEST) --test alone --test corrupted_fields -- --test-threads=1 $(addprefix --skip ,$(LAB_ITSELF))
 
@@ -108,8 +124,13 @@ test-planted: setup ## planted faults: the simulations must find each
 test-all: test ## the same, and tests of the lab itself
 	$(TEST) --test lab --test alone -- --test-threads=1 $(LAB_ITSELF)
 
+test-browser: PACKAGES += chromium
+test-browser: setup-build ## the HTML report of a drill, in Chromium
+	$(TEST) --test report_in_a_browser -- --ignored a_phone_shows
+
 upgrade-test: build ## a cluster of two releases; TIDEGATE_PREVIOUS names a binary of the release before
 	@[ -x "$(TIDEGATE_PREVIOUS)" ] || { echo "nothing was tested: set TIDEGATE_PREVIOUS to a tidegate binary of the release before" >&2; exit 1; }
+	$(CHECK_SELECTION) $@
 	TIDEGATE_PREVIOUS="$(abspath $(TIDEGATE_PREVIOUS))" $(TEST) --test lab -- --ignored members_of_two_releases
 
 compose: ## a cluster in containers, with traffic through it: needs Docker with Compose
@@ -118,8 +139,7 @@ compose: ## a cluster in containers, with traffic through it: needs Docker with 
 compose-down: ## remove it, volumes too
 	deploy/compose/down.sh
 
-# Not after `build`: it takes target/release/tidegate as it is.
-compose-test: ## the same cluster, tested: a download must outlive the node that forwards it
+compose-test: build ## the same cluster, tested: a download survives the loss of a node, and the flood drills pass
 	deploy/compose/test.sh
 
 SEEDS ?= 200
@@ -134,8 +154,12 @@ drill: build ## every drill on a lab with traffic through it: target/drill/summa
 drill-controls: build ## the same with a fault worse than the promise: each must fail
 	$(SUDO) target/release/tidegate-lab drill --controls
 
-soak: test-all ## then the long versions of some: every damaged bit, a thousand applies, ten deaths and more, full and failing disks, an hour of tunnels, ten minutes of bad luck
-	TIDEGATE_LONG=1 $(TEST) --lib store::
+soak: FAILED_FIRST :=
+soak: PACKAGES += chromium
+soak: test-all test-browser ## the same without reruns, then the long tests: every damaged bit, a thousand applies, ten deaths and more, full and failing disks, an hour of tunnels, ten minutes of bad luck
+	TIDEGATE_LONG=1 $(TEST) --lib -- store::
+	$(TEST) --lib -- --ignored any_trouble_at_length
+	$(TEST) --test lab -- --test-threads=1 --ignored cluster_disk:: answers_that_are_faster
 	TIDEGATE_LONG=1 $(TEST) --test lab --test alone -- --test-threads=1 cluster_ repl_ ha_pair flaps flood reload tunnel_soak tcp_model lists_follow
 	$(SUDO) target/release/tidegate-lab luck
 
@@ -144,7 +168,8 @@ soak: test-all ## then the long versions of some: every damaged bit, a thousand 
 vm-test: PACKAGES += debootstrap e2fsprogs kmod cpio xz-utils
 vm-test: build ## real NIC drivers, VLANs, bonds and the XDP fast path on Debian's kernels, under QEMU from bookworm-backports: 30 minutes
 	$(SUDO) cluster-tests/vm/test.sh
-	$(subst run-test.sh,"vm/program.sh stock",$(RUN_TESTS)) $(CARGO) tests --locked --test lab -- express_lane:: --skip takes_no_frames
+	$(CHECK_SELECTION) $@
+	$(subst run-test.sh,"vm/program.sh stock",$(RUN_TESTS)) $(CARGO_TESTS) --test lab -- express_lane:: --skip takes_no_frames
 
 # Peers of benches come on top of what every build needs.
 bench: PACKAGES += $(BENCH_PACKAGES)
@@ -154,13 +179,13 @@ bench: build ## benchmarks against their peers: target/bench/report.json and a t
 lint: lint-quick ## format, links and rows in documents, licences and bans, modules, clippy with warnings denied
 	$(CARGO) clippy --locked --workspace --all-targets -- -D warnings
 
-lint-quick: setup
+lint-quick: setup-build
 	$(CARGO) fmt --all --check
 	docs/check.py
 	.ci/dependencies.py
 	.ci/modules.py
 
-fuzz: setup ## every fuzz target, then planted faults must be found
+fuzz: setup-build ## every fuzz target, then planted faults must be found
 	cluster-tests/fuzz/run.sh 60
 	cluster-tests/fuzz/planted.sh
 

@@ -2,9 +2,9 @@
 # Cargo starts every test program through this, as root: they make namespaces. In `make test`, which counts them in
 # TEST_PROGRESS, it says first which one it is, of how many, and how long all has taken.
 #
-# With TEST_AGAIN, what fails runs three times more, alone, and must pass each time: on a busy machine a daemon of a lab may
-# stand still for longer than its cluster waits for it. What passes is written into that file, which `make test` prints at its
-# end, for its reason is not known.
+# With TEST_AGAIN, failed tests run three more times, alone, and must pass each time, because a noisy machine can stall a daemon for
+# longer than its cluster waits. The first failure may still be a real bug, so it is appended to the file TEST_AGAIN with the longest
+# machine stall during the test. `make test` prints that file at its end.
 set -euo pipefail
 AGAIN_MAX=5
 if [ -n "${TEST_PROGRESS:-}" ]; then
@@ -20,16 +20,24 @@ as_root=()
 [ -n "${TEST_AGAIN:-}" ] || exec "${as_root[@]}" "$@"
 
 log=$(mktemp)
-trap 'rm -f "$log"' EXIT
+trap 'rm -f "$log" "$log.one"' EXIT
 "${as_root[@]}" "$@" 2>&1 | tee "$log" && exit
 mapfile -t failed < <(sed -n 's/^test \([a-z0-9_:]*\) .*FAILED$/\1/p' "$log" | sort -u)
 if [ ${#failed[@]} = 0 ] || [ ${#failed[@]} -gt $AGAIN_MAX ]; then
     exit 1
 fi
-# Not every failure is a panic.
-{ grep -a -A 4 'panicked at' "$log" || true; } | cut -c 1-600
+first_failures() {
+    for test in "${failed[@]}"; do
+        echo "FAILED at first, and passed on rerun: $test"
+        sed -n "/^---- $test stdout ----/,/^---- .* stdout ----\|^failures:/p" "$log" >"$log.one"
+        # Not every failure is a panic, and a test without the usual harness prints its panic outside such a section.
+        [ -s "$log.one" ] || cp "$log" "$log.one"
+        { grep -a -m 1 -A 4 'panicked at' "$log.one" || true; } | cut -c 1-600 | sed 's/^/    /'
+        { grep -a -m 1 '^longest machine stall' "$log.one" || true; } | sed 's/^/    /'
+    done
+}
 printf '\n== failed, and run three times more, alone: %s\n' "${failed[*]}"
 for _ in 1 2 3; do
     "${as_root[@]}" "$1" --exact --test-threads=1 "${failed[@]}"
 done
-printf '%s\n' "${failed[@]}" >>"$TEST_AGAIN"
+first_failures | tee -a "$TEST_AGAIN"

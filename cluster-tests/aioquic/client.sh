@@ -1,15 +1,7 @@
 #!/bin/sh
-# Runs connect_ip.py. Its Python with aioquic is in the directory that comes first, and is made there once: that needs the
-# network. Exit code 77: it cannot be had.
+# Runs connect_ip.py with the Python environment that `make setup` has created.
 set -eu
 scripts=$(dirname "$0")
-environment=$1
-shift
-python=$environment/bin/python3
-if ! "$python" -c 'import aioquic.h3.connection' 2>/dev/null; then
-    {
-        python3 -m venv "$environment" &&
-            "$python" -m pip install --quiet --requirement "$scripts/requirements.txt"
-    } >&2 || exit 77
-fi
+python=$scripts/../../target/tools/aioquic/bin/python3
+[ -x "$python" ] || { echo "aioquic is missing: run \`make setup\`" >&2; exit 1; }
 exec "$python" "$scripts/connect_ip.py" "$@"

@@ -1,14 +1,10 @@
 #!/bin/sh
-# A FreeRADIUS in the foreground, on port 1812 of all addresses: server.sh PROGRAMS FOLDER. PROGRAMS is where it is unpacked,
-# once, from Debian's packages: installing them would start a server. FOLDER holds `users` (as in users(5)) and `secret`.
+# Runs FreeRADIUS in the foreground, on port 1812 of all addresses: server.sh ROOT FOLDER. ROOT is where `make setup` has unpacked
+# it. FOLDER holds `users` (as in users(5)) and `secret`.
 # The user `tap` takes 8 s to tap on a phone, and each question about her is a line in FOLDER/pushes.
-# Without FOLDER it is only unpacked. Exit code 77: it cannot be had.
 set -eu
-programs=$1
-unpacked=$("$(dirname "$0")/../unpack.sh" "$programs" freeradius freeradius-common libfreeradius3 libtalloc2 libpcre3)
-[ $# = 2 ] || exit 0
+root=$1
 folder=$2
-root=$programs/root
 libraries=$(dirname "$(find "$root" -name libfreeradius-server.so | head -n 1)")
 cat >"$folder/radiusd.conf" <<END
 libdir = $libraries
@@ -65,5 +61,5 @@ server default {
   }
 }
 END
-export LD_LIBRARY_PATH="$libraries:$unpacked"
+export LD_LIBRARY_PATH="$libraries:${LD_LIBRARY_PATH:-}"
 exec "$root/usr/sbin/freeradius" -f -l stdout -d "$folder" -n radiusd -D "$root/usr/share/freeradius"

@@ -65,6 +65,9 @@ pub enum LabError {
         /// The places that were looked at.
         looked: String,
     },
+    /// A test would run a binary that was built before this source file changed.
+    #[error("the binaries in target/release are older than {}; rebuild them with: make build", .0.display())]
+    StaleBinary(std::path::PathBuf),
     /// A file or directory could not be read or written.
     #[error("{action} {}: {source}", path.display())]
     File {

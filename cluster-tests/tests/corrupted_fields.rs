@@ -16,7 +16,7 @@ use serde_json::Value;
 use tidegate_cli::DaemonVerbs;
 use tidegate_daemon::{hold_parent, run};
 use tidegate_lab::lab::{DEFAULT_POLICY, LabMember};
-use tidegate_lab::sys::Stop;
+use tidegate_lab::sys::{Stalls, Stop};
 use tidegate_lab::traffic::{TcpEcho, connect, exchange};
 
 use common::repl::{replicating, wait_in_sync, wait_verified};
@@ -44,9 +44,14 @@ fn main() -> ExitCode {
         return tidegate_cli::main(&DaemonVerbs { run, hold_parent });
     }
     let test = Trial::test(NAME, || {
+        let _stalls = Stalls::report_on_panic();
         each_falsified_field_is_named_and_can_be_healed();
         Ok(())
     });
+    let test = match cfg!(feature = "root") {
+        true => test,
+        false => test.with_ignored_flag(true).with_kind("needs root: run `make test`"),
+    };
     libtest_mimic::run(&Arguments::from_args(), vec![test]).exit_code()
 }
 

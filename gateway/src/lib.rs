@@ -26,6 +26,8 @@ pub mod login;
 mod pool;
 pub mod radius;
 pub mod record;
+#[cfg(test)]
+mod snapshots;
 pub mod stage;
 pub mod tally;
 pub mod token;

@@ -169,13 +169,9 @@ fn run_reports_every_mistake_in_the_configuration() {
     );
 }
 
-#[test]
+#[tidegate_test_macros::root_test]
 fn run_without_capabilities_says_which_are_missing() {
     // Try first and fail with an errno, and this message is not there.
-    if !rustix::process::geteuid().is_root() {
-        eprintln!("skipped: needs root to drop privileges from");
-        return;
-    }
     let config = file(
         "caps",
         "node.toml",

@@ -14,7 +14,6 @@ mod evidence;
 mod pair;
 mod patience;
 mod schedule;
-mod stalls;
 mod traffic;
 
 use std::io::Write;

@@ -6,9 +6,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use super::patience::{Patience, wrong};
-use super::stalls::Stalls;
 use crate::LabError;
 use crate::lab::{Gateway, Lab};
+use crate::sys::Stalls;
 use crate::sys::{Netns, Stop};
 use crate::traffic::{AddressWatch, Destination, MacBytes, NumberedFlow, Pulse, ShortConnections, Streams};
 

@@ -1,7 +1,9 @@
 //! Running other programs, and finding our own binaries.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::OnceLock;
+use std::time::SystemTime;
 
 use crate::LabError;
 
@@ -60,7 +62,7 @@ pub fn require_root() -> Result<(), LabError> {
 }
 
 /// Finds one of our own binaries: the variable `env` names it, or it stands beside the running program
-/// (also above a test's `deps`), or in `target/release` of the workspace.
+/// or in `target/release` of the workspace. A test is refused a binary in `target/release` that is older than its sources.
 pub fn find_binary(name: &'static str, env: &str) -> Result<PathBuf, LabError> {
     let mut candidates = Vec::new();
     if let Some(path) = std::env::var_os(env) {
@@ -73,7 +75,15 @@ pub fn find_binary(name: &'static str, env: &str) -> Result<PathBuf, LabError> {
         if let (Some(dir), false) = (&beside, is_test) {
             candidates.push(dir.join(name));
         }
-        candidates.push(target_dir(&workspace).join("release").join(name));
+        let release: PathBuf = target_dir(&workspace).join("release");
+        static STALE: OnceLock<Option<PathBuf>> = OnceLock::new();
+        // Each binary may start the other one.
+        let find_stale =
+            || ["tidegate", "tidegate-lab"].iter().find_map(|name| newer_source(&release.join(name)));
+        if is_test && let Some(source) = STALE.get_or_init(find_stale) {
+            return Err(LabError::StaleBinary(source.clone()));
+        }
+        candidates.push(release.join(name));
     }
     for candidate in &candidates {
         if let Ok(path) = candidate.canonicalize()
@@ -86,6 +96,43 @@ pub fn find_binary(name: &'static str, env: &str) -> Result<PathBuf, LabError> {
     Err(LabError::NoBinary { name, looked })
 }
 
-fn target_dir(workspace: &std::path::Path) -> PathBuf {
+/// Returns a source file that has changed or disappeared since `binary` was built. Cargo lists the sources in `binary.d`.
+fn newer_source(binary: &Path) -> Option<PathBuf> {
+    let modified = |path: &Path| path.metadata().and_then(|metadata| metadata.modified()).ok();
+    let built: SystemTime = modified(binary)?;
+    let list: PathBuf = binary.with_extension("d");
+    let Ok(rule) = std::fs::read_to_string(&list) else { return Some(list) };
+    // The file is a make rule, in which a backslash escapes a space.
+    let rule: String = rule.replace("\\ ", "\0");
+    let mut sources = rule.split_whitespace().skip(1).map(|path| PathBuf::from(path.replace('\0', " ")));
+    sources.find(|source| modified(source).is_none_or(|changed| changed > built))
+}
+
+fn target_dir(workspace: &Path) -> PathBuf {
     std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| workspace.join("target"), PathBuf::from)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn binary_older_than_its_source_is_stale() {
+        let dir = std::env::temp_dir().join(format!("tg-stale {}", std::process::id()));
+        std::fs::create_dir_all(&dir).unwrap();
+        let (binary, source) = (dir.join("tidegate"), dir.join("main.rs"));
+        let touch = |path: &Path, seconds: u64| {
+            let at = SystemTime::UNIX_EPOCH + std::time::Duration::from_secs(seconds);
+            std::fs::File::create(path).unwrap().set_modified(at).unwrap();
+        };
+        let escaped = |path: &Path| path.display().to_string().replace(' ', "\\ ");
+        std::fs::write(dir.join("tidegate.d"), format!("{}: {}\n", escaped(&binary), escaped(&source)))
+            .unwrap();
+        touch(&source, 1);
+        touch(&binary, 2);
+        assert_eq!(newer_source(&binary), None);
+        touch(&source, 3);
+        assert_eq!(newer_source(&binary), Some(source));
+        std::fs::remove_dir_all(dir).unwrap();
+    }
 }

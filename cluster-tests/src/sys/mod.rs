@@ -3,11 +3,13 @@
 mod command;
 mod netns;
 mod process;
+mod stalls;
 mod stop;
 
 pub use command::{ProgramOutput, find_binary, require_root, run};
 pub use netns::{Netns, run_in};
 pub use process::{ProcessId, pin};
+pub use stalls::Stalls;
 pub use stop::Stop;
 
 use std::path::Path;

@@ -29,7 +29,7 @@ fn generate(lab: &TestLab, frames: u32) {
 
 /// Red when the generator's frames are lost between the ends, or the sink counts wrong: then no figure means
 /// anything. Red, too, when kernel forwarding does not forward them, with which Tidegate is compared.
-#[test]
+#[lab_test]
 fn every_frame_arrives_and_is_counted_by_its_flow() {
     let lab = kernel_lab("frames", |_| ());
     set_kernel_forwarding(&lab.node(), true).unwrap();
@@ -43,7 +43,7 @@ fn every_frame_arrives_and_is_counted_by_its_flow() {
 }
 
 /// Red when a checksum, a length or a port in the generator's frames is wrong: the kernel's UDP drops them.
-#[test]
+#[lab_test]
 fn the_frames_are_valid_udp() {
     let lab = kernel_lab("valid", |_| ());
     let _pass = Pass::attach(&lab.node(), "outside").unwrap();
@@ -61,7 +61,7 @@ fn the_frames_are_valid_udp() {
 }
 
 /// Red when a peer that we compare with does not forward: a figure against it would flatter us.
-#[test]
+#[lab_test]
 fn the_peers_forward() {
     for kind in [BedKind::Raw, BedKind::Conntrack] {
         let bed = Bed::make(kind, FLOWS, &Stop::default()).unwrap();

@@ -12,7 +12,7 @@ const CONNECTIONS: u64 = 200_000;
 
 /// Red when one segment of a handshake or close is dropped for good (an error), or some are dropped now and then
 /// (retransmissions beyond those of the same run through kernel forwarding).
-#[test]
+#[lab_test]
 fn connections_open_and_close_without_one_error() {
     let report = {
         let lab = lab("conns", |spec| spec.client_addresses = SOURCES - 1);

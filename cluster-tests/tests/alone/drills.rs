@@ -19,7 +19,7 @@ fn lab(test: &str) -> TestLab {
 }
 
 /// Red when the cluster breaks a promise, and when a drill finds it kept though connections break.
-#[test]
+#[lab_test]
 fn the_quickest_drills_pass_and_one_with_a_longer_outage_fails() {
     let lab = lab("drills");
     supervised(&lab, || {
@@ -41,6 +41,38 @@ fn the_quickest_drills_pass_and_one_with_a_longer_outage_fails() {
         })?;
         let check = report["checks"].as_array().unwrap().iter().find(|check| check["name"] == "datagrams");
         assert_eq!(check.unwrap()["verdict"], "failed", "{report:#}");
+        Ok(())
+    })
+    .unwrap();
+}
+
+/// Fails if the drills pass without ageing: the metrics must show that no dummy session was cleared.
+#[lab_test]
+fn flood_drills_age_sessions_out() {
+    let lab = lab("drillage");
+    supervised(&lab, || {
+        let probe = DrillTraffic::start(&lab)?;
+        let unconfirmed = lab.at(1).tidegate(&["drill", "run", "table-flood"])?;
+        assert!(
+            unconfirmed.code == Some(4) && unconfirmed.stderr.contains("may end early"),
+            "{unconfirmed:?}"
+        );
+        for (name, epoch) in [("table-flood", 1), ("flood-and-kill", 3)] {
+            let report = run_drill(lab.at(2), name, Some(&probe.url))?;
+            assert_eq!(report["verdict"], "passed", "{report:#}");
+            assert_eq!(report["ageing"]["epoch"], epoch, "{report:#}");
+            assert!(report["ageing"]["aged_out"].as_u64() > Some(15_000), "{report:#}");
+            for node in [1, 2] {
+                let cleared =
+                    lab.at(node).metrics()?.sum("tidegate_sessions_ended_total", &[("cause", "cleared")]);
+                assert_eq!(cleared, Some(0.0));
+            }
+        }
+        let policy = lab.at(1).tidegate(&["policy", "export"])?.stdout + "[timeouts]\nudp = 4\n";
+        let file = lab.at(1).file("short.toml", &policy)?;
+        assert!(lab.at(1).tidegate(&["policy", "apply", file.to_str().unwrap()])?.success);
+        let refused = lab.at(1).tidegate(&["drill", "run", "table-flood", "--yes"])?;
+        assert!(refused.code == Some(4) && refused.stderr.contains("cannot age out"), "{refused:?}");
         Ok(())
     })
     .unwrap();
@@ -75,7 +107,7 @@ fn newest(at: LabMember<'_>) -> Option<Value> {
 }
 
 /// Red when Ctrl-C leaves a node cut off, or a drill ends with whoever follows it.
-#[test]
+#[lab_test]
 fn a_drill_is_stopped_by_ctrl_c_and_needs_nobody_to_follow_it() {
     let lab = lab("drillend");
     let stopped = begin(&lab);
@@ -97,7 +129,7 @@ fn a_drill_is_stopped_by_ctrl_c_and_needs_nobody_to_follow_it() {
 }
 
 /// Red when a node does to itself what its configuration does not name, or does not say what to write there.
-#[test]
+#[lab_test]
 fn a_node_refuses_what_it_does_not_allow() {
     let lab = cluster("drillno", 2, true, |spec| spec.routing = Routing::Virtual);
     let run = |name: &str| lab.at(1).tidegate(&["drill", "run", name, "--yes", "-o", "json"]).unwrap();

@@ -31,7 +31,7 @@ const FLOWS: BenchFlows = BenchFlows {
 
 /// Red when a node that is told of twenty thousand births and ends a second says that it is ready too early, lacks a
 /// session, or keeps one that has ended.
-#[test]
+#[lab_test]
 fn a_node_comes_back_while_sessions_begin_and_age_by_the_thousand() {
     let lab = replicating("births", 2, |spec| {
         (spec.policy, spec.capacity) = (Some(newcomer_policy() + POLICY), 200_000);

@@ -80,7 +80,7 @@ fn new_connections(lab: &TestLab) -> u64 {
 
 /// Red when one node ages by itself, when a live connection ends early, when handshakes are not given their three
 /// seconds, when the flood takes the last slot, or when ageing does not end with the flood.
-#[test]
+#[lab_test]
 fn j23_all_nodes_answer_a_flood_together_and_nobody_else_notices() {
     let lab = flooded("flood");
     let leader = wait_leader(&lab);
@@ -122,7 +122,7 @@ fn j23_all_nodes_answer_a_flood_together_and_nobody_else_notices() {
 }
 
 /// Red when a node that is cut off waits for the others, does not say who decides, or stays by itself afterwards.
-#[test]
+#[lab_test]
 fn j23_a_node_that_is_cut_off_goes_by_the_tables_that_it_hears_and_comes_back() {
     let lab = flooded("alone");
     lab.route_via(3).unwrap();
@@ -149,7 +149,7 @@ fn j23_a_node_that_is_cut_off_goes_by_the_tables_that_it_hears_and_comes_back() 
 }
 
 /// Red without a dwell that grows: each swing would switch twice.
-#[test]
+#[lab_test]
 fn a_load_that_swings_around_the_high_watermark_does_not_switch_with_it() {
     let lab = flooded("swing");
     let flood = flood(&lab, &lab.at(1).netns(), FLOOD_PER_S).unwrap();

@@ -102,7 +102,7 @@ const TORTURE: [TortureRow; 11] = [
 
 /// Red when any shape of attack by fragments (RFC 1858, RFC 3128, RFC 5722; teardrop, ping of death) passes
 /// whole, is not counted under its own reason, or when an exact repetition spoils its datagram.
-#[test]
+#[lab_test]
 fn torture_is_dropped_under_its_own_reason() {
     let mut t = Torture::new("fragtort", 2);
     let ways = [v4(&t.pair), v6(&t.pair)];
@@ -130,7 +130,7 @@ fn torture_is_dropped_under_its_own_reason() {
 
 /// Red when a later fragment passes without its first, is kept forever, or makes the first of another flow or of
 /// a denied one carry it.
-#[test]
+#[lab_test]
 fn fragments_without_a_permitted_first_do_not_pass() {
     let mut t = Torture::new("fragfirst", 1);
     let ends = v4(&t.pair);
@@ -163,7 +163,7 @@ fn fragments_without_a_permitted_first_do_not_pass() {
 
 /// Red when an atomic fragment (RFC 6946) is taken for a part of the datagram whose identification it has: it
 /// would be dropped as an overlap, and the datagram with it.
-#[test]
+#[lab_test]
 fn an_atomic_fragment_is_a_packet_of_its_own() {
     let t = Torture::new("fragatom", 1);
     let ends = v6(&t.pair);
@@ -182,7 +182,7 @@ fn an_atomic_fragment_is_a_packet_of_its_own() {
 }
 
 /// Red when the fragments of one datagram are taken for another's, or only one datagram can be under way.
-#[test]
+#[lab_test]
 fn interleaved_datagrams_pass() {
     let t = Torture::new("fraginter", 2);
     for ends in [v4(&t.pair), v6(&t.pair)] {
@@ -213,7 +213,7 @@ fn interleaved_datagrams_pass() {
 
 /// Red when a flood of fragments of a million datagrams makes the daemon grow, fills the cache for good, takes
 /// all frames, or stops sound datagrams.
-#[test]
+#[lab_test]
 fn a_million_datagrams_leave_memory_flat() {
     let mut t = Torture::new("fragmill", 1);
     let server = t.lab.server_v4(7);

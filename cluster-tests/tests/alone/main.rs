@@ -10,6 +10,9 @@
 //! | `switchover` | a worker that is kept from the processor loses datagrams that the move would not |
 //! | `million`, `no_false_alarm`, `simulation`, `tcp_model` | take all processors for as long as they run, and others would wait |
 
+#[macro_use]
+extern crate tidegate_test_macros;
+
 #[path = "../common/mod.rs"]
 mod common;
 

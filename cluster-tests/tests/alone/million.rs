@@ -15,7 +15,7 @@ const BURST: u16 = 200;
 
 /// Red when the daemon or the command line collects sessions before it passes them on (a million take hundreds of
 /// MiB), when one is lost between two slices or listed twice, or when a sorted list keeps more than its limit.
-#[test]
+#[lab_test]
 fn j11_a_million_sessions_are_listed_in_bounded_memory() {
     let lab = lab("million", |spec| {
         spec.capacity = 1_100_000;

@@ -12,7 +12,7 @@ const DURATION: Duration = Duration::from_secs(8);
 
 // A SYN flood runs as fast as the machine allows. Beside it the client sends runts, oversized frames, unknown EtherTypes and
 // VLAN tags, and garbage that the XDP program passes to the kernel.
-#[test]
+#[lab_test]
 fn flood_and_malformed_frames_raise_no_alarm() {
     let lab = lab("noalarm", |_| ());
     let client = raw_pair(&lab).client;

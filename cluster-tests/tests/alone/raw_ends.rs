@@ -6,7 +6,7 @@ use etherparse::TcpOptionElement;
 
 /// Red when a raw end changes what it sends or misreads what arrives: then no other test with raw packets
 /// could be believed.
-#[test]
+#[lab_test]
 fn what_one_raw_end_sends_the_other_sees() {
     let lab = lab("raw", |_| ());
     let pair = raw_pair(&lab);

@@ -13,25 +13,25 @@ fn simulate(of: &[&str], says: &str) {
 }
 
 /// Red when nodes do not come to one epoch in time, or when it does not end after the flood.
-#[test]
+#[lab_test]
 fn sixteen_nodes_answer_every_flood_in_time() {
     simulate(&["--ageing"], "every flood was answered in time");
 }
 
 /// Red with any rule broken in one of them, or with one kind of trouble gone from the generator.
-#[test]
+#[lab_test]
 fn two_hundred_seeds_find_nothing_and_contain_enough() {
     simulate(&["--seeds", "200"], "nothing was found");
 }
 
 /// The same of who answers for virtual addresses.
-#[test]
+#[lab_test]
 fn two_hundred_seeds_of_groups_find_nothing_and_contain_enough() {
     simulate(&["--seeds", "200", "--groups"], "nothing was found");
 }
 
 /// The same of sessions.
-#[test]
+#[lab_test]
 fn two_hundred_seeds_of_sessions_find_nothing_and_contain_enough() {
     simulate(&["--seeds", "200", "--sessions"], "nothing was found");
 }

@@ -5,7 +5,7 @@ use crate::common::ha_pair::HaPair;
 use crate::common::until;
 
 /// Red when a planned move, or the end in order of the holder's daemon, loses a single datagram of 1,000 a second each way.
-#[test]
+#[lab_test]
 fn a_switchover_loses_nothing() {
     let pair = HaPair::start("haswitch");
     pair.pulse.forget();
@@ -33,7 +33,7 @@ fn a_switchover_loses_nothing() {
 }
 
 /// Red when a standby keeps the old MAC of a server that has another one since: after the move that server is away for seconds.
-#[test]
+#[lab_test]
 fn a_switchover_loses_nothing_of_a_server_with_a_new_mac() {
     let pair = HaPair::start("hamac");
     let server = pair.lab.plan().server.ipv4.clone();

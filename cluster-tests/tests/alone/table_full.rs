@@ -18,7 +18,7 @@ const SHORT: &str = "[timeouts]\nudp = 2";
 /// Red when a full table throws out a live session (the first thousand lose their answers), when a refused flow
 /// is not counted, when refusing costs memory, or when a slot is lost by a time-out (fewer than 1,000 the second
 /// time).
-#[test]
+#[lab_test]
 fn j14_a_full_table_refuses_and_counts_and_fills_again_after_the_timeout() {
     let lab = lab("full", |spec| {
         spec.capacity = CAPACITY as u32;

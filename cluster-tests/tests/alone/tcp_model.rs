@@ -41,7 +41,7 @@ fn input(seed: u64) -> Vec<u8> {
 }
 
 /// Red when any transition of the tracker differs from the model: verdict, state, timeout, end or counter.
-#[test]
+#[lab_test]
 fn j4_j5_j6_j7_the_tracker_agrees_with_its_model() {
     for seed in 0..length(2_000, 10_000) as u64 {
         let data = input(seed);

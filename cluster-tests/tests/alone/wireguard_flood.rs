@@ -35,7 +35,7 @@ fn flood(sockets: &[UdpSocket], initiation: &[u8], ends: &AtomicBool) -> u64 {
 }
 
 /// Red when each initiation is read, or `wireguard-go` does not get in by our cookie.
-#[test]
+#[lab_test]
 fn a_flood_of_initiations_leaves_tunnels_as_they_are() {
     let it = WireGuardLab::start("wgflood", "");
     let (ann, strangers) = (it.peer("ann", 21), it.lab.outsider("many", 22).unwrap());

@@ -7,7 +7,8 @@ use tidegate_lab::sys::Stop;
 use tidegate_lab::traffic::{Trickle, TrickleFlow};
 
 use super::repl::{wait_in_sync, wait_verified};
-use super::{PATIENCE, TestLab, pause};
+use super::wireguard::pings;
+use super::{PATIENCE, TestLab, pause, until};
 
 /// The lab's policy, under which the flows that are watched do not age.
 pub fn newcomer_policy() -> String {
@@ -35,6 +36,10 @@ pub fn comes_back_under(lab: &TestLab, load: impl FnOnce(&Stop) + Send) -> u64 {
     std::thread::scope(|scope| {
         let load = scope.spawn(|| load(&stop));
         pause(Duration::from_millis(500));
+        // Node 2 is about to get the full load. While it resolves a next hop it queues only 32 packets, and drops the rest.
+        for host in [&lab.plan().client, &lab.plan().server] {
+            until("node2 has resolved its neighbour", || pings(&lab.at(2).netns(), &[&host.ipv4]));
+        }
         lab.at(2).start(&Stop::default()).unwrap();
         // Ready: what comes back through it now has a session there, or none at all.
         lab.route(&HostRoute::split(1, 2)).unwrap();

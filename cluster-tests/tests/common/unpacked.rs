@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use tidegate_lab::sys::{Netns, run_in};
+use tidegate_lab::sys::Netns;
 
 /// Some packages, in a folder of their own.
 pub struct Unpacked {
@@ -12,17 +12,16 @@ pub struct Unpacked {
 }
 
 impl Unpacked {
-    /// `None`: they cannot be had, and the test is skipped. One test for each `name`.
-    pub fn get(name: &str, packages: &[&str]) -> Option<Unpacked> {
-        let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("unpack.sh").display().to_string();
-        let programs = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
-        let ran = run_in(None, &script, &[&[programs.to_str().unwrap()], packages].concat()).unwrap();
-        if ran.code == Some(77) {
-            eprintln!("SKIPPED, because {packages:?} cannot be had: {}", ran.stderr);
-            return None;
-        }
-        assert!(ran.success, "{ran:?}");
-        Some(Unpacked { root: programs.join("root"), libraries: ran.stdout.trim().to_owned() })
+    /// Returns the programs that `cluster-tests/setup-tools.sh` has unpacked under `name`.
+    pub fn get(name: &str) -> Unpacked {
+        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../target/tools/{name}/root"));
+        let root = root
+            .canonicalize()
+            .unwrap_or_else(|error| panic!("{name} is missing ({error}): run `make setup`"));
+        let (at, lib) = (root.display(), format!("lib/{}-linux-gnu", std::env::consts::ARCH));
+        // FRR keeps its libraries in a subdirectory.
+        let libraries = format!("{at}/usr/{lib}:{at}/usr/{lib}/frr:{at}/{lib}");
+        Unpacked { root, libraries }
     }
 
     /// A program in a namespace, with their libraries. A relative path is one in the packages.

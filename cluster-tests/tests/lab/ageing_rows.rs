@@ -36,7 +36,7 @@ fn live(lab: &TestLab, port: u16) -> usize {
 }
 
 /// Red when ageing never begins, when a cutoff is not the session's own (both would go together), or when `never` goes.
-#[test]
+#[lab_test]
 fn j21_j22_sessions_go_by_their_cutoffs_and_never_stays() {
     let lab = lab("cutoffs", |spec| {
         spec.capacity = 1_000;

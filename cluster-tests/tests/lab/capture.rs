@@ -118,7 +118,7 @@ impl Drop for Done<'_> {
 
 /// Red when the session stays in the express lane or returns to it, only the asked node captures, the file ends with the node
 /// that dies or waits for it for ever, or packets of the two nodes are not in their order.
-#[test]
+#[lab_test]
 fn a_capture_of_a_download_outlives_the_node_that_forwards_it() {
     let lab = cluster("capture", 2, true, |spec| {
         (spec.routing, spec.express) = (Routing::Virtual, true);
@@ -215,7 +215,7 @@ fn a_capture_of_a_download_outlives_the_node_that_forwards_it() {
 }
 
 /// Red when only the asked node tells, a drop has no rule, filters or limits are ignored, or copies of sessions count twice.
-#[test]
+#[lab_test]
 fn drops_and_top_hosts_of_another_node_are_seen() {
     let lab = replicating("drops", 2, |spec| spec.routing = Routing::Single);
     let (asked, client) = (lab.at(2), &*lab.plan().client.ipv4);

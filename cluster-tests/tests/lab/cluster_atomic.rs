@@ -28,7 +28,7 @@ fn policy(lab: &TestLab, first: bool, number: usize) -> String {
 
 /// Red when a worker of any node judges a packet by rules of one revision and address sets of another, or when a
 /// change loses a packet that both permit, for a moment without a rule.
-#[test]
+#[lab_test]
 fn under_changes_no_packet_meets_a_mix_of_policies_or_none() {
     let lab = cluster("mix", 3, false, |spec| (spec.queues, spec.workers) = (2, Some(2)));
     let mut number = 0;
@@ -67,7 +67,7 @@ fn under_changes_no_packet_meets_a_mix_of_policies_or_none() {
 }
 
 /// Red when a packet that was sent after the acknowledgement of a policy that denies it passes, on any node.
-#[test]
+#[lab_test]
 fn nothing_that_a_policy_denies_passes_once_it_was_acknowledged() {
     let lab = cluster("flip", 3, false, |_| ());
     let flow = lab.numbered(lab.server_v4(ONLY_FIRST), INTERVAL);

@@ -7,9 +7,7 @@ use tidegate_lab::lab::LabMember;
 use tidegate_lab::sys::{Stop, run};
 use tidegate_lab::traffic::NumberedFlow;
 
-use crate::common::cluster::{
-    apply, apply_in_the_end, is_long, numbered_policy, view, wait_enforced, wait_whole,
-};
+use crate::common::cluster::{apply, apply_in_the_end, numbered_policy, view, wait_enforced, wait_whole};
 use crate::common::{PATIENCE, TestLab, eventually, lab};
 
 /// A small file system where a member will keep its identity and its store. A daemon has a mount namespace of its own,
@@ -125,11 +123,9 @@ fn fill(lab: &TestLab, member: LabMember<'_>, disk: &SmallDisk) -> String {
 
 /// Red when a failed sync is taken for a done one, when the node leads on, ends, stops forwarding or says nothing; when
 /// the others cannot go on; or when its store is not whole once the disk is mended.
-#[test]
+#[lab_test]
+#[ignore = "slow, and needs loop devices: run `make soak`"]
 fn a_leader_whose_disk_gives_up_steps_down_and_forwards_on() {
-    if !is_long() {
-        return;
-    }
     let lab = lab("gives-up", |spec| (spec.nodes, spec.clustered, spec.capacity) = (3, false, 10_000));
     let member = lab.at(1);
     let (disk, flow) = form_with(&lab, member, SmallDisk::mount_on_another);
@@ -155,11 +151,9 @@ fn a_leader_whose_disk_gives_up_steps_down_and_forwards_on() {
 
 /// Red when a node whose disk is full ends, stops forwarding, says nothing, or stays out once there is room; or when
 /// the others cannot go on.
-#[test]
+#[lab_test]
+#[ignore = "slow, and needs loop devices: run `make soak`"]
 fn a_full_disk_is_told_and_forwarding_goes_on() {
-    if !is_long() {
-        return;
-    }
     let lab = lab("full", |spec| (spec.nodes, spec.clustered, spec.capacity) = (3, false, 10_000));
     let member = lab.at(3);
     let (disk, flow) = form_with(&lab, member, SmallDisk::mount);

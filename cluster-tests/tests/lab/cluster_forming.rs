@@ -16,7 +16,7 @@ use crate::common::{PATIENCE, lab, pause, until};
 
 /// Red when the members do not all know one another, somebody does not vote, a node does not enforce the founder's
 /// policy or does not forward, or the witness has a dataplane or a say.
-#[test]
+#[lab_test]
 fn three_nodes_and_two_with_a_witness_form_a_cluster() {
     let three = cluster("three", 3, false, |_| ());
     let two = cluster("two", 2, true, |_| ());
@@ -63,7 +63,7 @@ fn refused(member: LabMember<'_>, token: &str) -> String {
 
 /// Red when a token that is expired, used, damaged, of another cluster or unknown lets a node in, when two of these
 /// are told the same, or when the secret is shown to a cluster that is not the token's.
-#[test]
+#[lab_test]
 fn every_wrong_token_is_told_what_is_wrong_with_it() {
     let lab = lab("tokens", |spec| (spec.nodes, spec.clustered, spec.capacity) = (4, false, 10_000));
     let [first, second, foreign, late] = [1, 2, 3, 4].map(|number| lab.at(number));
@@ -122,7 +122,7 @@ fn every_wrong_token_is_told_what_is_wrong_with_it() {
 }
 
 /// Red when one token lets both in, or neither; and when the second of a pair votes before a third is there.
-#[test]
+#[lab_test]
 fn of_two_nodes_with_one_token_one_joins() {
     let lab = lab("race", |spec| (spec.nodes, spec.clustered, spec.capacity) = (3, false, 10_000));
     lab.at(1).found_cluster("race").unwrap();
@@ -148,7 +148,7 @@ fn of_two_nodes_with_one_token_one_joins() {
 }
 
 /// Red when a join that the leader's death interrupted makes a second member of the node, or can never be completed.
-#[test]
+#[lab_test]
 fn a_join_that_the_leaders_death_interrupts_is_completed_by_the_same_token() {
     let lab = lab("interrupt", |spec| (spec.nodes, spec.clustered, spec.capacity) = (4, false, 10_000));
     lab.at(1).found_cluster("interrupt").unwrap();
@@ -180,7 +180,7 @@ fn a_join_that_the_leaders_death_interrupts_is_completed_by_the_same_token() {
 
 /// Red when a removed node forwards, does not say why, or is let in under its old number; when it was removed while
 /// it was dead, too.
-#[test]
+#[lab_test]
 fn a_removed_node_forwards_nothing_and_comes_back_as_another() {
     let lab = cluster("remove", 3, false, |_| ());
     lab.route_via(3).unwrap();

@@ -13,7 +13,7 @@ use crate::common::until;
 
 /// Red when a rotation changes no key, loses the cluster, leaves the witness (which has no CA key) out, or when a
 /// restart shows that the new certificates are not the ones on record.
-#[test]
+#[lab_test]
 fn rotated_certificates_are_new_and_good_on_every_member() {
     let lab = cluster("rotate", 2, true, |_| ());
     let keys = || -> Vec<_> {
@@ -37,7 +37,7 @@ fn rotated_certificates_are_new_and_good_on_every_member() {
 
 /// Red when a certificate that was issued offline is not accepted by the others, or when a daemon takes a key that
 /// others can read.
-#[test]
+#[lab_test]
 fn a_certificate_is_issued_anew_offline_and_a_readable_key_is_refused() {
     let lab = cluster("offline", 2, false, |_| ());
     let member = lab.at(2);
@@ -73,7 +73,7 @@ fn a_certificate_is_issued_anew_offline_and_a_readable_key_is_refused() {
 }
 
 /// Red when members whose certificates were issued by a clock that was days ahead, the witness's too, wait for that day.
-#[test]
+#[lab_test]
 fn members_whose_clocks_were_ahead_come_together_as_soon_as_they_are_right() {
     const DAY_S: u64 = 24 * 3_600;
     let lab = cluster("ahead", 2, true, |_| ());

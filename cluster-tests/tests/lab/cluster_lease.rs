@@ -22,7 +22,7 @@ fn standing(lab: &TestLab, revision: u32) -> String {
 
 /// Red when nodes go on under an unconfirmed policy after the death of the leader, or without a quorum and with the
 /// operator's node dead; or when the histories do not say so once all are back.
-#[test]
+#[lab_test]
 fn an_unconfirmed_policy_goes_again_without_leader_and_without_quorum() {
     let lab = cluster("lease", 3, false, |_| ());
     let old = numbered_policy(0);
@@ -64,7 +64,7 @@ fn an_unconfirmed_policy_goes_again_without_leader_and_without_quorum() {
 }
 
 /// Red when a confirmation is not heard, or comes too late without being told so.
-#[test]
+#[lab_test]
 fn a_confirmed_policy_stays() {
     let lab = cluster("confirm", 2, true, |_| ());
     let text = numbered_policy(1);

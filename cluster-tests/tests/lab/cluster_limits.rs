@@ -55,7 +55,7 @@ fn with_overlaps() -> String {
 
 /// Red when a policy is agreed on that no node can enforce, when its refusal names no remedy, or when nodes must be restarted
 /// because policies have changed often.
-#[test]
+#[lab_test]
 fn what_cannot_be_enforced_is_not_agreed_on_and_old_policies_make_room() {
     let lab = cluster("limits", 2, false, |_| ());
     let address = lab.server_v4(7000);

@@ -17,7 +17,7 @@ const BETWEEN_KILLS: Duration = Duration::from_secs(2);
 
 /// Red when an acknowledged revision is missing on a node after the death of leaders or of all at once, stands at
 /// another place, has another text, or is not what the engines enforce.
-#[test]
+#[lab_test]
 fn every_acknowledged_revision_survives_the_death_of_leaders_and_of_all_at_once() {
     let lab = cluster("kills", 3, false, |_| ());
     let (applies, kills) = (length(100, 1_000), length(3, 30));
@@ -114,7 +114,7 @@ fn check(lab: &TestLab, acknowledged: &BTreeMap<u32, String>) {
 /// Red when both of two operators who saw the same revision get theirs through without the second being told, when
 /// the same text again makes a revision, or when rollback, diff, show and export do not name what they are asked for; when an
 /// exported file undoes what came since, or one wrong word in a group takes its addresses from every node.
-#[test]
+#[lab_test]
 fn policy_verbs_answer_for_the_cluster_on_any_node() {
     let lab = cluster("verbs", 3, false, |_| ());
     let texts: Vec<_> = (1..=3).map(numbered_policy).collect();
@@ -186,7 +186,7 @@ fn policy_verbs_answer_for_the_cluster_on_any_node() {
 }
 
 /// Red when a leader that ends in order leaves the others waiting for an election, or leads on.
-#[test]
+#[lab_test]
 fn a_leader_that_ends_in_order_hands_over() {
     let lab = cluster("handover", 3, false, |_| ());
     let leader_then = wait_leader(&lab);

@@ -29,7 +29,7 @@ fn refuses_changes(member: LabMember<'_>) -> RefusedVerb {
 
 /// Red when the death of one of three stops changes, when a node without a quorum forwards nothing or takes a
 /// change, or when the others' return does not end that.
-#[test]
+#[lab_test]
 fn of_two_nodes_and_a_witness_any_one_may_die() {
     let lab = cluster("any", 2, true, |_| ());
     for (number, victim) in [1, 2, WITNESS].into_iter().enumerate() {
@@ -54,7 +54,7 @@ fn of_two_nodes_and_a_witness_any_one_may_die() {
 
 /// Red when the death of a pair's non-voter stops changes, when that of the voter does not, when `recover` does not
 /// bring them back, or when the old voter, returning, forwards or says nothing.
-#[test]
+#[lab_test]
 fn a_pair_without_witness_outlives_its_non_voter_and_recovers_from_its_voters_death() {
     let lab = cluster("pair", 2, false, |_| ());
     let votes = |number: u32| {
@@ -101,7 +101,7 @@ fn a_pair_without_witness_outlives_its_non_voter_and_recovers_from_its_voters_de
 }
 
 /// Red when a node that starts alone with its store forgets its policy, or takes one of its own file.
-#[test]
+#[lab_test]
 fn a_node_that_starts_alone_forwards_under_its_last_agreed_policy() {
     let lab = cluster("alone", 3, false, |_| ());
     let text = numbered_policy(1).replace("destination_port = 9\n", "destination_port = 8\n");
@@ -122,7 +122,7 @@ fn a_node_that_starts_alone_forwards_under_its_last_agreed_policy() {
 }
 
 /// Red when a node whose cluster never had a policy forwards, before or after a restart alone.
-#[test]
+#[lab_test]
 fn a_node_that_never_had_a_policy_denies() {
     let lab = cluster("bare", 2, false, |spec| spec.without_policy = true);
     assert!(!forwards(&lab, 1) && !forwards(&lab, 2));

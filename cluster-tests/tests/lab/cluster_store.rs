@@ -27,7 +27,7 @@ fn complaint(member: LabMember<'_>) -> String {
 
 /// Red when a store with a flipped bit or a missing end is taken for whole, when the message does not say what to do,
 /// when the others cannot go on, or when the node cannot come back as another one.
-#[test]
+#[lab_test]
 fn a_damaged_store_is_told_and_its_node_comes_back_under_a_new_number() {
     let lab = cluster("damage", 3, false, |_| ());
     let text = numbered_policy(1);

@@ -3,7 +3,7 @@
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use crate::common::{interrupt, now, pause, until};
+use crate::common::{interrupt, now, until};
 
 /// The demo as `make demo` runs it.
 fn demo() -> Command {
@@ -28,7 +28,7 @@ fn left_behind(pid: u32) -> Vec<std::path::PathBuf> {
 
 /// Red when any of the demo's own checks fails, when it takes far longer than its minute (half of that where nothing
 /// else runs; the rest is for machines that are busy), or when it leaves something behind.
-#[test]
+#[lab_test]
 fn the_demo_passes_and_leaves_nothing() {
     let start = now();
     let demo = demo().spawn().unwrap();
@@ -38,15 +38,15 @@ fn the_demo_passes_and_leaves_nothing() {
     assert!(output.status.success(), "{said}");
     assert!(start.elapsed() < Duration::from_secs(180), "{said}");
     let claims = [
-        "both sessions are on both nodes",
-        "went on through node2: 256 MiB",
-        "interactive stream went on too",
-        "has a new owner",
-        "moved back to node1",
-        "iperf3, server to client",
-        "port 9 is denied",
-        "left at its timeout",
+        "committed, and active on both nodes",
+        "node1 denies telnet",
+        "node2 denies telnet",
+        "finished through node2: 256 MiB",
+        "both nodes start aggressive ageing",
+        "both nodes return to normal ageing",
+        "aged out early, and the stream continues",
     ];
+    assert!(said.lines().count() < 30, "{said}");
     for claim in claims {
         assert!(said.contains(claim), "{claim} is missing: {said}");
     }
@@ -54,12 +54,11 @@ fn the_demo_passes_and_leaves_nothing() {
 }
 
 /// Red when Ctrl-C leaves the lab, or the file, behind.
-#[test]
+#[lab_test]
 fn an_interrupted_demo_leaves_nothing() {
     let mut demo = demo().spawn().unwrap();
     let pid = demo.id();
     until("the demo is under way", || left_behind(pid).len() == 6);
-    pause(Duration::from_millis(1500));
     interrupt(&demo);
     assert_eq!(demo.wait().unwrap().code(), Some(130));
     assert!(left_behind(pid).is_empty(), "{:?}", left_behind(pid));

@@ -31,7 +31,7 @@ fn hears_the_end(end: &mut TcpStream, who: &str) {
 }
 
 /// Red when the one that did not begin the connection speaks in vain, or the other end is not told.
-#[test]
+#[lab_test]
 fn j7_after_a_timeout_both_ends_hear_that_the_session_is_gone_whoever_speaks() {
     let lab = shared_lab(DEFAULT_POLICY);
     let telling = DEFAULT_POLICY.replace("action = \"permit\"", "action = \"permit\"\ntcp_rst = true");
@@ -52,7 +52,7 @@ fn j7_after_a_timeout_both_ends_hear_that_the_session_is_gone_whoever_speaks() {
 }
 
 /// Red when live connections that a new policy rejects end in silence.
-#[test]
+#[lab_test]
 fn j1_both_ends_of_an_idle_connection_hear_that_policy_rejects_it() {
     let lab = shared_lab(DEFAULT_POLICY);
     let mut all: Vec<_> =

@@ -35,7 +35,7 @@ fn pulse(lab: &TestLab) -> Pulse {
 }
 
 /// Red when the lane outlives its daemon: datagrams arrive that were sent after its lease.
-#[test]
+#[lab_test]
 fn a_daemon_that_hangs_or_is_killed_forwards_nothing_more() {
     let lab = express("lease", |_| ());
     let pulse = pulse(&lab);
@@ -54,7 +54,7 @@ fn a_daemon_that_hangs_or_is_killed_forwards_nothing_more() {
 }
 
 /// Red when a flow goes on by the lane that the policy denies or that was cleared, or one ends that it permits again.
-#[test]
+#[lab_test]
 fn a_new_policy_holds_for_flows_in_the_lane() {
     let lab = express("deny", |_| ());
     let (pulse, streams) = (pulse(&lab), lab.streams(lab.server_v4(TCP_PORT), 5, Duration::from_millis(2)));
@@ -84,7 +84,7 @@ fn a_new_policy_holds_for_flows_in_the_lane() {
 }
 
 /// Red when a packet of the lane is lost from sight: from the session, its end, the ports or the node's counters.
-#[test]
+#[lab_test]
 fn every_packet_of_the_lane_counts() {
     const ROUNDS: u64 = 3_000;
     let lab = express("exact", |_| ());
@@ -125,7 +125,7 @@ fn every_packet_of_the_lane_counts() {
 
 /// Red when real connections need the engine for their last acknowledgements and their FINs, or the other node does not hear
 /// that they have closed in the lane: it would keep them for minutes.
-#[test]
+#[lab_test]
 fn short_connections_close_in_the_lane_and_on_the_other_node() {
     const CONNECTIONS: u64 = 200;
     let lab = replicating("short", 2, |spec| {
@@ -153,7 +153,7 @@ fn short_connections_close_in_the_lane_and_on_the_other_node() {
 
 /// Red when a flow in the lane keeps the way that it had: to a MAC that nobody has, by a link that is down, in packets that
 /// no longer fit.
-#[test]
+#[lab_test]
 fn a_changed_way_holds_for_flows_in_the_lane() {
     let lab = express("ways", |_| ());
     let (node, server) = (lab.node(), lab.server());
@@ -176,7 +176,7 @@ fn a_changed_way_holds_for_flows_in_the_lane() {
 
 /// Red when frames are redirected to an end that does not take them: all of them would be lost. Or when those that are lost
 /// until the kernel says so are in no count.
-#[test]
+#[lab_test]
 fn a_port_whose_far_end_takes_no_frames_stays_out_of_the_lane() {
     let lab = lab("deaf", |_| ());
     let ports = || lab.json(&["port", "list"]).unwrap()["ports"].take();
@@ -206,7 +206,7 @@ fn a_port_whose_far_end_takes_no_frames_stays_out_of_the_lane() {
 
 /// Red when batches of small frames leave by AF_XDP, one is cut or has bytes of another, they overtake a long one, or
 /// the last batch, which is not full, stays behind or counts as lost.
-#[test]
+#[lab_test]
 fn batches_of_small_frames_arrive_whole_and_in_order() {
     let lab = express("small", |_| ());
     let (to, node) = (lab.server_v4(4000), lab.at(1));

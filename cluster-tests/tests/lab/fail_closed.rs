@@ -10,7 +10,7 @@ use crate::common::{PATIENCE, TestLab, ip, kernel_forwarded, lab, pause, until};
 
 /// Red when the XDP program passes transit to the kernel and kernel forwarding is on: the kernel's counters of
 /// forwarded datagrams move. Red when the node leaves kernel forwarding on: the sysctls say so.
-#[test]
+#[lab_test]
 fn the_dataplane_forwards_and_the_kernel_does_not() {
     let lab = lab("plane", |_| ());
     let node = lab.node();
@@ -41,7 +41,7 @@ fn the_dataplane_forwards_and_the_kernel_does_not() {
 /// Red without the XDP program that outlives the process: then, with kernel forwarding forced on, numbered
 /// datagrams arrive that were sent after the process was reaped. Red when that program drops what is for the
 /// node: ARP and ping fail. Red when a restart trips over the leftover program or an old socket.
-#[test]
+#[lab_test]
 fn kill_9_forwards_nothing_and_a_restart_forwards_again() {
     let mut lab = lab("kill", |_| ());
     let (client, server, node) = (lab.client(), lab.server(), lab.node());
@@ -83,7 +83,7 @@ fn kill_9_forwards_nothing_and_a_restart_forwards_again() {
 }
 
 /// Red when the first wall alone lets a packet through: ports on which the kernel calls itself a router make it none.
-#[test]
+#[lab_test]
 fn without_daemon_and_programs_the_kernel_forwards_nothing() {
     let mut lab = lab("wall", |_| ());
     let node = lab.node();

@@ -8,7 +8,7 @@ use crate::common::{PATIENCE, TestLab, lab, until};
 
 /// Red when a port that came up again is not served (traffic stays away), or frames that were in its rings when
 /// it went down never return to their pool (the total shrinks).
-#[test]
+#[lab_test]
 fn ports_taken_down_and_up_come_back_each_time() {
     let lab = lab("down", |_| ());
     cycle(&lab, |port| {
@@ -18,7 +18,7 @@ fn ports_taken_down_and_up_come_back_each_time() {
 }
 
 /// Red when the node holds on to the old interface index: the new interface of the same name is never opened.
-#[test]
+#[lab_test]
 fn a_veth_pair_deleted_and_made_again_comes_back_each_time() {
     let lab = lab("delete", |_| ());
     cycle(&lab, |port| {

@@ -10,7 +10,7 @@ use crate::common::{PATIENCE, TestLab, kernel_lab, lab, until};
 const TCP_PORT: u16 = 7000;
 
 /// Red when the tests' forger forges nothing, or would not notice what arrives: where nothing is checked, all of it does.
-#[test]
+#[lab_test]
 fn forged_segments_arrive_where_nobody_checks_and_not_where_a_node_does() {
     let open = |lab: &TestLab| {
         let address = lab.server_v4(TCP_PORT);

@@ -38,12 +38,12 @@ fn large_datagrams_pass(test: &str, queues: u32) -> TestLab {
     lab
 }
 
-#[test]
+#[lab_test]
 fn large_datagrams_pass_with_one_worker() {
     large_datagrams_pass("frag1", 1);
 }
 
-#[test]
+#[lab_test]
 fn large_datagrams_pass_with_two_workers() {
     let lab = large_datagrams_pass("frag2", 2);
     for worker in ["0", "1"] {
@@ -56,7 +56,7 @@ fn large_datagrams_pass_with_two_workers() {
 }
 
 /// Red when fragments of a ping or of its reply find no session.
-#[test]
+#[lab_test]
 fn large_pings_pass() {
     let lab = lab("fragping", |spec| spec.queues = 2);
     for (family, address) in [("-4", &lab.plan().server.ipv4), ("-6", &lab.plan().server.ipv6)] {
@@ -70,7 +70,7 @@ fn large_pings_pass() {
 }
 
 /// Red when IPv4 fragments that do not fit the next link are dropped instead of cut again.
-#[test]
+#[lab_test]
 fn fragments_are_cut_again_for_a_smaller_mtu() {
     let lab = lab("fragmtu", |_| ());
     narrow(&lab, LEAST_MTU);
@@ -92,7 +92,7 @@ fn fragments_are_cut_again_for_a_smaller_mtu() {
 }
 
 /// Red when nobody tells the sender of IPv6 fragments that they are too big: it would never send smaller ones.
-#[test]
+#[lab_test]
 fn the_sender_of_ipv6_fragments_learns_the_mtu() {
     let lab = lab("fragptb", |_| ());
     narrow(&lab, LEAST_MTU);

@@ -126,7 +126,7 @@ fn transfers(member: LabMember<'_>) -> Vec<Value> {
 
 /// Red when a way to announce a data connection is not understood; when data passes though the helper is off; or when a
 /// transfer is not shown as what it is.
-#[test]
+#[lab_test]
 fn j12_files_come_whichever_way_the_connection_is_announced() {
     let lab = lab("ftp", |spec| spec.policy = Some(POLICY.to_owned()));
     // More than fits into the buffers of both ends: the last transfer must still last when it is looked at.
@@ -162,7 +162,7 @@ fn j12_files_come_whichever_way_the_connection_is_announced() {
 
 /// Red when a client is told an address of the server that it cannot reach, or hears of a transfer from one that it does not
 /// know.
-#[test]
+#[lab_test]
 fn j12_files_come_from_a_server_that_has_another_address_outside() {
     const PUBLIC: &str = "10.81.1.254";
     let lab = lab("ftpnat", |spec| {
@@ -182,7 +182,7 @@ fn j12_files_come_from_a_server_that_has_another_address_outside() {
 }
 
 /// Red when a client can have the server connect to somebody else.
-#[test]
+#[lab_test]
 fn j12_nobody_else_gets_a_connection() {
     let lab = lab("ftpbounce", |spec| (spec.policy, spec.client_addresses) = (Some(POLICY.to_owned()), 1));
     let (_servers, whole) = serve(&lab, 10_000);
@@ -223,7 +223,7 @@ fn ask(control: &mut TcpStream, line: &str) -> String {
 
 /// Red when the node that gets a data connection does not hear of its announcement, or denies a connection that is faster
 /// than the word of it.
-#[test]
+#[lab_test]
 fn j12_data_may_take_another_way_than_its_announcement() {
     // Nearly each file waits as long as a packet may.
     for (routing, files) in [(Routing::Asymmetric, 1), (Routing::Ecmp, 3)] {
@@ -253,7 +253,7 @@ fn j12_data_may_take_another_way_than_its_announcement() {
 
 /// Red when a transfer ends with its node, when a byte of it is lost, or when the node that goes on with the control
 /// connection does not understand it.
-#[test]
+#[lab_test]
 fn j12_a_transfer_outlives_its_node() {
     for mode in ["PASV", "PORT"] {
         let lab = replicating("ftpdeath", 2, |spec| spec.policy = Some(POLICY.to_owned()));

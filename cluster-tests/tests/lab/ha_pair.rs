@@ -52,7 +52,7 @@ fn wait_connected(member: LabMember<'_>, to: &str) {
 
 /// Red when nobody takes the addresses of a node that was killed, when a connection is reset or loses a byte by that, when
 /// the node that comes back takes them before it is asked to, or when `tidegate probe` does not tell of all this.
-#[test]
+#[lab_test]
 fn connections_outlive_the_holder_of_their_gateways_and_its_return() {
     let pair = HaPair::start("hakill");
     let probe = LabProbe::start(&pair.lab);
@@ -71,7 +71,7 @@ fn connections_outlive_the_holder_of_their_gateways_and_its_return() {
 
 /// Red when a node keeps the addresses though it reaches no client, hears nobody, or stands still; answers again when that
 /// is over; or when the addresses go to and fro with a link that does.
-#[test]
+#[lab_test]
 fn a_holder_that_is_cut_off_or_stands_still_is_replaced() {
     let pair = HaPair::start("hacutoff");
     for segment in ["outside", "inside", "sync"] {
@@ -109,7 +109,7 @@ fn a_holder_that_is_cut_off_or_stands_still_is_replaced() {
 /// Red when the addresses move though both nodes forward and one side still sees both: because the nodes do not hear each
 /// other directly, or because the witness is dead. When a dead witness keeps them from moving; and when the new holder only
 /// announces the addresses, and answers nobody who asks for them.
-#[test]
+#[lab_test]
 fn addresses_stay_while_the_holder_is_well() {
     let pair = HaPair::start("hastay");
     // What troubles the links takes the place of their switch, which is a trouble by itself.
@@ -152,7 +152,7 @@ fn addresses_stay_while_the_holder_is_well() {
 
 /// Red when the holder lets go though no other node can take the addresses, when the other one takes them though they are
 /// answered for, when nobody says what is wrong; or when nodes with a second way to each other are parted at all.
-#[test]
+#[lab_test]
 fn addresses_stay_when_the_switch_between_the_members_fails() {
     let pair = HaPair::start("haswitch");
     let lab = &pair.lab;

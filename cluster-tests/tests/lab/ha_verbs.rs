@@ -17,7 +17,7 @@ fn wait_held_by(lab: &TestLab, holder: u32) {
 
 /// Red when a drained node holds or takes addresses, also after a restart; when an operator's word does not count; or when,
 /// with two groups, one node takes both halves of the hosts while the other one is well.
-#[test]
+#[lab_test]
 fn a_node_is_taken_out_and_in_again() {
     let lab = cluster("haverbs", 2, true, |spec| spec.routing = Routing::Virtual);
     wait_in_sync(&lab);

@@ -16,7 +16,7 @@ fn ping(netns: &Netns, arguments: &str) -> String {
 
 /// Red when a packet whose hop limit runs out is dropped in silence, or answered from an address that is not the
 /// node's on that side: traceroute shows a star.
-#[test]
+#[lab_test]
 fn time_exceeded_names_the_node_as_the_first_hop() {
     let lab = lab("ttl", |_| ());
     let plan = lab.plan();
@@ -43,7 +43,7 @@ fn narrow_lab(test: &str) -> TestLab {
 }
 
 /// Red when what does not fit is dropped in silence, or the MTU in the answer is wrong: ping does not learn it.
-#[test]
+#[lab_test]
 fn too_big_tells_the_mtu_of_the_next_link() {
     let lab = narrow_lab("big");
     let plan = lab.plan();
@@ -62,7 +62,7 @@ fn too_big_tells_the_mtu_of_the_next_link() {
 }
 
 /// Red when the answer does not reach the sending TCP: it sends the same large segment until it gives up.
-#[test]
+#[lab_test]
 fn tcp_finds_the_path_mtu() {
     let lab = narrow_lab("pmtu");
     for address in [lab.server_v4(7000), lab.server_v6(7000)] {
@@ -75,7 +75,7 @@ fn tcp_finds_the_path_mtu() {
 
 /// Red when a router does not fragment what may be fragmented (RFC 791), or makes fragments that do not fit
 /// together: the large datagram does not arrive.
-#[test]
+#[lab_test]
 fn datagrams_that_may_be_fragmented_are() {
     let lab = narrow_lab("frag");
     let server = lab.server_v4(7);

@@ -95,7 +95,7 @@ impl IcmpRig {
 }
 
 /// Red when a host's "nobody listens" does not reach the sender, or its session lives on.
-#[test]
+#[lab_test]
 fn j9_an_unreachable_port_ends_its_udp_session() {
     let b = IcmpRig::new();
     let mut ended = b.ended_closed();
@@ -129,7 +129,7 @@ fn j9_an_unreachable_port_ends_its_udp_session() {
 }
 
 /// Red when errors that say nothing final end a session, or do not pass back along it.
-#[test]
+#[lab_test]
 fn j9_other_errors_pass_and_end_nothing() {
     let b = IcmpRig::new();
     let ended = b.ended_closed();
@@ -165,7 +165,7 @@ fn j9_other_errors_pass_and_end_nothing() {
 
 /// Red when an error that no host on the session's path can have sent passes, is not counted, or changes
 /// anything.
-#[test]
+#[lab_test]
 fn j9_forged_errors_change_nothing() {
     let b = IcmpRig::new();
     let ended = b.ended_closed();
@@ -206,7 +206,7 @@ fn j9_forged_errors_change_nothing() {
 }
 
 /// Red when an error ends a TCP session, or passes about a sequence number that was never sent.
-#[test]
+#[lab_test]
 fn j9_no_error_ends_a_tcp_session() {
     let b = IcmpRig::new();
     for ends in [v4(&b.pair), v6(&b.pair)] {

@@ -70,7 +70,7 @@ fn policy(timeouts: &str) -> String {
 
 /// Red when such a protocol makes no session, its reply does not pass, the session counts for another timeout,
 /// or does not end when that is over.
-#[test]
+#[lab_test]
 fn j2_sctp_gre_esp_and_others_time_out() {
     let lab = shared_lab(&policy("sctp = 3\nother = 4"));
     let pair = raw_pair(&lab);
@@ -105,7 +105,7 @@ fn j2_sctp_gre_esp_and_others_time_out() {
 
 /// Red when an idle session outlives its timeout, one that is in use does not live on, or UDP counts for
 /// another protocol's timeout.
-#[test]
+#[lab_test]
 fn j2_udp_lives_while_it_is_used() {
     let lab = shared_lab(&policy("udp = 3\nother = 600"));
     let server = lab.server_v4(SERVER_PORT);
@@ -120,7 +120,7 @@ fn j2_udp_lives_while_it_is_used() {
 
 /// Red when an answered ping keeps its session as long as an unanswered one, or a reply without its query
 /// passes.
-#[test]
+#[lab_test]
 fn j2_an_answered_query_goes_soon() {
     let lab = shared_lab(&policy("icmp = 40\nicmp_reply = 6"));
     let pair = raw_pair(&lab);

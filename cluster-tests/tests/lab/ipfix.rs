@@ -18,9 +18,9 @@ const FORMAT: &str = "fmt:%pr %sa %sp %da %dp %xsa %xsp %xda %xdp %pkt %byt";
 
 /// Red when nfdump does not understand a record, a translated end is wrong, a session without `log = true` is missing, or both
 /// nodes of a pair export the same one.
-#[test]
+#[lab_test]
 fn nfdump_reads_sessions_with_their_translated_ends() {
-    let Some(nfdump) = Unpacked::get("nfdump", &["nfdump"]) else { return };
+    let nfdump = Unpacked::get("nfdump");
     let lab = cluster("ipfix", 2, false, |spec| {
         let nat = "[[source_nat]]\nname = \"office\"\nfrom = \"outside\"\naddress = \"group\"\n";
         let logged = DEFAULT_POLICY.replace("action = \"deny\"", "action = \"deny\"\nlog = true");

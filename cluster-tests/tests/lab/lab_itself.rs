@@ -9,7 +9,7 @@ use super::lab_roads::shares;
 use crate::common::{PATIENCE, eventually, interrupt, ip, kernel_lab, lab, pause, prefix, until};
 
 /// Red when addresses, routes or the lab's own traffic are wrong: then every other test would blame the node.
-#[test]
+#[lab_test]
 fn hosts_reach_each_other_through_the_kernel_of_the_node() {
     let lab = kernel_lab("hosts", |spec| spec.client_addresses = 3);
     for (address, port) in [(lab.server_v4(7), 7), (lab.server_v6(7), 7)] {
@@ -26,7 +26,7 @@ fn hosts_reach_each_other_through_the_kernel_of_the_node() {
 
 /// Red when a segment does not join what is plugged into it, when moving the routes moves nothing, or moves one
 /// direction only.
-#[test]
+#[lab_test]
 fn hosts_reach_each_other_through_each_of_several_nodes() {
     let lab = kernel_lab("segments", |spec| spec.nodes = 3);
     for node in 1..=3 {
@@ -44,7 +44,7 @@ fn hosts_reach_each_other_through_each_of_several_nodes() {
 }
 
 /// Red when a daemon forwards wrong through a switch, or what `up` starts by itself for several nodes is not there.
-#[test]
+#[lab_test]
 fn several_nodes_that_are_no_cluster_forward_each_for_itself() {
     let lab = lab("alone", |spec| (spec.nodes, spec.clustered) = (2, false));
     let address = lab.server_v4(7);
@@ -67,7 +67,7 @@ fn several_nodes_that_are_no_cluster_forward_each_for_itself() {
 }
 
 /// Red when the server sends, or the client hashes, something else than the file.
-#[test]
+#[lab_test]
 fn a_file_arrives_whole() {
     let lab = kernel_lab("file", |_| ());
     let file = std::env::temp_dir().join(format!("tidegate-lab-test-{}", std::process::id()));
@@ -82,7 +82,7 @@ fn a_file_arrives_whole() {
 
 /// Red when `up` prints anything but the promised object, when a second lab disturbs the first, or when `down`
 /// leaves something.
-#[test]
+#[lab_test]
 fn up_prints_one_object_and_down_removes_everything() {
     let name = |which: &str| format!("u{}-{which}", std::process::id());
     let binary = env!("CARGO_BIN_EXE_tidegate-lab");
@@ -126,7 +126,7 @@ fn up_prints_one_object_and_down_removes_everything() {
 }
 
 /// Red when an interrupted `up` leaves namespaces behind.
-#[test]
+#[lab_test]
 fn an_interrupted_up_leaves_nothing() {
     let name = format!("u{}-int", std::process::id());
     let binary = env!("CARGO_BIN_EXE_tidegate-lab");
@@ -152,15 +152,15 @@ fn an_interrupted_up_leaves_nothing() {
 }
 
 /// Stays up until somebody ends this program: for the test below.
-#[test]
-#[ignore = "ends only when the program is told to"]
+#[lab_test]
+#[ignore = "fixture: ends only when the program is told to"]
 fn a_lab_that_stays_up() {
     let _lab = lab("stays", |_| ());
     pause(10 * PATIENCE);
 }
 
 /// Red when Ctrl-C on the tests leaves their labs behind.
-#[test]
+#[lab_test]
 fn interrupted_tests_leave_no_lab() {
     let test = ["--ignored", "--exact", "lab_itself::a_lab_that_stays_up"];
     let mut tests = Command::new(std::env::current_exe().unwrap())

@@ -14,7 +14,7 @@ const SEED: &str = "13";
 
 /// Red when a daemon that ends though no turn asked for it goes unnoticed, when nothing is kept of that, or when Ctrl-C leaves a
 /// lab behind.
-#[test]
+#[lab_test]
 fn luck_tells_of_a_death_that_it_did_not_cause() {
     let folder = std::env::temp_dir().join(format!("tidegate-luck-{}", std::process::id()));
     std::fs::create_dir_all(&folder).unwrap();

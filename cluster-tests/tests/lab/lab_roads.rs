@@ -27,7 +27,7 @@ pub(super) fn shares(lab: &TestLab) -> Vec<[u64; 2]> {
 
 /// Red when a host does not spread its flows (the hash is of addresses only), or spreads them over a node that is not
 /// named.
-#[test]
+#[lab_test]
 fn with_ecmp_flows_are_spread_over_the_nodes_that_are_named() {
     let lab = kernel_lab("ecmp", |spec| (spec.nodes, spec.routing) = (3, Routing::Ecmp));
     let all = shares(&lab);
@@ -42,7 +42,7 @@ fn with_ecmp_flows_are_spread_over_the_nodes_that_are_named() {
 }
 
 /// Red when answers come back the way that the requests took.
-#[test]
+#[lab_test]
 fn with_asymmetric_routes_answers_take_another_way() {
     let lab = kernel_lab("asym", |spec| (spec.nodes, spec.routing) = (3, Routing::Asymmetric));
     let first = shares(&lab);
@@ -56,7 +56,7 @@ fn with_asymmetric_routes_answers_take_another_way() {
 
 /// Red when hosts with virtual gateways know a node by its own address, or when it is not seen who answers for them, and
 /// that two do.
-#[test]
+#[lab_test]
 fn hosts_with_virtual_gateways_go_through_whoever_answers() {
     let lab = kernel_lab("virtual", |spec| (spec.nodes, spec.routing) = (2, Routing::Virtual));
     let gateways = lab.plan().gateways.clone();
@@ -144,7 +144,7 @@ fn numbers(arrived: &[Vec<u8>]) -> Vec<u32> {
 
 /// Red when the relay loses, doubles, changes or swaps what it is not told to, does not do what it is told, or a second
 /// order undoes the first.
-#[test]
+#[lab_test]
 fn each_trouble_on_the_sync_link_is_what_was_asked_for() {
     let lab = kernel_lab("link", |spec| spec.nodes = 3);
     lab.heal_links().unwrap();
@@ -177,7 +177,7 @@ fn each_trouble_on_the_sync_link_is_what_was_asked_for() {
 }
 
 /// Red when frames come early, or a cut of one way cuts the other, or a third member is concerned.
-#[test]
+#[lab_test]
 fn delay_and_cuts_concern_the_ways_that_are_named() {
     let lab = kernel_lab("cut", |spec| (spec.nodes, spec.routing) = (3, Routing::Ecmp));
     lab.link(1, 2, LinkChange { delay_ms: Some(50.0), ..LinkChange::NOTHING }).unwrap();
@@ -204,7 +204,7 @@ fn delay_and_cuts_concern_the_ways_that_are_named() {
 }
 
 /// Red when the tests' own connections, trickles or paced connections fail without anything of the product.
-#[test]
+#[lab_test]
 fn long_lived_traffic_survives_moves_through_kernels_that_hold_no_state() {
     let lab = kernel_lab("long", |spec| spec.nodes = 2);
     let (client, server) = (lab.client(), lab.server());
@@ -241,7 +241,7 @@ fn tool(arguments: &[&str]) -> Output {
 
 /// Red when the verbs do not reach a lab that another process made, when nonsense is taken, or when `down` leaves the
 /// relay behind.
-#[test]
+#[lab_test]
 fn route_and_link_work_on_a_lab_that_is_up_and_down_ends_the_relay() {
     let name = format!("r{}", std::process::id());
     let up =

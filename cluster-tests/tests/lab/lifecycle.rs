@@ -10,7 +10,7 @@ use crate::common::{PATIENCE, lab, pause};
 
 /// Red when SIGTERM is not heard (the daemon has to be killed), the exit code is not 0, or the control socket is
 /// left for the next one to stumble over.
-#[test]
+#[lab_test]
 fn sigterm_ends_the_daemon_in_order_and_it_starts_again() {
     let mut lab = lab("sigterm", |_| ());
     let address = lab.server_v4(7000);
@@ -31,7 +31,7 @@ fn sigterm_ends_the_daemon_in_order_and_it_starts_again() {
 }
 
 /// Red when a port that is open answers for one that is not yet: whoever connects meanwhile is told that there is no way.
-#[test]
+#[lab_test]
 fn connections_that_are_opened_during_a_restart_wait_for_its_end() {
     const CONNECTIONS: u32 = 400;
     let lab = lab("restart", |_| ());
@@ -54,7 +54,7 @@ fn connections_that_are_opened_during_a_restart_wait_for_its_end() {
 }
 
 /// Red when a broken configuration is taken, or refused without saying where it is broken.
-#[test]
+#[lab_test]
 fn a_bad_configuration_ends_with_code_2_and_says_where() {
     let tidegate = find_binary("tidegate", "TIDEGATE_BIN").unwrap();
     let dir = std::env::temp_dir().join(format!("tidegate-bad-config-{}", std::process::id()));
@@ -71,7 +71,7 @@ fn a_bad_configuration_ends_with_code_2_and_says_where() {
 }
 
 /// Red when a daemon without its capabilities runs into some system call's EPERM instead of saying what it needs.
-#[test]
+#[lab_test]
 fn a_missing_capability_ends_with_a_message_that_names_it() {
     let mut lab = lab("caps", |_| ());
     lab.daemon().unwrap().terminate().unwrap();

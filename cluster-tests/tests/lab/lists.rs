@@ -35,7 +35,7 @@ fn blocks(member: LabMember<'_>) -> Vec<Value> {
 
 /// Red when a block leaves a connection, a node or a node's own program open; needs a quorum; is forgotten by a restart; comes back
 /// after its end; or cuts off members or operators without a word.
-#[test]
+#[lab_test]
 fn a_block_holds_on_all_nodes_also_without_a_quorum() {
     let lab = cluster("block", 2, true, |_| ());
     wait_in_sync(&lab);
@@ -78,7 +78,7 @@ fn a_block_holds_on_all_nodes_also_without_a_quorum() {
 
 /// Red when a name is not followed, or only by one node; or when many changes at once disturb others, differ between nodes, or are lost
 /// by a restart. `make soak` makes 10,000 changes a minute for ten minutes.
-#[test]
+#[lab_test]
 fn lists_follow_names_and_many_changes() {
     let lab = cluster("lists", 2, true, |spec| spec.policy = Some(with_list()));
     wait_in_sync(&lab);
@@ -149,7 +149,7 @@ fn answer(socket: &UdpSocket, address: [u8; 4]) {
 
 /// Red when the manual's command does not fill a list, or a failed download empties it; and when a node in no cluster forgets its
 /// lists by a restart, or by founding one.
-#[test]
+#[lab_test]
 fn a_list_from_the_web_outlives_failed_downloads_and_restarts() {
     let lab = lab("weblist", |spec| spec.policy = Some(with_list()));
     let node = lab.at(1);

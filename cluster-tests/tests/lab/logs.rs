@@ -155,7 +155,7 @@ fn assert_expected(lab: &TestLab, pair: &RawPair, messages: &[SyslogMessage]) {
 }
 
 /// Red when a record is missing, comes twice, lacks a field or counts wrongly, over UDP or on stderr.
-#[test]
+#[lab_test]
 fn records_of_what_is_permitted_denied_and_closed_reach_a_udp_server_and_stderr() {
     let lab = logging_lab("logudp", "udp", 1000);
     let socket = lab.node().run(|| UdpSocket::bind(SERVER)).unwrap().unwrap();
@@ -209,7 +209,7 @@ fn framed(stream: &mut TcpStream) -> SyslogMessage {
 }
 
 /// Red when frames have no count, or the node does not come back to a server that went away.
-#[test]
+#[lab_test]
 fn records_reach_a_tcp_server_also_after_it_was_away() {
     let lab = logging_lab("logtcp", "tcp", 1000);
     let listen = || lab.node().run(|| TcpListener::bind(SERVER)).unwrap().unwrap();
@@ -241,7 +241,7 @@ fn records_reach_a_tcp_server_also_after_it_was_away() {
 }
 
 /// Red when the rate is not bounded (every record comes), or what was left out is not told.
-#[test]
+#[lab_test]
 fn the_rate_is_bounded_and_what_is_left_out_is_counted() {
     const FLOWS: u64 = 300;
     let lab = logging_lab("lograte", "udp", 5);
@@ -269,7 +269,7 @@ fn the_rate_is_bounded_and_what_is_left_out_is_counted() {
 }
 
 /// Red when flows wait for a log server that does not answer, or its records pile up in memory.
-#[test]
+#[lab_test]
 fn a_dead_server_costs_records_and_nothing_else() {
     const FLOWS: u16 = 5_000;
     let lab = logging_lab("logdead", "tcp", 100_000);

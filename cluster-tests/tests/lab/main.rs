@@ -1,5 +1,8 @@
 //! Everything that an outsider sees, on real traffic in namespaces. One program, because each links the whole lab.
 
+#[macro_use]
+extern crate tidegate_test_macros;
+
 #[path = "../common/mod.rs"]
 mod common;
 

@@ -9,7 +9,7 @@ use crate::common::lab;
 use crate::common::repl::replicating;
 
 /// Red when whoever reads numbers has the workers do something for it: packets would wait meanwhile.
-#[test]
+#[lab_test]
 fn reading_numbers_gives_the_workers_nothing_to_do() {
     const READS: u32 = 50;
     let lab = lab("numbers", |_| ());
@@ -26,7 +26,7 @@ fn reading_numbers_gives_the_workers_nothing_to_do() {
 }
 
 /// Red when a scrape remembers members of earlier ones: a removed one would be down, and its lag stand, for ever.
-#[test]
+#[lab_test]
 fn a_removed_member_has_no_series_at_the_next_scrape() {
     let lab = replicating("series", 3, |_| ());
     let both = ["tidegate_cluster_peer_connected", "tidegate_sync_peer_lag_changes"];
@@ -40,4 +40,25 @@ fn a_removed_member_has_no_series_at_the_next_scrape() {
     let after = lab.at(1).metrics().unwrap();
     assert_eq!(after.names(&[("peer", "node3")]), BTreeSet::new());
     assert!(has_both(&after, "node2"), "{after:?}");
+}
+
+/// Covers the label names that the unit test of the snapshot cannot see, because they need a peer, a group or a gateway.
+#[lab_test]
+fn label_names_match_snapshot() {
+    let it = crate::common::wireguard::WireGuardLab::start("labels", "");
+    let (_, scrape) = tidegate_lab::lab::http_get(&it.lab.at(1).netns(), "/metrics").unwrap();
+    let series = scrape.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.split_once('{'));
+    let released = tidegate_snapshots::read("metric-labels");
+    let mut compared = std::collections::BTreeSet::new();
+    for (name, labels) in series {
+        for label in released.get(name).into_iter().flatten() {
+            assert!(
+                format!(",{labels}").contains(&format!(",{label}=")),
+                "{name} has lost the label {label}"
+            );
+            compared.insert(name);
+        }
+    }
+    // Some series only appear once something has been counted.
+    assert!(compared.len() >= released.len() * 3 / 4, "only {compared:?} were compared");
 }

@@ -103,7 +103,7 @@ pub(crate) fn template(member: LabMember<'_>) -> Value {
 
 /// Red when a leaf misses a packet or gets one twice, when the leaves are not shown with their template, or when a clear
 /// leaves anything.
-#[test]
+#[lab_test]
 fn j13_both_leaves_get_every_packet_once() {
     let lab = two_leaves("mcast", None);
     for (port, receives) in [("outside", "allmulti 1"), ("inside", "allmulti 0")] {
@@ -138,7 +138,7 @@ fn j13_both_leaves_get_every_packet_once() {
 
 /// Red when the application's timeout is not the one that all share, when a rule's `session_ttl` enters, or when the
 /// template does not count down.
-#[test]
+#[lab_test]
 fn j13_the_template_counts_down_from_its_applications_timeout() {
     let application = "[[application]]\nname = \"stream\"\nprotocol = \"udp\"\ndestination_port = 5000\ninactivity_timeout = 500\n";
     let policy =
@@ -154,7 +154,7 @@ fn j13_the_template_counts_down_from_its_applications_timeout() {
 }
 
 /// Red when what comes by a port that the entry does not name is forwarded, or dropped for another reason.
-#[test]
+#[lab_test]
 fn j13_what_comes_by_another_port_is_dropped() {
     let lab = two_leaves("mcast-port", None);
     let (outside, inside) =

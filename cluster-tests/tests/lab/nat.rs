@@ -26,7 +26,7 @@ fn policy() -> String {
 }
 
 /// Red when a server sees an inside address, or TCP, UDP, ping or large datagrams do not come back through the shared one.
-#[test]
+#[lab_test]
 fn hosts_share_an_address_that_servers_answer() {
     let lab = lab("nat", |spec| spec.policy = Some(policy()));
     // What is sent to an inside address finds no way.
@@ -135,7 +135,7 @@ fn use_translation(lab: &TestLab, shared: &str) {
 }
 
 /// Red when something does not pass here that passes where `nftables` translates.
-#[test]
+#[lab_test]
 fn all_that_passes_the_kernels_translation_passes_here() {
     let kernel = kernel_lab("natkernel", |spec| spec.client_addresses = 1);
     let ports = kernel.plan().nodes[0].ports.clone().unwrap();
@@ -170,7 +170,7 @@ fn all_that_passes_the_kernels_translation_passes_here() {
 
 /// Red when a node with one address on its uplink keeps it from its hosts, or they from the node; when a server inside is not
 /// reached by it; or when nothing passes after the provider has given another one.
-#[test]
+#[lab_test]
 fn a_node_and_its_hosts_share_the_address_of_the_uplink() {
     let lab = lab("natown", |spec| {
         let tables = "[[source_nat]]\nname = \"office\"\nfrom = \"outside\"\nto = \"inside\"\naddress = \"interface\"\n\
@@ -219,7 +219,7 @@ fn a_node_and_its_hosts_share_the_address_of_the_uplink() {
 
 /// Red when a translated connection is reset, stands still or loses a byte because the node that translated it is killed, cut
 /// off or frozen; or when the server sees another address or port afterwards.
-#[test]
+#[lab_test]
 fn translated_connections_outlive_their_node() {
     let shared = "[[source_nat]]\nname = \"office\"\nfrom = \"outside\"\naddress = \"group\"\n";
     let pair = HaPair::with("nathapair", Some(format!("{DEFAULT_POLICY}{VIRTUAL_GROUP}{shared}")));
@@ -272,7 +272,7 @@ fn translated_connections_outlive_their_node() {
 
 /// Red when a reply is lost because it comes to another node than the query left by, and is there before the session; or when two
 /// nodes give out one port.
-#[test]
+#[lab_test]
 fn replies_may_come_to_the_other_node() {
     let translated = "[[nat_pool]]\nname = \"shared\"\naddresses = \"198.51.100.1\"\n\
                       [[source_nat]]\nname = \"office\"\nfrom = \"outside\"\naddress = \"shared\"\n";

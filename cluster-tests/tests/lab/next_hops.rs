@@ -23,7 +23,7 @@ fn follows(flows: &[NumberedFlow], what: &str) {
 }
 
 /// Red when a session keeps the MAC that it was set up with: frames go to a MAC that nobody has.
-#[test]
+#[lab_test]
 fn a_neighbour_that_announces_its_new_mac_is_followed() {
     let lab = lab("mac", |_| ());
     let server = lab.server();
@@ -37,7 +37,7 @@ fn a_neighbour_that_announces_its_new_mac_is_followed() {
 }
 
 /// Red when nobody asks the kernel to check a neighbour that is in use: the silent change is never noticed.
-#[test]
+#[lab_test]
 fn a_neighbour_that_changes_its_mac_in_silence_is_found_again() {
     let lab = lab("silent", |_| ());
     for family in ["ipv4", "ipv6"] {
@@ -52,7 +52,7 @@ fn a_neighbour_that_changes_its_mac_in_silence_is_found_again() {
 
 /// Red when a session keeps the egress port that it was set up with: after the route moved, packets still leave
 /// through the old port.
-#[test]
+#[lab_test]
 fn a_route_that_changes_under_a_flow_is_followed() {
     let lab = lab("route", |spec| spec.second_path = true);
     let (node, server) = (lab.node(), lab.server());

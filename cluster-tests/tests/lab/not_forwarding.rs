@@ -54,7 +54,7 @@ fn fails_over(test: &str, symptom: &str, fault: impl FnOnce(&Netns, LabMember<'_
 
 // The switch sends the node's frames through a second cable, whose end injects them into the interface's receive path behind
 // the XDP hook. To the kernel this is a driver that no longer runs the program.
-#[test]
+#[lab_test]
 fn bypassed_xdp_program_causes_failover() {
     let fault = |switch: &Netns, node: LabMember<'_>| {
         let detour =
@@ -69,7 +69,7 @@ fn bypassed_xdp_program_causes_failover() {
 
 // On veth a transmission completes when the receiver frees the frame. The switch keeps the node's frames in a queue behind a
 // large ping that takes three minutes to leave.
-#[test]
+#[lab_test]
 fn stalled_transmit_queue_causes_failover() {
     let fault = |switch: &Netns, node: LabMember<'_>| {
         let queue = [

@@ -24,7 +24,7 @@ fn occupancy(member: LabMember<'_>) -> Value {
 }
 
 /// Red when a node counts only what it owns itself, or copies as sessions.
-#[test]
+#[lab_test]
 fn every_node_says_the_same_of_the_cluster() {
     let (lab, _echo) = with_flows("occupancy");
     until("both nodes count the same sessions", || {
@@ -45,7 +45,7 @@ fn every_node_says_the_same_of_the_cluster() {
 }
 
 /// Red when a screen is printed before there are answers, or lacks nodes, sessions or events.
-#[test]
+#[lab_test]
 fn a_screen_of_top_shows_nodes_and_sessions() {
     let (lab, _echo) = with_flows("top");
     let filter = ["--destination-port", "7100"];

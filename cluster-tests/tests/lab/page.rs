@@ -21,7 +21,7 @@ fn shows_traffic(page: &str) -> bool {
 
 /// Red when a node's page lacks the curves or events of another one, names an operator without leave, or when a restart
 /// takes the curves.
-#[test]
+#[lab_test]
 fn one_page_shows_all_nodes_and_their_curves_outlive_a_restart() {
     let lab = cluster("page", 2, false, |_| ());
     let (first, second) = (lab.at(1), lab.at(2));
@@ -52,7 +52,7 @@ fn one_page_shows_all_nodes_and_their_curves_outlive_a_restart() {
 }
 
 /// Red when the unit's command asks, or is no command, or names a drill that a node does not allow by default.
-#[test]
+#[lab_test]
 fn the_timers_drill_runs_without_anybody() {
     let unit = include_str!("../../../deploy/systemd/tidegate-drill.service");
     let value = |key: &str| unit.lines().find_map(|line| line.strip_prefix(key)).unwrap();

@@ -12,7 +12,7 @@ use crate::common::{PATIENCE, ip, lives_while_used, shared_lab, until};
 const SHORT: Duration = Duration::from_millis(700);
 
 /// Red when a denied flow passes, when deny is not silent, or when its packets are not counted.
-#[test]
+#[lab_test]
 fn j1_denied_flows_fail_in_silence_and_are_counted() {
     let lab = shared_lab(DEFAULT_POLICY);
     let before = ["policy_deny", "policy_default"].map(|reason| lab.drops(reason).unwrap());
@@ -36,7 +36,7 @@ fn j1_denied_flows_fail_in_silence_and_are_counted() {
 }
 
 /// Red when reject is as silent as deny: the client waits instead of being told.
-#[test]
+#[lab_test]
 fn j1_rejected_flows_are_told() {
     let lab = shared_lab(&DEFAULT_POLICY.replace("\"deny\"", "\"reject\""));
     for address in [lab.server_v4(9), lab.server_v6(9)] {
@@ -57,7 +57,7 @@ fn j1_rejected_flows_are_told() {
 
 /// Red when a reload is not taken, takes a broken file, breaks sessions that the new policy still permits, or
 /// leaves one alive that it denies.
-#[test]
+#[lab_test]
 fn a_reload_takes_effect_at_once_and_a_broken_file_changes_nothing() {
     let lab = shared_lab(DEFAULT_POLICY);
     let (stays, goes) = (lab.server_v4(7000), lab.server_v4(7001));
@@ -95,7 +95,7 @@ fn a_reload_takes_effect_at_once_and_a_broken_file_changes_nothing() {
 }
 
 /// Red when a connection that a policy on trial denies hangs for good after the fall-back, or passes before it.
-#[test]
+#[lab_test]
 fn what_a_trial_denies_goes_on_after_it() {
     let lab = shared_lab(DEFAULT_POLICY);
     let address = lab.server_v4(7000);
@@ -122,7 +122,7 @@ fn deny_tcp_port(port: u16) -> String {
 }
 
 /// Red when a filter is ignored, a session is not shown with both wings' counts, or a cleared session lives on.
-#[test]
+#[lab_test]
 fn j10_j11_sessions_are_listed_shown_and_cleared() {
     let lab = shared_lab(DEFAULT_POLICY);
     let udp = lab.server_v6(5300);
@@ -162,7 +162,7 @@ fn j10_j11_sessions_are_listed_shown_and_cleared() {
 
 /// Red when a session never ages (it stays in the list) or ages by a timeout that its packets do not restart (it
 /// goes while in use).
-#[test]
+#[lab_test]
 fn j2_a_session_leaves_at_its_timeout_and_not_while_in_use() {
     let lab = shared_lab(&format!("{DEFAULT_POLICY}\n[timeouts]\nudp = 3\n"));
     let server = lab.server_v4(7);

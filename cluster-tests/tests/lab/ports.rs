@@ -34,7 +34,7 @@ fn restart_with_one_queue(lab: &mut TestLab) {
 }
 
 /// Red when the flows of a queue that came while the node ran are lost.
-#[test]
+#[lab_test]
 fn queues_that_come_while_the_node_runs_are_served() {
     let mut lab = lab("queues", |spec| (spec.queues, spec.workers) = (2, Some(1)));
     let (node, client) = (lab.node(), lab.client());
@@ -53,7 +53,7 @@ fn queues_that_come_while_the_node_runs_are_served() {
 }
 
 /// Red when a port that loses packets counts as whole, the way out is not named, or the packets are in no sum.
-#[test]
+#[lab_test]
 fn an_mtu_above_the_packet_buffers_is_told_until_it_is_gone() {
     let lab = lab("mtu", |_| ());
     lab.node().ip("link set outside mtu 3000").unwrap();
@@ -74,7 +74,7 @@ fn an_mtu_above_the_packet_buffers_is_told_until_it_is_gone() {
 }
 
 /// Red when the way is open for good, or nobody hears that it was.
-#[test]
+#[lab_test]
 fn a_program_that_somebody_takes_off_is_back_within_moments() {
     let lab = lab("off", |_| ());
     let flow =
@@ -92,7 +92,7 @@ fn a_program_that_somebody_takes_off_is_back_within_moments() {
 }
 
 /// Red when the kernel does not call itself a router: hosts drop the default route that they learned from it then.
-#[test]
+#[lab_test]
 fn ipv6_hosts_see_a_router_in_the_node() {
     let lab = lab("router", |_| ());
     let (server, gateway) = (lab.server(), ip(&lab.plan().gateways.inside.ipv6).to_string());

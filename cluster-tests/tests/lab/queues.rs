@@ -6,7 +6,7 @@ use crate::common::{PATIENCE, TestLab, lab, until};
 
 /// Red when a packet is handled by whichever worker received it (no hand-overs; replies that arrive on another
 /// queue find no session and get lost), or when a handed-over frame does not return to its pool.
-#[test]
+#[lab_test]
 fn packets_are_handed_over_both_ways_and_no_frame_is_lost() {
     let lab = lab("queues", |spec| spec.queues = 2);
     let frames = lab.sum("tidegate_frames", &[]);

@@ -92,7 +92,7 @@ fn holder(node: LabMember<'_>) -> String {
 }
 
 /// Red when anybody says yes: `status`, `/readyz`, `impact`, a switchover, a drain or a drill.
-#[test]
+#[lab_test]
 fn nobody_is_moved_to_a_node_that_lacks_something() {
     let lab = cluster("readiness", 2, true, |spec| (spec.routing, spec.drills) = (Routing::Virtual, true));
     wait_in_sync(&lab);

@@ -30,7 +30,7 @@ fn policy(first: bool, sets_of_first: bool, client: &str, server: &str) -> Strin
 }
 
 /// What the other test looks for would be seen. Red when a mix of both policies permits no more than they do.
-#[test]
+#[lab_test]
 fn a_mix_of_both_policies_would_permit_what_both_deny() {
     let (client, server) = ("10.81.1.10", "10.81.2.10");
     let permits = |first, sets_of_first| {
@@ -53,7 +53,7 @@ fn a_mix_of_both_policies_would_permit_what_both_deny() {
 
 /// Red when a worker forwards by new rules and old address sets or the other way round, when a reload loses packets
 /// (a stall, a moment without policy), ends sessions that the new policy permits, or leaves those that it denies.
-#[test]
+#[lab_test]
 fn a_reload_of_10000_rules_under_load_is_all_old_or_all_new() {
     let lab = lab("atomic", |spec| (spec.queues, spec.workers) = (2, Some(2)));
     let plan = lab.plan();

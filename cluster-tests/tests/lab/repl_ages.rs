@@ -30,7 +30,7 @@ fn policy() -> String {
 
 /// Red when replicas do not tell of what passes through them, or too rarely; when a new owner does not know of it; or
 /// when anybody but the owner ages.
-#[test]
+#[lab_test]
 fn flows_that_trickle_through_replicas_live_though_their_owner_dies() {
     let lab = replicating("trickle", 3, |spec| spec.policy = Some(policy()));
     let flow = |number: u16| {
@@ -59,7 +59,7 @@ fn flows_that_trickle_through_replicas_live_though_their_owner_dies() {
 }
 
 /// Red when an idle session goes before its timeout, or is still anywhere when the staleness bound has passed too.
-#[test]
+#[lab_test]
 fn idle_sessions_go_everywhere_and_not_before_their_time() {
     let lab = replicating("idle", 3, |spec| spec.policy = Some(policy()));
     let port = 7100 + LONG;

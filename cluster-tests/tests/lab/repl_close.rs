@@ -13,7 +13,7 @@ const BYTES: usize = 100_000;
 
 /// Red when a node that ends in order takes with it what its connections did last; or when the other one does not believe
 /// that they have closed, because it was not told how far they had come: new ones from the same ports would not come up.
-#[test]
+#[lab_test]
 fn j6_a_connection_closes_on_the_node_that_takes_over() {
     let lab = replicating("close", 2, |_| ());
     for (gone, heir, is_killed) in [(1, 2, false), (2, 1, true)] {

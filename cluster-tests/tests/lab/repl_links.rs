@@ -25,8 +25,8 @@ fn connections(lab: &TestLab, count: u64) -> ChurnReport {
 }
 
 /// Red when an answer that overtakes its session on the way is dropped instead of kept: then a SYN must be sent again.
-#[test]
-#[ignore = "needs a machine that does nothing else: run it alone, with --ignored"]
+#[lab_test]
+#[ignore = "needs an idle machine: run `make soak`"]
 fn answers_that_are_faster_than_their_sessions_are_kept_for_them() {
     // Closed connections stay for their time.
     let lab = replicating("delay", 2, |spec| (spec.routing, spec.capacity) = (Routing::Asymmetric, 100_000));
@@ -46,7 +46,7 @@ fn answers_that_are_faster_than_their_sessions_are_kept_for_them() {
 
 /// Red when the two sides do not agree again after a cut: what was cleared is back, what was made is missing at the
 /// other side, or a live connection is lost.
-#[test]
+#[lab_test]
 fn after_a_cut_both_sides_hold_the_same_and_nothing_live_is_lost() {
     let policy = format!("{}\n[timeouts]\nudp = 600\n", checking_policy());
     let lab = replicating("cut", 2, |spec| spec.policy = Some(policy));
@@ -105,7 +105,7 @@ fn after_a_cut_both_sides_hold_the_same_and_nothing_live_is_lost() {
 
 /// Red when loss, duplicates, another order or changed bytes leave the nodes with different sessions, or one takes
 /// another for dead that is not.
-#[test]
+#[lab_test]
 fn through_a_bad_link_the_nodes_come_to_agree() {
     let policy = format!("{DEFAULT_POLICY}\n[timeouts]\nudp = 600\n");
     let lab = replicating("bad", 2, |spec| (spec.routing, spec.policy) = (Routing::Asymmetric, Some(policy)));

@@ -17,7 +17,7 @@ fn plan(lab: &TestLab, connections: u64) -> Churn {
 
 /// Red when the others wait for a node that stands still, keep for it what they must not, or it ages what is alive, or
 /// does not catch up.
-#[test]
+#[lab_test]
 fn a_node_that_stands_still_holds_up_nobody_and_catches_up() {
     let lab = replicating("frozen", 3, |spec| {
         (spec.routing, spec.policy) = (Routing::Asymmetric, Some(checking_policy()));
@@ -61,7 +61,7 @@ fn a_node_that_stands_still_holds_up_nobody_and_catches_up() {
 }
 
 /// Red when a node says that it is ready before it holds all sessions, or holds some that have ended meanwhile.
-#[test]
+#[lab_test]
 fn a_newcomer_is_ready_only_when_it_holds_everything_though_much_changes() {
     let lab = replicating("newcomer", 2, |spec| {
         (spec.policy, spec.capacity) = (Some(newcomer_policy()), 100_000);

@@ -96,7 +96,7 @@ impl<'a> WaitedCounts<'a> {
 
 /// Goes red when an answer that overtakes its session is dropped, is not let go when the session comes, or is kept
 /// for longer than `park_ms` when it does not; or when `sync status` shows nothing of it.
-#[test]
+#[lab_test]
 fn answers_that_overtake_their_session_wait_for_it() {
     let (lab, _echoes) = asymmetric("early");
     let (client, udp) = (lab.client(), lab.server_v4(NONE));
@@ -132,7 +132,7 @@ fn answers_that_overtake_their_session_wait_for_it() {
 
 /// Goes red when a first packet leaves before the nodes that its rule names hold its session, waits for others too, or
 /// does not get out of the wait by the policy's choice; or when `sync status` shows nothing of it.
-#[test]
+#[lab_test]
 fn first_packets_wait_until_other_nodes_hold_their_session() {
     let (lab, _echoes) = asymmetric("held");
     let of = |port: u16| lab.server_v4(port);

@@ -16,7 +16,7 @@ use crate::multicast::{self, MulticastStream};
 /// forged segment arrives; when the nodes do not hold the same sessions afterwards; or when what the express lane knows of a
 /// connection does not reach the other node, or a node that comes back holds it to what it knew. Red, too, when a multicast
 /// stream (J13) ends with its node, or comes from two.
-#[test]
+#[lab_test]
 fn connections_outlive_the_node_that_made_them_and_its_return() {
     let lab = replicating("takeover", 2, |spec| {
         (spec.policy, spec.express) = (Some(checking_policy()), true);
@@ -78,7 +78,7 @@ fn go_to_and_fro(lab: &TestLab) {
 
 /// Red when answers that come back another way find no session, when a flow that the hash moves to another node, one way or
 /// both, does not go on there, or either once a node has died or is back.
-#[test]
+#[lab_test]
 fn connections_on_several_ways_outlive_each_of_three_nodes() {
     let lab = replicating("ways", 3, |spec| {
         (spec.routing, spec.policy) = (Routing::Asymmetric, Some(checking_policy()));

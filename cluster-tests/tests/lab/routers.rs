@@ -16,7 +16,6 @@ use crate::common::{TestLab, until};
 
 const PAGE: &str = include_str!("../../../docs/operating/routers.md");
 const FOLLOW: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/routers/follow-ready");
-const BIRD: [&str; 2] = ["bird2", "libssh-gcrypt-4"];
 const ROUTER: &str = "router id 10.81.1.10; protocol device {}\n\
     protocol bgp node { local as 65000; neighbor 10.81.1.1 as 65001; connect delay time 1; connect retry time 1;\n\
     error wait time 1, 2; ipv4 { import all; export none; }; }\n";
@@ -35,8 +34,8 @@ struct RoutedLab {
 }
 
 impl RoutedLab {
-    fn start(test: &str, packages: &[&str]) -> Option<RoutedLab> {
-        let programs = Unpacked::get(test, packages)?;
+    fn start(test: &str) -> RoutedLab {
+        let programs = Unpacked::get("routers");
         let lab = cluster(test, 2, false, |_| ());
         let mut it = RoutedLab { running: Vec::new(), programs, lab };
         let node = it.lab.at(1);
@@ -48,7 +47,7 @@ impl RoutedLab {
         let mut router = it.programs.command(&it.lab.client(), "usr/sbin/bird");
         router.args(["-f", "-s", &it.path("router.ctl"), "-c"]).arg(it.script("router.conf", ROUTER));
         it.run(router);
-        Some(it)
+        it
     }
 
     fn path(&self, name: &str) -> String {
@@ -94,9 +93,9 @@ impl RoutedLab {
 }
 
 /// Red when the recipe is wrong, a node that lacks something or is drained keeps its routes, or the last node gives them up.
-#[test]
+#[lab_test]
 fn bird_withdraws_for_a_node_that_does_better() {
-    let Some(mut it) = RoutedLab::start("bird", &BIRD) else { return };
+    let mut it = RoutedLab::start("bird");
     let mut recipe = blocks("### BIRD");
     let mut bird = it.programs.command(&it.lab.node(), "usr/sbin/bird");
     bird.args(["-f", "-s", &it.path("bird.ctl"), "-c"]).arg(it.script("bird.conf", recipe.next().unwrap()));
@@ -121,10 +120,9 @@ fn bird_withdraws_for_a_node_that_does_better() {
 }
 
 /// Red when the recipe is wrong, or the file that a killed daemon has left is believed.
-#[test]
+#[lab_test]
 fn frr_withdraws_when_the_daemon_is_killed() {
-    let packages = [&BIRD[..], &["frr", "libyang2", "libc-ares2", "libjson-c5"]].concat();
-    let Some(mut it) = RoutedLab::start("frr", &packages) else { return };
+    let mut it = RoutedLab::start("frr");
     let mut recipe = blocks("### FRR");
     // What installing would add: FRR's group, and its file for PAM. `ip netns exec` gives each program mounts of its own.
     let (dir, root) = (it.path(""), it.programs.root.display().to_string());

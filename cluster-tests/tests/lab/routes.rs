@@ -9,7 +9,7 @@ use crate::common::{PATIENCE, TestLab, eventually, kernel_lab, lab, pause, recei
 
 /// Red when a route whose cable is pulled counts as missing: internal traffic leaves by the default route. Or when the
 /// flow does not come back with the cable.
-#[test]
+#[lab_test]
 fn a_pulled_cable_does_not_send_packets_by_the_default_route() {
     let lab = lab("cable", |spec| spec.second_path = true);
     let (node, server) = (lab.node(), lab.server());
@@ -48,7 +48,7 @@ fn told(lab: &TestLab, kind: &str, v6: bool) -> Option<String> {
 }
 
 /// Red when a route that refuses is left to a wider one, or its answer is not the kernel's.
-#[test]
+#[lab_test]
 fn routes_that_refuse_answer_as_the_kernel_does() {
     let (ours, kernels) = (lab("refuse", |_| ()), kernel_lab("refusek", |_| ()));
     for key in ["net/ipv4/icmp_ratelimit", "net/ipv6/icmp/ratelimit"] {
@@ -64,7 +64,7 @@ fn routes_that_refuse_answer_as_the_kernel_does() {
 }
 
 /// Red when such a way is not followed: there is no other to this address.
-#[test]
+#[lab_test]
 fn nexthop_objects_tables_and_gateways_of_the_other_family_carry_packets() {
     let lab = lab("ways", |_| ());
     let (node, server) = (lab.node(), lab.server());

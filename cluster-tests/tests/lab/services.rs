@@ -33,7 +33,7 @@ fn pings(host: &Netns, address: &str) -> bool {
 
 /// Red when something answers that no service names, or does not that one does; when the node's own connections suffer; or
 /// when whoever is connected is locked out without a word.
-#[test]
+#[lab_test]
 fn zones_reach_of_the_node_what_the_policy_names() {
     let lab = lab("services", |_| ());
     let (client, server, node) = (lab.client(), lab.server(), lab.node());
@@ -143,7 +143,7 @@ fn while_others_load_rules(node: &Netns, host: &Netns, closed: SocketAddr) {
 }
 
 /// Red when a node does not hear of connections to another one, or a gateway's address answers who may not ask.
-#[test]
+#[lab_test]
 fn a_pair_keeps_its_services_as_one() {
     let lab = cluster("svcpair", 2, true, |spec| spec.routing = Routing::Virtual);
     let (client, server, second) = (lab.client(), lab.server(), lab.at(2));

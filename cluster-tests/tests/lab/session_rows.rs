@@ -44,7 +44,7 @@ fn only(lab: &TestLab, filters: &[&str]) -> Value {
 
 /// Red when each direction has a session of its own, when a later packet makes another, or when the first packet
 /// of a flow from the wrong side is taken for a reply.
-#[test]
+#[lab_test]
 fn j1_one_session_serves_both_directions_of_a_flow() {
     let lab = shared_lab(DEFAULT_POLICY);
     let pair = raw_pair_without_sessions(&lab);
@@ -70,7 +70,7 @@ fn j1_one_session_serves_both_directions_of_a_flow() {
 
 /// Red when an application is found by the wrong port or protocol, does not bring its timeout, or when a predefined
 /// one is not known.
-#[test]
+#[lab_test]
 fn j3_applications_name_the_flow_and_bring_their_timeout() {
     let lab = shared_lab(&with_applications());
     let pair = raw_pair_without_sessions(&lab);
@@ -141,7 +141,7 @@ fn present(lab: &TestLab, filters: &[&str]) -> BTreeSet<String> {
 
 /// Red when a filter of clear is ignored (more goes than is meant), read another way (less or other sessions go), or
 /// when the number that is printed is not the number that went.
-#[test]
+#[lab_test]
 fn j10_each_filter_clears_what_it_means_and_nothing_else() {
     let lab = shared_lab(&with_applications());
     let mut flows = flows(&lab);
@@ -188,7 +188,7 @@ fn j10_each_filter_clears_what_it_means_and_nothing_else() {
 
 /// Red when clear goes on without being asked, takes a word that it does not know for "everything", or takes a
 /// filter whose sessions do not exist for one that means nothing.
-#[test]
+#[lab_test]
 fn j10_clear_refuses_what_is_not_confirmed_not_known_or_not_built() {
     let lab = shared_lab(DEFAULT_POLICY);
     let _flows = flows(&lab);
@@ -210,7 +210,7 @@ fn j10_clear_refuses_what_is_not_confirmed_not_known_or_not_built() {
 }
 
 /// Red when the connection that the operator works by is not named, or named although it stays.
-#[test]
+#[lab_test]
 fn j10_the_operators_own_connection_is_named() {
     let lab = shared_lab(DEFAULT_POLICY);
     let flows = flows(&lab);
@@ -230,7 +230,7 @@ fn j10_the_operators_own_connection_is_named() {
 
 /// Red when a bound is ignored or read the wrong way, when a sorted list is not in order or forgets its limit, or
 /// when show and summary lack what the row names.
-#[test]
+#[lab_test]
 fn j11_lists_are_filtered_sorted_and_cut_and_a_session_shows_everything() {
     let lab = shared_lab(DEFAULT_POLICY);
     let mut flows = flows(&lab);
@@ -331,7 +331,7 @@ impl WatchProcess {
 
 /// Red when a birth, a change or an end is not told, when the reason of the end is wrong, when the filter lets
 /// others through, or when Ctrl-C ends in an error.
-#[test]
+#[lab_test]
 fn j11_watch_tells_what_happens_to_the_sessions_that_are_meant() {
     let lab = shared_lab(DEFAULT_POLICY);
     let mut watching = WatchProcess::start(&lab, &["--protocol", "tcp"]);
@@ -358,7 +358,7 @@ fn j11_watch_tells_what_happens_to_the_sessions_that_are_meant() {
 }
 
 /// Red when the end of an idle session is not told as what it is.
-#[test]
+#[lab_test]
 fn j11_watch_names_the_reason_of_an_end() {
     let policy = format!("{DEFAULT_POLICY}\n[timeouts]\nudp = 1\n");
     let lab = shared_lab(&policy);
@@ -375,7 +375,7 @@ fn j11_watch_names_the_reason_of_an_end() {
 }
 
 /// Red when a watch keeps the daemon from ending, or does not notice that it has.
-#[test]
+#[lab_test]
 fn a_watch_ends_with_the_daemon_and_does_not_hold_it() {
     let mut lab = lab("j11end", |_| ());
     let mut watching = WatchProcess::start(&lab, &[]);

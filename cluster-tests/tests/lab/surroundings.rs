@@ -36,7 +36,7 @@ fn all_pass(lab: &TestLab, first: u16) {
 
 /// Red when the daemon waits for one of them, or ends for its sake; when it says nothing; or when it does not use it once
 /// it is there.
-#[test]
+#[lab_test]
 fn a_node_forwards_without_log_metrics_address_and_syslog_server() {
     let lab = lab("surroundings", |spec| {
         spec.policy = Some(DEFAULT_POLICY.replace("action = ", "log = true\naction = "));
@@ -72,7 +72,7 @@ fn a_node_forwards_without_log_metrics_address_and_syslog_server() {
 
 /// Red when a member without its address ends or forwards nothing, is not heard once the address is there, or does not tell
 /// the others of a new one.
-#[test]
+#[lab_test]
 fn a_member_forwards_without_its_address_and_is_found_at_another_one() {
     let lab = cluster("readdressed", 2, true, |_| ());
     let member = lab.at(2);
@@ -133,7 +133,7 @@ impl Drop for SmallDisk {
 }
 
 /// Red when a member whose disk is full does not start, or denies what the last agreed policy permits.
-#[test]
+#[lab_test]
 fn a_member_starts_on_a_full_disk_and_forwards() {
     let lab = lab("full-start", |spec| (spec.nodes, spec.clustered, spec.capacity) = (2, false, 10_000));
     let member = lab.at(2);
@@ -165,7 +165,7 @@ fn router_advertisement(wire: &RawWire) -> Vec<u8> {
 }
 
 /// Red when the start takes away what leads to the machine itself: the default route that its management interface has learned.
-#[test]
+#[lab_test]
 fn the_machine_keeps_the_default_route_that_it_has_learned() {
     let lab = lab("learned-route", |_| ());
     let node = lab.node();
@@ -192,7 +192,7 @@ fn the_machine_keeps_the_default_route_that_it_has_learned() {
 }
 
 /// Red when a member of the group sees nothing, or changes something; or when somebody else gets in.
-#[test]
+#[lab_test]
 fn a_group_may_read_and_change_nothing() {
     let lab = lab("readers", |_| ());
     let member = lab.at(1);

@@ -19,7 +19,7 @@ const S: u32 = SERVER + 1;
 
 /// Red when the SYN-ACK does not restart the initial timeout, when the handshake's end does not bring the
 /// service's, when a half-open session does not go, or when a refused one gets the service's timeout.
-#[test]
+#[lab_test]
 fn j4_each_handshake_packet_restarts_the_initial_timeout() {
     let lab = shared_lab(DEFAULT_POLICY);
     let pair = raw_pair(&lab);
@@ -52,7 +52,7 @@ fn j4_each_handshake_packet_restarts_the_initial_timeout() {
 
 /// Red when a RST ends the session with the switch off, does not end it with the switch on, or an inexact one
 /// counts.
-#[test]
+#[lab_test]
 fn j5_an_exact_rst_ends_the_session_when_it_is_to() {
     let lab = shared_lab(DEFAULT_POLICY);
     let pair = raw_pair(&lab);
@@ -77,7 +77,7 @@ fn j5_an_exact_rst_ends_the_session_when_it_is_to() {
 
 /// Red when one of the switches of a close is ignored: the timeouts after the first FIN, the second, and the
 /// last acknowledgement; or when what comes late lengthens it.
-#[test]
+#[lab_test]
 fn j6_a_close_has_the_timeouts_of_its_switches() {
     let lab = shared_lab(DEFAULT_POLICY);
     let pair = raw_pair(&lab);
@@ -111,7 +111,7 @@ fn j6_a_close_has_the_timeouts_of_its_switches() {
 }
 
 /// Red when a SYN in a closed session falls into the old one, or one in a live session begins another.
-#[test]
+#[lab_test]
 fn j6_a_new_syn_in_a_closed_session_starts_a_new_one() {
     let lab = shared_lab(DEFAULT_POLICY);
     let pair = raw_pair(&lab);
@@ -132,7 +132,7 @@ fn j6_a_new_syn_in_a_closed_session_starts_a_new_one() {
 }
 
 /// Red when `syn_check` is ignored either way, or `tcp_rst` answers without being asked to, or not at all.
-#[test]
+#[lab_test]
 fn j7_syn_check_and_its_answer() {
     let lab = shared_lab(DEFAULT_POLICY);
     let pair = raw_pair(&lab);
@@ -160,7 +160,7 @@ fn j7_syn_check_and_its_answer() {
 }
 
 /// Red when the switch is ignored either way, or the segment that completes the handshake may carry nothing.
-#[test]
+#[lab_test]
 fn j7_strict_syn_check_refuses_early_payload() {
     let lab = shared_lab(DEFAULT_POLICY);
     let pair = raw_pair(&lab);
@@ -181,7 +181,7 @@ fn j7_strict_syn_check_refuses_early_payload() {
 
 /// Red when the switch is ignored either way, when what is outside the window closes or counts, or when what a
 /// stack may send (keep-alive, probe, late data) is dropped.
-#[test]
+#[lab_test]
 fn j7_sequence_check_drops_what_is_outside_the_window() {
     let lab = shared_lab(DEFAULT_POLICY);
     let pair = raw_pair(&lab);
@@ -225,7 +225,7 @@ fn j7_sequence_check_drops_what_is_outside_the_window() {
 }
 
 /// Red when the switch is ignored either way, or a RST that is not exact closes.
-#[test]
+#[lab_test]
 fn j7_rst_sequence_check_drops_a_rst_outside_the_window() {
     let lab = shared_lab(DEFAULT_POLICY);
     let pair = raw_pair(&lab);
@@ -247,7 +247,7 @@ fn j7_rst_sequence_check_drops_a_rst_outside_the_window() {
 }
 
 /// Red when a check is taken that stands on one which is off, or the refusal does not say where.
-#[test]
+#[lab_test]
 fn j7_policy_check_refuses_a_check_without_its_ground() {
     let lab = shared_lab(DEFAULT_POLICY);
     let file = lab.plan().nodes[0].policy.with_file_name("wrong.toml");
@@ -266,7 +266,7 @@ fn j7_policy_check_refuses_a_check_without_its_ground() {
 
 /// Red when the MSS of a SYN or SYN-ACK is not lowered, is raised, or its checksum is wrong afterwards; the option
 /// begins at even and odd offsets.
-#[test]
+#[lab_test]
 fn j8_the_mss_is_lowered_on_the_wire() {
     let lab = shared_lab(DEFAULT_POLICY);
     let pair = raw_pair(&lab);
@@ -296,7 +296,7 @@ fn j8_the_mss_is_lowered_on_the_wire() {
 
 /// Red when a bound of the window is narrower than what real stacks do: without the scale a transfer runs out of its
 /// window, without room for late segments its retransmissions are dropped.
-#[test]
+#[lab_test]
 fn j7_real_connections_under_loss_lose_nothing_to_the_checks() {
     const BYTES: u64 = 60_000_000;
     let lab = lab("j7real", |spec| spec.express = true);

@@ -49,7 +49,7 @@ fn check(lab: &TestLab, more: &str) -> (Option<i32>, String) {
 }
 
 /// Red when the default reaches UDP, does not reach TCP, or a value out of range is taken.
-#[test]
+#[lab_test]
 fn f1_the_default_is_for_tcp_and_sctp() {
     let lab = lab_with("[session_ttl]\ndefault = 300\n");
     let pair = raw_pair_without_sessions(&lab);
@@ -72,7 +72,7 @@ fn entry(id: u16, protocol: u8, ports: Option<(u16, u16)>, timeout: u32) -> Stri
 
 /// Red when a port outside its range gets the entry's timeout, one inside does not, the session stays beyond it, or
 /// nonsense is taken.
-#[test]
+#[lab_test]
 fn f2_a_port_entry_sets_the_timeout_of_its_ports() {
     let lab = lab_with(&(entry(7, 17, Some((7000, 7001)), 6) + &entry(8, 6, None, 900)));
     let pair = raw_pair_without_sessions(&lab);
@@ -101,7 +101,7 @@ fn f2_a_port_entry_sets_the_timeout_of_its_ports() {
 }
 
 /// Red when the source port, or the port that a reply goes to, is looked at.
-#[test]
+#[lab_test]
 fn f3_the_port_that_counts_is_the_first_directions_destination() {
     let lab = lab_with(&entry(1, 17, Some((7000, 7000)), 500));
     let pair = raw_pair_without_sessions(&lab);
@@ -117,7 +117,7 @@ fn f3_the_port_that_counts_is_the_first_directions_destination() {
 }
 
 /// Red when two of the three orders change places, or the overlap is not warned about.
-#[test]
+#[lab_test]
 fn f4_overlapping_entries_have_an_order() {
     let entries = [
         entry(1, 0, Some((7000, 7000)), 101),
@@ -148,7 +148,7 @@ fn f4_overlapping_entries_have_an_order() {
 
 /// Each level of F5 is set for a flow that all weaker levels cover too. Red when two of them change places or
 /// `session show` names another one.
-#[test]
+#[lab_test]
 fn f5_the_most_specific_setting_counts_and_is_named() {
     let (head, tail) = DEFAULT_POLICY.rsplit_once("[[rule]]").unwrap();
     let mut rules = String::new();
@@ -186,7 +186,7 @@ fn f5_the_most_specific_setting_counts_and_is_named() {
 
 /// Red when `never` ages out, is shown as a number, outlives a clear, takes more than its share of the table, or when
 /// what the share refused is not counted.
-#[test]
+#[lab_test]
 fn f6_never_is_shown_stays_and_has_a_cap() {
     let never = "[[session_ttl.port]]\nid = 1\nprotocol = 17\nstart_port = 7000\nend_port = 7000\ntimeout = \"never\"\n";
     let policy = format!("{DEFAULT_POLICY}\n[timeouts]\nudp = 1\n{never}");
@@ -225,7 +225,7 @@ fn f6_never_is_shown_stays_and_has_a_cap() {
 }
 
 /// Red when `never` outlives a RST that ends sessions.
-#[test]
+#[lab_test]
 fn f6_never_does_not_survive_a_reset() {
     let lab = lab_with("[tcp]\nrst_invalidate = true\n[session_ttl]\ndefault = \"never\"\n");
     let pair = raw_pair_without_sessions(&lab);
@@ -245,7 +245,7 @@ fn f6_never_does_not_survive_a_reset() {
 }
 
 /// Red when a live session keeps its old timeout after its next packet, or when a new session gets the old one.
-#[test]
+#[lab_test]
 fn f7_a_changed_timeout_reaches_live_sessions_with_their_next_packet() {
     let lab = lab_with("[timeouts]\nudp = 500\n");
     let pair = raw_pair_without_sessions(&lab);

@@ -14,7 +14,7 @@ use crate::common::{pause, until};
 
 /// Red when an app of a federation gets no tunnel or one of its own, a full tunnel does not reach what policy permits, an
 /// app reaches more than its targets, or anybody sends from somebody else's address.
-#[test]
+#[lab_test]
 fn apps_and_devices_reach_what_is_theirs_and_nothing_else() {
     let gateway = GatewayLab::start("gwapps", STAFF);
     let federated = ["--federation", "work", "--device", "phone"];
@@ -57,29 +57,14 @@ fn apps_and_devices_reach_what_is_theirs_and_nothing_else() {
 }
 
 /// Red when only our own client gets a tunnel.
-#[test]
+#[lab_test]
 fn a_client_that_shares_no_code_with_ours_gets_a_tunnel_too() {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("aioquic/client.sh").display().to_string();
-    let python = Path::new(env!("CARGO_TARGET_TMPDIR")).join("aioquic").display().to_string();
-    if run_in(None, &script, &[&python, "--help"]).unwrap().code == Some(77) {
-        return eprintln!("SKIPPED, because Python with aioquic cannot be had");
-    }
     let gateway = GatewayLab::start("gwother", STAFF);
     let host = gateway.lab.outsider("other", 21).unwrap();
     let ca = gateway.kit.ca().display().to_string();
-    let arguments = [
-        &*python,
-        "10.81.1.254",
-        "443",
-        "--ca",
-        &ca,
-        "--user",
-        "ann",
-        "--password",
-        PASSWORD,
-        "--ping",
-        "10.81.2.10",
-    ];
+    let arguments =
+        ["10.81.1.254", "443", "--ca", &ca, "--user", "ann", "--password", PASSWORD, "--ping", "10.81.2.10"];
     let client = run_in(Some(host.netns()), &script, &arguments).unwrap();
     let lines: Vec<Value> =
         client.stdout.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
@@ -87,7 +72,7 @@ fn a_client_that_shares_no_code_with_ours_gets_a_tunnel_too() {
 }
 
 /// Red when a download breaks with the gateway's node, or its client must show its password again.
-#[test]
+#[lab_test]
 fn a_download_outlives_the_gateway_and_nobody_types_a_password() {
     let gateway = GatewayLab::start("gwkill", STAFF);
     let app = gateway.app("backup", 21, &[]);
@@ -132,7 +117,7 @@ fn a_download_outlives_the_gateway_and_nobody_types_a_password() {
 
 /// Red when a timer of the gateway does not run: a client that is silent keeps its tunnel, its session lives for ever, or it
 /// is let in by a token of a session that is over.
-#[test]
+#[lab_test]
 fn silent_clients_lose_first_their_tunnel_and_then_their_session() {
     let timers = "dpd = 10\ndormant_timeout = 60\n";
     let gateway = GatewayLab::start("gwtime", &format!("{STAFF}{timers}"));
@@ -157,7 +142,7 @@ fn silent_clients_lose_first_their_tunnel_and_then_their_session() {
 }
 
 /// Red when a client gets a seed where the group lets nobody come back, or `gateway clear` leaves a way back.
-#[test]
+#[lab_test]
 fn whoever_may_not_come_back_authenticates_again() {
     let gateway = GatewayLab::start("gwoff", &format!("{STAFF}reconnect_enable = false\n"));
     let app = gateway.app("mail", 21, &[]);
@@ -170,7 +155,7 @@ fn whoever_may_not_come_back_authenticates_again() {
 }
 
 /// Red when a gateway that starts anew with a policy does not hear of packets, or its predecessor takes them.
-#[test]
+#[lab_test]
 fn clients_come_back_to_a_gateway_that_has_started_anew() {
     let gateway = GatewayLab::start("gwanew", STAFF);
     let before = gateway.app("mail", 21, &[]);

@@ -15,7 +15,7 @@ use crate::common::until;
 const ROBOT: u16 = 0x0a0b;
 
 /// Red when a policy that takes access away leaves it to whoever is connected, or to a token.
-#[test]
+#[lab_test]
 fn withdrawn_access_ends_at_once() {
     let machines = Machines::new();
     let gateway = GatewayLab::start("gwtake", &format!("{STAFF}{}", machines.group(&[])));
@@ -49,7 +49,7 @@ fn withdrawn_access_ends_at_once() {
 
 /// Red when the commands of the manual do not lead to a client that gets in, and then to one that does not; or when nobody hears
 /// that a list is missing.
-#[test]
+#[lab_test]
 fn the_manual_leads_from_a_ca_to_a_revoked_client() {
     let page =
         include_str!("../../../docs/operating/tunnel-gateway.md").split_once("### Certificates").unwrap().1;
@@ -86,14 +86,10 @@ fn the_manual_leads_from_a_ca_to_a_revoked_client() {
 
 /// Red when a server's answer is not taken as it is meant: its group, address and time, its refusal, its silence, and an
 /// answer that waits for a tap on a phone.
-#[test]
+#[lab_test]
 fn a_radius_server_says_who_may_come_in() {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("radius/server.sh").display().to_string();
-    let programs = Path::new(env!("CARGO_TARGET_TMPDIR")).join("radius").display().to_string();
-    // The server's namespace reaches nobody who has it.
-    if run_in(None, &script, &[&programs]).unwrap().code == Some(77) {
-        return eprintln!("SKIPPED, because FreeRADIUS cannot be had");
-    }
+    let programs = crate::common::unpacked::Unpacked::get("radius");
     let guests =
         "[[auth_group]]\nname = \"guests\"\npool = [\"10.98.0.0/24\"]\ntargets = [\"10.81.2.10/32\"]\n";
     let server = "[[radius]]\nserver = \"10.81.2.10\"\ngroup = \"guests\"\n";
@@ -112,8 +108,8 @@ fn a_radius_server_says_who_may_come_in() {
         .map(|(user, says)| format!("{user} Cleartext-Password := \"{PASSWORD}\"\n\t{says}\n\n"))
         .concat();
     write_file(&gateway.kit.file("users"), &users).unwrap();
-    let mut radius = gateway.lab.server().command(&script);
-    radius.arg(&programs).arg(gateway.kit.file(".")).stdout(Stdio::null());
+    let mut radius = programs.command(&gateway.lab.server(), &script);
+    radius.arg(&programs.root).arg(gateway.kit.file(".")).stdout(Stdio::null());
     let radius = Running(radius.spawn().unwrap());
     let listening = ["--no-header", "-uln", "sport = 1812"];
     until("the server listens", || {
@@ -148,7 +144,7 @@ fn a_radius_server_says_who_may_come_in() {
 }
 
 /// Red when the second app of a federation asks for a password, or what a policy says of a user and her names is not so.
-#[test]
+#[lab_test]
 fn apps_of_a_federation_log_in_once() {
     let names = "dns = \"10.81.2.53\"\nsearch = \"corp.example\"\n";
     let eve = GatewayKit::user("eve", PASSWORD, "staff") + "address = \"10.99.0.77\"\n";

@@ -9,7 +9,7 @@ use crate::common::gateway::{GatewayLab, PAGES, Running, STAFF};
 use crate::common::{pause, until};
 
 /// Red when a family that a full tunnel does not carry goes around it, or the tunnel does not outlive its host's network.
-#[test]
+#[lab_test]
 fn a_full_tunnel_stays_full_and_follows_its_host() {
     let gateway = GatewayLab::start("gwfull", &STAFF.replace(", \"fd99::/64\"", ""));
     let mut server = gateway.lab.server().command("python3");
@@ -56,7 +56,7 @@ fn a_full_tunnel_stays_full_and_follows_its_host() {
 }
 
 /// Red when packets that are too long for the path are lost without a word to whoever sends them.
-#[test]
+#[lab_test]
 fn a_narrow_path_carries_a_download() {
     let gateway = GatewayLab::start("gwnarrow", STAFF);
     let large = gateway.kit.file("large").display().to_string();

@@ -128,7 +128,7 @@ fn packets_beside(host: &Netns) -> String {
 }
 
 /// Red when somebody must log in who need not, keeps access that was withdrawn, or sends a packet beside a full tunnel.
-#[test]
+#[lab_test]
 fn ten_clients_keep_what_is_theirs_and_nothing_else() {
     let machines = Machines::new();
     let mut access = Access { machines, passwords: [0; 3], revoked: Vec::new(), more_targets: false };

@@ -47,7 +47,7 @@ impl Drop for Behind {
 }
 
 /// Goes red when a router's "too big" is dropped by the node that does not see the upload: it stands still for good.
-#[test]
+#[lab_test]
 fn uploads_find_the_size_of_their_path() {
     let lab = replicating("too-big", 2, |spec| spec.routing = Routing::Asymmetric);
     let behind = Behind::new(&lab);
@@ -64,7 +64,7 @@ fn uploads_find_the_size_of_their_path() {
 
 /// Goes red when the answer to a connection is taken for one of the connection before, whose ports it has: every other one
 /// waits for a repetition.
-#[test]
+#[lab_test]
 fn a_port_that_is_used_again_is_answered_at_once() {
     const CONNECTIONS: u64 = 30;
     let lab = replicating("again", 2, |spec| spec.routing = Routing::Asymmetric);
@@ -95,7 +95,7 @@ fn reset(stream: &TcpStream) {
 }
 
 /// Goes red when the answer to a ping finds no session at the node that it comes back by, the first one or a later one.
-#[test]
+#[lab_test]
 fn pings_are_answered() {
     let lab = replicating("ping", 2, |spec| spec.routing = Routing::Asymmetric);
     let plan = lab.plan();

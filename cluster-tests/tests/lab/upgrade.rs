@@ -57,7 +57,7 @@ fn streams(lab: &TestLab, node: u32) -> Streams {
 
 /// Red when a member cannot read what release 0.1.0 wrote, loses a part of it, or begins to write what the other members
 /// may not know.
-#[test]
+#[lab_test]
 fn what_the_first_release_wrote_is_whole_and_forwards() {
     let lab = lab("format0", |spec| {
         (spec.nodes, spec.witness, spec.clustered, spec.capacity) = (2, true, false, 10_000);
@@ -119,7 +119,7 @@ fn what_the_first_release_wrote_is_whole_and_forwards() {
 
 /// Red when a member of a mixed cluster would write other bytes than the older one: their states would differ, or the
 /// older one could not read them.
-#[test]
+#[lab_test]
 fn format_0_is_written_as_the_first_release_did() {
     let left = std::env::temp_dir().join(format!("tg-format0-{}", std::process::id()));
     fs::create_dir(&left).unwrap();
@@ -187,8 +187,8 @@ fn builds() -> [PathBuf; 2] {
 
 /// Red when who joins takes its own format for the cluster's: older members and it refuse each other, and it never gets a
 /// policy.
-#[test]
-#[ignore = "needs a binary of the release before: make upgrade-test"]
+#[lab_test]
+#[ignore = "needs a binary of the previous release: run `make upgrade-test`"]
 fn members_of_two_releases_join_one_cluster() {
     let [older, newer] = builds();
     let lab = lab("newcomers", |spec| {
@@ -216,8 +216,8 @@ fn members_of_two_releases_join_one_cluster() {
 
 /// Red when two releases do not enforce one policy, lose a connection that either of them held, or take each other for
 /// dead; when the newer one says what the older one does not know; or when the format does not follow the last upgrade.
-#[test]
-#[ignore = "needs a binary of the release before: make upgrade-test"]
+#[lab_test]
+#[ignore = "needs a binary of the previous release: run `make upgrade-test`"]
 fn members_of_two_releases_are_one_cluster_whichever_is_upgraded_first() {
     let [older, newer] = builds();
     for first in [1, 2] {

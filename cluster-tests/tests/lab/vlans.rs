@@ -24,7 +24,7 @@ fn pings(lab: &TestLab, wait_s: u32) -> [bool; 2] {
 
 /// Red when a frame of another VLAN passes under the zone of the port that it came in by, because its tag lies beside it
 /// and is not asked for; or when one of VLAN 0, which is none, does not pass.
-#[test]
+#[lab_test]
 fn another_vlan_does_not_pass_for_a_ports_own() {
     let lab = lab("vlan", |_| ());
     assert_eq!(pings(&lab, 20), [true; 2]);

@@ -23,7 +23,7 @@ fn explain(node: &LabMember<'_>, lab: &TestLab, destination: &str) -> Vec<[Strin
 
 /// Red when a cause is not named, only the asked node answers, or a node's death or a policy does something else than was
 /// said before.
-#[test]
+#[lab_test]
 fn causes_and_consequences_are_named_whichever_node_is_asked() {
     let lab = cluster("why", 2, true, |spec| spec.routing = Routing::Virtual);
     wait_in_sync(&lab);

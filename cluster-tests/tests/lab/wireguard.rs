@@ -65,7 +65,7 @@ fn picture(text: &str) -> String {
 
 /// Red when `wg-quick` or a camera does not take what `add-peer` prints, rules do not judge what comes out of a tunnel, or a
 /// peer that is blocked or removed stays in.
-#[test]
+#[lab_test]
 fn a_new_peer_is_judged_like_any_host_until_it_is_removed() {
     let it = WireGuardLab::start("wgnew", NO_DISCARD);
     let (node, host) = (it.lab.at(it.holder()), it.lab.outsider("ann", 21).unwrap());
@@ -140,7 +140,7 @@ fn a_new_peer_is_judged_like_any_host_until_it_is_removed() {
 
 /// Red when hosts behind a router are not reached, by the holder or through the other node; when the site is judged in the zone
 /// of all tunnels; when full segments do not fit; or when a takeover cuts it off.
-#[test]
+#[lab_test]
 fn hosts_of_two_sites_reach_each_other_before_and_after_a_takeover() {
     let it = WireGuardLab::start("wgsite", BRANCH);
     let router = it.lab.outsider("site", 21).unwrap();
@@ -190,7 +190,7 @@ fn hosts_of_two_sites_reach_each_other_before_and_after_a_takeover() {
 }
 
 /// Red when a node with another key serves, or counts as one that could take over.
-#[test]
+#[lab_test]
 fn a_node_with_another_key_says_so() {
     let it = WireGuardLab::start("wgkey", "");
     let (standby, file) = (it.lab.at(2), it.kit.file("other.key").display().to_string());

@@ -17,7 +17,7 @@ fn send(from: &Netns, to: &str, text: &str) -> bool {
     from.run(|| UdpSocket::bind(local).unwrap().send_to(text.as_bytes(), to).is_ok()).unwrap()
 }
 
-#[test]
+#[lab_test]
 fn own_packets_to_tunnel_prefixes_never_leave() {
     let it = WireGuardLab::start("wgleak", "");
     it.add_peer("site", &["--network", "10.20.0.0/16", "--network", "fd20::/48"]);
@@ -64,7 +64,7 @@ fn own_packets_to_tunnel_prefixes_never_leave() {
     assert!(!(node.ip("rule").unwrap() + &node.ip("-6 route show table all").unwrap()).contains("7400"));
 }
 
-#[test]
+#[lab_test]
 fn add_peer_respects_trials_lists_and_blocks() {
     let it = WireGuardLab::start("wgadd", "[[address_list]]\nname = \"admins\"\n");
     let node = it.lab.at(1);

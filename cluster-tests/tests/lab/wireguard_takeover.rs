@@ -49,7 +49,7 @@ fn set_back(it: &WireGuardLab, node: u32) {
 }
 
 /// Red without the call to the peers, without the call to where one has moved, and without the floor under timestamps.
-#[test]
+#[lab_test]
 fn the_next_holder_calls_all_peers() {
     let it = WireGuardLab::start("wgkill", "");
     set_back(&it, 2);
@@ -130,7 +130,7 @@ fn join(hosts: [&Netns; 2], ends: &AtomicBool) {
 }
 
 /// Red without the call: neither side has keys, or traffic that reaches the other.
-#[test]
+#[lab_test]
 fn two_clusters_find_each_other_when_both_lose_their_holders() {
     let sites = std::thread::scope(|scope| {
         ["wgeast", "wgwest"]

@@ -2,6 +2,9 @@
 //! nothing else. Frames go to the XDP program first, and what it leaves to an engine. Needs root.
 #![allow(clippy::disallowed_methods)]
 
+#[macro_use]
+extern crate tidegate_test_macros;
+
 #[path = "express/connections.rs"]
 mod connections;
 #[allow(dead_code)]
@@ -107,7 +110,7 @@ impl Random {
 
 /// Red when any packet of a connection that goes by the lane is judged otherwise than the rows say, or leaves the session
 /// elsewhere than the model has it.
-#[test]
+#[root_test]
 fn j4_j5_j6_j7_the_lane_agrees_with_the_model_of_the_tracker() {
     let mut lane = KernelLane::new(16);
     for seed in 1..=1_500u64 {
@@ -133,7 +136,7 @@ fn j4_j5_j6_j7_the_lane_agrees_with_the_model_of_the_tracker() {
 
 /// The same for short connections, whose engine follows after each segment or only when it must. Red when the lane takes a FIN in
 /// front of data or data behind a FIN, restarts the timer of a close, or forwards anything of a connection that is closed.
-#[test]
+#[root_test]
 fn j4_j6_connections_open_and_close_in_the_lane_as_the_model_says() {
     const INPUTS: u64 = 12_000;
     let mut lane = KernelLane::new(16);
@@ -163,7 +166,7 @@ fn j4_j6_connections_open_and_close_in_the_lane_as_the_model_says() {
 
 /// The engine carries most of the data, because the segments have the URG flag, and plain segments probe the old edge of the
 /// window. Fails if the XDP program checks them against sequence numbers that the engine has long passed.
-#[test]
+#[root_test]
 fn j7_old_segments_are_dropped_after_slow_path_data() {
     const PLAIN: u8 = 4;
     const URGENT: u8 = 14;
@@ -426,7 +429,7 @@ fn sessions(engine: &Engine, now: Now) -> Vec<SessionView> {
 
 /// Red when the lane forwards what an engine alone drops, answers or changes, forwards it with another byte, or counts it
 /// otherwise; with translated ends or without.
-#[test]
+#[root_test]
 fn a_node_with_the_lane_does_what_a_node_without_it_does() {
     for seed in 1..=25u64 {
         let mut random = Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);

@@ -1,6 +1,9 @@
 //! Ports of every kind, and what happens to them while they are open. Needs root.
 #![allow(clippy::disallowed_methods)]
 
+#[macro_use]
+extern crate tidegate_test_macros;
+
 #[path = "kinds/buffers.rs"]
 mod buffers;
 #[path = "kinds/modes.rs"]
@@ -44,7 +47,7 @@ fn slow_because(ports: &Arc<OpenPorts<Router>>) -> String {
 }
 
 // Red when a program that somebody took off stays away, is not counted, or comes back with sockets that it does not know.
-#[test]
+#[root_test]
 fn a_program_that_was_taken_off_is_put_back() {
     let lab = VethLab::new(1);
     let ports = lab.start(1);
@@ -62,7 +65,7 @@ fn a_program_that_was_taken_off_is_put_back() {
 
 // Red when packets of a queue that came later find no socket for good, or frames are lost when the sockets are made anew.
 // (The kernel lets none go that has a socket.)
-#[test]
+#[root_test]
 fn queues_that_come_are_served() {
     let lab = VethLab::new(2);
     let ends = [(&lab.client, "e0 tx"), (&lab.node, "p0 rx")];
@@ -84,7 +87,7 @@ fn queues_that_come_are_served() {
 }
 
 // Red when an MTU that packet buffers do not hold is not told, or not with the key that helps.
-#[test]
+#[root_test]
 fn an_mtu_that_grows_beyond_the_buffers_is_told() {
     let lab = VethLab::new(1);
     let ports = lab.start(1);
@@ -97,7 +100,7 @@ fn an_mtu_that_grows_beyond_the_buffers_is_told() {
 
 // Red when a veth whose other end does not fit the driver's mode does not open, when nobody is told why it is slow, or when
 // it stays so after the cure.
-#[test]
+#[root_test]
 fn a_veth_whose_other_end_does_not_fit_works_in_the_generic_mode() {
     let lab = VethLab::new(2);
     serve(&lab);
@@ -149,7 +152,7 @@ fn lay_on_top(lab: &VethLab, kind: &str) -> Arc<OpenPorts<Router>> {
 
 // Red when packets that a sender left for a device to cut are lost: TCP creeps. Or when it creeps after somebody has removed the
 // veth pair in which they are cut; or when that stays after the port.
-#[test]
+#[root_test]
 fn bridges_and_macvlans_carry_what_a_sender_left_uncut() {
     for kind in ["bridge", "macvlan"] {
         let lab = VethLab::new(1);
@@ -178,7 +181,7 @@ fn bridges_and_macvlans_carry_what_a_sender_left_uncut() {
 }
 
 // Red when datagrams that left their sender in one piece arrive as one: the piece fits a packet buffer, so its length says nothing.
-#[test]
+#[root_test]
 fn a_bridge_parts_the_datagrams_of_one_send() {
     let lab = VethLab::new(1);
     serve(&lab);
@@ -191,7 +194,7 @@ fn a_bridge_parts_the_datagrams_of_one_send() {
 }
 
 // Red when packets that are really too large go without a word, or the word does not help.
-#[test]
+#[root_test]
 fn packets_above_the_mtu_are_counted_and_their_cure_is_told() {
     let lab = VethLab::new(1);
     let ports = lay_on_top(&lab, "bridge");
@@ -204,7 +207,7 @@ fn packets_above_the_mtu_are_counted_and_their_cure_is_told() {
 }
 
 // Red when a port with many queues takes the packet buffers of others: the second port gets none.
-#[test]
+#[root_test]
 fn a_port_with_many_queues_leaves_others_their_buffers() {
     let lab = VethLab::new(16);
     let ports = lab.start(1);
@@ -240,7 +243,7 @@ fn run_also_on(lab: &VethLab, from: &str, to: &'static str) {
 }
 
 // Red when packets that another device received are lost for good, or are in no count.
-#[test]
+#[root_test]
 fn a_port_that_receives_through_another_device_changes_to_the_generic_mode() {
     let lab = VethLab::new(1);
     ip(&format!("-n {} tuntap add dev t0 mode tap", lab.node));

@@ -2,6 +2,9 @@
 //! the kernel itself runs it. Needs root.
 #![allow(clippy::disallowed_methods)]
 
+#[macro_use]
+extern crate tidegate_test_macros;
+
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use tidegate_xdp::program::{LOCAL_ADDRESSES_MAX, Program};
@@ -68,7 +71,7 @@ fn tagged(frame: &[u8]) -> Vec<u8> {
 
 // Each line is red when its rule in bpf/tidegate.bpf.c is taken out, or when a rule passes more than it
 // says: the second half is what the kernel would forward if its forwarding were on.
-#[test]
+#[root_test]
 fn what_is_for_this_node_passes_and_nothing_else() {
     let program = program();
     let passes: &[(&str, Vec<u8>)] = &[
@@ -131,7 +134,7 @@ fn what_is_for_this_node_passes_and_nothing_else() {
 
 // Red when a daemon for multicast routes cannot hear what older hosts want, or when such a packet passes that a router would
 // lead on.
-#[test]
+#[root_test]
 fn membership_reports_to_their_own_group_pass() {
     let program = program();
     let with = |mut frame: Vec<u8>, at: usize, value: u8| {
@@ -149,7 +152,7 @@ fn membership_reports_to_their_own_group_pass() {
 
 // Red when a header is read past the frame's end (the verifier refuses that), or when a frame too short
 // to say whose it is goes to the kernel.
-#[test]
+#[root_test]
 fn cut_frames_do_not_pass() {
     let program = program();
     for whole in [ipv4("10.0.0.1", 17, &udp(68)), ipv6("fd00::1", 17, &udp(68))] {
@@ -165,7 +168,7 @@ fn cut_frames_do_not_pass() {
 }
 
 // Red when an address that this node has lost still passes, or a new one does not.
-#[test]
+#[root_test]
 fn local_addresses_follow() {
     let mut program = program();
     let to = |a: &str| ipv4(a, 1, &[8, 0, 0, 0]);
@@ -197,7 +200,7 @@ fn arp(sender: [u8; 4], target: [u8; 4]) -> Vec<u8> {
 
 // Red when the kernel gets what asks for a virtual address, so that nobody answers; when it does not get what asks for
 // others; or when a virtual address is still asked for here after it went.
-#[test]
+#[root_test]
 fn what_asks_for_a_virtual_address_goes_to_the_workers() {
     let mut program = program();
     let advertisement = |target: &str| [&[136], &solicitation(target)[1..]].concat();
@@ -262,7 +265,7 @@ fn about(protocol: u8, from: u16, id: u16) -> Vec<u8> {
 
 // Red when a program of this node gets no answer because others leave with its address, or when their answers go to the kernel,
 // which would refuse them.
-#[test]
+#[root_test]
 fn what_no_program_waits_for_goes_to_the_workers_where_the_address_is_shared() {
     let mut program = program();
     let udp = std::net::UdpSocket::bind("0.0.0.0:0").unwrap();

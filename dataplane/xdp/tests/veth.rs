@@ -1,6 +1,9 @@
 //! The whole path over real veth devices: program, sockets, workers. Needs root.
 #![allow(clippy::disallowed_methods)]
 
+#[macro_use]
+extern crate tidegate_test_macros;
+
 mod support;
 
 use std::collections::BTreeMap;
@@ -12,7 +15,7 @@ use support::{INSIDE, OUTSIDE, VethLab, eventually, new_figures, program_on, she
 use tidegate_xdp::program::{detach, interfaces};
 
 // Red without redirect, bind, checksum completion, kicks of the tail, or the pass of ARP and ND.
-#[test]
+#[root_test]
 fn udp_tcp_and_ping_cross_two_ports() {
     let lab = VethLab::new(1);
     let ports = lab.start(1);
@@ -42,7 +45,7 @@ fn udp_tcp_and_ping_cross_two_ports() {
 
 // Red when the program goes with the process (a bpf_link), passes transit without a socket, or when a
 // leftover of ours is not replaced.
-#[test]
+#[root_test]
 fn the_program_stays_when_the_workers_go_and_drops_transit() {
     let lab = VethLab::new(1);
     let ports = lab.start(1);
@@ -82,7 +85,7 @@ fn the_program_stays_when_the_workers_go_and_drops_transit() {
 
 // Red when a second daemon that does not get the sockets leaves its own program on the port: the first one is cut
 // off from its packets then.
-#[test]
+#[root_test]
 fn a_daemon_that_finds_the_port_taken_leaves_the_other_one_forwarding() {
     let lab = VethLab::new(1);
     let first = lab.start(1);
@@ -99,7 +102,7 @@ fn a_daemon_that_finds_the_port_taken_leaves_the_other_one_forwarding() {
 }
 
 // Red when somebody else's program is taken over, or the error does not name it and the way out.
-#[test]
+#[root_test]
 fn a_foreign_program_is_named_and_left_alone() {
     let lab = VethLab::new(1);
     let dir = std::env::temp_dir().join(format!("{}-xdp", lab.node));
@@ -130,7 +133,7 @@ fn a_foreign_program_is_named_and_left_alone() {
 
 // Red when a hand-over, the way of a frame home, or the wake of a sleeping worker fails: the echo then
 // misses every second flow. Sources vary, so both queues and both shards see packets of the other.
-#[test]
+#[root_test]
 fn two_queues_and_two_workers_hand_over_both_ways() {
     let lab = VethLab::new(2);
     let ports = lab.start(2);
@@ -150,7 +153,7 @@ fn two_queues_and_two_workers_hand_over_both_ways() {
 }
 
 // Red when a worker without a queue of the outgoing port cannot send: half of the flows are lost.
-#[test]
+#[root_test]
 fn more_workers_than_queues_send_through_each_other() {
     let lab = VethLab::new(1);
     let ports = lab.start(2);
@@ -178,7 +181,7 @@ fn mappings() -> usize {
 
 // Red when a closed socket keeps frames, a descriptor, a mapping or memory, when a deleted device takes
 // a worker down, or when a port that is made again does not forward. (`close` checks every frame.)
-#[test]
+#[root_test]
 fn a_hundred_flaps_under_traffic_lose_nothing() {
     let lab = VethLab::new(1);
     let ports = lab.start(1);
@@ -246,7 +249,7 @@ fn a_hundred_flaps_under_traffic_lose_nothing() {
 }
 
 // Red when a port whose link is down cannot be opened, or stays deaf when it comes up.
-#[test]
+#[root_test]
 fn a_port_that_is_down_opens_and_works_once_it_is_up() {
     let lab = VethLab::new(1);
     support::ip(&format!("-n {} link set p1 down", lab.node));
@@ -272,7 +275,7 @@ fn a_port_that_is_down_opens_and_works_once_it_is_up() {
 }
 
 // Red when a leftover in the generic mode keeps a veth in it, or keeps the driver's mode out (the kernel refuses both at once).
-#[test]
+#[root_test]
 fn a_leftover_in_generic_mode_gives_way_to_the_drivers() {
     let lab = VethLab::new(1);
     let object = concat!(env!("OUT_DIR"), "/tidegate.bpf.o");
@@ -296,7 +299,7 @@ fn a_leftover_in_generic_mode_gives_way_to_the_drivers() {
 
 // Red when a switch with MLD snooping would keep back what asks for a virtual address, or when a port that opens later
 // is forgotten, or one without such addresses stays a member.
-#[test]
+#[root_test]
 fn ports_join_the_groups_in_which_hosts_ask_for_virtual_addresses() {
     let lab = VethLab::new(1);
     let ports = lab.start_without_ports(1);

@@ -1,6 +1,9 @@
 //! Virtual addresses as a host of the link sees them: its kernel asks, an engine behind real sockets answers. Needs root.
 #![allow(clippy::disallowed_methods)]
 
+#[macro_use]
+extern crate tidegate_test_macros;
+
 mod support;
 
 use arrayvec::ArrayVec;
@@ -110,7 +113,7 @@ fn start(lab: &VethLab, holding: &Arc<Holding>) -> Arc<OpenPorts<EngineAlone>> {
 
 // Red when a host's kernel does not find a virtual address, does not take its holder for a router, gets an answer from
 // who does not hold it, or loses the node's own addresses by all this.
-#[test]
+#[root_test]
 fn a_host_finds_the_addresses_while_they_are_held() {
     let lab = VethLab::new(1);
     let holding = Arc::new(Holding::default());

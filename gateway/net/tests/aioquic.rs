@@ -10,11 +10,10 @@ use support::{Door, Identity, PASSWORD, USER, soon, start};
 use tidegate_gateway_net::gatekeeper::Refusal;
 use tokio::process::Command;
 
-/// The client's script, and where its Python is.
 fn client() -> Command {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../cluster-tests/aioquic/client.sh");
     let mut command = Command::new(script);
-    command.arg(Path::new(env!("CARGO_TARGET_TMPDIR")).join("aioquic")).stdin(Stdio::null());
+    command.stdin(Stdio::null());
     command
 }
 
@@ -32,11 +31,8 @@ fn echo_reply(request: &[u8]) -> Vec<u8> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_independent_client_gets_a_tunnel() {
-    let made = client().arg("--help").output().await.unwrap();
-    if made.status.code() == Some(77) {
-        let why = String::from_utf8_lossy(&made.stderr);
-        return eprintln!("SKIPPED, because Python with aioquic cannot be had: {why}");
-    }
+    let usable = client().arg("--help").output().await.unwrap();
+    assert!(usable.status.success(), "{}", String::from_utf8_lossy(&usable.stderr));
     let (door, mut told) = Door::new(Duration::from_secs(60), Refusal::Unauthorized);
     let identity = Identity::new();
     let server = start(identity.server_config(), door);

@@ -43,6 +43,8 @@ mod probe;
 mod reissue;
 mod release;
 mod session;
+#[cfg(test)]
+mod snapshots;
 mod status;
 mod sync;
 mod top;

@@ -47,6 +47,7 @@ fn dump(browser: &str, page: &std::path::Path) -> Option<Output> {
 }
 
 #[test]
+#[ignore = "needs Chromium: run `make test-browser`"]
 fn a_phone_shows_the_report_without_scrolling_sideways() {
     // Red without `overflow-wrap`, with a wrong hash of the style sheet, and with a name that is not escaped.
     let frame = |json: &&str| {
@@ -62,10 +63,7 @@ fn a_phone_shows_the_report_without_scrolling_sideways() {
     let output = BROWSERS.iter().find_map(|browser| dump(browser, &page));
     std::fs::remove_dir_all(&dir).unwrap();
 
-    let Some(output) = output else {
-        eprintln!("skipped: needs Chromium (apt-get install chromium)");
-        return;
-    };
+    let output = output.expect("Chromium is missing: run `make test-browser`, which installs it");
     let [dom, errors] = [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
     let good = "width 360 of 360, foreign 0, styled 112px, title true";
     assert_eq!(dom.matches(good).count(), SAMPLES.len(), "{dom}\n{errors}");

@@ -17,6 +17,8 @@ mod check_ready;
 mod name;
 pub mod policy;
 pub mod programs;
+#[cfg(test)]
+mod snapshots;
 
 pub use check::host_name;
 pub use check_ipfix::{ExportedSessions, IpfixConfig};

@@ -3,7 +3,7 @@
 use super::{TestProcess, text};
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{BufRead, BufReader, Read};
-use std::net::{Ipv4Addr, Ipv6Addr, TcpListener, UdpSocket};
+use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::process::{ChildStdout, Command, Stdio};
 
 fn start(arguments: &[&str]) -> (TestProcess, BufReader<ChildStdout>) {
@@ -36,10 +36,6 @@ fn a_client_tells_of_its_flows_and_ends_in_order_with_ctrl_c() {
     // Mix what happens with the report, or leave the last answers out, and a script cannot read it.
     // Answer from the host's first address, whichever was asked, and 127.0.0.2 never hears a datagram.
     for (listen, host) in [("0.0.0.0:0", "127.0.0.2"), ("[::]:0", "::1"), ("[::]:0", "127.0.0.2")] {
-        if listen.starts_with('[') && UdpSocket::bind((Ipv6Addr::LOCALHOST, 0)).is_err() {
-            eprintln!("this machine has no IPv6: not tested");
-            continue;
-        }
         let mut server = start(&["server", "--listen", listen, "-o", "json"]);
         let told: serde_json::Value = serde_json::from_str(&line(&mut server.1)).unwrap();
         let port = told["listen"].as_str().unwrap().rsplit(':').next().unwrap().to_owned();

@@ -14,6 +14,8 @@ mod member;
 mod nat_ports;
 mod outcome;
 mod policy;
+#[cfg(test)]
+mod snapshots;
 mod state;
 mod token;
 mod trial;

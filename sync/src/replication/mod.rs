@@ -22,6 +22,8 @@ pub mod heartbeat;
 pub mod message;
 mod record;
 pub mod shard;
+#[cfg(test)]
+mod snapshots;
 
 pub use batch_reader::{
     BatchReadError, BatchReader, BatchReaderConfig, Decoded, Doubt, LEARNED_MAX, NameTable, PeerNames,

@@ -323,7 +323,7 @@ fn garbage_closes_the_link(lab: &TestLab, forger: &ReplicationForger) {
 
 /// Goes red when a record that its teller may not tell, or that cannot be true, is taken or not counted; when a flood or
 /// garbage stops a node, or the exchange between the others; or when it costs anybody a session.
-#[test]
+#[lab_test]
 fn what_a_member_forges_is_refused_and_counted_and_nothing_comes_of_it() {
     let policy = format!("{DEFAULT_POLICY}\n[timeouts]\nudp = 600\n");
     let lab = replicating("forging", 3, |spec| spec.policy = Some(policy));

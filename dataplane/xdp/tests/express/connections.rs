@@ -115,7 +115,7 @@ fn order(mut number: usize, count: usize) -> Vec<usize> {
 
 /// Red when an order of segments leaves a node with the lane elsewhere than one without: in what it forwards, in its session, or
 /// in what watchers hear. So when a state is left out, or the lane judges by numbers that the engine has gone beyond.
-#[test]
+#[root_test]
 fn j4_j6_every_order_of_segments_ends_as_without_the_lane() {
     let strays = [
         Segment(1, SYN | ACK, 0, 1, 0),
@@ -165,7 +165,7 @@ fn j4_j6_every_order_of_segments_ends_as_without_the_lane() {
 
 /// Red when the engine is needed for more than SYN and SYN-ACK, or does not follow in its next pass: in any shard, and in any
 /// page of marks.
-#[test]
+#[root_test]
 fn a_short_connection_needs_the_engine_twice() {
     let mut node = Node::new(EngineConfig { shard: 1, shards: 2, capacity: 9_000, ..config() }, "", true);
     let (mut ports, mut made, mut by_lane) = (1_024.., 0usize, 0);
@@ -185,7 +185,7 @@ fn a_short_connection_needs_the_engine_twice() {
 }
 
 /// Red when the lane keeps the handshake's short time for a connection that stands.
-#[test]
+#[root_test]
 fn a_connection_goes_on_in_the_lane_of_its_handshake() {
     let mut node = Node::new(config(), "", true);
     assert_eq!(node.carry(4000, &OPENING) + node.carry(4000, &REST[..1]), 1);
@@ -197,7 +197,7 @@ fn a_connection_goes_on_in_the_lane_of_its_handshake() {
 
 /// Red when a SYN opens a lane, when answered ones open lanes without a bound or live longer for it, or when connections lose
 /// their lanes or get none because of a flood, or after it.
-#[test]
+#[root_test]
 fn j4_a_flood_takes_no_lane_from_connections() {
     let mut node = Node::new(EngineConfig { capacity: 2_048, ..config() }, "", true);
     let open = |node: &mut Node, ports: std::ops::Range<u16>| -> usize {
@@ -234,7 +234,7 @@ fn j4_a_flood_takes_no_lane_from_connections() {
 }
 
 /// Red when the lane finishes a handshake that `limits.half_open_percent` has ended, or opens for more of them meanwhile.
-#[test]
+#[root_test]
 fn j4_handshakes_that_are_too_many_end_in_the_lane_too() {
     let limits = "[limits]\nhalf_open_percent = 1\n";
     let mut node = Node::new(EngineConfig { capacity: 2_048, ..config() }, limits, true);
@@ -286,7 +286,7 @@ impl Pair {
 }
 
 /// Red when other nodes do not hear, with the engine's next pass, how a connection has opened or closed in the lane.
-#[test]
+#[root_test]
 fn j6_a_short_connection_ends_on_the_other_node_as_without_the_lane() {
     for tables in ["", "[tcp]\nfin_invalidate = true\n"] {
         for at_once in [1, 2, REST.len()] {

@@ -30,7 +30,7 @@ fn open_idle_interfaces(lab: &VethLab, ports: &Arc<OpenPorts<Router>>) -> [PortI
 }
 
 // Five interfaces with 16 queues each. The two that carry traffic are opened last.
-#[test]
+#[root_test]
 fn all_queues_get_equal_shares() {
     let lab = VethLab::new(16);
     serve(&lab);
@@ -43,7 +43,7 @@ fn all_queues_get_equal_shares() {
 }
 
 // The same interfaces appear after the start, so the first ones have taken more than their share.
-#[test]
+#[root_test]
 fn idle_queues_give_surplus_buffers_back() {
     let lab = VethLab::new(16);
     serve(&lab);
@@ -59,7 +59,7 @@ fn idle_queues_give_surplus_buffers_back() {
     assert!(ports.workers().frame_audit().unwrap().is_whole());
 }
 
-#[test]
+#[root_test]
 fn queue_without_buffers_is_reported() {
     let lab = VethLab::new(16);
     let ports = lab.start_with(Setup { frames_per_worker: 256, ..Setup::default() });

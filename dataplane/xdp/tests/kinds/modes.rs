@@ -7,7 +7,7 @@ use tidegate_xdp::XdpMode;
 use tidegate_xdp::ports::PortSettings;
 use tidegate_xdp::socket::SocketMode;
 
-#[test]
+#[root_test]
 fn zero_copy_falls_back_with_a_note() {
     let lab = VethLab::new(2);
     serve(&lab);
@@ -25,7 +25,7 @@ fn zero_copy_falls_back_with_a_note() {
 }
 
 // A veth refuses native XDP while its other end has a large MTU.
-#[test]
+#[root_test]
 fn native_mode_is_retried_once_after_a_change() {
     for change in ["ethtool -K p0 rx off", "ip link set p0 mtu 1400"] {
         let lab = VethLab::new(1);
@@ -41,7 +41,7 @@ fn native_mode_is_retried_once_after_a_change() {
     }
 }
 
-#[test]
+#[root_test]
 fn native_retries_are_limited() {
     let lab = VethLab::new(1);
     ip(&format!("-n {} link set e0 mtu 9000", lab.client));
@@ -54,7 +54,7 @@ fn native_retries_are_limited() {
     assert_eq!(is_given_up, [false, false, false, true]);
 }
 
-#[test]
+#[root_test]
 fn link_up_replaces_the_program_once() {
     let lab = VethLab::new(1);
     serve(&lab);

@@ -30,6 +30,8 @@ mod relay;
 mod routes;
 mod session_verbs;
 mod sessions;
+#[cfg(test)]
+mod snapshots;
 mod socket;
 mod sort;
 mod stolen;

@@ -150,9 +150,9 @@ async fn settled(lab: &MirrorLab, mirror: &MirrorHandle, round: u64) {
 }
 
 /// Red when a packet would leave where the kernel does not send it, or is dropped though the kernel would forward it.
-#[test]
+#[root_test]
 fn packets_go_where_the_kernel_would_send_them() {
-    let Some(lab) = &MirrorLab::new() else { return };
+    let lab = &MirrorLab::new();
     wire(lab);
     lab.run_with((0..3).map(binding).collect(), |mirror| async move {
         let mut random = RouteRandom(21);
@@ -218,9 +218,9 @@ fn compare(lab: &MirrorLab, mirror: &MirrorHandle, random: &mut RouteRandom) {
 
 /// Red when a pulled cable counts as a missing route though the kernel's settings do not say so, when they are not
 /// followed, or when the way does not come back with the cable.
-#[test]
+#[root_test]
 fn a_pulled_cable_leads_elsewhere_only_where_the_kernel_says_so() {
-    let Some(lab) = &MirrorLab::new() else { return };
+    let lab = &MirrorLab::new();
     wire(lab);
     lab.run_with((0..3).map(binding).collect(), |mirror| async move {
         lab.on(&["route", "add", "default", "via", "10.9.0.9"]);

@@ -1,4 +1,7 @@
-//! The mirror against a real kernel, in network namespaces of its own. Needs root; says so without.
+//! The mirror against a real kernel, in network namespaces of its own. Needs root.
+
+#[macro_use]
+extern crate tidegate_test_macros;
 
 mod kernel_says;
 
@@ -24,18 +27,14 @@ struct MirrorLab {
 }
 
 impl MirrorLab {
-    fn new() -> Option<MirrorLab> {
-        if !rustix::process::geteuid().is_root() {
-            eprintln!("skipped: needs root for network namespaces");
-            return None;
-        }
+    fn new() -> MirrorLab {
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
         let name = |side| format!("tg-mirror-{}-{number}{side}", std::process::id());
         let lab = MirrorLab { ours: name("a"), theirs: name("b") };
         ip(&["netns", "add", &lab.ours]);
         ip(&["netns", "add", &lab.theirs]);
         lab.link();
-        Some(lab)
+        lab
     }
 
     fn link(&self) {
@@ -144,10 +143,10 @@ fn addr(text: &str) -> Addr {
     text.parse::<std::net::IpAddr>().unwrap().into()
 }
 
-#[test]
+#[root_test]
 fn routes_are_followed_with_metrics_ways_and_refusals() {
     // Red when an attribute is read wrong, or a change is not followed.
-    let Some(lab) = &MirrorLab::new() else { return };
+    let lab = &MirrorLab::new();
     lab.run(|mirror| async move {
         mirror.set_open(PortId(0), None);
         until(&mirror, "the connected route", |d| d.routes.main.contains_key(&net("10.9.0.0/24"))).await;
@@ -210,10 +209,10 @@ fn routes_are_followed_with_metrics_ways_and_refusals() {
     });
 }
 
-#[test]
+#[root_test]
 fn only_what_forwarding_depends_on_makes_a_new_generation() {
     // Red when a mere change of a neighbour's state, or of nothing, replaces the snapshot.
-    let Some(lab) = &MirrorLab::new() else { return };
+    let lab = &MirrorLab::new();
     lab.run(|mirror| async move {
         let at = |d: &Derived| d.neighbours.get(&(PortId(0), addr("10.9.0.7"))).copied();
         lab.on(&["neigh", "add", "10.9.0.7", "lladdr", "02:00:00:00:00:07", "dev", "a0", "nud", "permanent"]);
@@ -247,10 +246,10 @@ fn only_what_forwarding_depends_on_makes_a_new_generation() {
     });
 }
 
-#[test]
+#[root_test]
 fn an_interface_that_is_made_again_is_found_under_its_new_index() {
     // Red when the old index stays, or an IPv4 route that went without a word is kept.
-    let Some(lab) = &MirrorLab::new() else { return };
+    let lab = &MirrorLab::new();
     lab.run(|mirror| async move {
         let index = |d: &Derived| d.ports.first().and_then(|p| p.link.as_ref()).map(|l| l.index);
         until(&mirror, "the interface", |d| index(d).is_some()).await;
@@ -274,10 +273,10 @@ fn an_interface_that_is_made_again_is_found_under_its_new_index() {
     });
 }
 
-#[test]
+#[root_test]
 fn a_missing_neighbour_is_resolved_by_the_kernel() {
     // Red when the request lacks NTF_USE or the interface: the kernel would not ask for it.
-    let Some(lab) = &MirrorLab::new() else { return };
+    let lab = &MirrorLab::new();
     lab.run(|mirror| async move {
         until(&mirror, "the interface", |d| d.ports.first().is_some_and(|p| p.link.is_some())).await;
         let (resolver, task) = Resolver::new(mirror.updates());
@@ -291,10 +290,10 @@ fn a_missing_neighbour_is_resolved_by_the_kernel() {
     });
 }
 
-#[test]
+#[root_test]
 fn only_neighbours_in_use_are_confirmed() {
     // Red when the kernel is kept from forgetting hosts that nobody talks to, or when nobody asks for those that are in use.
-    let Some(lab) = &MirrorLab::new() else { return };
+    let lab = &MirrorLab::new();
     lab.run(|mirror| async move {
         let link = |d: &Derived| d.ports.first().and_then(|p| p.link.as_ref()).map(|l| l.index);
         until(&mirror, "the interface", |d| link(d).is_some()).await;
@@ -331,10 +330,10 @@ fn use_neighbour(mirror: &MirrorHandle, address: &str) {
     }
 }
 
-#[test]
+#[root_test]
 fn a_host_with_a_new_mac_is_found_before_the_old_one_has_failed() {
     // Red when a stale neighbour that is used is not asked for, or only at its old MAC: then it is lost for a while.
-    let Some(lab) = &MirrorLab::new() else { return };
+    let lab = &MirrorLab::new();
     lab.run(|mirror| async move {
         tidegate_netlink::quicken(std::path::Path::new("/proc/sys/net"), "a0");
         let link = |d: &Derived| d.ports.first().and_then(|p| p.link.as_ref()).map(|l| l.index);
@@ -355,10 +354,10 @@ fn a_host_with_a_new_mac_is_found_before_the_old_one_has_failed() {
     });
 }
 
-#[test]
+#[root_test]
 fn what_another_node_knows_counts_unless_the_kernel_knows_better() {
     // Red when an old MAC stays, or one is replaced that the kernel has just confirmed or an operator has entered.
-    let Some(lab) = &MirrorLab::new() else { return };
+    let lab = &MirrorLab::new();
     lab.run(|mirror| async move {
         until(&mirror, "the interface", |d| d.ports.first().is_some_and(|p| p.link.is_some())).await;
         for (host, state) in [("10.9.0.5", "permanent"), ("10.9.0.6", "reachable"), ("10.9.0.7", "stale")] {
@@ -379,11 +378,11 @@ fn what_another_node_knows_counts_unless_the_kernel_knows_better() {
     });
 }
 
-#[test]
+#[root_test]
 fn a_neighbour_that_was_entered_for_good_stays_so() {
     // Red when what is asked for is not looked at first: the kernel takes NUD_PERMANENT from whoever is to be used, and
     // nobody answers for this one.
-    let Some(lab) = &MirrorLab::new() else { return };
+    let lab = &MirrorLab::new();
     lab.run(|mirror| async move {
         until(&mirror, "the interface", |d| d.ports.first().is_some_and(|p| p.link.is_some())).await;
         let lasting = "10.9.0.77";
@@ -411,10 +410,10 @@ fn a_neighbour_that_was_entered_for_good_stays_so() {
     });
 }
 
-#[test]
+#[root_test]
 fn lost_events_end_in_a_full_read() {
     // Red when an overrun is ignored: the routes whose events were lost would be missing for a minute.
-    let Some(lab) = &MirrorLab::new() else { return };
+    let lab = &MirrorLab::new();
     lab.run(|mirror| async move {
         until(&mirror, "the connected route", |d| d.routes.main.contains_key(&net("10.9.0.0/24"))).await;
         let batch = std::env::temp_dir().join(format!("{}.batch", lab.ours));

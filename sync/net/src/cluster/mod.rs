@@ -18,6 +18,8 @@ mod renew;
 mod rpc;
 mod send;
 mod serve;
+#[cfg(test)]
+mod snapshots;
 mod start;
 mod thread;
 

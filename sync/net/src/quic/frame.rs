@@ -55,7 +55,7 @@ impl MessageKind {
         MessageKind::Antedated,
     ];
 
-    fn number(self) -> u8 {
+    pub(crate) fn number(self) -> u8 {
         // Numbers on the wire begin at 1 and never change their meaning.
         MessageKind::ALL.iter().position(|kind| *kind == self).map_or(0, |at| at as u8 + 1)
     }

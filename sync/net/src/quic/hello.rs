@@ -122,7 +122,7 @@ impl HelloCode {
         HelloCode::Out,
     ];
 
-    fn number(self) -> u16 {
+    pub(crate) fn number(self) -> u16 {
         match self {
             HelloCode::Other(number) => number,
             known => HelloCode::ALL.iter().position(|code| *code == known).map_or(0, |at| at as u16 + 1),

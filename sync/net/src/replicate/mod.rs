@@ -22,6 +22,8 @@ mod keys;
 mod link;
 mod meet;
 mod shared;
+#[cfg(test)]
+mod snapshots;
 mod stream;
 mod wiring;
 

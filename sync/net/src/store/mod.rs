@@ -15,6 +15,8 @@ mod file;
 mod log;
 mod open;
 mod record;
+#[cfg(test)]
+mod snapshots;
 mod storage;
 #[cfg(test)]
 mod tests;

@@ -20,8 +20,9 @@ const DIRECTORY: &str = "TIDEGATE_TEST_MEMBER";
 
 /// Not a test: what [`Alone`] runs.
 #[test]
+#[ignore = "fixture: other tests run it as a child process"]
 fn a_member_in_a_process_of_its_own() {
-    let Some(directory) = std::env::var_os(DIRECTORY) else { return };
+    let directory = std::env::var_os(DIRECTORY).expect("another test starts this one");
     let node = TestNode::found(directory.as_ref(), "a");
     for _ in 0..2 {
         println!("\ntoken {}", node.token(Role::Node));
@@ -39,7 +40,7 @@ struct Alone {
 impl Alone {
     fn start(home: &std::path::Path) -> Alone {
         let mut process = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "strangers::a_member_in_a_process_of_its_own", "--nocapture"])
+            .args(["--exact", "strangers::a_member_in_a_process_of_its_own", "--ignored", "--nocapture"])
             .env(DIRECTORY, home)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())

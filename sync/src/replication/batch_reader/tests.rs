@@ -436,7 +436,7 @@ fn mutated_batches_never_panic() {
 
 /// `cargo test --release -p tidegate-sync codec_speed -- --ignored --nocapture`
 #[test]
-#[ignore = "a measurement"]
+#[ignore = "measurement"]
 #[allow(clippy::disallowed_methods)] // Only here, time is measured.
 fn codec_speed() {
     const RECORDS: u64 = 200_000;

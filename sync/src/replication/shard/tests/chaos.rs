@@ -98,9 +98,8 @@ fn after_any_trouble_all_nodes_hold_the_same() {
     (0..4).for_each(trouble);
 }
 
-/// `cargo test -p tidegate-sync any_trouble_at_length -- --ignored`
 #[test]
-#[ignore = "the same, for minutes"]
+#[ignore = "takes minutes: run `make soak`"]
 fn after_any_trouble_at_length() {
     (4..100).for_each(trouble);
 }

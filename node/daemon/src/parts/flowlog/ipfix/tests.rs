@@ -53,6 +53,19 @@ impl Collector {
 }
 
 #[test]
+fn snapshot_of_ipfix_templates() {
+    let mut collector = Collector::default();
+    collector.read(&Exporter::new(1).templates(0));
+    let mut snapshot = tidegate_snapshots::Snapshot::new("ipfix");
+    for (id, fields) in &collector.templates {
+        fields.iter().for_each(|(element, length)| {
+            snapshot.add(format!("template {id}"), format!("{element}/{length}"))
+        });
+    }
+    snapshot.check();
+}
+
+#[test]
 fn many_flows_fill_messages_that_need_no_fragments() {
     // Red with a wrong length, a sequence number that counts messages, or a flow that is lost between two of them.
     let ping = flow(|e| {

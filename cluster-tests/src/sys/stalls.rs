@@ -1,4 +1,4 @@
-//! For how long this machine keeps a process that wants to run: what its measurements may be late by.
+//! Measures machine stalls: how long a runnable thread has to wait for a CPU.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -10,14 +10,23 @@ const EVERY: Duration = Duration::from_millis(10);
 
 /// Measures until it is dropped.
 #[derive(Debug)]
-pub(super) struct Stalls {
+pub struct Stalls {
     longest_us: Arc<AtomicU64>,
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
+    reports_on_panic: bool,
 }
 
 impl Stalls {
-    pub(super) fn watch() -> Stalls {
+    /// Starts measuring, and prints the longest stall if the calling thread panics. `run-test.sh` looks for that line.
+    pub fn report_on_panic() -> Stalls {
+        let mut stalls: Stalls = Stalls::watch();
+        stalls.reports_on_panic = true;
+        stalls
+    }
+
+    /// Starts measuring.
+    pub fn watch() -> Stalls {
         let (longest_us, stop) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
         let (shared, is_over) = (longest_us.clone(), stop.clone());
         let thread = std::thread::spawn(move || {
@@ -28,15 +37,16 @@ impl Stalls {
                 shared.fetch_max(late.as_micros() as u64, Ordering::Relaxed);
             }
         });
-        Stalls { longest_us, stop, thread: Some(thread) }
+        Stalls { longest_us, stop, thread: Some(thread), reports_on_panic: false }
     }
 
     /// The longest one since the last [`Stalls::forget`].
-    pub(super) fn longest(&self) -> Duration {
+    pub fn longest(&self) -> Duration {
         Duration::from_micros(self.longest_us.load(Ordering::Relaxed))
     }
 
-    pub(super) fn forget(&self) {
+    /// Resets the longest stall to zero.
+    pub fn forget(&self) {
         self.longest_us.store(0, Ordering::Relaxed);
     }
 }
@@ -46,5 +56,8 @@ impl Drop for Stalls {
         self.stop.store(true, Ordering::Relaxed);
         // It cannot panic.
         let _ = self.thread.take().map(JoinHandle::join);
+        if self.reports_on_panic && std::thread::panicking() {
+            eprintln!("longest machine stall during this test: {} ms", self.longest().as_millis());
+        }
     }
 }
