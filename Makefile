@@ -26,7 +26,8 @@ ROOTLESS_TESTS := --lib --bins --test cli --test net --test tunnel --test strang
 UNIT_TESTS := $(ROOTLESS_TESTS) --test mirror --test program --test express --test kinds --test veth --test virtual_addresses
 LAB_TESTS := --test lab --test alone --test corrupted_fields
 # What the lab itself must do: a fault there says nothing about the product.
-LAB_ITSELF := lab_itself:: lab_luck:: lab_roads:: bench_frames:: raw_ends::
+LAB_ITSELF := lab_itself:: lab_luck:: lab_roads::
+LAB_ITSELF_ALONE := bench_frames:: raw_ends::
 
 # A tool that runs for two seconds need not be compiled for minutes.
 QUICKLY_BUILT := CARGO_PROFILE_RELEASE_OPT_LEVEL=0 CARGO_PROFILE_RELEASE_LTO=off \
@@ -116,13 +117,13 @@ test-unit: setup ## the pure crates and the daemon's own tests
 
 test-lab: setup build ## real traffic through real devices, in namespaces
 	TEST_AGAIN=$(FAILED_FIRST) $(TEST) --test lab -- --test-threads=5 $(addprefix --skip ,$(LAB_ITSELF))
-	TEST_AGAIN=$(FAILED_FIRST) $(TEST) --test alone --test corrupted_fields -- --test-threads=1 $(addprefix --skip ,$(LAB_ITSELF))
+	TEST_AGAIN=$(FAILED_FIRST) $(TEST) --test alone --test corrupted_fields -- --test-threads=1 $(addprefix --skip ,$(LAB_ITSELF_ALONE))
 
 test-planted: setup ## planted faults: the simulations must find each
 	$(TEST) --test planted
 
 test-all: test ## the same, and tests of the lab itself
-	$(TEST) --test lab --test alone -- --test-threads=1 $(LAB_ITSELF)
+	$(TEST) --test lab --test alone -- --test-threads=1 $(LAB_ITSELF) $(LAB_ITSELF_ALONE)
 
 test-browser: PACKAGES += chromium
 test-browser: setup-build ## the HTML report of a drill, in Chromium
