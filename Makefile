@@ -89,9 +89,10 @@ target/promtool:
 demo: build ## policy, failover and aggressive ageing on real traffic, in under a minute
 	$(SUDO) target/release/tidegate-lab demo
 
+# Most of the slow tests wait for timers, so more threads than CPUs finish sooner.
 check: setup ## the quick loop: formatting, Clippy, and all tests that need no root
 	$(CARGO) fmt --all --check
-	$(CLIPPY_AS_COMPILER) $(CARGO) tests --locked --quiet $(ROOTLESS_TESTS) --test planted
+	$(CLIPPY_AS_COMPILER) $(CARGO) tests --locked --quiet $(ROOTLESS_TESTS) --test planted -- --test-threads=8
 
 snapshots: setup ## add new commands, keys, metrics and messages to the interface snapshots
 	TIDEGATE_RECORD=1 $(LINTS) $(CARGO_TESTS) --lib --test interface -- snapshot
