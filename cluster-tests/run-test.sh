@@ -32,7 +32,7 @@ first_failures() {
         sed -n "/^---- $test stdout ----/,/^---- .* stdout ----\|^failures:/p" "$log" >"$log.one"
         # Not every failure is a panic, and a test without the usual harness prints its panic outside such a section.
         [ -s "$log.one" ] || cp "$log" "$log.one"
-        { grep -a -m 1 -A 4 'panicked at' "$log.one" || true; } | cut -c 1-600 | sed 's/^/    /'
+        { grep -a -m 1 -A 4 'panicked at' "$log.one" | grep -av '^longest machine stall' || true; } | cut -c 1-600 | sed 's/^/    /'
         { grep -a -m 1 '^longest machine stall' "$log.one" || true; } | sed 's/^/    /'
     done
 }
