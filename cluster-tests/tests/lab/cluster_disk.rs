@@ -37,7 +37,8 @@ impl SmallDisk {
     fn make(member: LabMember<'_>, below: Option<PathBuf>, bytes: u64) -> SmallDisk {
         let image = below.as_ref().unwrap_or(&member.plan().dir).join("disk.img");
         let disk = SmallDisk { below, image, at: member.plan().cluster_dir.clone() };
-        std::fs::create_dir(&disk.at).unwrap();
+        // The daemon has run before, and may have created it for its event log.
+        std::fs::create_dir_all(&disk.at).unwrap();
         std::fs::File::create(&disk.image).unwrap().set_len(bytes).unwrap();
         run("mkfs.ext4", &["-q", &path(&disk.image)]).unwrap();
         disk.mount_image();

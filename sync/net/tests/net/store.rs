@@ -36,9 +36,16 @@ fn an_older_copy_of_the_store_stops_its_member() {
     nodes[follower].stop();
     let old = std::fs::read(store(&nodes[follower])).unwrap();
     nodes[follower].open();
-    let revisions: Vec<u32> = (0..5).map(|n| nodes[leader].apply(&format!("policy {n}"))).collect();
-    let last = revisions[4];
-    until("the policies", || nodes[follower].revision() == last);
+    let first = nodes[leader].apply("first policy");
+    until("the follower is back", || nodes[follower].revision() == first);
+    // Only the leader can notice the loss, so it must have received an acknowledgement. Without the third member no policy is
+    // committed until it has.
+    let third = 3 - leader - follower;
+    nodes[third].stop();
+    (0..5).for_each(|n| _ = nodes[leader].apply(&format!("policy {n}")));
+    nodes[third].open();
+    let last = nodes[leader].apply("last policy");
+    until("the policies", || nodes.iter().all(|node| node.revision() == last));
     nodes[follower].stop();
     std::fs::write(store(&nodes[follower]), old).unwrap();
     nodes[follower].open();
