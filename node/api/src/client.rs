@@ -112,7 +112,7 @@ impl ControlClient {
             .header(hyper::header::HOST, "tidegate")
             .header(hyper::header::CONTENT_TYPE, "application/json")
             .body(Full::new(Bytes::from(body.unwrap_or_default())))
-            .map_err(|e| VerbFailure::usage(format!("not a request: {e}")))?;
+            .map_err(|e| VerbFailure::usage(format!("invalid request: {e}")))?;
         sender.send_request(request).await.map_err(|e| self.broke(&e))
     }
 
@@ -120,14 +120,16 @@ impl ControlClient {
         let socket = self.socket.display();
         let why = match e.kind() {
             std::io::ErrorKind::NotFound => format!("no control socket at {socket}"),
-            std::io::ErrorKind::ConnectionRefused => format!("nobody listens at {socket}"),
-            std::io::ErrorKind::PermissionDenied => format!("no permission for {socket}; run as root"),
-            _ => format!("cannot reach {socket}: {e}"),
+            std::io::ErrorKind::ConnectionRefused => format!("no daemon is listening on {socket}"),
+            std::io::ErrorKind::PermissionDenied => format!("permission denied for {socket}; run as root"),
+            _ => format!("cannot connect to {socket}: {e}"),
         };
         VerbFailure::new(
             Exit::Unreachable,
             format!(
-                "{why}\n  help: is the daemon running? Name its socket with --control (`control.socket` in node.toml)"
+                "{why}\n  \
+                 help: check that the daemon is running, or specify its socket with --control \
+                 (`control.socket` in node.toml)"
             ),
         )
     }
@@ -135,7 +137,7 @@ impl ControlClient {
     fn broke(&self, e: &dyn std::fmt::Display) -> VerbFailure {
         VerbFailure::new(
             Exit::Unreachable,
-            format!("the connection to {} broke: {e}\n  help: see the daemon's log", self.socket.display()),
+            format!("lost the connection to {}: {e}\n  help: see the daemon's log", self.socket.display()),
         )
     }
 }
@@ -165,7 +167,7 @@ impl<T> StreamedLines<T> {
                 return Ok(Some(line.slice(..end)));
             }
             if self.buffer.len() > LINE_BYTES_MAX {
-                return Err(VerbFailure::error("the daemon sent a line without end"));
+                return Err(VerbFailure::error("the daemon's response contains a line that is too long"));
             }
             match self.body.frame().await {
                 Some(Ok(frame)) => {
@@ -174,18 +176,20 @@ impl<T> StreamedLines<T> {
                     }
                 }
                 Some(Err(e)) => {
-                    let message = format!("the connection to {} broke: {e}", self.socket.display());
+                    let message = format!("lost the connection to {}: {e}", self.socket.display());
                     return Err(VerbFailure::new(Exit::Unreachable, message));
                 }
                 None if self.buffer.is_empty() => return Ok(None),
-                None => return Err(VerbFailure::error("the daemon's answer ends in the middle of a line")),
+                None => return Err(VerbFailure::error("the daemon's response ends in the middle of a line")),
             }
         }
     }
 }
 
 fn not_understood(e: serde_json::Error) -> VerbFailure {
-    VerbFailure::error(format!("the daemon's answer is not understood ({e}); is it of another version?"))
+    VerbFailure::error(format!(
+        "cannot parse the daemon's response ({e}); check whether the daemon runs a different release"
+    ))
 }
 
 /// The daemon's own words for a failure, or the bare status.
@@ -193,7 +197,8 @@ fn failure(status: StatusCode, body: &[u8]) -> VerbFailure {
     match serde_json::from_slice::<ErrorBody>(body) {
         // What every release says to a path that it does not have.
         Ok(ErrorBody { message, .. }) if message == "no such path" => VerbFailure::error(
-            "the daemon is of an older release, and does not know this command\n  help: `tidegate status` shows its release; after an upgrade, restart it",
+            "the daemon runs an older release that does not support this command\n  \
+             help: `tidegate status` shows the daemon's release; restart the daemon after an upgrade",
         ),
         Ok(ErrorBody { exit, message, diagnostics }) => {
             let mut text = tidegate_policy::diagnostic::render(&diagnostics, None);

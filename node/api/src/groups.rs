@@ -139,3 +139,41 @@ pub enum GroupWish {
         group: u8,
     },
 }
+
+/// Describes the machine-readable cause of a redundancy group's role change in a few words.
+/// An unknown cause is returned unchanged.
+pub fn cause_text(cause: &str) -> &str {
+    match cause {
+        "vacant" => "no node was active",
+        "holder_down" => "active node unreachable",
+        "monitors" => "monitor failed",
+        "priority" => "higher priority",
+        "operator" => "manual switchover",
+        "forced" => "forced failover",
+        // A daemon that is shutting down hands over its groups in the same way as a drained node.
+        "drained" => "drained or stopped",
+        "unable" => "node could not stay active",
+        "returned" => "failover target did not take over",
+        "reset" => "manual override cleared",
+        "paused" => "daemon stalled",
+        "unheard" => "too few members reachable",
+        "resumed" => "resumed after a stall or partition",
+        unknown => unknown,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn known_causes_are_described() {
+        assert_eq!(cause_text("holder_down"), "active node unreachable");
+        assert_eq!(cause_text("drained"), "drained or stopped");
+    }
+
+    #[test]
+    fn unknown_cause_is_unchanged() {
+        assert_eq!(cause_text("from_a_later_release"), "from_a_later_release");
+    }
+}

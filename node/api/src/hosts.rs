@@ -10,12 +10,12 @@ use std::collections::BTreeMap;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "snake_case")]
 pub enum Grouping {
-    /// The address that began them.
+    /// Source address.
     #[default]
     Source,
-    /// The address that was asked for.
+    /// Destination address.
     Destination,
-    /// The rule that decided.
+    /// Matching policy rule.
     Rule,
     /// Protocol and destination port.
     Port,
@@ -28,11 +28,11 @@ pub enum Measure {
     /// Live sessions.
     #[default]
     Sessions,
-    /// Their packets, of both directions.
+    /// Packets of live sessions, in both directions.
     Packets,
-    /// Their bytes, of both directions.
+    /// Bytes of live sessions, in both directions.
     Bytes,
-    /// First packets that were dropped during the look.
+    /// Connection attempts (first packets) dropped during the sampling period.
     Refused,
 }
 

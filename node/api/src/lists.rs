@@ -35,9 +35,10 @@ impl FromStr for ListEntry {
             name.rsplit_once('.').is_some_and(|(_, top)| top.starts_with(|c: char| c.is_ascii_alphabetic()));
         match has_domain && name.len() <= 253 && name.split('.').all(is_label) {
             true => Ok(ListEntry::Host(name.to_ascii_lowercase())),
-            false => Err(
-                "write an address, a prefix such as 192.0.2.0/24, or a whole host name such as deb.example.org",
-            ),
+            false => {
+                Err("write an address, a prefix such as 192.0.2.0/24, or a fully qualified host name such \
+                    as deb.example.org")
+            }
         }
     }
 }

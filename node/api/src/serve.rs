@@ -76,7 +76,7 @@ pub async fn serve(listener: Listener, router: Router, mut stop: watch::Receiver
     }
     let drain = async { while connections.join_next().await.is_some() {} };
     if tokio::time::timeout(DRAIN_MAX, drain).await.is_err() {
-        tracing::debug!("requests were still running at the end");
+        tracing::debug!("requests were still running at shutdown");
     }
 }
 
@@ -170,7 +170,7 @@ async fn reads_only(request: Request, next: Next) -> Response {
     if request.method() == Method::GET {
         return next.run(request).await;
     }
-    refused("you may read, and change nothing: only root and the daemon's own user may").into_response()
+    refused("you have read-only access: only root and the daemon's own user may make changes").into_response()
 }
 
 fn refused(message: &str) -> (StatusCode, Json<ErrorBody>) {

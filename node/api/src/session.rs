@@ -122,10 +122,10 @@ pub struct WingTcp {
 ///
 /// A field's description is its help text.
 #[derive(Args, Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[command(next_help_heading = "Filters (all that are given must hold; docs/reference/cli.md explains them)")]
+#[command(next_help_heading = "Filters (a session must match all of them; see docs/reference/cli.md)")]
 #[serde(default, deny_unknown_fields)]
 pub struct SessionQuery {
-    /// This session.
+    /// Session ID.
     #[arg(long, value_name = "ID")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
@@ -133,35 +133,35 @@ pub struct SessionQuery {
     #[arg(long, value_name = "PROTOCOL")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub protocol: Option<String>,
-    /// Source of the first direction lies in this prefix (an address is a prefix of one).
+    /// Source prefix or address, in the original direction.
     #[arg(long, value_name = "PREFIX")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub source_prefix: Option<String>,
-    /// Destination of the first direction lies in this prefix.
+    /// Destination prefix or address, in the original direction.
     #[arg(long, value_name = "PREFIX")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub destination_prefix: Option<String>,
-    /// Source port of the first direction: 53 or 1024-2047.
+    /// Source port or range in the original direction, such as 53 or 1024-2047.
     #[arg(long, value_name = "PORT[-PORT]")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub source_port: Option<String>,
-    /// Destination port of the first direction: 443 or 8000-8099.
+    /// Destination port or range in the original direction, such as 443 or 8000-8099.
     #[arg(long, value_name = "PORT[-PORT]")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub destination_port: Option<String>,
-    /// Either direction comes in or leaves by this port or network interface.
+    /// Ingress or egress interface of either direction: a port name or a network interface name.
     #[arg(long, value_name = "PORT")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub interface: Option<String>,
-    /// Either direction comes in by this zone.
+    /// Ingress zone of either direction.
     #[arg(long, value_name = "ZONE")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub zone: Option<String>,
-    /// The rule that let it in: a name, or from-zone/to-zone/name.
+    /// Rule that permitted the session: name, or from-zone/to-zone/name.
     #[arg(long, value_name = "RULE")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub policy: Option<String>,
-    /// The application that it matched as, such as https.
+    /// Application that the session matched, such as https.
     #[arg(long, value_name = "APPLICATION")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub application: Option<String>,
@@ -173,11 +173,11 @@ pub struct SessionQuery {
     #[arg(long, value_name = "STATE")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub state: Option<String>,
-    /// The node that owns it: name or number.
+    /// Name or number of the node that owns the session.
     #[arg(long, value_name = "NODE")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
-    /// Only on this node: name or number. Each node answers for the sessions that it owns.
+    /// Query only this node (name or number). Each node reports the sessions that it owns.
     #[arg(long, value_name = "NODE")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
@@ -189,43 +189,43 @@ pub struct SessionQuery {
     #[arg(skip)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub view: Option<String>,
-    /// At least so much: since its first packet: seconds, or such as 30s, 5m, 2h.
+    /// Minimum time since the first packet: seconds, or a duration such as 30s, 5m or 2h.
     #[arg(long, value_name = "DURATION")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub min_duration: Option<String>,
-    /// At most so much: since its first packet: seconds, or such as 30s, 5m, 2h.
+    /// Maximum time since the first packet: seconds, or a duration such as 30s, 5m or 2h.
     #[arg(long, value_name = "DURATION")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_duration: Option<String>,
-    /// At least so much: until it ages out; `never` is longer than any.
+    /// Minimum time until the session ages out. Sessions with timeout `never` always match.
     #[arg(long, value_name = "DURATION")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub min_remaining: Option<String>,
-    /// At most so much: until it ages out; `never` is longer than any.
+    /// Maximum time until the session ages out. Sessions with timeout `never` do not match.
     #[arg(long, value_name = "DURATION")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_remaining: Option<String>,
-    /// At least so much: packets of both directions.
+    /// Minimum number of packets, both directions combined.
     #[arg(long, value_name = "COUNT")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub min_packets: Option<String>,
-    /// At most so much: packets of both directions.
+    /// Maximum number of packets, both directions combined.
     #[arg(long, value_name = "COUNT")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_packets: Option<String>,
-    /// At least so much: bytes of both directions: 1500, 10kB (1000), 5MiB (1024).
+    /// Minimum bytes, both directions combined: 1500, 10kB (powers of 1000) or 5MiB (powers of 1024).
     #[arg(long, value_name = "BYTES")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub min_bytes: Option<String>,
-    /// At most so much: bytes of both directions: 1500, 10kB (1000), 5MiB (1024).
+    /// Maximum bytes, both directions combined: 1500, 10kB (powers of 1000) or 5MiB (powers of 1024).
     #[arg(long, value_name = "BYTES")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_bytes: Option<String>,
-    /// Sessions through tunnels of the gateway.
+    /// Only sessions that pass through a VPN tunnel.
     #[arg(long)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub tunnel: bool,
-    /// Sessions that a helper opened: data connections of FTP.
+    /// Only sessions opened by an application helper (ALG), such as FTP data connections.
     #[arg(long)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub resource_manager: bool,

@@ -63,20 +63,24 @@ impl SyncStatus {
         for p in &self.peers {
             if !p.alive {
                 why.push(match p.last_heartbeat_age_ms {
-                    Some(_) => format!("node {} is down: its sessions are carried on by the others", p.node),
+                    Some(_) => {
+                        format!("node {} is down: the remaining nodes have taken over its sessions", p.node)
+                    }
                     None => format!(
-                        "node {} has not been heard since this one started: what sessions it had is not known here",
+                        "node {} has been unreachable since this node started, so its sessions are unknown \
+                         to this node",
                         p.node
                     ),
                 });
             } else if !p.connected {
                 why.push(format!(
-                    "node {} is alive, but records of sessions cannot flow between it and this node",
+                    "node {} is sending heartbeats, but the session replication connection to it is down",
                     p.node
                 ));
             } else if p.has_no_room {
                 why.push(format!(
-                    "node {} has no room for all sessions of this node (table.capacity there)",
+                    "node {} does not have the capacity to replicate all of this node's sessions (see its \
+                     table.capacity)",
                     p.node
                 ));
             } else if !p.in_sync {
@@ -92,17 +96,20 @@ impl SyncStatus {
             return None;
         }
         Some(if self.no_room {
-            "not in sync: the session table has no room for the sessions of other nodes (table.capacity)"
+            "not in sync: the session table has no free slots for replicas from other nodes (see \
+             table.capacity)"
                 .to_owned()
         } else if self.missing.is_empty() {
             let why = match self.waiting.as_deref() {
-                Some("paused") => "it was stopped for a while, and what it missed may still be on its way",
-                Some("cut_off") => "it was cut off from the other nodes",
-                _ => "other members may still be reached",
+                Some("paused") => {
+                    "this node stalled, and may not have received all the session updates that it missed"
+                }
+                Some("cut_off") => "this node was partitioned from the other nodes",
+                _ => "waiting for other members to become reachable",
             };
             format!("not in sync: {why}")
         } else {
-            format!("not in sync: sessions of {} are still to come", self.missing.join(", "))
+            format!("not in sync: waiting for sessions from {}", self.missing.join(", "))
         })
     }
 }

@@ -30,14 +30,14 @@ async fn answer(node: Weak<Node>, request: NodeRequest) -> NodeAnswer {
         status,
         body: futures::stream::once(async move { Ok(text.into()) }).boxed(),
     };
-    let Some(node) = node.upgrade() else { return plain(503, "the node ends") };
+    let Some(node) = node.upgrade() else { return plain(503, "the daemon is shutting down") };
     let method = if request.body.is_some() { Method::POST } else { Method::GET };
     let built = Request::builder()
         .method(method)
         .uri(request.path)
         .header(header::CONTENT_TYPE, "application/json")
         .body(Body::from(request.body.unwrap_or_default()));
-    let Ok(built) = built else { return plain(400, "not a request") };
+    let Ok(built) = built else { return plain(400, "invalid request") };
     let Ok(response) = router(node).oneshot(built).await;
     let status = response.status().as_u16();
     let body = response.into_body().into_data_stream();

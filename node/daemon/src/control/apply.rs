@@ -44,7 +44,7 @@ const LEASE_MS: std::ops::RangeInclusive<u64> = 1_000..=24 * 3_600 * 1_000;
 pub(super) fn lease(within_ms: Option<u64>) -> Result<Option<Lease>, ApiError> {
     match within_ms {
         Some(ms) if !LEASE_MS.contains(&ms) => Err(ApiError::usage(
-            "--confirm-within is out of range\n  help: a duration from 1s to 24h, such as 5m",
+            "--confirm-within is out of range\n  help: give a duration from 1s to 24h, such as 5m",
         )),
         Some(ms) => Ok(Some(Lease::of(ms))),
         None => Ok(None),
@@ -77,7 +77,7 @@ pub(super) fn older_members(cluster: &Cluster, format: Format) -> Vec<String> {
     older
         .map(|peer| match (peer.format, &peer.build) {
             (Some(_), Some(build)) => format!("{} (release {build})", peer.name),
-            _ => format!("{} (not heard since this node started)", peer.name),
+            _ => format!("{} (unreachable since this node started)", peer.name),
         })
         .collect()
 }
@@ -88,14 +88,19 @@ fn known_to_all(cluster: &Cluster, newest: Option<&NewerKey>) -> Result<(), ApiE
     let Some(key) = newest.filter(|key| Format(key.format) > agreed) else { return Ok(()) };
     let older = older_members(cluster, Format(key.format));
     let (who, help) = match older.is_empty() {
-        true => ("the cluster has not agreed on that yet".to_owned(), "apply it again in a moment"),
+        true => (
+            "the cluster has not switched to the new format yet".to_owned(),
+            "apply the policy again in a moment",
+        ),
         false => (
-            format!("not every member is known to be of a release that knows it: {}", older.join(", ")),
-            "upgrade or remove what is named, then apply the policy again",
+            format!("these members run an older or unknown release: {}", older.join(", ")),
+            "upgrade or remove these members, then apply the policy again",
         ),
     };
     Err(ApiError::gate(format!(
-        "line {}: {} needs format {} of the cluster, which is at {agreed}; {who}; nothing was changed\n  help: {help}",
+        "line {}: {} needs cluster format {}, but the cluster uses format {agreed}; {who}; nothing was \
+         changed\n  \
+         help: {help}",
         key.line, key.name, key.format
     )))
 }
@@ -198,7 +203,9 @@ async fn try_here(node: &Arc<Node>, request: ApplyRequest) -> Answer<PolicyAppli
     lease(confirm_within_ms)?;
     let (findings, next) = beside(|| check(&file, &text));
     let Some(next) = next else {
-        return Err(ApiError::usage(format!("{file}: errors; nothing was changed")).with(findings));
+        return Err(
+            ApiError::usage(format!("{file}: the policy has errors; nothing was changed")).with(findings)
+        );
     };
     let now = node.core.policy.current();
     let now = now.as_ref().map(|it| (it.policy.revision(), &**it.policy.source_text()));
@@ -212,7 +219,7 @@ async fn try_here(node: &Arc<Node>, request: ApplyRequest) -> Answer<PolicyAppli
 fn preview(now: Option<(u32, &str)>, file: &str, text: &str, warnings: Vec<Diagnostic>) -> PolicyApplied {
     let (number, before) = now.unwrap_or_default();
     let (before, after) = (split(before).1, split(text).1);
-    let diff = beside(|| diff((&format!("revision {number} in force"), &hide(before)), (file, &hide(after))));
+    let diff = beside(|| diff((&format!("revision {number} (active)"), &hide(before)), (file, &hide(after))));
     PolicyApplied {
         revision: number,
         sha256: hex(&sha256(text)),
@@ -264,7 +271,9 @@ pub(super) async fn confirm(
             let pending = state.policy.pending().map(|(r, _)| r.number);
             pending.ok_or_else(|| {
                 ApiError::conflict(
-                    "no revision waits for a confirmation\n  help: see `tidegate policy history`; one that was not confirmed in time has to be applied again",
+                    "no revision is awaiting confirmation\n  \
+                     help: see `tidegate policy history`; a revision that was not confirmed in time has \
+                     been rolled back and must be applied again",
                 )
             })?
         }
@@ -278,7 +287,8 @@ fn confirm_here(node: &Node, revision: Option<u32>) -> Answer<PolicyApplied> {
     let kept = node.trial.end(revision).and_then(|_| node.core.policy.current());
     let kept = kept.ok_or_else(|| {
         ApiError::conflict(
-            "no such revision waits for a confirmation\n  help: `tidegate policy reload` reads the file again",
+            "no matching revision is awaiting confirmation\n  \
+             help: `tidegate policy reload` loads the policy file again",
         )
     })?;
     node.core.delivery.confirm();
@@ -318,7 +328,7 @@ async fn settled(
     warnings: Vec<Diagnostic>,
 ) -> Result<PolicyApplied, ApiError> {
     let Outcome::Revision { number, unchanged } = outcome else {
-        return Err(ApiError::conflict(format!("the cluster answered {outcome:?}")));
+        return Err(ApiError::conflict(format!("unexpected response from the cluster: {outcome:?}")));
     };
     let nodes = enforcement(cluster, number).await;
     // This node's own copy may be a moment behind the answer.

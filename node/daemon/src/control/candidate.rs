@@ -31,7 +31,8 @@ pub(super) async fn watch(
     CandidateRequest { file, text }: CandidateRequest,
 ) -> StreamAnswer {
     let (findings, read) = beside(|| check(&file, &text));
-    let read = read.ok_or_else(|| ApiError::usage(format!("{file}: errors")).with(findings))?;
+    let read =
+        read.ok_or_else(|| ApiError::usage(format!("{file}: the policy has errors")).with(findings))?;
     let (policy, names) = compiled(&node, read)?;
     let mut flows = listen(&node).await;
     let first = flows.next().await.map_err(ApiError::unreachable)?.unwrap_or_default();

@@ -61,7 +61,7 @@ fn name(what: &str, name: &str) -> Result<String, ApiError> {
     let ok = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
     if name.is_empty() || name.len() > NAME_LEN_MAX || !name.chars().all(ok) {
         return Err(ApiError::usage(format!(
-            "\"{name}\" is no name of a {what}\n  help: use 1 to {NAME_LEN_MAX} letters, digits, - or _"
+            "\"{name}\" is not a valid {what} name\n  help: use 1 to {NAME_LEN_MAX} letters, digits, - or _"
         )));
     }
     Ok(name.to_owned())
@@ -70,7 +70,8 @@ fn name(what: &str, name: &str) -> Result<String, ApiError> {
 fn addresses(all: &[String]) -> Result<Vec<SocketAddr>, ApiError> {
     if all.is_empty() || all.len() > CLUSTER_ADDRESSES_MAX {
         return Err(ApiError::usage(format!(
-            "a member has 1 to {CLUSTER_ADDRESSES_MAX} addresses, {} were given\n  help: --address with one that other nodes reach this one by",
+            "a member needs 1 to {CLUSTER_ADDRESSES_MAX} addresses, but {} were given\n  \
+             help: pass --address with an address at which the other members can reach this node",
             all.len()
         )));
     }
@@ -101,7 +102,7 @@ async fn whole<T: Send + 'static>(
 ) -> Result<T, ApiError> {
     match tokio::spawn(work).await {
         Ok(result) => Ok(result?),
-        Err(_) => Err(ApiError::unreachable("the daemon ends")),
+        Err(_) => Err(ApiError::unreachable("the daemon is shutting down")),
     }
 }
 
@@ -153,7 +154,7 @@ fn role(text: &str) -> Result<Role, ApiError> {
     [Role::Node, Role::Witness]
         .into_iter()
         .find(|role| role.name() == text)
-        .ok_or_else(|| ApiError::usage(format!("--role {text}: it is `node` or `witness`")))
+        .ok_or_else(|| ApiError::usage(format!("--role {text}: the role must be `node` or `witness`")))
 }
 
 pub(super) async fn create_token(
@@ -164,7 +165,9 @@ pub(super) async fn create_token(
     let cluster = member(&node)?;
     let wanted = role(wanted.as_str())?;
     if !TTL_MS.contains(&ttl_ms) {
-        return Err(ApiError::usage("--ttl is out of range\n  help: a duration from 1s to 7d, such as 10m"));
+        return Err(ApiError::usage(
+            "--ttl is out of range\n  help: give a duration from 1s to 7d, such as 10m",
+        ));
     }
     let expires_ms = unix_ms() + ttl_ms;
     let token = cluster.create_token(wanted, Duration::from_millis(ttl_ms), &by, PROPOSE_MAX).await?;
@@ -208,7 +211,9 @@ pub(super) async fn revoke_token(
     let cluster = member(&node)?;
     let token = TokenId::parse(&id).or_else(|| JoinToken::parse(&id).ok().map(|t| t.token));
     let token = token.ok_or_else(|| {
-        ApiError::usage(format!("\"{id}\" is no token's id\n  help: see `tidegate cluster token list`"))
+        ApiError::usage(format!(
+            "\"{id}\" is not a valid token ID\n  help: see `tidegate cluster token list`"
+        ))
     })?;
     done(cluster.propose(Command::RevokeToken { token }, &by, PROPOSE_MAX).await?)?;
     Ok(NoChoice {})
@@ -246,12 +251,13 @@ pub(super) async fn remove(
     let state = cluster.read(PROPOSE_MAX).await?;
     let id = state.find(&which).ok_or_else(|| {
         ApiError::not_found(format!(
-            "no member is called or numbered {which}\n  help: see `tidegate cluster members`"
+            "no member has the name or number {which}\n  help: see `tidegate cluster members`"
         ))
     })?;
     let members = all(&cluster, &node, &state).await;
     let member = members.into_iter().find(|m| m.node_id == id.0);
-    let member = member.ok_or_else(|| ApiError::not_found(format!("{which} is no member any more")))?;
+    let member =
+        member.ok_or_else(|| ApiError::not_found(format!("{which} is no longer a cluster member")))?;
     if !preview {
         done(cluster.remove(id, &by, PROPOSE_MAX).await?)?;
     }

@@ -167,7 +167,7 @@ async fn a_trial_is_confirmed_and_a_rollback_is_a_new_revision() {
     let kept: PolicyApplied = rig.client.ask(question::ConfirmPolicy, &confirm).await.unwrap();
     assert_eq!((kept.revision, kept.confirm_within_s), (2, None));
     let nothing = rig.client.ask(question::ConfirmPolicy, &confirm).await.unwrap_err();
-    assert!(nothing.message.contains("no revision waits"), "{nothing}");
+    assert!(nothing.message.contains("no revision is awaiting"), "{nothing}");
     let back = RollbackRequest { revision: 1, base: None, confirm_within_ms: None, yes: false };
     let back: PolicyApplied = rig.client.ask(question::RollBackPolicy, &back).await.unwrap();
     assert_eq!((back.revision, back.unchanged), (3, false));
@@ -290,11 +290,11 @@ async fn a_stolen_node_takes_the_ca_and_members_that_are_away_with_it() {
     // Its replacement has its name, and must not go in its place.
     fake::admit(&rig.member(), "n2", Role::Node).await;
     let either = rig.client.ask(question::RemoveStolen, &ask("n2", false)).await.unwrap_err();
-    assert!(either.message.contains("number 4 (a member), number 2 (removed)"), "{either}");
+    assert!(either.message.contains("number 4 (current member), number 2 (removed)"), "{either}");
     let unseen = StolenRequest { away: Some(Vec::new()), ..ask("2", false) };
     let other = rig.client.ask(question::RemoveStolen, &unseen).await.unwrap_err();
-    assert!(other.message.contains("n2 is away now as well"), "{other}");
-    for (wrong, words) in [("n9", "no member is or was called"), ("n1", "the node that you are asking")] {
+    assert!(other.message.contains("n2 has also become unreachable"), "{other}");
+    for (wrong, words) in [("n9", "no current or former member"), ("n1", "is the local node")] {
         let refused = rig.client.ask(question::RemoveStolen, &ask(wrong, false)).await.unwrap_err();
         assert!(refused.message.contains(words), "{refused}");
     }
@@ -324,7 +324,7 @@ async fn verbs_of_a_cluster_are_refused_outside_one_and_the_files_on_a_member() 
     told(rig.apply(&apply(DENY)).await.unwrap_err());
     let confirm = ConfirmRequest { revision: None };
     let none = rig.client.ask(question::ConfirmPolicy, &confirm).await.unwrap_err();
-    assert!(none.exit == Exit::Error && none.message.contains("waits for a confirmation"), "{none}");
+    assert!(none.exit == Exit::Error && none.message.contains("is awaiting confirmation"), "{none}");
     told(rig.client.get(question::PolicyHistory).await.unwrap_err());
     told(rig.client.ask(question::Policy, &revision(1)).await.unwrap_err());
     told(rig.client.get(question::ClusterMembers).await.unwrap_err());

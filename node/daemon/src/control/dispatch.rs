@@ -162,5 +162,5 @@ async fn read<Q: Question>(request: Request) -> Result<Q::Request, Response> {
     // Whoever has nothing to choose may leave the body out.
     let text = if body.is_empty() || &body[..] == b"null" { b"{}" } else { &body[..] };
     serde_json::from_slice(text)
-        .map_err(|e| ApiError::usage(format!("the request is not understood: {e}")).into_response())
+        .map_err(|e| ApiError::usage(format!("cannot parse the request: {e}")).into_response())
 }

@@ -116,7 +116,7 @@ fn absorb(end: &mut ListEnd, member: Option<&OtherMember>, part: ListEnd) {
 
 fn workers(silent: &[u16]) -> String {
     let list: Vec<String> = silent.iter().map(u16::to_string).collect();
-    format!("worker {} there did not answer", list.join(", "))
+    format!("worker {} did not answer", list.join(", "))
 }
 
 /// One node after the other, as they come. `None`: the reader went away.
@@ -170,9 +170,9 @@ async fn pass_on(
             }
             Ok(Some(line)) => Some(match serde_json::from_slice(&line) {
                 Ok(ListLine::End(end)) => Ok(end),
-                _ => Err("its answer is not understood".to_owned()),
+                _ => Err("cannot parse the response".to_owned()),
             }),
-            Ok(None) => Some(Err("its answer was cut off before its end".to_owned())),
+            Ok(None) => Some(Err("the response was truncated".to_owned())),
             Err(why) => Some(Err(why)),
         };
         if (chunk.len() >= CHUNK || ended.is_some()) && !chunk.is_empty() {
@@ -195,8 +195,9 @@ impl SortedPart<'_> {
     /// Looks at the next session; at the end, or when there is none, `end` hears of it.
     async fn advance(&mut self, order: SortOrder, node: &Node, end: &mut ListEnd) {
         let next = async {
-            let line = self.lines.next().await?.ok_or("its answer was cut off before its end")?;
-            let read: ListLine = serde_json::from_slice(&line).map_err(|e| format!("not understood: {e}"))?;
+            let line = self.lines.next().await?.ok_or("the response was truncated")?;
+            let read: ListLine =
+                serde_json::from_slice(&line).map_err(|e| format!("cannot parse the response: {e}"))?;
             Ok::<_, String>((read, line))
         };
         self.head = match next.await {
@@ -284,7 +285,7 @@ pub(super) async fn show(node: &Arc<Node>, query: &SessionQuery, id: &str) -> Re
         (Some(session), _) => Ok(session),
         (None, true) => Err(ApiError::not_found(format!("there is no session {id}; it may have ended"))),
         (None, false) => Err(ApiError::degraded(format!(
-            "session {id} was not found, but some did not answer\n  {}",
+            "session {id} was not found, but some nodes or workers did not answer\n  {}",
             silent.join("\n  ")
         ))),
     }

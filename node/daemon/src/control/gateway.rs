@@ -17,7 +17,9 @@ fn elsewhere(node: &Node) -> Result<Option<OtherMember>, ApiError> {
     let group = policy.as_ref().and_then(|in_force| in_force.policy.gateway_place()).map(|place| place.group);
     let group = group.ok_or_else(|| {
         ApiError::conflict(
-            "the policy has no tunnel gateway\n  help: add [wireguard] or [gateway] to it (docs/operating/wireguard.md, tunnel-gateway.md)",
+            "the policy has no VPN gateway\n  \
+             help: add [wireguard] or [gateway] to the policy (see docs/operating/wireguard.md or \
+             tunnel-gateway.md)",
         )
     })?;
     let holder = node.redundancy.shown().borrow().group(group).and_then(|group| group.claim.holder);
@@ -32,7 +34,7 @@ where
     let answer = member.ask(&node.core, question, request, WALK_MAX).await;
     let why = |why: NoMemberAnswer| {
         ApiError::unreachable(format!(
-            "{}, which has the gateway, does not answer: {}",
+            "{}, the active node for the VPN gateway, did not answer: {}",
             member.name,
             why.why()
         ))
@@ -65,7 +67,7 @@ pub(super) async fn show(node: Arc<Node>) -> Answer<GatewayShow> {
 pub(super) async fn show_here(node: Arc<Node>) -> Answer<GatewayShow> {
     node.gateway
         .report(&node.core, &node.redundancy)
-        .ok_or_else(|| ApiError::conflict("the policy has no tunnel gateway"))
+        .ok_or_else(|| ApiError::conflict("the policy has no VPN gateway"))
 }
 
 /// `question::ClearGateway`.
@@ -77,13 +79,15 @@ pub(super) async fn clear(
     let wanted = GatewayClear { by: Some(by), ..wanted };
     let names_some = wanted.id.is_some() || wanted.user.is_some();
     if [wanted.all, names_some, wanted.peer.is_some()].iter().filter(|is_given| **is_given).count() != 1 {
-        return Err(ApiError::usage("say which: --id, --user, --peer, or --all for every one"));
+        return Err(ApiError::usage(
+            "select the VPN sessions to clear with --id or --user, with --peer, or with --all",
+        ));
     }
     let policy = node.core.policy.current();
     let peers = policy.iter().filter_map(|it| it.policy.wireguard()).flat_map(|it| &it.peers);
     if let Some(name) = wanted.peer.as_deref().filter(|name| peers.clone().all(|peer| *peer.name != **name)) {
         return Err(ApiError::usage(format!(
-            "there is no peer `{name}`\n  help: `tidegate gateway sessions` names all"
+            "there is no WireGuard peer `{name}`\n  help: `tidegate gateway sessions` lists all peers"
         )));
     }
     match elsewhere(&node)? {
@@ -96,12 +100,7 @@ pub(super) async fn clear(
 pub(super) async fn clear_here(node: Arc<Node>, wanted: GatewayClear) -> Answer<GatewayCleared> {
     let cleared = node.gateway.clear(&wanted);
     let (federations, cause) = (cleared.federations, wanted.by.unwrap_or_default());
-    tracing::info!(
-        federations,
-        tunnels = cleared.tunnels,
-        by = cause,
-        "an operator has ended sessions of the tunnel gateway"
-    );
+    tracing::info!(federations, tunnels = cleared.tunnels, by = cause, "VPN sessions cleared by an operator");
     // A peer has no federation: its tunnel is its session.
     let federations = if wanted.peer.is_some() { cleared.tunnels } else { federations };
     node.core.journal.note(Happening::GatewayCleared { federations, cause });

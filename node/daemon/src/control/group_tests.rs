@@ -83,7 +83,7 @@ async fn groups_move_in_a_cluster_only_and_where_it_makes_sense() {
     for (group, to, exit, says) in [
         (None, None, Exit::Usage, "--to"),
         (None, Some("n9"), Exit::Usage, "no such node"),
-        (Some(9), Some("n1"), Exit::Error, "there is no group 9"),
+        (Some(9), Some("n1"), Exit::Error, "there is no redundancy group 9"),
     ] {
         let failure = shift(group, to).await;
         assert!(failure.exit == exit && failure.message.contains(says), "{group:?} {to:?}: {failure:?}");

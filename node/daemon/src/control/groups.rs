@@ -54,10 +54,11 @@ fn meant(node: &Node, group: Option<u8>) -> Result<Vec<KnownHolder>, ApiError> {
     match (meant.is_empty(), group) {
         (false, _) => Ok(meant),
         (true, Some(id)) => Err(ApiError::not_found(format!(
-            "there is no group {id}\n  help: `tidegate group list` names them"
+            "there is no redundancy group {id}\n  help: `tidegate group list` lists the groups"
         ))),
         (true, None) => Err(ApiError::conflict(
-            "the policy has no groups, so there are no virtual addresses to move\n  help: add a [[group]] to it",
+            "the policy has no redundancy groups, so there are no virtual addresses to move\n  \
+             help: add a [[group]] to the policy",
         )),
     }
 }
@@ -68,22 +69,24 @@ pub(super) async fn shift(node: Arc<Node>, Operator(by): Operator, request: Move
     let to = match (&request.to, request.forced) {
         (Some(to), _) => Vocabulary::of(&node).node("to", to)?,
         (None, true) => node.id(),
-        (None, false) => return Err(ApiError::usage("--to is missing: the node that is to answer")),
+        (None, false) => {
+            return Err(ApiError::usage("--to is required: name the node that should become active"));
+        }
     };
     let places = meant(&node, request.group)?;
     let elsewhere: Vec<KnownHolder> = places.into_iter().filter(|place| place.holder != Some(to)).collect();
     let name = name_of(&node, to);
     if elsewhere.is_empty() {
         return match request.group {
-            Some(group) => Err(ApiError::conflict(format!("{name} holds group {group} already"))),
-            None => Err(ApiError::conflict(format!("{name} holds all groups already"))),
+            Some(group) => Err(ApiError::conflict(format!("{name} is already active for group {group}"))),
+            None => Err(ApiError::conflict(format!("{name} is already active for all groups"))),
         };
     }
     may_keep(&node, to, &name, &elsewhere).await?;
     if !request.forced {
         may_take(&node, to, &name, &elsewhere).await?;
     }
-    tracing::info!(by, to = name, forced = request.forced, "an operator moves groups");
+    tracing::info!(by, to = name, forced = request.forced, "operator requested a move of redundancy groups");
     for place in &elsewhere {
         let (group, from, cause) = (Some(place.group.0), place.holder, by.clone());
         let is_forced = request.forced;
@@ -99,7 +102,8 @@ pub(super) async fn shift(node: Arc<Node>, Operator(by): Operator, request: Move
         }
         if !has_taken(&node, to, place.group).await {
             return Err(ApiError::degraded(format!(
-                "{name} did not take group {group} within {} s; see `tidegate group show {group}`",
+                "{name} did not become active for group {group} within {} s; see `tidegate group show \
+                 {group}`",
                 TAKE_MAX.as_secs()
             )));
         }
@@ -152,12 +156,14 @@ fn why_not(
     places.iter().find_map(|KnownHolder { group, .. }| {
         let id = group.0;
         match terms(node, shown, to, *group)? {
-            (0, _) => Some(format!("the policy keeps group {id} from {name} (priority 0)")),
+            (0, _) => Some(format!(
+                "{name} has priority 0 for group {id} in the policy, so it cannot become active"
+            )),
             (_, trouble::UNABLE) => Some(format!(
-                "{name} cannot answer for the addresses of group {id}: see `tidegate status` there"
+                "{name} cannot serve the virtual addresses of group {id}; run `tidegate status` on {name}"
             )),
             (_, trouble::DRAINED) => {
-                Some(format!("{name} is drained: `tidegate node undrain` there ends that"))
+                Some(format!("{name} is drained; run `tidegate node undrain` on {name} first"))
             }
             _ => None,
         }
@@ -170,11 +176,11 @@ fn why_worse(group: &GroupShow, holder: &str, heir: &GroupNode) -> Option<String
     let lacks = loses_by_move(&heir.lacks, of_holder);
     let name = &heir.node;
     match (lacks.as_slice(), &heir.role) {
-        (_, GroupRole::Unheard) => Some(format!("{name} is not heard")),
-        ([], _) if !heir.in_sync => Some(format!("{name} lacks sessions")),
-        ([], GroupRole::Unfit) => Some(format!("{name} must not hold it")),
+        (_, GroupRole::Unheard) => Some(format!("{name} is unreachable")),
+        ([], _) if !heir.in_sync => Some(format!("{name} is not in sync")),
+        ([], GroupRole::Unfit) => Some(format!("{name} is not eligible to become active")),
         ([], _) => None,
-        (lacks, _) => Some(format!("at {name} {}", lacks_in_words(lacks))),
+        (lacks, _) => Some(format!("{name} is not ready: {}", lacks_in_words(lacks))),
     }
 }
 
@@ -187,23 +193,23 @@ fn worse(node: &Node, name: &str, places: &[KnownHolder]) -> Option<(String, boo
         let lacks = loses_by_move(lacks_of(name), lacks_of(group.holder.as_deref()?));
         let passes = lacks.iter().all(Lack::passes);
         (!lacks.is_empty()).then(|| {
-            (format!("{name} would serve group {} worse: {} there", group.id, lacks_in_words(&lacks)), passes)
+            (format!("{name} is not ready for group {}: {}", group.id, lacks_in_words(&lacks)), passes)
         })
     })
 }
 
 /// Waits until a planned move would lose nothing.
 async fn may_take(node: &Node, to: u16, name: &str, places: &[KnownHolder]) -> Result<(), ApiError> {
-    let force = "\n  help: `tidegate cluster failover` moves it all the same";
+    let force = "\n  help: `tidegate cluster failover` forces the move";
     let no = |why: String| Err(ApiError::gate(format!("nothing was moved: {why}{force}")));
     let shown = node.redundancy.shown().borrow().clone();
     for KnownHolder { group, holder } in places {
         let id = group.0;
         if terms(node, &shown, to, *group).is_none() {
-            return no(format!("{name} is not heard"));
+            return no(format!("{name} is unreachable"));
         }
         if holder.and_then(|holder| terms(node, &shown, holder, *group)).is_none() {
-            return no(format!("no node that is heard holds group {id}"));
+            return no(format!("group {id} has no reachable active node"));
         }
     }
     let in_sync = || {
@@ -217,7 +223,7 @@ async fn may_take(node: &Node, to: u16, name: &str, places: &[KnownHolder]) -> R
             Some((why, passes)) if is_late || !passes && began.elapsed() >= TOLD_MAX => return no(why),
             None if in_sync() => return Ok(()),
             None if is_late => {
-                return no(format!("{name} has not had all sessions for {} s", SYNC_MAX.as_secs()));
+                return no(format!("{name} is still not in sync after {} s", SYNC_MAX.as_secs()));
             }
             _ => sleep(LOOK).await,
         }
@@ -245,12 +251,12 @@ async fn pass_on(node: &Node, to: u16, wish: GroupWish) -> Result<(), ApiError> 
     }
     let member = node.others().into_iter().find(|member| member.id == to);
     let Some(member) = member else {
-        return Err(ApiError::not_found(format!("node {to} is no member any more")));
+        return Err(ApiError::not_found(format!("node {to} is no longer a cluster member")));
     };
     match member.ask(&node.core, WishForGroup, &wish, SOON).await {
         Ok(()) => Ok(()),
         Err(NoMemberAnswer::NotFound) => Err(ApiError::conflict(format!(
-            "{} does not know groups; is it of another version?",
+            "{} does not support redundancy groups; check whether it runs a different release",
             member.name
         ))),
         Err(NoMemberAnswer::Silent(why)) => {
@@ -280,7 +286,7 @@ pub(super) async fn reset(node: Arc<Node>, request: ResetRequest) -> Answer<Grou
     for place in meant(&node, Some(group))? {
         let Some(holder) = place.holder else {
             return Err(ApiError::conflict(format!(
-                "no node holds group {group}: there is nothing to reset"
+                "group {group} has no active node, so there is nothing to reset"
             )));
         };
         pass_on(&node, holder, GroupWish::Reset { group }).await?;
@@ -307,7 +313,9 @@ pub(super) async fn drain(
     let set = node.redundancy.drain(drained);
     set.map_err(|error| {
         let directory = node.core.config.cluster.directory.display();
-        ApiError::conflict(format!("the mark cannot be kept in {directory} (`cluster.directory`): {error}"))
+        ApiError::conflict(format!(
+            "cannot save the drain state in {directory} (`cluster.directory`): {error}"
+        ))
     })?;
     node.core.journal.note(Happening::Drained { is_out: drained, cause: by });
     let asked = Instant::now();

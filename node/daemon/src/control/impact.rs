@@ -23,7 +23,7 @@ pub(super) async fn show(node: Arc<Node>, query: ImpactQuery) -> Answer<Impact> 
         members.retain(is_it);
         if members.is_empty() {
             return Err(ApiError::not_found(format!(
-                "no member that is there is called or numbered {which}\n  help: see `tidegate cluster members`"
+                "no reachable member has the name or number {which}\n  help: see `tidegate cluster members`"
             )));
         }
     }

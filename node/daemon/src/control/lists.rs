@@ -44,7 +44,9 @@ fn declared(node: &Node) -> BTreeSet<String> {
 
 fn no_such_list(name: &str) -> ApiError {
     ApiError::not_found(format!(
-        "the policy has no address list {name:?}\n  help: `tidegate list show` names those that it has; a new one is declared as [[address_list]]"
+        "the policy has no address list {name:?}\n  \
+         help: `tidegate list show` shows the existing lists; declare a new list with [[address_list]] in \
+         the policy"
     ))
 }
 
@@ -98,7 +100,7 @@ pub(super) async fn edit(
     beside(|| {
         entries.iter().try_for_each(|text| {
             match text.parse().map_err(|help| {
-                ApiError::usage(format!("{text:.80} is no entry of a list\n  help: {help}"))
+                ApiError::usage(format!("{text:.80} is not a valid list entry\n  help: {help}"))
             })? {
                 ListEntry::Prefix(prefix) => prefixes.insert(prefix),
                 ListEntry::Host(host) => hosts.insert(host),
@@ -140,16 +142,16 @@ pub(super) async fn block(node: Arc<Node>, Operator(by): Operator, request: Bloc
     let BlockRequest { prefix, for_s, why, yes } = request;
     if prefix != prefix.trunc() {
         return Err(ApiError::usage(format!(
-            "{prefix} is no prefix\n  help: write {} or {}",
+            "{prefix} has host bits set\n  help: write {} or {}",
             prefix.trunc(),
             prefix.addr()
         )));
     }
     if why.chars().count() > WHY_MAX || why.chars().any(char::is_control) {
-        return Err(ApiError::usage(format!("--why is one line of at most {WHY_MAX} characters")));
+        return Err(ApiError::usage(format!("--why must be a single line of at most {WHY_MAX} characters")));
     }
     if for_s == Some(0) {
-        return Err(ApiError::usage("--for is at least a second"));
+        return Err(ApiError::usage("--for must be at least one second"));
     }
     spare_members(&node, prefix)?;
     if !yes {
@@ -171,7 +173,8 @@ fn spare_members(node: &Node, prefix: IpNet) -> Result<(), ApiError> {
         state.members.values().flat_map(|member| member.addresses.iter().map(move |it| (member, it.ip())));
     match addresses.find(|(_, address)| prefix.contains(address)) {
         Some((member, address)) => Err(ApiError::usage(format!(
-            "{prefix} holds {address}, where the member {} is reached\n  help: block fewer addresses, or `tidegate cluster remove` it",
+            "{prefix} contains {address}, the cluster address of member {}\n  \
+             help: block a narrower prefix, or remove the member with `tidegate cluster remove`",
             member.name
         ))),
         None => Ok(()),
@@ -188,7 +191,9 @@ async fn spare_operators(node: &Node, prefix: IpNet) -> Result<(), ApiError> {
     let here = connections::served().into_iter().map(|it| (it.remote.ip(), it.local.port(), node.name()));
     match here.chain(there).find(|(source, ..)| prefix.contains(source) && !source.is_loopback()) {
         Some((source, port, name)) => Err(ApiError::gate(format!(
-            "{source} is connected to port {port} of {name}, and would be cut off; nothing was changed\n  help: give --yes if that is not you"
+            "the block would cut off {source}, which is connected to port {port} on {name}; nothing was \
+             changed\n  \
+             help: pass --yes if this is not your own connection"
         ))),
         None => Ok(()),
     }
@@ -207,7 +212,7 @@ pub(super) async fn unblock(
     });
     let Some(prefix) = meant.first().map(|(_, block)| block.prefix) else {
         return Err(ApiError::not_found(
-            "there is no such block\n  help: `tidegate block` lists them; name one as it stands there",
+            "there is no such block\n  help: give a prefix or number exactly as `tidegate block` lists it",
         ));
     };
     let answer =
@@ -234,7 +239,8 @@ async fn change(node: &Node, changes: Vec<ListChange>, by: &str) -> Answer<Block
         (cluster.state().borrow().format, Command::ChangeLists { changes: Vec::new() }.format());
     if format < needed {
         return Err(ApiError::gate(format!(
-            "blocks need format {needed}, and this cluster has {format}\n  help: upgrade all members; until then a [[rule]] denies an address"
+            "blocks need cluster format {needed}, but the cluster uses format {format}\n  \
+             help: upgrade all members; until then, deny the address with a [[rule]]"
         )));
     }
     let kept = beside(|| node.core.lists.keep(&changes));

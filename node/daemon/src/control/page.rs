@@ -36,7 +36,7 @@ pub(super) fn route() -> MethodRouter<Arc<Node>> {
     let drawn = Arc::<[Mutex<Drawn>; 2]>::default();
     get(async move |State(node): State<Arc<Node>>, query: Result<Query<LoadQuery>, _>| {
         let Ok(Query(LoadQuery { span })) = query else {
-            return (StatusCode::BAD_REQUEST, "`span` is `hour` or `day`\n").into_response();
+            return (StatusCode::BAD_REQUEST, "`span` must be `hour` or `day`\n").into_response();
         };
         // In a task of its own: a reader who hangs up must not make the next one begin anew.
         let drawing = tokio::spawn(async move { drawn[span as usize].lock().await.page(&node, span).await });

@@ -23,7 +23,7 @@ use tidegate_policy::origin::{Origin, split};
 use tidegate_rules::{Action, PolicyFile, Rule};
 use tidegate_sync::cluster::{ClusterState, ProposalRefusal, Revision, RevisionSource, RevisionState};
 
-const NOTHING: &str = "no policy is in force; everything is dropped";
+const NOTHING: &str = "there is no active policy; all traffic is dropped";
 
 pub(super) async fn show(node: Arc<Node>, query: PolicyQuery) -> Answer<PolicyShow> {
     let which = match query.revision {
@@ -104,7 +104,11 @@ fn action_name(action: Action) -> &'static str {
 /// The number of the revision in force in the cluster.
 async fn agreed(node: &Node) -> Result<u32, ApiError> {
     let (state, _) = look(&member(node)?).await;
-    state.policy.in_force().map(|r| r.number).ok_or_else(|| ApiError::degraded("no policy was agreed on yet"))
+    state
+        .policy
+        .in_force()
+        .map(|r| r.number)
+        .ok_or_else(|| ApiError::degraded("the cluster has no policy yet"))
 }
 
 /// A revision of the cluster by its number, and its text.
@@ -120,7 +124,7 @@ async fn show_revision(node: &Node, number: u32, effective: bool) -> Result<Poli
     let (state, text) = revision(node, number).await?;
     let (findings, file) = beside(|| check_agreed(&format!("revision {number}"), &text));
     let file = file.ok_or_else(|| {
-        ApiError::usage(format!("revision {number} is no valid policy to this release")).with(findings)
+        ApiError::usage(format!("revision {number} is not a valid policy in this release")).with(findings)
     })?;
     let sha256 = state.policy.get(number).map_or(String::new(), |r| hex(&r.sha256));
     Ok(PolicyShow {

@@ -91,7 +91,7 @@ pub(super) fn filter(query: &SessionQuery, known: &Vocabulary) -> Result<Session
 /// The same for a verb that takes all sessions that are meant, in no order.
 pub(super) fn unordered(query: &SessionQuery, known: &Vocabulary) -> Result<SessionFilter, ApiError> {
     if query.limit.is_some() || query.sort.is_some() {
-        return Err(ApiError::usage("--limit and --sort go with `session list` only"));
+        return Err(ApiError::usage("--limit and --sort apply only to `session list`"));
     }
     filter(query, known)
 }
@@ -106,9 +106,9 @@ fn given<T>(
 /// By which port a session must go: one of the node, or that of all tunnels.
 fn port(interface: &Option<String>, tunnel: bool, known: &Vocabulary) -> Result<Option<PortId>, ApiError> {
     match (interface, tunnel) {
-        (Some(_), true) => {
-            Err(ApiError::usage("--tunnel and --interface name two ports\n  help: leave one of them out"))
-        }
+        (Some(_), true) => Err(ApiError::usage(
+            "--tunnel and --interface cannot be combined\n  help: use only one of the two options",
+        )),
         (None, true) => Ok(Some(TUNNEL_PORT)),
         (interface, false) => given(interface, |i| known.interface(i)),
     }
@@ -138,7 +138,7 @@ impl Vocabulary {
             self.nodes.iter().map(|(id, name)| format!("{name} (number {id})")).collect();
         let help = match nearest(text, self.nodes.iter().map(|(_, name)| name.as_str())) {
             Some(name) => format!("did you mean {name}?"),
-            None => format!("one of: {}", known.join(", ")),
+            None => format!("use one of: {}", known.join(", ")),
         };
         Err(ApiError::usage(format!("--{flag} {text}: no such node\n  help: {help}")))
     }
@@ -163,7 +163,7 @@ impl Vocabulary {
 fn unknown(flag: &str, what: &str, text: &str, known: &[&str]) -> ApiError {
     let help = match nearest(text, known.iter().copied()) {
         Some(word) => format!("did you mean {word}?"),
-        None => format!("one of: {}", known.join(", ")),
+        None => format!("use one of: {}", known.join(", ")),
     };
     ApiError::usage(format!("--{flag} {text}: no such {what}\n  help: {help}"))
 }
@@ -177,9 +177,9 @@ fn bounds(
     let min = given(min, |t| read(&format!("min-{what}"), t))?;
     let max = given(max, |t| read(&format!("max-{what}"), t))?;
     match (min, max) {
-        (Some(low), Some(high)) if low > high => {
-            Err(ApiError::usage(format!("--min-{what} is above --max-{what}: no session can be meant")))
-        }
+        (Some(low), Some(high)) if low > high => Err(ApiError::usage(format!(
+            "--min-{what} is greater than --max-{what}, so no session can match"
+        ))),
         _ => Ok(Bounds { min, max }),
     }
 }
@@ -210,7 +210,8 @@ fn prefix(flag: &str, text: &str) -> Result<IpNet, ApiError> {
     let parsed = text.parse::<IpNet>().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
     parsed.map(|net| net.trunc()).map_err(|_| {
         ApiError::usage(format!(
-            "--{flag} {text}: no prefix\n  help: such as 10.1.0.0/24, 10.1.0.7 or 2001:db8::/32"
+            "--{flag} {text}: invalid prefix\n  \
+             help: give a prefix or an address, such as 10.1.0.0/24, 10.1.0.7 or 2001:db8::/32"
         ))
     })
 }
@@ -224,7 +225,8 @@ fn ports(flag: &str, text: &str) -> Result<PortFilter, ApiError> {
     match range {
         Some((first, last)) if first <= last => Ok(PortFilter { first, last }),
         _ => Err(ApiError::usage(format!(
-            "--{flag} {text}: no port\n  help: a number from 0 to 65535, or a range such as 8000-8099"
+            "--{flag} {text}: invalid port\n  \
+             help: give a number from 0 to 65535, or a range such as 8000-8099"
         ))),
     }
 }
@@ -241,7 +243,9 @@ fn family(text: &str) -> Result<bool, ApiError> {
     match text {
         "ipv4" => Ok(true),
         "ipv6" => Ok(false),
-        _ => Err(ApiError::usage(format!("--family {text}: no such family\n  help: ipv4 or ipv6"))),
+        _ => {
+            Err(ApiError::usage(format!("--family {text}: no such address family\n  help: use ipv4 or ipv6")))
+        }
     }
 }
 

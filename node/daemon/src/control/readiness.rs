@@ -22,14 +22,16 @@ pub(super) async fn accept(node: Arc<Node>, request: AcceptRequest) -> Answer<Ac
     };
     if let Some(name) = names.iter().find(|name| !is_one(name)) {
         return Err(ApiError::usage(format!(
-            "`{name}` is no difference between nodes\n  help: zone:PORT, mtu:PORT or way:ZONE, as `tidegate status` names them"
+            "`{name}` is not a valid name for a difference between nodes\n  \
+             help: use zone:PORT, mtu:PORT or way:ZONE, as shown by `tidegate status`"
         )));
     }
     if !names.is_empty() {
         node.accepted.change(&names, !again).map_err(|error| {
             let directory = node.core.config.cluster.directory.display();
             ApiError::conflict(format!(
-                "that cannot be kept in {directory} (`cluster.directory`, at most {ACCEPTED_MAX} names): {error}"
+                "cannot save the accepted differences in {directory} (`cluster.directory`, at most \
+                 {ACCEPTED_MAX} names): {error}"
             ))
         })?;
     }

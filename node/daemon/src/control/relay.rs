@@ -94,7 +94,7 @@ async fn open<Q: Relayed>(
 ) -> Result<AnswerLines, String> {
     let asked = member.follow(&node.core, question, request).await;
     let mut lines = asked.map_err(NoMemberAnswer::why)?;
-    let first = tokio::time::timeout(SOON, lines.next()).await.map_err(|_| "it told nothing in time")??;
+    let first = tokio::time::timeout(SOON, lines.next()).await.map_err(|_| "the request timed out")??;
     match first {
         Some(_) => Ok(lines),
         None => Err(CUT_OFF.to_owned()),
@@ -102,7 +102,7 @@ async fn open<Q: Relayed>(
 }
 
 /// Why a node is lost whose stream has ended.
-pub(super) const CUT_OFF: &str = "its answer was cut off";
+pub(super) const CUT_OFF: &str = "the response was interrupted";
 
 /// Passes another node's lines on; asks it again when it is lost.
 async fn pass_on<Q: Relayed>(
@@ -140,7 +140,7 @@ async fn pass_lines(lines: &mut AnswerLines, sender: &Sender) -> String {
         let next = tokio::select! {
             next = lines.next() => next,
             place = sender.reserve(), if !waiting.is_empty() => {
-                let Ok(place) = place else { return "nobody watches".to_owned() };
+                let Ok(place) = place else { return "the client disconnected".to_owned() };
                 place.send(Ok(waiting.split().freeze()));
                 continue;
             }

@@ -103,7 +103,8 @@ pub(crate) fn control_router(node: Arc<Node>, metrics: Arc<MetricsRenderer>) -> 
 async fn needs_a_dataplane(State(node): State<Arc<Node>>, request: Request, next: Next) -> Response {
     if node.is_witness() {
         return ApiError::conflict(
-            "this node is a witness: it votes, and has no ports and no sessions\n  help: ask a node that forwards (see `tidegate cluster members`)",
+            "this member is a witness: it only votes, and has no forwarding interfaces or sessions\n  \
+             help: run the command on a forwarding node (see `tidegate cluster members`)",
         )
         .into_response();
     }

@@ -46,12 +46,13 @@ pub(super) async fn clear(
 ) -> Answer<ClearReply> {
     if request.query.local {
         return Err(ApiError::usage(
-            "--local goes with reading only: only a session's owner ends it\n  help: --node clears what one node owns",
+            "--local cannot be used to clear sessions, because only a session's owner can end it\n  \
+             help: use --node to clear the sessions that one node owns",
         ));
     }
     if request.query.is_unfiltered() && !request.all {
         return Err(ApiError::usage(
-            "which sessions?\n  help: give a filter in `query`, or say `\"all\": true`",
+            "no sessions were selected\n  help: give a filter in `query`, or set `\"all\": true`",
         ));
     }
     let reply = match only_here(&node, &request.query)? {

@@ -70,7 +70,8 @@ pub(super) fn only_here(node: &Node, query: &SessionQuery) -> Result<bool, ApiEr
         && Vocabulary::of(node).node("node", text)? != node.id()
     {
         return Err(ApiError::usage(
-            "--local is about the table of the node that is asked, and --node names another one\n  help: leave one of them out",
+            "--local selects this node's session table, but --node names another node\n  \
+             help: use only one of the two options",
         ));
     }
     Ok(query.local || !members::is_clustered(&node.core))
@@ -79,7 +80,7 @@ pub(super) fn only_here(node: &Node, query: &SessionQuery) -> Result<bool, ApiEr
 /// What a filter means for a verb that takes all that are meant, in no order.
 pub(super) fn meant(node: &Node, query: &SessionQuery, scope: ListScope) -> Result<SessionFilter, ApiError> {
     if scope == ListScope::Table && query.owner.is_some() && members::is_clustered(&node.core) {
-        return Err(ApiError::usage("--owner with --local goes with `session list` only"));
+        return Err(ApiError::usage("--owner and --local can be combined only in `session list`"));
     }
     let filter = query::unordered(query, &Vocabulary::of(node))?;
     Ok(SessionFilter { whose: whose(node, query, scope), ..filter })
@@ -286,7 +287,7 @@ pub(super) async fn find(
 }
 
 pub(super) fn which(query: &SessionQuery) -> Result<String, ApiError> {
-    query.id.clone().ok_or_else(|| ApiError::usage("which session? give an id"))
+    query.id.clone().ok_or_else(|| ApiError::usage("a session ID is required"))
 }
 
 /// The same from this node's table alone.

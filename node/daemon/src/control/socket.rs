@@ -21,12 +21,13 @@ pub(crate) enum SocketError {
     },
     /// Another daemon has it.
     #[error(
-        "another daemon answers at {}\n  help: stop it first, or give this node a `control.socket` of its own",
+        "another daemon is using the control socket {}\n  \
+         help: stop that daemon first, or set a different `control.socket` for this node",
         .0.display()
     )]
     Taken(PathBuf),
     /// Something that is no socket stands there.
-    #[error("{} exists and is no socket; remove it or set another `control.socket`", .0.display())]
+    #[error("{} exists and is not a socket; remove it or set a different `control.socket`", .0.display())]
     NoSocket(PathBuf),
 }
 
@@ -48,7 +49,11 @@ impl ControlSocket {
             move |source| SocketError::Io { what, path, source }
         };
         if let Some(dir) = path.parent() {
-            DirBuilder::new().recursive(true).mode(0o755).create(dir).map_err(io("make the folder", dir))?;
+            DirBuilder::new()
+                .recursive(true)
+                .mode(0o755)
+                .create(dir)
+                .map_err(io("create the directory", dir))?;
         }
         let lock_path = beside(path, ".lock");
         let lock = OpenOptions::new()
@@ -72,7 +77,7 @@ impl ControlSocket {
         std::fs::set_permissions(&fresh, Permissions::from_mode(mode))
             .map_err(io("set the mode of", &fresh))?;
         listener.set_nonblocking(true).map_err(io("set up", &fresh))?;
-        std::fs::rename(&fresh, path).map_err(io("put in place", path))?;
+        std::fs::rename(&fresh, path).map_err(io("move the control socket to", path))?;
         Ok(ControlSocket { path: path.to_owned(), listener: Some(listener), _lock: lock })
     }
 

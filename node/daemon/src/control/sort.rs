@@ -62,7 +62,7 @@ impl SortOrder {
         let Some((_, field)) = FIELDS.iter().find(|(n, _)| *n == plain) else {
             let help = match nearest(&plain, FIELDS.iter().map(|(n, _)| *n)) {
                 Some(n) => format!("did you mean {n}?"),
-                None => format!("one of: {}", FIELDS.map(|(n, _)| n).join(", ")),
+                None => format!("use one of: {}", FIELDS.map(|(n, _)| n).join(", ")),
             };
             return Err(ApiError::usage(format!("--sort {text}: no such field\n  help: {help}")));
         };
@@ -71,7 +71,7 @@ impl SortOrder {
             "desc" => true,
             _ => {
                 let help = format!("write --sort {plain} or --sort {plain}:desc");
-                return Err(ApiError::usage(format!("--sort {text}: no such direction\n  help: {help}")));
+                return Err(ApiError::usage(format!("--sort {text}: invalid sort order\n  help: {help}")));
             }
         };
         Ok(SortOrder { field: *field, descending })
@@ -187,8 +187,8 @@ pub(super) fn limit(asked: Option<u64>) -> Result<u64, ApiError> {
         None => Ok(LIMIT_DEFAULT),
         Some(n) if n <= LIMIT_MAX => Ok(n),
         Some(n) => Err(ApiError::usage(format!(
-            "--limit {n} with --sort: at most {LIMIT_MAX} are sorted\n  help: narrow it by filters, or list without \
-             --sort and sort the output"
+            "--limit {n} is too large: --sort returns at most {LIMIT_MAX} sessions\n  \
+             help: narrow the list with filters, or omit --sort and sort the output yourself"
         ))),
     }
 }

@@ -27,18 +27,20 @@ fn find(state: &ClusterState, which: &str) -> Result<FormerMember, ApiError> {
         ([one], _) => Ok((*one).clone()),
         ([], Some(one)) => Ok(one.clone()),
         ([], None) => Err(ApiError::not_found(format!(
-            "no member is or was called or numbered {which}\n  help: see `tidegate cluster members`"
+            "no current or former member has the name or number {which}\n  \
+             help: see `tidegate cluster members`"
         ))),
         // One of them may have taken the other's place.
         (several, _) => {
             let is_member = |it: &FormerMember| state.members.contains_key(&NodeId(it.node_id));
             let one = |it: &&FormerMember| {
-                let standing = if is_member(it) { "a member" } else { "removed" };
+                let standing = if is_member(it) { "current member" } else { "removed" };
                 format!("number {} ({standing})", it.node_id)
             };
             let numbers: Vec<_> = several.iter().map(one).collect();
             Err(ApiError::usage(format!(
-                "several nodes are or were called {which}: {}\n  help: give the number of the one that was stolen",
+                "several current or former members are named {which}: {}\n  \
+                 help: give the number of the stolen member",
                 numbers.join(", ")
             )))
         }
@@ -74,15 +76,17 @@ async fn still_away(
 fn known_to_it(policy: Option<&PolicyFile>) -> Vec<String> {
     let mut known = Vec::new();
     if let Some(gateway) = policy.and_then(|file| file.gateway.as_ref()) {
-        known.push("the private key of the tunnel gateway: make a new one, and a new certificate".to_owned());
+        known.push("the private key of the tunnel gateway: generate a new key and certificate".to_owned());
         let users = gateway.users.len();
-        let hashes =
-            format!("password hashes of {users} users of the tunnel gateway: give them new passwords");
+        let hashes = format!("the password hashes of {users} tunnel gateway users: set new passwords");
         known.extend((users > 0).then_some(hashes));
     }
     if let Some(wireguard) = policy.and_then(|file| file.wireguard.as_ref()) {
         let peers = wireguard.peers.len();
-        known.push(format!("the private key of [wireguard], and preshared keys: make new ones, and give its {peers} peers new files"));
+        known.push(format!(
+            "the WireGuard private key and preshared keys: generate new keys, and send new configuration \
+             files to the {peers} peers"
+        ));
     }
     known
 }
@@ -97,14 +101,16 @@ pub(super) async fn remove(
     let stolen = find(&state, &which)?;
     if stolen.node_id == cluster.id().0 {
         return Err(ApiError::usage(format!(
-            "{which} is the node that you are asking\n  help: ask one that is still yours"
+            "{which} is the local node\n  help: run the command on a node that you still control"
         )));
     }
     let needed = Command::ChangeCa { ca_sha256: [0; 32], holders: BTreeSet::new() }.format();
     if state.format < needed {
         let older = older_members(&cluster, needed).join(", ");
         return Err(ApiError::gate(format!(
-            "the CA can change once the cluster has agreed on format {needed}, and it is at {}; members of older releases: {older}; nothing was changed\n  help: upgrade or remove what is named, then try again in a moment",
+            "replacing the cluster CA needs cluster format {needed}, but the cluster uses format {}; members \
+             that run an older or unknown release: {older}; nothing was changed\n  \
+             help: upgrade or remove these members, then try again in a moment",
             state.format
         )));
     }
@@ -119,7 +125,8 @@ pub(super) async fn remove(
         && let Some(other) = away.iter().find(|member| !expected.contains(&member.node_id))
     {
         return Err(ApiError::conflict(format!(
-            "{} is away now as well, and would have to join again; nothing was changed\n  help: wait until it is back, or give the command again",
+            "{} has also become unreachable, and would have to rejoin the cluster; nothing was changed\n  \
+             help: wait until the member is reachable, or run the command again to remove it too",
             other.node
         )));
     }
@@ -141,12 +148,14 @@ pub(super) async fn remove(
             cluster.change_ca(&by).await.map_err(|why| {
                 let FormerMember { node: name, node_id } = &removal.node;
                 ApiError::conflict(format!(
-                    "{name} is removed, but its key still makes members: {why}\n  help: `tidegate cluster remove --stolen {node_id}` again"
+                    "{name} was removed, but its copy of the CA key can still issue member certificates: \
+                     {why}\n  \
+                     help: run `tidegate cluster remove --stolen {node_id}` again"
                 ))
             })?;
             removal.silent = self::away(&cluster, &cluster.state().borrow().clone(), &stolen);
         }
         Ok(removal)
     });
-    work.await.unwrap_or_else(|_| Err(ApiError::unreachable("the daemon ends")))
+    work.await.unwrap_or_else(|_| Err(ApiError::unreachable("the daemon is shutting down")))
 }

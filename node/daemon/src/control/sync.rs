@@ -11,7 +11,7 @@ use tidegate_api::{ResyncBegun, ResyncRequest, SyncStatus};
 pub(super) async fn status(node: Arc<Node>) -> Answer<SyncStatus> {
     member(&node)?;
     let status = node.replication.status(&node.core, &node.core.workers.numbers().await);
-    status.ok_or_else(|| ApiError::degraded("replication has just begun; ask again in a moment"))
+    status.ok_or_else(|| ApiError::degraded("session replication is still starting; try again in a moment"))
 }
 
 /// `question::Resync`: this node sends its peers everything that it owns, and asks them for the same.
@@ -20,18 +20,18 @@ pub(super) async fn resync(node: Arc<Node>, request: ResyncRequest) -> Answer<Re
     let wanted = request.peer.as_deref().map(|text| Vocabulary::of(&node).node("peer", text)).transpose()?;
     if wanted == Some(node.id()) {
         return Err(ApiError::usage(
-            "--peer names this node itself\n  help: name another one, or none for all",
+            "--peer names the local node\n  help: name another node, or omit --peer to resync with all peers",
         ));
     }
     let status = node.replication.status(&node.core, &node.core.workers.numbers().await);
-    let status =
-        status.ok_or_else(|| ApiError::degraded("replication has just begun; ask again in a moment"))?;
+    let status = status
+        .ok_or_else(|| ApiError::degraded("session replication is still starting; try again in a moment"))?;
     let mut begun = ResyncBegun::default();
     for peer in status.peers.iter().filter(|p| wanted.is_none_or(|w| w == p.node_id)) {
         node.replication.resync(peer.node_id);
         let list = if peer.connected { &mut begun.peers } else { &mut begun.unconnected };
         list.push(peer.node.clone());
     }
-    tracing::info!(peers = ?begun.peers, "a resync was asked for by an operator");
+    tracing::info!(peers = ?begun.peers, "operator requested a resync");
     Ok(begun)
 }

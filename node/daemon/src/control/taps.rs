@@ -56,8 +56,8 @@ impl NodeTaps {
                 Ok(true) => taps.takes.push((worker, room())),
                 Ok(false) => {
                     return Err(ApiError::degraded(format!(
-                        "{TAPS_MAX} look at the packets of {} already, which is the most\n  help: end a `session capture`, \
-                         `drops --follow` or `top --by`",
+                        "{TAPS_MAX} commands are already inspecting packets on {}, which is the limit\n  \
+                         help: stop a running `session capture`, `drops --follow` or `top --by`",
                         node.name()
                     )));
                 }

@@ -21,7 +21,9 @@ pub(super) fn targets(node: &Node, query: &SessionQuery) -> Result<Targets, ApiE
         let id = known.node(flag, text)?;
         if wanted.is_some_and(|other| other != id) {
             return Err(ApiError::usage(
-                "--node and --owner name two nodes: a node answers for the sessions that it owns\n  help: leave one of them out",
+                "--node and --owner name different nodes, but each node reports only the sessions that it \
+                 owns\n  \
+                 help: use only one of the two options",
             ));
         }
         wanted = Some(id);

@@ -21,15 +21,18 @@ pub(super) fn duration_ms(flag: &str, text: &str) -> Result<u64, ApiError> {
     let with_unit =
         || humantime::parse_duration(text.trim()).ok().and_then(|d| d.as_millis().try_into().ok());
     plain.or_else(with_unit).ok_or_else(|| {
-        ApiError::usage(format!("--{flag} {text}: no duration\n  help: seconds, or such as 30s, 5m, 2h, 1d"))
+        ApiError::usage(format!(
+            "--{flag} {text}: invalid duration\n  \
+             help: give a number of seconds, or a duration such as 30s, 5m, 2h or 1d"
+        ))
     })
 }
 
 /// A number of packets.
 pub(super) fn count(flag: &str, text: &str) -> Result<u64, ApiError> {
-    text.trim()
-        .parse()
-        .map_err(|_| ApiError::usage(format!("--{flag} {text}: no number\n  help: such as 1000")))
+    text.trim().parse().map_err(|_| {
+        ApiError::usage(format!("--{flag} {text}: invalid number\n  help: give a whole number, such as 1000"))
+    })
 }
 
 /// A number of bytes: plain, or such as `10kB` (1000) or `10KiB` (1024).
@@ -46,8 +49,9 @@ pub(super) fn bytes(flag: &str, text: &str) -> Result<u64, ApiError> {
     let value = number.parse::<u64>().ok().zip(factor).and_then(|(n, f)| n.checked_mul(f));
     value.ok_or_else(|| {
         ApiError::usage(format!(
-            "--{flag} {text}: no number of bytes\n  help: such as 1500, 10kB, 5MiB; units: B, kB, MB, GB, TB (powers \
-             of 1000), KiB, MiB, GiB, TiB (of 1024)"
+            "--{flag} {text}: invalid byte count\n  \
+             help: give a size such as 1500, 10kB or 5MiB; the units are B, kB, MB, GB, TB (powers of \
+             1000) and KiB, MiB, GiB, TiB (powers of 1024)"
         ))
     })
 }

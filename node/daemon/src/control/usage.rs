@@ -15,7 +15,7 @@ use tidegate_api::{KnownRuleUse, KnownRuleUses, PolicyShow, RuleUseShow};
 pub(super) async fn own(node: Arc<Node>) -> Answer<KnownRuleUses> {
     match here(&node).await {
         (uses, silent) if silent.is_empty() => Ok(uses),
-        (_, silent) => Err(ApiError::degraded(format!("workers {silent:?} there did not answer"))),
+        (_, silent) => Err(ApiError::degraded(format!("workers {silent:?} did not answer"))),
     }
 }
 

@@ -56,7 +56,10 @@ pub(super) async fn watch_own(node: Arc<Node>, query: SessionQuery) -> StreamAns
 }
 
 pub(super) fn too_many() -> ApiError {
-    let message = format!("{WATCHERS_MAX} watch already, which is the most\n  help: end one of them first");
+    let message = format!(
+        "{WATCHERS_MAX} commands are already watching sessions, which is the limit\n  \
+         help: stop one of these commands first"
+    );
     ApiError::degraded(message)
 }
 

@@ -24,8 +24,11 @@ fn revealed(in_force: Option<&str>, file: &str, text: Arc<str>) -> Result<Arc<st
         Ok(Cow::Borrowed(_)) => Ok(text),
         Ok(Cow::Owned(whole)) => Ok(whole.into()),
         Err(findings) => {
-            let message =
-                format!("{file}: {} hidden password hashes are unknown; nothing was changed", findings.len());
+            let message = format!(
+                "{file}: {} hidden password hashes cannot be restored from the active policy; nothing was \
+                 changed",
+                findings.len()
+            );
             Err(ApiError::usage(message).with(findings))
         }
     }
@@ -105,9 +108,10 @@ fn outdated(state: &ClusterState, file: &str, origin: &Origin<'_>, now: &Revisio
     let kept = state.policy.get(from).is_some_and(|it| it.text.is_some());
     let see = if kept { format!("policy diff {from} {number}") } else { "policy history".to_owned() };
     format!(
-        "{file} comes from revision {from}, as its first line says, and would undo what came since: revision {number} is in \
-         force, by {} at {}, {}; nothing was changed\n  help: `tidegate {see}` shows what came: take it into the file. If it is \
-         to be undone, give --base {number}",
+        "{file} is based on revision {from}, according to its first line, and would undo later changes: the \
+         active policy is revision {number}, applied by {} on {} at {}; nothing was changed\n  \
+         help: `tidegate {see}` shows the later changes; merge them into the file, or pass --base {number} \
+         to discard them",
         now.by,
         name_of(state, now.via),
         rfc3339_ms(now.at_unix_ms)

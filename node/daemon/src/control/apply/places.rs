@@ -49,7 +49,8 @@ pub(super) async fn checked_there(
     let taken = behind_ports(file, &peer_prefixes(text), &nodes);
     if !taken.is_empty() {
         return Err(ApiError::usage(format!(
-            "{file}: hosts behind a port would be cut off; nothing was changed"
+            "{file}: a WireGuard prefix overlaps a directly connected subnet, whose hosts would become \
+             unreachable; nothing was changed"
         ))
         .with(taken));
     }
@@ -60,8 +61,8 @@ pub(super) async fn checked_there(
     match found.iter().any(|it| it.severity == Severity::Error) {
         false => Ok(found),
         true => Err(ApiError::gate(format!(
-            "{file}: no node could serve a group with a port that none has; nothing was changed\n  help: correct the name, \
-             or give --yes if the port comes later"
+            "{file}: a redundancy group uses a port that no node has; nothing was changed\n  \
+             help: correct the port name, or pass --yes if the port will be added later"
         ))
         .with(found)),
     }
@@ -90,9 +91,9 @@ fn behind_ports(file: &str, prefixes: &[(IpNet, (u32, u32))], nodes: &[NodePorts
         let error = Diagnostic::error_at(
             file,
             *place,
-            format!("{prefix} overlaps {net}, behind port `{port}` of {node}"),
+            format!("{prefix} overlaps the subnet {net} on port `{port}` of {node}"),
         );
-        Some(error.suggest("the two ends of a tunnel need networks of their own".to_owned()))
+        Some(error.suggest("the networks at the two ends of a tunnel must not overlap".to_owned()))
     };
     prefixes.iter().filter_map(finding).take(DIAGNOSTICS_MAX).collect()
 }
@@ -110,7 +111,7 @@ fn compare(
     if let (Some(first), false) = (uses.first(), silent.is_empty()) {
         let whys = silent.iter().filter_map(|it| Some(format!("{} ({})", it.node, it.ports.as_ref().err()?)));
         let names = whys.collect::<Vec<_>>().join(", ");
-        let message = format!("whether it has the ports of the groups is not known of {names}");
+        let message = format!("cannot check the ports of the redundancy groups on {names}");
         found.push(warning(file, first.place, message));
     }
     let mut named: Vec<&str> = Vec::new();
@@ -126,7 +127,7 @@ fn compare(
             } else {
                 let names: Vec<&str> = without.iter().map(|(node, _)| *node).collect();
                 let warning =
-                    warning(file, *place, format!("there is no port `{port}` at {}", names.join(", ")));
+                    warning(file, *place, format!("there is no port `{port}` on {}", names.join(", ")));
                 if with.is_empty() { warning.suggest(meant(port, all())) } else { warning }
             });
         }
@@ -148,23 +149,25 @@ fn meant<'p>(port: &str, all: impl Iterator<Item = &'p str> + Clone) -> String {
     let mut all: Vec<&str> = all.collect();
     all.sort_unstable();
     all.dedup();
-    format!("the nodes have {}", all.join(", "))
+    format!("available ports: {}", all.join(", "))
 }
 
 /// What a node has against an address behind that port.
 fn wrong_there(port: &str, address: IpAddr, ports: &[(String, Vec<IpNet>)]) -> Option<String> {
     if let Some((own, _)) = ports.iter().find(|(_, nets)| nets.iter().any(|net| net.addr() == address)) {
-        return Some(format!("{address} is its own address at port `{own}`: no group can have it as well"));
+        return Some(format!(
+            "{address} is the node's own address on port `{own}`, so it cannot be a virtual address"
+        ));
     }
     let (_, nets) = ports.iter().find(|(name, _)| name == port)?;
     let is_there = nets.iter().any(|net| net.contains(&address));
     let is_link_local = matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local());
     let there = || match nets.iter().map(ToString::to_string).collect::<Vec<_>>() {
-        none if none.is_empty() => "it has no address".to_owned(),
+        none if none.is_empty() => "the port has no address".to_owned(),
         nets => nets.join(", "),
     };
     (!is_there && !is_link_local)
-        .then(|| format!("{address} is in no subnet of its port `{port}` ({})", there()))
+        .then(|| format!("{address} is not in any subnet of port `{port}` ({})", there()))
 }
 
 fn warning(file: &str, place: (u32, u32), message: String) -> Diagnostic {
@@ -206,12 +209,12 @@ mod tests {
         let meant = POLICY.replace("outside", "soon");
         assert_eq!(
             said(&meant, &pair()),
-            ["p:4:8: warning: there is no port `soon` at a, b; the nodes have inside, outside"]
+            ["p:4:8: warning: there is no port `soon` on a, b; available ports: inside, outside"]
         );
         let later = POLICY.replace("outside", "dmz");
         assert_eq!(
             said(&later, &pair()),
-            ["p:4:7: error: no node has a port `dmz`; the nodes have inside, outside"]
+            ["p:4:7: error: no node has a port `dmz`; available ports: inside, outside"]
         );
 
         let mut silent = pair();
@@ -219,12 +222,12 @@ mod tests {
         assert_eq!(
             said(&slip, &silent),
             [
-                "p:4:10: warning: whether it has the ports of the groups is not known of b (no answer)",
-                "p:4:10: warning: there is no port `outsde` at a; did you mean `outside`?"
+                "p:4:10: warning: cannot check the ports of the redundancy groups on b (no answer)",
+                "p:4:10: warning: there is no port `outsde` on a; did you mean `outside`?"
             ]
         );
         let few = [whole("a", own(2)), node("b", &[("inside", "10.0.2.3/24")])];
-        assert_eq!(said(POLICY, &few), ["p:4:11: warning: there is no port `outside` at b"]);
+        assert_eq!(said(POLICY, &few), ["p:4:11: warning: there is no port `outside` on b"]);
     }
 
     #[test]
@@ -237,8 +240,9 @@ mod tests {
         assert_eq!(
             said(POLICY, &nodes),
             [
-                "p:4:11: warning: a: 10.0.1.1 is its own address at port `outside`: no group can have it as well",
-                "p:5:10: warning: b: 10.0.2.1 is in no subnet of its port `inside` (10.0.3.2/24)"
+                "p:4:11: warning: a: 10.0.1.1 is the node's own address on port `outside`, so it cannot be \
+                 a virtual address",
+                "p:5:10: warning: b: 10.0.2.1 is not in any subnet of port `inside` (10.0.3.2/24)"
             ]
         );
         let link_local = POLICY.replace("10.0.2.1", "fe80::1");

@@ -98,11 +98,13 @@ pub(super) async fn clock(node: Arc<Node>) -> Answer<i64> {
 /// How long it lasts.
 fn checked(request: &CaptureRequest) -> Result<Duration, ApiError> {
     if !(1..=CAPTURE_MS_MAX).contains(&request.lasts_ms) {
-        return Err(ApiError::usage("--for: out of range\n  help: a capture lasts for an hour at most"));
+        return Err(ApiError::usage(
+            "--for is out of range\n  help: give a duration above zero and of at most one hour",
+        ));
     }
     if request.snap_bytes.is_some_and(|snap| snap < SNAP_MIN) {
         return Err(ApiError::usage(format!(
-            "--snaplen: too short for the headers\n  help: {SNAP_MIN} or more"
+            "--snaplen is too short for the packet headers\n  help: give at least {SNAP_MIN} bytes"
         )));
     }
     Ok(Duration::from_millis(request.lasts_ms))
@@ -111,7 +113,7 @@ fn checked(request: &CaptureRequest) -> Result<Duration, ApiError> {
 /// Payloads hold passwords: the log says who has read which.
 fn note(by: &str, request: &CaptureRequest) {
     let filter = serde_json::to_string(&request.query).unwrap_or_default();
-    tracing::info!(by, filter, lasts_ms = request.lasts_ms, "packets are captured");
+    tracing::info!(by, filter, lasts_ms = request.lasts_ms, "packet capture started");
 }
 
 /// The engines' clock.
@@ -148,7 +150,7 @@ impl Relayed for Capture {
 type Lost = Result<std::convert::Infallible, String>;
 
 async fn send(sender: &Sender, line: bytes::Bytes) -> Result<(), String> {
-    sender.send(Ok(line)).await.map_err(|_| "nobody reads".to_owned())
+    sender.send(Ok(line)).await.map_err(|_| "the client disconnected".to_owned())
 }
 
 async fn pass_packets(lines: &mut AnswerLines, sender: &Sender) -> Lost {

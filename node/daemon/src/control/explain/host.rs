@@ -20,7 +20,8 @@ const SESSIONS_MAX: usize = 5;
 pub(in crate::control) async fn explain(node: Arc<Node>, query: HostQuery) -> Answer<HostExplained> {
     if query.address.is_unspecified() {
         return Err(ApiError::usage(format!(
-            "no host has the address {}\n  help: `tidegate drops --follow` shows the drops of all",
+            "{} is not a host address\n  \
+             help: `tidegate drops --follow` shows the dropped packets of all hosts",
             query.address
         )));
     }
@@ -76,13 +77,17 @@ fn whereabouts(node: &Node, host: Addr) -> Vec<ExplainStep> {
     let mut groups = in_force.iter().flat_map(|it| it.policy.groups());
     if let Some(group) = groups.find(|group| group.addresses.iter().any(|(_, its)| Addr::from(*its) == host))
     {
-        return vec![step("route", format!("a virtual address of group {}", group.id.0), false)];
+        return vec![step("route", format!("a virtual address of redundancy group {}", group.id.0), false)];
     }
     if routes.is_local(host) {
-        return vec![step("route", "an address of this node itself".to_owned(), false)];
+        return vec![step("route", "a local address of this node".to_owned(), false)];
     }
     if host.is_multicast() {
-        return vec![step("route", "a group: its sessions show where its packets lead".to_owned(), false)];
+        return vec![step(
+            "route",
+            "a multicast group: its sessions show where packets are forwarded".to_owned(),
+            false,
+        )];
     }
     let (port, next_hop, egress) = match routes.resolve(&RouteKey { src: host, dst: host, input: None }, 0) {
         Resolution::Way { port, next_hop, egress } => {
@@ -91,18 +96,25 @@ fn whereabouts(node: &Node, host: Addr) -> Vec<ExplainStep> {
         Resolution::No(reason) => return vec![step("route", reason.describe().trim().to_owned(), true)],
     };
     let Some(info) = routes.port(port).filter(|info| info.up) else {
-        return vec![step("route", "it is behind a port that is down".to_owned(), true)];
+        return vec![step(
+            "route",
+            "the route to this address uses an interface that is down".to_owned(),
+            true,
+        )];
     };
     let by = if next_hop == host { String::new() } else { format!(", next hop {next_hop}") };
     let zone = match egress.map_or(routes.zone_of(info, host), |egress| egress.zone) {
         Some(zone) => step("zone", node.core.policy.names().zone_name(zone).to_owned(), false),
-        None => step("zone", format!("port {} is in no zone of the policy", info.name), true),
+        None => step("zone", format!("port {} is not in any zone of the policy", info.name), true),
     };
     let neighbour = match egress {
         Some(egress) => format!("{next_hop} is at {}", egress.dst_mac),
-        None => format!(
-            "the MAC address of {next_hop} is not known: nothing was sent there lately, or it does not answer"
-        ),
+        None => {
+            format!(
+                "the MAC address of {next_hop} is unknown: either no traffic was sent to it recently, or \
+                 it does not answer ARP or NDP"
+            )
+        }
     };
     vec![step("route", format!("port {}{by}", info.name), false), zone, step("neighbour", neighbour, false)]
 }

@@ -12,7 +12,7 @@ pub(super) fn block(lists: &AddressLists, ends: &[Addr]) -> Option<String> {
     let why = if block.why.is_empty() { String::new() } else { format!(": {}", block.why) };
     let since = rfc3339_ms(block.at_unix_ms);
     Some(format!(
-        "{} is blocked since {since} by {}{why}; `tidegate unblock {number:016x}` ends that",
+        "{} was blocked at {since} by {}{why}; `tidegate unblock {number:016x}` removes the block",
         block.prefix, block.by
     ))
 }
@@ -26,7 +26,7 @@ pub(super) fn entries(file: &PolicyFile, lists: &AddressLists, rule: &RuleInfo, 
         side.as_ref()?.lists.iter().find_map(|index| {
             let name = &file.address_lists.get(*index as usize)?.name;
             let entry = lists.lists.get(&**name)?.entry_of(address.to_ip())?;
-            Some(format!("; {address} is {entry} of list {name}"))
+            Some(format!("; {address} matches {entry} in list {name}"))
         })
     });
     said.collect()

@@ -52,11 +52,12 @@ impl AskedFlow {
         let (src, dst) = (query.source.into(), query.destination.into());
         let mut tuple = Tuple { src, dst, src_port: 0, dst_port: 0, protocol: number };
         if query.source.is_ipv4() != query.destination.is_ipv4() {
-            return Err(ApiError::usage("one address is IPv4 and the other one IPv6: no flow has both"));
+            return Err(ApiError::usage("the source and destination must both be IPv4 or both be IPv6"));
         }
         if tuple.dst.is_multicast() {
             return Err(ApiError::usage(
-                "that is a group, whose packets lead to many\n  help: `tidegate session list` shows where",
+                "the destination is a multicast group, which `explain` cannot trace\n  \
+                 help: `tidegate session list` shows where multicast packets are forwarded",
             ));
         }
         match (number, query.destination_port) {
@@ -65,14 +66,19 @@ impl AskedFlow {
             }
             (proto::TCP | proto::UDP | proto::SCTP, None) => {
                 return Err(ApiError::usage(format!(
-                    "to which port of {0}?\n  help: write {1}",
+                    "the destination {0} needs a port number\n  help: for example, {1}",
                     query.destination,
                     end(dst, 443)
                 )));
             }
             (proto::ICMP | proto::ICMPV6, None) => (tuple.src_port, tuple.dst_port) = (1, ICMP_ECHO_PORT),
             (_, None) => {}
-            (_, Some(_)) => return Err(ApiError::usage(format!("{} has no ports", query.protocol))),
+            (_, Some(_)) => {
+                return Err(ApiError::usage(format!(
+                    "protocol {} does not use port numbers",
+                    query.protocol
+                )));
+            }
         }
         let input = match query.interface.as_deref() {
             Some("tunnel") => Some(TUNNEL_PORT),
@@ -107,7 +113,7 @@ fn pass_by_others(nodes: &mut [Explanation]) {
     let is_sender = |it: &Explanation| it.steps.iter().any(|step| step.about == way::SENDER);
     let Some(sender) = nodes.iter().find(|it| is_sender(it)).map(|it| it.node.clone()) else { return };
     for it in nodes.iter_mut().filter(|it| it.outcome != "local") {
-        let says = format!("{sender} sends that itself, and not by way of this node");
+        let says = format!("the packet originates on {sender} and does not pass through this node");
         let steps = vec![ExplainStep { about: "route".to_owned(), says, fails: false }];
         let (outcome, past) = ("direct".to_owned(), std::mem::take(it));
         *it = Explanation { outcome, steps, drop_reason: None, rule: None, line: None, ..past };

@@ -20,7 +20,8 @@ use tidegate_sync::cluster::{ClusterState, Command, Revision, RevisionState};
 pub(super) async fn explain(node: &Node, flow: &AskedFlow, at: &str) -> Result<Explanation, ApiError> {
     let at_ms = since(at, SystemTime::now()).ok_or_else(|| {
         ApiError::usage(format!(
-            "--at {at}: no time\n  help: how long ago, such as 10m or 2h, or a time such as 2026-01-31T03:00:00Z"
+            "--at {at}: invalid time\n  \
+             help: give how long ago, such as 10m or 2h, or a timestamp such as 2026-01-31T03:00:00Z"
         ))
     })?;
     let (state, _) = look(&member(node)?).await;
@@ -29,16 +30,20 @@ pub(super) async fn explain(node: &Node, flow: &AskedFlow, at: &str) -> Result<E
             && (it.standing != RevisionState::Expired || at_ms < expired_at(&state, it.number))
     };
     let revision = state.policy.all().rev().find(was_in_force).ok_or_else(|| {
-        ApiError::not_found(format!("the cluster remembers no policy of {}", rfc3339_ms(at_ms)))
+        ApiError::not_found(format!(
+            "the policy history has no revision that was active at {}",
+            rfc3339_ms(at_ms)
+        ))
     })?;
     let text = revision.text.as_deref().ok_or_else(|| {
         ApiError::not_found(format!(
-            "revision {} was in force at {}, and its text is no longer kept",
+            "revision {} was active at {}, but its text is no longer stored",
             revision.number,
             rfc3339_ms(at_ms)
         ))
     })?;
-    let invalid = || ApiError::conflict(format!("revision {} is no policy to this release", revision.number));
+    let invalid =
+        || ApiError::conflict(format!("revision {} is not a valid policy in this release", revision.number));
     let checked = beside(|| check_agreed(&format!("revision {}", revision.number), text));
     let file = checked.1.ok_or_else(invalid)?;
     // Of its own: the daemon's names are those of sessions and of the policy in force.
@@ -73,14 +78,14 @@ fn expired_at(state: &ClusterState, revision: u32) -> u64 {
 
 fn who(state: &ClusterState, revision: &Revision) -> String {
     let mut says = format!(
-        "revision {}, put in force by {} at {} on {}; zones and routes are those of now",
+        "revision {}, applied by {} at {} on {}; evaluated with the current zones and routes",
         revision.number,
         revision.by,
         rfc3339_ms(revision.at_unix_ms),
         name_of(state, revision.via)
     );
     if revision.standing == RevisionState::Expired {
-        says.push_str("; it was on trial then, and nobody confirmed it");
+        says.push_str("; the revision was awaiting confirmation at that time, and was later rolled back");
     }
     says
 }

@@ -99,7 +99,7 @@ impl Way<'_> {
 
     fn follow(&self, tuple: &Tuple, input: Option<PortId>, steps: &mut Steps) -> Result<(), Stopped> {
         if self.routes.is_local(tuple.src) {
-            let says = "an address of this node itself: its kernel sends that, and no rule is asked";
+            let says = "a local address: this node's kernel sends the packet, and no policy rule applies";
             steps.add(SENDER, format!("{} is {says}", tuple.src));
             return Err(steps.ends("local"));
         }
@@ -115,18 +115,22 @@ impl Way<'_> {
         let (input, from) = self.comes_in(tuple, input, steps)?;
         let real = self.real(tuple, from, steps)?;
         if !is_asked && real == *tuple && self.are_together(tuple, input) {
-            let says = format!("{} is behind that port, too: they need no gateway for each other", tuple.dst);
+            let says = format!(
+                "{} is on the same subnet as the source, so the packet does not pass through the firewall",
+                tuple.dst
+            );
             steps.add("route", says);
             return Err(steps.ends("direct"));
         }
         let Hop { port, next_hop, zone, mac } = self.leads_to(&real, input, steps)?;
         let Some(to) = zone.and_then(|zone| self.zone(zone)) else {
-            let says = format!("port {} is in no zone of the policy", port.name);
+            let says = format!("port {} is not in any zone of the policy", port.name);
             return Err(steps.drop("zones", says, DropReason::NoZone));
         };
         steps.add("zones", format!("{} -> {}", self.names_zone(from), self.names_zone(to)));
         if self.is_behind {
-            let says = "this node does not have the agreed policy yet, and leaves new flows to others";
+            let says = "this node does not enforce the cluster's latest policy yet, and leaves new flows \
+                to other nodes";
             return Err(steps.drop("policy", says, DropReason::PolicyBehind));
         }
         let judgement = self.judge((&real, real != *tuple), [from, to], steps)?;
@@ -137,19 +141,22 @@ impl Way<'_> {
             Some(mac) => steps.add("neighbour", format!("{next_hop} is at {mac}")),
             None => {
                 steps.missing = Some((port.id, next_hop));
-                let says =
-                    format!("{next_hop} does not answer on port {}: its MAC address is not known", port.name);
+                let says = format!(
+                    "cannot resolve the MAC address of {next_hop} on port {}: no ARP or NDP reply",
+                    port.name
+                );
                 return Err(steps.drop("neighbour", says, DropReason::NeighbourUnresolved));
             }
         }
         if self.is_full && !judgement.critical {
-            let says = "the session table is full: new sessions are refused; `tidegate top` shows whose sessions fill it";
+            let says = "the session table is full, so new sessions are refused; `tidegate top` shows which \
+                hosts fill it";
             return Err(steps.drop("table", says, DropReason::TableReserved));
         }
         let most = self.policy.limits().sessions_per_source;
         if most > 0 && self.of_source >= most {
             let says = format!(
-                "{} has {} sessions: `limits.sessions_per_source` permits no more than {most}",
+                "{} already has {} sessions, and `limits.sessions_per_source` is {most}",
                 tuple.src, self.of_source
             );
             return Err(steps.drop("table", says, DropReason::SourceLimit));
@@ -183,33 +190,40 @@ impl Way<'_> {
         match (port, zone) {
             (Some(port), Some(zone)) => steps.add("comes_in", format!("port {}, zone {zone}", port.name)),
             (Some(port), None) => {
-                steps.add("comes_in", format!("port {}, which is in no zone of the policy", port.name));
+                steps.add("comes_in", format!("port {}, which is not in any zone of the policy", port.name));
             }
-            (None, _) => steps.add("comes_in", "an interface that is no port: no `services` limit it"),
+            (None, _) => steps.add(
+                "comes_in",
+                "an interface that is not a configured [[port]], so no `services` list applies",
+            ),
         }
-        steps.add("route", format!("{} is an address of this node itself", tuple.dst));
+        steps.add("route", format!("{} is a local address of this node", tuple.dst));
         if let Err(stopped) = self.unless_blocked(&Tuple { dst: tuple.src, ..*tuple }, steps) {
             return stopped;
         }
         if let Some(zone) = zone {
             match self.own_end.entry(self.file, zone, tuple) {
                 Entry::Unlimited => {
-                    steps.add("services", format!("nothing keeps zone {zone} from this node"))
+                    steps.add("services", format!("access to this node from zone {zone} is not restricted"))
                 }
-                Entry::Always => steps.add("services", "members of the cluster and DHCP always get in"),
+                Entry::Always => {
+                    steps.add("services", "cluster traffic from members and DHCP replies are always allowed")
+                }
                 Entry::By(service) => {
-                    steps.add("services", format!("`{service}` of zone {zone} lets it in"));
+                    steps.add("services", format!("allowed by `{service}` in the `services` of zone {zone}"));
                 }
                 Entry::Refused => {
-                    let says =
-                        format!("none of the `services` of zone {zone} lets that in from {}", tuple.src);
+                    let says = format!(
+                        "no entry in the `services` of zone {zone} allows this traffic from {}",
+                        tuple.src
+                    );
                     steps.fail("services", says);
                     return steps.dropped("service");
                 }
             }
         }
         if matches!(tuple.protocol, proto::TCP | proto::UDP) && !self.own_end.is_awaited {
-            steps.fail("program", format!("no program of this node waits at port {}", tuple.dst_port));
+            steps.fail("program", format!("no process on this node is listening on port {}", tuple.dst_port));
         }
         steps.ends("local")
     }
@@ -238,20 +252,22 @@ impl Way<'_> {
         let is_ping = matches!(protocol, proto::ICMP | proto::ICMPV6) && dst_port == ICMP_ECHO_PORT;
         let says = |what: &str| format!("{dst} is a virtual address: {what}");
         if is_tunnel {
-            return steps.is_for_node(says("the node that holds it has the tunnel gateway there"));
+            return steps.is_for_node(says("the active node's VPN gateway listens on this UDP port"));
         }
         if is_ping && self.policy.answers_ping(from, src) {
-            return steps.is_for_node(says("the node that holds it answers pings"));
+            return steps.is_for_node(says("the active node answers pings"));
         }
         if !is_ping && self.policy.nat().is_some_and(|nat| nat.gives_out(dst)) {
-            let says = says("no table leads to a server from there, and late answers end there");
+            let says =
+                says("no port forward matches (late replies to expired NAT sessions are dropped here too)");
             return steps.drop("translation", says, DropReason::NatMismatch);
         }
         let says = match is_ping {
-            true => {
-                says(&format!("the `services` of zone {} have no pings from there", self.names_zone(from)))
-            }
-            false => says("the node that holds it answers pings and tunnels there, and nothing else"),
+            true => says(&format!(
+                "the `services` of zone {} do not allow ping from {src}",
+                self.names_zone(from)
+            )),
+            false => says("the active node accepts only ping and VPN traffic on this address"),
         };
         steps.drop("route", says, DropReason::VirtualAddress)
     }
@@ -263,7 +279,7 @@ impl Way<'_> {
 
     fn nothing_leads_back(tuple: &Tuple, reason: DropReason, steps: &mut Steps) -> Stopped {
         let says = format!(
-            "nothing leads back to {} ({}); --interface says where it comes in",
+            "no usable route back to {} ({}); specify the ingress interface with --interface",
             tuple.src,
             reason.name()
         );
@@ -283,7 +299,7 @@ impl Way<'_> {
             Resolution::No(reason) => return Err(Self::nothing_leads_back(tuple, reason, steps)),
         };
         let Some(info) = self.routes.port(port) else {
-            return Err(steps.drop("comes_in", "that port is not open", DropReason::PortDown));
+            return Err(steps.drop("comes_in", "the ingress interface is not open", DropReason::PortDown));
         };
         if !info.up {
             return Err(steps.drop("comes_in", format!("port {} is down", info.name), DropReason::PortDown));
@@ -294,7 +310,7 @@ impl Way<'_> {
                 Ok((port, zone))
             }
             None => {
-                let says = format!("port {} is in no zone of the policy", info.name);
+                let says = format!("port {} is not in any zone of the policy", info.name);
                 Err(steps.drop("comes_in", says, DropReason::NoZone))
             }
         }
@@ -308,32 +324,42 @@ impl Way<'_> {
         if let Some(real) = real {
             steps.add(
                 "translation",
-                format!("{} leads to {}", end(tuple.dst, tuple.dst_port), end(real.dst, real.dst_port)),
+                format!(
+                    "destination NAT translates {} to {}",
+                    end(tuple.dst, tuple.dst_port),
+                    end(real.dst, real.dst_port)
+                ),
             );
         }
         let inward =
             self.policy.nat().and_then(|nat| nat.inward(tuple.dst)).map(|dst| Tuple { dst, ..*tuple });
         if let Some(host) = inward {
-            steps.add("translation", format!("{} is {} inside", tuple.dst, host.dst));
+            steps.add(
+                "translation",
+                format!("prefix translation maps {} to the internal address {}", tuple.dst, host.dst),
+            );
         }
         let real = real.or(inward).unwrap_or(*tuple);
         if let Some(group) = self.group_of(real.dst) {
             return Err(self.ends_at(group, &real, from, steps));
         }
         if nat.is_some_and(|nat| nat.gives_out(real.dst)) {
-            let says =
-                format!("{} is an outside address, and no table leads to a server from there", real.dst);
+            let says = format!("{} is a public NAT address, and no port forward matches", real.dst);
             return Err(steps.drop("translation", says, DropReason::NatMismatch));
         }
         if is_own && real == *tuple {
             let says = format!(
-                "{} is an address of this node: no program waits at port {}, and no table leads to a server from there",
+                "{} is a local address of this node, but no process is listening on port {} and no port \
+                 forward matches",
                 real.dst, real.dst_port
             );
             return Err(steps.drop("translation", says, DropReason::NatMismatch));
         }
         if self.routes.is_local(real.dst) {
-            let says = format!("{} is an address of this node itself: no table can lead there", real.dst);
+            let says = format!(
+                "{} is a local address of this node, and cannot be the target of destination NAT",
+                real.dst
+            );
             return Err(steps.drop("route", says, DropReason::ForThisNode));
         }
         Ok(real)
@@ -347,24 +373,24 @@ impl Way<'_> {
             Resolution::No(reason) => {
                 return Err(steps.drop(
                     "route",
-                    format!("to {}: {}", real.dst, reason.describe().trim()),
+                    format!("cannot reach {}: {}", real.dst, reason.describe().trim()),
                     reason,
                 ));
             }
         };
         let Some(info) = self.routes.port(port).filter(|info| info.up) else {
-            let says = format!("{} is behind a port that is down", real.dst);
+            let says = format!("the route to {} uses an interface that is down", real.dst);
             return Err(steps.drop("route", says, DropReason::PortDown));
         };
         let by = if next_hop == real.dst { String::new() } else { format!(", next hop {next_hop}") };
         let others = match self.routes.route(&key) {
             Some(Route::Via(hops)) if hops.len() > 1 => {
-                format!("; one of {} equal ways, each for some flows", hops.len())
+                format!("; one of {} ECMP next hops, chosen per flow", hops.len())
             }
             _ => String::new(),
         };
         let back = if port == input && port != TUNNEL_PORT {
-            "; OUT AGAIN BY THE PORT THAT IT COMES IN BY"
+            "; HAIRPIN: THE PACKET LEAVES BY ITS INGRESS INTERFACE"
         } else {
             ""
         };
@@ -392,7 +418,7 @@ impl Way<'_> {
         let Some(rule) = rule else {
             let (from, to) = (self.names_zone(from), self.names_zone(to));
             let says =
-                format!("no rule of revision {revision} matches from {from} to {to}: denied by default");
+                format!("no rule from {from} to {to} matches in revision {revision}: denied by default");
             return Err(steps.drop("rule", says, DropReason::PolicyDefault));
         };
         let name = format!("{}/{}/{}", rule.from, rule.to, rule.name);
@@ -420,17 +446,27 @@ impl Way<'_> {
             let seen = nat.outward(to, real.src);
             return seen
                 .into_iter()
-                .for_each(|seen| steps.add("leaves_as", format!("its source becomes {seen}")));
+                .for_each(|seen| steps.add("leaves_as", format!("source address translated to {seen}")));
         }
         let says = match (nat.own_address(to, real.src), nat.source(from, to, real)) {
-            (Some(own), _) => format!("its source becomes {own}"),
+            (Some(own), _) => format!("source address translated to {own}"),
             (None, NatAddress::Keep) => return,
-            (None, NatAddress::Interface) => "its source becomes the address of that port".to_owned(),
-            (None, NatAddress::Group) => "its source becomes a virtual address behind that port".to_owned(),
+            (None, NatAddress::Interface) => {
+                "source address translated to the address of the egress interface".to_owned()
+            }
+            (None, NatAddress::Group) => {
+                "source address translated to a virtual address on the egress interface".to_owned()
+            }
             (None, NatAddress::Pool(pool)) => match nat.pool(pool) {
-                Some(pool) if pool.count() == 1 => format!("its source becomes {}", pool.address(0)),
+                Some(pool) if pool.count() == 1 => {
+                    format!("source address translated to {}", pool.address(0))
+                }
                 Some(pool) => {
-                    format!("its source becomes one of {} such as {}", pool.count(), pool.address(0))
+                    format!(
+                        "source address translated to one of {} pool addresses, such as {}",
+                        pool.count(),
+                        pool.address(0)
+                    )
                 }
                 None => return,
             },

@@ -151,6 +151,11 @@ fn what_is_for_the_node_or_never_comes_to_it_is_told_from_what_it_forwards() {
 fn a_translated_flow_is_judged_by_the_server_that_it_leads_to() {
     // Judge it by what it names, and the rule is another one.
     let mail = explain(|_| (), "203.0.113.1", 25, false);
-    assert!(mail.steps.iter().any(|step| step.says == "203.0.113.1:25 leads to 192.0.2.25:25"), "{mail:?}");
+    assert!(
+        mail.steps
+            .iter()
+            .any(|step| step.says == "destination NAT translates 203.0.113.1:25 to 192.0.2.25:25"),
+        "{mail:?}"
+    );
     assert_eq!(mail.drop_reason.as_deref(), Some("policy_default"));
 }

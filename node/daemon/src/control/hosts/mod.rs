@@ -60,7 +60,8 @@ impl Key {
 pub(super) async fn top(node: Arc<Node>, query: HostsQuery) -> Answer<TopHosts> {
     if !(1..=ROWS_MAX).contains(&query.limit) || query.over_ms > OVER_MS_MAX {
         return Err(ApiError::usage(format!(
-            "out of range\n  help: 1 to {ROWS_MAX} rows, over an hour at most"
+            "the number of rows or the sampling period is out of range\n  \
+             help: request 1 to {ROWS_MAX} rows, and a period of at most one hour"
         )));
     }
     if only_here(&node, &query.filter)? {
@@ -101,8 +102,8 @@ async fn part_of(node: &Node, member: &OtherMember, query: &HostsQuery) -> Resul
     let mut lines =
         member.follow(&node.core, question::OwnHosts, query).await.map_err(NoMemberAnswer::why)?;
     let within = WALK_MAX + Duration::from_millis(query.over_ms);
-    let line = timeout(within, lines.next()).await.map_err(|_| "it told nothing in time")??.ok_or(CUT_OFF)?;
-    serde_json::from_slice(&line).map_err(|e| format!("its answer is not understood: {e}"))
+    let line = timeout(within, lines.next()).await.map_err(|_| "the request timed out")??.ok_or(CUT_OFF)?;
+    serde_json::from_slice(&line).map_err(|e| format!("cannot parse the response: {e}"))
 }
 
 /// The same as another member asks it. One line of a stream, because only a stream ends when its reader goes away.
