@@ -20,7 +20,8 @@ pub enum FileError {
     },
     /// Others than its owner may read or write it.
     #[error(
-        "{} has mode {mode:03o}, so others may use what is in it: `chmod {} {}`, and if somebody may have read it, remove this node from the cluster and join again",
+        "{} has mode {mode:03o}, which gives other users access: run `chmod {} {}`; if another user may have \
+         read the contents, remove this node from the cluster and join it again",
         .path.display(), if *.directory { "700" } else { "600" }, .path.display()
     )]
     Mode {
@@ -32,7 +33,7 @@ pub enum FileError {
         directory: bool,
     },
     /// It is longer than anything that belongs there.
-    #[error("{} has more than {limit} bytes: it is not what belongs there", .path.display())]
+    #[error("{} is larger than the limit of {limit} bytes, so it is not a valid state file", .path.display())]
     TooLong {
         /// The file.
         path: PathBuf,

@@ -195,21 +195,30 @@ fn above(tables: &[TableUse], marks: &Watermarks) -> Option<String> {
     if all.percent() > high {
         let (sessions, capacity) = (all.sessions, all.capacity);
         let percent = all.percent();
-        return Some(format!("{sessions} sessions are {percent:.1} % of {capacity}, above {high} %"));
+        return Some(format!(
+            "{sessions} sessions use {percent:.1} % of {capacity} session slots, above the high watermark of \
+             {high} %"
+        ));
     }
     let fullest = tables.iter().max_by(|a, b| a.percent().total_cmp(&b.percent()))?;
     let (node, percent) = (fullest.node, fullest.percent());
-    (percent > high).then(|| format!("the table of node {node} is {percent:.1} % full, above {high} %"))
+    (percent > high).then(|| {
+        format!(
+            "the session table of node {node} is {percent:.1} % full, above the high watermark of {high} %"
+        )
+    })
 }
 
 /// Why it should end.
 fn below(tables: &[TableUse], marks: &Watermarks) -> Option<String> {
     if marks.high >= 100 {
-        return Some("the policy wants no aggressive ageing".to_owned());
+        return Some("aggressive ageing is disabled in the policy".to_owned());
     }
     let fullest = tables.iter().map(TableUse::percent).fold(Occupancy::of(tables).percent(), f64::max);
     let low = marks.low;
-    (fullest < f64::from(low)).then(|| format!("no table is more than {fullest:.1} % full, below {low} %"))
+    (fullest < f64::from(low)).then(|| {
+        format!("the highest session table usage is {fullest:.1} %, below the low watermark of {low} %")
+    })
 }
 
 #[cfg(test)]

@@ -33,11 +33,14 @@ pub struct JoinToken {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum TokenError {
     /// It begins otherwise.
-    #[error("not a join token: it begins with `{PREFIX}`; `tidegate cluster token create` prints one")]
+    #[error(
+        "not a join token: a token starts with `{PREFIX}`; create one with `tidegate cluster token create`"
+    )]
     Prefix,
     /// It was cut or mistyped.
     #[error(
-        "the join token is damaged: copy it whole, or create a new one with `tidegate cluster token create`"
+        "the join token is incomplete or corrupt: copy the whole token, or create a new one with `tidegate \
+         cluster token create`"
     )]
     Damaged,
 }

@@ -159,7 +159,7 @@ impl<S: Store> RaftMember<S> {
             self.compacted.since += entry.encoded_len() as u64;
             // Entries were checked when they came, or when the store was opened.
             let kind = entry::read(entry)
-                .map_err(|why| StoreError::Corrupt(format!("entry {}: {why}", entry.index)))?;
+                .map_err(|why| StoreError::Corrupt(format!("log entry {} is {why}", entry.index)))?;
             match kind {
                 EntryKind::Empty => self.state_mut()?.pass(entry.index),
                 EntryKind::Ordinary(proposal) => {
@@ -206,12 +206,15 @@ impl<S: Store> RaftMember<S> {
 
     fn reconfigure(&mut self, change: &ConfChangeV2, index: u64) -> Result<(), StoreError> {
         let changed = self.node.apply_conf_change(change);
-        changed.map(drop).map_err(|e| StoreError::Corrupt(format!("entry {index} cannot be applied: {e}")))
+        changed
+            .map(drop)
+            .map_err(|e| StoreError::Corrupt(format!("log entry {index} cannot be applied: {e}")))
     }
 
     fn state_mut(&mut self) -> Result<&mut ClusterState, StoreError> {
         let state = self.node.mut_store().state.as_mut();
-        let state = state.ok_or_else(|| StoreError::Corrupt("entries before any snapshot".to_owned()))?;
+        let state = state
+            .ok_or_else(|| StoreError::Corrupt("the log has entries but no initial snapshot".to_owned()))?;
         Ok(Arc::make_mut(state))
     }
 

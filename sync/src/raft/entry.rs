@@ -21,7 +21,7 @@ pub enum EntryError {
     #[error(transparent)]
     Newer(#[from] NewerFormat),
     /// No release writes such an entry.
-    #[error("none of ours")]
+    #[error("not a valid Tidegate entry")]
     Foreign,
 }
 

@@ -21,7 +21,7 @@ pub enum StepError {
     #[error("not a Raft message")]
     Decode,
     /// It names another sender than the connection's.
-    #[error("node {from} sent a message in the name of node {named}")]
+    #[error("node {from} sent a message with the sender ID {named}")]
     Sender {
         /// The node whose connection it came by.
         from: NodeId,
@@ -29,20 +29,22 @@ pub enum StepError {
         named: u64,
     },
     /// The message is for another node.
-    #[error("a message for node {0}")]
+    #[error("the message is addressed to node {0}")]
     Addressee(u64),
     /// The sender is no member any more.
     #[error("node {0} was removed from the cluster")]
     Removed(NodeId),
     /// Such messages do not travel.
-    #[error("a message of kind {0}, which no node sends")]
+    #[error("unexpected message type {0}")]
     Kind(i32),
     /// Its numbers contradict each other, or what is here.
-    #[error("a message that makes no sense: {0}")]
+    #[error("invalid message: {0}")]
     Absurd(&'static str),
     /// The leader remembers that this node held more.
     #[error(
-        "the leader counts on entries up to {counted}, but the store ends at {last}: it has lost what it acknowledged; remove this node and join again with an empty directory"
+        "this node acknowledged entries up to {counted} to the Raft leader, but its Raft store ends at entry \
+         {last}, so data was lost: remove this node from the cluster and join it again with an empty cluster \
+         directory"
     )]
     Lost {
         /// What was acknowledged once.
@@ -51,19 +53,19 @@ pub enum StepError {
         last: u64,
     },
     /// An entry that this release cannot apply.
-    #[error("entry {0}: {1}; upgrade this node")]
+    #[error("log entry {0} is {1}; this node needs an upgrade")]
     NotUnderstood(u64, EntryError),
     /// A snapshot that cannot be used.
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
     /// A snapshot of another cluster, or of another generation of this one.
-    #[error("a snapshot of another cluster, or of another generation of this one")]
+    #[error("the snapshot belongs to a different cluster or cluster generation")]
     Foreign,
     /// Something must be written first; the message counts as lost.
-    #[error("busy writing")]
+    #[error("this node is still writing its Raft log")]
     Busy,
     /// The store failed before.
-    #[error("this node has stopped taking part: {0}")]
+    #[error("Raft has stopped on this node: {0}")]
     Stopped(StoreError),
 }
 
@@ -123,7 +125,7 @@ fn check<S: Store>(replica: &RaftMember<S>, bytes: &[u8], from: NodeId) -> Resul
     if !matches!(kind, MessageType::MsgAppend | MessageType::MsgReadIndex | MessageType::MsgReadIndexResp)
         && !message.entries.is_empty()
     {
-        return Err(StepError::Absurd("entries where none belong"));
+        return Err(StepError::Absurd("log entries are not allowed in this message type"));
     }
     Ok(message)
 }
@@ -131,13 +133,15 @@ fn check<S: Store>(replica: &RaftMember<S>, bytes: &[u8], from: NodeId) -> Resul
 fn numbers<S: Store>(replica: &RaftMember<S>, m: &Message, kind: MessageType) -> Result<(), StepError> {
     let all = [m.index, m.commit, m.log_term, m.commit_term, m.reject_hint, m.term];
     if all.iter().any(|n| *n > CEILING) || m.term > replica.node.raft.term.saturating_add(TERMS_AHEAD) {
-        return Err(StepError::Absurd("a number out of reach"));
+        return Err(StepError::Absurd("an index or term is out of range"));
     }
     // To raft-rs a message of term 0 is one of its own.
     match (kind, m.term) {
         (MessageType::MsgReadIndex, 0) => Ok(()),
-        (MessageType::MsgReadIndex, _) | (_, 0) => Err(StepError::Absurd("its term")),
-        _ if m.request_snapshot != 0 => Err(StepError::Absurd("a request that no node makes")),
+        (MessageType::MsgReadIndex, _) | (_, 0) => {
+            Err(StepError::Absurd("the term is not valid for this message type"))
+        }
+        _ if m.request_snapshot != 0 => Err(StepError::Absurd("snapshot requests are not supported")),
         _ => Ok(()),
     }
 }
@@ -146,12 +150,12 @@ fn numbers<S: Store>(replica: &RaftMember<S>, m: &Message, kind: MessageType) ->
 /// snapshot.
 fn append(m: &Message) -> Result<(), StepError> {
     if m.index == 0 || m.log_term == 0 || m.log_term > m.term {
-        return Err(StepError::Absurd("entries after no entry"));
+        return Err(StepError::Absurd("the index or term of the preceding entry is not valid"));
     }
     let (mut index, mut term) = (m.index, m.log_term);
     for e in &m.entries {
         if e.index != index + 1 || e.term < term || e.term > m.term {
-            return Err(StepError::Absurd("entries out of order"));
+            return Err(StepError::Absurd("the log entries are out of order"));
         }
         entry::read(e).map_err(|why| StepError::NotUnderstood(e.index, why))?;
         (index, term) = (e.index, e.term);
@@ -169,10 +173,10 @@ fn heartbeat<S: Store>(replica: &RaftMember<S>, m: &Message) -> Result<(), StepE
 }
 
 fn snapshot<S: Store>(replica: &RaftMember<S>, m: &Message) -> Result<(), StepError> {
-    let snapshot = m.snapshot.as_ref().ok_or(StepError::Absurd("no snapshot"))?;
+    let snapshot = m.snapshot.as_ref().ok_or(StepError::Absurd("the snapshot is missing"))?;
     let meta = snapshot.get_metadata();
     if meta.term > m.term || meta.index > CEILING {
-        return Err(StepError::Absurd("a snapshot of the future"));
+        return Err(StepError::Absurd("the snapshot's term or index is too high"));
     }
     let theirs = state_of(snapshot)?;
     let ours = replica.state();
@@ -193,20 +197,26 @@ fn append_response<S: Store>(replica: &RaftMember<S>, m: &Message) -> Result<(),
     let last = raft.raft_log.last_index();
     let ours = raft.state == StateRole::Leader && m.term == raft.term;
     match ours && ((!m.reject && m.index > last) || m.commit > last || m.reject_hint > last) {
-        true => Err(StepError::Absurd("an answer beyond the log")),
+        true => Err(StepError::Absurd("the response refers to an index beyond the end of the log")),
         false => Ok(()),
     }
 }
 
 /// A question names its sender's read, an answer one of this node's present run.
 fn read<S: Store>(replica: &RaftMember<S>, m: &Message, kind: MessageType) -> Result<(), StepError> {
-    let [entry] = m.entries.as_slice() else { return Err(StepError::Absurd("not one read")) };
+    let [entry] = m.entries.as_slice() else {
+        return Err(StepError::Absurd("a read message must contain exactly one entry"));
+    };
     let Some((node, run, _)) = entry::parse_context(&entry.data) else {
-        return Err(StepError::Absurd("no read's name"));
+        return Err(StepError::Absurd("the read ID is malformed"));
     };
     let right = match kind {
         MessageType::MsgReadIndex => node.0 == m.from,
         _ => node == replica.id() && run == replica.config.seed,
     };
-    if right { Ok(()) } else { Err(StepError::Absurd("another node's read")) }
+    if right {
+        Ok(())
+    } else {
+        Err(StepError::Absurd("the read ID belongs to a different node or an earlier run"))
+    }
 }

@@ -37,13 +37,15 @@ impl LogMirror {
     /// Reads and checks a whole store.
     pub(super) fn load<S: Store>(store: &S, id: NodeId) -> Result<Self, ReplicaOpenError> {
         if id.0 == 0 {
-            return Err(ReplicaOpenError::Config("a node's id is not 0".to_owned()));
+            return Err(ReplicaOpenError::Config("the node ID must not be 0".to_owned()));
         }
         let (RaftState { mut hard_state, .. }, snapshot, entries) = read_all(store)?;
         let wrong = |what: String| Err(ReplicaOpenError::Inconsistent(what));
         planted::forget_vote(&mut hard_state);
         let (base, state) = match snapshot.get_metadata().index {
-            0 if !entries.is_empty() => return wrong("entries without a snapshot before them".to_owned()),
+            0 if !entries.is_empty() => {
+                return wrong("the log has entries but no initial snapshot".to_owned());
+            }
             0 => ((0, 0), None),
             index => {
                 let state = state_of(&snapshot).map_err(|e| unusable(&e))?;
@@ -53,11 +55,16 @@ impl LogMirror {
         let mut last = base;
         for entry in &entries {
             if entry.index != last.0 + 1 || entry.term < last.1 {
-                return wrong(format!("entry {} after {} is none of ours", entry.index, last.0));
+                return wrong(format!(
+                    "log entry {} has an index or term that cannot follow entry {}",
+                    entry.index, last.0
+                ));
             }
             match entry::read(entry) {
                 Err(EntryError::Newer(newer)) => return Err(ReplicaOpenError::Newer(newer)),
-                Err(why) => return wrong(format!("entry {} after {} is {why}", entry.index, last.0)),
+                Err(why) => {
+                    return wrong(format!("log entry {} (after entry {}) is {why}", entry.index, last.0));
+                }
                 Ok(_) => {}
             }
             last = (entry.index, entry.term);
@@ -66,10 +73,16 @@ impl LogMirror {
         // than the log.
         hard_state.commit = hard_state.commit.max(base.0);
         if hard_state.commit > last.0 {
-            return wrong(format!("entry {} was committed, the last is {}", hard_state.commit, last.0));
+            return wrong(format!(
+                "entry {} was committed, but the log ends at entry {}",
+                hard_state.commit, last.0
+            ));
         }
         if hard_state.term < last.1 {
-            return wrong(format!("the last entry is of term {}, the store of {}", last.1, hard_state.term));
+            return wrong(format!(
+                "the last log entry has term {}, but the stored term is {}",
+                last.1, hard_state.term
+            ));
         }
         let conf_state = snapshot.get_metadata().get_conf_state().clone();
         Ok(LogMirror {

@@ -16,11 +16,12 @@ pub enum ReplicaOpenError {
     Newer(NewerFormat),
     /// What it holds cannot have been written by a replica.
     #[error(
-        "the Raft store is not consistent: {0}; remove this node from the cluster and join again with an empty directory"
+        "the Raft store is inconsistent: {0}; remove this node from the cluster and join it again with an \
+         empty cluster directory"
     )]
     Inconsistent(String),
     /// The configuration makes no sense.
-    #[error("bad Raft configuration: {0}")]
+    #[error("invalid Raft configuration: {0}")]
     Config(String),
 }
 
@@ -43,14 +44,14 @@ pub(super) fn read_all<S: Store>(
     };
     if entries.len() as u64 != (last + 1).saturating_sub(first) {
         return Err(ReplicaOpenError::Inconsistent(format!(
-            "entries from {first} to {last} are not all there"
+            "some log entries between {first} and {last} are missing"
         )));
     }
     let snapshot = store.snapshot(0, 0).map_err(read)?;
     if snapshot.get_metadata().index + 1 != first {
         let index = snapshot.get_metadata().index;
         return Err(ReplicaOpenError::Inconsistent(format!(
-            "the log begins at {first}, the snapshot is {index}"
+            "the log starts at entry {first}, but the snapshot ends at entry {index}"
         )));
     }
     Ok((store.initial_state().map_err(read)?, snapshot, entries))

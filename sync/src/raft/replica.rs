@@ -80,7 +80,7 @@ pub struct DriveOutput {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum NotProposed {
     /// Only the leader can.
-    #[error("this node does not lead the cluster")]
+    #[error("this node is not the Raft leader")]
     NotLeader {
         /// The leader, if one is known.
         leader: Option<NodeId>,
@@ -91,11 +91,12 @@ pub enum NotProposed {
     Busy,
     /// Of the voters that a removal leaves, too few answer now: nothing could be agreed on any more.
     #[error(
-        "without it too few of the voters that are left would answer: remove first who is gone for good, or let it come back"
+        "removing this member would leave too few reachable voters for a quorum: first remove the members \
+         that are permanently down, or bring them back online"
     )]
     LeavesNoQuorum,
     /// The proposal does not fit into an entry.
-    #[error("the proposal has {bytes} bytes; at most {limit} fit into the log")]
+    #[error("the change is {bytes} bytes long, but a Raft log entry is limited to {limit} bytes")]
     TooLong {
         /// The proposal's length.
         bytes: usize,
@@ -103,7 +104,7 @@ pub enum NotProposed {
         limit: usize,
     },
     /// The store failed before.
-    #[error("this node has stopped taking part: {0}")]
+    #[error("Raft has stopped on this node: {0}")]
     Stopped(StoreError),
 }
 

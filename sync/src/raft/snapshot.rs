@@ -22,10 +22,10 @@ pub enum SnapshotError {
     #[error("the snapshot was {0}")]
     Newer(NewerFormat),
     /// Nonsense.
-    #[error("the snapshot holds no state")]
+    #[error("the snapshot does not contain a valid cluster state")]
     State,
     /// Its parts contradict each other.
-    #[error("the snapshot contradicts itself: {0}")]
+    #[error("the snapshot is inconsistent: {0}")]
     Contradiction(&'static str),
 }
 
@@ -66,12 +66,14 @@ pub fn state_of(snapshot: &Snapshot) -> Result<ClusterState, SnapshotError> {
         StateError::Newer(newer) => SnapshotError::Newer(newer),
         StateError::Codec(_) => SnapshotError::State,
     })?;
-    let meta = snapshot.metadata.as_ref().ok_or(SnapshotError::Contradiction("no metadata"))?;
+    let meta = snapshot.metadata.as_ref().ok_or(SnapshotError::Contradiction("its metadata is missing"))?;
     if meta.index == 0 || meta.term == 0 {
-        return Err(SnapshotError::Contradiction("it is of no index or term"));
+        return Err(SnapshotError::Contradiction("its index or term is 0"));
     }
     if state.applied != meta.index {
-        return Err(SnapshotError::Contradiction("the state is of another index"));
+        return Err(SnapshotError::Contradiction(
+            "its cluster state and its metadata have different indexes",
+        ));
     }
     check_membership(meta.get_conf_state(), &state)?;
     Ok(state)
@@ -102,24 +104,24 @@ fn check_membership(conf: &ConfState, state: &ClusterState) -> Result<(), Snapsh
     let (voters, learners) = (set(&conf.voters), set(&conf.learners));
     let (outgoing, next) = (set(&conf.voters_outgoing), set(&conf.learners_next));
     if voters.is_empty() || [&voters, &learners, &outgoing].iter().any(|ids| ids.contains(&0)) {
-        return wrong("nobody votes");
+        return wrong("it has no voters, or a member with ID 0");
     }
     let lengths = [&conf.voters, &conf.learners, &conf.voters_outgoing, &conf.learners_next].map(Vec::len);
     if lengths != [voters.len(), learners.len(), outgoing.len(), next.len()] {
-        return wrong("somebody votes twice");
+        return wrong("a member is listed twice");
     }
     if !learners.is_disjoint(&voters) || !learners.is_disjoint(&outgoing) {
-        return wrong("a learner votes");
+        return wrong("a member is both a learner and a voter");
     }
     if !next.is_subset(&outgoing) || !next.is_disjoint(&voters) {
-        return wrong("a voter that becomes a learner does not vote");
+        return wrong("a member that is being demoted to learner is not an outgoing voter");
     }
     if outgoing.is_empty() && conf.auto_leave {
-        return wrong("the end of no joint change");
+        return wrong("auto-leave is set outside a joint membership change");
     }
     let members = |votes| state.members.iter().filter(move |(_, m)| m.voter == votes).map(|(id, _)| id.0);
     if !members(true).eq(voters) || !members(false).eq(learners.union(&next).copied()) {
-        return wrong("Raft's members are not the state's");
+        return wrong("the Raft membership does not match the cluster state");
     }
     Ok(())
 }

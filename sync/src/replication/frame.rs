@@ -23,25 +23,28 @@ pub enum FrameKind {
 #[derive(Debug, thiserror::Error)]
 pub enum FrameError {
     /// Another version of the protocol.
-    #[error("version {0} of the replication protocol, not {VERSION}: bring both nodes to one release")]
+    #[error(
+        "received replication protocol version {0}, but expected version {VERSION}: run the same release on \
+         both nodes"
+    )]
     Version(u8),
     /// No such kind of frame.
-    #[error("a frame of unknown kind {0}")]
+    #[error("unknown replication frame type {0}")]
     Kind(u8),
     /// Longer than anything that is sent.
-    #[error("a frame of {0} bytes; at most {BODY_BYTES_MAX} are sent")]
+    #[error("a replication frame of {0} bytes exceeds the limit of {BODY_BYTES_MAX}")]
     Length(u32),
     /// An item of unknown kind.
-    #[error("an item of unknown kind {0}")]
+    #[error("unknown replication record type {0}")]
     Item(u8),
     /// The bytes end in the middle of an item.
-    #[error("a frame ends in the middle of an item")]
+    #[error("a replication frame ends in the middle of a record")]
     Short,
     /// The bytes are none of such a value.
-    #[error("not a valid item: {0}")]
+    #[error("invalid replication record: {0}")]
     Decode(#[from] DecodeError),
     /// Bytes were left after the value.
-    #[error("{0} bytes are left after the message")]
+    #[error("{0} unexpected bytes after the end of the message")]
     Left(usize),
 }
 

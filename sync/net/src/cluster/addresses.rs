@@ -25,12 +25,12 @@ pub(super) fn settle(directory: &Directory, identity: &mut Identity, listen: &[S
     let any_here = identity.addresses.iter().any(endpoint::is_here);
     if let Some(new) = changed(&identity.addresses, listen, is_own, any_here) {
         tracing::info!(
-            "this member is reached at {new:?} from now on, and no more at {:?}",
+            "this member now advertises the cluster addresses {new:?} instead of {:?}",
             identity.addresses
         );
         identity.addresses = new;
         if let Err(error) = directory.write_identity(identity) {
-            tracing::warn!("the new addresses are settled again at the next start: {error}");
+            tracing::warn!("cannot save the new cluster addresses, will retry at the next start: {error}");
         }
     }
 }
@@ -43,7 +43,9 @@ pub(super) fn are_own(directory: &Directory, identity: &Identity, listen: &[Sock
     }
     let are_own = listen.is_empty() || identity.addresses.iter().all(endpoint::is_here);
     if are_own && let Err(error) = files::write(&mark, b"", 0o600) {
-        tracing::debug!("tried again at the next start: {error}");
+        tracing::debug!(
+            "cannot record that the cluster addresses are local, will retry at the next start: {error}"
+        );
     }
     are_own
 }
@@ -75,12 +77,14 @@ pub(super) async fn advertise(shared: Arc<MemberShared>) {
         let command = Command::Advertise { node: shared.id, addresses: shared.addresses.clone() };
         match propose::propose(&shared, command, "the cluster", WITHIN).await {
             Ok(Outcome::Refused(refusal)) => {
-                tracing::warn!("the cluster does not take this member's new addresses: {refusal}");
+                tracing::warn!("the cluster refused this member's new addresses: {refusal}");
                 sleep(AGAIN).await;
             }
             Ok(_) => {}
             Err(error) => {
-                tracing::debug!("the cluster has not heard this member's new addresses yet: {error}");
+                tracing::debug!(
+                    "cannot advertise this member's new addresses to the cluster, will retry: {error}"
+                );
                 sleep(AGAIN).await;
             }
         }

@@ -130,7 +130,7 @@ async fn admit(
         return JoinAnswer::Elsewhere(full_members(shared));
     }
     let Ok(_permit) = JOINS.try_acquire() else {
-        return JoinAnswer::Again("too many nodes join at the same time".to_owned());
+        return JoinAnswer::Again("too many nodes are joining at the same time".to_owned());
     };
     place.protect(true);
     if let Err(answer) = check_token_secret(shared, request).await {
@@ -193,7 +193,9 @@ fn check(shared: &MemberShared, request: &Admission) -> Result<[u8; 32], JoinAns
         && token.role != request.role
     {
         let (token, node) = (token.role.name(), request.role.name());
-        return invalid(format!("the join token is for a {token}, and this node is configured as a {node}"));
+        return invalid(format!(
+            "the join token is for a {token}, but the joining member is configured as a {node}"
+        ));
     }
     tls::request_key(&request.csr).or_else(invalid)
 }
@@ -220,12 +222,12 @@ async fn redeem(
             Ok(Outcome::Admitted { node }) => return Ok(node),
             Ok(Outcome::Refused(ProposalRefusal::IdMoved { next })) => node = next,
             Ok(Outcome::Refused(refusal)) => return Err(JoinAnswer::Refused(refusal)),
-            Ok(_) => return Err(JoinAnswer::Again("the answer makes no sense".to_owned())),
+            Ok(_) => return Err(JoinAnswer::Again("unexpected response from the Raft leader".to_owned())),
             Err(ProposeError::Invalid(why)) => return Err(JoinAnswer::Invalid(why)),
             Err(error) => return Err(JoinAnswer::Again(error.to_string())),
         }
     }
-    Err(JoinAnswer::Again("too many nodes join at the same time".to_owned()))
+    Err(JoinAnswer::Again("too many nodes are joining at the same time".to_owned()))
 }
 
 /// Certificate, and what else a new member gets.
@@ -237,7 +239,7 @@ fn welcome(
 ) -> Result<Admitted, String> {
     let state = shared.state();
     let Some(member) = state.members.get(&node) else {
-        return Err("the admission is not applied here yet".to_owned());
+        return Err("the join is committed, but the contacted node has not applied it yet".to_owned());
     };
     let issued = certificate::issue(shared, &request.csr, node, &member.name)?;
     let task = shared.clone();
@@ -246,7 +248,7 @@ fn welcome(
     shared.spawn(async move {
         let command = Command::Certify { node, key_sha256, not_after_unix_s };
         if let Err(error) = propose::propose(&task, command, "the cluster", ANSWER).await {
-            tracing::warn!("the certificate of node {node} is not on record: {error}");
+            tracing::warn!("cannot record the certificate of node {node} in the cluster state: {error}");
         }
     });
     let ca_key = match member.role {

@@ -19,10 +19,12 @@ const WAIT: Duration = Duration::from_secs(60);
 pub(crate) async fn answer(shared: &Arc<MemberShared>, from: NodeId, request: RpcRequest) -> RpcAnswer {
     let member = shared.state.borrow().members.get(&from).cloned();
     let Some(member) = member else {
-        return RpcAnswer::Invalid(format!("node {from} is no member"));
+        return RpcAnswer::Invalid(format!("node {from} is not a member of the cluster"));
     };
     if member.role == Role::Witness && !is_for_witnesses(&request) {
-        return RpcAnswer::Invalid(format!("node {from} is a witness: it votes, and may not ask that"));
+        return RpcAnswer::Invalid(format!(
+            "node {from} is a witness and is not permitted to make this request"
+        ));
     }
     match request {
         RpcRequest::Propose(proposal) => match may_propose(from, &member, &proposal) {
@@ -38,7 +40,7 @@ pub(crate) async fn answer(shared: &Arc<MemberShared>, from: NodeId, request: Rp
         }
         RpcRequest::Report => RpcAnswer::Report(shared.report().await),
         RpcRequest::Rotate { by, timeout_ms } => {
-            let by = format!("{} (asked at node {from})", printable(&by, 200));
+            let by = format!("{} (via node {from})", printable(&by, 200));
             let within = Duration::from_millis(timeout_ms).min(WAIT);
             RpcAnswer::Rotated(renew::renew(shared, &by, within).await.map_err(|e| e.to_string()))
         }
@@ -57,23 +59,25 @@ fn is_for_witnesses(request: &RpcRequest) -> bool {
 fn may_propose(from: NodeId, member: &Member, proposal: &Proposal) -> Result<(), String> {
     let full = member.role == Role::Node;
     if proposal.via != from {
-        return Err(format!("node {from} proposes in the name of node {}", proposal.via));
+        return Err(format!("node {from} may not propose a change on behalf of node {}", proposal.via));
     }
     if proposal.by.len() > 2 * propose::BY_LONGEST || printable(&proposal.by, usize::MAX) != proposal.by {
-        return Err("who asks is not named in printable characters".to_owned());
+        return Err("the requester's name is too long or contains unprintable characters".to_owned());
     }
     match &proposal.command {
         Command::SetVoters { .. }
         | Command::ExpirePolicy { .. }
         | Command::CountTrial { .. }
-        | Command::RaiseFormat { .. } => Err("only the cluster itself proposes that".to_owned()),
+        | Command::RaiseFormat { .. } => Err("only the Raft leader may propose this change".to_owned()),
         Command::LeaveOldCa { .. } if !proposal.command.is_about(from) => {
-            Err(format!("node {from} speaks for others"))
+            Err(format!("node {from} may not propose this change on behalf of other members"))
         }
         command if !full && !command.is_about(from) => {
-            Err(format!("node {from} is a witness: it votes, and changes nothing"))
+            Err(format!("node {from} is a witness: a witness only votes and cannot make changes"))
         }
-        Command::LetPortsGo { node } if *node != from => Err(format!("node {from} speaks for node {node}")),
+        Command::LetPortsGo { node } if *node != from => {
+            Err(format!("node {from} may not release the NAT ports of node {node}"))
+        }
         _ => Ok(()),
     }
 }
@@ -93,11 +97,11 @@ pub(crate) async fn wait_enforced(
     };
     match now {
         Some((number, digest)) if number == revision && digest != sha256 => {
-            Err(format!("enforces another text as revision {revision}"))
+            Err(format!("the node enforces a different policy text as revision {revision}"))
         }
         Some((number, _)) if number >= revision => Ok(()),
-        Some((number, _)) => Err(format!("still enforces revision {number}")),
-        None => Err("enforces no policy of the cluster yet".to_owned()),
+        Some((number, _)) => Err(format!("the node still enforces revision {number}")),
+        None => Err("the node does not enforce any cluster policy yet".to_owned()),
     }
 }
 

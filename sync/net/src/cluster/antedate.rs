@@ -26,7 +26,7 @@ pub(crate) async fn antedate(shared: &Arc<MemberShared>) -> Result<(), RotateErr
         shared.directory.credentials().map_err(|e| certificate::identity(&e))?;
     let now = shared.options.clock.unix_s();
     let times = format!(
-        "this node's certificate is good from {} only, and its clock says {}",
+        "this node's certificate is not valid until {}, and this node's clock says {}",
         date(certificate.not_before_unix_s()),
         date(now)
     );
@@ -35,10 +35,12 @@ pub(crate) async fn antedate(shared: &Arc<MemberShared>) -> Result<(), RotateErr
         Role::Witness => ask(shared, &certificate).await,
     };
     let issued = issued.map_err(|why| {
-        RotateError::NotYetGood(format!("{times}; if that clock is wrong, set it; otherwise: {why}"))
+        RotateError::NotYetGood(format!(
+            "{times}: correct the clock if it is wrong. The certificate could not be reissued: {why}"
+        ))
     })?;
     certificate::take(shared, &issued, &key)?;
-    tracing::info!("{times}: it was issued anew, and is good");
+    tracing::info!("{times}: the certificate was reissued and is now valid");
     Ok(())
 }
 
@@ -61,7 +63,7 @@ async fn ask(shared: &Arc<MemberShared>, certificate: &NodeCertificate) -> Resul
             Err(why) => errors.push(format!("node {id} at {address}: {why}")),
         }
     }
-    Err(format!("no full member issued it anew: {}", errors.join("; ")))
+    Err(format!("the request failed on every firewall node: {}", errors.join("; ")))
 }
 
 async fn ask_at(
@@ -69,7 +71,7 @@ async fn ask_at(
     certificate: &NodeCertificate,
     address: SocketAddr,
 ) -> Result<NodeCertificate, String> {
-    let endpoints = shared.endpoints.get().ok_or("not started")?;
+    let endpoints = shared.endpoints.get().ok_or("cluster networking has not started yet")?;
     let (config, seen) = tls::joining(shared.tls.load().ca_sha256, &shared.options.clock)?;
     let question = (MessageKind::Antedate, &certificate.der()[..], MessageKind::Antedated);
     let (_, body) = join::call(endpoints.to(address)?, address, config, &seen, question).await?;
@@ -85,21 +87,27 @@ pub(crate) fn answer(shared: &MemberShared, from: SocketAddr, asked: &[u8]) -> A
     if let Err(why) = &answer
         && let Some(held) = shared.may_log(&format!("antedate {why}"))
     {
-        tracing::warn!("a certificate was not issued anew for {from}: {why}{held}");
+        tracing::warn!("a request from {from} to reissue a certificate was refused: {why}{held}");
     }
     answer
 }
 
 fn judge(shared: &MemberShared, asked: &[u8]) -> AntedateAnswer {
     if !shared.takes_part() || shared.role == Role::Witness {
-        return Err("this node issues no certificates".to_owned());
+        return Err(
+            "the contacted node cannot issue certificates: it is a witness or no longer a member".to_owned()
+        );
     }
     let certificate = NodeCertificate::from_der(asked).map_err(|e| e.to_string())?;
     let (node, now) = (certificate.node(), shared.options.clock.unix_s());
     let state = shared.state();
-    let Some(member) = state.members.get(&node) else { return Err(format!("node {node} is no member")) };
+    let Some(member) = state.members.get(&node) else {
+        return Err(format!("node {node} is not a member of the cluster"));
+    };
     if member.key_sha256 != certificate.key_sha256() {
-        return Err(format!("the certificate of node {node} is not the one on record"));
+        return Err(format!(
+            "the certificate of node {node} does not match the key recorded in the cluster state"
+        ));
     }
     if certificate.not_before_unix_s() <= now {
         return Err(behind(node, shared.id, now));
@@ -109,5 +117,8 @@ fn judge(shared: &MemberShared, asked: &[u8]) -> AntedateAnswer {
 
 fn behind(node: NodeId, here: NodeId, now_unix_s: u64) -> String {
     let now = date(now_unix_s);
-    format!("the clock of node {here} says {now}, and by that it is good: the clock of node {node} is behind")
+    format!(
+        "the certificate is already valid by the clock of node {here} ({now}), so the clock of node {node} \
+         is behind"
+    )
 }

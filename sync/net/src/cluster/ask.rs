@@ -45,7 +45,7 @@ async fn ask(
 }
 
 fn senseless<T>(_: RpcAnswer) -> Result<T, String> {
-    Err("the answer makes no sense".to_owned())
+    Err("unexpected response from the peer".to_owned())
 }
 
 /// Which full members enforce a revision.

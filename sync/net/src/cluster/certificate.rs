@@ -30,18 +30,19 @@ pub(crate) fn usable(
     let certificate = NodeCertificate::from_der(der).map_err(|e| e.to_string())?;
     let named = (certificate.cluster(), certificate.node(), certificate.key_sha256());
     if named != (shared.cluster, shared.id, key_sha256) {
-        return Err("the certificate that came is not the one that was asked for".to_owned());
+        return Err("the certificate received does not match the request".to_owned());
     }
     let ca = shared.directory.ca_certificate().map_err(|e| e.to_string())?;
     if !pki::is_issued_by(&certificate, &ca) {
-        return Err("it signed with another CA than the cluster's".to_owned());
+        return Err("the certificate received is not signed by this cluster's CA".to_owned());
     }
     let good = certificate.not_before_unix_s()..certificate.not_after_unix_s();
     let now = shared.options.clock.unix_s();
     match good.contains(&now) {
         true => Ok(certificate),
         false => Err(format!(
-            "its certificate is good from {} to {}, and this node's clock says {}: set the clock that is wrong",
+            "the certificate received is valid from {} to {}, but this node's clock says {}: correct the \
+             clock that is wrong",
             date(good.start),
             date(good.end),
             date(now)

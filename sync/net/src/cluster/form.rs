@@ -121,7 +121,7 @@ pub(crate) async fn found(
     };
     directory.write_identity(&identity).map_err(text)?;
     addresses::are_own(&directory, &identity, &options.listen);
-    tracing::info!("founded cluster {} as its first node {}", identity.cluster_name, identity.node_name);
+    tracing::info!("created cluster {} with {} as its first node", identity.cluster_name, identity.node_name);
     start::start(Start { directory, identity, store, seed: Arc::new(state), sockets, options })
 }
 
@@ -130,7 +130,7 @@ pub(crate) async fn join(path: &Path, join: &Join, options: Options) -> Result<C
     if join.token.role != join.role {
         let (token, node) = (join.token.role.name(), join.role.name());
         return Err(MemberOpenError::Invalid(format!(
-            "the join token is for a {token}, and this node is configured as a {node}"
+            "the join token is for a {token}, but this member is configured as a {node}"
         )));
     }
     let directory = fresh(path)?;
@@ -181,7 +181,7 @@ fn keep_admitted(
     let certificate = NodeCertificate::from_der(&admitted.certificate).map_err(text)?;
     let named = (certificate.cluster(), certificate.node(), ca.cluster());
     if named != (admitted.cluster, admitted.node, admitted.cluster) {
-        return Err(text("the certificate that the cluster issued names another node or cluster"));
+        return Err(text("the certificate that the cluster issued is for a different node or cluster"));
     }
     directory.write_ca(&ca, admitted.ca_key.as_deref()).map_err(text)?;
     let Credentials { certificate, key, .. } = Credentials::new(certificate, key, ca).map_err(text)?;

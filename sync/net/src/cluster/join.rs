@@ -145,12 +145,15 @@ pub(crate) async fn ask(
                     tried.insert(address, why);
                 }
                 Ok(Err(JoinFailure::Elsewhere(others))) => {
-                    tried.insert(address, "a witness, which admits nobody".to_owned());
+                    tried.insert(
+                        address,
+                        "this member is a witness, which cannot admit new members".to_owned(),
+                    );
                     let new = others.into_iter().filter(|a| !addresses.contains(a)).collect::<Vec<_>>();
                     addresses.extend(new);
                     addresses.truncate(ADDRESSES);
                 }
-                Err(_) => drop(tried.entry(address).or_insert_with(|| "no answer in time".to_owned())),
+                Err(_) => drop(tried.entry(address).or_insert_with(|| "timed out".to_owned())),
             }
         }
         let is_hopeless = clocks_differ || foreign > 0 && foreign == addresses.len();
@@ -173,7 +176,7 @@ pub(crate) async fn call(
 ) -> Result<(CaCertificate, Bytes), String> {
     let connection = dial::connect(endpoint, address, config, tls::JOIN_NAME).await?;
     // From here on the other side is known to hold a certificate of the CA that was asked for.
-    let ca = seen.ca().cloned().ok_or("it showed no CA certificate")?;
+    let ca = seen.ca().cloned().ok_or("the peer did not present a CA certificate")?;
     let exchange = async {
         let (mut send, mut receive) = connection.open_bi().await.map_err(quinn::ReadError::from)?;
         frame::write_message(&mut send, kind, bytes).await?;

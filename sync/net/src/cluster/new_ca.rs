@@ -65,7 +65,7 @@ async fn offer_to(shared: &Arc<MemberShared>, id: NodeId, offer: CaOffer) -> Res
     match rpc::call(&connection, &RpcRequest::HoldCa(offer), HOLD).await {
         Ok(RpcAnswer::CaHeld(held)) => held,
         Ok(RpcAnswer::Invalid(why)) => Err(why),
-        Ok(_) => Err("the answer makes no sense".to_owned()),
+        Ok(_) => Err("unexpected response from the peer".to_owned()),
         Err(error) => Err(error.to_string()),
     }
 }
@@ -74,10 +74,14 @@ async fn offer_to(shared: &Arc<MemberShared>, id: NodeId, offer: CaOffer) -> Res
 pub(crate) fn hold(shared: &MemberShared, offer: &CaOffer) -> Result<(), String> {
     let certificate = CaCertificate::from_der(&offer.certificate).map_err(|e| e.to_string())?;
     if certificate.cluster() != shared.cluster {
-        return Err("it is the CA of another cluster".to_owned());
+        return Err("the new CA belongs to a different cluster".to_owned());
     }
     if offer.keys.is_some() != (shared.role == Role::Node) {
-        return Err(format!("that is no CA for a {}", shared.role.name()));
+        return Err(format!(
+            "the new CA does not match the role of a {}: a node needs the CA key, and a witness must not \
+             receive it",
+            shared.role.name()
+        ));
     }
     shared.directory.hold_ca(&certificate, offer.keys.as_deref()).map_err(|e| e.to_string())?;
     // From now on this node also believes who shows a certificate of it.
@@ -98,7 +102,7 @@ pub(crate) async fn follow(shared: Arc<MemberShared>) {
                 Ok(()) => std::future::pending().await,
                 Err(why) => {
                     if let Some(held) = shared.may_log("new CA") {
-                        tracing::warn!("the cluster's new CA is not in use here yet: {why}{held}");
+                        tracing::warn!("this node has not switched to the cluster's new CA yet: {why}{held}");
                     }
                     sleep(AGAIN).await;
                 }
@@ -114,7 +118,7 @@ pub(crate) async fn follow(shared: Arc<MemberShared>) {
 async fn settle(shared: &Arc<MemberShared>, change: &CaChange) -> Result<(), String> {
     let directory = &shared.directory;
     if !directory.take_ca(change.ca_sha256).map_err(|e| e.to_string())? {
-        return Err("this node was away when it changed: remove it, and let it join again".to_owned());
+        return Err("this node missed the CA change: remove it from the cluster and join it again".to_owned());
     }
     if shared.tls.load().ca_sha256 != change.ca_sha256 {
         certificate::reload(shared).map_err(|e| e.to_string())?;
@@ -122,7 +126,10 @@ async fn settle(shared: &Arc<MemberShared>, change: &CaChange) -> Result<(), Str
     let credentials = directory.credentials().map_err(|e| e.to_string())?;
     if !pki::is_issued_by(&credentials.certificate, &credentials.ca) {
         let until = renew::renew(shared, "the cluster", AGREE).await.map_err(|e| e.to_string())?;
-        tracing::info!("this node has a certificate of the cluster's new CA, good until {}", date(until));
+        tracing::info!(
+            "this node now has a certificate from the cluster's new CA, valid until {}",
+            date(until)
+        );
     }
     if change.waits_for.contains(&shared.id) {
         let leave = Command::LeaveOldCa { nodes: [shared.id].into() };
@@ -130,7 +137,7 @@ async fn settle(shared: &Arc<MemberShared>, change: &CaChange) -> Result<(), Str
     }
     if change.waits_for.is_empty() && directory.drop_old_ca().map_err(|e| e.to_string())? {
         certificate::reload(shared).map_err(|e| e.to_string())?;
-        tracing::info!("certificates of the cluster's old CA are good for nothing any more");
+        tracing::info!("certificates from the cluster's old CA are no longer accepted");
     }
     Ok(())
 }

@@ -58,7 +58,7 @@ pub(crate) async fn propose(
     let proposal =
         Proposal { id: RequestId(rand::random()), by, via: shared.id, at_unix_ms: unix_ms(), command };
     let (start, mut leader_seen) = (Instant::now(), Instant::now());
-    let (end, mut taken, mut why) = (start + within, false, "no leader is heard".to_owned());
+    let (end, mut taken, mut why) = (start + within, false, "no Raft leader is reachable".to_owned());
     let mut state = shared.state.subscribe();
     loop {
         // Applied here in the meantime, whoever put it into the log.
@@ -84,7 +84,7 @@ pub(crate) async fn propose(
         }
         let left = (end - now).min(RESEND + on_the_way(&proposal.command));
         let attempt = match leader {
-            None => Attempt::NotTaken("no leader is heard".to_owned()),
+            None => Attempt::NotTaken("no Raft leader is reachable".to_owned()),
             Some(id) if id == shared.id => at_home(shared, &proposal, left).await,
             Some(id) => at_peer(shared, id, &proposal, left).await,
         };
@@ -124,7 +124,7 @@ fn no_quorum(shared: &MemberShared, why: &str) -> String {
         .collect();
     match missing.is_empty() {
         true => why.to_owned(),
-        false => format!("{why}; not reached: {}", missing.join(", ")),
+        false => format!("{why}; unreachable voters: {}", missing.join(", ")),
     }
 }
 
@@ -134,17 +134,17 @@ async fn at_home(shared: &Arc<MemberShared>, proposal: &Proposal, within: Durati
     let term = shared.status.borrow().term;
     let input = ThreadInput::Propose { proposal: Box::new(proposal.clone()), reply };
     if !shared.input(input) {
-        return Attempt::NotTaken("this node is busy".to_owned());
+        return Attempt::NotTaken("Raft is overloaded or has stopped on this node".to_owned());
     }
     match taken.await {
         Ok(Ok(())) => {}
         Ok(Err(raft::NotProposed::NotLeader { .. })) => {
-            return Attempt::NotTaken("the leader changed".to_owned());
+            return Attempt::NotTaken("the Raft leader changed".to_owned());
         }
         Ok(Err(error @ raft::NotProposed::TooLong { .. })) => return Attempt::Never(error.to_string()),
         Ok(Err(error)) => return Attempt::NotTaken(error.to_string()),
         // The thread ended with it, taken or not.
-        Err(_) => return Attempt::Unknown("this node stopped taking part".to_owned()),
+        Err(_) => return Attempt::Unknown("Raft has stopped on this node".to_owned()),
     }
     let (mut state, mut status) = (shared.state.subscribe(), shared.status.subscribe());
     let answered = async {
@@ -156,9 +156,9 @@ async fn at_home(shared: &Arc<MemberShared>, proposal: &Proposal, within: Durati
         biased;
         outcome = timeout(within, answered) => match outcome {
             Ok(Some(outcome)) => Attempt::Answered(outcome),
-            _ => Attempt::Unknown("the leader has no quorum".to_owned()),
+            _ => Attempt::Unknown("the Raft leader has no quorum".to_owned()),
         },
-        _ = deposed => Attempt::Unknown("the leader changed before it was agreed on".to_owned()),
+        _ = deposed => Attempt::Unknown("the Raft leader changed before the change was committed".to_owned()),
     }
 }
 
@@ -170,7 +170,9 @@ async fn at_peer(
 ) -> Attempt {
     let connection = match shared.peers.connection(leader) {
         Ok(connection) => connection,
-        Err(why) => return Attempt::NotTaken(format!("the leader (node {leader}) is not reached: {why}")),
+        Err(why) => {
+            return Attempt::NotTaken(format!("the Raft leader (node {leader}) is unreachable: {why}"));
+        }
     };
     let request = RpcRequest::Propose(proposal.clone());
     // The answer may as well come through the log: then the caller's loop sees it.
@@ -185,11 +187,13 @@ async fn at_peer(
     };
     match answer {
         Ok(RpcAnswer::Outcome(outcome)) => Attempt::Answered(outcome),
-        Ok(RpcAnswer::NotLeader(_)) => Attempt::NotTaken("the leader changed".to_owned()),
-        Ok(RpcAnswer::Busy) => Attempt::NotTaken("the leader is busy with another change".to_owned()),
+        Ok(RpcAnswer::NotLeader(_)) => Attempt::NotTaken("the Raft leader changed".to_owned()),
+        Ok(RpcAnswer::Busy) => Attempt::NotTaken("the Raft leader is busy with another change".to_owned()),
         Ok(RpcAnswer::Invalid(why)) => Attempt::Never(why),
-        Ok(_) => Attempt::Unknown("the leader changed before it was agreed on".to_owned()),
-        Err(error) => Attempt::Unknown(format!("the leader (node {leader}): {error}")),
+        Ok(_) => Attempt::Unknown("the Raft leader changed before the change was committed".to_owned()),
+        Err(error) => {
+            Attempt::Unknown(format!("the request to the Raft leader (node {leader}) failed: {error}"))
+        }
     }
 }
 
@@ -228,7 +232,7 @@ pub(crate) async fn read(
         if now >= end || now - leader_seen >= shared.options.leader_patience {
             return Err(ReadError::NoQuorum(no_quorum(
                 shared,
-                "no leader confirms that this copy is the newest",
+                "no Raft leader confirmed that this node's copy of the cluster state is current",
             )));
         }
         let (reply, state) = oneshot::channel();

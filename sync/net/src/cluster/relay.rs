@@ -52,7 +52,7 @@ impl NodeReply {
     pub async fn next(&mut self) -> Result<Option<Bytes>, String> {
         match self.receive.read_chunk(CHUNK, true).await {
             Ok(chunk) => Ok(chunk.map(|c| c.bytes)),
-            Err(quinn::ReadError::Reset(_)) => Err("it broke its answer off".to_owned()),
+            Err(quinn::ReadError::Reset(_)) => Err("the peer aborted its response".to_owned()),
             Err(error) => Err(error.to_string()),
         }
     }
@@ -65,7 +65,7 @@ impl NodeReply {
         let mut body = Vec::new();
         while let Some(part) = self.next().await? {
             if body.len() + part.len() > longest {
-                return Err("its answer is too long".to_owned());
+                return Err("the peer's response is too long".to_owned());
             }
             body.extend_from_slice(&part);
         }
@@ -124,15 +124,15 @@ pub(super) async fn serve(
 ) -> Result<(), MessageError> {
     let Ok(body) = timeout(REQUEST, frame::read_body(receive, length)).await else { return Ok(()) };
     let mut request = codec::decode::<NodeRequest, REQUEST_LONGEST>(&body?)?;
-    request.by = format!("{} (asked at node {from})", printable(&request.by, 200));
+    request.by = format!("{} (via node {from})", printable(&request.by, 200));
     let _ = send.set_priority(PRIORITY);
     let handler = shared.handler.get().cloned();
     let place = places.clone().try_acquire_owned();
     let full = shared.state.borrow().members.get(&from).is_some_and(|m| m.role == Role::Node);
     let answer = match (handler, &place) {
-        _ if !full => refusal(403, "only a full member may ask that"),
-        (None, _) => refusal(503, "this node is about to start"),
-        (_, Err(_)) => refusal(503, "this node answers too many requests of that node already"),
+        _ if !full => refusal(403, "only a firewall node may make this request, not a witness"),
+        (None, _) => refusal(503, "the node is still starting"),
+        (_, Err(_)) => refusal(503, "the node is already handling too many requests from this peer"),
         (Some(_), Ok(_)) if request.body.is_some() && !still_waits(send, receive).await? => return Ok(()),
         (Some(handler), Ok(_)) => handler(from, request).await,
     };
@@ -148,7 +148,7 @@ pub(super) async fn serve(
         match part {
             Some(Ok(part)) => answering.send.write_all(&part).await?,
             Some(Err(why)) => {
-                tracing::debug!(%from, why, "an answer was broken off");
+                tracing::debug!(%from, why, "a response to a peer was aborted");
                 return Ok(());
             }
             None => {

@@ -69,7 +69,7 @@ pub(crate) async fn keep(shared: Arc<MemberShared>) {
             Ok(()) => pause = first,
             Err(error) => {
                 if let Some(held) = shared.may_log("renewal") {
-                    tracing::warn!("the node's certificate could not be renewed: {error}{held}");
+                    tracing::warn!("cannot renew this node's certificate: {error}{held}");
                 }
                 next = Instant::now() + pause;
                 pause = (pause * 2).min(longest);
@@ -111,7 +111,7 @@ async fn renew_now(shared: &Arc<MemberShared>, by: &str, within: Duration) -> Re
     let command = Command::Certify { node: shared.id, key_sha256, not_after_unix_s };
     let left = end.saturating_duration_since(Instant::now()).max(Duration::from_secs(1));
     propose::propose(shared, command, by, left).await.map_err(RotateError::NotRecorded)?;
-    tracing::info!("a new certificate is in use");
+    tracing::info!("this node is now using a new certificate");
     Ok(not_after_unix_s)
 }
 
@@ -150,7 +150,7 @@ async fn signed_elsewhere(
             Ok(RpcAnswer::Signed(Err(why)) | RpcAnswer::Invalid(why)) => {
                 errors.push(format!("node {id}: {why}"))
             }
-            Ok(_) => errors.push(format!("node {id}: the answer makes no sense")),
+            Ok(_) => errors.push(format!("node {id}: unexpected response")),
             Err(error) => errors.push(format!("node {id}: {error}")),
         }
     }
@@ -168,7 +168,9 @@ pub(crate) fn sign(
         return Err("a witness has no CA key".to_owned());
     }
     if member.role == Role::Node {
-        return Err("a full member signs its own".to_owned());
+        return Err(
+            "only a witness may request a signature: a firewall node signs its own certificate".to_owned()
+        );
     }
     issue(shared, csr, from, &member.name).map(|issued| issued.der().to_vec())
 }

@@ -108,7 +108,7 @@ fn ended(shared: &Arc<MemberShared>, peer: &DialledPeer, end: &ConnectionError) 
         && !Close::Replaced.is(end)
         && let Some(held) = shared.may_log(&format!("connection {}", peer.id))
     {
-        tracing::warn!("the connection to node {} at {address} ended: {why}{held}", peer.id);
+        tracing::warn!("the connection to node {} at {address} was closed: {why}{held}", peer.id);
     }
     last.error = Some(format!("{address}: {why}"));
 }
@@ -141,10 +141,10 @@ async fn send(connection: &Connection, queues: &mut PeerQueues, leaves: &AtomicB
     let PeerQueues { queue, bulk } = queues;
     if let Err(error) = tokio::try_join!(write_short(connection, queue), write_bulk(connection, bulk, leaves))
     {
-        tracing::debug!("sending ended: {error}");
+        tracing::debug!("cannot send Raft messages: {error}");
     }
     // A stream that cannot be written while the connection stands was refused by the peer.
-    connection.close(Close::Violation.code(), b"a stream was refused");
+    connection.close(Close::Violation.code(), b"a QUIC stream was refused");
     connection.closed().await
 }
 

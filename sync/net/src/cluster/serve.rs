@@ -53,7 +53,7 @@ pub(crate) async fn listen(shared: Arc<MemberShared>, endpoint: Endpoint, lobby:
             match shaken {
                 Ok(Ok(connection)) => connected(&task, connection, place).await,
                 Ok(Err(why)) => refused_handshake(&task, from, &why),
-                Err(_) => refused_handshake(&task, from, "the handshake was not finished in time"),
+                Err(_) => refused_handshake(&task, from, "the handshake timed out"),
             }
         });
     }
@@ -81,7 +81,7 @@ async fn connected(shared: &Arc<MemberShared>, connection: Connection, place: Lo
             let server = shared.records().clone();
             match server {
                 Some(server) => server.serve(id, connection, place).await,
-                None => connection.close(Close::Refused.code(), b"this node does not replicate (yet)"),
+                None => connection.close(Close::Refused.code(), b"session replication is not running"),
             }
         }
         Err(why) => {
@@ -117,7 +117,7 @@ async fn let_in(shared: &Arc<MemberShared>, id: NodeId, connection: &Connection)
     if state.removed.contains_key(&id) {
         // Since it was judged.
         connection.close(Close::Removed.code(), b"the node was removed from the cluster");
-        return Err(CallerError::Other("it was removed from the cluster"));
+        return Err(CallerError::Other("the node was removed from the cluster"));
     }
     Ok(caller.answer(shared, state.members.clone(), &[]).await?)
 }
@@ -130,7 +130,7 @@ fn ended(shared: &MemberShared, id: NodeId, connection: &Connection, why: &Messa
     count(&shared.counting.messages_refused);
     connection.close(Close::Violation.code(), why.to_string().as_bytes());
     if let Some(held) = shared.may_log(&format!("violation {id}")) {
-        tracing::warn!("node {id} broke the protocol, its connection was closed: {why}{held}");
+        tracing::warn!("closed the connection from node {id} after a protocol violation: {why}{held}");
     }
 }
 

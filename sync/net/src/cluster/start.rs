@@ -83,7 +83,7 @@ pub(crate) fn start<S: Store + Send + 'static>(start: Start<S>) -> Result<Cluste
     shared.spawn(new_ca::follow(shared.clone()));
     shared.spawn(addresses::advertise(shared.clone()));
     let thread = RaftThread::spawn(replica, shared.clone(), input)
-        .map_err(|e| MemberOpenError::Store(format!("no thread for Raft: {e}")))?;
+        .map_err(|e| MemberOpenError::Store(format!("cannot start the Raft thread: {e}")))?;
     let handle = MemberHandle { shared, thread: Mutex::new(Some(thread)) };
     Ok(Cluster { handle: Arc::new(handle) })
 }
@@ -223,7 +223,9 @@ fn publish(shared: &MemberShared, clock: &mut LeaseClock) {
         }
         if let Some(fallen) = found.as_ref().and_then(|p| p.fell_back_from) {
             let back = found.as_ref().map_or(0, |p| p.revision);
-            tracing::warn!("policy revision {fallen} was not confirmed in time: back to revision {back}");
+            tracing::warn!(
+                "policy revision {fallen} was not confirmed in time: rolled back to revision {back}"
+            );
         }
         *now = found.map(Arc::new);
         true

@@ -30,7 +30,9 @@ struct ThreadEnd(Arc<MemberShared>);
 impl Drop for ThreadEnd {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            let message = "the Raft thread ended by a fault in it (see the log); this node forwards on under the last agreed policy but takes no part in decisions: restart the daemon, and report the fault";
+            let message = "the Raft thread crashed (see the log); this node keeps forwarding with the last \
+                           agreed policy, but cannot vote or accept changes: restart the daemon and \
+                           report the bug";
             self.0.store_failed(message.to_owned());
         }
         self.0.no_part();
@@ -112,11 +114,13 @@ impl<S: Store + Send + 'static> RaftThread<S> {
                     if let StepError::Lost { counted, last } = error {
                         // It may have voted, and acknowledged what is gone: it must not do so again.
                         self.lost = Some(StoreError::Corrupt(format!(
-                            "it ends at entry {last}, but had acknowledged entries up to {counted} (says the leader, node {from}): an older copy of it was put in place"
+                            "its log ends at entry {last}, but the Raft leader (node {from}) reports that \
+                             this node acknowledged entries up to {counted}, so the store was replaced with \
+                             an older copy"
                         )));
                     }
                     if let Some(held) = self.shared.may_log(&format!("step from {from}")) {
-                        tracing::warn!("a Raft message of node {from} was refused: {error}{held}");
+                        tracing::warn!("a Raft message from node {from} was refused: {error}{held}");
                     }
                 }
             }
@@ -240,10 +244,12 @@ impl<S: Store + Send + 'static> RaftThread<S> {
         }
         match now.leader {
             Some(leader) if leader == now.id => {
-                tracing::info!("this node leads the cluster, term {}", now.term)
+                tracing::info!("this node is now the Raft leader (term {})", now.term)
             }
-            Some(leader) => tracing::info!("node {leader} leads the cluster, term {}", now.term),
-            None if last.leader.is_some() => tracing::warn!("the cluster has no leader, term {}", now.term),
+            Some(leader) => tracing::info!("node {leader} is now the Raft leader (term {})", now.term),
+            None if last.leader.is_some() => {
+                tracing::warn!("the cluster has no Raft leader (term {})", now.term)
+            }
             None => {}
         }
     }
@@ -252,7 +258,8 @@ impl<S: Store + Send + 'static> RaftThread<S> {
     fn failed(&mut self, error: &StoreError) {
         let remedy = crate::store::remedy(error);
         let message = format!(
-            "{error}; this node forwards on under the last agreed policy but takes no part in decisions: {remedy}"
+            "{error}; this node keeps forwarding with the last agreed policy, but cannot vote or accept \
+             changes: {remedy}"
         );
         self.shared.store_failed(message);
     }

@@ -28,14 +28,18 @@ impl Directory {
             None => None,
             Some(bytes) => {
                 let text = String::from_utf8_lossy(&bytes);
-                Some(text.trim().parse::<u32>().map_err(|e| unreadable(format!("no boot number: {e}")))?)
+                Some(
+                    text.trim()
+                        .parse::<u32>()
+                        .map_err(|e| unreadable(format!("invalid boot number: {e}")))?,
+                )
             }
         };
         let number = match last {
             None => clock_s.saturating_add(1),
             Some(last) => {
                 let next = last.checked_add(1).ok_or_else(|| FileError::Io {
-                    what: "count on from",
+                    what: "increment the boot number in",
                     path: path.clone(),
                     error: io::ErrorKind::InvalidData.into(),
                 })?;
@@ -55,7 +59,7 @@ impl Directory {
 
     fn write_boot(&self, number: u32) -> bool {
         let kept = files::write(&self.path().join(super::BOOT), format!("{number}\n").as_bytes(), 0o600);
-        kept.inspect_err(|error| tracing::warn!("the number of this start is not kept: {error}")).is_ok()
+        kept.inspect_err(|error| tracing::warn!("cannot save the boot number: {error}")).is_ok()
     }
 }
 

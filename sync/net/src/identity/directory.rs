@@ -40,7 +40,7 @@ impl Directory {
     /// # Errors
     /// As [`Directory::open`], or it cannot be made.
     pub fn create(path: &Path) -> Result<Self, IdentityError> {
-        let fault = |error| FileError::Io { what: "make the directory", path: path.to_owned(), error };
+        let fault = |error| FileError::Io { what: "create the directory", path: path.to_owned(), error };
         match DirBuilder::new().mode(0o700).create(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let parent = path.parent().unwrap_or(path);
@@ -163,7 +163,7 @@ impl Directory {
                 let key = NodeKey::from_pem(&file.key)
                     .map_err(|error| IdentityError::Pki { path: path.clone(), error })?;
                 let store = StoreId::parse(&file.store)
-                    .ok_or_else(|| unreadable("`store` is no store id".to_owned()))?;
+                    .ok_or_else(|| unreadable("`store` is not a valid store ID".to_owned()))?;
                 return Ok(PendingJoin { key, store });
             }
         }
@@ -235,6 +235,8 @@ pub fn reissue(
 
 pub(super) fn read_text(path: &Path, secret: bool) -> Result<String, IdentityError> {
     let bytes = files::read(path, secret)?.ok_or_else(|| IdentityError::Missing(path.to_owned()))?;
-    String::from_utf8(bytes)
-        .map_err(|_| IdentityError::Unreadable { path: path.to_owned(), reason: "it is no text".to_owned() })
+    String::from_utf8(bytes).map_err(|_| IdentityError::Unreadable {
+        path: path.to_owned(),
+        reason: "the file is not valid UTF-8 text".to_owned(),
+    })
 }

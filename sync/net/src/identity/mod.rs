@@ -58,7 +58,10 @@ pub enum IdentityError {
         error: PkiError,
     },
     /// What should be there is not.
-    #[error("{} is missing: put it back, or let this node be removed and join again", .0.display())]
+    #[error(
+        "{} is missing: restore the file, or remove this node from the cluster and join it again",
+        .0.display()
+    )]
     Missing(PathBuf),
     /// The file says something else than was written.
     #[error("{}: {reason}", .path.display())]
@@ -69,7 +72,10 @@ pub enum IdentityError {
         reason: String,
     },
     /// Files of two nodes or two clusters are mixed.
-    #[error("{} belongs to {found}, but identity.json says {wanted}: put back the files that belong together", .path.display())]
+    #[error(
+        "{} belongs to {found}, but identity.json belongs to {wanted}: restore a matching set of files",
+        .path.display()
+    )]
     Mixed {
         /// The file.
         path: PathBuf,
@@ -128,20 +134,20 @@ impl IdentityFile {
     fn read(self) -> Result<Identity, String> {
         if self.format != FORMAT {
             return Err(format!(
-                "it is of format {}, this version reads {FORMAT}: use the newer version",
+                "the file has format {}, but this release only reads format {FORMAT}: run the newer release",
                 self.format
             ));
         }
         let role = [Role::Node, Role::Witness].into_iter().find(|role| role.name() == self.role);
         Ok(Identity {
-            cluster: ClusterId::parse(&self.cluster).ok_or("`cluster` is no cluster id")?,
+            cluster: ClusterId::parse(&self.cluster).ok_or("`cluster` is not a valid cluster ID")?,
             cluster_name: self.cluster_name,
             node: NodeId(self.node),
             node_name: self.node_name,
             role: role.ok_or("`role` is neither node nor witness")?,
             addresses: self.addresses,
             generation: self.generation,
-            store: StoreId::parse(&self.store).ok_or("`store` is no store id")?,
+            store: StoreId::parse(&self.store).ok_or("`store` is not a valid store ID")?,
         })
     }
 }

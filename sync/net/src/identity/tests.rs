@@ -128,12 +128,12 @@ fn what_is_missing_broken_or_mixed_is_named() {
     let certificate = mine.split_inclusive("-----END CERTIFICATE-----\n").next().unwrap();
     put("node.pem", (certificate.to_owned() + &theirs.key.pem()).as_bytes());
     let error = directory.credentials().unwrap_err().to_string();
-    assert!(error.contains("belongs together"), "{error}");
+    assert!(error.contains("restore the matching key"), "{error}");
     put("node.pem", &node);
     // The CA of another cluster of the same name.
     put("ca.key", &std::fs::read(other.path().join("ca.key")).unwrap());
     let error = directory.ca().unwrap_err().to_string();
-    assert!(error.contains("ca.key") && error.contains("belongs together"), "{error}");
+    assert!(error.contains("ca.key") && error.contains("restore the matching key"), "{error}");
     put("ca.key", &key);
     put("ca.pem", &ca);
 
@@ -142,7 +142,7 @@ fn what_is_missing_broken_or_mixed_is_named() {
         ("\"node\": 2", "\"node\": 7", "node 2 of cluster"),
         ("\"format\": 1", "\"format\": 2", "format 2"),
         ("\"role\": \"node\"", "\"role\": \"king\"", "neither node nor witness"),
-        ("0303", "03", "no cluster id"),
+        ("0303", "03", "not a valid cluster ID"),
         ("{", "{\"more\": 1,", "unknown field"),
         ("}", "", "EOF"),
     ] {

@@ -14,7 +14,8 @@ pub(crate) fn check_name(name: &str) -> Result<(), String> {
     match begins && name.len() <= NAME_LONGEST && name.chars().all(fine) {
         true => Ok(()),
         false => Err(format!(
-            "a name begins with a letter and has at most {NAME_LONGEST} letters, digits, `-`, `_` and `.`: {:?} does not",
+            "invalid name {:?}: a name must start with a letter and consist of at most {NAME_LONGEST} \
+             letters, digits, `-`, `_` and `.`",
             name.chars().take(NAME_LONGEST + 1).collect::<String>()
         )),
     }
@@ -23,10 +24,15 @@ pub(crate) fn check_name(name: &str) -> Result<(), String> {
 /// Addresses that peers can dial.
 pub(crate) fn check_addresses(addresses: &[SocketAddr]) -> Result<(), String> {
     if addresses.is_empty() || addresses.len() > ADDRESSES {
-        return Err(format!("a node has 1 to {ADDRESSES} addresses, not {}", addresses.len()));
+        return Err(format!(
+            "a member must have 1 to {ADDRESSES} cluster addresses, not {}",
+            addresses.len()
+        ));
     }
     match addresses.iter().find(|a| a.ip().is_unspecified() || a.ip().is_multicast() || a.port() == 0) {
-        Some(bad) => Err(format!("peers cannot dial {bad}: give an address of this node and a port")),
+        Some(bad) => Err(format!(
+            "peers cannot connect to {bad}: specify a unicast address of this node and a non-zero port"
+        )),
         None => Ok(()),
     }
 }

@@ -35,9 +35,9 @@ pub(crate) enum DialError {
     Failed(String),
     #[error("{0}")]
     Refused(HelloRefusal),
-    #[error("hello: {0}")]
+    #[error("the hello exchange failed: {0}")]
     Hello(#[from] MessageError),
-    #[error("hello: no answer within {} s", HELLO.as_secs())]
+    #[error("no answer to the hello message within {} s", HELLO.as_secs())]
     Late,
 }
 
@@ -80,7 +80,7 @@ fn failed(peer: &DialledPeer, shared: &MemberShared, purpose: &Purpose, error: S
     // The same again is told at the gate's rate, something new at once.
     let held = shared.may_log(&format!("dial {}{words} {error}", peer.id));
     if let Some(held) = held.or_else(|| is_new.then(String::new)) {
-        tracing::warn!("node {} is not reached{words}: {error}{held}", peer.id);
+        tracing::warn!("node {} is unreachable{words}: {error}{held}", peer.id);
     }
 }
 
@@ -96,7 +96,10 @@ async fn dial_at<T, F: Future<Output = Result<T, DialError>>>(
     address: SocketAddr,
     meet: impl Fn(Connection) -> F,
 ) -> Result<T, DialError> {
-    let endpoints = shared.endpoints.get().ok_or_else(|| DialError::Failed("not started".to_owned()))?;
+    let endpoints = shared
+        .endpoints
+        .get()
+        .ok_or_else(|| DialError::Failed("cluster networking has not started yet".to_owned()))?;
     let endpoint = endpoints.to(address).map_err(DialError::Failed)?;
     let config = (purpose.config)(&shared.tls.load()).clone();
     let name = pki::node_name(shared.cluster, peer);
@@ -169,24 +172,25 @@ fn learn(shared: &Arc<MemberShared>, peer: NodeId, refusal: &HelloRefusal) {
 
 /// Whether the one who answered is the member that was dialled.
 fn check(shared: &Arc<MemberShared>, peer: NodeId, version: u16, it: &Hello) -> Result<(), DialError> {
-    let wrong = |what: &str| Err(DialError::Failed(format!("node {peer} answered as {what}")));
+    let wrong = |what: &str| Err(DialError::Failed(format!("node {peer} {what}")));
     if version < shared.versions.min || version > shared.versions.max {
-        return wrong("a speaker of a version that this build did not offer");
+        return wrong("chose a protocol version that this build did not offer");
     }
     if (it.cluster, it.node) != (shared.cluster, peer) {
-        return wrong("another node");
+        return wrong("identified itself as a different node");
     }
     if it.generation > shared.generation {
         shared.learn_generation(peer, it.generation);
-        return wrong("a member of a newer generation");
+        return wrong("belongs to a newer cluster generation");
     }
     if it.generation < shared.generation {
-        return wrong("a member of an older generation: it is fenced");
+        return wrong("belongs to an older cluster generation and is fenced");
     }
     match shared.known_members().get(&peer).is_some_and(|m| m.store == it.store) {
         true => Ok(()),
-        false => {
-            wrong("a node with another store than the one that it joined with: remove it, and join again")
-        }
+        false => wrong(
+            "has a different Raft store from the one it joined with: remove that node from the cluster and \
+             join it again",
+        ),
     }
 }

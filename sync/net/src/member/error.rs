@@ -9,7 +9,8 @@ use tidegate_sync::cluster::{ClusterId, NodeId, ProposalRefusal, RequestId, Toke
 pub enum MemberOpenError {
     /// There is an identity already.
     #[error(
-        "{} holds the identity of a member already: this node is {node} of cluster {cluster}; to start anew, remove it there and move the directory away", path.display()
+        "{} already holds a member identity (node {node} of cluster {cluster}): to start again, remove this \
+         node from that cluster and move the directory aside", path.display()
     )]
     Member {
         /// The directory.
@@ -21,7 +22,8 @@ pub enum MemberOpenError {
     },
     /// There is no identity.
     #[error(
-        "{} holds no identity: run `tidegate cluster init` or `tidegate cluster join` first", .0.display()
+        "{} holds no member identity: run `tidegate cluster init` or `tidegate cluster join` first",
+        .0.display()
     )]
     NoMember(PathBuf),
     /// The identity, a key or a certificate cannot be used.
@@ -32,7 +34,8 @@ pub enum MemberOpenError {
     Store(String),
     /// The Raft store is not the one that this member joined with.
     #[error(
-        "the Raft store in {} is not the one that this node joined with (wiped or replaced): remove the node (`tidegate cluster remove`), move the directory away, and join again", .0.display()
+        "the Raft store in {} is not the one this node joined with (it was wiped or replaced): remove this \
+         node with `tidegate cluster remove`, move the directory aside and join again", .0.display()
     )]
     WipedStore(PathBuf),
     /// No socket on that address.
@@ -53,7 +56,7 @@ pub enum MemberOpenError {
     #[error("{0}")]
     Refused(ProposalRefusal),
     /// The member that was asked refused before anything was committed.
-    #[error("{address} refused: {message}")]
+    #[error("{address} refused the join request: {message}")]
     JoinRefused {
         /// The address of that member.
         address: std::net::SocketAddr,
@@ -61,7 +64,11 @@ pub enum MemberOpenError {
         message: String,
     },
     /// Nobody let the node in; each address with what became of it.
-    #[error("could not join{}:{}", .within.map(|w| format!(" within {} s", w.as_secs())).unwrap_or_default(), lines(.tried))]
+    #[error(
+        "could not join the cluster{}:{}",
+        .within.map(|w| format!(" within {} s", w.as_secs())).unwrap_or_default(),
+        lines(.tried)
+    )]
     Join {
         /// How long it was tried; `None`: it was given up, because waiting does not help.
         within: Option<Duration>,
@@ -78,11 +85,12 @@ fn lines(tried: &[(std::net::SocketAddr, String)]) -> String {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ProposeError {
     /// No leader took it; it will not take effect.
-    #[error("no quorum: {0}; nothing was changed, and forwarding goes on under the last agreed policy")]
+    #[error("no quorum: {0}; nothing was changed, and forwarding continues with the last agreed policy")]
     NoQuorum(String),
     /// The proposal may or may not take effect.
     #[error(
-        "the outcome is unknown: the proposal ({id}) was sent but not answered within {} s; look whether it took effect before you try again", .within.as_secs()
+        "the outcome is unknown: the change (request {id}) was sent, but not acknowledged within {} s; check \
+         whether it took effect before you try again", .within.as_secs()
     )]
     OutcomeUnknown {
         /// The proposal's id, under which its answer is kept.
@@ -94,7 +102,9 @@ pub enum ProposeError {
     #[error("{0}")]
     Invalid(String),
     /// A witness changes nothing.
-    #[error("this node is a witness: it votes, and changes nothing\n  help: ask {ask}")]
+    #[error(
+        "this node is a witness, which only votes and cannot make changes\n  help: run the command on {ask}"
+    )]
     Witness {
         /// Names of the nodes that can.
         ask: String,
@@ -119,7 +129,7 @@ pub enum ReadError {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum RotateError {
     /// No full member signed it.
-    #[error("no member with the CA key signed the request: {0}")]
+    #[error("no node with the CA key signed the certificate request: {0}")]
     NotSigned(String),
     /// It is good from later on, and nobody changed that.
     #[error("{0}")]
@@ -128,7 +138,7 @@ pub enum RotateError {
     #[error("{0}")]
     Identity(String),
     /// It is in use here, but the cluster did not take note of it.
-    #[error("the new certificate is in use, but not on record: {0}")]
+    #[error("the new certificate is in use, but was not recorded in the cluster state: {0}")]
     NotRecorded(ProposeError),
 }
 
@@ -136,10 +146,10 @@ pub enum RotateError {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ChangeCaError {
     /// The new one could not be made or kept here.
-    #[error("the cluster keeps its CA: {0}")]
+    #[error("cannot change the cluster's CA: {0}")]
     Identity(String),
     /// A member does not hold the new one.
-    #[error("the cluster keeps its CA, because {member} could not take the new one: {why}")]
+    #[error("cannot change the cluster's CA, because {member} could not store the new CA: {why}")]
     NotHeld {
         /// The member's name.
         member: String,
@@ -147,13 +157,16 @@ pub enum ChangeCaError {
         why: String,
     },
     /// It was not agreed on.
-    #[error("the cluster keeps its CA: {0}")]
+    #[error("cannot change the cluster's CA: {0}")]
     NotAgreed(#[from] ProposeError),
     /// This node is at it already.
-    #[error("this node is changing the cluster's CA already: it is done within two minutes")]
+    #[error("this node is already changing the cluster's CA, which takes up to two minutes")]
     UnderWay,
     /// It is in use, and the old one is as well.
-    #[error("the new CA is in use, but the old one is still good: a leader ends it once there is a quorum")]
+    #[error(
+        "the new CA is in use, but the old CA is still trusted: the Raft leader will retire the old CA once \
+         the cluster has quorum"
+    )]
     OldStays,
 }
 
@@ -193,13 +206,16 @@ impl std::fmt::Display for MembershipState {
         match self {
             MembershipState::Member => f.write_str("member"),
             MembershipState::Removed { .. } => f.write_str(
-                "this node was removed from the cluster: move its directory away, and join again with a new token",
+                "this node was removed from the cluster: move its cluster directory aside and join again \
+                 with a new token",
             ),
             MembershipState::Fenced { own, now } => write!(
                 f,
-                "this node is fenced: the cluster was recovered as generation {now} without it (it belongs to generation {own}): move its directory away, and join again with a new token"
+                "this node is fenced: the cluster was recovered without it and is now at generation {now}, \
+                 while this node belongs to generation {own}; move its cluster directory aside and join \
+                 again with a new token"
             ),
-            MembershipState::StoreFailed { message } => write!(f, "this node's Raft store failed: {message}"),
+            MembershipState::StoreFailed { message } => write!(f, "Raft has stopped on this node: {message}"),
         }
     }
 }
@@ -208,10 +224,15 @@ impl std::fmt::Display for MembershipState {
 #[derive(Debug, thiserror::Error)]
 pub enum RecoverError {
     /// A witness cannot carry a cluster.
-    #[error("a witness has no CA key and cannot carry a cluster on: recover on a full node")]
+    #[error(
+        "cannot recover the cluster from a witness, which has no CA key: run the command on a firewall node"
+    )]
     Witness,
     /// This node is no member.
-    #[error("this node is no member of the generation that it knows")]
+    #[error(
+        "cannot recover the cluster from this node: its own copy of the cluster state does not list it as a \
+         member"
+    )]
     NotMember,
     /// The directory or the store cannot be used.
     #[error(transparent)]

@@ -65,7 +65,7 @@ pub(crate) async fn in_time<T>(
 ) -> Result<T, CallerError> {
     tokio::select! {
         greeted = timeout(HANDSHAKE + OLD_ALIVE, greeting) => {
-            greeted.unwrap_or(Err(CallerError::Other("no hello in time")))
+            greeted.unwrap_or(Err(CallerError::Other("timed out waiting for the hello message")))
         }
         () = place.taken() => Err(CallerError::Other(CROWDED)),
     }
@@ -84,7 +84,7 @@ pub(crate) async fn turn_away(
     {
         let from = connection.remote_address();
         tracing::warn!(
-            "node {id} at {from} was refused{purpose}: {}{held}",
+            "a connection{purpose} from node {id} at {from} was refused: {}{held}",
             printable(&why.to_string(), 400)
         );
     }
@@ -131,13 +131,15 @@ pub(crate) fn common_version(shared: &MemberShared, it: Versions) -> Result<u16,
     let (own, build, agreed) = (shared.versions, &shared.options.build, shared.state.borrow().format);
     match own.common(it) {
         Some(_) if it.newest_format() < agreed => Err(format!(
-            "the cluster has agreed on format {agreed}, and this node speaks up to {}: upgrade it to the release of node {} ({build})",
+            "the cluster uses format {agreed}, but the connecting node only supports formats up to {}: \
+             upgrade it to the release that node {} runs ({build})",
             it.newest_format(),
             shared.id
         )),
         Some(version) => Ok(version),
         None => Err(format!(
-            "no common protocol version: node {} (build {build}) speaks {own}, its peer {it}: upgrade the older of the two",
+            "no common protocol version: node {} (build {build}) supports {own}, but its peer supports {it}: \
+             upgrade the older of the two",
             shared.id
         )),
     }
@@ -150,7 +152,8 @@ fn judge(shared: &Arc<MemberShared>, id: NodeId, hello: &Hello) -> Result<(), He
         return no(
             HelloCode::Identity,
             format!(
-                "the hello names node {} of cluster {}, the certificate node {id} of cluster {}",
+                "the hello message is from node {} of cluster {}, but the certificate is for node {id} of \
+                 cluster {}",
                 hello.node, hello.cluster, shared.cluster
             ),
         );
@@ -158,40 +161,43 @@ fn judge(shared: &Arc<MemberShared>, id: NodeId, hello: &Hello) -> Result<(), He
     let state = shared.state();
     shared.learn_generation(id, hello.generation);
     if !shared.takes_part() {
-        return no(HelloCode::Out, format!("node {} takes no part in the cluster any more", shared.id));
+        return no(HelloCode::Out, format!("node {} is no longer a member of the cluster", shared.id));
     }
     if hello.generation != shared.generation {
         let mut refusal = HelloRefusal::new(
             HelloCode::Fenced,
             format!(
-                "node {id} belongs to generation {} of the cluster, which was recovered as generation {} without it: it is fenced",
+                "node {id} is fenced: it belongs to generation {}, but the cluster was recovered without it \
+                 and is now at generation {}",
                 hello.generation, shared.generation
             ),
         );
         refusal.number = u64::from(shared.generation);
         return match hello.generation < shared.generation {
             true => Err(refusal),
-            false => no(HelloCode::Identity, format!("generation {} is not known here", hello.generation)),
+            false => no(
+                HelloCode::Identity,
+                format!("the receiving node does not know cluster generation {}", hello.generation),
+            ),
         };
     }
     if let Some(name) = state.removed.get(&id) {
         return no(
             HelloCode::Removed,
-            format!("node {id} ({name}) was removed from the cluster; an id never returns"),
+            format!("node {id} ({name}) was removed from the cluster, and node IDs are never reused"),
         );
     }
     let members = shared.known_members();
     let Some(member) = members.get(&id) else {
-        return no(
-            HelloCode::Unknown,
-            format!("node {id} is not a member, as far as node {} knows", shared.id),
-        );
+        return no(HelloCode::Unknown, format!("node {id} is not in the member list of node {}", shared.id));
     };
     if member.store != hello.store {
         return no(
             HelloCode::Store,
             format!(
-                "node {id} ({}) comes with another Raft store than the one that it joined with (wiped or replaced): remove it (`tidegate cluster remove {}`), and join again with an empty directory",
+                "node {id} ({}) has a different Raft store from the one it joined with (the store was wiped \
+                 or replaced): run `tidegate cluster remove {}`, then join the node again with an empty \
+                 cluster directory",
                 member.name, member.name
             ),
         );
@@ -218,7 +224,8 @@ async fn only_one(shared: &Arc<MemberShared>, id: NodeId, hello: &Hello) -> Resu
             return Err(HelloRefusal::new(
                 HelloCode::Duplicate,
                 format!(
-                    "another process at {at} is node {id} and alive: two nodes run with one identity (a copied directory); stop one, and let it join as a node of its own"
+                    "node {id} is already running at {at}, so two nodes share one identity (a copied cluster \
+                     directory): stop one of them and join it as a new node"
                 ),
             ));
         }

@@ -16,7 +16,7 @@ const PLACES: usize = 64;
 /// How long a handshake may take, and the first message after it.
 pub(crate) const HANDSHAKE: Duration = Duration::from_secs(5);
 /// Why a caller lost its place.
-pub(crate) const CROWDED: &str = "too many call, and this one has waited longest";
+pub(crate) const CROWDED: &str = "too many handshakes are pending, so the oldest was dropped";
 
 /// The places.
 #[derive(Default)]

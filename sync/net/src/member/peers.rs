@@ -135,7 +135,11 @@ impl Peers {
 
     /// This node's own connection to a peer, or why there is none.
     pub(crate) fn connection(&self, to: NodeId) -> Result<Connection, String> {
-        let peer = self.dialled().get(&to).cloned().ok_or_else(|| format!("node {to} is no member"))?;
+        let peer = self
+            .dialled()
+            .get(&to)
+            .cloned()
+            .ok_or_else(|| format!("node {to} is not a member of the cluster"))?;
         let connection = peer.connection.borrow().clone();
         connection.ok_or_else(|| {
             let error = peer.dialled.last().error.clone();
@@ -173,11 +177,11 @@ impl Peers {
             if peer.hello().as_ref().is_some_and(|hello| hello.boot != inbound.boot)
                 && let Some(connection) = &*peer.connection.borrow()
             {
-                connection.close(Close::Replaced.code(), b"another process is there now");
+                connection.close(Close::Replaced.code(), b"the remote daemon has restarted");
             }
         }
         if let Some(old) = self.inbound().insert(id, inbound) {
-            old.connection.close(Close::Replaced.code(), b"a newer connection took its place");
+            old.connection.close(Close::Replaced.code(), b"replaced by a newer connection");
         }
     }
 

@@ -184,7 +184,7 @@ impl MemberShared {
             tracing::error!("{standing}");
             super::standing::keep(&self.directory, &standing);
             self.halt.store(true, Ordering::Release);
-            self.peers.close_all(crate::quic::endpoint::Close::Shutdown, "this node is no member any more");
+            self.peers.close_all(crate::quic::endpoint::Close::Shutdown, "no longer a member of the cluster");
         }
     }
 
@@ -311,7 +311,7 @@ impl MemberShared {
     /// Whether to log a line about `subject` now; adds how many were held back.
     pub(crate) fn may_log(&self, subject: &str) -> Option<String> {
         let held = self.gate.pass(subject, Instant::now())?;
-        Some(if held == 0 { String::new() } else { format!(" ({held} more like this were not logged)") })
+        Some(if held == 0 { String::new() } else { format!(" ({held} similar messages suppressed)") })
     }
 }
 

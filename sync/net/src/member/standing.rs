@@ -29,7 +29,10 @@ pub(crate) fn keep(directory: &Directory, standing: &MembershipState) {
     let written = serde_json::to_vec(&out).map_err(|e| e.to_string());
     let written = written.and_then(|b| files::write(&path(directory), &b, 0o600).map_err(|e| e.to_string()));
     if let Err(error) = written {
-        tracing::warn!("after a restart this node must be told again that it is out: {error}");
+        tracing::warn!(
+            "cannot record that this node is no longer a member; after a restart it will have to learn this \
+             from a peer again: {error}"
+        );
     }
 }
 

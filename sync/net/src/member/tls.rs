@@ -96,14 +96,14 @@ pub(crate) fn close_reason(error: &ConnectionError) -> String {
     let text = match error {
         ConnectionError::TransportError(e) if !e.reason.is_empty() => plain(&e.reason).to_owned(),
         ConnectionError::ConnectionClosed(c) if !c.reason.is_empty() => {
-            format!("the peer refused: {}", plain(&String::from_utf8_lossy(&c.reason)))
+            format!("refused by the peer: {}", plain(&String::from_utf8_lossy(&c.reason)))
         }
         ConnectionError::ApplicationClosed(c) if !c.reason.is_empty() => {
             format!("closed by the peer: {}", String::from_utf8_lossy(&c.reason))
         }
-        ConnectionError::TimedOut => "the peer is silent".to_owned(),
+        ConnectionError::TimedOut => "the connection timed out".to_owned(),
         ConnectionError::LocallyClosed => "closed by this node".to_owned(),
-        ConnectionError::Reset => "the peer's process is another one now".to_owned(),
+        ConnectionError::Reset => "the connection was reset because the peer restarted".to_owned(),
         other => other.to_string(),
     };
     printable(&text, 400)

@@ -34,7 +34,7 @@ impl Ca {
             permitted_subtrees: vec![GeneralSubtree::DnsName(name::domain(cluster))],
             excluded_subtrees: Vec::new(),
         });
-        let certificate = params.self_signed(&key.0).map_err(crypto("make the CA's certificate"))?;
+        let certificate = params.self_signed(&key.0).map_err(crypto("create the CA certificate"))?;
         Ok(Ca { certificate: CaCertificate::from_der(certificate.der())?, key })
     }
 
@@ -117,7 +117,7 @@ impl Ca {
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         params.use_authority_key_identifier_extension = true;
         let issuer = Issuer::from_ca_cert_der(self.certificate.der(), &self.key.0)
-            .map_err(crypto("use the CA's certificate"))?;
+            .map_err(crypto("use the CA certificate"))?;
         let signed = params.signed_by(key, &issuer).map_err(crypto("sign the certificate"))?;
         NodeCertificate::from_der(signed.der())
     }

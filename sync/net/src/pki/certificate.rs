@@ -23,7 +23,7 @@ impl CaCertificate {
     /// # Errors
     /// It is none of a Tidegate cluster.
     pub fn from_der(der: &[u8]) -> Result<Self, PkiError> {
-        const FOREIGN: PkiError = PkiError::Foreign("it is not of a CA");
+        const FOREIGN: PkiError = PkiError::Foreign("it is not a cluster CA certificate");
         let facts = facts(der)?;
         let cluster = facts.name.as_deref().and_then(name::parse_ca).ok_or(FOREIGN)?;
         Ok(CaCertificate {
@@ -90,7 +90,7 @@ impl NodeCertificate {
     /// # Errors
     /// It does not name a node of a Tidegate cluster.
     pub fn from_der(der: &[u8]) -> Result<Self, PkiError> {
-        const FOREIGN: PkiError = PkiError::Foreign("it names no cluster and node");
+        const FOREIGN: PkiError = PkiError::Foreign("it does not name a cluster and a node");
         let facts = facts(der)?;
         let (cluster, node) = facts.name.as_deref().and_then(name::parse_node).ok_or(FOREIGN)?;
         Ok(NodeCertificate {
@@ -176,7 +176,7 @@ struct CertificateFacts {
 fn facts(der: &[u8]) -> Result<CertificateFacts, PkiError> {
     let (rest, parsed) = X509Certificate::from_der(der).map_err(|e| malformed(e.to_string()))?;
     if !rest.is_empty() {
-        return Err(malformed("something follows it"));
+        return Err(malformed("unexpected trailing data"));
     }
     let names = parsed.subject_alternative_name().map_err(|e| malformed(e.to_string()))?;
     let name = names.and_then(|names| match &names.value.general_names[..] {

@@ -25,7 +25,7 @@ impl NodeKey {
     /// # Errors
     /// The system gives no randomness.
     pub fn generate() -> Result<Self, PkiError> {
-        KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map(NodeKey).map_err(crypto("make a key"))
+        KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map(NodeKey).map_err(crypto("generate a key"))
     }
 
     /// Reads what [`NodeKey::pem`] writes. Other PEM blocks before or behind it do not matter.
@@ -75,7 +75,7 @@ impl NodeKey {
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
         params.distinguished_name.push(DnType::CommonName, node_name);
-        let request = params.serialize_request(&self.0).map_err(crypto("make a certificate request"))?;
+        let request = params.serialize_request(&self.0).map_err(crypto("create a certificate request"))?;
         Ok(request.der().to_vec())
     }
 
@@ -107,11 +107,11 @@ impl Csr {
     pub fn from_der(der: &[u8]) -> Result<Self, PkiError> {
         let malformed = |reason: String| PkiError::Malformed { what: "the certificate request", reason };
         if der.len() > Self::LONGEST {
-            return Err(malformed(format!("{} bytes are too many", der.len())));
+            return Err(malformed(format!("the request is too long ({} bytes)", der.len())));
         }
         let (rest, parsed) = X509CertificationRequest::from_der(der).map_err(|e| malformed(e.to_string()))?;
         if !rest.is_empty() {
-            return Err(malformed("something follows it".to_owned()));
+            return Err(malformed("unexpected trailing data".to_owned()));
         }
         parsed.verify_signature().map_err(|_| PkiError::Request)?;
         let sha256 = Sha256::digest(parsed.certification_request_info.subject_pki.raw).into();
@@ -122,7 +122,7 @@ impl Csr {
         let written: [u8; 32] = Sha256::digest(key.subject_public_key_info()).into();
         match written == sha256 {
             true => Ok(Csr { key, sha256 }),
-            false => Err(malformed("its key is written in an unusual way".to_owned())),
+            false => Err(malformed("its public key has a non-standard encoding".to_owned())),
         }
     }
 

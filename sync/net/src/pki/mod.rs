@@ -51,13 +51,13 @@ pub enum PkiError {
         reason: String,
     },
     /// The certificate request was changed, or its sender does not have the key.
-    #[error("the certificate request is not signed by its own key: it was changed on its way")]
+    #[error("the certificate request has an invalid signature: it was modified in transit")]
     Request,
     /// Keys of that kind are not taken.
-    #[error("{0} keys are not taken, only ECDSA P-256 and Ed25519")]
+    #[error("{0} keys are not supported: use ECDSA P-256 or Ed25519")]
     Algorithm(String),
     /// Key and certificate do not belong together.
-    #[error("{key} is not the key of {certificate}: put back the pair that belongs together")]
+    #[error("{key} does not match {certificate}: restore the matching key and certificate")]
     Mismatch {
         /// The key.
         key: &'static str,
@@ -65,14 +65,15 @@ pub enum PkiError {
         certificate: &'static str,
     },
     /// The certificate does not have what ours have.
-    #[error("the certificate is none that a Tidegate cluster issues: {0}")]
+    #[error("the certificate is not a valid Tidegate cluster certificate: {0}")]
     Foreign(&'static str),
     /// The certificate is not let in either, whatever its beginning.
     #[error(transparent)]
     Refused(#[from] PeerError),
     /// There is no CA key here.
     #[error(
-        "this node has no CA key (a witness never has one): remove this witness on a full member, and let it join again"
+        "this node has no CA key (a witness never has one): remove this witness with `tidegate cluster \
+         remove` on a firewall node, then join it again"
     )]
     NoCaKey,
     /// The crypto library refused.

@@ -67,7 +67,12 @@ impl Membership {
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PeerError {
     /// The certificate has expired.
-    #[error("the certificate of node {node} expired at {}, and the clock of the node that checked it says {}: if that clock is right, `tidegate cluster reissue` there makes a new one; a witness is to be removed, and to join again", date(*.not_after_unix_s), date(*.now_unix_s))]
+    #[error(
+        "the certificate of node {node} expired at {}, and the verifying node's clock says {}: if that \
+         clock is correct, run `tidegate cluster reissue` on node {node} (for a witness, remove it and \
+         join it again)",
+        date(*.not_after_unix_s), date(*.now_unix_s)
+    )]
     Expired {
         /// The certificate's node.
         node: NodeId,
@@ -77,7 +82,12 @@ pub enum PeerError {
         now_unix_s: u64,
     },
     /// The certificate is good from later on only.
-    #[error("the certificate of node {node} is good from {} only, and the clock of the node that checked it says {}: set the clock that is wrong; node {node} then mends its certificate by itself", date(*.not_before_unix_s), date(*.now_unix_s))]
+    #[error(
+        "the certificate of node {node} is not valid until {}, and the verifying node's clock says {}: \
+         correct the clock that is wrong; node {node} then reissues its certificate automatically if \
+         necessary",
+        date(*.not_before_unix_s), date(*.now_unix_s)
+    )]
     NotYetValid {
         /// The certificate's node.
         node: NodeId,
@@ -87,7 +97,10 @@ pub enum PeerError {
         now_unix_s: u64,
     },
     /// The certificate is of another cluster.
-    #[error("the certificate is of cluster {theirs}, this is cluster {ours}: two clusters share addresses")]
+    #[error(
+        "the certificate belongs to cluster {theirs}, not to cluster {ours}: two clusters are using the same \
+         addresses"
+    )]
     OtherCluster {
         /// The one in the certificate.
         theirs: ClusterId,
@@ -95,11 +108,12 @@ pub enum PeerError {
         ours: ClusterId,
     },
     /// The certificate is signed by itself.
-    #[error("the certificate is signed by itself, not by this cluster's CA")]
+    #[error("the certificate is self-signed, not issued by this cluster's CA")]
     SelfSigned,
     /// The certificate is signed by somebody else.
     #[error(
-        "the certificate is not signed by this cluster's CA: if that was changed while the node was away, let the node join again"
+        "the certificate is not signed by this cluster's CA: if the CA was changed while the node was \
+         offline, join the node again"
     )]
     NotIssued,
     /// It is for another use, or of an unknown kind.
@@ -114,14 +128,14 @@ pub enum PeerError {
         name: String,
     },
     /// The node never was a member, as far as is known here.
-    #[error("node {node} is no member of the cluster")]
+    #[error("node {node} is not a member of the cluster")]
     Unknown {
         /// The unknown node.
         node: NodeId,
     },
     /// Another node answered than was dialled.
     #[error(
-        "node {answered} answers where node {dialled} was expected: the addresses of the members are mixed up"
+        "node {answered} answered at the address of node {dialled}: check the members' cluster addresses"
     )]
     OtherNode {
         /// The one that was dialled.
@@ -130,13 +144,13 @@ pub enum PeerError {
         answered: NodeId,
     },
     /// No certificate.
-    #[error("a member must show a certificate")]
+    #[error("a member must present a certificate")]
     Missing,
     /// The CA is not the one of the join token.
-    #[error("the cluster there is not the one of the join token: its CA has another fingerprint")]
+    #[error("the join token is for a different cluster: the CA fingerprint does not match")]
     OtherCa,
     /// The peer offers none of the protocols.
-    #[error("the peer speaks none of `tidegate/1`, `tidegate-sync/1` and `tidegate-join/1`")]
+    #[error("the peer supports none of the protocols `tidegate/1`, `tidegate-sync/1` and `tidegate-join/1`")]
     Protocol,
 }
 

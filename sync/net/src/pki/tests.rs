@@ -118,18 +118,18 @@ fn refused_both_ways(good: &Credentials, bad: &Credentials, words: &str) {
 fn certificates_that_are_not_let_in() {
     let (ours, theirs) = (ca(CLUSTER), ca(OTHER));
     let one = credentials(&ours, 1);
-    refused_both_ways(&one, &credentials(&theirs, 2), &format!("is of cluster {OTHER}"));
+    refused_both_ways(&one, &credentials(&theirs, 2), &format!("belongs to cluster {OTHER}"));
     let past = now() - 500_000..now() - 100;
     refused_both_ways(&one, &between(&ours, 2, past), "of node 2 expired at 2");
     let future = now() + 2 * DAY_S..now() + 3 * DAY_S;
     let two = between(&ours, 2, future);
-    refused_both_ways(&one, &two, "of node 2 is good from 2");
+    refused_both_ways(&one, &two, "of node 2 is not valid until 2");
     // The time by which that was judged, too.
     let why = dial(&one, &two).err().unwrap().1;
-    assert!(why.contains(&format!("checked it says {}", &peer::date(now())[..10])), "{why}");
+    assert!(why.contains(&format!("verifying node's clock says {}", &peer::date(now())[..10])), "{why}");
     refused_both_ways(&one, &credentials(&ours, 4), "node 4 (node4) was removed");
-    refused_both_ways(&one, &credentials(&ours, 9), "node 9 is no member");
-    refused_both_ways(&one, &self_signed(), "signed by itself");
+    refused_both_ways(&one, &credentials(&ours, 9), "node 9 is not a member");
+    refused_both_ways(&one, &self_signed(), "self-signed");
     // Another CA that calls itself like ours.
     refused_both_ways(&one, &credentials(&ca(CLUSTER), 2), "not signed by this cluster's CA");
 }
@@ -147,7 +147,7 @@ fn another_member_than_the_dialled_one() {
     // Red when only membership is checked: two members whose addresses are mixed up would go unnoticed.
     let ca = ca(CLUSTER);
     let (side, why) = dial_as(&credentials(&ca, 1), &credentials(&ca, 2), 3).err().unwrap();
-    assert!(side == "client" && why.contains("node 2 answers where node 3"), "{side}: {why}");
+    assert!(side == "client" && why.contains("node 2 answered at the address of node 3"), "{side}: {why}");
 }
 
 #[test]
@@ -205,7 +205,7 @@ fn a_change_of_membership_counts_from_the_next_handshake_on() {
     let only_two = Membership::new(CLUSTER, [(NodeId(2), "node2".to_owned())]);
     known.store(Arc::new(only_two.clone()));
     let (side, why) = meet(client.clone(), server.clone(), name.clone()).err().unwrap();
-    assert!(side == "server" && why.contains("node 1 is no member"), "{side}: {why}");
+    assert!(side == "server" && why.contains("node 1 is not a member"), "{side}: {why}");
     // A node that was away learns of newer members from one that it knows.
     known.store(Arc::new(only_two.with_newer([(NodeId(1), "node1".to_owned())])));
     assert!(meet(client, server, name).is_ok());
@@ -231,7 +231,7 @@ fn joining_shows_nothing_and_checks_the_fingerprint() {
     // Red when the fingerprint is not compared: the secret would go to whoever answers.
     let (client, seen) = join_config(ca(CLUSTER).certificate().sha256()).unwrap();
     let (side, why) = meet(client, server(), name()).err().unwrap();
-    assert!(side == "client" && why.contains("another fingerprint"), "{side}: {why}");
+    assert!(side == "client" && why.contains("CA fingerprint does not match"), "{side}: {why}");
     assert!(seen.is_foreign() && seen.ca().is_none());
 
     // Red when the fingerprint alone suffices: a CA's certificate is no secret.
@@ -239,7 +239,7 @@ fn joining_shows_nothing_and_checks_the_fingerprint() {
     let server = server_config(&stranger, membership()).unwrap();
     let (client, seen) = join_config(ours.certificate().sha256()).unwrap();
     let (side, why) = meet(client, server, name()).err().unwrap();
-    assert!(side == "client" && why.contains("signed by itself"), "{side}: {why}");
+    assert!(side == "client" && why.contains("self-signed"), "{side}: {why}");
     assert!(!seen.is_foreign() && seen.ca().is_none());
 }
 
@@ -302,7 +302,7 @@ fn a_changed_request_is_refused_at_every_byte() {
     assert!(by_signature > 100, "only {by_signature}");
     assert!(matches!(Csr::from_der(&[]), Err(PkiError::Malformed { .. })));
     assert!(Csr::from_der(&[&request[..], &[0]].concat()).is_err());
-    assert!(Csr::from_der(&vec![0x30; Csr::LONGEST + 1]).unwrap_err().to_string().contains("too many"));
+    assert!(Csr::from_der(&vec![0x30; Csr::LONGEST + 1]).unwrap_err().to_string().contains("too long"));
 }
 
 #[test]

@@ -40,12 +40,12 @@ impl Credentials {
     /// They do not belong together.
     pub fn new(certificate: NodeCertificate, key: NodeKey, ca: CaCertificate) -> Result<Self, PkiError> {
         if certificate.key_sha256() != key.sha256() {
-            let (key, certificate) = ("the key in node.pem", "the certificate in it");
+            let (key, certificate) = ("the key in node.pem", "the certificate in the same file");
             return Err(PkiError::Mismatch { key, certificate });
         }
         match certificate.cluster() == ca.cluster() {
             true => Ok(Credentials { certificate, key, ca, others: Vec::new() }),
-            false => Err(PkiError::Foreign("ca.pem is of another cluster than the node's certificate")),
+            false => Err(PkiError::Foreign("ca.pem and the node's certificate belong to different clusters")),
         }
     }
 }
@@ -119,7 +119,7 @@ impl SeenCa {
     pub fn clocks_differ(&self) -> Option<String> {
         let (good, now_unix_s) = match self.0.get()?.as_ref().err()? {
             PeerError::NotYetValid { node, not_before_unix_s, now_unix_s } => {
-                (format!("node {node} is good from {} only", date(*not_before_unix_s)), now_unix_s)
+                (format!("node {node} is not valid until {}", date(*not_before_unix_s)), now_unix_s)
             }
             PeerError::Expired { node, not_after_unix_s, now_unix_s } => {
                 (format!("node {node} expired at {}", date(*not_after_unix_s)), now_unix_s)
@@ -128,7 +128,8 @@ impl SeenCa {
         };
         let now = date(*now_unix_s);
         Some(format!(
-            "the certificate of {good}, and this node's clock says {now}: set the clock that is wrong, and join again"
+            "the certificate of {good}, and this node's clock says {now}: correct the clock that is wrong \
+             and join again"
         ))
     }
 }
@@ -266,7 +267,7 @@ impl ServerCertVerifier for Trust {
         match dialled.filter(|(cluster, _)| *cluster == ca.cluster()) {
             Some((_, dialled)) if dialled == answered => Ok(ServerCertVerified::assertion()),
             Some((_, dialled)) => Err(refuse(PeerError::OtherNode { dialled, answered })),
-            None => Err(Error::General(format!("{server_name:?} is no node of this cluster"))),
+            None => Err(Error::General(format!("{server_name:?} is not a node of this cluster"))),
         }
     }
 
@@ -276,7 +277,7 @@ impl ServerCertVerifier for Trust {
         _cert: &CertificateDer<'_>,
         _dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        Err(Error::General("only TLS 1.3 is spoken".to_owned()))
+        Err(Error::General("only TLS 1.3 is supported".to_owned()))
     }
 
     fn verify_tls13_signature(

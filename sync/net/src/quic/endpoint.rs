@@ -221,7 +221,7 @@ impl Endpoints {
     pub(crate) async fn close(&self) {
         let all = || self.listeners.iter().chain(&self.v4).chain(&self.v6);
         for endpoint in all() {
-            endpoint.close(Close::Shutdown.code(), b"the node stops");
+            endpoint.close(Close::Shutdown.code(), b"shutting down");
         }
         for endpoint in all() {
             // Waits until the last words are out, but not for those who do not listen.
@@ -240,7 +240,7 @@ fn release(endpoint: &Endpoint) {
     };
     for _ in 0..2 {
         if let Err(error) = UdpSocket::bind(anywhere).and_then(|socket| endpoint.rebind(socket)) {
-            tracing::debug!(%error, "an address is given back later");
+            tracing::debug!(%error, "cannot release a listening address immediately");
         }
     }
 }
@@ -263,5 +263,5 @@ pub(crate) fn pick<'a>(
 ) -> Result<&'a Endpoint, String> {
     let endpoint = if address.is_ipv4() { v4 } else { v6 };
     let family = if address.is_ipv4() { "IPv4" } else { "IPv6" };
-    endpoint.as_ref().ok_or_else(|| format!("this host has no {family}"))
+    endpoint.as_ref().ok_or_else(|| format!("{family} is not available on this host"))
 }

@@ -92,19 +92,22 @@ pub(crate) const RAFT_LONGEST: usize = 64 << 10;
 /// Why a message could not be read or written.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum MessageError {
-    #[error("envelope version {0} is not known")]
+    #[error("unknown message header version {0}")]
     Version(u8),
-    #[error("message kind {0} is not known")]
+    #[error("unknown message type {0}")]
     Kind(u8),
-    #[error("a message of kind {got:?} where {wanted:?} belongs")]
+    #[error("expected a message of type {wanted:?}, but received {got:?}")]
     Unexpected { got: MessageKind, wanted: MessageKind },
-    #[error("{bytes} bytes announced; at most {limit} are taken")]
+    #[error("the message length of {bytes} bytes exceeds the limit of {limit}")]
     TooLong { bytes: usize, limit: usize },
-    #[error("{0} streams for session records: a node has one or more, but not so many, and a witness none")]
+    #[error(
+        "invalid number of replication streams ({0}): a node must have one per worker, within the worker \
+         limit, and a witness none"
+    )]
     Streams(u16),
-    #[error("addresses for heartbeats that cannot be reached")]
+    #[error("the list of heartbeat addresses is empty, too long or contains an unusable address")]
     Addresses,
-    #[error("the stream ended within a message")]
+    #[error("the stream ended in the middle of a message")]
     Short,
     #[error("{0}")]
     Read(#[from] ReadError),

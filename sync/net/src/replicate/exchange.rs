@@ -16,16 +16,18 @@ use std::thread::JoinHandle;
 #[derive(Debug, thiserror::Error)]
 pub enum ExchangeError {
     /// It does already.
-    #[error("the exchange of sessions runs already")]
+    #[error("session replication is already running")]
     Runs,
     /// Too many workers, or none; or a witness with workers.
-    #[error("{0} workers: sessions are exchanged by 1 to {STREAMS_MAX}, a witness has none")]
+    #[error(
+        "cannot replicate sessions with {0} workers: a node must have 1 to {STREAMS_MAX}, and a witness none"
+    )]
     Streams(u16),
     /// Node numbers are given out for ever; session ids have room for so many.
-    #[error("node number {0} is above 65535: make a new cluster")]
+    #[error("node ID {0} exceeds 65535, the limit for session replication: create a new cluster")]
     Number(u64),
     /// No socket for heartbeats.
-    #[error("no socket for heartbeats: {0}")]
+    #[error("cannot open the heartbeat socket: {0}")]
     Socket(#[from] io::Error),
 }
 

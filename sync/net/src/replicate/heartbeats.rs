@@ -242,7 +242,8 @@ pub(super) fn bind(listening: &[SocketAddr]) -> std::io::Result<Vec<UdpSocket>> 
                 let (socket, bound) = endpoint::bind_early(SocketAddr::new(address.ip(), 0))?;
                 let port = bound.port();
                 tracing::warn!(
-                    "the port after {address} is taken: heartbeats come to port {port}, which a packet filter between the nodes may not know"
+                    "the UDP port after {address} is not available, so heartbeats use port {port} instead: \
+                     check that packet filters between the nodes allow this port"
                 );
                 socket
             }

@@ -34,7 +34,7 @@ impl Seal {
         let context = [dialler.0.to_be_bytes(), acceptor.0.to_be_bytes()].concat();
         connection
             .export_keying_material(&mut secret, LABEL, &context)
-            .map_err(|_| "no key could be drawn from the connection")?;
+            .map_err(|_| "cannot derive the heartbeat key from the TLS connection")?;
         Ok(Seal::new(secret))
     }
 

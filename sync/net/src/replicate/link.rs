@@ -123,9 +123,9 @@ impl LinkEnd {
         match self {
             LinkEnd::Closed(why) => (Close::Done, why.clone()),
             LinkEnd::Violation(why) => (Close::Violation, why.clone()),
-            LinkEnd::Replaced(_) => (Close::Replaced, "a newer connection took its place".to_owned()),
-            LinkEnd::Unwanted => (Close::Refused, "this node has no place for the peer".to_owned()),
-            LinkEnd::Gone => (Close::Removed, "the node is no member any more".to_owned()),
+            LinkEnd::Replaced(_) => (Close::Replaced, "replaced by a newer connection".to_owned()),
+            LinkEnd::Unwanted => (Close::Refused, "no free slot for another replication peer".to_owned()),
+            LinkEnd::Gone => (Close::Removed, "the node is no longer a member of the cluster".to_owned()),
         }
     }
 }
@@ -147,7 +147,7 @@ fn ended(exchange: &ExchangeShared, peer: &ExchangePeer, end: &LinkEnd, text: &s
             count(&exchange.shared.counting.messages_refused);
             if let Some(held) = exchange.shared.may_log(&format!("sync violation {}", peer.dialled.id)) {
                 tracing::warn!(
-                    "node {} broke the protocol, its link was closed: {text}{held}",
+                    "closed the replication link to node {} after a protocol violation: {text}{held}",
                     peer.dialled.id
                 );
             }
@@ -156,7 +156,7 @@ fn ended(exchange: &ExchangeShared, peer: &ExchangePeer, end: &LinkEnd, text: &s
         _ => {}
     }
     if let Some(held) = exchange.shared.may_log(&format!("sync link {}", peer.dialled.id)) {
-        tracing::warn!("the link to node {} is down: {text}{held}", peer.dialled.id);
+        tracing::warn!("the replication link to node {} is down: {text}{held}", peer.dialled.id);
     }
     peer.dialled.last().error = Some(text);
 }
@@ -224,7 +224,7 @@ async fn link(
         status.heartbeats.clone_from(&theirs.greeting.heartbeats);
     }
     count(&peer.counters.links);
-    tracing::info!("the link to node {} (boot {}) is up", it.node, it.boot);
+    tracing::info!("the replication link to node {} (boot {}) is up", it.node, it.boot);
     let mut tasks = JoinSet::new();
     let (out, inbound, counters) = (&own.connection, &theirs.connection, &peer.counters);
     tasks.spawn(stream::read_records(inbound.clone(), intakes.streams, counters.clone()));
@@ -239,7 +239,7 @@ async fn link(
         end = inbound.closed() => LinkEnd::Closed(close_reason(&end)),
         Some(side) = arrivals.recv() => LinkEnd::Replaced(side),
         Some(end) = tasks.join_next() => match end {
-            Ok(Ok(())) => LinkEnd::Closed("a stream ended".to_owned()),
+            Ok(Ok(())) => LinkEnd::Closed("a replication stream was closed".to_owned()),
             Ok(Err(end)) => end.into(),
             Err(error) => LinkEnd::Closed(error.to_string()),
         },

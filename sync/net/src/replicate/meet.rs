@@ -19,7 +19,7 @@ use tidegate_dataplane::session::owner::Boot;
 use tidegate_sync::cluster::NodeId;
 
 const RECORDS: Purpose = Purpose {
-    words: " for session records",
+    words: " for session replication",
     pauses: (Duration::from_millis(50), Duration::from_secs(1)),
     config: |tls| &tls.sync,
 };
@@ -72,7 +72,9 @@ async fn let_in(exchange: &ExchangeShared, id: NodeId, connection: &Connection) 
     let shared = &exchange.shared;
     let mut caller = greet::hear_hello(shared, id, connection).await?;
     let greeting = Greeting::read(&mut caller.receive, exchange.role(id)).await?;
-    let peer = exchange.peer(id).ok_or(CallerError::Other("the two nodes have nothing to exchange"))?;
+    let peer = exchange.peer(id).ok_or(CallerError::Other(
+        "the connecting node is not a replication or heartbeat peer of the receiving node",
+    ))?;
     limit_sync(connection, greeting.streams);
     // Before the answer: the first heartbeat may come right after it.
     let it = Boot { node: peer.node, boot: greeting.boot };
@@ -82,5 +84,7 @@ async fn let_in(exchange: &ExchangeShared, id: NodeId, connection: &Connection) 
     caller.answer(shared, BTreeMap::new(), &exchange.greeting().write()).await?;
     peer.dialled.is_there.notify_one();
     let side = PeerConnection { connection: connection.clone(), greeting, process };
-    peer.arrivals.try_send(side).map_err(|_| CallerError::Other("too many connections at once"))
+    peer.arrivals
+        .try_send(side)
+        .map_err(|_| CallerError::Other("too many simultaneous replication connections"))
 }

@@ -160,7 +160,9 @@ pub(super) async fn read_records(
                 let mut stream = stream.map_err(closed)?;
                 let number = usize::from(records_head(&mut stream).await?);
                 let Some(intake) = intakes.get_mut(number).and_then(Option::take) else {
-                    return Err(StreamEnd::Violation(format!("stream {number} is one too many")));
+                    return Err(StreamEnd::Violation(format!(
+                        "replication stream {number} is a duplicate or out of range"
+                    )));
                 };
                 readers.spawn(read(stream, Use::Records(0), intake, Meter::batches_in(&counters)));
             }
@@ -174,7 +176,7 @@ pub(super) async fn read_records(
 async fn records_head(stream: &mut RecvStream) -> Result<u16, StreamEnd> {
     match head(stream).await? {
         [b'R', VERSION, low, high] => Ok(u16::from_le_bytes([low, high])),
-        other => Err(StreamEnd::Violation(format!("a stream begins with {other:?}"))),
+        other => Err(StreamEnd::Violation(format!("invalid header {other:?} on a replication stream"))),
     }
 }
 
@@ -182,7 +184,11 @@ async fn head(stream: &mut RecvStream) -> Result<[u8; 4], StreamEnd> {
     let mut head = [0; 4];
     match timeout(BEGIN, stream.read_exact(&mut head)).await {
         Ok(read) => read.map_err(MessageError::from)?,
-        Err(_) => return Err(StreamEnd::Violation("a stream without a beginning".to_owned())),
+        Err(_) => {
+            return Err(StreamEnd::Violation(
+                "timed out waiting for the header of a replication stream".to_owned(),
+            ));
+        }
     }
     Ok(head)
 }
@@ -196,7 +202,7 @@ pub(super) async fn read_back(
     let mut stream = connection.accept_uni().await.map_err(closed)?;
     match head(&mut stream).await? {
         [b'B', VERSION, 0, 0] => read(stream, Use::Back, intake, Meter::backs_in(&counters)).await,
-        other => Err(StreamEnd::Violation(format!("the way back begins with {other:?}"))),
+        other => Err(StreamEnd::Violation(format!("invalid header {other:?} on the acknowledgement stream"))),
     }
 }
 
@@ -212,13 +218,17 @@ async fn read(
         let mut length = [0; 4];
         match stream.read_exact(&mut length).await {
             Ok(()) => {}
-            Err(ReadExactError::FinishedEarly(_)) => return Err(closed("the peer ended a stream")),
+            Err(ReadExactError::FinishedEarly(_)) => {
+                return Err(closed("the peer closed a replication stream"));
+            }
             Err(ReadExactError::ReadError(error)) => return Err(closed(error)),
         }
         let length = u32::from_le_bytes(length) as usize;
         if length == 0 || length > what.longest() {
             let limit = what.longest();
-            return Err(StreamEnd::Violation(format!("{length} bytes announced; 1 to {limit} are taken")));
+            return Err(StreamEnd::Violation(format!(
+                "invalid message length of {length} bytes: expected 1 to {limit}"
+            )));
         }
         let message = read_into(&mut room, &mut stream, length).await?;
         meter.note(length);

@@ -40,10 +40,11 @@ pub enum StoreOpenError {
 /// What an operator does about a store that failed.
 pub fn remedy(error: &StoreError) -> &'static str {
     match error {
-        StoreError::Full(_) => "free space there, then restart the daemon",
+        StoreError::Full(_) => "free up disk space, then restart the daemon",
         StoreError::Io(_) => "check the disk, then restart the daemon",
         StoreError::Corrupt(_) => {
-            "remove this node (`tidegate cluster remove` on another), move its directory away, and join again with a new token"
+            "remove this node (run `tidegate cluster remove` on another node), move its cluster directory \
+             aside and join again with a new token"
         }
     }
 }

@@ -73,7 +73,10 @@ impl StoredLog {
         if let Some(snapshot) = batch.snapshot {
             let state = snapshot_state(snapshot);
             if state.index <= self.snapshot.index || state.index < self.hard.commit {
-                return Err(nonsense(format!("a snapshot at {} would go back in the log", state.index)));
+                return Err(nonsense(format!(
+                    "a snapshot at index {} would move the log backwards",
+                    state.index
+                )));
             }
             change.hard.commit = change.hard.commit.max(state.index);
             change.hard.term = change.hard.term.max(state.term);
@@ -101,7 +104,10 @@ impl StoredLog {
         let (hard, was) = (&change.hard, &self.hard);
         if hard.term < was.term || hard.commit < was.commit || hard.commit > change.last.0 {
             let (term, commit, last) = (hard.term, hard.commit, change.last.0);
-            return Err(nonsense(format!("term {term} and commit {commit} with a log up to {last}")));
+            return Err(nonsense(format!(
+                "term {term} and commit index {commit} conflict with the stored state (the log ends at index \
+                 {last})"
+            )));
         }
         change.durable |= hard.term != was.term || hard.vote != was.vote;
         Ok(change)
@@ -114,7 +120,9 @@ impl StoredLog {
             return Ok(());
         }
         if change.snapshot.is_some() || index < self.first() || index > last + 1 {
-            return Err(nonsense(format!("entries from {index} on do not join a log up to {last}")));
+            return Err(nonsense(format!(
+                "entries starting at index {index} cannot be appended to a log that ends at index {last}"
+            )));
         }
         change.remove = Some(index..=last);
         change.last = (index - 1, self.term(index - 1).map_err(|e| nonsense(e.to_string()))?);
@@ -132,7 +140,9 @@ impl StoredLog {
         }
         if state.index > self.hard.commit || self.term(state.index).ok() != Some(state.term) {
             let (index, commit) = (state.index, self.hard.commit);
-            return Err(nonsense(format!("a snapshot at {index} of a log that is agreed up to {commit}")));
+            return Err(nonsense(format!(
+                "a snapshot at index {index} does not match the log, which is committed up to index {commit}"
+            )));
         }
         Ok(Some(CheckedChange {
             remove: Some(self.first()..=state.index),
@@ -171,5 +181,5 @@ fn snapshot_state(snapshot: &Snapshot) -> SnapshotState {
 }
 
 fn nonsense(text: String) -> StoreError {
-    StoreError::Corrupt(format!("told what cannot be: {text}"))
+    StoreError::Corrupt(format!("inconsistent write: {text}"))
 }

@@ -92,7 +92,7 @@ impl RaftStore {
         mark.count += 1;
         mark.commit = change.hard.commit;
         let written = self.below.write_mark(self.id, &mark);
-        written.map_err(|e| self.below.fail(storage::classify("write the store's mark", &e)))?;
+        written.map_err(|e| self.below.fail(storage::classify("write the store's commit marker", &e)))?;
         self.mark = mark;
         self.log.take(change);
         Ok(())
@@ -223,8 +223,8 @@ impl Storage for RaftStore {
 fn guarded<T>(below: &GuardedStorage, call: impl FnOnce() -> Result<T, StoreError>) -> Result<T, StoreError> {
     catch_unwind(AssertUnwindSafe(call)).unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str);
-        let text = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no reason");
-        Err(below.fail(StoreError::Corrupt(format!("redb gave up: {text}"))))
+        let text = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no reason given");
+        Err(below.fail(StoreError::Corrupt(format!("the redb database panicked: {text}"))))
     })
 }
 

@@ -33,8 +33,8 @@ impl RaftStore {
             let below = below.clone();
             move |e: std::io::Error| below.fail(storage::classify(what, &e))
         };
-        if below.whole_len().map_err(io("find the length of the store"))? != 0 {
-            return Err(StoreError::Io("there is something where the new store is to be".to_owned()));
+        if below.whole_len().map_err(io("get the size of the store"))? != 0 {
+            return Err(StoreError::Io("cannot create a new store in a file that is not empty".to_owned()));
         }
         below.found(id).map_err(io("create the store"))?;
         let db = open_redb(&below, CACHE, false)?;
@@ -86,7 +86,7 @@ fn open_checked(
     cache: usize,
 ) -> Result<(Database, StoreId, StoredLog, Mark), StoreError> {
     let (id, mark) = below.read_header()?;
-    let len = below.whole_len().map_err(|e| storage::classify("find the length of the store", &e))?;
+    let len = below.whole_len().map_err(|e| storage::classify("get the size of the store", &e))?;
     if len <= HEADER {
         // redb would begin a new store here.
         return Err(StoreError::Corrupt("the file ends after its header".to_owned()));
@@ -109,17 +109,18 @@ fn check(
     check_tables(below, &transaction)?;
     let state = read_state(below, &transaction)?;
     if state.store != Some(id) {
-        return corrupt("its parts belong to different stores");
+        return corrupt("its header and its data belong to different stores");
     }
     if state.seq < mark.seq {
         return corrupt(format!(
-            "it is at transaction {} but had finished {}: the newest is damaged, or an old copy of the file was put in place",
+            "it contains transactions up to {}, but transaction {} had been completed, so the latest \
+             transaction is corrupt or the file was replaced with an older copy",
             state.seq, mark.seq
         ));
     }
     let commit = state.commit.max(mark.commit);
     let conf_state = ConfState::decode(&state.snapshot.conf_state[..])
-        .map_err(|e| StoreError::Corrupt(format!("the members in its snapshot cannot be read: {e}")))?;
+        .map_err(|e| StoreError::Corrupt(format!("the member list in its snapshot cannot be read: {e}")))?;
     let log = StoredLog {
         hard: HardState { term: state.term, vote: state.vote, commit },
         terms: read_terms(below, &transaction, &state)?,
@@ -129,7 +130,8 @@ fn check(
     if log.last() != state.last || commit > state.last.0 || commit < log.snapshot.index {
         let (index, term) = log.last();
         return corrupt(format!(
-            "its log ends at {index} (term {term}), but was written up to {} (term {}) and agreed up to {commit}",
+            "its log ends at entry {index} (term {term}), but was written up to entry {} (term {}) and \
+             committed up to entry {commit}",
             state.last.0, state.last.1
         ));
     }
@@ -149,7 +151,8 @@ fn read_state(below: &GuardedStorage, transaction: &ReadTransaction) -> Result<S
     each(below, transaction, STATE, 1, |key, sealed| {
         let bytes = record::unseal(RecordPlace::State, key, sealed)?;
         let state = codec::decode::<StoreState, STATE_LIMIT>(bytes);
-        found = Some(state.map_err(|e| StoreError::Corrupt(format!("its state record: {e}")))?);
+        found =
+            Some(state.map_err(|e| StoreError::Corrupt(format!("its state record cannot be read: {e}")))?);
         Ok(())
     })?;
     found.ok_or_else(|| StoreError::Corrupt("its state record is missing".to_owned()))
@@ -204,7 +207,7 @@ fn entry(key: u64, sealed: &[u8]) -> Result<Entry, StoreError> {
     let entry = Entry::decode(bytes);
     match entry.map_err(|e| StoreError::Corrupt(format!("log entry {key} cannot be read: {e}")))? {
         entry if entry.index == key => Ok(entry),
-        entry => corrupt(format!("log entry {key} says that it is {}", entry.index)),
+        entry => corrupt(format!("log entry {key} contains the wrong index {}", entry.index)),
     }
 }
 
@@ -219,7 +222,7 @@ pub(super) fn snapshot_data(
         let piece = record::unseal(RecordPlace::Piece, key, sealed)?;
         let left = snapshot.bytes.saturating_sub(key.saturating_mul(PIECE as u64));
         if key != next || piece.len() as u64 != left.min(PIECE as u64) {
-            return corrupt(format!("snapshot piece {key} is not where it belongs"));
+            return corrupt(format!("snapshot chunk {key} is out of order or has the wrong size"));
         }
         next += 1;
         data.extend_from_slice(piece);
@@ -252,7 +255,7 @@ fn each(
     if seen == count && told == count {
         return Ok(());
     }
-    corrupt(format!("table {name} has {seen} records (by its own count {told}) where {count} were written"))
+    corrupt(format!("table {name} contains {seen} records and reports {told}, but {count} were written"))
 }
 
 fn corrupt<T>(text: impl Into<String>) -> Result<T, StoreError> {

@@ -23,8 +23,8 @@ impl RecordPlace {
         match self {
             RecordPlace::State => "the state record",
             RecordPlace::Entry => "log entry",
-            RecordPlace::Piece => "snapshot piece",
-            RecordPlace::Mark => "the mark",
+            RecordPlace::Piece => "snapshot chunk",
+            RecordPlace::Mark => "the commit marker",
         }
     }
 }

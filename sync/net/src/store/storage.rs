@@ -79,7 +79,7 @@ impl GuardedStorage {
 
     /// Length of the whole storage, our header included.
     pub(super) fn whole_len(&self) -> Result<u64, Error> {
-        self.at("find the length of the store", |s| s.len())
+        self.at("get the size of the store", |s| s.len())
     }
 
     /// Writes the header of a new store.
@@ -89,7 +89,7 @@ impl GuardedStorage {
         header[16..32].copy_from_slice(&id.0);
         let sum = crc32c::crc32c(&header[..32]);
         header[32..36].copy_from_slice(&sum.to_le_bytes());
-        self.at("make room for the store", |s| s.set_len(HEADER))?;
+        self.at("allocate space for the store", |s| s.set_len(HEADER))?;
         self.at("write the store's header", |s| s.write(0, &header))
     }
 
@@ -100,7 +100,7 @@ impl GuardedStorage {
         read.map_err(|e| self.fail(classify("read the store's header", &e)))?;
         let sum = crc32c::crc32c(&header[..32]).to_le_bytes();
         if header[..16] != *MAGIC || header[32..36] != sum {
-            let text = "the file is no Raft store of Tidegate, or its header is damaged";
+            let text = "the file is not a Tidegate Raft store, or its header is damaged";
             return Err(self.fail(StoreError::Corrupt(text.to_owned())));
         }
         let mut id = StoreId([0; 16]);
@@ -115,7 +115,7 @@ impl GuardedStorage {
     /// Writes a mark, in turn to one of two places.
     pub(super) fn write_mark(&self, id: StoreId, mark: &Mark) -> Result<(), Error> {
         let at = MARKS[(mark.count % 2) as usize];
-        self.at("write the store's mark", |s| s.write(at, &seal_mark(id, mark)))
+        self.at("write the store's commit marker", |s| s.write(at, &seal_mark(id, mark)))
     }
 
     /// Everything written so far is on the medium.
@@ -163,7 +163,7 @@ impl StorageBackend for GuardedStorage {
     }
 
     fn set_len(&self, len: u64) -> Result<(), Error> {
-        self.at("change the store's length", |s| s.set_len(beyond(len)?))
+        self.at("resize the store", |s| s.set_len(beyond(len)?))
     }
 
     fn sync_data(&self) -> Result<(), Error> {

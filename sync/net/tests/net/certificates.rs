@@ -23,7 +23,7 @@ fn rotation_gives_all_members_new_keys_and_loses_no_connection() {
     let before: Vec<_> = nodes.iter().map(key_of).collect();
     // Red when a witness renews its own before the others refuse it.
     let refused = nodes[2].run(nodes[2].cluster().rotate_all("test", LONG)).unwrap_err();
-    assert!(refused.to_string().contains("ask a or b"), "{refused}");
+    assert!(refused.to_string().contains("run the command on a or b"), "{refused}");
     assert_eq!(nodes.iter().map(key_of).collect::<Vec<_>>(), before);
     let rotated = nodes[1].run(nodes[1].cluster().rotate_all("test", LONG)).unwrap();
     assert!(rotated.iter().all(|(_, _, result)| result.is_ok()) && rotated.len() == 3, "{rotated:?}");

@@ -96,7 +96,9 @@ fn while_one_clock_is_wrong_both_times_are_told() {
     let mut nodes = formed(home.path(), 3 * DAY_S);
     set(&nodes[..2], 0);
     restart(&mut nodes);
-    let told = |text: String| text.contains("node 3 is good from ") && text.contains("checked it says ");
+    let told = |text: String| {
+        text.contains("node 3 is not valid until ") && text.contains("verifying node's clock says ")
+    };
     until("a text with both times", || told(last_error(&nodes[0], 3)) && told(last_error(&nodes[2], 1)));
     nodes[0].apply("by two");
     set(&nodes, 0);
@@ -141,13 +143,14 @@ fn a_node_that_joins_with_a_wrong_clock_is_told_both_times_at_once() {
     let home = tempfile::tempdir().unwrap();
     let a = TestNode::found(home.path(), "a");
     let token = a.token(Role::Node);
-    for (ahead_s, words) in [(-3 * DAY_S, "node 1 is good from "), (100 * DAY_S, "node 1 expired at ")] {
+    for (ahead_s, words) in [(-3 * DAY_S, "node 1 is not valid until "), (100 * DAY_S, "node 1 expired at ")]
+    {
         let mut b = TestNode::new(home.path(), "b");
         b.options.clock.set_ahead(ahead_s);
         let hours = Duration::from_secs(12 * 3_600);
         let told = b.try_join("b", &token, hours).unwrap_err().to_string();
         assert!(told.contains(words) && told.contains("this node's clock says "), "{told}");
-        assert!(told.contains("set the clock that is wrong"), "{told}");
+        assert!(told.contains("correct the clock that is wrong"), "{told}");
     }
     // The token is still good.
     let _b = TestNode::join(home.path(), "b", &token);

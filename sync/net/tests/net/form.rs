@@ -102,7 +102,7 @@ fn without_a_quorum_changes_and_reads_are_refused_and_the_policy_stays() {
     let command = Command::ApplyPolicy { base: 1, text: "x".into(), lease: None };
     let error = node.run(node.cluster().propose(command, "test", LONG)).unwrap_err();
     let ProposeError::NoQuorum(text) = &error else { panic!("{error}") };
-    assert!(text.contains("not reached"), "{text}");
+    assert!(text.contains("unreachable voters"), "{text}");
     let error = node.run(node.cluster().read(LONG)).unwrap_err();
     assert!(matches!(error, ReadError::NoQuorum(_)), "{error}");
     assert_eq!(node.cluster().policy().borrow().as_ref().unwrap().revision, 1);
@@ -188,7 +188,7 @@ fn wait_enforced_asks_every_full_member() {
     assert_eq!(names, [("a", true), ("b", false)]);
     nodes[1].cluster().enforced(1, [9; 32]);
     let found = nodes[0].run(nodes[0].cluster().wait_enforced(1, LONG));
-    assert!(found[1].result.as_ref().unwrap_err().contains("another text"), "{found:?}");
+    assert!(found[1].result.as_ref().unwrap_err().contains("a different policy text"), "{found:?}");
     nodes[1].cluster().enforced(1, sha256);
     let found = nodes[0].run(nodes[0].cluster().wait_enforced(1, LONG));
     assert!(found.iter().all(|e| e.result.is_ok()), "{found:?}");

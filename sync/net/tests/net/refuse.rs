@@ -113,10 +113,10 @@ fn strange_certificates_are_refused_each_in_its_own_words_on_both_sides() {
         assert!(told.contains(words), "{told}");
         until("the member's own line", || logged(&["WARN", "was refused", words]));
     };
-    refused(issue(&ca(&other), 1, now_s(), DAY_S), "the certificate is of cluster");
+    refused(issue(&ca(&other), 1, now_s(), DAY_S), "the certificate belongs to cluster");
     refused(issue(&ca(&a), 1, now_s() - 3 * DAY_S, DAY_S), "the certificate of node 1 expired");
-    refused(issue(&ca(&a), 1, now_s() + 3 * DAY_S, DAY_S), "is good from");
-    refused(issue(&ca(&a), 7, now_s(), DAY_S), "node 7 is no member");
+    refused(issue(&ca(&a), 1, now_s() + 3 * DAY_S, DAY_S), "is not valid until");
+    refused(issue(&ca(&a), 7, now_s(), DAY_S), "node 7 is not a member");
     let impostor = Ca::create(a.cluster().cluster().0, "edge", now_s()).unwrap();
     refused(issue(&impostor, 1, now_s(), DAY_S), "not signed by this cluster's CA");
     let key = NodeKey::generate().unwrap();
@@ -124,7 +124,7 @@ fn strange_certificates_are_refused_each_in_its_own_words_on_both_sides() {
     let pair = rcgen::KeyPair::from_pem(&key.pem()).unwrap();
     let own = rcgen::CertificateParams::new(vec![name]).unwrap().self_signed(&pair).unwrap();
     let told = dial(&a, vec![own.der().clone()], &key);
-    assert!(told.contains("signed by itself"), "{told}");
+    assert!(told.contains("self-signed"), "{told}");
     until("the last one to be counted", || a.cluster().health().counters.handshakes_refused >= 6);
 }
 
@@ -139,8 +139,8 @@ fn a_peer_of_another_version_is_refused_in_clear_words_on_both_sides() {
     nodes[2].open();
     until("both sides to say so", || {
         let (newer, own) = (format!("{} to {}", max + 1, max + 2), format!("1 to {max}"));
-        last_error(&nodes[0], 3).contains(&format!("speaks {newer}, its peer {own}"))
-            && last_error(&nodes[2], 1).contains(&format!("speaks {own}, its peer {newer}"))
+        last_error(&nodes[0], 3).contains(&format!("supports {newer}, but its peer supports {own}"))
+            && last_error(&nodes[2], 1).contains(&format!("supports {own}, but its peer supports {newer}"))
     });
     assert!(logged(&["node 3 at", "was refused: no common protocol version", "upgrade the older"]));
     assert!(logged(&["node 1 at", "was refused: no common protocol version", "upgrade the older"]));
@@ -155,7 +155,7 @@ fn a_peer_of_another_version_is_refused_in_clear_words_on_both_sides() {
     nodes[2].options.versions = Versions { min: 1, max: 1 };
     nodes[2].open();
     until("it to be told", || {
-        last_error(&nodes[2], 1).contains(&format!("the cluster has agreed on format {}", max - 1))
+        last_error(&nodes[2], 1).contains(&format!("the cluster uses format {}", max - 1))
     });
     nodes[0].apply("without it");
     assert_eq!(nodes[2].revision(), 2);
@@ -198,7 +198,7 @@ fn a_removed_node_is_told_and_stays_out() {
     });
     nodes[at].apply("alone");
     assert_eq!(nodes[at].cluster().health().peers.len(), 0);
-    assert!(logged(&["was refused", "was removed from the cluster; an id never returns"]));
+    assert!(logged(&["was refused", "was removed from the cluster, and node IDs are never reused"]));
 }
 
 #[test]
@@ -236,7 +236,7 @@ fn recovery_starts_a_generation_that_fences_the_old_one() {
         });
         until("its policy to go", || nodes[n].cluster().policy().borrow().is_none());
     }
-    assert!(logged(&["was refused", "it is fenced"]));
+    assert!(logged(&["was refused", "is fenced: it belongs to generation"]));
     // The survivor takes new members.
     let d = TestNode::join(home.path(), "d", &nodes[0].token(Role::Node));
     until("the new node to follow", || d.revision() == 3);
@@ -262,9 +262,11 @@ fn a_wiped_store_does_not_come_back_under_its_old_id() {
     identity.store = id;
     directory.write_identity(&identity).unwrap();
     nodes[2].open();
-    until("the others to refuse it", || last_error(&nodes[2], 1).contains("another Raft store"));
-    until("the member's line", || logged(&["was refused", "another Raft store than the one"]));
-    until("the other direction too", || last_error(&nodes[0], 3).contains("another store"));
+    until("the others to refuse it", || last_error(&nodes[2], 1).contains("wiped or replaced"));
+    until("the member's line", || logged(&["was refused", "a different Raft store from the one"]));
+    until("the other direction too", || {
+        last_error(&nodes[0], 3).contains("node 3 has a different Raft store")
+    });
     nodes[0].apply("next");
     assert_eq!(nodes[2].revision(), 0);
 }
@@ -298,8 +300,8 @@ fn a_copied_directory_does_not_make_two_nodes_of_one_id() {
     let mut copy = TestNode::new(home.path(), "copy");
     copy.options.listen = loopback();
     copy.open();
-    until("the copy to be refused", || last_error(&copy, 1).contains("two nodes run with one identity"));
-    until("the member's line", || logged(&["was refused", "two nodes run with one identity"]));
+    until("the copy to be refused", || last_error(&copy, 1).contains("two nodes share one identity"));
+    until("the member's line", || logged(&["was refused", "two nodes share one identity"]));
     // The real one is not disturbed.
     nodes[2].apply("next");
 }

@@ -46,7 +46,7 @@ fn answers_stream_whole_or_are_broken_and_a_witness_gets_none() {
     assert_eq!(reply.status, 207);
     let body = a.run(reply.all(1 << 20)).unwrap();
     // Red when the answering side believes what the asker calls itself.
-    let head = format!("{} uid 0 (root) (asked at node {}) Some(1000)\n", a.id(), a.id());
+    let head = format!("{} uid 0 (root) (via node {}) Some(1000)\n", a.id(), a.id());
     assert!(body.starts_with(head.as_bytes()), "{}", String::from_utf8_lossy(&body[..80]));
     assert_eq!(body.len(), head.len() + 3 * PART);
     // Red when an answer that ends too early passes for a short one.

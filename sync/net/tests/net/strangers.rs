@@ -185,7 +185,7 @@ fn handshakes_that_never_end_keep_nobody_from_joining() {
         }
         callers
     });
-    until("all places to be taken", || logged(&["127.0.0.3", "too many call"]));
+    until("all places to be taken", || logged(&["127.0.0.3", "too many handshakes are pending"]));
     let _b = TestNode::join(home.path(), "b", &token);
     drop(callers);
 }

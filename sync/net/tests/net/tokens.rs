@@ -53,10 +53,10 @@ fn a_token_of_another_cluster_shows_its_secret_to_nobody() {
     token.addresses = a.cluster().addresses().to_vec();
     let error = TestNode::new(home.path(), "b").try_join("b", &token, LONG).unwrap_err();
     assert!(matches!(error, MemberOpenError::Join { .. }), "{error}");
-    assert!(error.to_string().contains("its CA has another fingerprint"), "{error}");
+    assert!(error.to_string().contains("the CA fingerprint does not match"), "{error}");
     let counters = a.cluster().health().counters;
     assert_eq!((counters.joins_refused, counters.proposals), (0, 0));
-    until("the member's line", || logged(&["was refused", "its CA has another fingerprint"]));
+    until("the member's line", || logged(&["was refused", "the CA fingerprint does not match"]));
 }
 
 #[test]

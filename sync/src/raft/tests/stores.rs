@@ -101,19 +101,19 @@ fn a_store_that_raft_would_panic_on_is_refused() {
     };
     let mut store = founded_store();
     persist(&mut store, &[], Some((1, 2)));
-    refused(store, "entry 2 was committed, the last is 1");
+    refused(store, "entry 2 was committed, but the log ends at entry 1");
     let mut store = founded_store();
     persist(&mut store, &[entry(2, 2)], Some((1, 1)));
-    refused(store, "the last entry is of term 2, the store of 1");
+    refused(store, "the last log entry has term 2, but the stored term is 1");
     let mut store = founded_store();
     persist(&mut store, &[Entry { data: vec![255; 9], ..entry(2, 1) }], None);
-    refused(store, "entry 2 after 1 is none of ours");
+    refused(store, "entry 2 (after entry 1) is not a valid Tidegate entry");
     let mut store = founded_store();
     persist(&mut store, &[entry(2, 2), entry(3, 1)], None);
-    refused(store, "entry 3 after 2 is none of ours");
+    refused(store, "entry 3 has an index or term that cannot follow entry 2");
     let mut store = founded_store();
     persist(&mut store, &[entry(2, 1), entry(4, 1)], None);
-    refused(store, "entry 4 after 2 is none of ours");
+    refused(store, "entry 4 has an index or term that cannot follow entry 2");
     let mut snapshot = first_snapshot(&founded(), 1);
     snapshot.data[20] ^= 1;
     let mut store = founded_store();
@@ -123,7 +123,7 @@ fn a_store_that_raft_would_panic_on_is_refused() {
     snapshot.mut_metadata().mut_conf_state().voters.push(3);
     let mut store = founded_store();
     store.compact(&snapshot).unwrap();
-    refused(store, "Raft's members are not the state's");
+    refused(store, "the Raft membership does not match the cluster state");
     // A commit index that was not synced is older than the snapshot beside it: that is right.
     let mut store = founded_store();
     persist(&mut store, &[], Some((1, 0)));

@@ -109,7 +109,7 @@ pub enum BatchReadError {
     #[error(transparent)]
     Frame(#[from] FrameError),
     /// A batch is missing, or came twice.
-    #[error("batch {came} on stream {stream}, where {expected} was due")]
+    #[error("received batch {came} on stream {stream}, but expected batch {expected}")]
     Number {
         /// The stream.
         stream: u16,
@@ -119,13 +119,13 @@ pub enum BatchReadError {
         expected: u64,
     },
     /// An answer for a shard that this node does not have.
-    #[error("an answer for shard {0}, which this node does not have")]
+    #[error("received a reply for shard {0}, which does not exist")]
     Shard(u16),
     /// More questions at once than any node asks.
-    #[error("{0} questions at once; at most {QUESTIONS_MAX} are asked")]
+    #[error("received {0} idle queries in one request; the limit is {QUESTIONS_MAX}")]
     Questions(usize),
     /// A name's kind or number is beyond what any node has.
-    #[error("name {number} of kind {kind}, which no node has")]
+    #[error("received a name record with an invalid type ({kind}) or number ({number})")]
     Name {
         /// Kind of the name.
         kind: u8,

@@ -77,15 +77,17 @@ pub enum CoordinatorEvent {
 impl fmt::Display for CoordinatorEvent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            CoordinatorEvent::Alive { it } => write!(f, "node {} (boot {}) is alive", it.node, it.boot),
+            CoordinatorEvent::Alive { it } => write!(f, "node {} (boot {}) is up", it.node, it.boot),
             CoordinatorEvent::Down { it } => write!(f, "node {} (boot {}) is down", it.node, it.boot),
             CoordinatorEvent::InSync => f.write_str("this node is in sync"),
             CoordinatorEvent::CutOff => f.write_str(
-                "this node was cut off with fewer nodes than are on the other side: it is in sync again when they have sent what it missed",
+                "this node was on the minority side of a partition: it will be in sync again once its peers \
+                 have sent the session updates that it missed",
             ),
             CoordinatorEvent::Paused { ms } => write!(
                 f,
-                "this process was stopped for {ms} ms: nothing ages here until what was missed has come"
+                "this daemon stalled for {ms} ms: session ageing is paused on this node until it has \
+                 received the updates that it missed"
             ),
         }
     }

@@ -92,7 +92,10 @@ fn what_cannot_be_is_refused_and_changes_nothing() {
         Call::Compact(snapshot(30, 3, 600_000)).make(&mut store).unwrap();
         let before = view(&store).unwrap();
         let error = call.make(&mut store).unwrap_err();
-        assert!(matches!(&error, StoreError::Corrupt(text) if text.contains("cannot be")), "{error}");
+        assert!(
+            matches!(&error, StoreError::Corrupt(text) if text.contains("inconsistent write")),
+            "{error}"
+        );
         // And from then on nothing, whatever it is.
         assert_eq!(append(Vec::new(), hard(9, 1, 41)).make(&mut store), Err(error));
         drop(store);

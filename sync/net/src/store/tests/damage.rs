@@ -168,7 +168,10 @@ fn an_older_copy_of_redbs_part_is_noticed() {
     store.abandon();
     let mixed = [&disk.image()[..4_096], &old[4_096..]].concat();
     let error = RaftStore::open(TestDisk::of(&mixed)).unwrap_err();
-    assert!(matches!(&error, StoreError::Corrupt(text) if text.contains("finished 7")), "{error}");
+    assert!(
+        matches!(&error, StoreError::Corrupt(text) if text.contains("transaction 7 had been completed")),
+        "{error}"
+    );
 }
 
 #[test]
