@@ -108,7 +108,8 @@ fn check_text(text: &str, file_name: &str, is_agreed: bool, now_unix_s: Option<i
 fn find_all(text: &str, file_name: &str, is_agreed: bool, now_unix_s: Option<i64>) -> CheckReport {
     if text.len() > FILE_BYTES_MAX {
         let mut r = Reporter::new("", file_name);
-        let message = format!("the file has {} bytes; at most {FILE_BYTES_MAX} are read", text.len());
+        let message =
+            format!("the file is {} bytes long; at most {FILE_BYTES_MAX} bytes are allowed", text.len());
         r.error(0, message, LONG_HELP.to_string());
         return report(r, None);
     }
@@ -117,12 +118,14 @@ fn find_all(text: &str, file_name: &str, is_agreed: bool, now_unix_s: Option<i64
             let mut r = Reporter::new(text, file_name);
             (r.is_agreed, r.now_unix_s) = (is_agreed, now_unix_s);
             if origin::split(text).1.trim().is_empty() {
-                let help = "write what may pass, or a comment if nothing may".to_string();
-                r.error_if_new(0, "the file is empty: everything would be denied", help);
+                let help =
+                    "add rules, or add a comment to confirm that all traffic should be denied".to_string();
+                r.error_if_new(0, "the file is empty: all traffic would be denied", help);
             }
             if text.len() > CLUSTER_BYTES_MAX {
                 let message = format!(
-                    "the file has {} bytes; a cluster takes at most {CLUSTER_BYTES_MAX}, a node in no cluster more",
+                    "the file is {} bytes long; a cluster accepts at most {CLUSTER_BYTES_MAX} bytes, so \
+                     only a standalone node can use this policy",
                     text.len()
                 );
                 r.warn(0, message, LONG_HELP.to_string());
@@ -152,11 +155,11 @@ fn other_format(text: &str) -> Option<(&'static str, &'static str)> {
     let vendors = ["set ", "config ", "version ", "system {", "security {"];
     if vendors.iter().any(|start| first.starts_with(start)) && !first.contains('=') {
         return Some((
-            "this is another firewall's configuration",
-            "`tidegate policy import` makes a policy of it",
+            "the file looks like the configuration of another firewall",
+            "convert it with `tidegate policy import`",
         ));
     }
-    first.starts_with('{').then_some(("this is JSON", "a policy is TOML"))
+    first.starts_with('{').then_some(("the file looks like JSON", "a policy must be written in TOML"))
 }
 
 /// Adds the warnings if there are no errors.
@@ -166,7 +169,8 @@ fn report(mut r: Reporter<'_>, file: Option<PolicyFile>) -> CheckReport {
         match Matcher::new(file) {
             Ok(matcher) => file.shadowed = warnings::find(file, &matcher, &mut r),
             Err(error @ (CompileError::TooComplex | CompileError::Names(_))) => {
-                let help = "join rules that differ in one address only into one with an [[address_set]]";
+                let help = "merge rules that differ in only one address into a single rule with an \
+                            [[address_set]]";
                 r.error(0, error.to_string(), help.to_string());
             }
         }

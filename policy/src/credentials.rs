@@ -24,7 +24,7 @@ const ARGON2_VERSION: u32 = 0x13;
 /// Shortest salt that Argon2 takes (RFC 9106 section 3.1).
 const SALT_BYTES_MIN: usize = 8;
 
-const MAKE_HASH: &str = "`tidegate gateway hash-password` makes a hash that fits";
+const MAKE_HASH: &str = "generate a valid hash with `tidegate gateway hash-password`";
 
 /// Certificates under that key, as they are written.
 pub(super) fn certificates(section: &Section<'_>, key: &str, r: &mut Reporter<'_>) -> Option<Arc<str>> {
@@ -34,16 +34,18 @@ pub(super) fn certificates(section: &Section<'_>, key: &str, r: &mut Reporter<'_
         None
     };
     if text.len() > CERTIFICATES_BYTES_MAX {
-        let what = format!("has {} bytes, at most {CERTIFICATES_BYTES_MAX} are read", text.len());
-        return refuse(at, &what, "leave out certificates that are not needed");
+        let what =
+            format!("is {} bytes long; at most {CERTIFICATES_BYTES_MAX} bytes are allowed", text.len());
+        return refuse(at, &what, "remove certificates that are not needed");
     }
     if text.contains("PRIVATE KEY-----") {
         // At the table: the line of the value may hold the key, and whoever prints findings prints their lines.
-        let help = "a policy is no place for it, and whoever has seen this file has it: make a new key, and write \
-                    the certificate only";
-        return refuse(section.at, "holds a private key", help);
+        let help = "treat the key as exposed to anyone who has seen this file: generate a new key, and put \
+                    only the certificate in the policy";
+        return refuse(section.at, "contains a private key", help);
     }
-    let form = "write it as \"\"\" with the whole file, from -----BEGIN CERTIFICATE----- to -----END CERTIFICATE-----";
+    let form = "paste the whole PEM file between triple quotes (\"\"\"), from -----BEGIN CERTIFICATE----- \
+                to -----END CERTIFICATE-----";
     let (mut count, mut odd_curves) = (0, 0);
     for part in <(SectionKind, Vec<u8>)>::pem_slice_iter(text.as_bytes()) {
         match part {
@@ -51,18 +53,33 @@ pub(super) fn certificates(section: &Section<'_>, key: &str, r: &mut Reporter<'_
                 count += 1;
                 odd_curves += usize::from(has_odd_curve(&der));
             }
-            Ok((SectionKind::Certificate, _)) => return refuse(at, "holds an empty certificate", form),
-            Ok(_) => return refuse(at, "holds something else than certificates", "leave it out"),
-            Err(Error::MissingSectionEnd { .. }) => return refuse(at, "ends within a certificate", form),
-            Err(_) => return refuse(at, "holds a certificate that is damaged", "copy the file again"),
+            Ok((SectionKind::Certificate, _)) => return refuse(at, "contains an empty certificate", form),
+            Ok(_) => {
+                return refuse(at, "contains a PEM block that is not a certificate", "remove that block");
+            }
+            Err(Error::MissingSectionEnd { .. }) => {
+                return refuse(at, "contains a truncated certificate", form);
+            }
+            Err(_) => {
+                return refuse(
+                    at,
+                    "contains a corrupt certificate",
+                    "copy the certificate from its file again",
+                );
+            }
         }
     }
     if count == 0 {
-        return refuse(at, "holds no certificate in PEM format", form);
+        return refuse(at, "contains no certificate in PEM format", form);
     }
     if odd_curves > 0 {
-        let message = format!("`{key}` in {} has a key on a curve that no gateway can check", section.label);
-        let help = "nobody gets in by it: make a key on P-256 or P-384, or an RSA or Ed25519 key".to_string();
+        let message = format!(
+            "`{key}` in {} contains a certificate whose key uses an unsupported elliptic curve",
+            section.label
+        );
+        let help = "this certificate cannot be used for authentication: use a P-256, P-384, RSA or Ed25519 \
+                    key"
+        .to_string();
         // Another certificate of the text may do without it.
         if odd_curves == count { r.error_if_new(at, message, help) } else { r.warn(at, message, help) }
     }
@@ -87,9 +104,12 @@ fn has_odd_curve(der: &[u8]) -> bool {
 /// Says once that hashes are hidden in a text.
 pub(super) fn warn_of_hidden(places: &[usize], r: &mut Reporter<'_>) {
     let Some(first) = places.first() else { return };
-    let message = format!("password hashes are hidden in this text: {}", places.len());
-    let help = "applied to a cluster, or reloaded, they stay as the policy in force has them; a node that starts with \
-                this text does not know them, and no password fits";
+    let message = format!(
+        "this file has \"hidden:\" placeholders instead of password hashes ({} in total)",
+        places.len()
+    );
+    let help = "applying or reloading this file keeps the hashes of the active policy; a node that starts \
+                from this file does not have the hashes, so these users cannot log in with a password";
     r.warn(*first, message, help.to_string());
 }
 
@@ -107,10 +127,10 @@ pub(super) fn password(
     }
     if hidden::is_sealed(text) {
         let message = format!(
-            "`password` of {} is sealed: only the cluster that it comes from can read it",
+            "`password` of {} is sealed (encrypted): only the cluster that sealed it can read it",
             section.label
         );
-        let help = "`tidegate policy export` there writes a text that can be applied again";
+        let help = "run `tidegate policy export` on that cluster to get a file that can be applied again";
         match r.is_agreed {
             // A witness reads it so.
             true => return Some(text.into()),
@@ -128,22 +148,22 @@ pub(super) fn password(
 /// What is wrong with a hash.
 fn check_hash(text: &str) -> Result<(), String> {
     if !text.starts_with('$') {
-        return Err("is no hash: a policy holds no passwords".into());
+        return Err("is not a hash: plaintext passwords are not allowed in a policy".into());
     }
-    let hash = PasswordHash::new(text).map_err(|_| "is no hash in PHC format; it may be cut off")?;
+    let hash = PasswordHash::new(text).map_err(|_| "is not a hash in PHC format; it may be truncated")?;
     if hash.algorithm.as_str() != "argon2id" || hash.version != Some(ARGON2_VERSION) {
-        return Err(format!("is no argon2id hash of version {ARGON2_VERSION}"));
+        return Err(format!("is not an argon2id hash of version {ARGON2_VERSION}"));
     }
     let mut buffer = [0; 64];
     let salt = hash.salt.and_then(|salt| salt.decode_b64(&mut buffer).ok().map(<[u8]>::len));
     if hash.hash.is_none() || salt.is_none_or(|bytes| bytes < SALT_BYTES_MIN) {
-        return Err("lacks its salt or the hash itself; it may be cut off".into());
+        return Err("has an incomplete salt or hash value; it may be truncated".into());
     }
     let cost = |name: &str| hash.params.get_decimal(name);
     let (Some(memory), Some(passes), Some(lanes), 3) =
         (cost("m"), cost("t"), cost("p"), hash.params.iter().count())
     else {
-        return Err("has other parameters than m, t and p".into());
+        return Err("must have exactly the parameters m, t and p".into());
     };
     for (name, value, range) in [
         ("p", lanes, 1..=HASH_LANES_MAX),
@@ -152,7 +172,9 @@ fn check_hash(text: &str) -> Result<(), String> {
     ] {
         if !range.contains(&value) {
             let (min, max) = range.into_inner();
-            return Err(format!("has the parameter {name}={value}, which is not from {min} to {max}"));
+            return Err(format!(
+                "has the parameter {name}={value}, which is outside the range {min} to {max}"
+            ));
         }
     }
     Ok(())

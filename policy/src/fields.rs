@@ -82,8 +82,9 @@ const ICMP_TYPES: &[(&str, Option<u8>, Option<u8>)] = &[
 ];
 
 /// Why other messages have no place in a rule.
-pub(super) const RULES_JUDGE_QUERIES: &str =
-    "rules decide about queries only: replies and errors pass with what they answer, and nothing else passes";
+pub(super) const RULES_JUDGE_QUERIES: &str = "rules match only ICMP queries: replies and errors pass as \
+                                              part of the related session, and all other ICMP messages are \
+                                              dropped";
 
 /// The type of an ICMP query: a name or a number.
 pub(super) fn icmp_type(
@@ -131,7 +132,7 @@ pub(super) fn port_range(
     match parsed {
         Some((first, last)) if first <= last => Some(PortRange { first, last }),
         Some((first, last)) => {
-            let message = format!("`{key}` in {label}: {first} is above {last}");
+            let message = format!("`{key}` in {label} is a reversed range: {first} is greater than {last}");
             r.error(at(value), message, format!("write \"{last}-{first}\""));
             None
         }
@@ -141,7 +142,11 @@ pub(super) fn port_range(
                 _ => kind(value),
             };
             let message = format!("`{key}` in {label} is {what}, not a port or a range of ports");
-            r.error(at(value), message, "write 80 or \"8000-8010\", from 0 to 65535".to_string());
+            r.error(
+                at(value),
+                message,
+                "write a port such as 80 or a range such as \"8000-8010\"; ports are 0 to 65535".to_string(),
+            );
             None
         }
     }
@@ -178,12 +183,12 @@ pub(super) fn prefix(text: &str, at: usize, r: &mut Reporter<'_>) -> Option<IpNe
     }
     if prefix.addr().is_unspecified() && prefix.prefix_len() == prefix.max_prefix_len() {
         let all = if prefix.addr().is_ipv4() { "0.0.0.0/0" } else { "::/0" };
-        let message = format!("{} is one address, which no host has", quote(text));
+        let message = format!("{} is the unspecified address and matches no host", quote(text));
         r.warn(at, message, format!("write \"any\" for all hosts, or \"{all}\""));
     }
     if prefix.trunc() != prefix {
         let help = format!("write {} for the prefix, or {} for the address", prefix.trunc(), prefix.addr());
-        r.error(at, format!("{} has bits behind its prefix length", quote(text)), help);
+        r.error(at, format!("{} has host bits set", quote(text)), help);
         return None;
     }
     Some(prefix)

@@ -36,13 +36,15 @@ const KINDS: [Kind; 2] = [
         tables: &["user"],
         key: "password",
         what: "password hash for user",
-        help: "write the hash itself; `tidegate gateway hash-password` makes a new one",
+        help: "replace the placeholder with the real hash, or generate a new hash with `tidegate gateway \
+               hash-password`",
     },
     Kind {
         tables: &["wireguard", "peer"],
         key: "preshared_key",
         what: "preshared key for peer",
-        help: "write the key itself, as the peer has it; a peer keeps a hidden one only under its name",
+        help: "replace the placeholder with the key that is configured on the peer; a hidden key is not \
+               carried over when a peer is renamed",
     },
 ];
 
@@ -216,7 +218,11 @@ pub fn reveal<'t>(
             // As it is written there, so that a text that was only exported is the same again.
             Some(known) => pieces.push((span, in_force[known.span.clone()].to_owned())),
             None => {
-                let message = format!("the policy in force has no such {} {}", kind.what, quote(owner));
+                let message = format!(
+                    "cannot resolve the \"hidden:\" placeholder: the active policy has no matching {} {}",
+                    kind.what,
+                    quote(owner)
+                );
                 r.error(span.start, message, kind.help.to_string());
             }
         }

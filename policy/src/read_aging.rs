@@ -49,13 +49,17 @@ pub(super) fn aging(root: &Section<'_>, applications: &IndexByName, r: &mut Repo
     watermarks(&section, &s, r);
     let entries = section.tables("early", "aging.early", r);
     if let Some((at, _)) = entries.get(EARLY_MAX) {
-        let help = "write one for a protocol instead of those for its applications";
+        let help = "use one entry for a protocol instead of one for each of its applications";
         r.error(*at, format!("more than {EARLY_MAX} entries in `early` of [aging]"), help.to_string());
     }
     for (at, table) in entries.into_iter().take(EARLY_MAX) {
         let Some(entry) = early(at, table, applications, r) else { continue };
         if s.early.iter().any(|earlier| earlier.scope == entry.scope) {
-            r.error(at, "`early` of [aging] has two cutoffs for the same sessions", "keep one".to_string());
+            r.error(
+                at,
+                "`early` of [aging] has two cutoffs for the same sessions",
+                "remove one of the two entries".to_string(),
+            );
         }
         s.early.push(entry);
     }
@@ -67,17 +71,29 @@ fn watermarks(section: &Section<'_>, s: &AgingSettings, r: &mut Reporter<'_>) {
     let (high, low) = (s.high_watermark, s.low_watermark);
     let place = |key| section.get(key).or_else(|| section.get("high_watermark")).map_or(section.at, at);
     if high < 100 && section.get("low_watermark").is_none() {
-        let message = format!("`high_watermark` in [aging] is {high}, and there is no `low_watermark`");
+        let message = format!("`high_watermark` in [aging] is {high}, but `low_watermark` is not set");
         r.error(place("high_watermark"), message, format!("add low_watermark = {}", high * 3 / 4));
     } else if low > high {
         let message = format!("`low_watermark` {low} is above `high_watermark` {high}");
-        r.error(place("low_watermark"), message, "ageing becomes normal below the low one".to_string());
+        r.error(
+            place("low_watermark"),
+            message,
+            "reduce `low_watermark`: aggressive ageing starts above the high watermark and stops below the \
+             low watermark"
+                .to_string(),
+        );
     } else if low == 0 && high < 100 {
-        let message = "`low_watermark` is 0: no table is below it, so ageing would stay aggressive for good";
-        r.error(place("low_watermark"), message, "1 or more".to_string());
+        let message = "`low_watermark` is 0: session table usage cannot fall below 0%, so aggressive ageing \
+                       would never stop";
+        r.error(place("low_watermark"), message, "set it to 1 or more".to_string());
     } else if high == 100 && low < 100 {
-        let message = "`high_watermark` is 100: ageing never becomes aggressive";
-        r.warn(place("high_watermark"), message, "set it below 100, or both to 100 to say so".to_string());
+        let message = "`high_watermark` is 100: aggressive ageing never starts";
+        r.warn(
+            place("high_watermark"),
+            message,
+            "set it below 100, or set both watermarks to 100 to disable aggressive ageing explicitly"
+                .to_string(),
+        );
     }
 }
 
@@ -86,7 +102,8 @@ fn early(start: usize, table: &DeTable<'_>, own: &IndexByName, r: &mut Reporter<
     let section = Section::open(table, start, "`early` of [aging]".into(), EARLY, r);
     let scopes = ["application", "protocol", "defaults"];
     if scopes.iter().filter(|key| section.get(key).is_some()).count() != 1 {
-        let message = "an entry of `early` in [aging] names one of application, protocol and defaults";
+        let message = "an entry of `early` in [aging] must have exactly one of `application`, `protocol` \
+                       and `defaults`";
         r.error(start, message, "write { application = \"http\", cutoff = \"40%\" }".to_string());
         return None;
     }
@@ -95,7 +112,7 @@ fn early(start: usize, table: &DeTable<'_>, own: &IndexByName, r: &mut Reporter<
     } else if let Some(value) = section.get("defaults") {
         let on = section.boolean("defaults", r)?;
         if !on {
-            r.error(at(value), "`defaults = false` names no session", "remove the entry".to_string());
+            r.error(at(value), "`defaults = false` matches no sessions", "remove the entry".to_string());
         }
         Some(EarlyScope::Defaults)
     } else {
@@ -113,7 +130,7 @@ fn application(name: &str, at: usize, own: &IndexByName, r: &mut Reporter<'_>) -
         let known = PREDEFINED.iter().map(|p| p.name).chain(own.keys().map(|k| &**k));
         let help = match nearest_within(name, known, &mut r.comparisons_left) {
             Some(guess) => format!("did you mean \"{guess}\"?"),
-            None => "name a predefined application, or one of the policy".to_string(),
+            None => "use a predefined application, or one that is defined in the policy".to_string(),
         };
         r.missing(at, format!("there is no application {}", quote(name)), help);
     }
@@ -128,7 +145,7 @@ fn cutoff(section: &Section<'_>, r: &mut Reporter<'_>) -> Option<Cutoff> {
     let percent = number("%").filter(|p| (1..=100).contains(p)).map(|p| Cutoff::Percent(p as u8));
     let cutoff = seconds.or(percent);
     if cutoff.is_none() {
-        let message = format!("{} is no cutoff", quote(text));
+        let message = format!("{} is not a valid cutoff", quote(text));
         r.error(at, message, format!("write \"1s\" to \"{EARLY_AGEOUT_S_MAX}s\", or \"1%\" to \"100%\""));
     }
     cutoff
@@ -153,8 +170,8 @@ pub(super) fn critical(section: &Section<'_>, action: Option<Action>, r: &mut Re
     if let (true, Some(Action::Deny | Action::Reject), Some(value)) =
         (critical, action, section.get("critical"))
     {
-        let message = format!("`critical` in {} goes with action = \"permit\" only", section.label);
-        r.error(at(value), message, "remove it; the rule sets up no session".to_string());
+        let message = format!("`critical` in {} is only valid with action = \"permit\"", section.label);
+        r.error(at(value), message, "remove it; the rule creates no sessions".to_string());
     }
     critical
 }
@@ -168,7 +185,8 @@ pub(super) fn check(root: &Section<'_>, file: &PolicyFile, r: &mut Reporter<'_>)
     };
     let s = &file.aging;
     if are_too_many(file) {
-        let message = "`early` of [aging] has too many entries for so many timeouts";
+        let message = "`early` of [aging] has too many entries for the number of different timeouts in the \
+                       policy";
         r.error(place("early"), message, "use fewer entries, or fewer timeouts".to_string());
     }
     if s.is_never() {
@@ -177,19 +195,23 @@ pub(super) fn check(root: &Section<'_>, file: &PolicyFile, r: &mut Reporter<'_>)
     let full = 100 - file.limits.reserve(true);
     if s.high_watermark >= full {
         let message = format!(
-            "`high_watermark` is {}, but new sessions are refused from {full} % on (limits.reserve_percent): ageing \
-             might never become aggressive",
+            "`high_watermark` is {}, but new sessions are refused once the session table is {full}% full \
+             (limits.reserve_percent): aggressive ageing might never start",
             s.high_watermark
         );
         r.warn(place("high_watermark"), message, format!("set it below {full}"));
     }
     if let Some((seconds, what)) = shortest(file).filter(|(seconds, _)| *seconds <= s.early_ageout_s) {
         let message = format!(
-            "`early_ageout` is {} s, and sessions may idle for {seconds} s only ({what}): while ageing is aggressive they \
-             go after 3 s without a packet",
+            "`early_ageout` is {} s, but the shortest idle timeout is only {seconds} s ({what}): during \
+             aggressive ageing, sessions with that timeout expire after 3 s without a packet",
             s.early_ageout_s
         );
-        r.warn(place("early_ageout"), message, format!("a cutoff below {seconds} s leaves them longer"));
+        r.warn(
+            place("early_ageout"),
+            message,
+            format!("set `early_ageout` or a cutoff below {seconds} s to keep these sessions longer"),
+        );
     }
 }
 

@@ -93,13 +93,15 @@ pub(super) fn members(
     for (i, (section, name)) in sections.into_iter().enumerate() {
         let group = reader.auth_group(&section, or_unnamed(name), r);
         if section.get("ca").is_none() && !inhabited.contains(&(i as u32)) {
-            let message = format!("nobody belongs to {}", section.label);
-            let help = "add `ca`, whose certificates admit, or a [[user]] whose `group` it is";
+            let message = format!("{} has no users", section.label);
+            let help = "add `ca` to accept client certificates, or add a [[user]] with `group` set to this \
+                        auth group";
             r.missing(section.at, message, help.to_string());
         }
         if let Some(other) = groups.iter().find(|other| group.ca.is_some() && other.ca == group.ca) {
-            let message = format!("`ca` of {} is that of auth_group `{}` too", section.label, other.name);
-            let help = "a certificate leads to one auth group: give each a CA of its own";
+            let message = format!("{} has the same `ca` as auth_group `{}`", section.label, other.name);
+            let help = "the CA of a client certificate selects the auth group: give each auth group its own \
+                        CA";
             r.error(section.get("ca").map_or(section.at, at), message, help.to_string());
         }
         groups.push(group);
@@ -122,8 +124,8 @@ fn check_addresses(
     let Some(group) = groups.get(usize::from(user.group)) else { return };
     for (at, address) in places {
         if !group.pool.iter().any(|pool| pool.contains(address)) {
-            let message = format!("{address} is in no pool of auth_group `{}`", group.name);
-            r.error(*at, message, "write an address of one of its pools".to_string());
+            let message = format!("{address} is not in any pool of auth_group `{}`", group.name);
+            r.error(*at, message, "use an address from the auth group's `pool`".to_string());
         }
     }
 }
@@ -138,7 +140,11 @@ pub(super) fn dns(section: &Section<'_>, r: &mut Reporter<'_>) -> Vec<IpAddr> {
 fn address(text: &str, at: usize, r: &mut Reporter<'_>) -> Option<IpAddr> {
     let address = text.parse().ok();
     if address.is_none() {
-        r.error(at, format!("{} is no address", quote(text)), "write such as \"10.0.2.53\"".to_string());
+        r.error(
+            at,
+            format!("{} is not an IP address", quote(text)),
+            "write an address such as \"10.0.2.53\"".to_string(),
+        );
     }
     address
 }
@@ -148,15 +154,19 @@ fn search(section: &Section<'_>, r: &mut Reporter<'_>) -> Vec<Arc<str>> {
     too_many(section, "search", texts.get(SEARCH_MAX), SEARCH_MAX, r);
     if let Some(value) = section.get("search").filter(|_| section.get("dns").is_none()) {
         let message = format!("`search` in {} has no effect without `dns`", section.label);
-        r.warn(at(value), message, "add dns = [\"...\"], the servers that know these domains".to_string());
+        r.warn(
+            at(value),
+            message,
+            "add dns = [\"...\"], the DNS servers that resolve these domains".to_string(),
+        );
     }
     let mut names = Vec::new();
     for (at, text) in texts.into_iter().take(SEARCH_MAX) {
         if is_domain(text) {
             names.push(text.into());
         } else {
-            let help = "write such as \"corp.example\", without a dot at the end";
-            r.error(at, format!("{} is no domain", quote(text)), help.to_string());
+            let help = "write a domain such as \"corp.example\", without a trailing dot";
+            r.error(at, format!("{} is not a valid domain name", quote(text)), help.to_string());
         }
     }
     names
@@ -180,8 +190,8 @@ pub(super) fn too_many(
     if let Some((at, _)) = one {
         r.error(
             *at,
-            format!("`{key}` in {} has more than {most}", section.label),
-            "leave some out".to_string(),
+            format!("`{key}` in {} has more than {most} entries", section.label),
+            "remove some entries".to_string(),
         );
     }
 }
@@ -190,20 +200,24 @@ impl AuthReader<'_, '_> {
     fn auth_group(&mut self, section: &Section<'_>, name: Arc<str>, r: &mut Reporter<'_>) -> AuthGroup {
         let full_tunnel = section.boolean("full_tunnel", r).unwrap_or(false);
         if section.get("targets").is_none() && !full_tunnel {
-            let message =
-                format!("{} reaches nothing: it has neither `targets` nor `full_tunnel`", section.label);
-            let help = "add targets = [\"192.0.2.0/24\"], or full_tunnel = true for all that rules permit";
+            let message = format!(
+                "clients of {} cannot reach any destination: the auth group has neither `targets` nor \
+                 `full_tunnel`",
+                section.label
+            );
+            let help = "add targets = [\"192.0.2.0/24\"], or full_tunnel = true to allow every destination \
+                        that the rules permit";
             r.missing(section.at, message, help.to_string());
         }
         for key in ["crl", "dns", "search"] {
             section.came_with(5, key, r);
         }
         if let Some(crl) = section.get("crl").filter(|_| section.get("ca").is_none()) {
-            let message = format!("`crl` in {} takes nothing back: it has no `ca`", section.label);
+            let message = format!("`crl` in {} has no effect without `ca`", section.label);
             r.error(
                 at(crl),
                 message,
-                "add the `ca` that issued those certificates, or leave it out".to_string(),
+                "add the `ca` that issued the revoked certificates, or remove `crl`".to_string(),
             );
         }
         let mut number = |key, range, default| section.integer(key, range, r).unwrap_or(default);
@@ -232,11 +246,11 @@ impl AuthReader<'_, '_> {
     }
 
     fn pool(&mut self, section: &Section<'_>, r: &mut Reporter<'_>) -> Vec<IpNet> {
-        section.require("pool", "add pool = [\"100.64.0.0/16\"], the addresses of its clients", r);
+        section.require("pool", "add pool = [\"100.64.0.0/16\"], the addresses to assign to clients", r);
         let texts = section.strings("pool", r).unwrap_or_default();
         if let Some((at, _)) = texts.get(POOLS_MAX) {
             let message = format!("{} has more than {POOLS_MAX} pools", section.label);
-            r.error(*at, message, "write fewer and larger ones".to_string());
+            r.error(*at, message, "use fewer, larger pools".to_string());
         }
         let mut pools = Vec::new();
         for (at, text) in texts.into_iter().take(POOLS_MAX) {
@@ -260,23 +274,23 @@ impl AuthReader<'_, '_> {
         };
         if !lengths.contains(&pool.prefix_len()) {
             let (min, max) = lengths.into_inner();
-            let help = format!("an {family} pool has a prefix length from /{min} to /{max}");
+            let help = format!("an {family} pool must have a prefix length from /{min} to /{max}");
             return Some((format!("{pool} is too small or too large for a pool"), help));
         }
         if let Some(other) = NO_HOSTS.iter().find(|other| overlap(pool, **other)) {
-            let help = "write addresses that hosts can have, such as 100.64.0.0/16 or fd00:0:0:1::/64";
+            let help = "use a unicast prefix, such as 100.64.0.0/16 or fd00:0:0:1::/64";
             return Some((
-                format!("no host can have an address of {other}, which {pool} overlaps"),
+                format!("{pool} overlaps {other}, which cannot be used for host addresses"),
                 help.into(),
             ));
         }
         if let Some(address) = self.virtual_addresses.iter().find(|address| pool.contains(*address)) {
-            let help = "write a pool that holds no address of a [[group]]";
-            return Some((format!("{pool} holds the virtual address {address}"), help.into()));
+            let help = "use a pool that does not contain any address of a [[group]]";
+            return Some((format!("{pool} contains the virtual address {address}"), help.into()));
         }
         let (at, other) = self.pools.iter().find(|(_, other)| overlap(pool, *other))?;
-        let message = format!("{pool} overlaps the pool {other} in line {}", r.lines.position(*at).0);
-        Some((message, "every client needs an address of its own: make the pools disjoint".into()))
+        let message = format!("{pool} overlaps the pool {other} on line {}", r.lines.position(*at).0);
+        Some((message, "each client needs a unique address: use pools that do not overlap".into()))
     }
 
     /// What app tunnels reach: address sets are replaced by their prefixes.
@@ -297,12 +311,13 @@ impl AuthReader<'_, '_> {
             }
         }
         if targets.len() > TARGETS_MAX {
-            let message = format!(
-                "{} has {} targets, at most {TARGETS_MAX} are possible",
-                section.label,
-                targets.len()
+            let message =
+                format!("{} has {} targets; at most {TARGETS_MAX} are allowed", section.label, targets.len());
+            r.error(
+                at(value),
+                message,
+                "use fewer, larger prefixes, and restrict access with rules".to_string(),
             );
-            r.error(at(value), message, "write fewer and wider prefixes: rules can still deny".to_string());
         }
         targets.into_iter().collect()
     }
@@ -319,7 +334,7 @@ type PlacedUser = (GatewayUser, Vec<(usize, IpAddr)>);
 fn users(root: &Section<'_>, groups: &IndexByName, r: &mut Reporter<'_>) -> (Vec<PlacedUser>, BTreeSet<u32>) {
     let tables = root.tables("user", "user", r);
     if let Some((at, _)) = tables.get(USERS_MAX) {
-        let help = "admit the others by certificates: `ca` of an [[auth_group]]";
+        let help = "authenticate the remaining users with client certificates: set `ca` in an [[auth_group]]";
         r.error(*at, format!("more than {USERS_MAX} [[user]] tables"), help.to_string());
     }
     let (mut places, mut inhabited) = (BTreeMap::new(), BTreeSet::new());
@@ -353,12 +368,12 @@ fn own_addresses(
     for (at, text) in section.strings("address", r).unwrap_or_default() {
         let Some(ip) = address(text, at, r) else { continue };
         if own.iter().any(|(_, other)| other.is_ipv6() == ip.is_ipv6()) {
-            let message = format!("{} has two addresses of one family", section.label);
-            r.error(at, message, "write one IPv4 and one IPv6 address at most".to_string());
+            let message = format!("{} has two addresses of the same address family", section.label);
+            r.error(at, message, "use at most one IPv4 and one IPv6 address".to_string());
         } else if let Some(first) = taken.insert(ip, at) {
             let (line, _) = r.lines.position(first);
-            let message = format!("{ip} is the address of another user already, in line {line}");
-            r.error(at, message, "give each user an address of their own".to_string());
+            let message = format!("{ip} is already assigned to another user on line {line}");
+            r.error(at, message, "give each user a different address".to_string());
         }
         own.push((at, ip));
     }
@@ -371,7 +386,7 @@ fn user_name<'t>(
     places: &mut BTreeMap<&'t str, usize>,
     r: &mut Reporter<'_>,
 ) -> Option<Arc<str>> {
-    section.require("name", "add name = \"...\", as the user logs in", r)?;
+    section.require("name", "add name = \"...\", the user's login name", r)?;
     let (at, name) = section.string("name", r)?;
     let without_marks = name.replace(['"', '\'', '\\'], "");
     let is_printable = without_marks.escape_debug().eq(without_marks.chars());
@@ -381,16 +396,16 @@ fn user_name<'t>(
         && is_printable;
     if !is_name {
         let help = format!(
-            "1 to {NAME_BYTES_MAX} bytes of printable characters without `:`, and no space at either end; a mail \
-             address is fine"
+            "use 1 to {NAME_BYTES_MAX} bytes of printable characters, without `:` and without leading or \
+             trailing spaces; an email address is allowed"
         );
-        r.error(at, format!("{} is not the name of a user", quote(name)), help);
+        r.error(at, format!("{} is not a valid user name", quote(name)), help);
         return None;
     }
     if let Some(first) = places.get(name) {
         let (line, _) = r.lines.position(*first);
-        let message = format!("the user {} exists already, in line {line}", quote(name));
-        r.error(at, message, "write each user once".to_string());
+        let message = format!("user {} is already defined on line {line}", quote(name));
+        r.error(at, message, "remove or rename one of the two users".to_string());
         return None;
     }
     places.insert(name, at);

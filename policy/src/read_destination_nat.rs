@@ -45,8 +45,8 @@ pub(super) fn static_nat(
     {
         section.description(r);
         let zone = objects.zone(&section, "zone", r).map(|(_, zone)| zone);
-        let outside = required(&section, "outside", "the address that hosts in that zone see", r);
-        let inside = required(&section, "inside", "the address that the host has", r);
+        let outside = required(&section, "outside", "the public address that hosts in `zone` see", r);
+        let inside = required(&section, "inside", "the host's real address", r);
         let (Some(name), Some(zone), Some(outside), Some(inside)) = (name, zone, outside, inside) else {
             continue;
         };
@@ -59,8 +59,14 @@ pub(super) fn static_nat(
                 statics.add_prefix(&section, (name, zone), outside, (own_place, inside), r);
             }
             (_, (own_place, inside)) => {
-                let message = format!("{inside} is of another family than `outside` of {}", section.label);
-                r.error(own_place, message, "IPv4 does not talk to IPv6".to_string());
+                let message =
+                    format!("{inside} is not in the same address family as `outside` of {}", section.label);
+                r.error(
+                    own_place,
+                    message,
+                    "use two IPv4 or two IPv6 addresses: NAT between IPv4 and IPv6 is not supported"
+                        .to_string(),
+                );
             }
         }
     }
@@ -86,29 +92,32 @@ impl Statics<'_> {
         r: &mut Reporter<'_>,
     ) {
         if outside.prefix_len() != inside.prefix_len() {
-            let message = format!("{inside} has not as many addresses as {outside}");
-            let help = "each host has one outside address: write prefixes of one length";
+            let message = format!("{inside} and {outside} have different prefix lengths");
+            let help = "static NAT maps addresses one to one: use prefixes of the same length";
             return r.error(own_place, message, help.to_string());
         }
         let count = 1_usize << (32 - outside.prefix_len());
         if count > self.left {
-            let message = format!("all [[static_nat]] together have more than {NAT_ADDRESSES_MAX} addresses");
+            let message =
+                format!("the [[static_nat]] entries have more than {NAT_ADDRESSES_MAX} addresses in total");
             return r.error(place, message, "choose a longer prefix".to_string());
         }
         self.left -= count;
         let overlaps = |pool: &&NatPool| pool.addresses.iter().any(|other| overlap(*other, outside));
         if let Some(pool) = self.pools.iter().find(overlaps) {
-            let message = format!("{outside} overlaps with the pool `{}`", pool.name);
-            let help = "an address is for one host, or for many: take it out of the pool";
+            let message = format!("{outside} overlaps NAT pool `{}`", pool.name);
+            let help = "a public address cannot be used for both static NAT and a pool: remove it from the \
+                        pool";
             return r.error(place, message, help.to_string());
         }
         let is_taken = |other: &&StaticNat| overlap(other.outside, outside) || overlap(other.inside, inside);
         if let Some(other) = self.v4.iter().find(is_taken) {
-            let message = format!("{} and {} have the same address", section.label, quote(&other.name));
+            let message = format!("{} and {} have overlapping addresses", section.label, quote(&other.name));
             return r.error(
                 place,
                 message,
-                "a host has one outside address, and an address one host".to_string(),
+                "static NAT maps addresses one to one: use each `inside` and `outside` address only once"
+                    .to_string(),
             );
         }
         check_answered((place, &section.label), &[outside], self.groups, r);
@@ -125,8 +134,8 @@ impl Statics<'_> {
         r: &mut Reporter<'_>,
     ) {
         let Some(map) = PrefixMap::new(inside, outside) else {
-            let message = format!("{inside} cannot stand for {outside}");
-            let help = "write two prefixes of one length, at most /64 (RFC 6296)";
+            let message = format!("{inside} cannot be mapped to {outside}");
+            let help = "use two prefixes of the same length, /64 or shorter (RFC 6296)";
             return r.error(own_place, message, help.to_string());
         };
         let overlap = |a: Ipv6Net, b: Ipv6Net| a.contains(&b) || b.contains(&a);
@@ -138,16 +147,21 @@ impl Statics<'_> {
                 || is_same_zone && overlap(other.map.inside(), inside)
         };
         if overlap(inside, outside) {
-            let message = format!("{inside} and {outside} have the same addresses");
+            let message = format!("`inside` {inside} overlaps `outside` {outside}");
             return r.error(
                 own_place,
                 message,
-                "hosts inside need a prefix of their own, such as fd00:1::/48".to_string(),
+                "use a separate prefix for the inside hosts, such as fd00:1::/48".to_string(),
             );
         }
         if let Some(other) = self.v6.iter().find(is_taken) {
-            let message = format!("{} and {} have the same addresses", section.label, quote(&other.name));
-            return r.error(own_place, message, "a host has one outside address in each zone".to_string());
+            let message = format!("{} and {} have overlapping prefixes", section.label, quote(&other.name));
+            return r.error(
+                own_place,
+                message,
+                "use prefixes that do not overlap; an `inside` prefix can be mapped only once per zone"
+                    .to_string(),
+            );
         }
         self.v6.push(PrefixNat { name, zone, map });
     }
@@ -176,8 +190,12 @@ pub(super) fn destination_nat(
             continue;
         };
         if address.is_none() && port.is_some() {
-            let message = format!("{} keeps the destination, and has `port`", section.label);
-            r.error(section.at, message, "remove `port`, or name a server".to_string());
+            let message = format!("{} cannot have `port` together with address = \"keep\"", section.label);
+            r.error(
+                section.at,
+                message,
+                "remove `port`, or set `address` to the server's address".to_string(),
+            );
         }
         let nat = DestinationNat {
             name,
@@ -199,9 +217,12 @@ pub(super) fn destination_nat(
             check_gateway(&section, &nat, (groups, gateway), r);
         }
         if let Some((earlier, _)) = found.iter().find(|(earlier, named)| covers(earlier, named, &nat)) {
-            let message =
-                format!("{} never matches: {} takes its flows", section.label, quote(&earlier.name));
-            r.warn(section.at, message, "move it before that one, or remove it".to_string());
+            let message = format!(
+                "{} never matches: {} comes first and matches all of its traffic",
+                section.label,
+                quote(&earlier.name)
+            );
+            r.warn(section.at, message, "move it above the earlier entry, or remove it".to_string());
         }
         let named = DisjointNets::of(nat.destination.iter().copied());
         found.push((nat, named));
@@ -211,7 +232,7 @@ pub(super) fn destination_nat(
 
 /// What clients name; `true`: addresses of the node's interfaces, too.
 fn destinations(section: &Section<'_>, r: &mut Reporter<'_>) -> (Vec<Ipv4Net>, bool) {
-    section.require("destination", "add destination = \"192.0.2.1\", the address that clients name", r);
+    section.require("destination", "add destination = \"192.0.2.1\", the address that clients connect to", r);
     let texts = section.strings("destination", r).unwrap_or_default();
     let (own, texts): (Vec<_>, Vec<_>) = texts.into_iter().partition(|(_, text)| *text == INTERFACE);
     let named = texts.into_iter().filter_map(|(place, text)| match text {
@@ -231,8 +252,12 @@ fn server(section: &Section<'_>, r: &mut Reporter<'_>) -> Option<Option<Ipv4Addr
     let (place, server) = required(section, "address", "the address of the server", r)?;
     let server = only_v4(server, place, r)?;
     if server.prefix_len() != 32 {
-        let message = format!("`address` in {} is {server}, not one server", section.label);
-        r.error(place, message, "write one address; [[static_nat]] leads several to as many".to_string());
+        let message = format!("`address` in {} is {server}, not a single address", section.label);
+        r.error(
+            place,
+            message,
+            "write the address of one server, or use [[static_nat]] to map a prefix one to one".to_string(),
+        );
         return None;
     }
     Some(Some(server.addr()))
@@ -247,9 +272,16 @@ fn ports(section: &Section<'_>, r: &mut Reporter<'_>) -> (Vec<u8>, Vec<PortRange
             section.came_with(6, key, r);
         }
         if all.is_empty() || all.len() > PORTS_MAX {
-            let message =
-                format!("`{key}` in {} has {} elements, not 1 to {PORTS_MAX}", section.label, all.len());
-            r.error(at(value), message, "leave it out for all; join neighbouring ports".to_string());
+            let message = format!(
+                "`{key}` in {} has {} entries, but must have 1 to {PORTS_MAX}",
+                section.label,
+                all.len()
+            );
+            r.error(
+                at(value),
+                message,
+                "omit the key to match everything, or merge adjacent ports into ranges".to_string(),
+            );
             return &[];
         }
         all
@@ -261,7 +293,7 @@ fn ports(section: &Section<'_>, r: &mut Reporter<'_>) -> (Vec<u8>, Vec<PortRange
         named.iter().filter_map(|value| port_range(value, "destination_port", &section.label, r)).collect();
     let has_ports = |protocol: &u8| matches!(*protocol, proto::TCP | proto::UDP);
     if let Some(value) = named.first().filter(|_| protocols.is_empty() || !protocols.iter().all(has_ports)) {
-        let message = format!("`destination_port` in {} needs a protocol with ports", section.label);
+        let message = format!("`destination_port` in {} requires `protocol` to be TCP or UDP", section.label);
         r.error(at(value), message, "add protocol = \"tcp\" or \"udp\"".to_string());
     }
     let port = section.integer("port", 1..=65_535, r).and_then(|port| u16::try_from(port).ok());
@@ -272,18 +304,32 @@ fn ports(section: &Section<'_>, r: &mut Reporter<'_>) -> (Vec<u8>, Vec<PortRange
             r.error(
                 at(value),
                 message,
-                "add destination_port = 8443, the port that clients name".to_string(),
+                "add destination_port = 8443, the port that clients connect to".to_string(),
             );
         }
         (_, [ports], Some(port)) if port.checked_add(ports.last - ports.first).is_none() => {
             let count = u32::from(ports.last - ports.first) + 1;
-            let message =
-                format!("{} has {count} ports, and there are not as many from {port} on", section.label);
-            r.error(at(value), message, "choose a lower port, or leave it out to keep the ports".to_string());
+            let message = format!(
+                "{} forwards {count} ports, but a range of that size starting at {port} would go past 65535",
+                section.label
+            );
+            r.error(
+                at(value),
+                message,
+                "choose a lower `port`, or remove `port` to leave the destination ports unchanged"
+                    .to_string(),
+            );
         }
         (_, [_, _, ..], _) => {
-            let message = format!("{} has `port`, and several `destination_port`", section.label);
-            r.error(at(value), message, "write a table for each port that changes".to_string());
+            let message = format!(
+                "{} cannot have `port` together with several `destination_port` entries",
+                section.label
+            );
+            r.error(
+                at(value),
+                message,
+                "write a separate [[destination_nat]] for each port or range that is translated".to_string(),
+            );
         }
         _ => {}
     }
@@ -309,8 +355,14 @@ fn check_gateway(
         return;
     }
     for port in gateway.ports().filter(is_named) {
-        let message = format!("UDP port {port} in {} is the gateway's", section.label);
-        r.warn(section.at, message, "its packets go to the gateway, all others to the server".to_string());
+        let message = format!("UDP port {port} in {} is used by the VPN gateway", section.label);
+        r.warn(
+            section.at,
+            message,
+            "packets to this port go to the VPN gateway; only the remaining traffic is forwarded to the \
+             server"
+                .to_string(),
+        );
     }
 }
 
@@ -341,9 +393,9 @@ fn only_v4(prefix: IpNet, place: usize, r: &mut Reporter<'_>) -> Option<Ipv4Net>
     match prefix {
         IpNet::V4(prefix) => Some(prefix),
         IpNet::V6(prefix) => {
-            let message = format!("{prefix} is not of IPv4");
-            let help =
-                "servers have public addresses of IPv6, or those of a [[static_nat]]: permit them in a rule";
+            let message = format!("{prefix} is not IPv4: [[destination_nat]] supports only IPv4");
+            let help = "give an IPv6 server a public address, directly or with [[static_nat]], and permit \
+                        the traffic in a rule";
             r.error(place, message, help.to_string());
             None
         }

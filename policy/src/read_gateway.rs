@@ -43,7 +43,7 @@ pub(super) fn gateway(
         for key in ["auth_group", "user", "radius"] {
             if let Some(value) = root.get(key).filter(|_| root.get("gateway").is_none()) {
                 let message = format!("[[{key}]] has no effect: there is no [gateway]");
-                r.warn(at(value), message, "add [gateway] to admit clients".to_string());
+                r.warn(at(value), message, "add [gateway] to accept VPN clients".to_string());
             }
         }
         return (None, target_sets);
@@ -51,16 +51,16 @@ pub(super) fn gateway(
     let section = Section::open(table, start, "[gateway]".into(), GATEWAY, r);
     require_zone(&section, objects, r);
     if root.get("auth_group").is_none() {
-        let help = "add an [[auth_group]], and a [[user]] of it";
-        r.missing(start, "[gateway] admits nobody: there is no [[auth_group]]", help.to_string());
+        let help = "add an [[auth_group]], and a [[user]] that belongs to it";
+        r.missing(start, "no client can log in to [gateway]: there is no [[auth_group]]", help.to_string());
     }
     let port = section.integer("port", 1..=65_535, r).map_or(PORT_DEFAULT, |port| port as u16);
     section.require("certificate", "add certificate = \"\"\"...\"\"\", in PEM format", r);
     let certificate = credentials::certificates(&section, "certificate", r);
     let until = certificate.as_deref().and_then(credentials::until_unix_s);
     if until.zip(r.now_unix_s).is_some_and(|(until, now)| until < now) {
-        let message = "the certificate of [gateway] has expired: clients refuse it";
-        r.warn(start, message, "put a new one into the policy".to_string());
+        let message = "the certificate of [gateway] has expired: clients will reject it";
+        r.warn(start, message, "replace `certificate` with a renewed certificate".to_string());
     }
     let Some(group) = group(&section, groups, r) else { return (None, target_sets) };
     let inside = inside(&section, group, r);
@@ -86,8 +86,13 @@ pub(super) fn gateway(
 /// The zone that tunnels are in is declared.
 pub(super) fn require_zone(section: &Section<'_>, objects: &PolicyObjects<'_>, r: &mut Reporter<'_>) {
     if !objects.zones.contains_key(TUNNEL_ZONE) {
-        let message = format!("{} needs the zone `{TUNNEL_ZONE}`: its clients are in it", section.label);
-        r.missing(section.at, message, format!("add [[zone]] name = \"{TUNNEL_ZONE}\", and rules from it"));
+        let message =
+            format!("{} needs the zone `{TUNNEL_ZONE}`, the default zone for VPN clients", section.label);
+        r.missing(
+            section.at,
+            message,
+            format!("add [[zone]] name = \"{TUNNEL_ZONE}\", and rules for traffic from that zone"),
+        );
     }
 }
 
@@ -104,7 +109,7 @@ pub(super) fn group<'g>(
         let known: Vec<_> = groups.iter().map(|group| group.id.0.to_string()).collect();
         let help = match known.is_empty() {
             true => format!("add a [[group]] with id = {id}: clients reach the gateway at its addresses"),
-            false => format!("there are: {}", known.join(", ")),
+            false => format!("defined groups: {}", known.join(", ")),
         };
         r.missing(at(value), format!("there is no [[group]] with the id {id}"), help);
     }
@@ -118,10 +123,13 @@ pub(super) fn inside(section: &Section<'_>, group: &Group, r: &mut Reporter<'_>)
     if section.get("inside").is_none() {
         if ports.len() > 1 {
             let message = format!(
-                "{} has no `inside`, and group {} has addresses behind several ports",
+                "{} has no `inside`, but group {} has virtual addresses on several ports",
                 section.label, group.id.0
             );
-            let help = format!("name the one behind which the other nodes reach this one: {}", names());
+            let help = format!(
+                "set `inside` to the port through which the other nodes reach the VPN gateway: {}",
+                names()
+            );
             r.missing(section.at, message, help);
             return None;
         }
@@ -130,8 +138,8 @@ pub(super) fn inside(section: &Section<'_>, group: &Group, r: &mut Reporter<'_>)
     let (at, name) = section.string("inside", r)?;
     let found = ports.iter().find(|port| ****port == *name).map(|port| Arc::clone(port));
     if found.is_none() {
-        let message = format!("group {} has no address behind a port {}", group.id.0, quote(name));
-        r.missing(at, message, format!("it has some behind: {}", names()));
+        let message = format!("group {} has no virtual address on port {}", group.id.0, quote(name));
+        r.missing(at, message, format!("the group has virtual addresses on these ports: {}", names()));
     }
     found
 }
@@ -153,10 +161,14 @@ pub(super) fn check_families(
     for (is_v6, family) in [(false, "IPv4"), (true, "IPv6")] {
         let Some(owner) = owner(is_v6).filter(|_| !has(is_v6)) else { continue };
         let message = format!(
-            "{owner} has an {family} {what}, but group {} no {family} address behind `{inside}` to route it to",
+            "{owner} has an {family} {what}, but group {} has no {family} virtual address on port \
+             `{inside}` to use as the next hop",
             group.id.0
         );
-        let help = format!("add one to `addresses` of group {}, or remove the {what}", group.id.0);
+        let help = format!(
+            "add an address (not link-local) to `addresses` of group {}, or remove the {what}",
+            group.id.0
+        );
         r.missing(section.get("inside").map_or(section.at, at), message, help);
     }
 }

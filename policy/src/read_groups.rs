@@ -34,7 +34,11 @@ pub(super) fn groups(root: &Section<'_>, r: &mut Reporter<'_>) -> Vec<Group> {
     root.came_with(1, "group", r);
     let tables = root.tables("group", "group", r);
     if let Some((at, _)) = tables.get(GROUPS_MAX) {
-        r.error(*at, format!("more than {GROUPS_MAX} [[group]] tables"), "join groups".to_string());
+        r.error(
+            *at,
+            format!("more than {GROUPS_MAX} [[group]] tables"),
+            "merge some redundancy groups".to_string(),
+        );
     }
     let mut taken = Taken::default();
     let read = |(at, table)| group(at, table, &mut taken, r);
@@ -42,9 +46,11 @@ pub(super) fn groups(root: &Section<'_>, r: &mut Reporter<'_>) -> Vec<Group> {
     if let Some(at) =
         taken.addresses.values().copied().max().filter(|_| taken.addresses.len() > ADDRESSES_MAX)
     {
-        let message =
-            format!("{} virtual addresses, at most {ADDRESSES_MAX} are possible", taken.addresses.len());
-        r.error(at, message, "remove some".to_string());
+        let message = format!(
+            "the policy has {} virtual addresses; at most {ADDRESSES_MAX} are allowed",
+            taken.addresses.len()
+        );
+        r.error(at, message, "remove some virtual addresses".to_string());
     }
     groups
 }
@@ -78,8 +84,8 @@ fn identity(section: &Section<'_>, taken: &mut Taken, r: &mut Reporter<'_>) -> O
     let id = section.integer("id", 1..=255, r)?;
     if let Some(first) = taken.ids.get(&id) {
         let (line, _) = r.lines.position(*first);
-        let message = format!("there is a group {id} already, in line {line}");
-        r.error(at(value), message, "give each group a number of its own".to_string());
+        let message = format!("group {id} is already defined on line {line}");
+        r.error(at(value), message, "give each group a unique `id`".to_string());
         return None;
     }
     taken.ids.insert(id, at(value));
@@ -93,12 +99,12 @@ fn by_name<'t>(section: &Section<'t>, key: &str, example: &str, r: &mut Reporter
     if let DeValue::Table(table) = value.get_ref() {
         return Some(Section::by_name(table, at(value), label));
     }
-    r.error(at(value), format!("{label} is {}, not a table of names", kind(value)), example.to_string());
+    r.error(at(value), format!("{label} is {}, not a table", kind(value)), example.to_string());
     None
 }
 
 fn addresses(section: &Section<'_>, taken: &mut Taken, r: &mut Reporter<'_>) -> Vec<(Arc<str>, IpAddr)> {
-    let example = "write addresses = { inside = \"10.0.2.1\" }, with the names of ports";
+    let example = "write addresses = { inside = \"10.0.2.1\" }, where each key is a port name";
     let mut found = Vec::new();
     section.require("addresses", example, r);
     let Some(ports) = by_name(section, "addresses", example, r) else { return found };
@@ -113,7 +119,7 @@ fn addresses(section: &Section<'_>, taken: &mut Taken, r: &mut Reporter<'_>) -> 
             && matches!(value.get_ref(), DeValue::Array(items) if items.is_empty())
         {
             let message = format!("`{port}` in {} has no address", ports.label);
-            r.error(at(value), message, "write one, or leave the port out".to_string());
+            r.error(at(value), message, "add an address, or remove the port".to_string());
             continue;
         }
         for (place, text) in ports.strings(port, r).unwrap_or_default() {
@@ -122,8 +128,8 @@ fn addresses(section: &Section<'_>, taken: &mut Taken, r: &mut Reporter<'_>) -> 
             let link = is_link_local(address).then(|| Arc::clone(&port));
             if let Some(first) = taken.addresses.get(&(link.clone(), address)) {
                 let (line, _) = r.lines.position(*first);
-                let message = format!("{address} is a virtual address already, in line {line}");
-                r.error(place, message, "write it once".to_string());
+                let message = format!("{address} is already used as a virtual address on line {line}");
+                r.error(place, message, "remove the duplicate".to_string());
                 continue;
             }
             taken.addresses.insert((link, address), place);
@@ -135,7 +141,8 @@ fn addresses(section: &Section<'_>, taken: &mut Taken, r: &mut Reporter<'_>) -> 
 
 /// By node name. Whether there is such a node is for the cluster to know.
 fn priority(section: &Section<'_>, r: &mut Reporter<'_>) -> Vec<(Arc<str>, u8)> {
-    let example = format!("write priority = {{ edge-1 = 200 }}; other nodes have {PRIORITY_DEFAULT}");
+    let example =
+        format!("write priority = {{ edge-1 = 200 }}; unlisted nodes have priority {PRIORITY_DEFAULT}");
     let Some(nodes) = by_name(section, "priority", &example, r) else { return Vec::new() };
     let mut found = Vec::new();
     for (place, node) in nodes.keys() {
@@ -152,14 +159,15 @@ fn monitors(section: &Section<'_>, own: &[(Arc<str>, IpAddr)], r: &mut Reporter<
     let tables = section.tables("monitors", "group.monitors", r);
     if let Some((at, _)) = tables.get(MONITORS_MAX) {
         let message = format!("more than {MONITORS_MAX} monitors in {}", section.label);
-        r.error(*at, message, "keep those without which a node is of no use".to_string());
+        r.error(*at, message, "keep only the monitors whose failure should cause a failover".to_string());
     }
     let label = format!("`monitors` of {}", section.label);
     let mut found = Vec::new();
     for (start, table) in tables.into_iter().take(MONITORS_MAX) {
         let section = Section::open(table, start, label.clone(), MONITOR, r);
         if table.len() != 1 {
-            let message = format!("an entry of {label} names one of port, neighbour and route");
+            let message =
+                format!("an entry of {label} must have exactly one of `port`, `neighbour` and `route`");
             r.error(start, message, "write { port = \"uplink\" }".to_string());
             continue;
         }
@@ -179,14 +187,16 @@ fn monitors(section: &Section<'_>, own: &[(Arc<str>, IpAddr)], r: &mut Reporter<
 /// A neighbour that can be asked for: behind which port is told by the address.
 fn neighbour(text: &str, place: usize, own: &[(Arc<str>, IpAddr)], r: &mut Reporter<'_>) -> Option<IpAddr> {
     let address = host(text, place, r)?;
-    let help = "write an address that the neighbour always has";
+    let help = "use a permanent address of the neighbour that is not link-local";
     if is_link_local(address) {
-        let message = format!("{address} is a link-local address: it does not say behind which port");
+        let message =
+            format!("{address} is a link-local address: it does not identify the interface to monitor");
         r.error(place, message, help.to_string());
         return None;
     }
     if own.iter().any(|(_, virtual_one)| *virtual_one == address) {
-        let message = format!("{address} is an address of the group itself: its holder would ask itself");
+        let message =
+            format!("{address} is a virtual address of this group: the active node would monitor itself");
         r.error(place, message, help.to_string());
         return None;
     }
@@ -199,8 +209,9 @@ fn check_gateways(section: &Section<'_>, group: &Group, r: &mut Reporter<'_>) {
     let place = section.get("advertise").map_or(section.at, at);
     let of_v6 = |(_, address): &&(Arc<str>, IpAddr)| address.is_ipv6();
     if !group.addresses.iter().any(|entry| of_v6(&entry)) {
-        let message = format!("`advertise` in {} has no effect: it has no IPv6 address", section.label);
-        r.warn(place, message, "remove it, or add IPv6 addresses".to_string());
+        let message =
+            format!("`advertise` in {} has no effect: the group has no IPv6 address", section.label);
+        r.warn(place, message, "remove `advertise`, or add IPv6 addresses".to_string());
     }
     let mut missing: Vec<&str> = Vec::new();
     for (port, _) in group.addresses.iter().filter(of_v6) {
@@ -211,7 +222,8 @@ fn check_gateways(section: &Section<'_>, group: &Group, r: &mut Reporter<'_>) {
     }
     for port in missing {
         let message = format!(
-            "`advertise` in {} needs a link-local address behind `{port}`: hosts use it as gateway",
+            "`advertise` in {} needs a link-local address on port `{port}`: hosts use that address as their \
+             default gateway",
             section.label
         );
         r.error(place, message, format!("add \"fe80::1\" to the addresses of `{port}`"));
@@ -223,8 +235,11 @@ fn is_name(name: &str, place: usize, what: &str, r: &mut Reporter<'_>) -> bool {
     let ok = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_');
     let is_name = (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(ok);
     if !is_name {
-        let help = format!("write `name` of the {what}: 1 to {NAME_BYTES_MAX} letters, digits, - or _");
-        r.error(place, format!("{} is not the name of a {what}", quote(name)), help);
+        let help = format!(
+            "use the `name` of the {what} from the node configuration: 1 to {NAME_BYTES_MAX} letters, \
+             digits, - or _"
+        );
+        r.error(place, format!("{} is not a valid {what} name", quote(name)), help);
     }
     is_name
 }
@@ -259,7 +274,7 @@ fn host(text: &str, place: usize, r: &mut Reporter<'_>) -> Option<IpAddr> {
         IpAddr::V6(v6) if v6.octets()[..12] == [0; 12] => "a reserved address",
         _ => return Some(address),
     };
-    r.error(place, format!("{address} is {wrong}"), "write one that a single host can have".to_string());
+    r.error(place, format!("{address} is {wrong}"), "use a unicast host address".to_string());
     None
 }
 

@@ -28,9 +28,12 @@ pub(super) fn address_lists(
         if let Some(name) =
             name.as_deref().filter(|name| looks_like_address(name) || sets.contains_key(*name))
         {
-            let message =
-                format!("rules could not tell the list {} from an address or an address set", quote(name));
-            r.error(section.at, message, "give it a name of its own that begins with a letter".to_string());
+            let message = format!(
+                "the address list name {} is ambiguous: it is also an IP address or the name of an address \
+                 set",
+                quote(name)
+            );
+            r.error(section.at, message, "choose a unique name that starts with a letter".to_string());
         }
         lists.push(AddressList { name: or_unnamed(name), dns: servers(&section, r), at: section.at });
     }
@@ -41,13 +44,13 @@ fn servers(section: &Section<'_>, r: &mut Reporter<'_>) -> Vec<SocketAddr> {
     let texts = section.strings("dns", r).unwrap_or_default();
     if let Some((at, _)) = texts.get(SERVERS_MAX) {
         let message = format!("`dns` in {} has more than {SERVERS_MAX} servers", section.label);
-        r.error(*at, message, "keep those that your hosts ask first".to_string());
+        r.error(*at, message, "keep the DNS servers that your hosts query first".to_string());
     }
     let server = |(at, text): (usize, &str)| {
         let server = text.parse().or_else(|_| text.parse::<IpAddr>().map(|ip| (ip, DNS_PORT).into())).ok();
         if server.is_none() {
-            let help = "write such as \"10.0.2.53\" or \"10.0.2.53:5353\"";
-            r.error(at, format!("{} is no address of a server", quote(text)), help.to_string());
+            let help = "write an address such as \"10.0.2.53\" or \"10.0.2.53:5353\"";
+            r.error(at, format!("{} is not a valid DNS server address", quote(text)), help.to_string());
         }
         server
     };

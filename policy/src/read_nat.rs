@@ -77,14 +77,27 @@ pub(super) fn check_sources(file: &PolicyFile, places: &[usize], r: &mut Reporte
         || held.any(|(_, address)| matches!(address, IpAddr::V4(v4) if !taken.hold((*v4).into())));
     for (nat, place) in file.source_nat.iter().zip(places) {
         if [&nat.source, &nat.destination].iter().any(|side| side.iter().all(is_v6)) {
-            let message = format!("source_nat `{}` never matches: it names IPv6 only", nat.name);
-            r.warn(*place, message, "hosts of IPv6 get another prefix by [[static_nat]]".to_string());
-        } else if nat.address == NatAddress::Group && !has_free {
             let message = format!(
-                "the flows of source_nat `{}` are dropped: pools and [[static_nat]] have all IPv4 addresses of groups",
+                "source_nat `{}` never matches: its source or destination has only IPv6 addresses",
                 nat.name
             );
-            r.warn(*place, message, "add an address to a group, or write the name of a pool".to_string());
+            r.warn(
+                *place,
+                message,
+                "source NAT supports only IPv4; use [[static_nat]] to translate an IPv6 prefix".to_string(),
+            );
+        } else if nat.address == NatAddress::Group && !has_free {
+            let message = format!(
+                "traffic that matches source_nat `{}` is dropped: every IPv4 virtual address is already \
+                 used by a NAT pool or [[static_nat]]",
+                nat.name
+            );
+            r.warn(
+                *place,
+                message,
+                "add an IPv4 address to a redundancy group, or set `address` to the name of a pool"
+                    .to_string(),
+            );
         }
     }
 }
@@ -112,26 +125,26 @@ fn pools(
             let pool = match prefix(text, place, r) {
                 Some(IpNet::V4(pool)) => pool,
                 Some(IpNet::V6(pool)) => {
-                    let message = format!("{pool} is no IPv4 prefix: hosts do not share addresses of IPv6");
-                    r.error(place, message, "give them another prefix with [[static_nat]]".to_string());
+                    let message = format!("{pool} is not an IPv4 prefix: NAT pools support only IPv4");
+                    r.error(place, message, "use [[static_nat]] to translate an IPv6 prefix".to_string());
                     continue;
                 }
                 None => continue,
             };
             if let Some((other, first)) = taken.overlapping(pool) {
                 let (line, _) = r.lines.position(*first);
-                let message = format!("{pool} overlaps with {other} in line {line}");
-                r.error(place, message, "an address belongs to one pool".to_string());
+                let message = format!("{pool} overlaps {other} on line {line}");
+                r.error(place, message, "list each address only once, in one pool".to_string());
                 continue;
             }
             if let Some((clients, ())) = clients.overlapping(pool) {
-                let message = format!("{pool} overlaps with {clients}, addresses of the gateway's clients");
+                let message = format!("{pool} overlaps {clients}, which is assigned to VPN clients");
                 r.error(place, message, "choose other addresses for the pool".to_string());
                 continue;
             }
             let count = 1_usize << (32 - pool.prefix_len());
             if count > left {
-                let message = format!("all pools together have more than {NAT_ADDRESSES_MAX} addresses");
+                let message = format!("the NAT pools have more than {NAT_ADDRESSES_MAX} addresses in total");
                 r.error(place, message, "choose a longer prefix".to_string());
                 continue;
             }
@@ -181,8 +194,8 @@ fn address(
     groups: &[Group],
     r: &mut Reporter<'_>,
 ) -> Option<NatAddress> {
-    let forms = "write \"group\" for the address of a [[group]], \"interface\" for the node's own, the name of a \
-                 [[nat_pool]], or \"keep\"";
+    let forms = "set `address` to \"group\" (the virtual address of a [[group]]), \"interface\" (the \
+                 address of the outgoing interface), the name of a [[nat_pool]], or \"keep\" (no NAT)";
     section.require("address", forms, r)?;
     let (place, text) = section.string("address", r)?;
     match text {
@@ -232,8 +245,8 @@ pub(super) fn check_answered(
         0 => format!("{first} of {what} is"),
         more => format!("{} addresses of {what}, such as {first}, are", more + 1),
     };
-    let message = format!("{which} in no [[group]]: nobody answers there");
-    let help =
-        "add them to a group's addresses behind the outside port, unless the routers there lead them here";
+    let message = format!("{which} not in any [[group]]: ARP requests will go unanswered");
+    let help = "add each address to a redundancy group as a virtual address on the outside port, unless the \
+                upstream routers route it to the firewall";
     r.warn(place, message, help.to_string());
 }

@@ -55,11 +55,11 @@ pub(super) type IndexByName = BTreeMap<Arc<str>, u32>;
 /// How to do with fewer tables of that kind.
 fn fewer(key: &str) -> &'static str {
     match key {
-        "zone" => "join zones between which the same rules hold",
-        "address_set" => "join sets that rules use together, or write single prefixes into the rules",
-        "application" => "write an application with several terms for those that rules use together",
-        "wireguard.peer" => "let devices that stand together share the tunnel of a router",
-        _ => "join tables that differ in addresses only by wider prefixes",
+        "zone" => "merge zones that have the same rules",
+        "address_set" => "merge sets that are used together, or write single prefixes directly in the rules",
+        "application" => "merge applications that are used together into one application with several terms",
+        "wireguard.peer" => "connect devices at the same site through one tunnel on their router",
+        _ => "merge entries that differ only in their addresses, using larger prefixes",
     }
 }
 
@@ -88,8 +88,8 @@ pub(super) fn named<'t>(
             }
             Some(first) => {
                 let (line, _) = r.lines.position(*first);
-                let message = format!("the {key} `{name}` exists already, in line {line}");
-                r.error(at, message, "choose another name, or join the two".to_string());
+                let message = format!("{key} `{name}` is already defined on line {line}");
+                r.error(at, message, "choose another name, or merge the two definitions".to_string());
                 None
             }
         });
@@ -140,8 +140,8 @@ pub(super) fn address_sets(
         section.description(r);
         if name.as_deref().is_some_and(looks_like_address) {
             let message =
-                format!("the name of {} is an address: rules could not tell it from one", section.label);
-            r.error(section.at, message, "begin it with a letter".to_string());
+                format!("the name of {} is ambiguous: rules would read it as an IP address", section.label);
+            r.error(section.at, message, "choose a name that starts with a letter".to_string());
         }
         section.require("prefixes", "add prefixes = [\"192.0.2.0/24\"]", r);
         let texts = section.strings("prefixes", r).unwrap_or_default();
@@ -163,7 +163,7 @@ pub(super) fn take_prefix(left: &mut usize, at: usize, r: &mut Reporter<'_>) -> 
         0 => false,
         1 => {
             *left = 0;
-            let help = "write neighbouring ones as one wider prefix";
+            let help = "aggregate adjacent prefixes";
             r.error(at, format!("more than {PREFIXES_MAX} prefixes in the policy"), help.to_string());
             false
         }
@@ -204,13 +204,14 @@ fn alg(section: &Section<'_>, terms: &[Term], r: &mut Reporter<'_>) -> Alg {
         "ignore" => Alg::Ignore,
         "ftp" => {
             if !terms.is_empty() && terms.iter().all(|term| term.protocol != proto::TCP) {
-                let message = format!("`alg` in {} is \"ftp\", but nothing in it is TCP", section.label);
-                r.error(at, message, "FTP is TCP: correct the protocol, or remove `alg`".to_string());
+                let message =
+                    format!("`alg` in {} is \"ftp\", but the application does not match TCP", section.label);
+                r.error(at, message, "FTP uses TCP: correct the protocol, or remove `alg`".to_string());
             }
             Alg::Ftp
         }
         other => {
-            let message = format!("`alg` in {} does not know {}", section.label, quote(other));
+            let message = format!("`alg` in {} has the invalid value {}", section.label, quote(other));
             r.error(at, message, "write \"ignore\" or \"ftp\"".to_string());
             Alg::default()
         }
@@ -225,14 +226,14 @@ fn terms(section: &Section<'_>, r: &mut Reporter<'_>) -> Vec<Term> {
         return term(section, r).into_iter().collect();
     }
     if let Some(key) = inline {
-        let message = format!("{} has `{key}` beside its terms", section.label);
-        r.error(section.at, message, format!("move `{key}` into a [[application.term]]"));
+        let message = format!("{} has both `{key}` and [[application.term]] entries", section.label);
+        r.error(section.at, message, format!("move `{key}` into an [[application.term]]"));
     }
     if tables.is_empty() {
         r.error(section.at, format!("{} has no term: it would match nothing", section.label), None);
     }
     if let Some((at, _)) = tables.get(TERMS_MAX) {
-        let help = "join neighbouring ports, or write several applications";
+        let help = "merge adjacent ports into ranges, or split the application";
         r.error(*at, format!("{} has more than {TERMS_MAX} terms", section.label), help.to_string());
     }
     let mut terms = Vec::new();
@@ -251,7 +252,7 @@ fn term(section: &Section<'_>, r: &mut Reporter<'_>) -> Option<Term> {
         Some(value) => {
             if let Some(protocol) = protocol.filter(|p| !PORT_PROTOCOLS.contains(p)) {
                 let message = format!("{} has `{key}`, but protocol {protocol} has no ports", section.label);
-                let help = "ports go with tcp, udp and sctp; remove it";
+                let help = "remove the key: only tcp, udp and sctp have ports";
                 r.error(super::reader::at(value), message, help.to_string());
                 return None;
             }
@@ -281,7 +282,8 @@ fn icmp_query(section: &Section<'_>, protocol: Option<u8>, r: &mut Reporter<'_>)
     }
     if let Some(code) = section.integer("icmp_code", 0..=255, r).filter(|code| *code != 0) {
         let at = section.get("icmp_code").map_or(section.at, super::reader::at);
-        let message = format!("`icmp_code` in {} is {code}: no query has that", section.label);
+        let message =
+            format!("`icmp_code` in {} is {code}, but ICMP queries always have code 0", section.label);
         r.error(at, message, fields::RULES_JUDGE_QUERIES.to_string());
     }
     let Some(value) = section.get("icmp_type") else {

@@ -23,7 +23,7 @@ pub(super) fn servers(root: &Section<'_>, groups: &IndexByName, r: &mut Reporter
         r.error(
             *at,
             format!("more than {SERVERS_MAX} [[radius]] tables"),
-            "keep those that answer".to_string(),
+            "remove some RADIUS servers".to_string(),
         );
     }
     let mut servers: Vec<RadiusServer> = Vec::new();
@@ -34,11 +34,19 @@ pub(super) fn servers(root: &Section<'_>, groups: &IndexByName, r: &mut Reporter
             let found =
                 text.parse().ok().or_else(|| Some(SocketAddr::new(text.parse::<IpAddr>().ok()?, PORT)));
             if found.is_none() {
-                let help =
-                    "write its address, with a port if that is not 1812: \"10.0.0.5\" or \"10.0.0.5:1645\"";
-                r.error(at, format!("{} is no server", quote(text)), help.to_string());
+                let help = "write the server's IP address, with a port if it is not 1812: \"10.0.0.5\" or \
+                            \"10.0.0.5:1645\"";
+                r.error(
+                    at,
+                    format!("{} is not a valid RADIUS server address", quote(text)),
+                    help.to_string(),
+                );
             } else if servers.iter().any(|other| Some(other.address) == found) {
-                r.error(at, format!("{} is named twice", quote(text)), "leave one out".to_string());
+                r.error(
+                    at,
+                    format!("RADIUS server {} is listed twice", quote(text)),
+                    "remove the duplicate".to_string(),
+                );
             }
             found
         });

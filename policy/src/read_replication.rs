@@ -105,7 +105,7 @@ fn protocols(value: PlacedValue<'_>, r: &mut Reporter<'_>) -> Option<Protocols> 
     for item in items.iter() {
         let protocol = fields::protocol(item, 0, "`protocols` of [replication]", r)?;
         if !found.add(protocol) {
-            let message = format!("protocol {protocol} stands twice in `protocols` of [replication]");
+            let message = format!("protocol {protocol} is listed twice in `protocols` of [replication]");
             r.warn(at(item), message, None);
         }
     }
@@ -117,27 +117,31 @@ fn inequalities(section: &Section<'_>, s: &ReplicationSettings, r: &mut Reporter
     let detection_ms = s.detection_ms();
     if detection_ms > DETECTION_MS_MAX {
         let message = format!(
-            "a dead node would be seen after {detection_ms} ms (heartbeat_interval_ms x heartbeat_misses), \
-             which is above {DETECTION_MS_MAX} ms"
+            "detecting a failed node would take {detection_ms} ms (heartbeat_interval_ms x \
+             heartbeat_misses); the maximum is {DETECTION_MS_MAX} ms"
         );
-        r.error(place(section, HEARTBEAT), message, "lower one of the two".to_string());
+        r.error(
+            place(section, HEARTBEAT),
+            message,
+            "reduce `heartbeat_interval_ms` or `heartbeat_misses`".to_string(),
+        );
     }
     match s.park_ms {
         Some(ms @ 1..=FLUSH_MS) => {
             let message = format!(
-                "`park_ms` is {ms}: a packet would be dropped before its session can come, as peers are told \
-                 within {FLUSH_MS} ms and a round trip"
+                "`park_ms` is {ms}: a parked packet would be dropped before its session arrives from the \
+                 peer, because replication takes up to {FLUSH_MS} ms plus a round trip"
             );
-            let help = "20 or more, above the round trip between the nodes; 0 switches parking off; \
-                        left out, it follows the measured round trip";
+            let help = "use 20 or more, and more than the round-trip time between the nodes; use 0 to \
+                        disable parking, or remove `park_ms` to derive it from the measured round-trip time";
             r.error(place(section, &["park_ms"]), message, help.to_string());
         }
         Some(ms @ 1..20) => {
             let message = format!(
-                "`park_ms` is {ms}, which must be longer than the round trip between the nodes and the {GATHER_MANY_MS} \
-                 ms that a session may wait to be told together"
+                "`park_ms` is {ms}, which may be too short: it must exceed the round-trip time between the \
+                 nodes plus up to {GATHER_MANY_MS} ms of replication batching delay"
             );
-            let help = "left out, it follows the measured round trip, from 20 to 200 ms";
+            let help = "remove `park_ms` to derive it from the measured round-trip time (20 to 200 ms)";
             r.warn(place(section, &["park_ms"]), message, help.to_string());
         }
         _ => {}
@@ -160,10 +164,14 @@ pub(super) fn check(root: &Section<'_>, file: &PolicyFile, r: &mut Reporter<'_>)
     let heartbeat = HEARTBEAT.iter().find_map(|key| written(key)).unwrap_or_else(|| at(table));
     if let Some((seconds, what)) = shortest(file).filter(|(seconds, _)| seconds * 1000 <= detection_ms) {
         let message = format!(
-            "a dead node is seen after {detection_ms} ms, but sessions may idle for {seconds} s only ({what}): \
-             they would be over before anybody else may decide so"
+            "detecting a failed node takes {detection_ms} ms, but the shortest idle timeout is only \
+             {seconds} s ({what}): sessions would time out before another node could take them over"
         );
-        r.error(heartbeat, message, "lower heartbeat_interval_ms x heartbeat_misses below it".to_string());
+        r.error(
+            heartbeat,
+            message,
+            "reduce heartbeat_interval_ms x heartbeat_misses to less than that timeout".to_string(),
+        );
     }
     let holds = |ack: SetupAck| ack != SetupAck::None;
     if holds(s.setup_ack) || file.rules.iter().any(|rule| rule.setup_ack.is_some_and(holds)) {
@@ -171,8 +179,12 @@ pub(super) fn check(root: &Section<'_>, file: &PolicyFile, r: &mut Reporter<'_>)
     } else {
         for key in ["setup_ack_timeout_ms", "setup_ack_on_timeout"] {
             if let Some(at) = written(key) {
-                let message = format!("`{key}` has no effect: no first packet waits for peers");
-                r.warn(at, message, "set setup_ack = \"one\" or \"all\", here or in a rule".to_string());
+                let message = format!("`{key}` has no effect: `setup_ack` is not enabled for any traffic");
+                r.warn(
+                    at,
+                    message,
+                    "set setup_ack = \"one\" or \"all\", in [replication] or in a rule".to_string(),
+                );
             }
         }
     }
@@ -185,16 +197,17 @@ fn held(written: &dyn Fn(&str) -> Option<usize>, s: &ReplicationSettings, r: &mu
     let place = place.unwrap_or(0);
     if timeout_ms >= TCP_FIRST_RTO_MS {
         let message = format!(
-            "`setup_ack_timeout_ms` is {timeout_ms}: clients repeat a SYN after {TCP_FIRST_RTO_MS} ms already"
+            "`setup_ack_timeout_ms` is {timeout_ms}: clients retransmit a SYN after only {TCP_FIRST_RTO_MS} \
+             ms"
         );
         r.warn(place, message, None);
     }
     if s.setup_ack_on_timeout == OnTimeout::Drop && timeout_ms <= detection_ms {
         let message = format!(
-            "`setup_ack_timeout_ms` is {timeout_ms}, and a dead peer is seen after {detection_ms} ms only: until \
-             then new flows that wait for it are dropped"
+            "`setup_ack_timeout_ms` is {timeout_ms}, but detecting a failed peer takes {detection_ms} ms: \
+             during that time, new flows that wait for the peer's acknowledgement are dropped"
         );
-        let help = format!("set it above {detection_ms}, or setup_ack_on_timeout = \"release\"");
+        let help = format!("set it above {detection_ms}, or set setup_ack_on_timeout = \"release\"");
         r.warn(place, message, help);
     }
 }
@@ -237,14 +250,15 @@ pub(super) fn of_rule(
     let ack = setup_ack(section, r);
     for key in ["sync", "setup_ack"] {
         if let (Some(Action::Deny | Action::Reject), Some(value)) = (action, section.get(key)) {
-            let message = format!("`{key}` in {} goes with action = \"permit\" only", section.label);
-            r.error(at(value), message, "remove it; the rule sets up no session".to_string());
+            let message = format!("`{key}` in {} is only valid with action = \"permit\"", section.label);
+            r.error(at(value), message, "remove it; the rule creates no sessions".to_string());
         }
     }
     if let (Some(false), Some(SetupAck::One | SetupAck::All), Some(value)) =
         (sync, ack, section.get("setup_ack"))
     {
-        let message = format!("`setup_ack` in {} waits for peers that `sync` keeps out", section.label);
+        let message =
+            format!("`setup_ack` in {} requires replication, but the rule has sync = false", section.label);
         r.error(at(value), message, "set sync = true, or setup_ack = \"none\"".to_string());
     }
     (sync, ack)

@@ -63,8 +63,8 @@ pub(super) struct PolicyObjects<'a> {
 pub(super) fn rules(root: &Section<'_>, objects: &mut PolicyObjects<'_>, r: &mut Reporter<'_>) -> Vec<Rule> {
     let tables = root.tables("rule", "rule", r);
     if let Some((at, _)) = tables.get(RULES_MAX) {
-        let help = "join rules that differ in addresses only by an [[address_set]]; `tidegate policy show --unused` \
-                    lists those that match nothing";
+        let help = "use an [[address_set]] to merge rules that differ only in their addresses; `tidegate \
+                    policy show --unused` lists the rules that match no traffic";
         r.error(*at, format!("more than {RULES_MAX} [[rule]] tables"), help.to_string());
     }
     let mut names: BTreeMap<(String, String, Arc<str>), usize> = BTreeMap::new();
@@ -75,15 +75,16 @@ pub(super) fn rules(root: &Section<'_>, objects: &mut PolicyObjects<'_>, r: &mut
         let Some(rule) = rule(at, table, objects, &mut names, r) else { continue };
         let terms: usize = rule.application.iter().map(|a| objects.term_count(*a)).sum();
         if terms > terms_left {
-            let message = format!("the rules together have more than {RULE_TERMS_MAX} application terms");
-            r.error(at, message, "use fewer or wider terms".to_string());
+            let message = format!("the rules have more than {RULE_TERMS_MAX} application terms in total");
+            r.error(at, message, "use fewer terms, for example by merging port ranges".to_string());
             break;
         }
         terms_left -= terms;
         timeouts.extend(rule.session_ttl);
         if timeouts.len() > RULE_TIMEOUTS_MAX {
-            let message = format!("the rules have more than {RULE_TIMEOUTS_MAX} different `session_ttl`");
-            r.error_if_new(at, message, "round them, so that rules share timeouts".to_string());
+            let message =
+                format!("the rules have more than {RULE_TIMEOUTS_MAX} different `session_ttl` values");
+            r.error_if_new(at, message, "round the values so that rules share timeouts".to_string());
             timeouts.clear();
         }
         rules.push(rule);
@@ -106,8 +107,12 @@ fn rule<'t>(
         let key = (from.to_string(), to.to_string(), name.clone());
         if let Some(first) = names.get(&key) {
             let (line, _) = r.lines.position(*first);
-            let message = format!("the rule `{name}` from `{from}` to `{to}` exists already, in line {line}");
-            r.error(*at, message, "a name is used once for each pair of zones".to_string());
+            let message = format!("rule `{name}` from `{from}` to `{to}` is already defined on line {line}");
+            r.error(
+                *at,
+                message,
+                "rename one of the rules: a rule name must be unique within its zone pair".to_string(),
+            );
         }
         names.entry(key).or_insert(*at);
     }
@@ -154,8 +159,14 @@ fn tcp_rst(section: &Section<'_>, action: Option<Action>, r: &mut Reporter<'_>) 
     let wanted = section.boolean("tcp_rst", r).unwrap_or(false);
     if let (true, Some(Action::Deny | Action::Reject), Some(value)) = (wanted, action, section.get("tcp_rst"))
     {
-        let message = format!("`tcp_rst` in {} goes with action = \"permit\" only", section.label);
-        r.error(at(value), message, "remove it; \"reject\" answers every first packet".to_string());
+        let message = format!("`tcp_rst` in {} is only valid with action = \"permit\"", section.label);
+        r.error(
+            at(value),
+            message,
+            "remove it; action = \"reject\" already sends a TCP reset or an ICMP error, and \"deny\" never \
+             replies"
+                .to_string(),
+        );
     }
     wanted
 }
@@ -172,7 +183,7 @@ fn action(section: &Section<'_>, r: &mut Reporter<'_>) -> Option<Action> {
     let help = match text.to_ascii_lowercase().as_str() {
         "allow" | "accept" | "pass" => "write \"permit\"".to_string(),
         "drop" | "discard" | "block" => {
-            "write \"deny\" (silent) or \"reject\" (the sender is told)".to_string()
+            "write \"deny\" (drop silently) or \"reject\" (drop and notify the sender)".to_string()
         }
         _ => match nearest_within(text, ["permit", "deny", "reject"], &mut r.comparisons_left) {
             Some(guess) => format!("did you mean \"{guess}\"?"),
@@ -188,7 +199,7 @@ fn address_texts<'t>(
     key: &str,
     r: &mut Reporter<'_>,
 ) -> Option<Vec<(usize, &'t str)>> {
-    section.require(key, &format!("add {key} = [\"any\"], or what it matches"), r)?;
+    section.require(key, &format!("add {key} = [\"any\"], or list the addresses to match"), r)?;
     section.strings(key, r)
 }
 
@@ -267,12 +278,12 @@ impl PolicyObjects<'_> {
         for (at, text) in texts {
             let Some(address) = self.address(text, at, r) else { continue };
             if !seen.insert(address) {
-                r.warn(at, format!("{} stands twice in `{key}` of {}", quote(text), section.label), None);
+                r.warn(at, format!("{} is listed twice in `{key}` of {}", quote(text), section.label), None);
             }
             found.push(address);
         }
         if let Some(at) = any.filter(|_| count > 1) {
-            let message = format!("`any` in `{key}` of {} makes the others pointless", section.label);
+            let message = format!("`any` in `{key}` of {} makes the other entries redundant", section.label);
             r.warn(at, message, format!("write {key} = [\"any\"]"));
         }
         (found.len() == count).then_some(found)
@@ -292,7 +303,7 @@ impl PolicyObjects<'_> {
             return Some(AddressRef::Set(*index));
         }
         if self.address_lists.contains_key(text) {
-            let message = format!("{} is an address list, and only rules can name one", quote(text));
+            let message = format!("{} is an address list, which can only be used in a [[rule]]", quote(text));
             r.error(at, message, "write an [[address_set]] or a prefix here".to_string());
             return None;
         }
@@ -310,7 +321,11 @@ impl PolicyObjects<'_> {
     }
 
     fn applications(&self, section: &Section<'_>, r: &mut Reporter<'_>) -> Option<Vec<ApplicationRef>> {
-        section.require("application", "add application = [\"any\"], or what it matches", r)?;
+        section.require(
+            "application",
+            "add application = [\"any\"], or list the applications to match",
+            r,
+        )?;
         let texts = section.strings("application", r)?;
         let count = texts.len();
         if let Some((at, _)) = texts.get(RULE_APPLICATIONS_MAX) {
@@ -323,11 +338,12 @@ impl PolicyObjects<'_> {
         for (at, text) in texts {
             let Some(application) = self.application(text, at, r) else { continue };
             if !seen.insert(application) {
-                let message = format!("{} stands twice in `application` of {}", quote(text), section.label);
+                let message =
+                    format!("{} is listed twice in `application` of {}", quote(text), section.label);
                 r.warn(at, message, None);
             } else if found.contains(&ApplicationRef::Any) {
                 let message =
-                    format!("{} stands behind `any` in {}: it never matches", quote(text), section.label);
+                    format!("{} comes after `any` in {}, so it never matches", quote(text), section.label);
                 r.warn(at, message, "move it before `any`".to_string());
             }
             found.push(application);

@@ -47,18 +47,19 @@ pub(super) fn services(
                 what.zip(source).map(|(what, source)| Service { what, source })
             }
             _ => {
-                let message = format!("a service of {} is {}", zone.label, kind(item));
+                let message =
+                    format!("a service of {} is {}, not a string or a table", zone.label, kind(item));
                 r.error(
                     at(item),
                     message,
-                    "write its name, or { service = \"ssh\", source = [\"...\"] }".to_string(),
+                    "write a service name, or { service = \"ssh\", source = [\"...\"] }".to_string(),
                 );
                 None
             }
         };
         let Some(service) = service else { continue };
         if found.contains(&service) {
-            r.warn(at(item), format!("a service of {} stands twice", zone.label), None);
+            r.warn(at(item), format!("a service of {} is listed twice", zone.label), None);
             continue;
         }
         found.push(service);
@@ -82,8 +83,9 @@ pub(super) fn check(file: &PolicyFile, r: &mut Reporter<'_>) {
         let sources = zone.services.iter().flatten().flat_map(|service| &service.source);
         let prefixes: usize = sources.map(|address| file.prefixes(address).map_or(0, <[_]>::len)).sum();
         let Some(rest) = left.checked_sub(prefixes) else {
-            let message = format!("services have more than {PREFIXES_MAX} source prefixes");
-            return r.error(zone.at, message, "use fewer or wider ones".to_string());
+            let message =
+                format!("the `services` of all zones have more than {PREFIXES_MAX} source prefixes in total");
+            return r.error(zone.at, message, "use fewer, larger prefixes".to_string());
         };
         left = rest;
     }

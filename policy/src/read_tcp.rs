@@ -77,7 +77,7 @@ fn checks(section: &Section<'_>, t: &TcpSettings, r: &mut Reporter<'_>) {
     ] {
         if on && !needed {
             let message = format!("`{key}` in [tcp] needs `{needs}`, which is off");
-            let help = format!("switch `{needs}` on, or `{key}` off");
+            let help = format!("enable `{needs}`, or disable `{key}`");
             r.error(section.get(key).map_or(section.at, at), message, help);
         }
     }
@@ -93,7 +93,7 @@ fn time_wait(section: &Section<'_>, r: &mut Reporter<'_>) -> Option<TimeWaitSett
                 "`time_wait` in [tcp] is {}, not an integer from 2 to 600 or \"ageout\"",
                 kind(value)
             );
-            let help = "write seconds, or \"ageout\" to keep the service timeout";
+            let help = "write a number of seconds, or \"ageout\" to keep the session's normal idle timeout";
             r.error(at(value), message, help.to_string());
             None
         }

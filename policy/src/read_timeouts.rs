@@ -54,7 +54,7 @@ pub(super) fn session_ttl(root: &Section<'_>, r: &mut Reporter<'_>) -> SessionTt
     ttl.default = section.ttl("default", 300, r);
     let entries = section.tables("port", "session_ttl.port", r);
     if let Some((at, _)) = entries.get(PORT_ENTRIES_MAX) {
-        let help = "join neighbouring ports, or set `session_ttl` in rules";
+        let help = "merge adjacent ports into ranges, or set `session_ttl` in rules";
         r.error(*at, format!("more than {PORT_ENTRIES_MAX} [[session_ttl.port]] entries"), help.to_string());
     }
     let mut ids = BTreeMap::new();
@@ -74,14 +74,14 @@ fn port_entry(
     r: &mut Reporter<'_>,
 ) -> Option<PortTtl> {
     let section = Section::open(table, start, "[[session_ttl.port]]".into(), PORT_ENTRY, r);
-    section.require("id", "give each entry a number of its own from 0 to 65535", r);
+    section.require("id", "give each entry a unique `id` from 0 to 65535", r);
     let id = section.integer("id", 0..=65_535, r).map(|id| id as u16);
     if let (Some(id), Some(value)) = (id, section.get("id"))
         && let Some(first) = ids.insert(id, at(value))
     {
         let (line, _) = r.lines.position(first);
-        let message = format!("id {id} is used by the [[session_ttl.port]] entry in line {line} already");
-        r.error(at(value), message, "give each entry a number of its own".to_string());
+        let message = format!("id {id} is already used by the [[session_ttl.port]] entry on line {line}");
+        r.error(at(value), message, "give each entry a unique `id`".to_string());
     }
     section.came_with(1, "description", r);
     section.description(r);
@@ -107,10 +107,12 @@ fn ports(section: &Section<'_>, protocol: Option<u8>, r: &mut Reporter<'_>) -> O
         (Some(there), Some(_)) => at(there),
         (Some(there), None) | (None, Some(there)) => {
             let missing = if end.is_none() { "end_port" } else { "start_port" };
-            let message = format!("{} has one port of two", section.label);
+            let message = format!("{} has only one of `start_port` and `end_port`", section.label);
             let help = match first.or(last) {
-                Some(port) => format!("for one port add {missing} = {port}; for every port remove both"),
-                None => format!("add {missing}; for every port remove both"),
+                Some(port) => format!(
+                    "add {missing} = {port} to match a single port, or omit both keys to match all ports"
+                ),
+                None => format!("add {missing}, or omit both keys to match all ports"),
             };
             r.error(at(there), message, help);
             return None;
@@ -118,7 +120,12 @@ fn ports(section: &Section<'_>, protocol: Option<u8>, r: &mut Reporter<'_>) -> O
     };
     if let Some(protocol) = protocol.filter(|p| *p != 0 && !PORT_PROTOCOLS.contains(p)) {
         let message = format!("{} has ports, but protocol {protocol} has none", section.label);
-        r.error(place, message, "ports go with protocol 6, 17, 132 or 0 (any); remove them".to_string());
+        r.error(
+            place,
+            message,
+            "remove `start_port` and `end_port`: they are only valid with protocol 6, 17, 132 or 0 (any)"
+                .to_string(),
+        );
         return None;
     }
     let (first, last) = (first?, last?);

@@ -62,7 +62,7 @@ pub(super) fn wireguard(
     let section = root.section("wireguard", "wireguard", WIREGUARD, r)?;
     require_zone(&section, objects, r);
     let port = section.integer("port", 1..=65_535, r).map_or(PORT_DEFAULT, |port| port as u16);
-    let public_key = public_key(&section, "`tidegate gateway make-key` prints it", r);
+    let public_key = public_key(&section, "`tidegate gateway make-key` prints the public key", r);
     let mtu = mtu(&section, TUNNEL_MTU, r);
     let mut reader = PeerReader {
         objects,
@@ -117,16 +117,24 @@ fn check_beside(
         r.error(section.get(key).map_or(section.at, at), format!("[wireguard] {message}"), help);
     };
     if own.group != gateway.group {
-        refuse("group", "has another `group` than [gateway]", format!("write group = {}", gateway.group.0));
+        refuse(
+            "group",
+            "must use the same `group` as [gateway]",
+            format!("write group = {}", gateway.group.0),
+        );
     } else if own.inside != gateway.inside {
         refuse(
             "inside",
-            "has another `inside` than [gateway]",
+            "must use the same `inside` as [gateway]",
             format!("write inside = \"{}\"", gateway.inside),
         );
     }
     if own.port == gateway.port {
-        refuse("port", "has the `port` of [gateway]", format!("write another one, such as {PORT_DEFAULT}"));
+        refuse(
+            "port",
+            "cannot use the same `port` as [gateway]",
+            format!("choose another UDP port, such as {PORT_DEFAULT}"),
+        );
     }
 }
 
@@ -139,7 +147,11 @@ fn public_key(section: &Section<'_>, source: &str, r: &mut Reporter<'_>) -> Opti
     section.require("public_key", &format!("add public_key = \"...\": {source}"), r)?;
     let (at, text) = section.string("public_key", r)?;
     let refuse = |why: NoKey| {
-        r.error(at, format!("`public_key` in {} is no key", section.label), format!("{why}; {source}"))
+        r.error(
+            at,
+            format!("`public_key` in {} is not a valid key", section.label),
+            format!("{why}; {source}"),
+        )
     };
     text.parse().map_err(refuse).ok()
 }
@@ -160,7 +172,11 @@ fn endpoint(section: &Section<'_>, port: u16, r: &mut Reporter<'_>) -> Option<(u
         let help = "write \"vpn.example.net\", \"192.0.2.7:51820\" or \"[2001:db8::7]:51820\"";
         r.error(
             at,
-            format!("`endpoint` in {} is {}, where no host can be", section.label, quote(text)),
+            format!(
+                "`endpoint` in {} is {}, not a valid host name or host address with an optional port",
+                section.label,
+                quote(text)
+            ),
             help.to_string(),
         );
     }
@@ -189,16 +205,19 @@ impl PeerReader<'_, '_> {
         r: &mut Reporter<'_>,
     ) -> Option<Arc<WireGuardPeer>> {
         section.description(r);
-        let public_key = public_key(section, "`wg pubkey` on the peer prints it", r);
+        let public_key = public_key(section, "`wg pubkey` on the peer prints the public key", r);
         let key_at = section.get("public_key").map_or(section.at, at);
         if let Some(first) = public_key.and_then(|key| self.keys.insert(key, key_at)) {
-            let message =
-                format!("`public_key` of {} stands in line {} too", section.label, r.lines.position(first).0);
-            r.error(key_at, message, "the gateway and each peer need a key of their own".to_string());
+            let message = format!(
+                "`public_key` of {} is already used on line {}",
+                section.label,
+                r.lines.position(first).0
+            );
+            r.error(key_at, message, "the gateway and each peer need different keys".to_string());
         }
         section.require(
             "allowed",
-            "add allowed = [\"10.98.0.7\"]: its address, and the networks behind it",
+            "add allowed = [\"10.98.0.7\"]: the peer's tunnel address and any networks behind the peer",
             r,
         );
         let allowed = section.strings("allowed", r).unwrap_or_default();
@@ -227,9 +246,11 @@ impl PeerReader<'_, '_> {
         match section.get("zone").and_then(|value| Some((at(value), self.objects.zone(section, "zone", r)?)))
         {
             Some((_, (name, ZoneRef::Zone(_)))) => return name.into(),
-            Some((at, _)) => {
-                r.error(at, "a peer is in one zone, not in `any`", "write the name of a [[zone]]".to_string())
-            }
+            Some((at, _)) => r.error(
+                at,
+                "a peer must be in one zone: `any` is not allowed",
+                "write the name of a [[zone]]".to_string(),
+            ),
             None => {}
         }
         TUNNEL_ZONE.into()
@@ -247,10 +268,10 @@ impl PeerReader<'_, '_> {
             Err(_) if hidden::is_hidden(text) => self.hidden_at.push(at(value)),
             Err(_) if hidden::is_sealed(text) && is_agreed => {}
             Err(_) if hidden::is_sealed(text) => refuse(
-                "is sealed: only the cluster that it comes from can read it",
-                "`tidegate policy export` there writes a text that can be applied again".into(),
+                "is sealed (encrypted): only the cluster that sealed it can read it",
+                "run `tidegate policy export` on that cluster to get a file that can be applied again".into(),
             ),
-            Err(why) => refuse("is no key", format!("{why}; `wg genpsk` makes one")),
+            Err(why) => refuse("is not a valid key", format!("{why}; generate a key with `wg genpsk`")),
         }
         PresharedKey::Hidden
     }
@@ -259,22 +280,22 @@ impl PeerReader<'_, '_> {
     fn routed(&self, (at, text): (usize, &str), r: &mut Reporter<'_>) -> Option<IpNet> {
         let it = prefix(text, at, r)?;
         let (message, help) = if it.prefix_len() == 0 {
-            (format!("{it} would lead all traffic into a tunnel"), "write the networks at its far end")
+            (
+                format!("{it} would route all traffic into a tunnel"),
+                "list only the networks at the remote end of the tunnel",
+            )
         } else if let Some(other) = NO_HOSTS.iter().find(|other| overlap(it, **other)) {
             (
-                format!("no host can have an address of {other}, which {it} overlaps"),
-                "write addresses that hosts can have",
+                format!("{it} overlaps {other}, which cannot be used for host addresses"),
+                "use a unicast prefix",
             )
         } else if let Some(address) = self.virtual_addresses.iter().find(|address| it.contains(*address)) {
             (
-                format!("{it} holds the virtual address {address}"),
-                "the two ends of a tunnel need networks of their own",
+                format!("{it} contains the virtual address {address}"),
+                "the two ends of a tunnel must use different networks",
             )
         } else if let Some(pool) = self.clients.iter().find(|pool| overlap(it, **pool)) {
-            (
-                format!("{it} overlaps {pool}, the pool of an [[auth_group]]"),
-                "write other addresses for one of them",
-            )
+            (format!("{it} overlaps {pool}, the pool of an [[auth_group]]"), "change one of the two prefixes")
         } else {
             return Some(it);
         };
@@ -286,15 +307,15 @@ impl PeerReader<'_, '_> {
     fn own_prefix(&mut self, (at, text): (usize, &str), r: &mut Reporter<'_>) -> Option<IpNet> {
         let it = self.routed((at, text), r)?;
         if let Some((other, first)) = self.overlapping(it) {
-            let message = format!("{it} overlaps {other} in line {}", r.lines.position(first).0);
-            r.error(at, message, "an address belongs to one peer".to_string());
+            let message = format!("{it} overlaps {other} on line {}", r.lines.position(first).0);
+            r.error(at, message, "list each address only once, in `allowed` of one peer".to_string());
             return None;
         }
         if self.allowed.len() == ALLOWED_MAX {
             r.error(
                 at,
-                format!("peers have more than {ALLOWED_MAX} prefixes"),
-                "write fewer and wider ones".to_string(),
+                format!("the WireGuard peers have more than {ALLOWED_MAX} `allowed` prefixes in total"),
+                "use fewer, larger prefixes".to_string(),
             );
         }
         self.allowed.insert(it.network(), (it, at));
@@ -314,22 +335,28 @@ impl PeerReader<'_, '_> {
             let of_family =
                 |group: &Group| group.addresses.iter().any(|(_, own)| own.is_ipv6() == address.is_ipv6());
             if let Some(prefix) = of_peer.or(pool.iter().copied().find(|pool| pool.contains(address))) {
-                let message = format!("{address} is in {prefix}, which is routed into a tunnel");
+                let message = format!("the endpoint {address} is in {prefix}, which is routed into a tunnel");
                 r.error(
                     *at,
                     message,
-                    "write the address at which the peer is reached without one".to_string(),
+                    "use the address at which the peer is reachable outside the tunnel".to_string(),
                 );
             } else if let Some(group) = group.filter(|group| !of_family(group)) {
-                let message =
-                    format!("group {} has no address of that family to call {address} from", group.id.0);
-                r.error(*at, message, "add one to its `addresses`".to_string());
+                let message = format!(
+                    "group {} has no virtual address in the same address family as the endpoint {address}, \
+                     so the gateway cannot initiate a handshake",
+                    group.id.0
+                );
+                r.error(*at, message, "add an address of that family to the group's `addresses`".to_string());
             }
         }
         if let Some(first) = self.hidden_at.first() {
-            let message = format!("preshared keys are hidden in this text: {}", self.hidden_at.len());
-            let help = "applied to a cluster, or reloaded, they stay as the policy in force has them; a node that starts \
-                        with this text does not know them, and their peers get no tunnel";
+            let message = format!(
+                "this file has \"hidden:\" placeholders instead of preshared keys ({} in total)",
+                self.hidden_at.len()
+            );
+            let help = "applying or reloading this file keeps the keys of the active policy; a node that \
+                        starts from this file does not have the keys, so these peers cannot connect";
             r.warn(*first, message, help.to_string());
         }
     }

@@ -74,20 +74,20 @@ impl<'t> Section<'t> {
             if keys.known.contains(&name) {
                 continue;
             }
-            let list = format!("known here: {}", keys.known.join(", "));
+            let list = format!("valid keys: {}", keys.known.join(", "));
             if keys.later.contains(&name) {
                 let message = format!("{} in {label} is not supported by this version", quote(name));
                 r.error(key.span().start, message, format!("remove it; {list}"));
                 continue;
             }
             if keys.node.contains(&name) {
-                let message = format!("{} is no part of the policy", quote(name));
-                let help = "it differs from node to node: move it to the node's configuration file";
+                let message = format!("{} does not belong in the policy", quote(name));
+                let help = "this is a per-node setting: move it to the node's configuration file";
                 r.error(key.span().start, message, help.to_string());
                 continue;
             }
             if table.get(name).is_some_and(|value| (r.is_of_root)(name, value.get_ref())) {
-                let message = format!("{} is a key of the file, and stands in a table", quote(name));
+                let message = format!("{} is a top-level key, but appears inside a table", quote(name));
                 let help = "move it above the first [section]: a key belongs to the [section] above it";
                 r.error(key.span().start, message, help.to_string());
                 r.misplaced.push(name.to_owned());
@@ -150,14 +150,14 @@ impl<'t> Section<'t> {
         if let DeValue::String(text) = value.get_ref() {
             if text == "never" {
                 let message =
-                    format!("`never`: sessions that get it from {} do not end by being idle", self.label);
-                let help = "they take at most 10 % of the session table, beyond that 2764800 s is used; \
-                            a long timeout is safer";
+                    format!("the timeout in {} is `never`: idle sessions will not expire", self.label);
+                let help = "such sessions can fill at most 10% of the session table, and further sessions \
+                            get a timeout of 2764800 s; a long timeout is safer";
                 r.warn(at(value), message, help.to_string());
                 return Some(Ttl::Never);
             }
             if text.eq_ignore_ascii_case("never") {
-                let message = format!("`{key}` in {} does not know {}", self.label, quote(text));
+                let message = format!("`{key}` in {} has the invalid value {}", self.label, quote(text));
                 r.error(at(value), message, "write \"never\"".to_string());
                 return None;
             }
@@ -184,12 +184,12 @@ impl<'t> Section<'t> {
             Ok(n) if i128::from(min) <= n && n <= i128::from(max) => Some(n as u32),
             outside => {
                 let message = format!(
-                    "`{key}` in {} is {}, which is out of range: {wanted}",
+                    "`{key}` in {} is {}, which is out of range: expected {wanted}",
                     self.label,
                     quote(integer.as_str())
                 );
                 let nearest = if outside.is_ok_and(|n| n < i128::from(min)) { min } else { max };
-                r.error(at(value), message, format!("the nearest that is allowed is {nearest}"));
+                r.error(at(value), message, format!("the nearest allowed value is {nearest}"));
                 None
             }
         }
@@ -222,8 +222,8 @@ impl<'t> Section<'t> {
         let (at, text) = self.string("description", r)?;
         if text.len() > DESCRIPTION_BYTES_MAX || text.chars().any(char::is_control) {
             let message =
-                format!("the description of {} is too long or holds control characters", self.label);
-            r.error(at, message, format!("one line of at most {DESCRIPTION_BYTES_MAX} bytes"));
+                format!("the description of {} is too long or contains control characters", self.label);
+            r.error(at, message, format!("use a single line of at most {DESCRIPTION_BYTES_MAX} bytes"));
             return None;
         }
         Some(text.into())
@@ -237,10 +237,10 @@ impl<'t> Section<'t> {
         let rest = name.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'-' | b'.'));
         if !first || !rest || name.len() > NAME_BYTES_MAX {
             let help = format!(
-                "1 to {NAME_BYTES_MAX} of the characters a-z, A-Z, 0-9, _ - and . , the first a letter, \
-                 a digit or _"
+                "use 1 to {NAME_BYTES_MAX} letters, digits, `_`, `-` or `.`, starting with a letter, a \
+                 digit or `_`"
             );
-            r.error(at, format!("{} is not a name", quote(name)), help);
+            r.error(at, format!("{} is not a valid name", quote(name)), help);
             return None;
         }
         if name == "any" {
@@ -255,7 +255,7 @@ impl<'t> Section<'t> {
         let value = self.get(key)?;
         if value.get_ref().as_array().is_some_and(|items| items.is_empty()) {
             let message = format!("`{key}` in {} is empty: it would match nothing", self.label);
-            r.error(at(value), message, "list what it matches".to_string());
+            r.error(at(value), message, "add at least one entry".to_string());
             return None;
         }
         self.list(key, r).map(|(_, strings)| strings)
@@ -306,9 +306,9 @@ impl<'t> Section<'t> {
             let words = known.iter().map(|(word, _)| *word);
             let help = match nearest_within(text, words.clone(), &mut r.comparisons_left) {
                 Some(word) => format!("did you mean \"{word}\"?"),
-                None => format!("one of: {}", words.collect::<Vec<_>>().join(", ")),
+                None => format!("valid values: {}", words.collect::<Vec<_>>().join(", ")),
             };
-            r.error(at, format!("`{key}` in {} is {}", self.label, quote(text)), help);
+            r.error(at, format!("`{key}` in {} has the invalid value {}", self.label, quote(text)), help);
         }
         found
     }
@@ -338,7 +338,7 @@ impl<'t> Section<'t> {
     /// The tables of a `[[path]]`, whose last part is `key`.
     pub fn tables(&self, key: &str, path: &str, r: &mut Reporter<'_>) -> Vec<(usize, &'t DeTable<'t>)> {
         let Some(value) = self.get(key) else { return Vec::new() };
-        let help = format!("write each as [[{path}]]");
+        let help = format!("write each entry as [[{path}]]");
         let items = match value.get_ref() {
             DeValue::Array(items) => items,
             other => {

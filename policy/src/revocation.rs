@@ -30,18 +30,23 @@ pub fn certificate_id(issuer: &[u8], serial: &[u8]) -> CertificateId {
 pub fn list_warning(issuer: &Issuer, now_unix_s: Option<i64>) -> Option<(String, &'static str)> {
     let name = quote(&issuer.name);
     let Some(until) = issuer.list_until_unix_s else {
-        let help = "write its list into `crl`, be it an empty one: `openssl ca -gencrl` makes it";
+        let help = "add the CA's revocation list to `crl`, even if the list is empty; generate it with \
+                    `openssl ca -gencrl`";
         return Some((
-            format!("has no revocation list of {name}: every certificate of that CA is good"),
+            format!("has no revocation list for {name}: no certificate from that CA is treated as revoked"),
             help,
         ));
     };
     if now_unix_s.is_some_and(|now| until < now) {
-        let what = format!("has an expired revocation list of {name}: who was revoked since still gets in");
-        return Some((what, "write the newest list of that CA into `crl`"));
+        let what = format!(
+            "has an expired revocation list for {name}: certificates revoked after the list was issued are \
+             still accepted"
+        );
+        return Some((what, "put the CA's latest revocation list in `crl`"));
     }
-    let what = format!("has a revocation list of {name}, which is not in `ca`: it may decide nothing");
-    let help = "if that is an intermediate CA of your clients, add its certificate to `ca`; else take the list of the right CA";
+    let what = format!("has a revocation list for {name}, which is not in `ca`: the list may have no effect");
+    let help = "if this is an intermediate CA that issues your client certificates, add its certificate to \
+                `ca`; otherwise use the revocation list of the correct CA";
     (!issuer.is_in_ca).then_some((what, help))
 }
 
@@ -70,12 +75,13 @@ pub(super) fn read(
             Ok(false) => {}
             Ok(true) => {
                 let message =
-                    format!("`crl` in {} holds a delta list: it names only what has changed", section.label);
-                r.error_if_new(at, message, "write the CA's complete list in its place".to_string());
+                    format!("`crl` in {} contains a delta CRL, which lists only changes", section.label);
+                r.error_if_new(at, message, "replace it with the CA's full revocation list".to_string());
             }
             Err(what) => {
-                let help = "write it as \"\"\" with the whole file, from -----BEGIN X509 CRL----- to -----END X509 CRL-----; \
-                            `openssl crl -inform DER -in FILE` turns a binary one into that";
+                let help = "paste the whole PEM file between triple quotes (\"\"\"), from -----BEGIN X509 \
+                            CRL----- to -----END X509 CRL-----; `openssl crl -inform DER -in FILE` converts \
+                            a binary CRL to PEM";
                 r.error(at, format!("`crl` in {} {what}", section.label), help.to_string());
                 return Default::default();
             }
@@ -102,15 +108,15 @@ impl Lists {
         let mut has_delta = None;
         for part in <(SectionKind, Vec<u8>)>::pem_slice_iter(text.as_bytes()) {
             let Ok((SectionKind::Crl, der)) = part else {
-                return Err("holds something else than revocation lists");
+                return Err("contains a PEM block that is not a valid revocation list");
             };
             let (_, list) = CertificateRevocationList::from_der(&der)
-                .map_err(|_| "holds a revocation list that is damaged")?;
+                .map_err(|_| "contains a corrupt revocation list")?;
             let is_delta = list.extensions().iter().any(|it| it.oid == OID_X509_EXT_DELTA_CRL_INDICATOR);
             *has_delta.get_or_insert(false) |= is_delta;
             self.add(&list, is_delta);
         }
-        has_delta.ok_or("holds no revocation list in PEM format")
+        has_delta.ok_or("contains no revocation list in PEM format")
     }
 
     fn add(&mut self, list: &CertificateRevocationList<'_>, is_delta: bool) {

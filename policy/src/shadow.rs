@@ -29,25 +29,31 @@ pub(super) fn find(file: &PolicyFile, matcher: &Matcher, r: &mut Reporter<'_>) -
     let finder = Finder { file, sets, work: Cell::new(0) };
     for (i, rule) in file.rules.iter().enumerate().filter(|(_, rule)| rule.enabled) {
         if finder.given_up() {
-            r.warn(rule.at, "the policy is too large to look for rules that never match from here on", None);
+            r.warn(
+                rule.at,
+                "the policy is too large: this rule and later rules were not checked for shadowing",
+                None,
+            );
             break;
         }
         if finder.family(rule).is_none() {
             found.insert(i as u32, None);
-            let message =
-                format!("rule `{}` never matches: its source and destination share no family", rule.name);
-            r.warn(rule.at, message, "IPv4 does not talk to IPv6".to_string());
+            let message = format!(
+                "rule `{}` never matches: its source and destination have no address family in common",
+                rule.name
+            );
+            r.warn(rule.at, message, "use IPv4 on both sides, or IPv6 on both sides".to_string());
             continue;
         }
         let Some(by) = finder.shadowed_by(i as u32, matcher) else { continue };
         found.insert(i as u32, Some(by));
         let by = &file.rules[by as usize];
         let message = format!(
-            "rule `{}` never matches: rule `{}` in line {} comes first and covers it",
+            "rule `{}` never matches: it is shadowed by rule `{}` on line {}",
             rule.name, by.name, by.line
         );
         let help = if by.action == rule.action {
-            format!("remove it: `{}` does the same", by.name)
+            format!("remove it: `{}` has the same action", by.name)
         } else {
             format!("move it before `{}`, or remove it", by.name)
         };

@@ -22,10 +22,13 @@ pub enum TextError {
     #[error("the file is UTF-16")]
     Utf16,
     /// A compressed file or an archive.
-    #[error("the file is packed ({0})")]
+    #[error("the file is compressed ({0})")]
     Packed(&'static str),
     /// A byte that is no UTF-8.
-    #[error("byte 0x{byte:02x} is no UTF-8; in Windows-1252 it is `{}`", windows_1252(*byte).escape_debug())]
+    #[error(
+        "byte 0x{byte:02x} is not valid UTF-8; in Windows-1252 it is `{}`",
+        windows_1252(*byte).escape_debug()
+    )]
     NotUtf8 {
         /// The byte.
         byte: u8,
@@ -33,7 +36,7 @@ pub enum TextError {
         at: (u32, u32),
     },
     /// A NUL, which no text has, and its line and column.
-    #[error("a NUL byte: this is no text file")]
+    #[error("the file contains a NUL byte, so it is not a text file")]
     Nul((u32, u32)),
 }
 
@@ -51,8 +54,8 @@ impl TextError {
         match self {
             TextError::Read(_) | TextError::TooLarge(_) => None,
             TextError::Utf16 | TextError::NotUtf8 { .. } => Some("save it as UTF-8"),
-            TextError::Packed(_) => Some("unpack it first"),
-            TextError::Nul(_) => Some("name a text file"),
+            TextError::Packed(_) => Some("decompress it first"),
+            TextError::Nul(_) => Some("specify a text file"),
         }
     }
 }
@@ -84,7 +87,8 @@ impl fmt::Display for Recoded {
             Recoded::Utf16 => f.write_str("the file was read as UTF-16"),
             Recoded::Windows1252((line, column)) => write!(
                 f,
-                "the file is no UTF-8: its letters from line {line}, column {column} on were read as Windows-1252"
+                "the file is not valid UTF-8: invalid bytes were read as Windows-1252, starting at line \
+                 {line}, column {column}"
             ),
         }
     }
@@ -236,10 +240,13 @@ mod tests {
         for plain in [utf16_of("[tcp]\n", u16::to_le_bytes), utf16_of("[tcp]\n", u16::to_be_bytes)] {
             assert_eq!(refused(&plain), "1:1 the file is UTF-16 | save it as UTF-8");
         }
-        let place = "2:4 byte 0xfc is no UTF-8; in Windows-1252 it is `ü` | save it as UTF-8";
+        let place = "2:4 byte 0xfc is not valid UTF-8; in Windows-1252 it is `ü` | save it as UTF-8";
         assert_eq!(refused(b"\xef\xbb\xbfx\n\xc3\xa4 f\xfcr"), place);
-        assert_eq!(refused(b"ab\nc\0"), "2:2 a NUL byte: this is no text file | name a text file");
-        assert_eq!(refused(b"\x1f\x8b\x08\0"), "1:1 the file is packed (gzip) | unpack it first");
+        assert_eq!(
+            refused(b"ab\nc\0"),
+            "2:2 the file contains a NUL byte, so it is not a text file | specify a text file"
+        );
+        assert_eq!(refused(b"\x1f\x8b\x08\0"), "1:1 the file is compressed (gzip) | decompress it first");
     }
 
     /// Goes red when letters of an export are lost, or read in another way without a word.

@@ -4,8 +4,8 @@
 /// something else, or no whole number.
 pub fn to_key_unit(key: &str, text: &str) -> Option<(u64, &'static str)> {
     let (unit_us, says) = match key {
-        _ if key.ends_with("_us") => (1, "its unit is the microsecond: "),
-        _ if key.ends_with("_ms") => (1_000, "its unit is the millisecond: "),
+        _ if key.ends_with("_us") => (1, "the value is in microseconds: "),
+        _ if key.ends_with("_ms") => (1_000, "the value is in milliseconds: "),
         _ => (1_000_000, "times are in seconds: "),
     };
     let mut rest = text.trim();

@@ -32,17 +32,21 @@ fn port_overlaps(entries: &[PortTtl], r: &mut Reporter<'_>) {
             let (winner, loser) =
                 if precedence(earlier) < precedence(later) { (earlier, later) } else { (later, earlier) };
             let why = if winner.protocol != loser.protocol {
-                "an exact protocol counts before 0 (any)"
+                "a specific protocol takes precedence over 0 (any)"
             } else if precedence(winner).1 != precedence(loser).1 {
-                "the narrower range counts"
+                "the narrower range takes precedence"
             } else {
-                "the lower id counts"
+                "the lower id takes precedence"
             };
             let message = format!(
-                "session_ttl.port {} and {} overlap; where they do, {} is used: {why}",
+                "session_ttl.port {} and {} overlap; in the overlap, entry {} is used: {why}",
                 earlier.id, later.id, winner.id
             );
-            r.warn(later.at, message, "make the ranges disjoint to say it in the file".to_string());
+            r.warn(
+                later.at,
+                message,
+                "use ranges that do not overlap to make the choice explicit".to_string(),
+            );
         }
     }
 }
@@ -60,7 +64,8 @@ fn overlap(a: &PortTtl, b: &PortTtl) -> bool {
 /// leads nowhere.
 fn forwards(file: &PolicyFile, r: &mut Reporter<'_>) {
     for (nat, server) in unpermitted(file) {
-        let message = format!("no rule permits what destination_nat `{}` leads to {server}", nat.name);
+        let message =
+            format!("no rule permits the traffic that destination_nat `{}` forwards to {server}", nat.name);
         r.warn(nat.at, message, format!("add a [[rule]] with destination = \"{server}\""));
     }
     let has_none =
@@ -68,7 +73,11 @@ fn forwards(file: &PolicyFile, r: &mut Reporter<'_>) {
     if let Some(rule) =
         file.rules.iter().find(|rule| rule.translated).filter(|_| has_none && !file.has_full_cone())
     {
-        let message = format!("the rule `{}` never matches: no table leads a flow elsewhere", rule.name);
+        let message = format!(
+            "rule `{}` never matches: it has translated = true, but the policy has no destination NAT, \
+             static NAT or full-cone pool",
+            rule.name
+        );
         r.warn(rule.at, message, "remove `translated`, or add a [[destination_nat]]".to_string());
     }
     let of_hosts = file.static_nat.iter().map(|nat| (nat.outside, nat.inside.to_string()));
@@ -81,8 +90,16 @@ fn forwards(file: &PolicyFile, r: &mut Reporter<'_>) {
         for address in &rule.destination {
             let AddressRef::Prefix(IpNet::V4(named)) = address else { continue };
             let Some(server) = tables.holder(*named) else { continue };
-            let message = format!("the rule `{}` names {}, which leads to {server}", rule.name, named.addr());
-            r.warn(rule.at, message, "rules see the real server: write its own address".to_string());
+            let message = format!(
+                "rule `{}` has the destination {}, which NAT translates to {server}",
+                rule.name,
+                named.addr()
+            );
+            r.warn(
+                rule.at,
+                message,
+                "rules are evaluated after destination NAT: use the server's real address".to_string(),
+            );
         }
     }
 }
@@ -130,7 +147,7 @@ fn unpermitted(file: &PolicyFile) -> impl Iterator<Item = (&DestinationNat, Ipv4
 /// Zones, address sets and applications that no rule names.
 fn unused(file: &PolicyFile, r: &mut Reporter<'_>) {
     if file.rules.is_empty() {
-        r.warn(0, "there is no rule: everything is denied", "add a [[rule]]".to_string());
+        r.warn(0, "the policy has no rules: all traffic is denied", "add a [[rule]]".to_string());
         return;
     }
     let mut zones = vec![false; file.zones.len()];
@@ -168,7 +185,7 @@ fn unused(file: &PolicyFile, r: &mut Reporter<'_>) {
         }
     }
     for (zone, _) in file.zones.iter().zip(zones).filter(|(_, used)| !used) {
-        let message = format!("no rule names the zone `{}`: everything from and to it is denied", zone.name);
+        let message = format!("no rule uses the zone `{}`: all traffic to and from it is denied", zone.name);
         r.warn(zone.at, message, None);
     }
     for (set, _) in file.address_sets.iter().zip(sets).filter(|(_, used)| !used) {

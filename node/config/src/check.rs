@@ -146,15 +146,19 @@ fn cpus(value: PlacedValue<'_>, count: u16, r: &mut Reporter<'_>) -> Option<Vec<
         match number(item) {
             Some(cpu) => cpus.push(cpu),
             None => {
-                let message = format!("an element of `cpus` in [workers] is {}, no CPU", kind(item));
+                let message =
+                    format!("an element of `cpus` in [workers] is {}, not a valid CPU number", kind(item));
                 r.error(at(item), message, "write numbers from 0 to 1023".to_owned());
                 return None;
             }
         }
     }
     if cpus.len() != usize::from(count) {
-        let message = format!("`cpus` in [workers] names {} CPUs for {count} workers", cpus.len());
-        r.error(at(value), message, format!("name {count}, one for each worker, or set `count`"));
+        let message = format!(
+            "`cpus` in [workers] must list one CPU per worker (CPUs: {}, workers: {count})",
+            cpus.len()
+        );
+        r.error(at(value), message, format!("change `count`, or make the length of the list {count}"));
         return None;
     }
     Some(cpus)
@@ -173,7 +177,11 @@ fn frames(section: Option<Section<'_>>, workers: u16, r: &mut Reporter<'_>) -> F
     }
     if let (false, Some(value)) = ([2048, 4096].contains(&size_bytes), section.get("size_bytes")) {
         let help = "write 2048 (MTU up to 1778) or 4096 (MTU up to 3826)";
-        r.error(at(value), format!("`size_bytes` in [frames] is {size_bytes}"), help.to_owned());
+        r.error(
+            at(value),
+            format!("`size_bytes` in [frames] has the invalid value {size_bytes}"),
+            help.to_owned(),
+        );
     }
     let most = FRAMES_TOTAL_MAX / u32::from(workers);
     let per_worker = section.integer("per_worker", *FRAMES_RANGE.start()..=most, r);
@@ -195,7 +203,7 @@ fn socket(control: &Section<'_>, r: &mut Reporter<'_>) -> Option<PathBuf> {
     let (at, text) = control.string("socket", r)?;
     let path = PathBuf::from(text);
     if !path.is_absolute() || text.len() > SOCKET_PATH_LEN_MAX || path.file_name().is_none() {
-        let message = format!("`socket` in [control] is {}, which cannot be a socket", quote(text));
+        let message = format!("`socket` in [control] is {}, which is not a valid socket path", quote(text));
         let help = format!(
             "write an absolute path of at most {SOCKET_PATH_LEN_MAX} bytes, such as {SOCKET_DEFAULT}"
         );
@@ -209,8 +217,8 @@ fn listen(metrics: &Section<'_>, r: &mut Reporter<'_>) -> Option<SocketAddr> {
     let (at, text) = metrics.string("listen", r)?;
     let parsed = text.parse().ok();
     if parsed.is_none() {
-        let message = format!("`listen` in [metrics] is {}, which is no address with a port", quote(text));
-        r.error(at, message, "write one such as 127.0.0.1:9477 or [::1]:9477".to_owned());
+        let message = format!("`listen` in [metrics] is {}, not an IP address with a port", quote(text));
+        r.error(at, message, "write an address such as 127.0.0.1:9477 or [::1]:9477".to_owned());
     }
     parsed
 }
@@ -223,7 +231,11 @@ fn policy(root: &Section<'_>, path: &Path, is_needed: bool, r: &mut Reporter<'_>
     }
     let (at, text) = root.string("policy", r)?;
     if text.is_empty() {
-        r.error(at, "`policy` is empty", "name the policy file, such as policy = \"policy.toml\"".to_owned());
+        r.error(
+            at,
+            "`policy` is empty",
+            "specify the policy file, such as policy = \"policy.toml\"".to_owned(),
+        );
         return None;
     }
     Some(path.parent().unwrap_or(Path::new("")).join(text))

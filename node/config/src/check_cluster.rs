@@ -18,7 +18,7 @@ pub(super) fn refuse_for_witness(root: &Section<'_>, r: &mut Reporter<'_>) {
     }
     for key in ["workers", "table", "frames", "fragments", "group", "gateway", "express", "ready"] {
         if let Some(value) = root.get(key) {
-            let message = format!("a witness has no dataplane, and nothing for [{key}] to set");
+            let message = format!("[{key}] does not apply to a witness, which has no dataplane");
             r.error(at(value), message, HELP.to_owned());
         }
     }
@@ -33,20 +33,20 @@ pub(super) fn cluster(root: &Section<'_>, r: &mut Reporter<'_>) -> ClusterConfig
     if let Some((at, text)) = section.string("directory", r) {
         cluster.directory = PathBuf::from(text);
         if !cluster.directory.is_absolute() {
-            let message = format!("`directory` in [cluster] is {}", quote(text));
+            let message = format!("`directory` in [cluster] is {}, not an absolute path", quote(text));
             let help = format!("write an absolute path, such as {CLUSTER_DIRECTORY_DEFAULT}");
             r.error(at, message, help);
         }
     }
     let Some((at, all)) = section.list("listen", r) else { return cluster };
     if all.is_empty() || all.len() > CLUSTER_ADDRESSES_MAX {
-        let message = format!("`listen` in [cluster] names {} addresses", all.len());
-        r.error(at, message, format!("name 1 to {CLUSTER_ADDRESSES_MAX}, or remove it"));
+        let message = format!("`listen` in [cluster] has {} addresses", all.len());
+        r.error(at, message, format!("list 1 to {CLUSTER_ADDRESSES_MAX} addresses, or remove `listen`"));
     }
     for (at, text) in all {
         match socket_address(text) {
             Ok(address) => cluster.listen.push(address),
-            Err(why) => r.error(at, "`listen` in [cluster] holds no address", why),
+            Err(why) => r.error(at, "`listen` in [cluster] contains an invalid address", why),
         }
     }
     cluster

@@ -8,11 +8,11 @@ use tidegate_policy::report::Reporter;
 const GATEWAY: TableKeys = TableKeys::new(&["key", "radius_secret", "wireguard_key"]);
 
 pub(super) fn gateway(root: &Section<'_>, r: &mut Reporter<'_>) -> GatewayFiles {
-    const KEY: &str =
-        "write the whole path of the certificate's private key: key = \"/etc/tidegate/gateway.key\"";
-    const SECRET: &str = "write the whole path of a file that holds the secret alone: \
+    const KEY: &str = "write the absolute path of the certificate's private key: \
+                       key = \"/etc/tidegate/gateway.key\"";
+    const SECRET: &str = "write the absolute path of a file that contains only the shared secret: \
                           radius_secret = \"/etc/tidegate/radius.secret\"";
-    const WIREGUARD: &str = "write the whole path of a file that `tidegate gateway make-key` has made: \
+    const WIREGUARD: &str = "write the absolute path of a key file created by `tidegate gateway make-key`: \
                              wireguard_key = \"/etc/tidegate/wireguard.key\"";
     let Some(section) = root.section("gateway", "gateway", GATEWAY, r) else {
         return GatewayFiles::default();
@@ -23,7 +23,7 @@ pub(super) fn gateway(root: &Section<'_>, r: &mut Reporter<'_>) -> GatewayFiles 
     let mut path = |key: &str, how: &str| -> Option<PathBuf> {
         let (at, text) = section.string(key, r)?;
         if !Path::new(text).is_absolute() {
-            r.error(at, format!("`{key}` in [gateway] is no whole path"), how.to_owned());
+            r.error(at, format!("`{key}` in [gateway] is not an absolute path"), how.to_owned());
             return None;
         }
         Some(text.into())

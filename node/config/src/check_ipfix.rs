@@ -48,7 +48,11 @@ pub(super) fn collectors(log: &Section<'_>, forwards: bool, r: &mut Reporter<'_>
         r.error(*at, "a witness has no flows to export", "remove [[log.ipfix]]".to_owned());
     }
     if let Some((at, _)) = tables.get(COLLECTORS_MAX) {
-        r.error(*at, format!("more than {COLLECTORS_MAX} IPFIX collectors"), "remove some".to_owned());
+        r.error(
+            *at,
+            format!("more than {COLLECTORS_MAX} IPFIX collectors"),
+            "remove some [[log.ipfix]] entries".to_owned(),
+        );
     }
     let mut all = Vec::new();
     for (at, table) in tables {
@@ -69,13 +73,18 @@ fn collector(section: &Section<'_>, before: &[IpfixConfig], r: &mut Reporter<'_>
     let is_reachable = |it: &SocketAddr| it.port() != 0 && !it.ip().is_unspecified();
     let Some(collector) = text.parse().ok().filter(is_reachable) else {
         let message =
-            format!("`collector` in [[log.ipfix]] is {}, which is no address with a port", quote(text));
-        let help = "write one such as 192.0.2.9:4739 or [2001:db8::9]:4739; names are not looked up";
+            format!("`collector` in [[log.ipfix]] is {}, not a valid IP address with a port", quote(text));
+        let help = "write an address such as 192.0.2.9:4739 or [2001:db8::9]:4739; host names are not \
+                    supported";
         r.error(at, message, help.to_owned());
         return None;
     };
     if before.iter().any(|other| other.collector == collector) {
-        r.error(at, format!("collector {collector} would count each flow twice"), "remove one".to_owned());
+        r.error(
+            at,
+            format!("collector {collector} is listed twice and would count each flow twice"),
+            "remove the duplicate".to_owned(),
+        );
     }
     Some(IpfixConfig { collector, sessions, rate_per_s, template_interval_s, observation_domain })
 }

@@ -92,7 +92,11 @@ pub(super) fn log(root: &Section<'_>, forwards: bool, r: &mut Reporter<'_>) -> L
     log.rate_per_s = section.integer("rate_per_s", 0..=RATE_MAX, r).unwrap_or(log.rate_per_s);
     let servers = section.tables("syslog", "log.syslog", r);
     if let Some((at, _)) = servers.get(SERVERS_MAX) {
-        r.error(*at, format!("more than {SERVERS_MAX} syslog servers"), "remove some".to_owned());
+        r.error(
+            *at,
+            format!("more than {SERVERS_MAX} syslog servers"),
+            "remove some [[log.syslog]] entries".to_owned(),
+        );
     }
     log.syslog = servers
         .into_iter()
@@ -127,7 +131,8 @@ fn transport(section: &Section<'_>, server: Option<SocketAddr>, r: &mut Reporter
         return tls(section, server, r).map(Transport::Tls);
     }
     for (key, value) in OF_TLS.into_iter().filter_map(|key| Some((key, section.get(key)?))) {
-        let message = format!("`{key}` in [[log.syslog]] has no effect: records would be sent unencrypted");
+        let message =
+            format!("`{key}` in [[log.syslog]] has no effect without TLS: records would be sent unencrypted");
         r.error(at(value), message, "add transport = \"tls\"".to_owned());
     }
     Some(if word == Some("tcp") { Transport::Tcp } else { Transport::Udp })
@@ -137,21 +142,25 @@ fn tls(section: &Section<'_>, server: Option<SocketAddr>, r: &mut Reporter<'_>) 
     let [ca, certificate, key] = ["ca", "certificate", "key"].map(|key| {
         let (at, text) = section.string(key, r)?;
         if !Path::new(text).is_absolute() {
-            let help = "name a file in PEM format, such as \"/etc/tidegate/syslog.pem\"";
-            r.error(at, format!("`{key}` in [[log.syslog]] is no whole path"), help.to_owned());
+            let help = "write the absolute path of a PEM file, such as \"/etc/tidegate/syslog.pem\"";
+            r.error(at, format!("`{key}` in [[log.syslog]] is not an absolute path"), help.to_owned());
         }
         Some(PathBuf::from(text))
     });
     if certificate.is_some() || key.is_some() {
         for key in ["certificate", "key"] {
-            section.require(key, "a node shows a certificate with its private key: name both files", r);
+            section.require(
+                key,
+                "a client certificate needs its private key: set both `certificate` and `key`",
+                r,
+            );
         }
     }
     let server_name = match section.string("server_name", r) {
         None => server?.ip().into(),
         Some((at, text)) => {
             let message =
-                format!("`server_name` in [[log.syslog]] is {}, which is no host name", quote(text));
+                format!("`server_name` in [[log.syslog]] is {}, not a valid host name", quote(text));
             let help = "write the name in the server's certificate, such as \"logs.example.net\"";
             ServerName::try_from(text.to_owned()).map_err(|_| r.error(at, message, help.to_owned())).ok()?
         }
@@ -164,9 +173,9 @@ fn server(section: &Section<'_>, r: &mut Reporter<'_>) -> Option<SocketAddr> {
     let (at, text) = section.string("server", r)?;
     let parsed = text.parse().ok();
     if parsed.is_none() {
-        let message =
-            format!("`server` in [[log.syslog]] is {}, which is no address with a port", quote(text));
-        let help = "write one such as 192.0.2.9:514 or [2001:db8::9]:6514; names are not looked up";
+        let message = format!("`server` in [[log.syslog]] is {}, not an IP address with a port", quote(text));
+        let help = "write an address such as 192.0.2.9:514 or [2001:db8::9]:6514; host names are not \
+                    supported";
         r.error(at, message, help.to_owned());
     }
     parsed

@@ -10,8 +10,8 @@ use tidegate_policy::reader::{PlacedValue, Section, TableKeys};
 use tidegate_policy::report::Reporter;
 use tidegate_policy::suggest::nearest;
 
-const GROUP_HELP: &str =
-    "write one from 224.0.1.0 to 239.255.255.255, or an IPv6 group beyond the link, such as ff05::1:3";
+const GROUP_HELP: &str = "use a group from 224.0.1.0 to 239.255.255.255, or an IPv6 group with a scope \
+                          wider than link-local, such as ff05::1:3";
 
 const MULTICAST: TableKeys = TableKeys::new(&["source", "group", "in", "out"]);
 
@@ -28,8 +28,8 @@ pub(super) fn multicast(root: &Section<'_>, r: &mut Reporter<'_>) -> Vec<Multica
         let Some(found) = entry(&section, &ports, r) else { continue };
         if all.iter().any(|other| (other.source, other.group) == (found.source, found.group)) {
             let source = found.source.map_or("any source".to_owned(), |source| source.to_string());
-            let message = format!("two entries are for group {} from {source}", found.group);
-            r.error(at, message, "join them: `out` takes several ports".to_owned());
+            let message = format!("duplicate [[multicast]] entry for group {} from {source}", found.group);
+            r.error(at, message, "merge the entries: `out` accepts several ports".to_owned());
         }
         all.push(found);
     }
@@ -38,8 +38,8 @@ pub(super) fn multicast(root: &Section<'_>, r: &mut Reporter<'_>) -> Vec<Multica
 
 fn entry(section: &Section<'_>, ports: &[String], r: &mut Reporter<'_>) -> Option<MulticastConfig> {
     section.require("group", "add group = \"239.1.2.3\"", r);
-    section.require("in", "add in = \"...\", the port that its packets come in by", r);
-    section.require("out", "add out = [\"...\"], the ports that its packets leave by", r);
+    section.require("in", "add in = \"...\", the port on which the group's packets arrive", r);
+    section.require("out", "add out = [\"...\"], the ports to which the group's packets are forwarded", r);
     let group = group(section, r);
     let source = match section.get("source") {
         Some(_) => Some(source(section, group, r)?),
@@ -55,22 +55,22 @@ fn group(section: &Section<'_>, r: &mut Reporter<'_>) -> Option<IpAddr> {
     let parsed = text.parse::<IpAddr>().ok().filter(IpAddr::is_multicast);
     let message = match parsed {
         Some(group) if is_routed_group(Addr::from(group)) => return parsed,
-        Some(_) => format!("{text} is a group of one link: no router leads its packets on"),
-        None => format!("{} is no multicast group", quote(text)),
+        Some(_) => format!("{text} is a link-local multicast group, which routers do not forward"),
+        None => format!("{} is not a multicast group", quote(text)),
     };
     r.error(at, message, GROUP_HELP.to_owned());
     None
 }
 
 fn source(section: &Section<'_>, group: Option<IpAddr>, r: &mut Reporter<'_>) -> Option<IpAddr> {
-    const HELP: &str = "write the address of the host that sends, or leave `source` out for any";
+    const HELP: &str = "write the sender's address, or omit `source` to match any sender";
     let (at, text) = section.string("source", r)?;
     let Some(source) = text.parse::<IpAddr>().ok().filter(|ip| is_host(*ip)) else {
-        r.error(at, format!("{} is no address of a host", quote(text)), HELP.to_owned());
+        r.error(at, format!("{} is not a valid host address", quote(text)), HELP.to_owned());
         return None;
     };
     if group.is_some_and(|group| group.is_ipv4() != source.is_ipv4()) {
-        r.error(at, "source and group are of different families", HELP.to_owned());
+        r.error(at, "`source` and `group` are in different address families", HELP.to_owned());
         return None;
     }
     Some(source)
@@ -84,20 +84,24 @@ fn outputs(
 ) -> Option<PortSet> {
     let (at, names) = section.list("out", r)?;
     if names.is_empty() {
-        let help = "name the ports that its packets leave by";
-        r.error(at, "`out` in [[multicast]] names no port", help.to_owned());
+        let help = "list the ports to which the group's packets are forwarded";
+        r.error(at, "`out` in [[multicast]] is empty", help.to_owned());
         return None;
     }
     let mut outputs = PortSet::default();
     for (at, name) in names {
         let port = port_named((at, name), "out", ports, r)?;
         if input == Some(port) {
-            let message = format!("port \"{name}\" is `in` and in `out`");
-            r.error(at, message, "remove it from `out`: its packets would come back".to_owned());
+            let message = format!("port \"{name}\" is listed in both `in` and `out`");
+            r.error(
+                at,
+                message,
+                "remove it from `out`: packets would be sent back out of the ingress port".to_owned(),
+            );
             return None;
         }
         if outputs.contains(port) {
-            let message = format!("`out` in [[multicast]] names port \"{name}\" twice");
+            let message = format!("`out` in [[multicast]] lists port \"{name}\" twice");
             r.error(at, message, "remove one of them".to_owned());
             return None;
         }
@@ -118,7 +122,7 @@ fn port_named(
             Some(name) => format!("did you mean \"{name}\"?"),
             None => format!("write the name of a [[port]]: {}", ports.join(", ")),
         };
-        r.error(at, format!("`{key}` is {}, and no port is called that", quote(text)), help);
+        r.error(at, format!("`{key}` is {}, but there is no [[port]] with that name", quote(text)), help);
     }
     found.map(PortId)
 }
@@ -181,34 +185,42 @@ mod tests {
     fn what_cannot_be_meant_is_refused_with_a_remedy() {
         // Each is taken without its check.
         let cases = [
-            ("group = \"10.1.1.1\"\nin = \"up\"\nout = [\"left\"]", "no multicast group", "239.255.255.255"),
-            ("group = \"224.0.0.5\"\nin = \"up\"\nout = [\"left\"]", "group of one link", "224.0.1.0"),
-            ("group = \"ff02::1\"\nin = \"up\"\nout = [\"left\"]", "group of one link", "ff05::"),
-            ("group = \"239.1.1.1\"\nin = \"upp\"\nout = [\"left\"]", "no port is called that", "\"up\""),
+            (
+                "group = \"10.1.1.1\"\nin = \"up\"\nout = [\"left\"]",
+                "not a multicast group",
+                "239.255.255.255",
+            ),
+            (
+                "group = \"224.0.0.5\"\nin = \"up\"\nout = [\"left\"]",
+                "link-local multicast group",
+                "224.0.1.0",
+            ),
+            ("group = \"ff02::1\"\nin = \"up\"\nout = [\"left\"]", "link-local multicast group", "ff05::"),
+            ("group = \"239.1.1.1\"\nin = \"upp\"\nout = [\"left\"]", "no [[port]] with that name", "\"up\""),
             (
                 "group = \"239.1.1.1\"\nin = \"up\"\nout = [\"lefd\", \"x\"]",
-                "no port is called that",
+                "no [[port]] with that name",
                 "\"left\"",
             ),
             (
                 "group = \"239.1.1.1\"\nin = \"up\"\nout = [\"left\", \"up\"]",
-                "is `in` and in `out`",
+                "is listed in both `in` and `out`",
                 "remove it",
             ),
             ("group = \"239.1.1.1\"\nin = \"up\"\nout = [\"left\", \"left\"]", "twice", "remove one"),
-            ("group = \"239.1.1.1\"\nin = \"up\"\nout = []", "names no port", "name the ports"),
+            ("group = \"239.1.1.1\"\nin = \"up\"\nout = []", "is empty", "list the ports"),
             ("group = \"239.1.1.1\"\nout = [\"left\"]", "has no `in`", "add in"),
             ("group = \"239.1.1.1\"\nin = \"up\"", "has no `out`", "add out"),
             ("in = \"up\"\nout = [\"left\"]", "has no `group`", "add group"),
             (
                 "source = \"224.1.1.1\"\ngroup = \"239.1.1.1\"\nin = \"up\"\nout = [\"left\"]",
-                "no address of a host",
-                "leave `source` out",
+                "not a valid host address",
+                "omit `source`",
             ),
             (
                 "source = \"fd00::1\"\ngroup = \"239.1.1.1\"\nin = \"up\"\nout = [\"left\"]",
-                "different families",
-                "leave `source` out",
+                "different address families",
+                "omit `source`",
             ),
         ];
         for (keys, message, help) in cases {

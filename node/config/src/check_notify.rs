@@ -14,10 +14,14 @@ const GROUP: TableKeys = TableKeys::new(&["notify"]);
 const NOTIFY: TableKeys = TableKeys::new(&["command", "timeout_s"]);
 
 pub(super) fn notify(root: &Section<'_>, r: &mut Reporter<'_>) -> Option<NotifyConfig> {
-    const HOW: &str = "write the program with its whole path and its arguments, such as \
-                       command = [\"/usr/local/sbin/move-address\", \"eth0\"]";
+    const HOW: &str = "write a list with the absolute path of the program followed by its arguments, such \
+                       as command = [\"/usr/local/sbin/move-address\", \"eth0\"]";
     let group = root.section("group", "group", GROUP, r)?;
-    group.require("notify", "add [group.notify], or remove [group]: groups are in the policy", r)?;
+    group.require(
+        "notify",
+        "add [group.notify], or remove [group]: redundancy groups are defined in the policy",
+        r,
+    )?;
     let notify = group.section("notify", "group.notify", NOTIFY, r)?;
     let timeout_s = notify.integer("timeout_s", 1..=TIMEOUT_S.1, r).unwrap_or(TIMEOUT_S.0);
     let value = notify.require("command", HOW, r)?;
@@ -25,7 +29,7 @@ pub(super) fn notify(root: &Section<'_>, r: &mut Reporter<'_>) -> Option<NotifyC
     let program = words.first().map(|(_, program)| Path::new(program));
     let is_list = value.get_ref().as_array().is_some();
     if !is_list || words.len() > WORDS_MAX || program.is_none_or(|program| !program.is_absolute()) {
-        r.error(at(value), "`command` in [group.notify] names no program", HOW.to_owned());
+        r.error(at(value), "`command` in [group.notify] is not a valid command", HOW.to_owned());
         return None;
     }
     Some(NotifyConfig { command: words.into_iter().map(|(_, word)| word.to_owned()).collect(), timeout_s })

@@ -19,7 +19,7 @@ const PORT: TableKeys =
 pub(super) fn ports(root: &Section<'_>, r: &mut Reporter<'_>) -> Vec<PortConfig> {
     let tables = root.tables("port", "port", r);
     if let Some((at, _)) = tables.get(PORTS_MAX) {
-        r.error(*at, format!("more than {PORTS_MAX} ports"), "remove some".to_owned());
+        r.error(*at, format!("more than {PORTS_MAX} ports"), "remove some [[port]] entries".to_owned());
     }
     let mut ports: Vec<PortConfig> = Vec::new();
     for (place, table) in tables {
@@ -27,12 +27,12 @@ pub(super) fn ports(root: &Section<'_>, r: &mut Reporter<'_>) -> Vec<PortConfig>
         let Some(port) = port(&section, r) else { continue };
         let place = section.get("name").map_or(place, at);
         if ports.iter().any(|other| other.name == port.name) {
-            let message = format!("two ports are called \"{}\"", port.name);
-            r.error(place, message, "give each port a name of its own".to_owned());
+            let message = format!("two ports are named \"{}\"", port.name);
+            r.error(place, message, "give each port a unique name".to_owned());
         }
         if let Some(other) = ports.iter().find(|other| other.select == port.select) {
             let message = format!("ports \"{}\" and \"{}\" select the same interface", other.name, port.name);
-            r.error(place, message, "each interface can be one port only".to_owned());
+            r.error(place, message, "an interface can belong to only one [[port]]".to_owned());
         }
         ports.push(port);
     }
@@ -40,8 +40,8 @@ pub(super) fn ports(root: &Section<'_>, r: &mut Reporter<'_>) -> Vec<PortConfig>
 }
 
 fn port(section: &Section<'_>, r: &mut Reporter<'_>) -> Option<PortConfig> {
-    section.require("name", "add name = \"outside\", or another one", r);
-    section.require("zone", "add zone = \"...\", a zone that the policy names", r);
+    section.require("name", "add name = \"outside\", or any other name", r);
+    section.require("zone", "add zone = \"...\", a zone that is defined in the policy", r);
     let port = name(section, "name", "-_", r);
     // As the policy may call it.
     let zone = name(section, "zone", "-_.", r);
@@ -62,8 +62,8 @@ fn select(section: &Section<'_>, r: &mut Reporter<'_>) -> Option<Select> {
     if let Some((at, text)) = section.string("interface", r) {
         let ok = !text.is_empty() && text.len() <= IFNAME_LEN_MAX && !text.contains(['/', ' ', ':']);
         if !ok {
-            let help = "use a name that `ip link` prints, at most 15 letters";
-            r.error(at, format!("{} is no interface name", quote(text)), help.to_owned());
+            let help = "use a name that `ip link` prints, at most 15 characters";
+            r.error(at, format!("{} is not a valid interface name", quote(text)), help.to_owned());
             return None;
         }
         return Some(Select::Interface(text.to_owned()));
@@ -72,7 +72,7 @@ fn select(section: &Section<'_>, r: &mut Reporter<'_>) -> Option<Select> {
         let parsed = text.parse().ok();
         if parsed.is_none() {
             let help = "write an address without a prefix length, such as 10.1.0.1";
-            r.error(at, format!("{} is no IP address", quote(text)), help.to_owned());
+            r.error(at, format!("{} is not an IP address", quote(text)), help.to_owned());
         }
         return parsed.map(Select::Address);
     }
@@ -80,15 +80,15 @@ fn select(section: &Section<'_>, r: &mut Reporter<'_>) -> Option<Select> {
         let parsed = text.parse::<ipnet::IpNet>().ok().filter(|_| !has_leading_zeros(text));
         match parsed {
             None => {
-                let forms = || "write one such as 10.1.0.0/24 or 2001:db8:1::/64".to_owned();
+                let forms = || "write a prefix such as 10.1.0.0/24 or 2001:db8:1::/64".to_owned();
                 r.error(
                     at,
-                    format!("{} is no prefix", quote(text)),
+                    format!("{} is not a valid prefix", quote(text)),
                     address_help(text).unwrap_or_else(forms),
                 );
             }
             Some(p) if p.trunc() != p => {
-                let message = format!("{} has bits set behind its prefix length", quote(text));
+                let message = format!("{} has host bits set", quote(text));
                 r.error(at, message, format!("write \"{}\"", p.trunc()));
                 return None;
             }
@@ -97,7 +97,7 @@ fn select(section: &Section<'_>, r: &mut Reporter<'_>) -> Option<Select> {
         return parsed.map(Select::Prefix);
     }
     if given.is_empty() && !KEYS.iter().any(|key| section.was_meant(key, r)) {
-        r.missing(section.at, "[[port]] does not say which interface it is", HOW.to_owned());
+        r.missing(section.at, "[[port]] does not select an interface", HOW.to_owned());
     }
     None
 }
@@ -109,7 +109,8 @@ fn partial_checksums(section: &Section<'_>, r: &mut Reporter<'_>) -> PartialChec
         DeValue::Boolean(false) => PartialChecksumsConfig::Off,
         DeValue::String(word) if word == "auto" => PartialChecksumsConfig::Auto,
         _ => {
-            let message = format!("`partial_checksums` in [[port]] is {}", kind(value));
+            let message =
+                format!("`partial_checksums` in [[port]] is {}, not \"auto\" or a boolean", kind(value));
             r.error(at(value), message, "write \"auto\", true or false".to_owned());
             PartialChecksumsConfig::Auto
         }

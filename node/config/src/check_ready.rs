@@ -18,8 +18,8 @@ pub(super) fn ready(root: &Section<'_>, r: &mut Reporter<'_>) -> Option<ReadyCon
     let (at, text) = ready.string("file", r)?;
     let file = PathBuf::from(text);
     if !file.is_absolute() || file.file_name().is_none() || text.ends_with('/') {
-        let message = format!("`file` in [ready] is {}, which is no whole path of a file", quote(text));
-        r.error(at, message, "write one such as /run/tidegate/ready".to_owned());
+        let message = format!("`file` in [ready] is {}, not an absolute path to a file", quote(text));
+        r.error(at, message, "write a path such as /run/tidegate/ready".to_owned());
     }
     Some(ReadyConfig { file, linger_s })
 }

@@ -337,7 +337,8 @@ impl Transport {
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// The file cannot be read.
-    #[error("cannot read {}: {source}\n  help: name an existing file with --config; deploy/examples/node.toml is a commented example", file.display())]
+    #[error("cannot read {}: {source}\n  help: specify an existing file with --config; \
+             deploy/examples/node.toml is a commented example", file.display())]
     Read {
         /// The file.
         file: PathBuf,
@@ -370,7 +371,7 @@ pub fn cluster_address(text: &str) -> Result<SocketAddr, String> {
     let address = socket_address(text)?;
     if address.ip().is_unspecified() || address.ip().is_multicast() {
         return Err(format!(
-            "{} cannot be reached by another node; write one of this node's own",
+            "{} is not reachable from other nodes; use one of this node's own addresses",
             address.ip()
         ));
     }
@@ -383,7 +384,8 @@ fn socket_address(text: &str) -> Result<SocketAddr, String> {
     let without = || Some(SocketAddr::new(text.trim_matches(['[', ']']).parse().ok()?, CLUSTER_PORT));
     with_port.or_else(without).ok_or_else(|| {
         format!(
-            "\"{text}\" is no IP address; write one such as 10.0.0.1, 10.0.0.1:{CLUSTER_PORT} or [2001:db8::1]:{CLUSTER_PORT}"
+            "\"{text}\" is not an IP address; write an address such as 10.0.0.1, 10.0.0.1:{CLUSTER_PORT} or \
+             [2001:db8::1]:{CLUSTER_PORT}"
         )
     })
 }

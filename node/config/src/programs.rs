@@ -85,7 +85,7 @@ impl Socket {
     }
 
     fn keeps_from(&self, name: &str, text: &str, nat: &DestinationNat) -> Diagnostic {
-        let (port, program) = (self.local.port(), self.program().unwrap_or_else(|| "a program".to_owned()));
+        let (port, program) = (self.local.port(), self.program().unwrap_or_else(|| "a process".to_owned()));
         Diagnostic {
             severity: Severity::Warning,
             file: name.to_owned(),
@@ -94,10 +94,13 @@ impl Socket {
                 + 1,
             column: 1,
             message: format!(
-                "destination_nat `{}` does not get port {port}: {program} of this machine waits there",
+                "destination_nat `{}` cannot forward port {port}: {program} is listening on that port on \
+                 this host",
                 nat.name
             ),
-            suggestion: Some("have it listen at an inside address only, or forward another port".to_owned()),
+            suggestion: Some(
+                "bind the process to an inside address only, or forward a different port".to_owned(),
+            ),
         }
     }
 

@@ -11,7 +11,7 @@ const UNKNOWN: &str = "qqqqqqqqqqqq";
 fn keys(errors: &dyn Fn(&str) -> String, text: &str) -> Vec<String> {
     let errors = errors(&format!("{text}{UNKNOWN} = 1\n"));
     let Some((_, rest)) = errors.split_once(&format!("key `{UNKNOWN}`")) else { return Vec::new() };
-    let list = rest.split_once("known here: ").unwrap().1.lines().next().unwrap();
+    let list = rest.split_once("valid keys: ").unwrap().1.lines().next().unwrap();
     list.split(", ").map(str::to_owned).collect()
 }
 

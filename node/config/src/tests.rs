@@ -93,18 +93,28 @@ listen = "9477"
     assert_eq!(
         findings(text),
         [
-            "2:1 unknown key `spelt` in the configuration | known here: policy, node, cluster, group, gateway, port, multicast, workers, table, frames, fragments, express, control, metrics, log, drill, ready",
-            "4:8 `name` in [node] is `no spaces please`, which is no name | use 1 to 63 letters, digits, - or _",
-            "5:6 `id` in [node] is `0`, which is out of range: an integer from 1 to 65535 | the nearest that is allowed is 1",
+            "2:1 unknown key `spelt` in the configuration | valid keys: policy, node, cluster, group, \
+             gateway, port, multicast, workers, table, frames, fragments, express, control, metrics, log, \
+             drill, ready",
+            "4:8 `name` in [node] is `no spaces please`, not a valid name | use 1 to 63 letters, digits, - \
+             or _",
+            "5:6 `id` in [node] is `0`, which is out of range: expected an integer from 1 to 65535 | the \
+             nearest allowed value is 1",
             "9:1 unknown key `interfase` in [[port]] | did you mean `interface`?",
-            "10:21 `partial_checksums` in [[port]] is an integer | write \"auto\", true or false",
+            "10:21 `partial_checksums` in [[port]] is an integer, not \"auto\" or a boolean | write \
+             \"auto\", true or false",
             "12:1 unknown key `cout` in [workers] | did you mean `count`?",
-            "13:11 `spin_us` in [workers] is `-1`, which is out of range: an integer from 0 to 1000000 | the nearest that is allowed is 0",
-            "15:12 `capacity` in [table] is `999`, which is out of range: an integer from 1000 to 50000000 | the nearest that is allowed is 1000",
-            "17:13 `datagrams` in [fragments] is `0`, which is out of range: an integer from 64 to 262144 | the nearest that is allowed is 64",
-            "18:14 `timeout_ms` in [fragments] is `60001`, which is out of range: an integer from 100 to 60000 | the nearest that is allowed is 60000",
-            "20:9 `level` in [log] is `inof` | did you mean \"info\"?",
-            "22:10 `listen` in [metrics] is `9477`, which is no address with a port | write one such as 127.0.0.1:9477 or [::1]:9477",
+            "13:11 `spin_us` in [workers] is `-1`, which is out of range: expected an integer from 0 to \
+             1000000 | the nearest allowed value is 0",
+            "15:12 `capacity` in [table] is `999`, which is out of range: expected an integer from 1000 to \
+             50000000 | the nearest allowed value is 1000",
+            "17:13 `datagrams` in [fragments] is `0`, which is out of range: expected an integer from 64 to \
+             262144 | the nearest allowed value is 64",
+            "18:14 `timeout_ms` in [fragments] is `60001`, which is out of range: expected an integer from \
+             100 to 60000 | the nearest allowed value is 60000",
+            "20:9 `level` in [log] has the invalid value `inof` | did you mean \"info\"?",
+            "22:10 `listen` in [metrics] is `9477`, not an IP address with a port | write an address such \
+             as 127.0.0.1:9477 or [::1]:9477",
         ]
     );
 }
@@ -118,7 +128,7 @@ fn a_port_may_be_in_every_zone_that_a_policy_can_have() {
     let refused = findings(&with("dmz/web")).join("\n");
     assert!(
         refused.ends_with(
-            "`zone` in [[port]] is `dmz/web`, which is no name | use 1 to 63 letters, digits, -, _ or ."
+            "`zone` in [[port]] is `dmz/web`, not a valid name | use 1 to 63 letters, digits, -, _ or ."
         ),
         "{refused}"
     );
@@ -149,10 +159,12 @@ name = "c"
         [
             "1:1 the configuration has no `policy` | add policy = \"policy.toml\" above the first [section], or [cluster] if this node gets its policy from a cluster",
             "6:11 the port selects its interface in more than one way | write exactly one of interface = \"eth0\", address = \"10.1.0.1\", prefix = \"10.1.0.0/24\"",
-            "12:8 two ports are called \"b\" | give each port a name of its own",
-            "12:8 ports \"b\" and \"b\" select the same interface | each interface can be one port only",
-            "15:1 [[port]] has no `zone` | add zone = \"...\", a zone that the policy names",
-            "15:1 [[port]] does not say which interface it is | write exactly one of interface = \"eth0\", address = \"10.1.0.1\", prefix = \"10.1.0.0/24\"",
+            "12:8 two ports are named \"b\" | give each port a unique name",
+            "12:8 ports \"b\" and \"b\" select the same interface | an interface can belong to only one \
+             [[port]]",
+            "15:1 [[port]] has no `zone` | add zone = \"...\", a zone that is defined in the policy",
+            "15:1 [[port]] does not select an interface | write exactly one of interface = \"eth0\", \
+             address = \"10.1.0.1\", prefix = \"10.1.0.0/24\"",
         ]
     );
 }
@@ -165,14 +177,15 @@ fn broken_toml_is_reported_with_all_else_that_is_wrong() {
     assert_eq!(
         findings(text),
         [
-            "1:10 `p.toml` is a text without quotes | write \"p.toml\"",
-            "2:1 `[port]` is one table, and there may be several | write each as [[port]]",
-            "4:6 `:` stands between key and value | write zone = ...",
-            "5:10 `10.1.0.0/255.255.255.0` is no prefix | write 10.1.0.0/24",
+            "1:10 `p.toml` is an unquoted string | write \"p.toml\"",
+            "2:1 `[port]` needs double brackets, because it is an array of tables | write each entry as \
+             [[port]]",
+            "4:6 expected `=` after the key, found `:` | write zone = ...",
+            "5:10 `10.1.0.0/255.255.255.0` is not a valid prefix | write 10.1.0.0/24",
             "9:1 unknown key `interfase` in [[port]] | did you mean `interface`?",
-            "10:1 `[workers` is no header | write [workers]",
+            "10:1 `[workers` is not a valid table header | write [workers]",
             "11:9 `count` in [workers] is the string `2`, not an integer from 1 to 64 | write 2, without quotes",
-            "12:11 `1ms` is no number | its unit is the microsecond: write 1000",
+            "12:11 `1ms` is not a valid number | the value is in microseconds: write 1000",
         ]
     );
     let unread = findings("policy = \"p\"\nwhat is this\n");
@@ -183,13 +196,13 @@ fn broken_toml_is_reported_with_all_else_that_is_wrong() {
 fn values_of_a_wrong_type_get_their_remedy() {
     // Without the remedies an operator reads what is wrong, and not what is right.
     let said = |more: &str| findings(&format!("{GOOD}{more}\n")).join("; ");
-    assert!(said("spin_us = \"50us\"").ends_with("| its unit is the microsecond: write 50"));
+    assert!(said("spin_us = \"50us\"").ends_with("| the value is in microseconds: write 50"));
     assert!(said("[log]\nlevel = 3").ends_with("| write level = \"...\""));
     let table = findings("policy = \"p\"\nport = [\"eth0\"]\n");
-    let wanted = "2:9 an element of `port` is the string `eth0`, not a table | write each as [[port]]";
+    let wanted = "2:9 an element of `port` is the string `eth0`, not a table | write each entry as [[port]]";
     assert!(table.iter().any(|finding| finding == wanted), "{table:?}");
     let one = "policy = \"p\"\n[port]\nname = \"a\"\n";
-    assert!(findings(one)[0].ends_with("| write each as [[port]]"), "{:?}", findings(one));
+    assert!(findings(one)[0].ends_with("| write each entry as [[port]]"), "{:?}", findings(one));
 }
 
 #[test]
@@ -214,17 +227,14 @@ fn a_file_that_is_no_text_is_refused_with_its_cause() {
 fn a_prefix_with_host_bits_is_refused_with_the_right_one() {
     // Accept it truncated and a port could be selected that was not meant.
     let text = GOOD.replace("10.1.0.0/24", "10.1.0.7/24");
-    assert_eq!(
-        findings(&text),
-        ["12:10 `10.1.0.7/24` has bits set behind its prefix length | write \"10.1.0.0/24\""]
-    );
+    assert_eq!(findings(&text), ["12:10 `10.1.0.7/24` has host bits set | write \"10.1.0.0/24\""]);
 }
 
 #[test]
 fn a_key_of_the_file_that_stands_below_a_table_is_told_its_place() {
     // Call it unknown, and an operator looks for another name of the right key.
     let port = "[[port]]\nname = \"a\"\nzone = \"z\"\ninterface = \"x\"\n";
-    let place = "is a key of the file, and stands in a table | move it above the first [section]";
+    let place = "is a top-level key, but appears inside a table | move it above the first [section]";
     for (text, key) in [
         (format!("{port}policy = \"p.toml\"\n"), "5:1 `policy`"),
         (format!("{port}[metrics]\nlisten = \"[::1]:1\"\npolicy = \"p.toml\"\n"), "7:1 `policy`"),
@@ -304,9 +314,9 @@ fn syslog_over_tls_is_read_whole_or_refused() {
     assert_eq!(read(keys), Transport::Tls(all));
     for (more, says) in [
         ("ca = \"/a\"", "sent unencrypted"),
-        ("transport = \"tls\"\nca = \"a.pem\"", "no whole path"),
+        ("transport = \"tls\"\nca = \"a.pem\"", "not an absolute path"),
         ("transport = \"tls\"\ncertificate = \"/c\"", "has no `key`"),
-        ("transport = \"tls\"\nserver_name = \"a b\"", "no host name"),
+        ("transport = \"tls\"\nserver_name = \"a b\"", "not a valid host name"),
     ] {
         let found = findings(&text(more));
         assert!(found.len() == 1 && found[0].contains(says), "{says}: {found:?}");
@@ -324,8 +334,8 @@ fn a_command_for_groups_is_a_program_with_its_whole_path() {
     for (group, says) in [
         ("[group]", "[group] has no `notify`"),
         ("[group.notify]", "[group.notify] has no `command`"),
-        ("[group.notify]\ncommand = []", "names no program"),
-        ("[group.notify]\ncommand = [\"move\"]", "names no program"),
+        ("[group.notify]\ncommand = []", "is not a valid command"),
+        ("[group.notify]\ncommand = [\"move\"]", "is not a valid command"),
         ("[group.notify]\ncommand = [\"/m\"]\ntimeout_s = 0", "out of range"),
     ] {
         let found = findings(&text(group));
@@ -380,7 +390,7 @@ fn a_node_that_gets_its_policy_from_a_cluster_names_none() {
     assert_eq!(listen, ["0.0.0.0:7441", "10.0.0.1:7400"]);
     assert!(findings(port)[0].contains("has no `policy`"));
     let found = findings(&format!("{port}[cluster]\ndirectory = \"lib\"\nlisten = [\"fw-1\"]\n"));
-    assert!(found[0].contains("absolute path") && found[1].contains("no IP address"), "{found:?}");
+    assert!(found[0].contains("absolute path") && found[1].contains("not an IP address"), "{found:?}");
 }
 
 #[test]
@@ -404,10 +414,10 @@ fn collectors_and_the_file_for_routers_are_checked() {
     assert_eq!((c.ipfix[0].rate_per_s, c.ipfix[0].template_interval_s), (20_000, 30));
     assert_eq!(c.ready, Some(ReadyConfig { file: "/run/r".into(), linger_s: 3 }));
     for (wrong, says) in [
-        ("[ready]\nfile = \"ready\"", "no whole path"),
+        ("[ready]\nfile = \"ready\"", "not an absolute path"),
         ("[ready]\nlinger_s = 1", "has no `file`"),
-        ("[[log.ipfix]]\ncollector = \"flows.example.net:4739\"", "names are not looked up"),
-        ("[[log.ipfix]]\ncollector = \"192.0.2.9:0\"", "no address with a port"),
+        ("[[log.ipfix]]\ncollector = \"flows.example.net:4739\"", "host names are not supported"),
+        ("[[log.ipfix]]\ncollector = \"192.0.2.9:0\"", "not a valid IP address with a port"),
         ("[[log.ipfix]]\ncollector = \"[::1]:1\"\n[[log.ipfix]]\ncollector = \"[::1]:1\"", "twice"),
     ] {
         let found = findings(&format!("{GOOD}{wrong}\n"));

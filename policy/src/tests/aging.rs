@@ -31,16 +31,19 @@ fn read(text: &str) -> (Vec<String>, Vec<String>, Option<PolicyFile>) {
 fn j20_j22_what_cannot_work_is_refused() {
     for (text, error) in [
         ("high_watermark = 80\nlow_watermark = 90", "3:17 `low_watermark` 90 is above `high_watermark` 80"),
-        ("high_watermark = 80", "2:18 `high_watermark` in [aging] is 80, and there is no `low_watermark`"),
-        ("high_watermark = 80\nlow_watermark = 0", "3:17 `low_watermark` is 0: no table is below it"),
+        ("high_watermark = 80", "2:18 `high_watermark` in [aging] is 80, but `low_watermark` is not set"),
+        (
+            "high_watermark = 80\nlow_watermark = 0",
+            "3:17 `low_watermark` is 0: session table usage cannot fall below 0%",
+        ),
         ("high_watermark = 101", "2:18 `high_watermark` in [aging] is `101`, which is out of range"),
         ("early_ageout = 0", "2:16 `early_ageout` in [aging] is `0`, which is out of range"),
         ("dwell = 61", "2:9 `dwell` in [aging] is `61`, which is out of range"),
-        ("early = [{ cutoff = \"30s\" }]", "2:10 an entry of `early` in [aging] names one of"),
+        ("early = [{ cutoff = \"30s\" }]", "2:10 an entry of `early` in [aging] must have exactly one of"),
         ("early = [{ protocol = 6, defaults = true, cutoff = \"30s\" }]", "2:10 an entry of `early`"),
         ("early = [{ protocol = 6 }]", "2:10 `early` of [aging] has no `cutoff`"),
-        ("early = [{ protocol = 6, cutoff = \"30\" }]", "2:35 `30` is no cutoff"),
-        ("early = [{ protocol = 6, cutoff = \"101%\" }]", "2:35 `101%` is no cutoff"),
+        ("early = [{ protocol = 6, cutoff = \"30\" }]", "2:35 `30` is not a valid cutoff"),
+        ("early = [{ protocol = 6, cutoff = \"101%\" }]", "2:35 `101%` is not a valid cutoff"),
         ("early = [{ application = \"htp\", cutoff = \"5%\" }]", "2:26 there is no application `htp`"),
         (
             "early = [{ protocol = 6, cutoff = \"5%\" }, { protocol = \"tcp\", cutoff = \"6%\" }]",
@@ -60,12 +63,15 @@ fn j20_j22_what_cannot_work_is_refused() {
 #[test]
 fn j20_what_may_not_be_meant_is_warned_of() {
     for (text, warning) in [
-        ("high_watermark = 98\nlow_watermark = 60", "new sessions are refused from 98 % on"),
-        ("high_watermark = 95\nlow_watermark = 60\n[limits]\nreserve_percent = 10", "from 90 % on"),
-        ("low_watermark = 60", "ageing never becomes aggressive"),
+        (
+            "high_watermark = 98\nlow_watermark = 60",
+            "new sessions are refused once the session table is 98% full",
+        ),
+        ("high_watermark = 95\nlow_watermark = 60\n[limits]\nreserve_percent = 10", "is 90% full"),
+        ("low_watermark = 60", "aggressive ageing never starts"),
         (
             "high_watermark = 80\nlow_watermark = 60\nearly_ageout = 60",
-            "sessions may idle for 60 s only (timeouts.udp)",
+            "the shortest idle timeout is only 60 s (timeouts.udp)",
         ),
     ] {
         let (errors, warnings, _) = read(&format!("[aging]\n{text}\n"));

@@ -80,7 +80,7 @@ QRruTBoO1UDLrhHNxxtxQ8IndLw00yCMXkSwFGc+QEoc6coySJqQmg==
 fn a_ca_that_no_gateway_can_check_is_refused() {
     for (ca, is_odd) in [(CA, false), (ODD_CA, true)] {
         let report = crate::check(&policy(INSIDE, &format!("{GROUP}\nca = {ca}"), &user()), "p");
-        assert_eq!(report.errors.iter().any(|it| it.message.contains("on a curve")), is_odd);
+        assert_eq!(report.errors.iter().any(|it| it.message.contains("unsupported elliptic curve")), is_odd);
     }
 }
 
@@ -93,10 +93,10 @@ fn revocation_lists_take_certificates_back() {
     let revoked = &settings.auth_group("staff").unwrap().revoked;
     let one = crate::certificate_id(MACHINES, &[0, 0x0a, 0x0b]);
     assert!(revoked.len() == 1 && revoked.contains(&one), "{revoked:?}");
-    assert!(errors(&with("", CRL))[0].contains("it has no `ca`"));
+    assert!(errors(&with("", CRL))[0].contains("has no effect without `ca`"));
     for (crl, says) in [
-        (CA.to_owned(), "something else than revocation lists"),
-        (CRL.replace("MIHEMGsC", "MIHEMGsD"), "a revocation list that is damaged"),
+        (CA.to_owned(), "not a valid revocation list"),
+        (CRL.replace("MIHEMGsC", "MIHEMGsD"), "a corrupt revocation list"),
         ("\"\"".to_owned(), "no revocation list in PEM format"),
     ] {
         let found = errors(&with(&ca, &crl));
@@ -116,12 +116,12 @@ fn lists_that_are_missing_old_or_of_another_ca_are_named() {
     for (crl, now, says) in [
         (Some(CRL), in_2030, &[][..]),
         (Some(INDIRECT), in_2030, &[]),
-        (None, in_2030, &["no revocation list of `CN=machines`"]),
-        (Some(CRL), in_2200, &["an expired revocation list of `CN=machines`"]),
+        (None, in_2030, &["no revocation list for `CN=machines`"]),
+        (Some(CRL), in_2200, &["an expired revocation list for `CN=machines`"]),
         (
             Some(FOREIGN),
             in_2030,
-            &["no revocation list of `CN=machines`", "`CN=printers`, which is not in `ca`"],
+            &["no revocation list for `CN=machines`", "`CN=printers`, which is not in `ca`"],
         ),
     ] {
         let report = crate::check_at(&with_list(crl), "p", now);
@@ -139,7 +139,7 @@ fn indirect_lists_revoke_for_others_and_delta_lists_are_refused() {
         |report: crate::CheckReport| report.file.unwrap().gateway.unwrap().auth_groups[0].revoked.clone();
     let of = |numbers: &[u8]| numbers.iter().map(|n| crate::certificate_id(MACHINES, &[*n])).collect();
     assert_eq!(*revoked(crate::check(&with_list(Some(INDIRECT)), "p")), of(&[7, 8]));
-    assert!(errors(&with_list(Some(DELTA)))[0].contains("holds a delta list"));
+    assert!(errors(&with_list(Some(DELTA)))[0].contains("contains a delta CRL"));
     // It is in force since an earlier release.
     assert_eq!(*revoked(crate::check_agreed(&with_list(Some(DELTA)), "p")), of(&[7]));
 }

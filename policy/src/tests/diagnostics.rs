@@ -60,18 +60,17 @@ action = "allow"
 "#;
     let report = check(text, "p.toml");
     assert!(report.file.is_none());
-    let expected = "\
-p.toml:1:1: error: unknown key `x` in the policy file
-  help: known here: timeouts, tcp, mss, session_ttl, log, replication, aging, limits, group, nat_pool, source_nat, destination_nat, static_nat, gateway, auth_group, user, radius, wireguard, zone, address_set, address_list, application, rule
-p.toml:3:19: error: `initial_timeout` in [tcp] is `3`, which is out of range: an integer from 4 to 300
-  help: the nearest that is allowed is 4
+    let expected = "p.toml:1:1: error: unknown key `x` in the policy file
+  help: valid keys: timeouts, tcp, mss, session_ttl, log, replication, aging, limits, group, nat_pool, source_nat, destination_nat, static_nat, gateway, auth_group, user, radius, wireguard, zone, address_set, address_list, application, rule
+p.toml:3:19: error: `initial_timeout` in [tcp] is `3`, which is out of range: expected an integer from 4 to 300
+  help: the nearest allowed value is 4
 p.toml:4:1: error: unknown key `rst-invalidate` in [tcp]
   help: did you mean `rst_invalidate`?
 p.toml:6:7: error: `udp` in [timeouts] is the string `30m`, not an integer from 1 to 2764800
   help: times are in seconds: write 1800
 p.toml:7:1: error: unknown key `tpc` in [timeouts]
   help: did you mean `tcp`?
-p.toml:12:13: error: `10.0.0.1/24` has bits behind its prefix length
+p.toml:12:13: error: `10.0.0.1/24` has host bits set
   help: write 10.0.0.0/24 for the prefix, or 10.0.0.1 for the address
 p.toml:12:28: error: `::ffff:10.0.0.0/120` is an IPv4 address written as IPv6
   help: write the IPv4 address: 10.0.0.0
@@ -82,7 +81,7 @@ p.toml:17:11: error: `10.0.0.300` is not an address or a prefix
 p.toml:17:25: error: there is no address set `lna`
   help: did you mean \"lan\"?
 p.toml:18:15: error: `destination` in rule `r` is empty: it would match nothing
-  help: list what it matches
+  help: add at least one entry
 p.toml:19:16: error: there is no application `htp`
   help: did you mean \"http\"?
 p.toml:19:23: error: an element of `application` in rule `r` is an integer, not a string
@@ -119,7 +118,10 @@ fn j7_tcp_rst_goes_with_permit_only() {
     };
     assert_eq!(errors(&rule("permit")), [""; 0]);
     for action in ["deny", "reject"] {
-        assert_eq!(errors(&rule(action)), ["11:11 `tcp_rst` in rule `r` goes with action = \"permit\" only"]);
+        assert_eq!(
+            errors(&rule(action)),
+            ["11:11 `tcp_rst` in rule `r` is only valid with action = \"permit\""]
+        );
     }
 }
 
@@ -132,7 +134,7 @@ fn settings_of_later_versions_are_refused_as_such() {
         assert!(found[0].contains(&format!("`{key}` in")), "{found:?}");
         assert!(found[0].ends_with("is not supported by this version"), "{found:?}");
     }
-    assert_eq!(errors("[table]\ncapacity = 1000"), ["1:2 `table` is no part of the policy"]);
+    assert_eq!(errors("[table]\ncapacity = 1000"), ["1:2 `table` does not belong in the policy"]);
 }
 
 /// Goes red when a helper that does not exist, or for a protocol that it does not read, is taken.
@@ -143,8 +145,11 @@ fn j12_alg_is_checked() {
     };
     assert_eq!(alg("tcp", "\"ftp\""), [""; 0]);
     assert_eq!(alg("udp", "\"ignore\""), [""; 0]);
-    assert_eq!(alg("udp", "\"ftp\""), ["4:7 `alg` in application `x` is \"ftp\", but nothing in it is TCP"]);
-    assert_eq!(alg("tcp", "\"sip\""), ["4:7 `alg` in application `x` does not know `sip`"]);
+    assert_eq!(
+        alg("udp", "\"ftp\""),
+        ["4:7 `alg` in application `x` is \"ftp\", but the application does not match TCP"]
+    );
+    assert_eq!(alg("tcp", "\"sip\""), ["4:7 `alg` in application `x` has the invalid value `sip`"]);
     assert_eq!(alg("tcp", "false").len(), 1);
 }
 
@@ -158,13 +163,13 @@ fn j1_j3_names_are_checked() {
     for good in ["x", "_x", "1", "a.b-c_d", &"x".repeat(63)] {
         assert_eq!(errors(&zone(good)), [""; 0], "{good:?}");
     }
-    assert_eq!(errors(&zone("a").repeat(2)), ["4:8 the zone `a` exists already, in line 2"]);
+    assert_eq!(errors(&zone("a").repeat(2)), ["4:8 zone `a` is already defined on line 2"]);
     let app = "[[application]]\nname = \"http\"\nprotocol = \"tcp\"\n";
     assert_eq!(errors(app), ["1:1 `http` is a predefined application"]);
     let set = "[[address_set]]\nname = \"10.0.0.1\"\nprefixes = [\"10.0.0.1\"]\n";
-    assert!(errors(set)[0].contains("is an address"));
+    assert!(errors(set)[0].contains("would read it as an IP address"));
     let twice = format!("{PAIR}{ALL}{ALL}");
-    assert_eq!(errors(&twice), ["14:8 the rule `all` from `a` to `b` exists already, in line 6"]);
+    assert_eq!(errors(&twice), ["14:8 rule `all` from `a` to `b` is already defined on line 6"]);
     let elsewhere = format!("{PAIR}{ALL}{}", ALL.replace("to = \"b\"", "to = \"a\""));
     assert_eq!(errors(&elsewhere), [""; 0]);
 }
@@ -194,7 +199,7 @@ fn wrong_types_are_named() {
         ("[timeouts]\ntcp = 99999999999999999999999", "out of range"),
         ("[tcp]\ntime_wait = \"Ageout\"", "is the string `Ageout`, not an integer from 2 to 600 or"),
         ("[[zone]]\nname = 3", "`name` in [[zone]] is an integer, not a string"),
-        ("[session_ttl]\ndefault = \"Never\"", "does not know `Never`"),
+        ("[session_ttl]\ndefault = \"Never\"", "has the invalid value `Never`"),
     ] {
         let found = errors(text);
         assert!(found.len() == 1 && found[0].contains(message), "{text}: {found:?}");
@@ -249,7 +254,7 @@ fn f4_overlaps_are_warned_about_with_their_winner() {
         let list = warnings(&format!("{PAIR}{ALL}{a}{b}"));
         assert!(list.len() <= 1, "{list:?}");
         list.first().map(|w| {
-            let at = w.find("they do, ").unwrap() + 9;
+            let at = w.find("overlap, entry ").unwrap() + "overlap, entry ".len();
             w[at..].split(' ').next().unwrap().parse::<u16>().unwrap()
         })
     };
@@ -273,16 +278,16 @@ fn what_is_right_but_pointless_is_warned_about() {
          [[application]]\nname = \"x\"\nprotocol = 6\n{ALL}"
     );
     let found = warnings(&lonely);
-    assert!(found[0].starts_with("5 no rule names the zone `c`"), "{found:?}");
+    assert!(found[0].starts_with("5 no rule uses the zone `c`"), "{found:?}");
     assert_eq!(found[1], "7 no rule uses the address set `s`");
     assert_eq!(found[2], "10 no rule uses the application `x`");
     assert_eq!(found.len(), 3);
-    assert_eq!(warnings(PAIR), ["1 there is no rule: everything is denied"]);
+    assert_eq!(warnings(PAIR), ["1 the policy has no rules: all traffic is denied"]);
     let many = rule("r", "[\"any\", \"10.0.0.0/8\"]", "[\"any\", \"ssh\", \"any\"]", "");
     let found = warnings(&format!("{PAIR}{many}"));
-    assert!(found.iter().any(|w| w.contains("makes the others pointless")), "{found:?}");
-    assert!(found.iter().any(|w| w.contains("`ssh` stands behind `any`")), "{found:?}");
-    assert!(found.iter().any(|w| w.contains("`any` stands twice")), "{found:?}");
+    assert!(found.iter().any(|w| w.contains("makes the other entries redundant")), "{found:?}");
+    assert!(found.iter().any(|w| w.contains("`ssh` comes after `any`")), "{found:?}");
+    assert!(found.iter().any(|w| w.contains("`any` is listed twice")), "{found:?}");
     let tcp = |settings: &str| warnings(&format!("{PAIR}{ALL}[tcp]\n{settings}"));
     assert!(tcp("fin_invalidate = true\ntime_wait = 9")[0].contains("`time_wait` has no effect"));
     assert!(tcp("half_close_time_wait = true\ntime_wait = \"ageout\"")[0].contains("`half_close_time_wait`"));
@@ -299,8 +304,8 @@ fn shadowed_rules_are_named_with_the_rule_that_covers_them() {
     let report = check(&text, "p");
     assert_eq!(
         print(&report),
-        "p:14:1: warning: rule `narrow` never matches: rule `wide` in line 5 comes first and covers it\n  \
-         help: move it before `wide`, or remove it\n"
+        "p:14:1: warning: rule `narrow` never matches: it is shadowed by rule `wide` on line 5\n  help: \
+         move it before `wide`, or remove it\n"
     );
     // Neither a rule that is not enabled nor a wider one that comes later shadows.
     let off = format!(
@@ -312,7 +317,7 @@ fn shadowed_rules_are_named_with_the_rule_that_covers_them() {
     assert_eq!(warnings(&off), [""; 0]);
     let mixed = rule("mixed", "\"10.0.0.0/8\"", "\"any\"", "")
         .replace("destination = \"any\"", "destination = \"2001:db8::/32\"");
-    assert!(warnings(&format!("{PAIR}{mixed}"))[0].contains("share no family"));
+    assert!(warnings(&format!("{PAIR}{mixed}"))[0].contains("no address family in common"));
 }
 
 /// Goes red when pieces of one rule are not added up, or a gap of one address or port is overlooked.

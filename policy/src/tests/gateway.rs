@@ -97,19 +97,20 @@ fn b8_a_gateway_needs_the_rest_of_the_policy() {
     assert_eq!(errors(&right), [""; 0]);
     for (from, to, says) in [
         ("name = \"tunnel\"", "name = \"other\"", "[gateway] needs the zone `tunnel`"),
-        ("group = 1\n", "group = 2\n", "there is no [[group]] with the id 2 | there are: 1"),
-        (INSIDE, "", "name the one behind which the other nodes reach this one: \"inside\", \"outside\""),
+        ("group = 1\n", "group = 2\n", "there is no [[group]] with the id 2 | defined groups: 1"),
+        (INSIDE, "", "the port through which the other nodes reach the VPN gateway: \"inside\", \"outside\""),
         (
             INSIDE,
             "inside = \"dmz\"",
-            "group 1 has no address behind a port `dmz` | it has some behind: \"inside\", \"outside\"",
+            "group 1 has no virtual address on port `dmz` | the group has virtual addresses on these ports: \
+             \"inside\", \"outside\"",
         ),
         (
             "[\"10.0.2.1\", \"fd00:2::1\"]",
             "[\"fe80::1\", \"fd00:2::1\"]",
-            "has an IPv4 pool, but group 1 no IPv4 address behind `inside`",
+            "has an IPv4 pool, but group 1 has no IPv4 virtual address on port `inside`",
         ),
-        ("targets = \"servers\"", "", "auth_group `staff` reaches nothing"),
+        ("targets = \"servers\"", "", "auth_group `staff` cannot reach any destination"),
         ("\"servers\"\n[[user]]", "\"server\"\n[[user]]", "did you mean \"servers\"?"),
         (
             "group = \"staff\"",
@@ -123,7 +124,7 @@ fn b8_a_gateway_needs_the_rest_of_the_policy() {
         assert!(found.iter().any(|e| e.contains(says)), "{says}: {found:?}");
     }
     let alone = right.split("[[user]]").next().unwrap();
-    assert!(errors(alone)[0].starts_with("nobody belongs to auth_group `staff`"));
+    assert!(errors(alone)[0].starts_with("auth_group `staff` has no users"));
     // Behind one port only there is nothing to choose.
     let one = right.replace("outside = \"192.0.2.1\", ", "").replace(INSIDE, "");
     assert_eq!(&*read(&one).inside, "inside");
@@ -134,12 +135,12 @@ fn b8_a_gateway_needs_the_rest_of_the_policy() {
 fn b1_pools_hold_addresses_for_clients_only() {
     let pool = |pools: &str| errors(&policy(INSIDE, &format!("pool = {pools}\nfull_tunnel = true"), &user()));
     for (pools, says) in [
-        ("[\"10.9.0.0/16\", \"10.9.8.0/24\"]", "10.9.8.0/24 overlaps the pool 10.9.0.0/16 in line"),
-        ("\"10.0.2.0/24\"", "10.0.2.0/24 holds the virtual address 10.0.2.1"),
-        ("\"224.0.0.0/16\"", "no host can have an address of 224.0.0.0/3"),
-        ("\"fe80::/64\"", "no host can have an address of fe80::/10"),
-        ("\"10.9.0.0/31\"", "an IPv4 pool has a prefix length from /8 to /30"),
-        ("\"fd00:9::/121\"", "an IPv6 pool has a prefix length from /48 to /120"),
+        ("[\"10.9.0.0/16\", \"10.9.8.0/24\"]", "10.9.8.0/24 overlaps the pool 10.9.0.0/16 on line"),
+        ("\"10.0.2.0/24\"", "10.0.2.0/24 contains the virtual address 10.0.2.1"),
+        ("\"224.0.0.0/16\"", "overlaps 224.0.0.0/3, which cannot be used for host addresses"),
+        ("\"fe80::/64\"", "overlaps fe80::/10, which cannot be used for host addresses"),
+        ("\"10.9.0.0/31\"", "an IPv4 pool must have a prefix length from /8 to /30"),
+        ("\"fd00:9::/121\"", "an IPv6 pool must have a prefix length from /48 to /120"),
     ] {
         let found = pool(pools);
         assert!(found.len() == 1 && found[0].contains(says), "{pools}: {found:?}");
@@ -151,11 +152,15 @@ fn b1_pools_hold_addresses_for_clients_only() {
 #[test]
 fn b2_secrets_are_checked_and_not_repeated() {
     for (password, says) in [
-        ("Tr0ub4dor".into(), "is no hash: a policy holds no passwords | `tidegate gateway hash-password`"),
-        (HASH.replace("argon2id", "argon2i"), "is no argon2id hash"),
-        (HASH.replace("m=19456", "m=1048576"), "m=1048576, which is not from 8 to 65536"),
-        (HASH.replace("t=2", "t=1000"), "t=1000, which is not from 1 to 5"),
-        (HASH[..50].to_owned(), "it may be cut off"),
+        (
+            "Tr0ub4dor".into(),
+            "plaintext passwords are not allowed in a policy | generate a valid hash with `tidegate gateway \
+             hash-password`",
+        ),
+        (HASH.replace("argon2id", "argon2i"), "is not an argon2id hash"),
+        (HASH.replace("m=19456", "m=1048576"), "m=1048576, which is outside the range 8 to 65536"),
+        (HASH.replace("t=2", "t=1000"), "t=1000, which is outside the range 1 to 5"),
+        (HASH[..50].to_owned(), "it may be truncated"),
     ] {
         let text = policy(INSIDE, GROUP, &user().replace(HASH, &password));
         let found = errors(&text);
@@ -167,11 +172,14 @@ fn b2_secrets_are_checked_and_not_repeated() {
         "MIIB\n-----END CERTIFICATE-----",
         "MIIB\n-----END CERTIFICATE-----\n-----BEGIN PRIVATE KEY-----\nU0VDUkVU\n-----END PRIVATE KEY-----",
     );
-    assert!(key.len() == 1 && key[0].contains("holds a private key") && !key[0].contains("U0VD"), "{key:?}");
+    assert!(
+        key.len() == 1 && key[0].contains("contains a private key") && !key[0].contains("U0VD"),
+        "{key:?}"
+    );
     for (from, to, says) in [
-        ("MIIB", "M?IB", "is damaged"),
-        ("-----END CERTIFICATE-----", "", "ends within a certificate"),
-        ("-----BEGIN CERTIFICATE-----", "", "holds no certificate in PEM format"),
+        ("MIIB", "M?IB", "a corrupt certificate"),
+        ("-----END CERTIFICATE-----", "", "a truncated certificate"),
+        ("-----BEGIN CERTIFICATE-----", "", "contains no certificate in PEM format"),
     ] {
         let found = certificate(from, to);
         assert!(found.len() == 1 && found[0].contains(says), "{says}: {found:?}");
@@ -190,7 +198,7 @@ fn b2_names_of_users_are_those_that_people_have() {
     }
     let twice =
         format!("{}[[user]]\nname = \"ann@example.com\"\n{}\n", policy(INSIDE, GROUP, &user()), user());
-    assert!(errors(&twice)[0].starts_with("the user `ann@example.com` exists already, in line"));
+    assert!(errors(&twice)[0].starts_with("user `ann@example.com` is already defined on line"));
 }
 
 /// Goes red when a gateway that is switched off takes its users with it, or is not mentioned.
@@ -212,10 +220,10 @@ fn names_are_looked_up_where_a_group_says() {
     assert_eq!(staff.dns, ["10.0.3.53", "fd00:3::53"].map(|text| text.parse::<IpAddr>().unwrap()));
     assert_eq!(staff.search.iter().map(|name| &**name).collect::<Vec<_>>(), ["corp.example"]);
     for (more, says) in [
-        ("dns = \"ns.example\"", "`ns.example` is no address"),
+        ("dns = \"ns.example\"", "`ns.example` is not an IP address"),
         ("dns = [\"10.0.3.1\", \"10.0.3.2\", \"10.0.3.3\", \"10.0.3.4\"]", "has more than 3"),
-        ("dns = \"10.0.3.1\"\nsearch = \"corp.example.\"", "`corp.example.` is no domain"),
-        ("dns = \"10.0.3.1\"\nsearch = \"-x\"", "`-x` is no domain"),
+        ("dns = \"10.0.3.1\"\nsearch = \"corp.example.\"", "`corp.example.` is not a valid domain name"),
+        ("dns = \"10.0.3.1\"\nsearch = \"-x\"", "`-x` is not a valid domain name"),
     ] {
         let found = errors(&with(more));
         assert!(found.len() == 1 && found[0].contains(says), "{says}: {found:?}");
@@ -232,16 +240,16 @@ fn users_may_have_addresses_of_their_own() {
     let (ann, _) = settings.user("ann@example.com").unwrap();
     assert_eq!(ann.addresses, [Some("100.64.0.9".parse().unwrap()), None]);
     for (address, says) in [
-        ("\"100.65.0.9\"", "100.65.0.9 is in no pool of auth_group `staff`"),
-        ("[\"100.64.0.9\", \"100.64.0.8\"]", "has two addresses of one family"),
-        ("\"100.64.0.0/24\"", "is no address"),
+        ("\"100.65.0.9\"", "100.65.0.9 is not in any pool of auth_group `staff`"),
+        ("[\"100.64.0.9\", \"100.64.0.8\"]", "has two addresses of the same address family"),
+        ("\"100.64.0.0/24\"", "is not an IP address"),
     ] {
         let found = errors(&with(address));
         assert!(found.len() == 1 && found[0].contains(says), "{says}: {found:?}");
     }
     let bob =
         format!("{}[[user]]\nname = \"bob\"\n{}\naddress = \"100.64.0.9\"\n", with("\"100.64.0.9\""), user());
-    assert!(errors(&bob)[0].contains("is the address of another user already"));
+    assert!(errors(&bob)[0].contains("is already assigned to another user"));
 }
 
 /// Goes red when a server is asked at another place than the policy says, or a group that nobody is in needs a user.
@@ -262,8 +270,11 @@ fn radius_servers_stand_in_the_order_of_the_file() {
     );
     let one = "[[radius]]\nserver = \"10.0.3.7\"\n";
     for (servers, says) in [
-        ("[[radius]]\nserver = \"radius.example\"\n".to_owned(), "`radius.example` is no server"),
-        (one.repeat(2), "is named twice"),
+        (
+            "[[radius]]\nserver = \"radius.example\"\n".to_owned(),
+            "`radius.example` is not a valid RADIUS server address",
+        ),
+        (one.repeat(2), "is listed twice"),
         (format!("{one}group = \"stuff\"\n"), "there is no auth_group `stuff`"),
         (format!("{one}secret = \"x\"\n"), "secret"),
         ("[[radius]]\ngroup = \"staff\"\n".to_owned(), "server"),

@@ -22,7 +22,7 @@ fn groups(text: &str) -> Vec<Group> {
 fn findings(lines: &str) -> Vec<String> {
     let report = check(&format!("[[group]]\nid = 1\n{lines}\n"), "p");
     let all = report.errors.iter().chain(&report.warnings);
-    let of_groups = all.filter(|found| !found.message.starts_with("there is no rule"));
+    let of_groups = all.filter(|found| !found.message.starts_with("the policy has no rules"));
     of_groups
         .map(|found| {
             let help = found.suggestion.as_deref().unwrap_or("-");
@@ -73,7 +73,7 @@ fn groups_came_with_format_1() {
 /// Goes red when an address that no host can have is taken, or the refusal does not say what to do.
 #[test]
 fn addresses_are_those_of_single_hosts() {
-    let single = "write one that a single host can have";
+    let single = "use a unicast host address";
     for (address, message, help) in [
         ("10.0.2.0/24", "10.0.2.0/24 is a prefix, not an address", "write 10.0.2.0"),
         ("10.0.2", "`10.0.2` is not an address", "write an address such as 192.0.2.1 or 2001:db8::1"),
@@ -100,56 +100,62 @@ fn addresses_are_those_of_single_hosts() {
 #[test]
 fn contradictions_are_refused() {
     let ok = "addresses.inside = \"10.0.2.1\"\n";
-    let ports = "write addresses = { inside = \"10.0.2.1\" }, with the names of ports";
+    let ports = "write addresses = { inside = \"10.0.2.1\" }, where each key is a port name";
     for (lines, expected) in [
         ("".into(), format!("-1 group `1` has no `addresses`: {ports}")),
         ("addresses = {}".into(), format!("1 group `1` has no address: {ports}")),
         (
             "addresses = \"10.0.2.1\"".into(),
-            format!("1 `addresses` of group `1` is the string `10.0.2.1`, not a table of names: {ports}"),
+            format!("1 `addresses` of group `1` is the string `10.0.2.1`, not a table: {ports}"),
         ),
         (
             "addresses = { inside = [] }".into(),
-            "1 `inside` in `addresses` of group `1` has no address: write one, or leave the port out".into(),
+            "1 `inside` in `addresses` of group `1` has no address: add an address, or remove the port"
+                .into(),
         ),
         (
             "addresses = { \"eth 0\" = \"10.0.2.1\" }".into(),
-            "1 `eth 0` is not the name of a port: write `name` of the port: 1 to 63 letters, digits, - or _".into(),
+            "1 `eth 0` is not a valid port name: use the `name` of the port from the node configuration: 1 \
+             to 63 letters, digits, - or _"
+                .into(),
         ),
         (
             format!("{ok}[[group]]\nid = 2\naddresses.outside = \"10.0.2.1\""),
-            "4 10.0.2.1 is a virtual address already, in line 3: write it once".into(),
+            "4 10.0.2.1 is already used as a virtual address on line 3: remove the duplicate".into(),
         ),
         (
             format!("{ok}[[group]]\nid = 1\naddresses.outside = \"10.0.1.1\""),
-            "3 there is a group 1 already, in line 2: give each group a number of its own".into(),
+            "3 group 1 is already defined on line 2: give each group a unique `id`".into(),
         ),
         (
             format!("{ok}priority = {{ fw-a = 256 }}"),
-            "2 `fw-a` in `priority` of group `1` is `256`, which is out of range: an integer from 0 to 255: the \
-             nearest that is allowed is 255"
+            "2 `fw-a` in `priority` of group `1` is `256`, which is out of range: expected an integer from \
+             0 to 255: the nearest allowed value is 255"
                 .into(),
         ),
         (
             format!("{ok}monitors = [{{ port = \"a\", route = \"::/0\" }}]"),
-            "2 an entry of `monitors` of group `1` names one of port, neighbour and route: write { port = \"uplink\" }"
+            "2 an entry of `monitors` of group `1` must have exactly one of `port`, `neighbour` and \
+             `route`: write { port = \"uplink\" }"
                 .into(),
         ),
         (
             format!("{ok}monitors = [{{ neighbour = \"10.0.2.1\" }}]"),
-            "2 10.0.2.1 is an address of the group itself: its holder would ask itself: write an address that the \
-             neighbour always has"
+            "2 10.0.2.1 is a virtual address of this group: the active node would monitor itself: use a \
+             permanent address of the neighbour that is not link-local"
                 .into(),
         ),
         (
             "addresses.inside = [\"fd00::1\", \"fd00::2\"]\nadvertise = true".into(),
-            "2 `advertise` in group `1` needs a link-local address behind `inside`: hosts use it as gateway: add \
-             \"fe80::1\" to the addresses of `inside`"
+            "2 `advertise` in group `1` needs a link-local address on port `inside`: hosts use that address \
+             as their default gateway: add \"fe80::1\" to the addresses of `inside`"
                 .into(),
         ),
         (
             format!("{ok}advertise = true"),
-            "2 `advertise` in group `1` has no effect: it has no IPv6 address: remove it, or add IPv6 addresses".into(),
+            "2 `advertise` in group `1` has no effect: the group has no IPv6 address: remove `advertise`, \
+             or add IPv6 addresses"
+                .into(),
         ),
     ] {
         assert_eq!(findings(&lines), [expected], "{lines}");
@@ -169,7 +175,10 @@ fn there_are_bounds() {
     assert_eq!(errors(many(32)), [""; 0]);
     assert_eq!(errors(many(33)), ["more than 32 [[group]] tables"]);
     assert_eq!(errors(group(1, 256)), [""; 0]);
-    assert_eq!(errors(group(1, 200) + &group(2, 57)), ["257 virtual addresses, at most 256 are possible"]);
+    assert_eq!(
+        errors(group(1, 200) + &group(2, 57)),
+        ["the policy has 257 virtual addresses; at most 256 are allowed"]
+    );
     let monitors = |n: usize| format!("{}monitors = [{}]\n", group(1, 1), "{ port = \"a\" }, ".repeat(n));
     assert_eq!(errors(monitors(16)), [""; 0]);
     assert_eq!(errors(monitors(17)), ["more than 16 monitors in group `1`"]);

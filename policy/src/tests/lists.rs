@@ -56,9 +56,11 @@ fn only_rules_name_lists() {
         r#"{POLICY}source_nat = [{{ name = "n", from = "a", to = "a", source = "bad", address = "keep" }}]"#
     );
     let twice = POLICY.replace("name = \"own\"", "name = \"bad\"");
-    for (text, says) in
-        [(services, "only rules can name one"), (nat, "only rules can name one"), (twice, "could not tell")]
-    {
+    for (text, says) in [
+        (services, "can only be used in a [[rule]]"),
+        (nat, "can only be used in a [[rule]]"),
+        (twice, "is ambiguous"),
+    ] {
         let errors = check(&text, "p").errors;
         assert!(errors.iter().any(|it| it.message.contains(says)), "{says}: {errors:?}");
     }

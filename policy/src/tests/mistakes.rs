@@ -21,15 +21,18 @@ fn a_mistake_in_toml_does_not_hide_the_rest() {
     assert_eq!(
         said(text),
         [
-            "2:7 `30m` is no number | times are in seconds: write 1800",
-            "3:7 `udp` in [timeouts] is `0`, which is out of range: an integer from 1 to 2764800 | the nearest that is allowed is 1",
-            "4:1 `[zone]` is one table, and there may be several | write each as [[zone]]",
-            "5:11 a comma at the end of the line | remove the comma",
-            "7:8 these are no quotes of TOML | write \"b\"",
-            "12:10 `any` is a text without quotes | write \"any\"",
+            "2:7 `30m` is not a valid number | times are in seconds: write 1800",
+            "3:7 `udp` in [timeouts] is `0`, which is out of range: expected an integer from 1 to 2764800 | \
+             the nearest allowed value is 1",
+            "4:1 `[zone]` needs double brackets, because it is an array of tables | write each entry as \
+             [[zone]]",
+            "5:11 unexpected comma at the end of the line | remove the comma",
+            "7:8 typographic quotes and backticks are not valid in TOML | write \"b\"",
+            "12:10 `any` is an unquoted string | write \"any\"",
             "14:15 there is no application `htp` | did you mean \"http\"?",
-            "16:7 `yes` is no boolean | write true",
-            "17:1 [timeouts] stands in line 1 already | write its keys there, and remove this header",
+            "16:7 `yes` is not a TOML boolean | write true",
+            "17:1 [timeouts] is already defined on line 1 | move these keys to the first definition, and \
+             remove this header",
         ]
     );
 }
@@ -46,18 +49,18 @@ fn what_could_not_be_read_is_not_called_missing() {
 #[test]
 fn a_single_table_is_looked_into() {
     let found = said("[zone]\nname = \"a b\"\n");
-    assert!(found.len() == 2 && found[0].ends_with("write each as [[zone]]"), "{found:?}");
+    assert!(found.len() == 2 && found[0].ends_with("write each entry as [[zone]]"), "{found:?}");
 }
 
 /// Goes red when an address of another product's form gets no remedy, also in a rule.
 #[test]
 fn addresses_get_their_remedy() {
     for (written, help) in [
-        ("192.0.2.0/33", "write at most /32"),
-        ("[2001:db8::7]:443", "leave the port out, it belongs to the application: write 2001:db8::7"),
+        ("192.0.2.0/33", "the prefix length can be at most /32"),
+        ("[2001:db8::7]:443", "remove the port (ports belong in an application): write 2001:db8::7"),
         ("192.0.2.0/255.255.255.240", "write 192.0.2.0/28"),
         ("192.0.2.1-192.0.2.2", "write the range as prefixes: \"192.0.2.1/32\", \"192.0.2.2/32\""),
-        ("192.000.002.000/28", "leave out the zeros before the numbers: write 192.0.2.0/28"),
+        ("192.000.002.000/28", "remove the leading zeros: write 192.0.2.0/28"),
     ] {
         let says = format!("{} is not an address or a prefix | {help}", crate::place::quote(written));
         let rule = ALL.replace("source = \"any\"", &format!("source = {written:?}"));
@@ -104,7 +107,7 @@ fn an_address_of_zeros_is_told_from_any() {
         let text = format!("{PAIR}{ALL}").replacen("source = \"any\"", &format!("source = \"{source}\""), 1);
         let report = check(&text, "p");
         assert!(report.errors.is_empty(), "{:?}", report.errors);
-        report.warnings.iter().filter(|d| d.message.contains("no host has")).count()
+        report.warnings.iter().filter(|d| d.message.contains("matches no host")).count()
     };
     assert_eq!(["0.0.0.0", "::", "0.0.0.0/0", "any"].map(warnings), [1, 1, 0, 0]);
 }

@@ -69,44 +69,44 @@ fn mistakes_are_named_with_their_remedy() {
         ),
         (
             "[[nat_pool]]\nname = \"p\"\naddresses = [\"192.0.2.0/30\", \"192.0.2.2\"]",
-            "192.0.2.2/32 overlaps with 192.0.2.0/30 in line 7",
-            "an address belongs to one pool",
+            "192.0.2.2/32 overlaps 192.0.2.0/30 on line 7",
+            "list each address only once, in one pool",
         ),
         (
             "[[nat_pool]]\nname = \"p\"\naddresses = \"2001:db8::/64\"",
-            "2001:db8::/64 is no IPv4 prefix: hosts do not share addresses of IPv6",
-            "give them another prefix with [[static_nat]]",
+            "2001:db8::/64 is not an IPv4 prefix: NAT pools support only IPv4",
+            "use [[static_nat]] to translate an IPv6 prefix",
         ),
         (
             "[[nat_pool]]\nname = \"p\"\naddresses = \"10.0.0.0/8\"",
-            "all pools together have more than 65536 addresses",
+            "the NAT pools have more than 65536 addresses in total",
             "choose a longer prefix",
         ),
         (
             "[[static_nat]]\nname = \"mail\"\nzone = \"b\"\noutside = \"192.0.2.20/31\"\ninside = \"10.0.0.2\"",
-            "10.0.0.2/32 has not as many addresses as 192.0.2.20/31",
-            "each host has one outside address",
+            "10.0.0.2/32 and 192.0.2.20/31 have different prefix lengths",
+            "static NAT maps addresses one to one: use prefixes of the same length",
         ),
         (
             "[[static_nat]]\nname = \"all\"\nzone = \"b\"\noutside = \"0.0.0.0/0\"\ninside = \"0.0.0.0/0\"",
-            "all [[static_nat]] together have more than 65536 addresses",
+            "the [[static_nat]] entries have more than 65536 addresses in total",
             "choose a longer prefix",
         ),
         (
             "[[static_nat]]\nname = \"x\"\nzone = \"b\"\noutside = \"192.0.2.20\"\ninside = \"10.0.0.2\"\n\
              [[static_nat]]\nname = \"y\"\nzone = \"b\"\noutside = \"192.0.2.21\"\ninside = \"10.0.0.2\"",
-            "static_nat `y` and `x` have the same address",
-            "a host has one outside address, and an address one host",
+            "static_nat `y` and `x` have overlapping addresses",
+            "static NAT maps addresses one to one: use each `inside` and `outside` address only once",
         ),
         (
             "[[nat_pool]]\nname = \"p\"\naddresses = \"192.0.2.20/30\"\n\
              [[static_nat]]\nname = \"y\"\nzone = \"b\"\noutside = \"192.0.2.21\"\ninside = \"10.0.0.2\"",
-            "192.0.2.21/32 overlaps with the pool `p`",
-            "an address is for one host, or for many",
+            "192.0.2.21/32 overlaps NAT pool `p`",
+            "a public address cannot be used for both static NAT and a pool",
         ),
         (
             "[[destination_nat]]\nname = \"web\"\ndestination = \"192.0.2.1\"\ndestination_port = 443\naddress = \"10.0.0.2\"",
-            "`destination_port` in destination_nat `web` needs a protocol with ports",
+            "`destination_port` in destination_nat `web` requires `protocol` to be TCP or UDP",
             "add protocol = \"tcp\" or \"udp\"",
         ),
         (
@@ -117,13 +117,14 @@ fn mistakes_are_named_with_their_remedy() {
         (
             "[[destination_nat]]\nname = \"web\"\ndestination = \"192.0.2.1\"\nprotocol = \"udp\"\n\
              destination_port = \"10000-20000\"\nport = 60000\naddress = \"10.0.0.2\"",
-            "destination_nat `web` has 10001 ports, and there are not as many from 60000 on",
-            "choose a lower port, or leave it out to keep the ports",
+            "destination_nat `web` forwards 10001 ports, but a range of that size starting at 60000 would \
+             go past 65535",
+            "choose a lower `port`, or remove `port` to leave the destination ports unchanged",
         ),
         (
             "[[destination_nat]]\nname = \"web\"\ndestination = \"192.0.2.1\"\naddress = \"10.0.0.0/24\"",
-            "`address` in destination_nat `web` is 10.0.0.0/24, not one server",
-            "write one address; [[static_nat]] leads several to as many",
+            "`address` in destination_nat `web` is 10.0.0.0/24, not a single address",
+            "write the address of one server, or use [[static_nat]] to map a prefix one to one",
         ),
     ] {
         let report = check(&format!("{ZONES}{tables}"), "p");
@@ -138,7 +139,7 @@ fn mistakes_are_named_with_their_remedy() {
 fn a_pool_that_nobody_answers_for_is_warned_of() {
     let text = format!("{ZONES}{TABLES}").replace("\"192.0.2.11\"", "\"192.0.2.12\"");
     let said = print(&check(&text, "p"));
-    assert!(said.contains("192.0.2.11 of the pool `pool` is in no [[group]]"), "{said}");
+    assert!(said.contains("192.0.2.11 of the pool `pool` is not in any [[group]]"), "{said}");
 }
 
 const FORWARDS: &str = r#"
@@ -201,18 +202,18 @@ fn forwards_that_lead_nowhere_are_warned_of() {
         (
             "\"10.0.0.5\", \"10.0.0.6\"",
             "\"10.0.0.5\"",
-            "no rule permits what destination_nat `rest` leads to 10.0.0.6",
+            "no rule permits the traffic that destination_nat `rest` forwards to 10.0.0.6",
         ),
         (
             "[\"10.0.0.5\"",
             "[\"192.0.2.1\", \"10.0.0.5\"",
-            "the rule `in` names 192.0.2.1, which leads to 10.0.0.5",
+            "rule `in` has the destination 192.0.2.1, which NAT translates to 10.0.0.5",
         ),
-        ("\"192.0.2.20\", ", "", "192.0.2.20 of static_nat `mail` is in no [[group]]"),
+        ("\"192.0.2.20\", ", "", "192.0.2.20 of static_nat `mail` is not in any [[group]]"),
         (
             "name = \"calls\"",
             "name = \"all\"\ndestination = \"192.0.2.0/24\"\naddress = \"10.0.0.5\"\n[[destination_nat]]\nname = \"calls\"",
-            "destination_nat `calls` never matches: `all` takes its flows",
+            "destination_nat `calls` never matches: `all` comes first and matches all of its traffic",
         ),
     ] {
         let changed = text.replacen(old, new, 1);
@@ -258,10 +259,16 @@ fn an_office_may_have_a_prefix_of_each_provider() {
     for (other, said) in [
         (
             table("two", "a", "2001:db8:2::/48", "fd00:1::/48"),
-            "static_nat `two` and `one` have the same addresses",
+            "static_nat `two` and `one` have overlapping prefixes",
         ),
-        (table("two", "b", "2001:db8:2::/56", "fd00:1::/48"), "fd00:1::/48 cannot stand for 2001:db8:2::/56"),
-        (table("two", "b", "2001:db8:2::/48", "10.0.0.0/24"), "10.0.0.0/24 is of another family"),
+        (
+            table("two", "b", "2001:db8:2::/56", "fd00:1::/48"),
+            "fd00:1::/48 cannot be mapped to 2001:db8:2::/56",
+        ),
+        (
+            table("two", "b", "2001:db8:2::/48", "10.0.0.0/24"),
+            "10.0.0.0/24 is not in the same address family",
+        ),
     ] {
         let report = check(&format!("{ZONES}{one}{other}"), "p");
         assert!(report.errors.iter().any(|error| error.message.contains(said)), "{}", print(&report));
@@ -278,7 +285,7 @@ fn a_rule_for_translated_flows_covers_no_others() {
     };
     let text = format!("{ZONES}{}{}", rule("led", "translated = true"), rule("all", ""));
     let said = print(&check(&text, "p"));
-    assert!(said.contains("the rule `led` never matches: no table leads a flow elsewhere"), "{said}");
+    assert!(said.contains("rule `led` never matches: it has translated = true"), "{said}");
     assert!(!said.contains("`all` never matches"), "{said}");
     let it = Fixture::new(&text);
     let flow = tuple("198.51.100.1", "10.0.0.5", proto::TCP, 4000, 443);

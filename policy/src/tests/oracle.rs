@@ -302,10 +302,12 @@ proptest! {
         let mut expected = Vec::new();
         for (i, rule) in file.rules.iter().enumerate().filter(|(_, r)| r.enabled) {
             let by = file.rules[..i].iter().find(|a| a.enabled && covers(file, a, rule, &flows, &services));
-            expected.extend(by.map(|by| format!("rule `{}` never matches: rule `{}`", rule.name, by.name)));
+            expected.extend(by.map(|by| {
+                format!("rule `{}` never matches: it is shadowed by rule `{}`", rule.name, by.name)
+            }));
         }
-        let got: Vec<_> = report.warnings.iter().filter_map(|w| w.message.split(" in line").next())
-            .filter(|m| m.contains("never matches: rule")).map(String::from).collect();
+        let got: Vec<_> = report.warnings.iter().filter_map(|w| w.message.split(" on line").next())
+            .filter(|m| m.contains("never matches: it is shadowed by rule")).map(String::from).collect();
         prop_assert_eq!(got, expected, "{}", text);
     }
 }

@@ -236,8 +236,8 @@ fn f2_port_entries_have_their_ranges_and_defaults() {
 fn f2_port_entries_are_checked() {
     let one = |lines: &str| check(&format!("[[session_ttl.port]]\nid = 1\n{lines}\n"), "p");
     for (lines, message) in [
-        ("start_port = 1", "one port of two"),
-        ("end_port = 1", "one port of two"),
+        ("start_port = 1", "only one of `start_port` and `end_port`"),
+        ("end_port = 1", "only one of `start_port` and `end_port`"),
         ("start_port = 2\nend_port = 1", "start_port 2 is above end_port 1"),
         ("protocol = 1\nstart_port = 1\nend_port = 1", "protocol 1 has none"),
         ("protocol = \"gre\"\nstart_port = 1\nend_port = 1", "protocol 47 has none"),
@@ -252,7 +252,11 @@ fn f2_port_entries_are_checked() {
     }
     let twice = check("[[session_ttl.port]]\nid = 1\n[[session_ttl.port]]\nid = 1\nprotocol = 6\n", "p");
     assert_eq!(twice.errors.len(), 1);
-    assert!(twice.errors[0].message.contains("in line 2 already"), "{}", print(&twice));
+    assert!(
+        twice.errors[0].message.contains("already used by the [[session_ttl.port]] entry on line 2"),
+        "{}",
+        print(&twice)
+    );
 }
 
 /// Goes red when a bound moves by one, or a default changes.

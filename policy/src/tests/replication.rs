@@ -62,13 +62,13 @@ fn inequalities_are_checked() {
     for (settings, message) in [
         (
             "heartbeat_interval_ms = 1000\nheartbeat_misses = 11",
-            "2 a dead node would be seen after 11000 ms (heartbeat_interval_ms x heartbeat_misses), which is \
-             above 10000 ms",
+            "2 detecting a failed node would take 11000 ms (heartbeat_interval_ms x heartbeat_misses); the \
+             maximum is 10000 ms",
         ),
         (
             "park_ms = 1",
-            "1 `park_ms` is 1: a packet would be dropped before its session can come, as peers are told within \
-             1 ms and a round trip",
+            "1 `park_ms` is 1: a parked packet would be dropped before its session arrives from the peer, \
+             because replication takes up to 1 ms plus a round trip",
         ),
     ] {
         assert_eq!(findings(settings), [message], "{settings}");
@@ -76,10 +76,8 @@ fn inequalities_are_checked() {
     let slow = "heartbeat_interval_ms = 1000\nheartbeat_misses = 5\n[timeouts]\nudp = 5";
     assert_eq!(
         findings(slow),
-        [
-            "2 a dead node is seen after 5000 ms, but sessions may idle for 5 s only (timeouts.udp): they would be \
-          over before anybody else may decide so"
-        ]
+        ["2 detecting a failed node takes 5000 ms, but the shortest idle timeout is only 5 s \
+          (timeouts.udp): sessions would time out before another node could take them over"]
     );
     for fine in ["heartbeat_interval_ms = 1000\nheartbeat_misses = 5", "park_ms = 0", "park_ms = 20"] {
         assert_eq!(findings(fine), [""; 0], "{fine}");
@@ -94,7 +92,7 @@ fn waiting_that_harms_or_does_nothing_is_warned_about() {
     for (settings, line, part) in [
         ("setup_ack_timeout_ms = 80".into(), 1, "has no effect"),
         ("setup_ack_on_timeout = \"drop\"".into(), 1, "has no effect"),
-        (format!("{wait}setup_ack_timeout_ms = 1000"), 2, "clients repeat a SYN"),
+        (format!("{wait}setup_ack_timeout_ms = 1000"), 2, "clients retransmit a SYN"),
         (format!("{wait}setup_ack_timeout_ms = 100\nsetup_ack_on_timeout = \"drop\""), 2, "are dropped"),
     ] {
         let found = findings(&settings);
@@ -134,7 +132,8 @@ fn choices_and_lists_are_checked() {
         ),
         (
             "heartbeat_interval_ms = 4",
-            "`heartbeat_interval_ms` in [replication] is `4`, which is out of range: an integer from 5 to 1000",
+            "`heartbeat_interval_ms` in [replication] is `4`, which is out of range: expected an integer \
+             from 5 to 1000",
         ),
     ] {
         let report = with(settings);
@@ -143,7 +142,7 @@ fn choices_and_lists_are_checked() {
     }
     assert_eq!(
         findings("protocols = [6, \"tcp\"]"),
-        ["1 protocol 6 stands twice in `protocols` of [replication]"]
+        ["1 protocol 6 is listed twice in `protocols` of [replication]"]
     );
     let any = Fixture::new(&format!("{PAIR}{ALL}[replication]\nprotocols = \"any\"\n"));
     assert_eq!(any.policy.replication().protocols.iter().count(), 256);
@@ -179,11 +178,11 @@ fn a_rule_decides_for_its_flows() {
     let errors = |text: &str| check(text, "p").errors.iter().map(|d| d.message.clone()).collect::<Vec<_>>();
     assert_eq!(
         errors(&rule("sync = false\nsetup_ack = \"one\"")),
-        ["`setup_ack` in rule `all` waits for peers that `sync` keeps out"]
+        ["`setup_ack` in rule `all` requires replication, but the rule has sync = false"]
     );
     for key in ["sync = true", "setup_ack = \"none\""] {
         let found = errors(&rule(key).replace("permit", "deny"));
         assert_eq!(found.len(), 1, "{found:?}");
-        assert!(found[0].ends_with("goes with action = \"permit\" only"), "{found:?}");
+        assert!(found[0].ends_with("is only valid with action = \"permit\""), "{found:?}");
     }
 }

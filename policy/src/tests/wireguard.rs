@@ -54,27 +54,27 @@ fn peers_have_the_sections_values_unless_they_have_their_own() {
 #[test]
 fn what_cannot_work_is_refused() {
     let cases = [
-        (peer(3, "0.0.0.0/0", ""), "would lead all traffic"),
-        (peer(3, "10.20.7.0/24", ""), "overlaps 10.20.0.0/16 in line 16"),
+        (peer(3, "0.0.0.0/0", ""), "would route all traffic"),
+        (peer(3, "10.20.7.0/24", ""), "overlaps 10.20.0.0/16 on line 16"),
         (peer(3, "10.16.0.0/12", ""), "overlaps 10.20.0.0/16"),
-        (peer(3, "10.0.2.0/24", ""), "holds the virtual address"),
-        (peer(3, "224.0.0.5", ""), "no host can have"),
-        (peer(3, "fd00::/64", ""), "peer `p3` has an IPv6 prefix, but group 1 no IPv6 address"),
-        (peer(1, "10.21.0.0/16", ""), "stands in line 11 too"),
-        (peer(2, "10.21.0.0/16", "").replace("p2", "p3"), "stands in line 15 too"),
-        (peer(3, "10.21.0.0/16", "").replace("p3", "p2"), "exists already"),
-        (peer(3, "10.21.0.0/16", "").replace("=\"", "\""), "is no key"),
+        (peer(3, "10.0.2.0/24", ""), "contains the virtual address"),
+        (peer(3, "224.0.0.5", ""), "cannot be used for host addresses"),
+        (peer(3, "fd00::/64", ""), "peer `p3` has an IPv6 prefix, but group 1 has no IPv6 virtual address"),
+        (peer(1, "10.21.0.0/16", ""), "is already used on line 11"),
+        (peer(2, "10.21.0.0/16", "").replace("p2", "p3"), "is already used on line 15"),
+        (peer(3, "10.21.0.0/16", "").replace("p3", "p2"), "is already defined"),
+        (peer(3, "10.21.0.0/16", "").replace("=\"", "\""), "is not a valid key"),
         (peer(3, "10.21.0.0/16", "endpoint = \"10.20.0.1:51820\""), "routed into a tunnel"),
-        (peer(3, "10.21.0.0/16", "endpoint = \"[2001:db8::1]:51820\""), "no address of that family"),
-        (peer(3, "10.21.0.0/16", "endpoint = \"host:0\""), "where no host can be"),
-        (peer(3, "10.21.0.0/16", "endpoint = \"10.1.2\""), "where no host can be"),
+        (
+            peer(3, "10.21.0.0/16", "endpoint = \"[2001:db8::1]:51820\""),
+            "no virtual address in the same address family",
+        ),
+        (peer(3, "10.21.0.0/16", "endpoint = \"host:0\""), "not a valid host name or host address"),
+        (peer(3, "10.21.0.0/16", "endpoint = \"10.1.2\""), "not a valid host name or host address"),
         (peer(3, "10.21.0.0/16", "zone = \"any\""), "one zone"),
         (peer(3, "10.21.0.0/16", "zone = \"brnch\""), "did you mean \"branch\""),
         (peer(3, "10.21.0.0/16", "mtu = 1500"), "1280 to 1440"),
-        (
-            "[[nat_pool]]\nname = \"n\"\naddresses = \"10.20.0.9\"".to_owned(),
-            "addresses of the gateway's clients",
-        ),
+        ("[[nat_pool]]\nname = \"n\"\naddresses = \"10.20.0.9\"".to_owned(), "assigned to VPN clients"),
     ];
     for (more, part) in cases {
         let found = errors(&format!("{REST}{}{}{more}", section(""), peer(2, "10.20.0.0/16", "")));
@@ -86,8 +86,8 @@ fn what_cannot_work_is_refused() {
     let beside = gateway::policy(gateway::INSIDE, gateway::GROUP, &gateway::user());
     assert_eq!(errors(&format!("{beside}{}", section(""))), [""; 0]);
     for (section, part) in [
-        (section("port = 443"), "has the `port` of [gateway]"),
-        (section("").replace("\"inside\"", "\"outside\""), "another `inside`"),
+        (section("port = 443"), "cannot use the same `port` as [gateway]"),
+        (section("").replace("\"inside\"", "\"outside\""), "must use the same `inside`"),
         (section("pool = \"100.64.1.0/24\""), "the pool of an [[auth_group]]"),
     ] {
         let found = errors(&format!("{beside}{section}"));

@@ -10,16 +10,16 @@ const PREFIXES_SHOWN: usize = 8;
 pub fn address_help(text: &str) -> Option<String> {
     let text = text.trim();
     if text.parse::<IpAddr>().is_ok() || text.parse::<IpNet>().is_ok() && !has_leading_zeros(text) {
-        return Some(format!("write {text} without blanks"));
+        return Some(format!("write {text} without spaces"));
     }
     if let Ok(address) = text.parse::<SocketAddr>() {
-        return Some(format!("leave the port out, it belongs to the application: write {}", address.ip()));
+        return Some(format!("remove the port (ports belong in an application): write {}", address.ip()));
     }
     if let Some(address) = text.strip_prefix('[').and_then(|t| t.strip_suffix(']')?.parse::<IpAddr>().ok()) {
         return Some(format!("write {address}"));
     }
     if has_leading_zeros(text) {
-        return Some(format!("leave out the zeros before the numbers: write {}", without_zeros(text)));
+        return Some(format!("remove the leading zeros: write {}", without_zeros(text)));
     }
     with_mask(text).or_else(|| too_long(text)).or_else(|| range(text)).or_else(|| star(text))
 }
@@ -45,7 +45,7 @@ fn with_mask(text: &str) -> Option<String> {
     let (address, mask): (Ipv4Addr, Ipv4Addr) = (address.trim().parse().ok()?, mask.trim().parse().ok()?);
     let length = ipnet::ipv4_mask_to_prefix(mask).or_else(|_| ipnet::ipv4_mask_to_prefix(!mask));
     let Ok(length) = length else {
-        return Some(format!("the mask {mask} has gaps: write what it holds as prefixes"));
+        return Some(format!("the mask {mask} is not contiguous: list the addresses as prefixes"));
     };
     let prefix = IpNet::new(address.into(), length).ok()?;
     Some(format!("write {}", prefix.trunc()))
@@ -54,7 +54,10 @@ fn with_mask(text: &str) -> Option<String> {
 fn too_long(text: &str) -> Option<String> {
     let (address, length) = text.split_once('/')?;
     let most = if address.parse::<IpAddr>().ok()?.is_ipv4() { 32 } else { 128 };
-    length.parse::<u32>().is_ok_and(|length| length > most).then(|| format!("write at most /{most}"))
+    length
+        .parse::<u32>()
+        .is_ok_and(|length| length > most)
+        .then(|| format!("the prefix length can be at most /{most}"))
 }
 
 /// `192.0.2.1-192.0.2.14`, or `192.0.2.1-14`.
@@ -101,18 +104,21 @@ mod tests {
             ("192.0.2.0/255.255.255.240", "write 192.0.2.0/28"),
             ("192.0.2.9 255.255.255.0", "write 192.0.2.0/24"),
             ("192.0.2.0 0.0.0.15", "write 192.0.2.0/28"),
-            ("192.0.2.0/255.0.255.0", "the mask 255.0.255.0 has gaps: write what it holds as prefixes"),
-            ("192.0.2.0/33", "write at most /32"),
-            ("2001:db8::/129", "write at most /128"),
+            (
+                "192.0.2.0/255.0.255.0",
+                "the mask 255.0.255.0 is not contiguous: list the addresses as prefixes",
+            ),
+            ("192.0.2.0/33", "the prefix length can be at most /32"),
+            ("2001:db8::/129", "the prefix length can be at most /128"),
             ("192.0.2.1-192.0.2.3", "write the range as prefixes: \"192.0.2.1/32\", \"192.0.2.2/31\""),
             ("192.0.2.0 - 255", "write the range as prefixes: \"192.0.2.0/24\""),
             ("2001:db8::-2001:db8::1", "write the range as prefixes: \"2001:db8::/127\""),
-            ("192.0.2.1:443", "leave the port out, it belongs to the application: write 192.0.2.1"),
-            ("[2001:db8::7]:443", "leave the port out, it belongs to the application: write 2001:db8::7"),
+            ("192.0.2.1:443", "remove the port (ports belong in an application): write 192.0.2.1"),
+            ("[2001:db8::7]:443", "remove the port (ports belong in an application): write 2001:db8::7"),
             ("[2001:db8::7]", "write 2001:db8::7"),
-            ("192.000.002.000/28", "leave out the zeros before the numbers: write 192.0.2.0/28"),
+            ("192.000.002.000/28", "remove the leading zeros: write 192.0.2.0/28"),
             ("192.0.2.*", "write 192.0.2.0/24"),
-            (" 192.0.2.1", "write 192.0.2.1 without blanks"),
+            (" 192.0.2.1", "write 192.0.2.1 without spaces"),
         ] {
             assert_eq!(address_help(written).as_deref(), Some(says), "{written}");
         }

@@ -13,8 +13,8 @@ pub(super) fn is_blank(c: char) -> bool {
 }
 
 pub(super) fn odd_blank(at: usize) -> Slip {
-    let message = "a special space, as in text copied from a web page".into();
-    Slip { at, message, help: "replace it by an ordinary space".into() }
+    let message = "non-ASCII space character, possibly copied from a web page".into();
+    Slip { at, message, help: "replace it with an ordinary space".into() }
 }
 
 /// The key that a statement begins with, and where its value does.
@@ -36,7 +36,7 @@ pub(super) fn key(statement: &str, slips: &mut Vec<Slip>) -> Option<(String, usi
         key = whole.split_whitespace().collect::<Vec<_>>().join("_");
         slips.push(Slip {
             at: start,
-            message: format!("{} is no key", quote(&whole)),
+            message: format!("{} is not a valid key", quote(&whole)),
             help: format!("write `{key}`"),
         });
         at += words.len();
@@ -49,7 +49,7 @@ pub(super) fn key(statement: &str, slips: &mut Vec<Slip>) -> Option<(String, usi
         _ if end == 0 => None,
         Some("=") => Some((key, at + 1)),
         Some(sign) => {
-            let message = format!("`{sign}` stands between key and value");
+            let message = format!("expected `=` after the key, found `{sign}`");
             slips.push(Slip { at, message, help: format!("write {} = ...", clip(&key)) });
             Some((key, at + sign.len()))
         }

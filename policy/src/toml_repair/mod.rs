@@ -67,11 +67,11 @@ pub fn mend(text: &str, lists: &[&str]) -> Mended {
     for statement in statements(text) {
         if mender.done.mistakes.len() == MISTAKES_MAX {
             let position = mender.lines.position(statement.at);
-            let message = "the file from here on was not looked at".to_owned();
+            let message = "too many syntax errors: the rest of the file was not checked".to_owned();
             mender.done.mistakes.push(Mistake {
                 position,
                 message,
-                help: Some("correct the rest first".to_owned()),
+                help: Some("fix the earlier errors first".to_owned()),
             });
             mender.done.is_whole = false;
             break;
@@ -151,7 +151,7 @@ impl<'t> Mender<'t> {
             return self.mistake(
                 start,
                 format!("{} has no value", quote(&key)),
-                "write one, or remove the line".to_owned(),
+                "add a value, or remove the line".to_owned(),
             );
         }
         let message = words(error);
@@ -176,8 +176,9 @@ impl<'t> Mender<'t> {
         self.keys.clear();
         self.is_skipping = !is_name;
         if !is_name {
-            let message = format!("{} is no header", quote(content.lines().next().unwrap_or_default()));
-            self.mistake(at, message, "write [name] or [[name]], the name without blanks".to_owned());
+            let message =
+                format!("{} is not a valid table header", quote(content.lines().next().unwrap_or_default()));
+            self.mistake(at, message, "write [name] or [[name]], with no spaces in the name".to_owned());
             self.done.is_whole = false;
             return self.leave_out(text);
         }
@@ -186,13 +187,13 @@ impl<'t> Mender<'t> {
         let written = quote(content.split(['#', '\n']).next().unwrap_or_default().trim());
         if !is_toml {
             let is_alone = behind.is_empty() || behind.starts_with(['#', '/']);
-            let and = if is_alone { "" } else { ", and the rest in lines of its own" };
+            let and = if is_alone { "" } else { " on a line of its own" };
             self.done.is_whole &= is_alone;
-            self.mistake(at, format!("{written} is no header"), format!("write {right}{and}"));
+            self.mistake(at, format!("{written} is not a valid table header"), format!("write {right}{and}"));
         } else if is_list && !content.starts_with("[[") && self.headers.insert(right.clone(), 0).is_none() {
             // Who writes one bracket does so throughout: say it once.
-            let message = format!("{written} is one table, and there may be several");
-            self.mistake(at, message, format!("write each as {right}"));
+            let message = format!("{written} needs double brackets, because it is an array of tables");
+            self.mistake(at, message, format!("write each entry as {right}"));
         }
         if is_list {
             // Tables inside the entry before may come again.
@@ -202,8 +203,12 @@ impl<'t> Mender<'t> {
             let line = self.lines.position(at).0;
             if let Some(first) = self.headers.insert(name.to_owned(), line) {
                 self.headers.insert(name.to_owned(), first);
-                let message = format!("[{}] stands in line {first} already", clip(name));
-                self.mistake(at, message, "write its keys there, and remove this header".to_owned());
+                let message = format!("[{}] is already defined on line {first}", clip(name));
+                self.mistake(
+                    at,
+                    message,
+                    "move these keys to the first definition, and remove this header".to_owned(),
+                );
                 self.is_skipping = true;
                 return self.leave_out(text);
             }
@@ -231,8 +236,8 @@ impl<'t> Mender<'t> {
         let line = self.lines.position(start).0;
         let first = *self.keys.entry(key).or_insert(line);
         if first != line {
-            let message = format!("{} stands in line {first} already", quote(key));
-            self.mistake(start, message, "keep one of the two".to_owned());
+            let message = format!("{} is already defined on line {first}", quote(key));
+            self.mistake(start, message, "remove one of the two".to_owned());
         }
         if first != line || self.is_skipping {
             return self.leave_out(text);
@@ -248,18 +253,18 @@ fn help(text: &str, message: &str) -> Option<String> {
     }
     message
         .starts_with("unexpected key or value")
-        .then(|| "write each `key = value` in a line of its own".into())
+        .then(|| "write each `key = value` on a line of its own".into())
 }
 
 /// Lines that have come into the file from elsewhere.
 fn stray(content: &str) -> Option<(&'static str, &'static str)> {
     let starts = |signs: &[&str]| signs.iter().any(|sign| content.starts_with(sign));
     if starts(&["//", "/*", "*/", ";", "--", "!"]) {
-        Some(("a comment begins with `#`", "write # before it"))
+        Some(("invalid comment syntax", "start the comment with `#`"))
     } else if starts(&["```", "~~~"]) {
-        Some(("a mark of the page that the text was copied from", "remove this line"))
+        Some(("Markdown code fence, probably copied with the text", "remove this line"))
     } else if starts(&["<<<<<<<", "=======", ">>>>>>>"]) {
-        Some(("a mark of a merge that was not finished", "keep one of the versions, and remove the marks"))
+        Some(("unresolved merge conflict marker", "keep one of the versions, and remove the markers"))
     } else {
         None
     }

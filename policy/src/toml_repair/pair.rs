@@ -23,7 +23,7 @@ pub(super) fn mend(statement: &str) -> Option<(String, Vec<Slip>)> {
     } else {
         let (message, (mended, at)) = with_quote(value)
             .map(|found| ("a quote is missing", found))
-            .or_else(|| inner_quotes(value).map(|found| ("quotes inside a text end it", found)))?;
+            .or_else(|| inner_quotes(value).map(|found| ("unescaped quote inside a string", found)))?;
         let help = format!("write {}", clip(mended.trim()));
         slips.push(Slip { at: value_at + at, message: message.into(), help });
         mended
@@ -112,16 +112,16 @@ impl ValueWriter<'_> {
                 '#' => self.copy(line().len()),
                 ',' => self.comma(&rest[1..]),
                 ';' if !self.open.is_empty() => {
-                    self.slip("`;` stands between values", "write a comma");
+                    self.slip("values are separated by `;`", "use a comma");
                     (self.ended, self.at) = (false, self.at + 1);
                     self.out.push(',');
                 }
                 ';' if is_end(&rest[1..]) => {
-                    self.slip("a semicolon at the end of the line", "remove the semicolon");
+                    self.slip("unexpected semicolon at the end of the line", "remove the semicolon");
                     self.at += 1;
                 }
                 _ if rest.starts_with("//") || rest.starts_with("/*") || c == ';' => {
-                    self.slip("a comment begins with `#`", "write # before it");
+                    self.slip("invalid comment syntax", "start the comment with `#`");
                     self.at += line().len();
                 }
                 ']' | '}' => {
@@ -148,7 +148,7 @@ impl ValueWriter<'_> {
     /// A comma goes between values of a list. Elsewhere it ends a line by habit, or the list has no brackets.
     fn comma(&mut self, behind: &str) {
         if self.open.is_empty() && is_end(behind) {
-            self.slip("a comma at the end of the line", "remove the comma");
+            self.slip("unexpected comma at the end of the line", "remove the comma");
             self.at += 1;
             return;
         }
@@ -169,7 +169,7 @@ impl ValueWriter<'_> {
             if self.open.is_empty() {
                 return None;
             }
-            self.slip("a comma is missing", "write one between the values");
+            self.slip("a comma is missing", "add a comma between the values");
             self.out.push(',');
         }
         let rest = &self.text[self.at..];
@@ -237,7 +237,10 @@ impl ValueWriter<'_> {
             }
         };
         let value = text(content);
-        self.slip("these are no quotes of TOML", format!("write {}", clip(&value)));
+        self.slip(
+            "typographic quotes and backticks are not valid in TOML",
+            format!("write {}", clip(&value)),
+        );
         self.out.push_str(&value);
         self.at += quote + length;
     }
@@ -270,7 +273,7 @@ impl ValueWriter<'_> {
             self.filled += 1;
             if let Some(at) = at {
                 self.at = at;
-                self.slip(format!("this {what} is not closed"), format!("write `{closing}` at its end"));
+                self.slip(format!("this {what} is not closed"), format!("add the closing `{closing}`"));
             }
         }
     }

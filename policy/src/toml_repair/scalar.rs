@@ -25,21 +25,24 @@ pub(super) fn scalar(key: &str, word: &str) -> Scalar {
     let is = clip(word);
     match word.to_ascii_lowercase().as_str() {
         "yes" | "on" | "true" | "enable" | "enabled" => {
-            return wrong(format!("`{is}` is no boolean"), "true".into());
+            return wrong(format!("`{is}` is not a TOML boolean"), "true".into());
         }
         "no" | "off" | "false" | "disable" | "disabled" => {
-            return wrong(format!("`{is}` is no boolean"), "false".into());
+            return wrong(format!("`{is}` is not a TOML boolean"), "false".into());
         }
         _ => {}
     }
     if let Some(number) = joined(word) {
-        return wrong(format!("`{is}` is no number"), number);
+        return wrong(format!("`{is}` is not a valid number"), number);
     }
     if let Some((number, unit)) = to_key_unit(key, word).filter(|_| !TEXTS.contains(&key)) {
         let help = format!("{unit}write {number}");
-        return Scalar { value: number.to_string(), wrong: Some((format!("`{is}` is no number"), help)) };
+        return Scalar {
+            value: number.to_string(),
+            wrong: Some((format!("`{is}` is not a valid number"), help)),
+        };
     }
-    wrong(format!("`{is}` is a text without quotes"), text(word))
+    wrong(format!("`{is}` is an unquoted string"), text(word))
 }
 
 /// A text in quotes.

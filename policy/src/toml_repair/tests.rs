@@ -25,53 +25,77 @@ fn said(mended: &Mended) -> Vec<String> {
 
 /// What is written, what was meant, and what is said of it.
 const REMEDIES: [(&str, &str, &str); 35] = [
-    ("tcp = 30m", "tcp = 1800", "1:7 `30m` is no number | times are in seconds: write 1800"),
-    ("x_ms = 1 s", "x_ms = 1000", "1:8 `1 s` is no number | its unit is the millisecond: write 1000"),
-    ("high = 80%", "high = 80", "1:8 `80%` is no number | write 80"),
-    ("cutoff = 30s", "cutoff = \"30s\"", "1:10 `30s` is a text without quotes | write \"30s\""),
-    ("log = yes", "log = true", "1:7 `yes` is no boolean | write true"),
-    ("log = False # x", "log = false # x", "1:7 `False` is no boolean | write false"),
-    ("id = 007", "id = 7", "1:6 `007` is no number | write 7"),
-    ("size = 262,144", "size = 262144", "1:8 `262,144` is no number | write 262144"),
-    ("name = outside", "name = \"outside\"", "1:8 `outside` is a text without quotes | write \"outside\""),
+    ("tcp = 30m", "tcp = 1800", "1:7 `30m` is not a valid number | times are in seconds: write 1800"),
+    (
+        "x_ms = 1 s",
+        "x_ms = 1000",
+        "1:8 `1 s` is not a valid number | the value is in milliseconds: write 1000",
+    ),
+    ("high = 80%", "high = 80", "1:8 `80%` is not a valid number | write 80"),
+    ("cutoff = 30s", "cutoff = \"30s\"", "1:10 `30s` is an unquoted string | write \"30s\""),
+    ("log = yes", "log = true", "1:7 `yes` is not a TOML boolean | write true"),
+    ("log = False # x", "log = false # x", "1:7 `False` is not a TOML boolean | write false"),
+    ("id = 007", "id = 7", "1:6 `007` is not a valid number | write 7"),
+    ("size = 262,144", "size = 262144", "1:8 `262,144` is not a valid number | write 262144"),
+    ("name = outside", "name = \"outside\"", "1:8 `outside` is an unquoted string | write \"outside\""),
     (
         "ip = 192.0.2.1/32",
         "ip = \"192.0.2.1/32\"",
-        "1:6 `192.0.2.1/32` is a text without quotes | write \"192.0.2.1/32\"",
+        "1:6 `192.0.2.1/32` is an unquoted string | write \"192.0.2.1/32\"",
     ),
-    ("name = “outside”", "name = \"outside\"", "1:8 these are no quotes of TOML | write \"outside\""),
-    ("name = \"outside”", "name = \"outside\"", "1:8 these are no quotes of TOML | write \"outside\""),
-    ("name = „a“ # b", "name = \"a\" # b", "1:8 these are no quotes of TOML | write \"a\""),
+    (
+        "name = “outside”",
+        "name = \"outside\"",
+        "1:8 typographic quotes and backticks are not valid in TOML | write \"outside\"",
+    ),
+    (
+        "name = \"outside”",
+        "name = \"outside\"",
+        "1:8 typographic quotes and backticks are not valid in TOML | write \"outside\"",
+    ),
+    (
+        "name = „a“ # b",
+        "name = \"a\" # b",
+        "1:8 typographic quotes and backticks are not valid in TOML | write \"a\"",
+    ),
     ("name = \"outside", "name = \"outside\"", "1:16 a quote is missing | write \"outside\""),
     ("name = outside\"", "name = \"outside\"", "1:8 a quote is missing | write \"outside\""),
     ("s = [\"a, \"b\"]", "s = [\"a\", \"b\"]", "1:8 a quote is missing | write [\"a\", \"b\"]"),
-    ("name = \"a\",", "name = \"a\"", "1:11 a comma at the end of the line | remove the comma"),
+    ("name = \"a\",", "name = \"a\"", "1:11 unexpected comma at the end of the line | remove the comma"),
     (
         "name = \"a\"; # b",
         "name = \"a\" # b",
-        "1:11 a semicolon at the end of the line | remove the semicolon",
+        "1:11 unexpected semicolon at the end of the line | remove the semicolon",
     ),
     ("s = \"a\", \"b\"", "s = [\"a\", \"b\"]", "1:8 several values without brackets | write s = [..., ...]"),
-    ("s = [\"a\" \"b\"]", "s = [\"a\" ,\"b\"]", "1:10 a comma is missing | write one between the values"),
-    ("s = [\"a\"; \"b\"]", "s = [\"a\", \"b\"]", "1:9 `;` stands between values | write a comma"),
-    ("s = [\"a\", \"b\" # c", "s = [\"a\", \"b\"] # c", "1:5 this list is not closed | write `]` at its end"),
-    ("s = [\"a\",", "s = [\"a\",]", "1:5 this list is not closed | write `]` at its end"),
-    ("tcp: 5", "tcp = 5", "1:4 `:` stands between key and value | write tcp = ..."),
-    ("tcp => 5", "tcp = 5", "1:5 `=>` stands between key and value | write tcp = ..."),
+    ("s = [\"a\" \"b\"]", "s = [\"a\" ,\"b\"]", "1:10 a comma is missing | add a comma between the values"),
+    ("s = [\"a\"; \"b\"]", "s = [\"a\", \"b\"]", "1:9 values are separated by `;` | use a comma"),
+    ("s = [\"a\", \"b\" # c", "s = [\"a\", \"b\"] # c", "1:5 this list is not closed | add the closing `]`"),
+    ("s = [\"a\",", "s = [\"a\",]", "1:5 this list is not closed | add the closing `]`"),
+    ("tcp: 5", "tcp = 5", "1:4 expected `=` after the key, found `:` | write tcp = ..."),
+    ("tcp => 5", "tcp = 5", "1:5 expected `=` after the key, found `=>` | write tcp = ..."),
     ("tcp 5", "tcp = 5", "1:5 `=` is missing | write tcp = ..."),
-    ("session ttl = 5", "session_ttl = 5", "1:1 `session ttl` is no key | write `session_ttl`"),
+    ("session ttl = 5", "session_ttl = 5", "1:1 `session ttl` is not a valid key | write `session_ttl`"),
     (
         "tcp\u{a0}= 5",
         "tcp = 5",
-        "1:4 a special space, as in text copied from a web page | replace it by an ordinary space",
+        "1:4 non-ASCII space character, possibly copied from a web page | replace it with an ordinary space",
     ),
-    ("tcp = 5 // five", "tcp = 5", "1:9 a comment begins with `#` | write # before it"),
-    ("d = 'it's fine'", "d = \"it's fine\"", "1:8 quotes inside a text end it | write \"it's fine\""),
-    ("d = \"say \"a\" b\"", "d = 'say \"a\" b'", "1:10 quotes inside a text end it | write 'say \"a\" b'"),
-    ("d = it's fine", "d = \"it's fine\"", "1:5 `it's fine` is a text without quotes | write \"it's fine\""),
-    ("t = 1h30m", "t = 5400", "1:5 `1h30m` is no number | times are in seconds: write 5400"),
-    ("t: 5m", "t = 300", "1:2 `:` stands between key and value; `5m` is no number | write t = 300"),
-    ("e = [{ a: 5 }]", "e = [{ a = 5 }]", "1:9 `:` stands between key and value | write a = ..."),
+    ("tcp = 5 // five", "tcp = 5", "1:9 invalid comment syntax | start the comment with `#`"),
+    ("d = 'it's fine'", "d = \"it's fine\"", "1:8 unescaped quote inside a string | write \"it's fine\""),
+    (
+        "d = \"say \"a\" b\"",
+        "d = 'say \"a\" b'",
+        "1:10 unescaped quote inside a string | write 'say \"a\" b'",
+    ),
+    ("d = it's fine", "d = \"it's fine\"", "1:5 `it's fine` is an unquoted string | write \"it's fine\""),
+    ("t = 1h30m", "t = 5400", "1:5 `1h30m` is not a valid number | times are in seconds: write 5400"),
+    (
+        "t: 5m",
+        "t = 300",
+        "1:2 expected `=` after the key, found `:`; `5m` is not a valid number | write t = 300",
+    ),
+    ("e = [{ a: 5 }]", "e = [{ a = 5 }]", "1:9 expected `=` after the key, found `:` | write a = ..."),
 ];
 
 /// Goes red when a mistake is not understood, or its remedy is another.
@@ -105,21 +129,25 @@ fn one_mistake_does_not_hide_the_next() {
     assert_eq!(
         said(&mended),
         [
-            "1:1 a comment begins with `#` | write # before it",
-            "3:5 `yes` is no boolean | write true",
-            "4:5 `no` is no boolean | write false",
-            "4:1 `a` stands in line 3 already | keep one of the two",
-            "5:1 `[rule]` is one table, and there may be several | write each as [[rule]]",
-            "7:3 `one` is a text without quotes | write \"one\"",
-            "8:3 these are no quotes of TOML | write \"two\"",
-            "10:1 `[[rule]` is no header | write [[rule]]",
-            "12:1 [tcp] stands in line 2 already | write its keys there, and remove this header",
-            "13:5 `3x = 5` is a text without quotes | write \"3x = 5\"",
+            "1:1 invalid comment syntax | start the comment with `#`",
+            "3:5 `yes` is not a TOML boolean | write true",
+            "4:5 `no` is not a TOML boolean | write false",
+            "4:1 `a` is already defined on line 3 | remove one of the two",
+            "5:1 `[rule]` needs double brackets, because it is an array of tables | write each entry as \
+             [[rule]]",
+            "7:3 `one` is an unquoted string | write \"one\"",
+            "8:3 typographic quotes and backticks are not valid in TOML | write \"two\"",
+            "10:1 `[[rule]` is not a valid table header | write [[rule]]",
+            "12:1 [tcp] is already defined on line 2 | move these keys to the first definition, and remove \
+             this header",
+            "13:5 `3x = 5` is an unquoted string | write \"3x = 5\"",
             "14:6 key with no value, expected `=` | write `key = value`; a comment begins with `#`",
-            "16:1 `[[a b]]` is no header | write [name] or [[name]], the name without blanks",
-            "18:1 a mark of the page that the text was copied from | remove this line",
-            "19:1 `[zone]` is one table, and there may be several | write each as [[zone]]",
-            "20:5 this list is not closed | write `]` at its end",
+            "16:1 `[[a b]]` is not a valid table header | write [name] or [[name]], with no spaces in the \
+             name",
+            "18:1 Markdown code fence, probably copied with the text | remove this line",
+            "19:1 `[zone]` needs double brackets, because it is an array of tables | write each entry as \
+             [[zone]]",
+            "20:5 this list is not closed | add the closing `]`",
         ]
     );
     assert!(!mended.is_whole);
@@ -132,13 +160,14 @@ fn one_mistake_does_not_hide_the_next() {
 #[test]
 fn what_is_not_clear_is_left_out() {
     for (wrong, says) in [
-        ("t = ", "1:1 `t` has no value | write one, or remove the line"),
-        ("t = # later", "1:1 `t` has no value | write one, or remove the line"),
+        ("t = ", "1:1 `t` has no value | add a value, or remove the line"),
+        ("t = # later", "1:1 `t` has no value | add a value, or remove the line"),
         (
             "a = \"r\" b = \"a\"",
-            "1:9 unexpected key or value, expected newline, `#` | write each `key = value` in a line of its own",
+            "1:9 unexpected key or value, expected newline, `#` | write each `key = value` on a line of its \
+             own",
         ),
-        ("[tcp] a = 5", "1:1 `[tcp] a = 5` is no header | write [tcp], and the rest in lines of its own"),
+        ("[tcp] a = 5", "1:1 `[tcp] a = 5` is not a valid table header | write [tcp] on a line of its own"),
         (
             "config system",
             "1:8 key with no value, expected `=` | write `key = value`; a comment begins with `#`",
