@@ -59,10 +59,14 @@ pub(super) async fn add_peer(
     } else {
         match peer.revision {
             Some(revision) => {
-                eprintln!("revision {revision} in force: it has the peer {}. Its file:\n", peer.name)
+                eprintln!(
+                    "Added peer {} in revision {revision}. WireGuard configuration for the peer:\n",
+                    peer.name
+                )
             }
             None => eprintln!(
-                "Nothing is changed yet. Add this to the policy:\n{}\nThe peer's file:\n",
+                "Nothing has been changed yet. Add this to the policy:\n{}\n\
+                 WireGuard configuration for the peer:\n",
                 peer.table
             ),
         }
@@ -71,7 +75,8 @@ pub(super) async fn add_peer(
     if wanted.qr || (output != OutputFormat::Json && io::stderr().is_terminal()) {
         eprint!(
             "\n{}",
-            qr_code(&peer.file).unwrap_or_else(|| "The file is too long for a QR code.\n".to_owned())
+            qr_code(&peer.file)
+                .unwrap_or_else(|| "The configuration is too long for a QR code.\n".to_owned())
         );
     }
     Ok(exit)
@@ -98,17 +103,17 @@ fn new_peer(
     wanted: &AddPeerArgs,
     [private, preshared]: [SecretKey; 2],
 ) -> Result<(NewPeer, String), VerbFailure> {
-    let file = checked(policy, "the policy in force cannot be read by this release")?;
+    let file = checked(policy, "this release cannot read the active policy")?;
     let settings = file.wireguard.as_deref().ok_or_else(|| {
         VerbFailure::usage(
-            "the policy has no [wireguard]\n  help: docs/operating/wireguard.md says how to set it up",
+            "the policy has no [wireguard] section\n  help: see docs/operating/wireguard.md for the setup",
         )
     })?;
     let addresses: Vec<IpAddr> =
         peer_address::allocate(settings, &[&file.referenced_prefixes(), listed].concat())?;
     if addresses.is_empty() && wanted.network.is_empty() {
         return Err(VerbFailure::usage(
-            "[wireguard] has no `pool` to take an address from\n  help: add pool = [\"10.98.0.0/16\"]",
+            "[wireguard] has no `pool` to allocate an address from\n  help: add pool = [\"10.98.0.0/16\"]",
         ));
     }
     let own: Vec<IpNet> = addresses.iter().map(|address| IpNet::from(*address)).collect();
@@ -124,7 +129,7 @@ fn new_peer(
         wanted.zone.as_deref().map_or(String::new(), |zone| format!("zone = {}\n", quoted(zone))),
     );
     let text = format!("{policy}{}{table}", if policy.ends_with('\n') { "" } else { "\n" });
-    checked(&text, "the policy cannot have this peer; nothing was changed")?;
+    checked(&text, "cannot add this peer to the policy; nothing was changed")?;
     let everything = ["0.0.0.0/0", "::/0"].map(str::to_owned).to_vec();
     let routes = [&wanted.route, &settings.routes].into_iter().find(|routes| !routes.is_empty());
     // A site's router keeps its own resolver.
@@ -181,7 +186,8 @@ fn endpoint(file: &PolicyFile, settings: &WireGuardSettings) -> Result<Endpoint,
     let own = own.map(|(_, ip)| Endpoint::Address(SocketAddr::new(*ip, settings.port)));
     settings.endpoint.clone().or(own).ok_or_else(|| {
         VerbFailure::usage(
-            "the group has no address that a peer could call\n  help: write `endpoint` into [wireguard]",
+            "the redundancy group of [wireguard] has no virtual address that a peer can connect to\n  \
+             help: set `endpoint` in [wireguard]",
         )
     })
 }

@@ -35,7 +35,7 @@ fn ms(duration: Option<Duration>) -> Option<u64> {
 /// `policy apply FILE`. Checked here first: findings show the line that they are about.
 pub(super) async fn apply(client: &ControlClient, output: OutputFormat, asked: Apply<'_>) -> VerbResult {
     let Apply { file, dry_run, watch, confirm_within, base, yes } = asked;
-    let (file, text) = read_valid(file, "cannot be put in force; nothing was changed")?;
+    let (file, text) = read_valid(file, "is not a valid policy; nothing was changed")?;
     let confirm_within_ms = ms(confirm_within);
     let request = ApplyRequest { file, text: text.clone(), base, dry_run, confirm_within_ms, yes };
     let mut applied: PolicyApplied = client.ask(question::ApplyPolicy, &request).await?;
@@ -69,7 +69,7 @@ pub(super) async fn rollback(
     let request = RollbackRequest { revision, base, confirm_within_ms: ms(confirm_within), yes };
     let applied: PolicyApplied = client.ask(question::RollBackPolicy, &request).await?;
     say_warnings(&applied.warnings, None);
-    report(output, &applied, &format!("the text of revision {revision}"))
+    report(output, &applied, &format!("rollback to revision {revision}"))
 }
 
 /// `policy confirm [REV]`.
@@ -91,7 +91,7 @@ fn report(output: OutputFormat, a: &PolicyApplied, how: &str) -> VerbResult {
         print_json(a)?;
     } else if a.dry_run {
         print(a.diff.as_deref().unwrap_or_default())?;
-        let verdict = if a.unchanged { "the same; nothing would change" } else { "it can be applied" };
+        let verdict = if a.unchanged { "no changes" } else { "the policy can be applied" };
         eprintln!("compared with revision {}: {verdict}", a.revision);
         a.effect.iter().for_each(|effect| eprint!("{}", effect_in_words(effect)));
     } else {
@@ -105,9 +105,10 @@ pub(super) fn say_who_is_late(a: &PolicyApplied) -> Exit {
     for n in a.nodes.iter().filter(|n| !n.enforced) {
         let why = n.problem.as_deref().unwrap_or("no answer");
         match n.connected {
-            true => eprintln!("tidegate: {} does not enforce revision {} yet: {why}", n.node, a.revision),
+            true => eprintln!("tidegate: {} is not enforcing revision {} yet: {why}", n.node, a.revision),
             false => eprintln!(
-                "tidegate: {} is not connected ({why}): while it runs alone it enforces what it last knew, and takes revision {} when it is back",
+                "tidegate: {} is not connected ({why}); if the node is running, it enforces its last known \
+                 policy, and loads revision {} when it reconnects",
                 n.node, a.revision
             ),
         }
@@ -120,12 +121,12 @@ pub(super) fn say_who_is_late(a: &PolicyApplied) -> Exit {
 fn changes(a: &PolicyApplied) -> String {
     let Some(before) = a.previous_revision else { return String::new() };
     let whole = format!("`tidegate policy diff {before} {}` shows", a.revision);
-    let Some(diff) = &a.diff else { return format!("{whole} what has changed\n") };
+    let Some(diff) = &a.diff else { return format!("{whole} the changes\n") };
     match diff.lines().count().checked_sub(DIFF_LINES_MAX + 1) {
         None => diff.clone(),
         Some(more) => {
             let start: String = diff.split_inclusive('\n').take(DIFF_LINES_MAX).collect();
-            format!("{start}... {} more lines: {whole} all\n", more + 1)
+            format!("{start}... {} more lines: {whole} the full diff\n", more + 1)
         }
     }
 }
@@ -134,16 +135,16 @@ fn effect_in_words(effect: &PolicyEffect) -> String {
     let PolicyEffect { sessions, ends, by_rule, never_match, .. } = effect;
     let never = match never_match {
         0 => String::new(),
-        1 => "1 rule never matches, see above\n".to_owned(),
-        more => format!("{more} rules never match, see above\n"),
+        1 => "1 rule never matches (see the warnings above)\n".to_owned(),
+        more => format!("{more} rules never match (see the warnings above)\n"),
     };
-    format!("it would end {ends} of {sessions} sessions\n{}{never}", candidate::by_rule(by_rule))
+    format!("this policy would close {ends} of {sessions} sessions\n{}{never}", candidate::by_rule(by_rule))
 }
 
 fn in_words(a: &PolicyApplied, how: &str) -> String {
     let mut text = match a.unchanged {
-        true => format!("unchanged: revision {} is in force already\n", a.revision),
-        false => format!("revision {} in force ({how})\n", a.revision),
+        true => format!("unchanged: revision {} is already active\n", a.revision),
+        false => format!("revision {} is active ({how})\n", a.revision),
     };
     for n in a.nodes.iter().filter(|n| n.enforced) {
         text.push_str(&format!("{}: enforced\n", n.node));
@@ -163,7 +164,7 @@ pub(super) async fn history(client: &ControlClient, output: OutputFormat) -> Ver
         return Ok(Exit::Ok);
     }
     let wide = output == OutputFormat::Wide;
-    let mut header = vec!["REVISION", "STATE", "FROM", "AT", "BY", "NODE"];
+    let mut header = vec!["REVISION", "STATE", "SOURCE", "TIME", "BY", "NODE"];
     if wide {
         header.extend(["BYTES", "TEXT", "SHA-256"]);
     }
@@ -171,9 +172,10 @@ pub(super) async fn history(client: &ControlClient, output: OutputFormat) -> Ver
         &header,
         h.revisions.iter().map(|r| {
             let state = match (r.in_force, r.standing.as_str()) {
-                (true, "confirmed") => "in force".to_owned(),
-                (true, standing) => format!("in force, {standing}"),
-                (false, "confirmed") => "before".to_owned(),
+                (true, "confirmed") => "active".to_owned(),
+                (true, "pending") => "active, awaiting confirmation".to_owned(),
+                (true, standing) => format!("active, {standing}"),
+                (false, "confirmed") => "superseded".to_owned(),
                 (false, "expired") => "not confirmed in time".to_owned(),
                 (false, standing) => standing.to_owned(),
             };
@@ -181,7 +183,7 @@ pub(super) async fn history(client: &ControlClient, output: OutputFormat) -> Ver
             let mut row =
                 vec![r.revision.to_string(), state, from, r.at.clone(), r.by.clone(), r.via.clone()];
             if wide {
-                let kept = if r.text_kept { "kept" } else { "dropped" };
+                let kept = if r.text_kept { "stored" } else { "pruned" };
                 row.extend([r.bytes.to_string(), kept.to_owned(), r.sha256.clone()]);
             }
             row
@@ -207,8 +209,11 @@ mod tests {
         assert_eq!(changes(&applied(Some(2))), "-gone\n-gone\n");
         let long = changes(&applied(Some(DIFF_LINES_MAX + 3)));
         assert_eq!(long.matches("-gone").count(), DIFF_LINES_MAX);
-        assert!(long.ends_with("... 3 more lines: `tidegate policy diff 40 42` shows all\n"), "{long}");
-        assert_eq!(changes(&applied(None)), "`tidegate policy diff 40 42` shows what has changed\n");
+        assert!(
+            long.ends_with("... 3 more lines: `tidegate policy diff 40 42` shows the full diff\n"),
+            "{long}"
+        );
+        assert_eq!(changes(&applied(None)), "`tidegate policy diff 40 42` shows the changes\n");
         assert_eq!(changes(&PolicyApplied::default()), "", "nothing was changed");
     }
 }

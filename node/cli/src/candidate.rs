@@ -45,26 +45,29 @@ async fn follow(
         match line {
             CandidateLine::Watching { nodes, unanswered_nodes } => {
                 let within = humantime::format_duration(within);
-                eprintln!("judging new flows of {} for {within}; Ctrl-C ends it sooner", nodes.join(", "));
+                eprintln!(
+                    "checking new flows on {} against this policy for {within}; press Ctrl-C to stop early",
+                    nodes.join(", ")
+                );
                 unanswered_nodes.iter().for_each(lost);
             }
             CandidateLine::Refused { rule, by, flow } => eprintln!("{}", refused(&rule, &by, &flow)),
             CandidateLine::Judged(flows) => seen.add(flows),
             CandidateLine::Lost(node) => lost(&node),
-            CandidateLine::Found { node } => eprintln!("flows of {node} are judged again"),
+            CandidateLine::Found { node } => eprintln!("{node} is reachable again; checking its flows"),
         }
     }
-    Err(VerbFailure::new(Exit::Unreachable, "the daemon ended; no flows are judged any more"))
+    Err(VerbFailure::new(Exit::Unreachable, "the daemon stopped; flows are no longer being checked"))
 }
 
 fn lost(node: &UnansweredNode) {
-    eprintln!("tidegate: flows of {} are not judged, it does not answer: {}", node.node, node.why);
+    eprintln!("tidegate: cannot check flows on {}, which is not answering: {}", node.node, node.why);
 }
 
 fn refused(rule: &str, by: &str, flow: &FlowRecord) -> String {
-    let by = if by == "default" { "no rule would permit it" } else { &format!("{by} would refuse it") };
+    let by = if by == "default" { "no rule would permit it" } else { &format!("{by} would deny it") };
     format!(
-        "{}  {} {} -> {} is let in by {rule}; {by}",
+        "{}  {} {} -> {} is permitted by {rule}; in the new policy, {by}",
         flow.time,
         flow.protocol,
         end(&flow.source, flow.source_port),
@@ -74,10 +77,10 @@ fn refused(rule: &str, by: &str, flow: &FlowRecord) -> String {
 
 /// The sums in words.
 pub(super) fn in_words(seen: &WatchedFlows) -> String {
-    let mut text = format!("it would have refused {} of {} new flows\n", seen.refused, seen.flows);
+    let mut text = format!("this policy would have denied {} of {} new flows\n", seen.refused, seen.flows);
     text.push_str(&by_rule(&seen.by_rule));
     if seen.left_out > 0 {
-        text.push_str(&format!("{} events came too fast, and were not looked at\n", seen.left_out));
+        text.push_str(&format!("{} events arrived too fast and were not checked\n", seen.left_out));
     }
     text
 }
@@ -88,10 +91,10 @@ pub(super) fn by_rule(counts: &BTreeMap<String, u64>) -> String {
     let mut rules: Vec<_> = counts.iter().collect();
     rules.sort_by_key(|(_, count)| std::cmp::Reverse(**count));
     for (rule, count) in rules.iter().take(RULES_SHOWN) {
-        text.push_str(&format!("  {count} that {rule} has let in\n"));
+        text.push_str(&format!("  {count} currently permitted by {rule}\n"));
     }
     if let Some(more) = rules.len().checked_sub(RULES_SHOWN + 1) {
-        text.push_str(&format!("  and those of {} more rules: `-o json` lists all\n", more + 1));
+        text.push_str(&format!("  and {} more rules; `-o json` lists them all\n", more + 1));
     }
     text
 }

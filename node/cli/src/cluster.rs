@@ -12,8 +12,8 @@ use tidegate_api::exit::{Exit, VerbFailure, VerbResult};
 use tidegate_api::question;
 use tidegate_api::{
     ClusterHistory, ClusterStatus, InitRequest, JoinRequest, Joined, MemberStatus, Members, NoChoice,
-    RecoverRequest, Recovery, Removal, RemoveRequest, RevokeRequest, Rotated, StolenRemoval, StolenRequest,
-    TokenCreated, TokenList, TokenRequest,
+    RecoverRequest, Recovery, Removal, RemoveRequest, RevokeRequest, Rotated, Standing, StolenRemoval,
+    StolenRequest, TokenCreated, TokenList, TokenRequest,
 };
 
 /// Longest file or stdin that may hold a token.
@@ -29,7 +29,7 @@ pub(super) async fn ask(
         ClusterVerb::Init { name, node, addresses } => {
             let request = InitRequest { name, node, addresses };
             let joined: Joined = client.ask(question::InitCluster, &request).await?;
-            welcome(output, &joined, "founded")
+            welcome(output, &joined, "created")
         }
         ClusterVerb::Join { token, node, addresses } => {
             let request = JoinRequest { token: read_token(&token)?, node, addresses };
@@ -42,7 +42,7 @@ pub(super) async fn ask(
         ClusterVerb::Token(TokenVerb::List) => list_tokens(client, output).await,
         ClusterVerb::Token(TokenVerb::Revoke { id }) => {
             let NoChoice {} = client.ask(question::RevokeToken, &RevokeRequest { id }).await?;
-            print_value(output, &NoChoice {}, |_| "the token is revoked\n".to_owned())?;
+            print_value(output, &NoChoice {}, |_| "token revoked\n".to_owned())?;
             Ok(Exit::Ok)
         }
         ClusterVerb::Status => status(client, output).await,
@@ -64,7 +64,8 @@ pub(super) async fn ask(
 fn read_token(given: &str) -> Result<String, VerbFailure> {
     let failed = |what: &str, e: std::io::Error| {
         VerbFailure::usage(format!(
-            "cannot read the token from {what}: {e}\n  help: `tidegate cluster token create` prints one"
+            "cannot read the token from {what}: {e}\n  \
+             help: create a token with `tidegate cluster token create`"
         ))
     };
     let mut text = String::new();
@@ -85,7 +86,7 @@ fn read_token(given: &str) -> Result<String, VerbFailure> {
 fn welcome(output: OutputFormat, joined: &Joined, how: &str) -> VerbResult {
     print_value(output, joined, |Joined { cluster, node_id, node, role, policy_revision, .. }| {
         let policy = policy_revision.map_or(String::new(), |r| format!(", policy revision {r}"));
-        format!("{how} cluster {cluster} as {role} {node} (number {node_id}){policy}\n")
+        format!("{how} cluster {cluster} as {role} {node} (ID {node_id}){policy}\n")
     })?;
     Ok(Exit::Ok)
 }
@@ -97,7 +98,10 @@ async fn create_token(client: &ControlClient, output: OutputFormat, ttl: Duratio
         OutputFormat::Json => print_json(&created)?,
         _ => {
             print(&format!("{}\n", created.token))?;
-            eprintln!("good once, for a {}, until {} (id {})", created.role, created.expires_at, created.id);
+            eprintln!(
+                "single-use token for a {}, valid until {} (ID {})",
+                created.role, created.expires_at, created.id
+            );
         }
     }
     Ok(Exit::Ok)
@@ -126,18 +130,21 @@ async fn list_tokens(client: &ControlClient, output: OutputFormat) -> VerbResult
 /// What is shown without a quorum may be old.
 pub(super) fn note_old(current: bool) {
     if !current {
-        eprintln!("tidegate: no quorum: this is what this node last knew (see `tidegate cluster status`)");
+        eprintln!(
+            "tidegate: no quorum: this is the last state known to this node, and may be out of date \
+             (see `tidegate cluster status`)"
+        );
     }
 }
 
 /// The cluster's lines of `status` and `cluster status`.
 pub(super) fn facts(s: &ClusterStatus) -> Vec<(&'static str, String)> {
     let p = &s.policy;
-    let leader = s.leader.as_ref().map_or("no leader".to_owned(), |l| format!("leader {l}"));
+    let leader = s.leader.as_deref().unwrap_or("none");
     let revision = |r: Option<u32>| r.map_or("none".to_owned(), |r| format!("revision {r}"));
-    let mut policy = format!("{} agreed", revision(p.agreed_revision));
+    let mut policy = format!("{} committed", revision(p.agreed_revision));
     if s.role == MemberRole::Node {
-        policy.push_str(&format!(", {} enforced here", revision(p.enforced_revision)));
+        policy.push_str(&format!(", {} enforced on this node", revision(p.enforced_revision)));
     }
     if let Some(from) = p.fell_back_from {
         policy.push_str(&format!(" (revision {from} was not confirmed in time)"));
@@ -145,38 +152,38 @@ pub(super) fn facts(s: &ClusterStatus) -> Vec<(&'static str, String)> {
     let connected = s.members.iter().filter(|m| m.connected).count();
     let mut facts = vec![
         ("cluster", format!("{} (generation {})", s.cluster, s.generation)),
-        (
-            "member",
-            format!(
-                "{} {} (number {}), {}",
-                s.role,
-                s.node,
-                s.node_id,
-                s.standing.as_str().replace('_', " ")
-            ),
-        ),
-        ("raft", format!("{}, {leader}, term {}", s.raft_role, s.term)),
-        ("quorum", if s.quorum { "yes" } else { "NO: changes are refused" }.to_owned()),
+        ("member", format!("{} ({}, ID {}){}", s.node, s.role, s.node_id, standing_suffix(&s.standing))),
+        ("Raft leader", format!("{leader} (term {}; this member's Raft role: {})", s.term, s.raft_role)),
+        ("quorum", if s.quorum { "yes" } else { "NO: configuration changes are refused" }.to_owned()),
         ("members", format!("{connected} of {} connected", s.members.len())),
-        ("agreed policy", policy),
+        ("cluster policy", policy),
     ];
     if let Some(pending) = &p.pending {
         let back = pending.fallback_revision.map_or("no policy".to_owned(), |r| format!("revision {r}"));
         facts.push((
-            "on trial",
+            "unconfirmed",
             format!(
-                "revision {}: {} left, then {back} is in force again (`tidegate policy confirm` keeps it)",
+                "revision {} is awaiting confirmation; run `tidegate policy confirm` within {}, or the \
+                 cluster rolls back to {back}",
                 pending.revision,
                 duration(Some(pending.remaining_s))
             ),
         ));
     }
-    facts.push(("format", format(s)));
+    facts.push(("cluster format", format(s)));
     facts.push((
         "certificate",
-        format!("until {} ({} left)", s.certificate_expires_at, left(s.certificate_remaining_s)),
+        format!("expires {} ({})", s.certificate_expires_at, left(s.certificate_remaining_s)),
     ));
     facts
+}
+
+/// Returns the text that follows a member's name. Only an abnormal standing is shown.
+fn standing_suffix(standing: &Standing) -> String {
+    match standing {
+        Standing::Member => String::new(),
+        abnormal => format!(", {}", abnormal.as_str().replace('_', " ")),
+    }
 }
 
 /// What the cluster agreed on, and who keeps it from more.
@@ -185,13 +192,13 @@ fn format(s: &ClusterStatus) -> String {
     let older = s.members.iter().filter(|m| m.format.is_none_or(|format| format < newest));
     let older: Vec<_> = older.map(|m| m.node.as_str()).collect();
     match newest > s.format && !older.is_empty() {
-        true => format!("{}; {newest} once {} speaks it too", s.format, older.join(", ")),
+        true => format!("{}; moves to {newest} after the upgrade of {}", s.format, older.join(", ")),
         false => s.format.to_string(),
     }
 }
 
 fn left(s: i64) -> String {
-    if s < 0 { "nothing".to_owned() } else { duration(Some(s as f64)) }
+    if s < 0 { "EXPIRED".to_owned() } else { format!("in {}", duration(Some(s as f64))) }
 }
 
 async fn status(client: &ControlClient, output: OutputFormat) -> VerbResult {
@@ -231,7 +238,7 @@ fn print_members(output: OutputFormat, members: &[MemberStatus]) -> Result<(), V
     let wide = output == OutputFormat::Wide;
     let mut header = vec!["ID", "NODE", "ROLE", "RAFT", "STATE", "POLICY", "VERSION", "ADDRESS"];
     if wide {
-        header.extend(["RTT", "FORMAT", "CERTIFICATE UNTIL", "JOINED", "POLICY SHA-256", "ALL ADDRESSES"]);
+        header.extend(["RTT", "FORMAT", "CERT EXPIRES", "JOINED", "POLICY SHA-256", "ALL ADDRESSES"]);
     }
     let rows = members.iter().map(|m| {
         let raft = match (m.leads, m.votes) {
@@ -243,7 +250,7 @@ fn print_members(output: OutputFormat, members: &[MemberStatus]) -> Result<(), V
             (true, ..) => "this node".to_owned(),
             (_, true, None) => "connected".to_owned(),
             (_, true, Some(why)) => format!("connected: {why}"),
-            (_, false, why) => format!("LOST: {}", why.as_deref().unwrap_or("not reached")),
+            (_, false, why) => format!("UNREACHABLE: {}", why.as_deref().unwrap_or("no connection")),
         };
         let policy = m.enforced_revision.map(|r| format!("revision {r}"));
         let mut row = vec![
@@ -268,7 +275,11 @@ fn print_members(output: OutputFormat, members: &[MemberStatus]) -> Result<(), V
         }
         row
     });
-    print_table(&header, rows)
+    print_table(&header, rows)?;
+    if members.iter().any(|member| member.leads) {
+        eprintln!("The Raft leader only coordinates changes; `tidegate group list` shows the active nodes.");
+    }
+    Ok(())
 }
 
 async fn history(client: &ControlClient, output: OutputFormat, ageing: bool) -> VerbResult {
@@ -276,14 +287,14 @@ async fn history(client: &ControlClient, output: OutputFormat, ageing: bool) -> 
     match output {
         OutputFormat::Json => print_json(&h)?,
         _ if ageing => print_table(
-            &["EPOCH", "AT", "AGEING", "NODE", "CAUSE"],
+            &["EPOCH", "TIME", "AGEING", "NODE", "CAUSE"],
             h.ageing.iter().map(|e| {
                 let ageing = if e.aggressive { "aggressive" } else { "normal" };
                 vec![e.epoch.to_string(), e.at.clone(), ageing.to_owned(), e.via.clone(), e.cause.clone()]
             }),
         )?,
         _ => print_table(
-            &["INDEX", "AT", "BY", "NODE", "WHAT", "OUTCOME"],
+            &["INDEX", "TIME", "BY", "NODE", "CHANGE", "OUTCOME"],
             h.entries.iter().map(|e| {
                 vec![
                     e.index.to_string(),
@@ -301,15 +312,15 @@ async fn history(client: &ControlClient, output: OutputFormat, ageing: bool) -> 
 }
 
 async fn remove(client: &ControlClient, output: OutputFormat, yes: bool, node: String) -> VerbResult {
-    gate(yes, "removing a member is for good")?;
+    gate(yes, "removing a member is permanent")?;
     if !yes {
         let preview = RemoveRequest { node: node.clone(), preview: true };
         let Removal { member, .. } = client.ask(question::RemoveMember, &preview).await?;
-        let own = if member.this_node { " It is the node that you are asking." } else { "" };
+        let own = if member.this_node { " This is the member that you are connected to." } else { "" };
         confirm(
             yes,
             &format!(
-                "Remove {} {} (number {})? It denies everything from then on, and its number never returns.{own}",
+                "Remove {} {} (ID {})? A removed node denies all traffic, and the ID is never reused.{own}",
                 member.role, member.node, member.node_id
             ),
         )?;
@@ -317,13 +328,13 @@ async fn remove(client: &ControlClient, output: OutputFormat, yes: bool, node: S
     let request = RemoveRequest { node, preview: false };
     let removal: Removal = client.ask(question::RemoveMember, &request).await?;
     print_value(output, &removal, |Removal { member: m, .. }| {
-        format!("removed {} {} (number {})\n", m.role, m.node, m.node_id)
+        format!("removed {} {} (ID {})\n", m.role, m.node, m.node_id)
     })?;
     Ok(Exit::Ok)
 }
 
 async fn remove_stolen(client: &ControlClient, output: OutputFormat, yes: bool, node: String) -> VerbResult {
-    gate(yes, "removing a member is for good")?;
+    gate(yes, "removing a member is permanent")?;
     let mut request = StolenRequest { node, preview: false, away: None };
     if !yes {
         let preview = StolenRequest { preview: true, ..request.clone() };
@@ -334,36 +345,40 @@ async fn remove_stolen(client: &ControlClient, output: OutputFormat, yes: bool, 
         let away: Vec<_> = away.iter().map(|member| member.node.as_str()).collect();
         let others = match away.is_empty() {
             true => String::new(),
-            false => format!(" These are away, go too, and must join again: {}.", away.join(", ")),
+            false => {
+                format!(" These unreachable members are also removed and must rejoin: {}.", away.join(", "))
+            }
         };
         confirm(
             yes,
             &format!(
-                "Lock out {} (number {}), and all that it holds? Open join tokens end.{others}",
+                "Lock out {} (ID {}) and invalidate its cluster credentials? Unused join tokens are \
+                 revoked.{others}",
                 node.node, node.node_id
             ),
         )?;
     }
     let removal: StolenRemoval = client.ask(question::RemoveStolen, &request).await?;
     print_value(output, &removal, |StolenRemoval { node, away, new_ca, known, silent }| {
-        let mut text = format!("{} (number {}) is locked out", node.node, node.node_id);
+        let mut text = format!("{} (ID {}) is locked out", node.node, node.node_id);
         if *new_ca {
             text.push_str(": the cluster has a new CA");
         }
         text.push('\n');
         away.iter().for_each(|member| {
             text.push_str(&format!(
-                "removed as well, because it was away: {}; let it join again\n",
+                "{} was unreachable and has also been removed; join it to the cluster again\n",
                 member.node
             ));
         });
         silent.iter().for_each(|member| {
             text.push_str(&format!(
-                "{} has not answered since: if it does not come back, remove it and let it join again\n",
+                "{} has not answered since the CA was replaced; if it does not reconnect, remove it and join \
+                 it to the cluster again\n",
                 member.node
             ));
         });
-        known.iter().for_each(|what| text.push_str(&format!("whoever has it knows {what}\n")));
+        known.iter().for_each(|what| text.push_str(&format!("compromised: {what}\n")));
         text
     })?;
     Ok(Exit::Ok)
@@ -373,7 +388,7 @@ async fn rotate(client: &ControlClient, output: OutputFormat) -> VerbResult {
     let rotated: Rotated = client.ask(question::RotateCertificates, &NoChoice {}).await?;
     print_value(output, &rotated, |rotated| {
         table(
-            &["ID", "NODE", "CERTIFICATE UNTIL", "PROBLEM"],
+            &["ID", "NODE", "CERT EXPIRES", "PROBLEM"],
             rotated.nodes.iter().map(|n| {
                 vec![
                     n.node_id.to_string(),
@@ -389,21 +404,25 @@ async fn rotate(client: &ControlClient, output: OutputFormat) -> VerbResult {
 }
 
 async fn recover(client: &ControlClient, output: OutputFormat, yes: bool) -> VerbResult {
-    gate(yes, "a recovery throws all other members out")?;
+    gate(yes, "recovery removes all other members from the cluster")?;
     let preview: Recovery = client.ask(question::RecoverCluster, &RecoverRequest { preview: true }).await?;
     let names: Vec<_> = preview.fenced.iter().map(|f| f.node.as_str()).collect();
-    let fenced = if names.is_empty() { "nobody".to_owned() } else { names.join(", ") };
+    let fenced = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
     confirm(
         yes,
         &format!(
-            "Carry the cluster on from {} alone, with {}? This throws out: {fenced}.",
+            "Recover the cluster from {} alone, with {}? Members to be fenced \
+             (removed): {fenced}.",
             preview.node,
             preview.policy_revision.map_or("no policy".to_owned(), |r| format!("policy revision {r}")),
         ),
     )?;
     let done: Recovery = client.ask(question::RecoverCluster, &RecoverRequest { preview: false }).await?;
     print_value(output, &done, |Recovery { generation, node, .. }| {
-        format!("generation {generation} of the cluster begins with {node} alone; fenced: {fenced}\n")
+        format!(
+            "cluster recovered as generation {generation}, with {node} as its only member; \
+             fenced members: {fenced}\n"
+        )
     })?;
     Ok(Exit::Ok)
 }
@@ -411,6 +430,12 @@ async fn recover(client: &ControlClient, output: OutputFormat, yes: bool) -> Ver
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_abnormal_standing_is_shown() {
+        assert_eq!(standing_suffix(&Standing::Member), "");
+        assert_eq!(standing_suffix(&Standing::StoreFailed), ", store failed");
+    }
 
     #[test]
     fn a_token_is_taken_as_it_is_or_from_a_file() {

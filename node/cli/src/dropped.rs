@@ -15,7 +15,9 @@ pub(super) async fn drops(client: &ControlClient, output: OutputFormat, args: Dr
         DropsArgs { nonzero, filter, .. } if filter.is_unfiltered() => {
             status::drops(client, output, nonzero).await
         }
-        _ => Err(VerbFailure::usage("the counts are of all flows\n  help: filters go with --follow")),
+        _ => Err(VerbFailure::usage(
+            "drop counters cover all flows and cannot be filtered\n  help: add --follow to use a filter",
+        )),
     }
 }
 
@@ -25,19 +27,22 @@ async fn follow_drops(client: &ControlClient, output: OutputFormat, query: Sessi
         DropLine::Watching(it) => Some(note_silent(&it.unanswered_workers, &it.unanswered_nodes)),
         _ => None,
     };
-    follow(client, output, (question::WatchDrops, &query), "no drop is told any more", text, silent).await
+    follow(client, output, (question::WatchDrops, &query), "drops are no longer being reported", text, silent)
+        .await
 }
 
 /// A line for people.
 fn text(line: &DropLine) -> String {
     match line {
-        DropLine::Watching(it) => format!("watching the drops of {}; Ctrl-C ends it", it.nodes.join(", ")),
+        DropLine::Watching(it) => format!("watching drops on {}; press Ctrl-C to stop", it.nodes.join(", ")),
         DropLine::Lost(node) => lost(node),
         DropLine::Found { node } => found(node),
-        DropLine::LeftOut { count } => format!("... {count} more drops are left out; a filter shows fewer"),
+        DropLine::LeftOut { count } => {
+            format!("... {count} more drops omitted; use a filter to narrow the output")
+        }
         DropLine::Dropped(flow) => row(flow),
         DropLine::Counted { time, node, reason, packets } => {
-            format!("{time}  {node}  {reason}  {packets} packets, of flows that are not known")
+            format!("{time}  {node}  {reason}  {packets} packets (flow details not available)")
         }
     }
 }

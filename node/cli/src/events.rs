@@ -6,7 +6,7 @@ use super::session::note_nodes;
 use tidegate_api::client::ControlClient;
 use tidegate_api::exit::{Exit, VerbResult};
 use tidegate_api::question;
-use tidegate_api::{EventLine, EventList, EventQuery, EventShow};
+use tidegate_api::{EventKind, EventLine, EventList, EventQuery, EventShow, cause_text};
 
 /// From here on a duration is shown in seconds.
 const SECONDS_FROM_MS: u64 = 10_000;
@@ -16,7 +16,7 @@ pub(super) async fn list(client: &ControlClient, output: OutputFormat, query: &E
     let wide = output == OutputFormat::Wide;
     let mut header = vec!["TIME", "NODE", "EVENT", "TOOK", "SESSIONS", "CAUSE"];
     if wide {
-        header.extend(["KIND", "NOTED BY"]);
+        header.extend(["KIND", "LOGGED BY"]);
     }
     match output {
         OutputFormat::Json => print_json(&list)?,
@@ -29,7 +29,7 @@ pub(super) async fn list(client: &ControlClient, output: OutputFormat, query: &E
                     event.text.clone(),
                     or_dash(event.took_ms.map(took)),
                     or_dash(event.sessions),
-                    or_dash(event.cause.as_deref()),
+                    or_dash(cause(event)),
                 ];
                 if wide {
                     row.extend([event.kind.to_string(), event.noted_by.join(" ")]);
@@ -38,7 +38,7 @@ pub(super) async fn list(client: &ControlClient, output: OutputFormat, query: &E
             }),
         )?,
     }
-    Ok(note_nodes(&list.unanswered_nodes, "what only it noted is missing above"))
+    Ok(note_nodes(&list.unanswered_nodes, "events logged only by that node are not shown"))
 }
 
 /// Prints each event as it comes.
@@ -48,7 +48,7 @@ pub(super) async fn follow(client: &ControlClient, output: OutputFormat, query: 
         client,
         output,
         (question::WatchEvents, query),
-        "no more events are told",
+        "events are no longer being reported",
         text,
         exit,
     )
@@ -60,9 +60,9 @@ fn text(line: &EventLine) -> String {
     match line {
         EventLine::Event(event) => row(event),
         EventLine::Lost(node) => {
-            format!("... {} does not answer: {}; it is asked again", node.node, node.why)
+            format!("... {} is not answering: {}; retrying", node.node, node.why)
         }
-        EventLine::Found { node } => format!("... {node} answers again"),
+        EventLine::Found { node } => format!("... {node} is reachable again"),
     }
 }
 
@@ -73,10 +73,16 @@ fn row(event: &EventShow) -> String {
     if !figures.is_empty() {
         text.push_str(&format!(" ({})", figures.join(", ")));
     }
-    if let Some(cause) = &event.cause {
+    if let Some(cause) = cause(event) {
         text.push_str(&format!(": {cause}"));
     }
     text
+}
+
+/// Returns the cause of an event as text. Role changes carry a machine-readable cause, all other events free text.
+fn cause(event: &EventShow) -> Option<&str> {
+    let is_role_change: bool = event.kind == EventKind::Group && matches!(&*event.what, "taken" | "let_go");
+    event.cause.as_deref().map(|cause| if is_role_change { cause_text(cause) } else { cause })
 }
 
 fn took(ms: u64) -> String {
@@ -86,6 +92,19 @@ fn took(ms: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_role_change_causes_are_reworded() {
+        let event = |kind: EventKind, what: &str| EventShow {
+            kind,
+            what: what.into(),
+            cause: Some("drained".into()),
+            ..EventShow::default()
+        };
+        assert_eq!(cause(&event(EventKind::Group, "taken")), Some("drained or stopped"));
+        assert_eq!(cause(&event(EventKind::Group, "let_go")), Some("drained or stopped"));
+        assert_eq!(cause(&event(EventKind::Block, "blocked")), Some("drained"));
+    }
 
     #[test]
     fn a_line_says_what_took_how_long_and_why() {

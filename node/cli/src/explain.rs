@@ -20,7 +20,7 @@ pub(super) async fn explain(
         _ => print(&in_words(&explained, query.destination_port))?,
     }
     for node in &explained.unanswered_nodes {
-        eprintln!("tidegate: {} has not answered: {}", node.node, node.why);
+        eprintln!("tidegate: node {} did not answer: {}", node.node, node.why);
     }
     Ok(if explained.unanswered_nodes.is_empty() { Exit::Ok } else { Exit::Degraded })
 }
@@ -36,7 +36,7 @@ fn in_words(explained: &Explained, port: Option<u16>) -> String {
     text.push_str(&past(first, port));
     for other in others {
         match is_same(first, other) {
-            true => text.push_str(&format!("{}: the same\n", other.node)),
+            true => text.push_str(&format!("{}: same result\n", other.node)),
             false => {
                 text.push_str(&format!("{}\n{}", outcome(other, answer), steps(other, Some(first))));
             }
@@ -72,15 +72,15 @@ fn outcome(it: &Explanation, answer: Answer) -> String {
     match (&*it.outcome, &it.drop_reason) {
         ("dropped", Some(reason)) => format!("{}: dropped, {reason}", it.node),
         ("local", _) if it.steps.iter().any(|step| step.about == "sender") => {
-            format!("{}: from the node itself", it.node)
+            format!("{}: sent by the node itself", it.node)
         }
-        ("local", _) => format!("{}: for the node itself", it.node),
-        ("direct", _) => format!("{}: not on the way", it.node),
+        ("local", _) => format!("{}: addressed to the node itself", it.node),
+        ("direct", _) => format!("{}: not in the path of this flow", it.node),
         ("forwarded", _) if answer == Answer::Nothing => {
-            format!("{}: forwarded, BUT NOTHING COMES BACK", it.node)
+            format!("{}: forwarded, BUT NO REPLY RECEIVED", it.node)
         }
         ("forwarded", _) if answer == Answer::Refusal => {
-            format!("{}: forwarded, BUT THE SERVER REFUSES", it.node)
+            format!("{}: forwarded, BUT REFUSED BY THE SERVER", it.node)
         }
         (outcome, _) => format!("{}: {outcome}", it.node),
     }
@@ -93,14 +93,15 @@ fn steps(it: &Explanation, unlike: Option<&Explanation>) -> String {
 }
 
 pub(super) fn step(step: &ExplainStep) -> String {
-    let mark = if step.fails { "  <- it ends here" } else { "" };
-    format!("  {:<12} {}{mark}\n", step.about.replace('_', " "), step.says)
+    let mark = if step.fails { "  <- stops here" } else { "" };
+    let label: String = if step.about == "translation" { "NAT".into() } else { step.about.replace('_', " ") };
+    format!("  {label:<12} {}{mark}\n", step.says)
 }
 
 pub(super) fn no_answer(flow: &UnansweredFlowShow) -> String {
     format!(
-        "  {:<12} {} -> {}: {} packets there, 0 back, until it aged out {}s ago\n",
-        "no answer", flow.source, flow.destination, flow.packets, flow.ago_s
+        "  {:<12} {} -> {}: {} packets sent, 0 replies; the session aged out {}s ago\n",
+        "no reply", flow.source, flow.destination, flow.packets, flow.ago_s
     )
 }
 
@@ -125,7 +126,7 @@ fn is_same(a: &Explanation, b: &Explanation) -> bool {
 fn session(it: &SessionShow) -> String {
     let from = it.forward.source_port.map_or(String::new(), |port| format!(" from port {port}"));
     format!(
-        "  {:<12} {}{from}, {}, of {}, for {}: {} packets there, {} back\n",
+        "  {:<12} {}{from}, {}, owner {}, age {}: {} packets sent, {} replies\n",
         "session",
         it.id,
         it.state,
@@ -149,7 +150,7 @@ fn past(it: &Explanation, port: Option<u16>) -> String {
     if let Some(more) =
         it.recent_drops.len().checked_sub(DROPS_SHOWN.min(shown.len())).filter(|more| *more > 0)
     {
-        text.push_str(&format!("  {:<12} {more} more flows between the two; `-o json` lists them\n", ""));
+        text.push_str(&format!("  {:<12} {more} more flows between these hosts; `-o json` lists them\n", ""));
     }
     text
 }
@@ -157,6 +158,12 @@ fn past(it: &Explanation, port: Option<u16>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn translation_step_is_labelled_nat() {
+        let nat = ExplainStep { about: "translation".to_owned(), says: "none".to_owned(), fails: false };
+        assert_eq!(step(&nat), "  NAT          none\n");
+    }
 
     #[test]
     fn a_refusal_is_no_answer() {
@@ -179,9 +186,9 @@ mod tests {
             let text = in_words(&Explained { nodes: vec![node], sessions, ..Explained::default() }, None);
             text.lines().next().unwrap().to_owned()
         };
-        assert_eq!(told("reset", 1, 1), ": forwarded, BUT THE SERVER REFUSES");
+        assert_eq!(told("reset", 1, 1), ": forwarded, BUT REFUSED BY THE SERVER");
         assert_eq!(told("reset", 9, 8), ": forwarded");
-        assert_eq!(told("syn_sent", 2, 0), ": forwarded, BUT NOTHING COMES BACK");
+        assert_eq!(told("syn_sent", 2, 0), ": forwarded, BUT NO REPLY RECEIVED");
     }
 
     #[test]
@@ -205,7 +212,7 @@ mod tests {
         };
         let asked = told(Some(85));
         assert!(
-            asked.starts_with("fw-1: forwarded\n") && asked.contains("2 packets there, 0 back"),
+            asked.starts_with("fw-1: forwarded\n") && asked.contains("2 packets sent, 0 replies"),
             "{asked}"
         );
         assert!(asked.contains("192.0.2.5:85") && !asked.contains("192.0.2.5:80"), "{asked}");

@@ -14,22 +14,25 @@ const PAST_SHOWN: usize = 5;
 pub(super) async fn explain(client: &ControlClient, output: OutputFormat, asked: &str) -> VerbResult {
     let Ok(FlowEnd { address, port: None }) = asked.parse() else {
         return Err(VerbFailure::usage(format!(
-            "{asked} is no address without a port\n  help: `tidegate explain 10.0.4.7` for a host, `tidegate explain tcp 10.0.4.7 \
+            "expected an IP address without a port, found {asked}\n  \
+             help: use `tidegate explain 10.0.4.7` for a host, or `tidegate explain tcp 10.0.4.7 \
              192.0.2.10:443` for a flow"
         )));
     };
     let explained = client.ask(question::ExplainHost, &HostQuery { address }).await?;
     print_value(output, &explained, in_words)?;
-    Ok(note_nodes(&explained.unanswered_nodes, "what it knows is missing above"))
+    Ok(note_nodes(&explained.unanswered_nodes, "its results are not shown"))
 }
 
 fn in_words(it: &HostExplained) -> String {
-    let mut text =
-        format!("{}: {} sessions from it, {} to it\n", it.address, it.sessions_from, it.sessions_to);
+    let mut text = format!(
+        "{}: {} sessions as source, {} as destination\n",
+        it.address, it.sessions_from, it.sessions_to
+    );
     text.extend(it.sessions.iter().map(session));
     for (number, node) in it.nodes.iter().enumerate() {
         if number > 0 && node.steps == it.nodes[0].steps {
-            text.push_str(&format!("{}: the same way\n", node.node));
+            text.push_str(&format!("{}: same result\n", node.node));
         } else {
             text.push_str(&format!("{}:\n", node.node));
             text.extend(node.steps.iter().map(step));
@@ -42,7 +45,7 @@ fn in_words(it: &HostExplained) -> String {
 fn session(it: &SessionShow) -> String {
     let first = &it.forward;
     format!(
-        "  {:<12} {} {} -> {}, {}, {}, for {}: {} packets there, {} back\n",
+        "  {:<12} {} {} -> {}, {}, {}, age {}: {} packets sent, {} replies\n",
         "session",
         it.protocol,
         end(&first.source, first.source_port),

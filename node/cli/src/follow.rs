@@ -31,11 +31,11 @@ pub(super) async fn follow<Q: Question<Answer = Lines<T>>, T: DeserializeOwned>(
             _ = &mut interrupted => return Ok(ends_as),
         };
         let Some(line) = line else {
-            return Err(VerbFailure::new(Exit::Unreachable, format!("the daemon ended; {ended}")));
+            return Err(VerbFailure::new(Exit::Unreachable, format!("the daemon stopped; {ended}")));
         };
         let read: T = serde_json::from_slice(&line).map_err(|e| {
             VerbFailure::error(format!(
-                "the daemon's answer is not understood: {e}; is it of another version?"
+                "cannot parse the daemon's response: {e}; the daemon may be running a different version"
             ))
         })?;
         ends_as = exit(&read).unwrap_or(ends_as);
@@ -51,7 +51,7 @@ pub(super) async fn follow<Q: Question<Answer = Lines<T>>, T: DeserializeOwned>(
 pub(super) fn note_silent(workers: &[u16], nodes: &[UnansweredNode]) -> Exit {
     let mut exit = note_unanswered(workers);
     for node in nodes {
-        eprintln!("tidegate: node {} did not answer: {}; it is asked again", node.node, node.why);
+        eprintln!("tidegate: node {} did not answer: {}; retrying", node.node, node.why);
         exit = Exit::Degraded;
     }
     exit
@@ -59,10 +59,10 @@ pub(super) fn note_silent(workers: &[u16], nodes: &[UnansweredNode]) -> Exit {
 
 /// The line about a node that is lost.
 pub(super) fn lost(node: &UnansweredNode) -> String {
-    format!("... nothing is heard of {} any more: {}", node.node, node.why)
+    format!("... {} is unreachable: {}", node.node, node.why)
 }
 
 /// The line about one that is back.
 pub(super) fn found(node: &str) -> String {
-    format!("... {node} is heard again")
+    format!("... {node} is reachable again")
 }

@@ -53,7 +53,7 @@ fn print_clients(all: &GatewaySessions, output: OutputFormat) -> Result<(), Verb
     print_table(&["STATE", "CURRENT", "PEAK", "TOTAL"], states.map(|(name, it)| tally(name, it)))?;
     if !all.federations.is_empty() {
         print("\n")?;
-        let header = ["ID", "STATE", "USER", "DEVICE", "FEDERATION", "APPS", "IDLE", "ENDS IN"];
+        let header = ["ID", "STATE", "USER", "DEVICE", "FEDERATION", "APPS", "IDLE", "EXPIRES IN"];
         print_table(&header, all.federations.iter().map(|it| row(it, output == OutputFormat::Wide)))?;
     }
     Ok(())
@@ -63,7 +63,7 @@ fn row(it: &FederationShow, wide: bool) -> Vec<String> {
     let app = |app: &TunnelAppShow| {
         let name = if app.name.is_empty() { &app.kind } else { &app.name };
         let traffic = format!(" {} in, {} out", bytes(app.rx_bytes), bytes(app.tx_bytes));
-        let gone = if app.connected { "" } else { " (gone)" };
+        let gone = if app.connected { "" } else { " (disconnected)" };
         format!("{name} {}{}{gone}", app.addresses.join(" "), if wide { traffic } else { String::new() })
     };
     let end = [it.ends_in_s, it.destroyed_in_s].into_iter().flatten().reduce(f64::min);
@@ -90,7 +90,7 @@ pub(super) async fn show(client: &ControlClient, output: OutputFormat) -> VerbRe
     let serves = match (&it.problem, it.serves) {
         (Some(problem), _) => format!("no: {problem}"),
         (None, true) => "yes".to_owned(),
-        (None, false) => format!("no: no node holds group {}", it.group),
+        (None, false) => format!("no: redundancy group {} has no active node", it.group),
     };
     let counts = |all: &[ReasonCount]| {
         let some: Vec<String> =
@@ -100,7 +100,7 @@ pub(super) async fn show(client: &ControlClient, output: OutputFormat) -> VerbRe
     let shown = it.authentications.iter().filter(|it| it.count > 0);
     let shown: Vec<String> = shown.map(|it| format!("{} {} {}", it.count, it.means, it.result)).collect();
     let mut facts =
-        vec![("node", it.node.clone()), ("serves clients", serves), ("group", it.group.to_string())];
+        vec![("node", it.node.clone()), ("accepting clients", serves), ("group", it.group.to_string())];
     if !it.addresses.is_empty() {
         facts.extend([
             ("addresses (UDP)", it.addresses.join(", ")),
@@ -111,7 +111,7 @@ pub(super) async fn show(client: &ControlClient, output: OutputFormat) -> VerbRe
     }
     if let Some(it) = &it.wireguard {
         let handshakes = format!(
-            "{} calls, {} of them answered; {} responses, {} cookies",
+            "{} initiations sent ({} answered), {} responses sent, {} cookie replies sent",
             it.calls, it.calls_answered, it.responses, it.cookies
         );
         facts.extend([
@@ -134,13 +134,13 @@ pub(super) async fn show(client: &ControlClient, output: OutputFormat) -> VerbRe
         .pools
         .iter()
         .map(|it| vec![it.group.clone(), it.pool.clone(), it.taken.to_string(), size(it.size)]);
-    print_table(&["GROUP", "POOL", "TAKEN", "SIZE"], pools)?;
+    print_table(&["GROUP", "POOL", "USED", "SIZE"], pools)?;
     Ok(exit)
 }
 
 fn until(unix_s: i64) -> Option<String> {
     let at = SystemTime::UNIX_EPOCH + Duration::from_secs(u64::try_from(unix_s).ok()?);
-    Some(format!("until {}", humantime::format_rfc3339_seconds(at)))
+    Some(format!("expires {}", humantime::format_rfc3339_seconds(at)))
 }
 
 fn size(addresses: f64) -> String {
@@ -155,13 +155,13 @@ pub(super) async fn clear(
     yes: bool,
 ) -> VerbResult {
     if wanted.all {
-        gate(yes, "this ends all tunnels")?;
-        confirm(yes, "End all tunnels? Every app must authenticate again.")?;
+        gate(yes, "this command closes all tunnels")?;
+        confirm(yes, "Close all tunnels? Every app will have to authenticate again.")?;
     }
     let cleared: GatewayCleared = client.ask(question::ClearGateway, &wanted).await?;
     match output {
         OutputFormat::Json => print_json(&cleared)?,
-        _ => print(&format!("{} federations and {} tunnels ended\n", cleared.federations, cleared.tunnels))?,
+        _ => print(&format!("closed {} federations and {} tunnels\n", cleared.federations, cleared.tunnels))?,
     }
     Ok(Exit::Ok)
 }

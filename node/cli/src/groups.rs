@@ -10,7 +10,7 @@ use tidegate_api::exit::{Exit, VerbFailure, VerbResult};
 use tidegate_api::question;
 use tidegate_api::{
     AcceptReply, AcceptRequest, DrainReply, DrainRequest, GroupList, GroupNode, GroupShow, MoveRequest,
-    Moves, ResetRequest,
+    Moves, ResetRequest, cause_text,
 };
 
 /// `group`.
@@ -25,7 +25,8 @@ pub(super) async fn group(client: &ControlClient, output: OutputFormat, verb: Gr
             let all: GroupList = client.ask(question::ResetGroup, &ResetRequest { group: id }).await?;
             match output {
                 OutputFormat::Json => show(all, id, output),
-                _ => print(&format!("priorities count again for group {id}\n")).map(|()| Exit::Ok),
+                _ => print(&format!("manual override cleared; node priorities apply to group {id} again\n"))
+                    .map(|()| Exit::Ok),
             }
         }
     }
@@ -36,9 +37,9 @@ async fn list(client: &ControlClient, output: OutputFormat) -> VerbResult {
     if output == OutputFormat::Json {
         print_json(&all)?;
     } else if all.groups.is_empty() {
-        print("the policy has no groups\n")?;
+        print("the policy has no redundancy groups\n")?;
     } else {
-        let header = ["GROUP", "HOLDER", "CAUSE", "STANDBY", "ADDRESSES"];
+        let header = ["GROUP", "ACTIVE", "CAUSE", "STANDBY", "ADDRESSES"];
         print_table(&header, all.groups.iter().map(row))?;
     }
     Ok(exit(&all.groups))
@@ -53,7 +54,7 @@ fn exit(groups: &[GroupShow]) -> Exit {
 fn row(group: &GroupShow) -> Vec<String> {
     let standby = group.nodes.iter().filter(|node| node.role == GroupRole::Standby && node.in_sync);
     let standby: Vec<&str> = standby.map(|node| &*node.node).collect();
-    let doubt = if group.doubt { " (another node may answer too)" } else { "" };
+    let doubt = if group.doubt { " (possible split brain)" } else { "" };
     vec![
         group.id.to_string(),
         format!("{}{doubt}", or_dash(group.holder.as_deref())),
@@ -65,7 +66,7 @@ fn row(group: &GroupShow) -> Vec<String> {
 
 fn cause(group: &GroupShow) -> String {
     let by_hand = if group.manual { ", sticky" } else { "" };
-    format!("{}{by_hand}", or_dash(group.cause.as_deref()))
+    format!("{}{by_hand}", or_dash(group.cause.as_deref().map(cause_text)))
 }
 
 fn addresses(group: &GroupShow) -> String {
@@ -76,24 +77,36 @@ fn addresses(group: &GroupShow) -> String {
 fn show(all: GroupList, id: u8, output: OutputFormat) -> VerbResult {
     let Some(group) = all.groups.into_iter().find(|group| group.id == id) else {
         return Err(VerbFailure::error(format!(
-            "there is no group {id}\n  help: `tidegate group list` names them"
+            "redundancy group {id} does not exist\n  help: `tidegate group list` shows all groups"
         )));
     };
     if output == OutputFormat::Json {
         print_json(&group)?;
         return Ok(exit(&[group]));
     }
-    let doubt = if group.doubt { "; another node may answer too: it is not heard" } else { "" };
+    let doubt =
+        if group.doubt { " (possible split brain: an unreachable node may also be active)" } else { "" };
     print_facts(&[
         ("group", group.id.to_string()),
         ("addresses", addresses(&group)),
-        ("holder", format!("{}{doubt}", or_dash(group.holder.as_deref()))),
+        ("active node", format!("{}{doubt}", or_dash(group.holder.as_deref()))),
         ("cause", cause(&group)),
-        ("claim", group.claim.to_string()),
+        ("claim number", group.claim.to_string()),
     ])?;
     print("\n")?;
     print_table(&["NODE", "PRIORITY", "ROLE", "IN SYNC", "PROBLEMS"], group.nodes.iter().map(node_row))?;
     Ok(exit(&[group]))
+}
+
+/// Returns the name of a role in tables. JSON output keeps the released values.
+fn role_text(role: &GroupRole) -> &str {
+    match role {
+        GroupRole::Holder => "active",
+        GroupRole::Standby => "standby",
+        GroupRole::Unfit => "ineligible",
+        GroupRole::Unheard => "unreachable",
+        GroupRole::Other(word) => word,
+    }
 }
 
 fn node_row(node: &GroupNode) -> Vec<String> {
@@ -102,7 +115,7 @@ fn node_row(node: &GroupNode) -> Vec<String> {
     vec![
         node.node.clone(),
         node.priority.to_string(),
-        node.role.to_string(),
+        role_text(&node.role).to_owned(),
         in_sync.to_owned(),
         or_dash(problems),
     ]
@@ -126,7 +139,7 @@ pub(super) async fn failover(
     group: Option<u8>,
     to: Option<String>,
 ) -> VerbResult {
-    gate(yes, "a failover may cut sessions")?;
+    gate(yes, "a forced failover may break sessions")?;
     let all: GroupList = client.get(question::Groups).await?;
     confirm(yes, &question(&all, group, to.as_deref()))?;
     shift(client, output, MoveRequest { group, to, forced: true }).await
@@ -134,20 +147,28 @@ pub(super) async fn failover(
 
 /// What may be lost by a failover.
 fn question(all: &GroupList, group: Option<u8>, to: Option<&str>) -> String {
-    let which = group.map_or("all groups".to_owned(), |id| format!("group {id}"));
+    let which = group.map_or("all redundancy groups".to_owned(), |id| format!("group {id}"));
     let groups = || all.groups.iter().filter(|it| group.is_none_or(|id| it.id == id));
     let mut nodes = groups().flat_map(|it| &it.nodes);
     let lost = match to.and_then(|to| nodes.find(|node| node.node == to)) {
-        Some(node) if node.in_sync => "it has all sessions; what changed in the last moment may be cut",
-        Some(_) => "it does NOT have all sessions: those that it lacks are cut",
-        None => "sessions that it does not have are cut",
+        Some(node) if node.in_sync => {
+            "The target node is in sync, but sessions that changed in the last moment may break"
+        }
+        Some(_) => "The target node is NOT in sync: sessions that it does not have will break",
+        None => "Sessions that the target node does not have will break",
     };
     let unheard = groups().any(|it| it.nodes.iter().any(|node| node.role == GroupRole::Unheard));
     let both = match unheard {
-        true => ". A node that is not heard may be alive and answer too, until the nodes hear each other",
+        true => {
+            ". An unreachable node may still be running and be active too (split brain) until the nodes \
+             exchange heartbeats again"
+        }
         false => "",
     };
-    format!("{} takes {which} at once: {lost}{both}. Go on?", to.unwrap_or("this node"))
+    format!(
+        "This makes {} the active node for {which} immediately. {lost}{both}. Continue?",
+        to.unwrap_or("this node")
+    )
 }
 
 async fn shift(client: &ControlClient, output: OutputFormat, request: MoveRequest) -> VerbResult {
@@ -163,7 +184,7 @@ async fn shift(client: &ControlClient, output: OutputFormat, request: MoveReques
                 format!("{} ms", it.took_ms),
             ]
         };
-        print_table(&["GROUP", "BEFORE", "AFTER", "TOOK"], moves.moves.iter().map(row))?;
+        print_table(&["GROUP", "FROM", "TO", "TOOK"], moves.moves.iter().map(row))?;
     }
     Ok(Exit::Ok)
 }
@@ -187,8 +208,8 @@ async fn accept(client: &ControlClient, output: OutputFormat, request: AcceptReq
     let open = it.open.iter().filter_map(|lack| Some(vec![lack.name()?, lack.to_string()]));
     let rows: Vec<_> = accepted.chain(open).collect();
     match rows.is_empty() {
-        true => print(&format!("{} lacks nothing that other nodes have\n", it.node))?,
-        false => print_table(&["DIFFERENCE", "WHAT"], rows)?,
+        true => print(&format!("{} has no differences from the other nodes to accept\n", it.node))?,
+        false => print_table(&["DIFFERENCE", "DETAILS"], rows)?,
     }
     Ok(Exit::Ok)
 }
@@ -202,22 +223,44 @@ async fn drain(client: &ControlClient, output: OutputFormat, drained: bool) -> V
         return Ok(exit);
     }
     let mut text = match it.drained {
-        true => format!("{} holds no group and takes none until `tidegate node undrain`\n", it.node),
-        false => format!("{} takes groups again\n", it.node),
+        true => format!(
+            "{} is drained and will not be active for any group until you run `tidegate node undrain`\n",
+            it.node
+        ),
+        false => format!("{} is no longer drained and can become the active node again\n", it.node),
     };
     if !it.still_held.is_empty() {
         let held: Vec<String> = it.still_held.iter().map(u8::to_string).collect();
         let why = match it.problems.is_empty() {
-            true => "no other node can".to_owned(),
+            true => "no other node can take over".to_owned(),
             false => it.problems.join("; "),
         };
         text = format!(
-            "{} is drained, but still holds group {}: {why}\n  help: it goes as soon as that is mended; `tidegate cluster \
-             failover --to NODE` moves it all the same\n",
+            "{} is drained, but is still the active node for group {}: {why}\n  \
+             help: the group moves as soon as this is fixed; to force the move, run `tidegate cluster \
+             failover --to NODE`\n",
             it.node,
             held.join(", ")
         );
     }
     print(&text)?;
     Ok(exit)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A daemon that was merely stopped reports the cause `drained` too.
+    #[test]
+    fn drained_cause_includes_stopped() {
+        let group = GroupShow { cause: Some("drained".to_owned()), ..GroupShow::default() };
+        assert_eq!(row(&group)[2], "drained or stopped");
+    }
+
+    #[test]
+    fn roles_use_standard_terms() {
+        let roles = [GroupRole::Holder, GroupRole::Standby, GroupRole::Unfit, GroupRole::Unheard];
+        assert_eq!(roles.each_ref().map(role_text), ["active", "standby", "ineligible", "unreachable"]);
+    }
 }

@@ -22,8 +22,8 @@ pub(super) fn hash_password(output: OutputFormat) -> VerbResult {
     let typed = match io::stdin().is_terminal() {
         true => {
             let first = rpassword::prompt_password("Password: ").map_err(unread)?;
-            if rpassword::prompt_password("Again: ").map_err(unread)? != first {
-                return Err(VerbFailure::usage("the two passwords differ\n  help: try again"));
+            if rpassword::prompt_password("Repeat password: ").map_err(unread)? != first {
+                return Err(VerbFailure::usage("the passwords do not match\n  help: try again"));
             }
             first.into_bytes()
         }
@@ -46,14 +46,15 @@ fn one_line(typed: &[u8]) -> Result<&str, String> {
     let line = typed.strip_suffix(b"\n").unwrap_or(typed);
     let line = line.strip_suffix(b"\r").unwrap_or(line);
     if line.is_empty() {
-        return Err("the password is empty\n  help: write it on one line".into());
+        return Err("the password is empty\n  help: enter the password on one line".into());
     }
     if line.len() > PASSWORD_BYTES_MAX {
-        return Err(format!("the password is too long\n  help: at most {PASSWORD_BYTES_MAX} bytes"));
+        return Err(format!("the password is too long\n  help: use at most {PASSWORD_BYTES_MAX} bytes"));
     }
     let password = std::str::from_utf8(line).ok().filter(|line| !line.contains(char::is_control));
     password.ok_or_else(|| {
-        "the password has several lines, or characters that no client can send\n  help: write one line of UTF-8 text"
+        "the password has several lines, or contains characters that clients cannot send\n  \
+         help: enter one line of UTF-8 text without control characters"
             .into()
     })
 }

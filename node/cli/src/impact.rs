@@ -16,7 +16,7 @@ pub(super) async fn impact(client: &ControlClient, output: OutputFormat, node: O
         _ => print(&impact.members.iter().map(in_words).collect::<String>())?,
     }
     let suffers = impact.members.iter().any(|member| !member.problems.is_empty());
-    Ok(match note_nodes(&impact.unanswered_nodes, "its sessions are not counted above") {
+    Ok(match note_nodes(&impact.unanswered_nodes, "its sessions are not counted") {
         Exit::Ok if suffers => Exit::Degraded,
         exit => exit,
     })
@@ -24,15 +24,15 @@ pub(super) async fn impact(client: &ControlClient, output: OutputFormat, node: O
 
 fn in_words(it: &MemberImpact) -> String {
     let verdict = match it.problems.is_empty() {
-        true => "traffic goes on".to_owned(),
+        true => "traffic continues".to_owned(),
         false => it.problems.join("; "),
     };
-    let mut text = format!("without {}: {verdict}\n", it.node);
+    let mut text = format!("if {} fails: {verdict}\n", it.node);
     if let Some(sessions) = &it.sessions {
-        text.push_str(&format!("  sessions   {} go on\n", sessions.go_on));
+        text.push_str(&format!("  sessions   {} survive\n", sessions.go_on));
         for (count, why) in [
-            (sessions.kept_by_policy, "break: policy keeps them to this node (`sync`)"),
-            (sessions.too_young, "break: other nodes are told of them later (`min_age_s`)"),
+            (sessions.kept_by_policy, "break: excluded from replication by the policy (`sync`)"),
+            (sessions.too_young, "break: too new to be replicated (`min_age_s`)"),
         ] {
             if count > 0 {
                 text.push_str(&format!("             {count} {why}\n"));
@@ -40,7 +40,7 @@ fn in_words(it: &MemberImpact) -> String {
         }
     }
     for group in &it.moves {
-        let to = group.to.as_deref().unwrap_or("nobody");
+        let to = group.to.as_deref().unwrap_or("no failover target");
         text.push_str(&format!("  addresses  {} -> {to}\n", group.addresses.join(", ")));
     }
     let policy = if it.can_change { "can still be changed" } else { "CANNOT be changed: no quorum" };

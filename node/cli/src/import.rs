@@ -53,7 +53,7 @@ pub(super) fn import(
     }
     print(&imported.policy)?;
     if verbose {
-        eprint!("{}{}", list("changed", &imported.notes), list("not taken", &imported.not_taken));
+        eprint!("{}{}", list("changed", &imported.notes), list("not imported", &imported.not_taken));
     }
     eprint!("{}", imported.summary(verbose));
     let exit = verdict(&imported)?;
@@ -62,10 +62,10 @@ pub(super) fn import(
 }
 
 const NEXT: &str = "\
-Next, with the policy saved as policy.toml:
-  1. give each [[port]] its zone in the configuration of the nodes
-  2. tidegate policy check policy.toml             warns of rules that never match
-  3. tidegate policy apply policy.toml --dry-run   on a node: what would change, and which sessions would end
+Save the policy as policy.toml, then:
+  1. set the zone of each [[port]] in the node configuration files
+  2. tidegate policy check policy.toml             warns about rules that never match
+  3. tidegate policy apply policy.toml --dry-run   on a node: shows changes and affected sessions
 ";
 
 /// A flag that says nothing about this source is a mistake.
@@ -81,7 +81,7 @@ fn check_flags(vendor: Vendor, options: &Options<'_>, files: &[PathBuf]) -> Resu
     ];
     match misplaced.into_iter().find(|(is_given, ..)| *is_given) {
         Some((_, what, sources)) => Err(VerbFailure::usage(format!(
-            "{what} is for {sources} only; nothing is imported\n  help: leave it out"
+            "{what} applies only to {sources}; nothing was imported\n  help: remove that argument"
         ))),
         None => Ok(()),
     }
@@ -91,7 +91,7 @@ fn read(file: &Path) -> Result<ImportSource, VerbFailure> {
     let name = file.display().to_string();
     let opened = std::fs::File::open(file).map_err(|e| {
         VerbFailure::usage(format!(
-            "cannot read {name}: {e}\n  help: name a file with the configuration as text"
+            "cannot read {name}: {e}\n  help: specify a text file that contains the configuration"
         ))
     })?;
     decode(name, opened)
@@ -112,7 +112,7 @@ fn in_force(vendor: Vendor) -> Result<Vec<ImportSource>, VerbFailure> {
             first,
             0,
             "the program is not installed",
-            Some("name a file with what it prints on the router"),
+            Some("run this command on the router, save its output to a file, and import that file"),
         )
     };
     let mut sources = vec![run(first)?.ok_or_else(missing)?];
@@ -151,9 +151,12 @@ fn refuse_tables_of_nft() -> Result<(), VerbFailure> {
         )
     };
     match tables.text.lines().find(|line| line.starts_with("table ") && !is_shown(line)) {
-        Some(table) => {
-            Err(refusal(table, 0, "iptables-save does not show it", Some("--from nftables reads both")))
-        }
+        Some(table) => Err(refusal(
+            table,
+            0,
+            "iptables-save does not show this table",
+            Some("use --from nftables, which reads both nftables and iptables rules"),
+        )),
         None => refuse_native_nft_rules(),
     }
 }
@@ -168,7 +171,7 @@ fn refuse_native_nft_rules() -> Result<(), VerbFailure> {
             &rule,
             0,
             "iptables-save may not show all of this rule",
-            Some("--from nftables reads both"),
+            Some("use --from nftables, which reads both nftables and iptables rules"),
         )),
         Err(error) => Err(refusal(&ruleset.name, error.line, &error.message, error.help.as_deref())),
     }
@@ -178,7 +181,12 @@ fn refuse_native_nft_rules() -> Result<(), VerbFailure> {
 fn run(command: &str) -> Result<Option<ImportSource>, VerbFailure> {
     let (program, arguments) = command.split_once(' ').unwrap_or((command, ""));
     let failure = |why: &str| {
-        refusal(command, 0, why, Some("run the import as root, or name a file with what this prints"))
+        refusal(
+            command,
+            0,
+            why,
+            Some("run the import as root, or import a file that contains this command's output"),
+        )
     };
     for path in [PathBuf::from(program)].into_iter().chain(SBIN.map(|folder| Path::new(folder).join(program)))
     {
@@ -188,7 +196,7 @@ fn run(command: &str) -> Result<Option<ImportSource>, VerbFailure> {
             }
             Ok(done) => {
                 return Err(failure(
-                    String::from_utf8_lossy(&done.stderr).lines().next().unwrap_or("it failed"),
+                    String::from_utf8_lossy(&done.stderr).lines().next().unwrap_or("the command failed"),
                 ));
             }
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => {}
@@ -201,7 +209,7 @@ fn run(command: &str) -> Result<Option<ImportSource>, VerbFailure> {
 fn refusal(name: &str, line: u32, why: &str, help: Option<&str>) -> VerbFailure {
     let place = if line > 0 { format!("{name}:{line}") } else { name.to_owned() };
     let help = help.map(|help| format!("\n  help: {help}")).unwrap_or_default();
-    VerbFailure::usage(format!("{place}: {why}; nothing is imported{help}"))
+    VerbFailure::usage(format!("{place}: {why}; nothing was imported{help}"))
 }
 
 /// The result is checked like any other policy: an import that cannot be put in force must not look like one
@@ -217,7 +225,9 @@ fn verdict(imported: &Imported) -> VerbResult {
     match errors.is_empty() {
         true if imported.is_complete() => Ok(Exit::Ok),
         true => Ok(Exit::Degraded),
-        false => Err(VerbFailure::error(format!("correct this first:\n{errors}"))),
+        false => Err(VerbFailure::error(format!(
+            "the imported policy has errors; fix them before applying it:\n{errors}"
+        ))),
     }
 }
 

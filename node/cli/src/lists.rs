@@ -31,17 +31,17 @@ pub(super) async fn list(
     }
     if entries.is_empty() && edit == ListEdit::Replace {
         // A download that has failed may leave an empty file.
-        gate(yes, &format!("this empties the list {name}"))?;
+        gate(yes, &format!("this command empties the list {name}"))?;
         confirm(yes, &format!("Empty the list {name}?"))?;
     } else if entries.is_empty() && file.is_none() {
         return Err(VerbFailure::usage(
-            "no entry is named\n  help: write them behind the list's name, or give --file",
+            "no entries given\n  help: add the entries after the list name, or use --file",
         ));
     }
     let edited = client.ask(question::EditList, &ListRequest { list: name, edit, entries }).await?;
     print_value(output, &edited, |ListEdited { list, changed, entries }| {
         let (noun, how) =
-            (if *entries == 1 { "entry" } else { "entries" }, if *changed { "now" } else { "as before" });
+            (if *entries == 1 { "entry" } else { "entries" }, if *changed { "now" } else { "(unchanged)" });
         format!("list {list} has {entries} {noun} {how}\n")
     })?;
     Ok(Exit::Ok)
@@ -72,7 +72,7 @@ fn entries(text: &str) -> Result<Vec<String>, String> {
         Err(help) => {
             let line: String = line.chars().take(60).collect();
             Err(format!(
-                "{number}: {line:?} is no entry; nothing was changed\n  help: {help}, one in each line"
+                "{number}: {line:?} is not a valid entry; nothing was changed\n  help: {help}, one per line"
             ))
         }
     };
@@ -89,7 +89,7 @@ async fn show(client: &ControlClient, output: OutputFormat, list: Option<String>
     } else {
         let row = |list: &ListShow| {
             let unresolved =
-                (!list.unresolved.is_empty()).then(|| format!("no address: {}", list.unresolved.join(", ")));
+                (!list.unresolved.is_empty()).then(|| format!("unresolved: {}", list.unresolved.join(", ")));
             let note = if list.in_policy { unresolved } else { Some("not in the policy".to_owned()) };
             vec![list.name.clone(), list.entries.to_string(), or_dash(note)]
         };
@@ -105,7 +105,7 @@ fn as_file(list: &ListShow) -> String {
         format!(
             "{}  # {}\n",
             host.name,
-            if addresses.is_empty() { "no address".to_owned() } else { addresses.join(" ") }
+            if addresses.is_empty() { "unresolved".to_owned() } else { addresses.join(" ") }
         )
     });
     list.prefixes.iter().map(|prefix| format!("{prefix}\n")).chain(hosts).collect()
@@ -122,7 +122,7 @@ pub(super) async fn block(
     let Some(prefix) = prefix else {
         let all = client.get(question::Blocks).await?;
         let row = |it: &BlockShow| {
-            let waits = if it.agreed { "" } else { " (waits for a quorum)" };
+            let waits = if it.agreed { "" } else { " (awaiting quorum)" };
             let why = or_dash(Some(&it.why).filter(|why| !why.is_empty()));
             vec![
                 it.number.clone(),
@@ -136,7 +136,7 @@ pub(super) async fn block(
         match output {
             OutputFormat::Json => print_json(&all)?,
             _ => print_table(
-                &["NUMBER", "BLOCKED", "SINCE", "ENDS IN", "BY", "WHY"],
+                &["NUMBER", "BLOCKED", "SINCE", "EXPIRES IN", "BY", "REASON"],
                 all.blocks.iter().map(row),
             )?,
         }
@@ -144,7 +144,7 @@ pub(super) async fn block(
     };
     let request =
         BlockRequest { prefix, for_s: lasts.map(|it| it.as_secs()), why: why.unwrap_or_default(), yes };
-    report(output, &client.ask(question::Block, &request).await?, "begins")
+    report(output, &client.ask(question::Block, &request).await?, "added")
 }
 
 /// `unblock`.
@@ -153,18 +153,21 @@ pub(super) async fn unblock(
     output: OutputFormat,
     which: UnblockRequest,
 ) -> VerbResult {
-    report(output, &client.ask(question::Unblock, &which).await?, "ends")
+    report(output, &client.ask(question::Unblock, &which).await?, "removed")
 }
 
 fn report(output: OutputFormat, changed: &Blocks, does: &str) -> VerbResult {
     print_value(output, changed, |Blocks { blocks, not_agreed, unanswered_nodes, remaining }| {
         let blocks = blocks.iter().map(|it| format!("block {} of {} {does}\n", it.number, it.prefix));
-        let remaining = remaining.iter().map(|it| format!("block {} of {} stays\n", it.number, it.prefix));
-        let waits = not_agreed
+        let remaining =
+            remaining.iter().map(|it| format!("block {} of {} remains in effect\n", it.number, it.prefix));
+        let waits = not_agreed.iter().map(|_| {
+            "the change is active on this node, and will be sent to the cluster once there is a quorum\n"
+                .to_owned()
+        });
+        let silent = unanswered_nodes
             .iter()
-            .map(|_| "that is in force here, and is proposed once there is a quorum\n".to_owned());
-        let silent =
-            unanswered_nodes.iter().map(|it| format!("{} has not heard of it: {}\n", it.node, it.why));
+            .map(|it| format!("{} has not received the change: {}\n", it.node, it.why));
         blocks.chain(remaining).chain(waits).chain(silent).collect()
     })?;
     Ok(if changed.not_agreed.is_some() { Exit::Degraded } else { Exit::Ok })
@@ -180,6 +183,8 @@ mod tests {
         let published =
             "; Last-Modified: today\r\n192.0.2.0/24 ; SBL1\r\n\r\n  2001:db8::1  # why\r\ndeb.example.org";
         assert_eq!(entries(published).unwrap(), ["192.0.2.0/24", "2001:db8::1", "deb.example.org"]);
-        assert!(entries("192.0.2.1\n<html>\n").unwrap_err().starts_with("2: \"<html>\" is no entry"));
+        assert!(
+            entries("192.0.2.1\n<html>\n").unwrap_err().starts_with("2: \"<html>\" is not a valid entry")
+        );
     }
 }

@@ -27,7 +27,7 @@ pub(super) fn draw_key() -> Result<SecretKey, VerbFailure> {
     let drawn = ring::rand::generate(&SystemRandom::new());
     drawn
         .map(|bytes| SecretKey(bytes.expose()))
-        .map_err(|_| VerbFailure::error("the kernel gives no random numbers"))
+        .map_err(|_| VerbFailure::error("cannot get random numbers from the kernel"))
 }
 
 /// `gateway make-key`.
@@ -50,7 +50,7 @@ pub(super) fn make_key(file: &Path, output: OutputFormat) -> VerbResult {
                 .map_err(failed)?;
             let no_key = |why| {
                 VerbFailure::usage(format!(
-                    "{} is there, and holds no key: {why}\n  help: name another file",
+                    "{} exists but does not contain a valid key: {why}\n  help: specify another file",
                     file.display()
                 ))
             };

@@ -22,14 +22,14 @@ pub(super) async fn occupancy(client: &ControlClient, output: OutputFormat) -> V
         print("\n")?;
         print_facts(&facts(&o, output))?;
     }
-    Ok(note_nodes(&o.unanswered_nodes, "what it owns is not counted above"))
+    Ok(note_nodes(&o.unanswered_nodes, "the sessions that it owns are not counted"))
 }
 
 fn table(o: &ClusterOccupancy, output: OutputFormat) -> Result<(), VerbFailure> {
     let wide = output == OutputFormat::Wide;
     let mut header = vec!["NODE", "OWNED", "USED", "CAPACITY", "OCCUPANCY", "GROWTH"];
     if wide {
-        header.extend(["ID", "COPIES", "FREE"]);
+        header.extend(["ID", "REPLICAS", "FREE"]);
     }
     let row = |n: &NodeOccupancy| {
         let mut row = vec![
@@ -72,7 +72,8 @@ fn facts(o: &ClusterOccupancy, output: OutputFormat) -> Vec<(&'static str, Strin
     if let Some((low, high)) = range(&o.history_percent) {
         let over = f64::from(o.history_step_s) * o.history_percent.len() as f64;
         let trend = sparkline(&o.history_percent, TREND_WIDTH);
-        let text = format!("{trend}  {} to {} in {}", percent(low), percent(high), duration(Some(over)));
+        let text =
+            format!("{trend}  {} to {} over the last {}", percent(low), percent(high), duration(Some(over)));
         facts.push(("trend", text));
     }
     facts

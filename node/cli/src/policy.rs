@@ -40,19 +40,21 @@ pub(super) fn check(file: &Path, output: OutputFormat) -> VerbResult {
         print_json(&PolicyCheck { file: name, ok, errors, warnings, diagnostics: found })?;
     } else {
         let mut all = render(&found, Some(&text));
-        let verdict = if ok { "ok" } else { "cannot be put in force" };
+        let verdict = if ok { "ok" } else { "invalid" };
         all.push_str(&format!("{name}: {verdict} ({errors} errors, {warnings} warnings)\n"));
         let open = checked.iter().flat_map(|file| &file.zones).filter(|zone| zone.services.is_none());
         let open: Vec<&str> = open.map(|zone| &*zone.name).collect();
         if !open.is_empty() {
             all.push_str(&format!(
-                "all that listens on the nodes themselves answers these zones: {}; `services` limits it\n",
+                "every service listening on the nodes is reachable from these zones: {}; set `services` in \
+                 a zone to restrict access\n",
                 open.join(", ")
             ));
         }
         if checked.is_some_and(|file| file.limits.half_open_percent == 0) {
             all.push_str(
-                "unfinished TCP handshakes have no limit: set limits.half_open_percent against floods\n",
+                "half-open TCP sessions are not limited; set limits.half_open_percent to protect against \
+                 SYN floods\n",
             );
         }
         print(&all)?;
@@ -65,7 +67,7 @@ pub(super) async fn unused(client: &ControlClient, output: OutputFormat, since: 
     let mut p: PolicyShow =
         client.ask(question::Policy, &PolicyQuery { usage: true, ..PolicyQuery::default() }).await?;
     let unanswered = note_unanswered(&p.unanswered_workers);
-    let exit = match note_nodes(&p.unanswered_nodes, "what it uses is not known, so no rule is listed") {
+    let exit = match note_nodes(&p.unanswered_nodes, "its rule usage is unknown, so no rules are listed") {
         Exit::Ok => unanswered,
         exit => exit,
     };
@@ -87,7 +89,10 @@ pub(super) async fn unused(client: &ControlClient, output: OutputFormat, since: 
     });
     print_table(&["FROM", "TO", "RULE", "ACTION", "LAST HIT"], rows)?;
     if young > 0 {
-        eprintln!("left out: {young} of the rules, which some node has not counted for so long yet");
+        eprintln!(
+            "omitted {young} of the rules: at least one node has not yet counted their hits for the \
+             whole period"
+        );
     }
     Ok(exit)
 }
@@ -109,7 +114,7 @@ pub(super) async fn show(
         ("revision", p.revision.to_string()),
         ("sha-256", p.sha256.clone()),
         ("source", p.source.clone()),
-        ("in force since", p.loaded_at.clone().unwrap_or_else(|| "not in force on this node".to_owned())),
+        ("active since", p.loaded_at.clone().unwrap_or_else(|| "not active on this node".to_owned())),
     ])?;
     print("\n")?;
     let wide = output == OutputFormat::Wide;
@@ -172,7 +177,7 @@ pub(super) async fn reload(
     eprint!("{}", render(&r.warnings, None));
     print_value(output, &r, |r| {
         let trial = r.confirm_within_s.map_or(String::new(), on_trial);
-        format!("policy revision {} in force, from {}\n{trial}", r.revision, r.source)
+        format!("policy revision {} is active, loaded from {}\n{trial}", r.revision, r.source)
     })?;
     Ok(note_unanswered(&r.unanswered_workers))
 }
@@ -188,7 +193,7 @@ fn read(file: &Path) -> (String, Result<String, TextError>) {
 
 fn unread(name: &str, error: &TextError) -> VerbFailure {
     VerbFailure::usage(match error {
-        TextError::Read(e) => format!("cannot read {name}: {e}\n  help: name a policy file"),
+        TextError::Read(e) => format!("cannot read {name}: {e}\n  help: specify a policy file"),
         other => Diagnostic::of_text(name, other).render(None),
     })
 }
@@ -216,7 +221,7 @@ struct DiffSide {
 async fn revision(client: &ControlClient, number: Option<u32>) -> Result<DiffSide, VerbFailure> {
     let query = PolicyTextQuery { revision: number };
     let p: PolicyText = client.ask(question::PolicyText, &query).await?;
-    let in_force = if number.is_none() { " in force" } else { "" };
+    let in_force = if number.is_none() { " (active)" } else { "" };
     Ok(DiffSide {
         label: format!("revision {}{in_force}", p.revision),
         revision: Some(p.revision),
@@ -236,11 +241,12 @@ pub(super) async fn diff(
         Ok(number) => revision(client, Some(number)).await?,
         Err(_) if second.is_some() => {
             return Err(VerbFailure::usage(format!(
-                "{first} is no revision\n  help: two revisions, or one file, which is compared with the policy in force"
+                "{first} is not a revision number\n  \
+                 help: specify two revisions, or one file to compare with the active policy"
             )));
         }
         Err(_) => {
-            let (name, text) = read_valid(Path::new(first), "cannot be put in force")?;
+            let (name, text) = read_valid(Path::new(first), "is not a valid policy")?;
             // As the daemon shows its own, so that only changes differ.
             let text = hide(split(&text).1).into_owned();
             DiffSide { label: name.clone(), revision: None, file: Some(name), text }

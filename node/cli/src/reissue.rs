@@ -20,7 +20,9 @@ pub(super) fn reissue(config: &Path, output: OutputFormat) -> VerbResult {
         Some(directory) if is_member(&directory).map_err(failed)? => directory,
         _ => {
             return Err(VerbFailure::error(format!(
-                "{} holds no identity: this node is in no cluster\n  help: `cluster.directory` in {} says where its identity is. If identity.json was lost, put it back, or remove this node and let it join again",
+                "{} contains no node identity, so this node is not a cluster member\n  \
+                 help: check `cluster.directory` in {}. If identity.json was lost, restore it, or remove \
+                 this node from the cluster and join it again",
                 path.display(),
                 config.file.display()
             )));
@@ -34,7 +36,8 @@ pub(super) fn reissue(config: &Path, output: OutputFormat) -> VerbResult {
     };
     print_value(output, &reissued, |Reissued { directory, certificate_expires_at }| {
         format!(
-            "a new certificate is in {directory}, good until {certificate_expires_at}; start the daemon\n"
+            "wrote a new certificate to {directory}, valid until {certificate_expires_at}; now start the \
+             daemon\n"
         )
     })?;
     Ok(Exit::Ok)

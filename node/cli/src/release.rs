@@ -27,7 +27,8 @@ pub(super) fn release(control: &Path, interfaces: Vec<String>, output: OutputFor
         return Err(VerbFailure::new(
             Exit::Refused,
             format!(
-                "a daemon runs (it answers at {}), and forwards by these programs\n  help: stop it first: `systemctl stop tidegate`",
+                "the daemon is running (control socket {}) and needs the XDP programs to forward \
+                 traffic\n  help: stop the daemon first: `systemctl stop tidegate`",
                 control.display()
             ),
         ));
@@ -60,11 +61,11 @@ pub(super) fn release(control: &Path, interfaces: Vec<String>, output: OutputFor
     };
     print(&match &all {
         Released { released, untouched } if released.len() + untouched.len() == 0 => {
-            "no interface has the XDP program of tidegate\n".to_owned()
+            "no interface has the tidegate XDP program attached\n".to_owned()
         }
         all => {
-            line("given back to the kernel", &all.released)
-                + &line("without the XDP program of tidegate", &all.untouched)
+            line("XDP program detached from", &all.released)
+                + &line("no tidegate XDP program was attached to", &all.untouched)
         }
     })?;
     Ok(Exit::Ok)

@@ -49,16 +49,21 @@ pub(super) async fn list(client: &ControlClient, output: OutputFormat, query: Se
     match end {
         Some(end) => {
             if let Some(matched) = end.matched.filter(|m| *m > end.listed) {
-                eprintln!("tidegate: the first {} of {matched} sessions; --limit shows more", end.listed);
+                eprintln!(
+                    "tidegate: showing the first {} of {matched} sessions; raise --limit to see more",
+                    end.listed
+                );
             }
             Ok(note_silent(&end.unanswered_workers, &end.unanswered_nodes))
         }
-        None => Err(VerbFailure::error("the listing was cut off before its end; see the daemon's log")),
+        None => Err(VerbFailure::error("the session list ended unexpectedly; see the daemon's log")),
     }
 }
 
 fn not_understood(e: serde_json::Error) -> VerbFailure {
-    VerbFailure::error(format!("the daemon's answer is not understood: {e}; is it of another version?"))
+    VerbFailure::error(format!(
+        "cannot parse the daemon's response: {e}; the daemon may be running a different version"
+    ))
 }
 
 /// Writes sessions as they come: a JSON array with one session a line, or table rows.
@@ -284,7 +289,7 @@ pub(super) async fn show(client: &ControlClient, output: OutputFormat, id: &str,
         facts.extend(leaves.iter().map(|leaf| ("leaf", leaf_text(leaf))));
     }
     if s.resource_manager {
-        facts.push(("resource manager", "yes: FTP announced it".to_owned()));
+        facts.push(("resource manager", "yes: opened by the FTP ALG".to_owned()));
         facts.push(("parent", or_dash(s.parent.as_deref())));
     }
     print_facts(&facts)?;
@@ -325,7 +330,7 @@ pub(super) async fn summary(client: &ControlClient, output: OutputFormat, query:
     let mut facts =
         vec![("maximum", s.maximum.to_string()), ("in use", format!("{} ({share:.1} %)", s.in_use))];
     if s.nodes.len() > 1 || s.copies > 0 {
-        facts.push(("copies", format!("{} of sessions that another node owns", s.copies)));
+        facts.push(("replicas", format!("{} (sessions owned by another node)", s.copies)));
     }
     if let Some(matching) = s.matching {
         facts.push(("matching", matching.to_string()));
@@ -337,7 +342,7 @@ pub(super) async fn summary(client: &ControlClient, output: OutputFormat, query:
         ("pending", s.pending.to_string()),
         ("invalidated", s.invalidated.to_string()),
         ("in drop", s.in_drop.to_string()),
-        ("never", format!("{} ({} refused by the cap)", s.never, s.never_capped)),
+        ("no timeout", format!("{} ({} were refused `never` by the cap)", s.never, s.never_capped)),
         ("by protocol", list(&s.by_protocol)),
         ("by state", list(&s.by_state)),
         ("created", s.created.to_string()),
@@ -347,7 +352,7 @@ pub(super) async fn summary(client: &ControlClient, output: OutputFormat, query:
     print_facts(&facts)?;
     super::output::print("\n")?;
     let header =
-        ["NODE", "MAXIMUM", "IN USE", "COPIES", "VALID", "PENDING", "INVALIDATED", "IN DROP", "FAILED"];
+        ["NODE", "MAXIMUM", "IN USE", "REPLICAS", "VALID", "PENDING", "INVALIDATED", "IN DROP", "FAILED"];
     let row = |n: &NodeSummary| {
         let numbers = [n.maximum, n.in_use, n.copies, n.valid, n.pending, n.invalidated, n.in_drop, n.failed];
         std::iter::once(n.node.clone()).chain(numbers.map(|n| n.to_string())).collect()
@@ -366,7 +371,8 @@ pub(super) async fn clear(
 ) -> VerbResult {
     if query.is_unfiltered() && !all {
         return Err(VerbFailure::usage(
-            "session clear needs to know which sessions\n  help: give a filter such as --protocol tcp, or --all (see `tidegate session clear --help`)",
+            "session clear requires a filter\n  \
+             help: add a filter such as --protocol tcp, or --all (see `tidegate session clear --help`)",
         ));
     }
     note_host_bits(&query);
@@ -375,16 +381,17 @@ pub(super) async fn clear(
     if !yes && !terminal {
         return Err(VerbFailure::new(
             Exit::Refused,
-            "session clear ends sessions at once and there is no terminal to ask at; nothing was cleared\n  help: give --yes if that is meant",
+            "session clear closes sessions immediately, and there is no terminal to ask for confirmation; \
+             nothing was cleared\n  help: add --yes to proceed without confirmation",
         ));
     }
     if !yes || own_connection.is_some() {
         let preview = ClearRequest { query: query.clone(), all, preview: true, own_connection };
         let found: ClearReply = client.ask(question::ClearSessions, &preview).await?;
-        note_nodes(&found.unanswered_nodes, "what it owns is not counted here");
+        note_nodes(&found.unanswered_nodes, "the sessions that it owns are not counted");
         if let Some(own) = &found.own_connection {
             eprintln!(
-                "tidegate: your own SSH connection is among them: session {}, {} -> {}",
+                "tidegate: the sessions to clear include your own SSH connection: session {}, {} -> {}",
                 own.id,
                 end(&own.forward.source, own.forward.source_port),
                 end(&own.forward.destination, own.forward.destination_port)
@@ -401,7 +408,7 @@ pub(super) async fn clear(
         rows.collect::<String>() + &format!("{} sessions cleared\n", reply.cleared)
     })?;
     let exit = note_unanswered(&reply.unanswered_workers);
-    Ok(exit.max(note_nodes(&reply.unanswered_nodes, "what it owns may still be there")))
+    Ok(exit.max(note_nodes(&reply.unanswered_nodes, "the sessions that it owns may not have been cleared")))
 }
 
 /// Says on stderr which network a prefix with host bits is taken for: the host alone may be meant.
@@ -412,7 +419,8 @@ pub(super) fn note_host_bits(query: &SessionQuery) {
         if let Some(net) = text.as_deref().and_then(with_host_bits) {
             let (host, network) = (net.addr(), net.trunc());
             eprintln!(
-                "tidegate: warning: --{flag} {net} means all of {network}; {host} alone is --{flag} {host}"
+                "tidegate: warning: --{flag} {net} matches all of {network}; to match only this host, use \
+                 --{flag} {host}"
             );
         }
     }
@@ -424,7 +432,7 @@ fn with_host_bits(prefix: &str) -> Option<IpNet> {
 
 /// Says on stderr who stayed silent, and makes the verb end as degraded.
 fn note_silent(workers: &[u16], nodes: &[UnansweredNode]) -> Exit {
-    note_unanswered(workers).max(note_nodes(nodes, "what it still owns is missing above"))
+    note_unanswered(workers).max(note_nodes(nodes, "the sessions that it still owns are not included"))
 }
 
 pub(super) fn note_nodes(nodes: &[UnansweredNode], what: &str) -> Exit {

@@ -18,11 +18,14 @@ pub(super) async fn status(client: &ControlClient, output: OutputFormat) -> Verb
         return Ok(exit.max(note_unanswered(&s.unanswered_workers)));
     }
     let mut facts = facts(&s);
-    facts.push(("packets waiting", waiting(&s)));
+    facts.push(("packets queued", waiting(&s)));
     if output == OutputFormat::Wide {
-        facts.push(("sessions waiting", format!("{} for other nodes' word before they end", s.asking)));
-        facts.push(("pauses", s.pauses.to_string()));
-        facts.push(("counted", counts(&s.counters)));
+        facts.push((
+            "idle queries",
+            format!("{} sessions await a reply from peers before expiring", s.asking),
+        ));
+        facts.push(("daemon stalls", s.pauses.to_string()));
+        facts.push(("counters", counts(&s.counters)));
     }
     facts.extend(degraded.into_iter().map(|reason| ("degraded", reason)));
     print_facts(&facts)?;
@@ -33,15 +36,7 @@ pub(super) async fn status(client: &ControlClient, output: OutputFormat) -> Verb
     let mut header =
         vec!["PEER", "CONNECTED", "ALIVE", "IN SYNC", "LAG", "PENDING", "SENT", "RECEIVED", "HEARTBEAT"];
     if output == OutputFormat::Wide {
-        header.extend([
-            "BOOT",
-            "ROUND TRIP",
-            "RECORDS SENT",
-            "RECORDS RECEIVED",
-            "RESYNCS",
-            "REFUSED",
-            "PROBLEM",
-        ]);
+        header.extend(["BOOT", "RTT", "RECORDS SENT", "RECORDS RECEIVED", "RESYNCS", "REFUSED", "PROBLEM"]);
     }
     print_table(&header, s.peers.iter().map(|p| row(p, output)))?;
     Ok(exit.max(note_unanswered(&s.unanswered_workers)))
@@ -53,16 +48,17 @@ pub(super) fn facts(s: &SyncStatus) -> Vec<(&'static str, String)> {
     let node = |n: &ViewNode| if n.in_sync { n.node.clone() } else { format!("{} (not in sync)", n.node) };
     let alive: Vec<String> = s.view.iter().filter(|n| n.alive).map(node).collect();
     vec![
-        ("replication", format!("{state}; a dead node is noticed within {} ms", s.detection_ms)),
-        ("nodes alive", alive.join(", ")),
+        ("replication", format!("{state}; a node failure is detected within {} ms", s.detection_ms)),
+        ("live nodes", alive.join(", ")),
     ]
 }
 
 /// Early packets and first packets of flows: those that wait now, and what became of all that waited.
 fn waiting(s: &SyncStatus) -> String {
-    let now = format!("{} early, {} first ones", s.parked_packets, s.held_packets);
+    let now =
+        format!("{} awaiting session replication, {} awaiting setup_ack", s.parked_packets, s.held_packets);
     match s.waited_packets.values().any(|n| *n > 0) {
-        true => format!("{now}; so far {}", counts(&s.waited_packets)),
+        true => format!("{now}; totals: {}", counts(&s.waited_packets)),
         false => now,
     }
 }
@@ -79,7 +75,7 @@ fn row(p: &SyncPeer, output: OutputFormat) -> Vec<String> {
         Some(age) => format!("{}, {age} ms ago", p.heartbeat),
         None => "never".to_owned(),
     };
-    let in_sync = if p.has_no_room { "no room".to_owned() } else { yes(p.in_sync) };
+    let in_sync = if p.has_no_room { "table full".to_owned() } else { yes(p.in_sync) };
     let mut row = vec![
         p.node.clone(),
         yes(p.connected),
@@ -114,14 +110,14 @@ pub(super) async fn resync(client: &ControlClient, output: OutputFormat, peer: O
         return Ok(exit);
     }
     let mut text = match begun.peers.is_empty() {
-        true => "no peer to exchange sessions with\n".to_owned(),
+        true => "no peer to resync with\n".to_owned(),
         false => format!(
-            "all sessions are exchanged with {}; see `tidegate sync status`\n",
+            "started a resync of all sessions with {}; see `tidegate sync status`\n",
             begun.peers.join(", ")
         ),
     };
     if !begun.unconnected.is_empty() {
-        text.push_str(&format!("not connected: {}\n", begun.unconnected.join(", ")));
+        text.push_str(&format!("skipped peers that are not connected: {}\n", begun.unconnected.join(", ")));
     }
     super::output::print(&text)?;
     Ok(exit)
@@ -132,7 +128,10 @@ pub(super) async fn verify(client: &ControlClient, output: OutputFormat) -> Verb
     let v: Verification = client.get(question::VerifySessions).await?;
     let exit = if v.agree && v.unanswered_nodes.is_empty() { Exit::Ok } else { Exit::Degraded };
     for node in &v.unanswered_nodes {
-        eprintln!("tidegate: node {} did not answer: {}; it was not compared", node.node, node.why);
+        eprintln!(
+            "tidegate: node {} did not answer: {}; its sessions were not compared",
+            node.node, node.why
+        );
     }
     if output == OutputFormat::Json {
         print_json(&v)?;
@@ -140,12 +139,12 @@ pub(super) async fn verify(client: &ControlClient, output: OutputFormat) -> Verb
     }
     let node = |n: &tidegate_api::VerifiedNode| format!("{} {}", n.node, n.sessions);
     let nodes: Vec<String> = v.nodes.iter().map(node).collect();
-    let mut text = format!("sessions that all are to hold: {}\n", nodes.join(", "));
+    let mut text = format!("replicated sessions per node: {}\n", nodes.join(", "));
     if v.agree {
         text.push_str(if v.nodes.len() > 1 {
-            "all of them agree\n"
+            "the sessions match on all of these nodes\n"
         } else {
-            "there is nobody to compare with\n"
+            "there is no other node to compare with\n"
         });
     }
     for session in &v.differing {
@@ -160,7 +159,8 @@ pub(super) async fn verify(client: &ControlClient, output: OutputFormat) -> Verb
     }
     if !v.agree {
         text.push_str(&format!(
-            "{} sessions differ, in {} of 1024 buckets\n  help: `tidegate sync resync` exchanges all sessions anew\n",
+            "{} sessions differ, in {} of 1024 buckets\n  \
+             help: run `tidegate sync resync` to replicate all sessions again\n",
             v.differing.len(),
             v.differing_buckets
         ));
@@ -179,8 +179,11 @@ mod tests {
         let mut s = SyncStatus { parked_packets: 2, held_packets: 3, ..SyncStatus::default() };
         let zero = ["parked", "setup_held", "setup_timeouts"].map(|name| (name.to_owned(), 0));
         s.waited_packets = BTreeMap::from(zero);
-        assert_eq!(waiting(&s), "2 early, 3 first ones");
+        assert_eq!(waiting(&s), "2 awaiting session replication, 3 awaiting setup_ack");
         s.waited_packets.extend([("parked".to_owned(), 7), ("setup_held".to_owned(), 4)]);
-        assert_eq!(waiting(&s), "2 early, 3 first ones; so far parked 7, setup_held 4");
+        assert_eq!(
+            waiting(&s),
+            "2 awaiting session replication, 3 awaiting setup_ack; totals: parked 7, setup_held 4"
+        );
     }
 }

@@ -12,8 +12,15 @@ use tidegate_api::{AgeingTurnShow, FlowRecord, SessionQuery, WatchLine};
 /// Prints each event as it comes.
 pub(super) async fn watch(client: &ControlClient, output: OutputFormat, query: SessionQuery) -> VerbResult {
     note_host_bits(&query);
-    follow(client, output, (question::WatchSessions, &query), "nothing is watched any more", text, silent)
-        .await
+    follow(
+        client,
+        output,
+        (question::WatchSessions, &query),
+        "sessions are no longer being watched",
+        text,
+        silent,
+    )
+    .await
 }
 
 /// Says on stderr who is not heard, once it is known whose sessions are watched.
@@ -27,12 +34,12 @@ fn text(line: &WatchLine) -> String {
     match line {
         WatchLine::Watching { node, nodes, .. } => {
             let all = if nodes.is_empty() { node.clone() } else { nodes.join(", ") };
-            format!("watching the sessions of {all}; Ctrl-C ends it")
+            format!("watching sessions on {all}; press Ctrl-C to stop")
         }
         WatchLine::Lost(node) => lost(node),
         WatchLine::Found { node } => found(node),
         WatchLine::Ageing(turn) => ageing(turn),
-        WatchLine::LeftOut { count } => format!("... {count} events left out"),
+        WatchLine::LeftOut { count } => format!("... {count} events omitted"),
         WatchLine::Created(r) => row(r, "created", r.policy.clone()),
         WatchLine::Changed(r) => {
             let before = r.previous_state.as_deref().unwrap_or("?");
@@ -50,12 +57,14 @@ fn text(line: &WatchLine) -> String {
 fn ageing(turn: &AgeingTurnShow) -> String {
     let (now, reaped) = (&turn.ageing, &turn.reaped);
     let cause = now.cause.as_deref().unwrap_or("?");
-    let how = if now.aggressive { "aggressively" } else { "normally" };
-    let mut text =
-        format!("{}  ageing   epoch {}: sessions of {} age {how}: {cause}", turn.time, now.epoch, turn.node);
+    let how = if now.aggressive { "aggressive" } else { "normal" };
+    let mut text = format!(
+        "{}  ageing   epoch {}: {} switched to {how} ageing: {cause}",
+        turn.time, now.epoch, turn.node
+    );
     if !now.aggressive {
         let ended = reaped.early_ageout + reaped.early + reaped.half_open;
-        text.push_str(&format!("; {ended} sessions ended early"));
+        text.push_str(&format!("; {ended} sessions were aged out early"));
     }
     text
 }

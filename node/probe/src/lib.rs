@@ -58,7 +58,8 @@ fn allow_files(wanted: u64) -> Result<(), VerbFailure> {
     setrlimit(Resource::Nofile, new).map_err(|_| {
         let maximum = limit.maximum.unwrap_or(u64::MAX);
         VerbFailure::error(format!(
-            "this needs {wanted} open files, and {maximum} are allowed\n  help: take fewer flows, or raise the limit (`ulimit -Hn`)"
+            "the probe needs {wanted} open files, but the limit is {maximum}\n  \
+             help: use fewer flows, or raise the limit (`ulimit -Hn`)"
         ))
     })
 }

@@ -85,12 +85,14 @@ impl BookWatch {
             }
         }
         let lines = [
-            back.tell(|_| format!("back after {}: {}{}", spans(&back), back.names(), own(book, &back, now))),
-            broken.tell(|first| {
-                format!("broken: {}: {}", broken.names(), first.problem().unwrap_or("unknown"))
+            back.tell(|_| {
+                format!("recovered after {}: {}{}", spans(&back), back.names(), own(book, &back, now))
             }),
-            wrong.tell(|_| format!("wrong bytes: {}", wrong.names())),
-            silent.tell(|_| format!("silent: {}{}", silent.names(), own(book, &silent, now))),
+            broken.tell(|first| {
+                format!("connection failed: {}: {}", broken.names(), first.problem().unwrap_or("unknown"))
+            }),
+            wrong.tell(|_| format!("corrupted data: {}", wrong.names())),
+            silent.tell(|_| format!("no replies: {}{}", silent.names(), own(book, &silent, now))),
         ];
         lines.into_iter().flatten().collect()
     }
@@ -117,7 +119,7 @@ fn own(book: &ProbeBook, group: &FlowGroup<'_>, now: Duration) -> String {
     let (_, longest) = group.gaps.unwrap_or_default();
     let paused = book.paused_max(now.saturating_sub(longest));
     match paused * 2 >= longest {
-        true => format!(" (this host itself stood still for {})", span(paused)),
+        true => format!(" (this host itself stalled for {})", span(paused)),
         false => String::new(),
     }
 }
@@ -141,30 +143,30 @@ mod tests {
         }
         let mut watch = BookWatch::default();
         assert_eq!(watch.look(&book, at(100)), [""; 0]);
-        assert_eq!(watch.look(&book, at(300)), ["silent: a and 2 more"]);
+        assert_eq!(watch.look(&book, at(300)), ["no replies: a and 2 more"]);
         assert_eq!(watch.look(&book, at(400)), [""; 0]);
         book.flow(0).hear(at(450));
         book.flow(1).hear(at(480));
         book.flow(2).reset("reset by peer".to_owned());
         assert_eq!(
             watch.look(&book, at(500)),
-            ["back after 450 ms to 480 ms: a and 1 more", "broken: c: reset by peer"]
+            ["recovered after 450 ms to 480 ms: a and 1 more", "connection failed: c: reset by peer"]
         );
         book.flow(0).hear(at(600));
         book.flow(0).take_chunk(2);
-        assert_eq!(watch.look(&book, at(600)), ["wrong bytes: a"]);
+        assert_eq!(watch.look(&book, at(600)), ["corrupted data: a"]);
         // It has been broken since, and another one could never connect.
         book.flow(2).fail("refused".to_owned());
         let number = book.open(FlowBook::new("d".to_owned(), Protocol::Tcp, at(250), at(600)));
         book.flow(number).fail("refused".to_owned());
-        assert_eq!(watch.look(&book, at(601)), ["broken: d: refused"]);
+        assert_eq!(watch.look(&book, at(601)), ["connection failed: d: refused"]);
         // Longer than silence, and over between two looks.
         book.flow(0).hear(at(860));
         book.flow(1).hear(at(860));
-        assert_eq!(watch.look(&book, at(870)), ["back after 260 ms to 380 ms: a and 1 more"]);
+        assert_eq!(watch.look(&book, at(870)), ["recovered after 260 ms to 380 ms: a and 1 more"]);
         book.pause(at(2_000), at(1_100));
         book.flow(0).hear(at(2_060));
         let told = watch.look(&book, at(2_060));
-        assert_eq!(told[0], "back after 1.2 s: a (this host itself stood still for 1.1 s)");
+        assert_eq!(told[0], "recovered after 1.2 s: a (this host itself stalled for 1.1 s)");
     }
 }

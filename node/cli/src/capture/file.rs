@@ -65,7 +65,7 @@ impl<W: Write> CaptureFile<W> {
         let options = vec![
             InterfaceDescriptionOption::IfName(format!("{node}:{port}").into()),
             InterfaceDescriptionOption::Common(comment(format!(
-                "port {port} of node {node}; at first {error}"
+                "port {port} of node {node}; initial {error}"
             ))),
         ];
         let snaplen = self.snap.unwrap_or(u16::MAX).into();

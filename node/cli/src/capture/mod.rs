@@ -41,7 +41,8 @@ pub(super) async fn capture(
     let to_stdout = write == Path::new("-");
     if to_stdout && (io::stdout().is_terminal() || output == OutputFormat::Json) {
         return Err(VerbFailure::usage(
-            "-w - writes packets to stdout, which goes with no terminal and no -o json\n  help: name a file, or add `| tshark -r -`",
+            "cannot write packets to stdout (-w -) if stdout is a terminal or -o json is set\n  \
+             help: specify a file, or add `| tshark -r -`",
         ));
     }
     let query = SessionQuery { id: session.or(filter.id.clone()), local, ..filter };
@@ -86,7 +87,7 @@ fn create(path: &Path, may_replace: bool) -> Result<std::fs::File, VerbFailure> 
     let name = path.display();
     if path.symlink_metadata().is_ok_and(|it| !it.is_file()) {
         return Err(VerbFailure::usage(format!(
-            "{name} exists and is no plain file\n  help: name a new file, or - for a pipe"
+            "{name} exists and is not a regular file\n  help: specify a new file, or - for a pipe"
         )));
     }
     if may_replace {
@@ -96,7 +97,9 @@ fn create(path: &Path, may_replace: bool) -> Result<std::fs::File, VerbFailure> 
     OpenOptions::new().write(true).create_new(true).mode(0o600).open(path).map_err(|e| match e.kind() {
         io::ErrorKind::AlreadyExists if !may_replace => VerbFailure::new(
             Exit::Refused,
-            format!("{name} exists\n  help: name another file, or give --yes to replace it"),
+            format!(
+                "{name} already exists\n  help: specify another file, or add --yes to overwrite this one"
+            ),
         ),
         _ => VerbFailure::error(format!("cannot create {name}: {e}")),
     })
@@ -147,11 +150,15 @@ impl<W: Write> Running<W> {
                     return Ok(Ended::Interrupted);
                 }
             };
-            let ended =
-                || VerbFailure::new(Exit::Unreachable, "the daemon ended; the file has what came until then");
+            let ended = || {
+                VerbFailure::new(
+                    Exit::Unreachable,
+                    "the daemon stopped; the file contains the packets captured so far",
+                )
+            };
             let read = next.and_then(|line| {
                 CaptureLine::read(&line.ok_or_else(ended)?)
-                    .map_err(|e| VerbFailure::error(format!("the daemon's answer is not understood: {e}")))
+                    .map_err(|e| VerbFailure::error(format!("cannot parse the daemon's response: {e}")))
             });
             let has_room = match read {
                 Ok(CaptureLine::End) => return Ok(Ended::Time),
@@ -210,7 +217,7 @@ impl<W: Write> Running<W> {
             if nodes.is_empty() { "no node yet".to_owned() } else { nodes.join(", ") },
             self.lasts.as_secs_f64(),
         );
-        eprintln!("capturing on {on} for {}; Ctrl-C ends it sooner", duration(Some(lasts)));
+        eprintln!("capturing on {on} for {}; press Ctrl-C to stop early", duration(Some(lasts)));
     }
 
     /// Writes what `next` gives. `false`: the file is full.

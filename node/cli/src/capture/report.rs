@@ -41,12 +41,15 @@ impl NodeReport {
 
     /// What of it is not in the file, a sentence each.
     fn gaps(&self) -> Vec<String> {
-        let unheard = self.unheard.as_ref().map(|why| format!("not heard all the time: {why}"));
-        let left_out = (self.left_out > 0)
-            .then(|| format!("{} frames are left out: they came too fast; narrow the filter", self.left_out));
+        let unheard =
+            self.unheard.as_ref().map(|why| format!("did not respond during part of the capture: {why}"));
+        let left_out = (self.left_out > 0).then(|| {
+            format!("{} frames omitted because they arrived too fast; narrow the filter", self.left_out)
+        });
         let lanes = self.is_lane_limit_reached.then(|| {
             format!(
-                "sessions beyond {CAPTURE_SESSIONS_MAX} stayed in the express lane, unseen; narrow the filter"
+                "sessions beyond the first {CAPTURE_SESSIONS_MAX} stayed on the XDP fast path and were not \
+                 captured; narrow the filter"
             )
         });
         [unheard, left_out, lanes].into_iter().flatten().collect()
@@ -57,7 +60,7 @@ impl NodeReport {
         parts.extend(self.gaps());
         if self.dropped_unseen > 0 {
             parts.push(format!(
-                "{} packets of any flow were dropped before a worker saw them",
+                "{} packets (of any flow) were dropped before reaching a worker",
                 self.dropped_unseen
             ));
         }
@@ -81,8 +84,8 @@ impl CaptureReport {
 
     pub(super) fn in_words(&self) -> String {
         let why = match self.ended_by {
-            "time" => ": the time is over (--for)",
-            "size" => ": it is full (--max-size)",
+            "time" => ": time limit reached (--for)",
+            "size" => ": size limit reached (--max-size)",
             _ => "",
         };
         let size = crate::output::bytes(self.size_bytes);

@@ -15,13 +15,13 @@ const COLUMNS: [ProbeColumn; 11] = [
     ("FLOW", |f| f.flow.clone()),
     ("STATE", |f| f.state.clone()),
     ("GAP", |f| gap(f.gap_ms)),
-    ("LONGEST", |f| gap(f.gap_max_ms)),
+    ("MAX-GAP", |f| gap(f.gap_max_ms)),
     ("LOST", |f| f.lost.to_string()),
     ("RESETS", |f| f.resets.to_string()),
-    ("WRONG", |f| f.corrupted_bytes.to_string()),
+    ("CORRUPT", |f| f.corrupted_bytes.to_string()),
     ("SENT", |f| f.sent.to_string()),
-    ("DOUBLED", |f| f.doubled.to_string()),
-    ("OVERTAKEN", |f| f.overtaken.to_string()),
+    ("DUPLICATE", |f| f.doubled.to_string()),
+    ("REORDERED", |f| f.overtaken.to_string()),
     ("LATE", |f| f.late.to_string()),
 ];
 const COLUMNS_SHORT: usize = 8;
@@ -31,16 +31,17 @@ pub(super) fn listening(server: &ProbeServer) -> String {
     let denied: Vec<_> = server.denied.iter().map(|denied| denied.port.to_string()).collect();
     let denied = match denied.is_empty() {
         true => String::new(),
-        false => format!(", and counts what comes to {}", denied.join(", ")),
+        false => format!("; counting traffic to denied ports {}", denied.join(", ")),
     };
-    format!("answers at {} over TCP and UDP{denied}", server.listen)
+    format!("listening on {} (TCP and UDP){denied}", server.listen)
 }
 
 /// What a server has done.
 pub(super) fn served(server: &ProbeServer) -> String {
-    let more = [("connections refused", server.refused_connections), ("not understood", server.ignored)];
+    let more = [("connections refused", server.refused_connections), ("invalid messages", server.ignored)];
     let more = more.iter().filter(|(_, count)| *count > 0).map(|(what, count)| format!(", {count} {what}"));
-    let denied = server.denied.iter().map(|denied| format!(", {} came to port {}", denied.seen, denied.port));
+    let denied =
+        server.denied.iter().map(|denied| format!(", {} reached denied port {}", denied.seen, denied.port));
     format!(
         "{} connections, {} chunks and {} datagrams answered{}",
         server.connections,
@@ -54,7 +55,7 @@ pub(super) fn served(server: &ProbeServer) -> String {
 pub(super) fn begun(plan: &ProbePlan) -> String {
     let report = plan.report.map(|address| format!("; the report is at http://{address}/v1/probe"));
     format!(
-        "{} answers: {} TCP and {} UDP flows begin{}",
+        "{} is reachable; starting {} TCP and {} UDP flows{}",
         plan.server,
         plan.tcp,
         plan.udp,
@@ -66,7 +67,7 @@ pub(super) fn begun(plan: &ProbePlan) -> String {
 pub(super) fn line(report: &ProbeReport) -> String {
     let running = report.flows.iter().filter(|flow| flow.state == "running").count();
     format!(
-        "{running} of {} flows run, longest gap {}, {}{}",
+        "{running} of {} flows running, longest gap {}, {}{}",
         report.flows.len(),
         gap(report.gaps_ms.max),
         troubles(report),
@@ -85,18 +86,21 @@ pub(super) fn text(report: &ProbeReport, output: OutputFormat, lines: usize) -> 
             denied(report)
         ),
         format!(
-            "longest gaps: {} of half the flows, {} of 99 %, {} of all",
+            "longest gap per flow: median {}, 99th percentile {}, maximum {}",
             gap(report.gaps_ms.p50),
             gap(report.gaps_ms.p99),
             gap(report.gaps_ms.max)
         ),
     ];
     if report.paused_max_ms >= PAUSE_MS {
-        head.push(format!("this host itself stood still for up to {}", gap(report.paused_max_ms)));
+        head.push(format!("this host itself stalled for up to {}", gap(report.paused_max_ms)));
     }
     if !report.denied_unwatched.is_empty() {
         let ports: Vec<_> = report.denied_unwatched.iter().map(u16::to_string).collect();
-        head.push(format!("the server does not watch port {}: start it with --denied too", ports.join(", ")));
+        head.push(format!(
+            "the server is not watching port {}; start the server with the same --denied ports",
+            ports.join(", ")
+        ));
     }
     let room = if output == OutputFormat::Wide { usize::MAX } else { lines.saturating_sub(head.len() + 2) };
     let mut flows: Vec<_> = report.flows.iter().collect();
@@ -128,7 +132,7 @@ fn trouble(flow: &ProbeFlow) -> f64 {
 fn troubles(report: &ProbeReport) -> String {
     let sum = |count: fn(&ProbeFlow) -> u64| report.flows.iter().map(count).sum::<u64>();
     format!(
-        "{} datagrams lost, {} connections broken, {} bytes wrong",
+        "{} datagrams lost, {} connections broken, {} bytes corrupted",
         sum(|flow| flow.lost),
         sum(|flow| flow.resets),
         sum(|flow| flow.corrupted_bytes)
@@ -138,7 +142,7 @@ fn troubles(report: &ProbeReport) -> String {
 fn denied(report: &ProbeReport) -> String {
     match report.denied_sent {
         0 => String::new(),
-        sent => format!(", {} of {sent} came to denied ports", report.denied_seen),
+        sent => format!(", {} of {sent} probes reached denied ports", report.denied_seen),
     }
 }
 
@@ -175,9 +179,9 @@ mod tests {
         let shown = text(&report, OutputFormat::Table, 10);
         let rows: Vec<_> = shown.lines().skip(3).filter_map(|line| line.split_whitespace().next()).collect();
         assert_eq!(rows, ["standing", "f29", "f28", "f27", "f26", "f25", "and"], "{shown}");
-        assert!(shown.lines().count() <= 10 && shown.contains("1.5s of all"), "{shown}");
+        assert!(shown.lines().count() <= 10 && shown.contains("maximum 1.5s"), "{shown}");
         let wide = text(&report, OutputFormat::Wide, 10);
-        assert!(wide.contains("f0 ") && wide.contains("OVERTAKEN"), "{wide}");
+        assert!(wide.contains("f0 ") && wide.contains("REORDERED"), "{wide}");
     }
 
     /// Red when a kind of trouble does not count.

@@ -49,9 +49,9 @@ fn ports(mut denied: Vec<u16>) -> Result<Vec<u16>, VerbFailure> {
     denied.dedup();
     match denied.len() {
         0..=DENIED_MAX => Ok(denied),
-        count => {
-            Err(VerbFailure::usage(format!("{count} denied ports; at most {DENIED_MAX} can be watched")))
-        }
+        count => Err(VerbFailure::usage(format!(
+            "{count} denied ports given; at most {DENIED_MAX} can be watched"
+        ))),
     }
 }
 
@@ -82,11 +82,12 @@ async fn serve(output: OutputFormat, server: &Server) -> VerbResult {
 fn plan(args: ProbeClientArgs) -> Result<ProbePlan, VerbFailure> {
     let total = (u32::from(args.tcp) + u32::from(args.udp)) * u32::from(args.rate);
     if total == 0 {
-        return Err(VerbFailure::usage("no flows\n  help: give --tcp or --udp a count"));
+        return Err(VerbFailure::usage("no flows to run\n  help: set --tcp or --udp to at least 1"));
     }
     if total > TOTAL_PER_S_MAX {
         return Err(VerbFailure::usage(format!(
-            "{total} chunks and datagrams a second in all; at most {TOTAL_PER_S_MAX} can be measured well\n  help: lower --rate, --tcp or --udp"
+            "the total rate is {total} messages per second, but at most {TOTAL_PER_S_MAX} can be measured \
+             accurately\n  help: lower --rate, --tcp or --udp"
         )));
     }
     Ok(ProbePlan {
@@ -167,7 +168,8 @@ fn judge(report: &ProbeReport, server: &str) -> VerbResult {
         return Err(VerbFailure::new(
             Exit::Unreachable,
             format!(
-                "{server} has never answered\n  help: start `tidegate probe server` there, and let the policy permit its port over TCP and UDP"
+                "{server} never answered\n  help: start `tidegate probe server` on that host, and permit \
+                 its port over TCP and UDP in the policy"
             ),
         ));
     }

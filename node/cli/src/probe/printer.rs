@@ -65,7 +65,7 @@ impl ProbePrinter {
         let time = humantime::format_rfc3339_millis(SystemTime::now());
         let more = match self.left_out {
             0 => String::new(),
-            count => format!(" ({count} lines left out before)"),
+            count => format!(" ({count} earlier lines omitted)"),
         };
         self.send(Say::Line(format!("{time}  {text}{more}\n")))
     }

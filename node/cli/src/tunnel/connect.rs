@@ -27,11 +27,11 @@ pub(super) async fn connect(
     running::tidy().into_iter().for_each(resolver::forget);
     let device = device::open(arguments.interface.as_deref()).map_err(|e| {
         VerbFailure::error(format!(
-            "cannot make a network device: {e}\n  help: this needs root, or CAP_NET_ADMIN"
+            "cannot create the tunnel interface: {e}\n  help: run as root, or with CAP_NET_ADMIN"
         ))
     })?;
     let failed =
-        |e: &dyn std::fmt::Display| VerbFailure::error(format!("cannot use the network device: {e}"));
+        |e: &dyn std::fmt::Display| VerbFailure::error(format!("cannot set up the tunnel interface: {e}"));
     let interface = device.name().map_err(|e| failed(&e))?;
     let network = Network::open(device.if_index().map_err(|e| failed(&e))?).await.map_err(|e| failed(&e))?;
     let client = Client::start(config, Box::new(ToHost::new(device.clone())))
@@ -46,16 +46,16 @@ pub(super) async fn connect(
     client.close().await;
     session.shown.remove();
     if let Err(e) = session.resolver.restore() {
-        eprintln!("tidegate: names are still looked up through the tunnel: {e}");
+        eprintln!("tidegate: cannot restore the DNS settings, which still point to the tunnel: {e}");
     }
     if let Err(e) = session.network.remove().await {
-        eprintln!("tidegate: the route to the gateway is left, until the next start: {e}");
+        eprintln!("tidegate: cannot remove the route to the gateway, which stays until the next start: {e}");
     }
     result
 }
 
 fn say_missing(net: IpNet, why: &str) {
-    eprintln!("tidegate: {net} is not reached through the tunnel: {why}");
+    eprintln!("tidegate: {net} is not routed through the tunnel: {why}");
 }
 
 struct Session {
@@ -87,7 +87,7 @@ impl Session {
                     Some(change) => if let Err(failure) = self.follow(change).await {
                         break Err(failure);
                     },
-                    None => break Err(VerbFailure::error("the client has ended")),
+                    None => break Err(VerbFailure::error("the tunnel client stopped")),
                 },
                 _ = look.tick() => self.follow_mtu(&sender),
                 () = self.network.changed() => {
@@ -96,7 +96,7 @@ impl Session {
                 }
                 failed = &mut carry_out => {
                     let why = failed.map_or_else(|e| e.to_string(), |e| e.to_string());
-                    break Err(VerbFailure::error(format!("the network device has failed: {why}")));
+                    break Err(VerbFailure::error(format!("the tunnel interface failed: {why}")));
                 }
                 () = end.wait() => break Ok(Exit::Ok),
             }
@@ -118,14 +118,14 @@ impl Session {
                     routes = vec![Ipv4Net::default().into(), Ipv6Net::default().into()];
                 }
                 for (net, why) in self.network.set_addresses(&addresses).await {
-                    eprintln!("tidegate: {} cannot have the address {net}: {why}", self.shown.interface);
+                    eprintln!("tidegate: cannot assign {net} to {}: {why}", self.shown.interface);
                 }
                 for (net, why) in self.network.set_routes(&routes, ip).await {
                     say_missing(net, &why);
                 }
                 match self.resolver.set(&dns, &search) {
                     Ok(note) => note.into_iter().for_each(|note| eprintln!("tidegate: {note}")),
-                    Err(e) => eprintln!("tidegate: names are looked up as before: {e}"),
+                    Err(e) => eprintln!("tidegate: DNS settings left unchanged: {e}"),
                 }
                 self.shown.enter(TunnelState::Up);
                 self.shown.comebacks += u64::from(away.is_some());
@@ -133,14 +133,14 @@ impl Session {
                     |nets: &[IpNet]| nets.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
                 let text = match away {
                     None => format!(
-                        "connected to {ip} as {} on {}; reaches {}",
+                        "connected to {ip} as {} on {}; routes: {}",
                         list(&addresses),
                         self.shown.interface,
                         list(&routes)
                     ),
                     Some(away) => {
-                        let by = if by_token { "by token" } else { "by credentials" };
-                        format!("back after {}, {by}", duration(Some(away.as_secs_f64())))
+                        let by = if by_token { "using a token" } else { "using credentials" };
+                        format!("reconnected after {}, {by}", duration(Some(away.as_secs_f64())))
                     }
                 };
                 (self.shown.addresses, self.shown.routes) = (addresses, routes);
@@ -149,12 +149,12 @@ impl Session {
             }
             Change::Lost { why } => {
                 self.shown.enter(TunnelState::Lost);
-                self.say(&format!("lost: {why}"), json!({ "event": "lost", "why": why }))?;
+                self.say(&format!("connection lost: {why}"), json!({ "event": "lost", "why": why }))?;
             }
             Change::Waiting { why, pause } => {
                 self.find_gateway().await;
                 let pause_s = pause.as_secs_f64();
-                let text = format!("{why}; the next attempt is in {}", duration(Some(pause_s)));
+                let text = format!("{why}; retrying in {}", duration(Some(pause_s)));
                 self.say(&text, json!({ "event": "waiting", "why": why, "pause_s": pause_s }))?;
             }
             Change::Denied(why) => return Err(VerbFailure::error(why.to_string())),
@@ -182,7 +182,10 @@ impl Session {
 
     fn show(&self) {
         if let Err(e) = self.shown.write() {
-            eprintln!("tidegate: `tunnel status` does not show this tunnel: {}: {e}", running::FOLDER);
+            eprintln!(
+                "tidegate: `tunnel status` will not show this tunnel: cannot write to {}: {e}",
+                running::FOLDER
+            );
         }
     }
 
@@ -195,7 +198,7 @@ impl Session {
         if self.device.mtu().is_ok_and(|now| now != mtu)
             && let Err(e) = self.device.set_mtu(mtu)
         {
-            eprintln!("tidegate: {} cannot have the MTU {mtu}: {e}", self.shown.interface);
+            eprintln!("tidegate: cannot set the MTU of {} to {mtu}: {e}", self.shown.interface);
         }
     }
 }

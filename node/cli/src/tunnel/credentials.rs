@@ -31,14 +31,15 @@ pub(super) fn client_config(arguments: &TunnelConnectArgs) -> Result<ClientConfi
     let credentials = match (&arguments.user, &arguments.cert, &arguments.key) {
         (_, Some(certificates), Some(key)) => Credentials::Certificate {
             chain: read_certificates(certificates)?,
-            key: PrivateKeyDer::from_pem_file(key)
-                .map_err(|e| VerbFailure::usage(format!("{}: no private key in PEM: {e}", key.display())))?,
+            key: PrivateKeyDer::from_pem_file(key).map_err(|e| {
+                VerbFailure::usage(format!("{}: cannot read a PEM private key: {e}", key.display()))
+            })?,
         },
         (Some(user), ..) => match password(user, arguments, shared.as_deref())? {
             Some(password) => Credentials::Password { user: user.clone(), password },
             None => Credentials::Federation,
         },
-        _ => return Err(VerbFailure::usage("give --user, or --cert and --key")),
+        _ => return Err(VerbFailure::usage("specify --user, or --cert and --key")),
     };
     Ok(ClientConfig {
         gateway: arguments.gateway.clone(),
@@ -89,7 +90,10 @@ fn password(
             .map_err(|e| VerbFailure::usage(format!("{}: {e}", file.display())))?;
         let line = text.lines().next().filter(|line| !line.is_empty());
         return line.map(|line| Some(line.to_owned())).ok_or_else(|| {
-            VerbFailure::usage(format!("{}: its first line has no password", file.display()))
+            VerbFailure::usage(format!(
+                "{}: the first line must contain the password, but is empty",
+                file.display()
+            ))
         });
     }
     if let Ok(password) = std::env::var(PASSWORD_VARIABLE) {
@@ -100,21 +104,21 @@ fn password(
     }
     if !io::stdin().is_terminal() {
         return Err(VerbFailure::usage(format!(
-            "no password for {user}: give --password-file, or set {PASSWORD_VARIABLE}"
+            "no password for {user}: use --password-file, or set {PASSWORD_VARIABLE}"
         )));
     }
-    rpassword::prompt_password(format!("Password of {user}: "))
+    rpassword::prompt_password(format!("Password for {user}: "))
         .map(Some)
-        .map_err(|e| VerbFailure::error(format!("cannot ask for the password: {e}")))
+        .map_err(|e| VerbFailure::error(format!("cannot read the password: {e}")))
 }
 
 fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, VerbFailure> {
     let bad = |why: String| VerbFailure::usage(format!("{}: {why}", file.display()));
     let certificates = CertificateDer::pem_file_iter(file)
         .and_then(Iterator::collect::<Result<Vec<_>, _>>)
-        .map_err(|e| bad(format!("no certificates in PEM: {e}")))?;
+        .map_err(|e| bad(format!("cannot read PEM certificates: {e}")))?;
     if certificates.is_empty() {
-        Err(bad("there is no certificate in it".to_owned()))
+        Err(bad("the file contains no certificate".to_owned()))
     } else {
         Ok(certificates)
     }

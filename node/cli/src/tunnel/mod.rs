@@ -61,7 +61,7 @@ fn status(output: OutputFormat) -> VerbResult {
             tunnel.comebacks.to_string(),
         ]
     };
-    let header = ["INTERFACE", "STATE", "FOR", "APP", "GATEWAY", "ADDRESSES", "REACHES", "COMEBACKS"];
+    let header = ["INTERFACE", "STATE", "FOR", "APP", "GATEWAY", "ADDRESSES", "ROUTES", "RECONNECTS"];
     print_table(&header, tunnels.into_iter().map(row))?;
     Ok(Exit::Ok)
 }

@@ -139,7 +139,7 @@ impl Network {
         let mut failed = Vec::new();
         for net in &self.wanted {
             if others.contains(net) {
-                failed.push((*net, "this machine has another route to it".to_owned()));
+                failed.push((*net, "this host already has another route to that prefix".to_owned()));
             } else if !own.contains(net)
                 && let Err(e) = self.handle.route().add(self.through(*net)).execute().await
             {

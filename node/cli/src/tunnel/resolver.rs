@@ -79,14 +79,15 @@ impl Resolver {
         let set = match Manager::of_machine() {
             Some(Manager::Resolved) => self.tell_resolved(servers, search).map(|()| None),
             Some(Manager::Resolvconf { by_domain }) => {
-                let all = "resolv.conf cannot choose by domain: the servers behind the tunnel hear of every name that \
-                           this machine looks up";
+                let all = "resolv.conf does not support split DNS, so the DNS servers behind the tunnel \
+                           receive every query from this host";
                 let note = (!by_domain && !search.is_empty()).then_some(all);
                 self.tell_resolvconf(&servers, search, by_domain).map(|()| note)
             }
             None => Err(io::Error::other(format!(
-                "/etc/resolv.conf leads neither to systemd-resolved nor is it resolvconf's, and by itself it cannot \
-                 choose by domain. Install systemd-resolved, or write `nameserver {}` into it for all names",
+                "/etc/resolv.conf is not managed by systemd-resolved or resolvconf, and does not support \
+                 split DNS by itself. Install systemd-resolved, or add `nameserver {}` to that file to use \
+                 the tunnel for all queries",
                 servers[0]
             ))),
         };

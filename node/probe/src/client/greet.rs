@@ -28,16 +28,16 @@ pub(super) async fn greet(
     loop {
         let why = match addresses(&plan.server).await {
             Ok(addresses) => {
-                let mut why = format!("{} has no address", plan.server.host);
+                let mut why = format!("{} does not resolve to any address", plan.server.host);
                 for address in addresses {
                     match greet_one(plan, shared, address).await {
                         Ok(local) => return (address, local),
-                        Err(error) => why = format!("{address} does not answer: {error}"),
+                        Err(error) => why = format!("no answer from {address}: {error}"),
                     }
                 }
                 why
             }
-            Err(error) => format!("cannot find {}: {error}", plan.server.host),
+            Err(error) => format!("cannot resolve {}: {error}", plan.server.host),
         };
         if let Some(waiting) = waiting.take() {
             waiting(why);
@@ -73,7 +73,7 @@ async fn greet_one(plan: &ProbePlan, shared: &ProbeClientShared, server: SocketA
 }
 
 async fn in_time(greeting: impl Future<Output = io::Result<Local>>) -> io::Result<Local> {
-    timeout(ANSWER_MAX, greeting).await.unwrap_or_else(|_| Err(io::Error::other("nothing comes back")))
+    timeout(ANSWER_MAX, greeting).await.unwrap_or_else(|_| Err(io::Error::other("timed out")))
 }
 
 async fn greet_tcp(ask: ProbeAsk, server: SocketAddr) -> io::Result<Local> {
@@ -98,6 +98,8 @@ async fn greet_udp(ask: ProbeAsk, server: SocketAddr) -> io::Result<Local> {
 fn check(ask: ProbeAsk, answer: &Chunk) -> io::Result<()> {
     match ask.compare(answer) {
         Compared::Back { .. } => Ok(()),
-        Compared::Other => Err(io::Error::other("it is no `tidegate probe server` of this release")),
+        Compared::Other => {
+            Err(io::Error::other("the reply is not from a compatible `tidegate probe server`"))
+        }
     }
 }

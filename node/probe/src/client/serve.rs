@@ -30,13 +30,13 @@ pub(super) async fn listen(
 ) -> Result<impl Future<Output = ()> + use<>, VerbFailure> {
     let listener = TcpListener::bind(address).await.map_err(|e| {
         VerbFailure::error(format!(
-            "cannot serve the report at {address}: {e}\n  help: give --report another address, or `none`"
+            "cannot serve the report on {address}: {e}\n  help: set --report to another address, or to `none`"
         ))
     })?;
     let router = Router::new()
         .route("/livez", get(async || "ok\n"))
         .route("/v1/probe", get(report))
-        .fallback(async || error(StatusCode::NOT_FOUND, "no such path; there are /v1/probe and /livez"))
+        .fallback(async || error(StatusCode::NOT_FOUND, "no such path; use /v1/probe or /livez"))
         .with_state(shared);
     Ok(async move {
         // It ends with the client.
@@ -51,7 +51,9 @@ async fn report(
 ) -> Response {
     let since = match wanted {
         Ok(Query(wanted)) => Duration::from_millis(wanted.since_ms),
-        Err(e) => return error(StatusCode::BAD_REQUEST, &format!("{}; write since_ms=5000", e.body_text())),
+        Err(e) => {
+            return error(StatusCode::BAD_REQUEST, &format!("{}; example: since_ms=5000", e.body_text()));
+        }
     };
     let report = shared.with(|book, now| book.report(now, since));
     // A thousand flows take a moment to write down. Chunks that come meanwhile must not wait for that.

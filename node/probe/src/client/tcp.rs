@@ -104,7 +104,7 @@ async fn hear(
         let mut filled = 0;
         while filled < CHUNK_BYTES {
             match reader.read(&mut chunk[filled..]).await? {
-                0 => return Err(io::Error::other("the server ended the connection")),
+                0 => return Err(io::Error::other("the server closed the connection")),
                 bytes => filled += bytes,
             }
             shared.with(|book, now| book.flow(flow).hear(now));
@@ -124,8 +124,8 @@ async fn hear(
         });
         if !is_expected {
             // What follows would be wrong too.
-            return Err(io::Error::other("what came back is not what was sent"));
+            return Err(io::Error::other("the echoed data does not match the data sent"));
         }
     }
-    Err(io::Error::other("all numbers are used up"))
+    Err(io::Error::other("sequence numbers exhausted"))
 }

@@ -54,7 +54,8 @@ impl Server {
     pub fn start(listen: SocketAddr, denied: &[u16]) -> Result<Server, VerbFailure> {
         if denied.contains(&listen.port()) {
             return Err(VerbFailure::usage(format!(
-                "port {} cannot both answer and be denied\n  help: give --denied another port",
+                "port {} cannot be both the listening port and a denied port\n  \
+                 help: use another port for --denied",
                 listen.port()
             )));
         }
@@ -142,10 +143,12 @@ fn listen_tcp(address: SocketAddr) -> io::Result<TcpListener> {
 
 fn cannot(protocol: &str, address: SocketAddr, error: &io::Error) -> VerbFailure {
     let help = match error.kind() {
-        io::ErrorKind::AddrInUse => "another program has this port: stop it, or give another one",
-        io::ErrorKind::AddrNotAvailable => "give --listen an address of this host, or 0.0.0.0 for all",
-        io::ErrorKind::PermissionDenied => "ports below 1024 are for root (CAP_NET_BIND_SERVICE)",
-        _ => "give --listen another address",
+        io::ErrorKind::AddrInUse => {
+            "another program is using this port; stop that program, or use another port"
+        }
+        io::ErrorKind::AddrNotAvailable => "set --listen to an address of this host, or to 0.0.0.0 for all",
+        io::ErrorKind::PermissionDenied => "ports below 1024 require root or CAP_NET_BIND_SERVICE",
+        _ => "set --listen to another address",
     };
-    VerbFailure::error(format!("cannot listen at {protocol} {address}: {error}\n  help: {help}"))
+    VerbFailure::error(format!("cannot listen on {protocol} {address}: {error}\n  help: {help}"))
 }
