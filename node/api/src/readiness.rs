@@ -13,10 +13,13 @@ pub enum Lack {
         /// The port.
         port: String,
     },
-    /// A port's carrier.
+    /// A port is down. The code is `no_carrier` whatever the cause, because release 0.4.0 knows no other.
     NoCarrier {
         /// The port.
         port: String,
+        /// Why it is down. Release 0.4.0 does not send this.
+        #[serde(default)]
+        cause: PortDownCause,
     },
     /// An interface has carrier and does not forward.
     NotForwarding {
@@ -103,6 +106,40 @@ pub enum Lack {
     Other,
 }
 
+/// Why a port carries no traffic.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum PortDownCause {
+    /// No usable interface matches the port's configuration.
+    NoInterface,
+    /// The interface is administratively down.
+    AdminDown,
+    /// The daemon's last attempt to open the interface failed.
+    OpenFailed,
+    /// The interface has no carrier.
+    NoCarrier,
+    /// The link is up, and the daemon has not opened the interface yet.
+    NotOpenedYet,
+    /// Reported by a release that gives no cause, or a cause that this release does not know.
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
+
+impl PortDownCause {
+    /// Returns the predicate of a sentence whose subject is the port.
+    fn predicate(self) -> &'static str {
+        match self {
+            PortDownCause::NoInterface => "has no usable interface",
+            PortDownCause::AdminDown => "is administratively down",
+            PortDownCause::OpenFailed => "could not be opened",
+            PortDownCause::NoCarrier => "has no carrier",
+            PortDownCause::NotOpenedYet => "has not been opened yet",
+            PortDownCause::Unknown => "is down",
+        }
+    }
+}
+
 impl Lack {
     /// Whether the traffic of a group suffers from it at once: as from a monitor that fails.
     pub fn is_grave(&self) -> bool {
@@ -137,67 +174,75 @@ impl Lack {
         })
     }
 
-    /// Whether both are about the same thing, whatever the numbers.
+    /// Whether both are about the same thing, whatever the numbers or the cause.
     pub fn is_like(&self, other: &Lack) -> bool {
         match (self, other) {
             (Lack::NoWay { zone, .. }, Lack::NoWay { zone: theirs, .. }) => zone == theirs,
             (Lack::ShorterPackets { port, .. }, Lack::ShorterPackets { port: theirs, .. }) => port == theirs,
+            (Lack::NoCarrier { port, .. }, Lack::NoCarrier { port: theirs, .. }) => port == theirs,
             (Lack::Monitors { count }, Lack::Monitors { count: theirs }) => count <= theirs,
             _ => self == other,
         }
     }
 }
 
-/// A clause: "this node is degraded: ...", or "fw-2 would take the group, where ...".
+/// A clause that can follow "not ready for group 1: ". Peers print it too, so it never says "this node".
 impl fmt::Display for Lack {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Lack::NoPort { port } => write!(f, "there is no port {port} for the group's addresses"),
-            Lack::NoCarrier { port } => write!(f, "port {port} has no carrier"),
+            Lack::NoPort { port } => write!(f, "port {port}, which the group requires, is not configured"),
+            Lack::NoCarrier { port, cause } => write!(f, "port {port} {}", cause.predicate()),
             Lack::NotForwarding { port } => write!(f, "port {port} is not forwarding"),
             Lack::NothingHeard { port } => {
                 write!(
                     f,
-                    "port {port} has heard nothing since it has its carrier: its switch may not pass frames yet"
+                    "port {port} has received no packets since link-up (the switch port may not be \
+                     forwarding yet)"
                 )
             }
             Lack::OtherZone { port, zone, elsewhere } => {
-                write!(f, "port {port} is in zone {zone}, and on other nodes in {elsewhere}")
+                write!(f, "port {port} is in zone {zone}, but in zone {elsewhere} on another node")
             }
             Lack::ShorterPackets { port, mtu, elsewhere } => {
-                write!(f, "port {port} carries packets of {mtu} bytes, and on other nodes of {elsewhere}")
+                write!(f, "port {port} has MTU {mtu}, but MTU {elsewhere} on another node")
             }
             Lack::OwnAddress { address } => write!(
                 f,
-                "{address} is an address of the machine: it answers whether the node holds the group or not; remove it \
-                 there (`ip address`)"
+                "virtual address {address} is also assigned to a local interface, so the kernel answers for \
+                 it even on a standby; remove it with `ip address del`"
             ),
-            Lack::NoNeighbour { address } => write!(f, "neighbour {address} does not answer"),
-            Lack::NoMonitoredRoute { prefix } => write!(f, "no way by route {prefix}"),
+            Lack::NoNeighbour { address } => write!(f, "monitored neighbour {address} is unreachable"),
+            Lack::NoMonitoredRoute { prefix } => {
+                write!(f, "monitored route {prefix} is missing or has no usable next hop")
+            }
             Lack::NoRoute { prefix, zone } => {
-                write!(f, "no route {prefix} leads into zone {zone}, as on other nodes")
+                write!(f, "there is no usable route {prefix} via zone {zone}, although another node has one")
             }
             Lack::NoWay { zone, sessions, host } => {
                 write!(
                     f,
-                    "no route leads into zone {zone} for {sessions} sessions of other nodes, as to {host}"
+                    "there is no route via zone {zone} for {sessions} of the sessions replicated from other \
+                     nodes, for example to {host}"
                 )
             }
-            Lack::NoNatPorts => f.write_str("there are no ports for new translated connections yet"),
-            Lack::NoGateway => {
-                f.write_str("the tunnel gateway does not run (`tidegate status` there says why)")
-            }
-            Lack::NoSessions => f.write_str("sessions of other nodes are missing"),
-            Lack::OldPolicy => f.write_str("the policy that was agreed on is not in force"),
-            Lack::NoStore => f.write_str(
-                "the store in `cluster.directory` has failed, so nothing new is heard of the policy",
+            Lack::NoNatPorts => f.write_str("no NAT port blocks have been allocated to the node yet"),
+            Lack::NoGateway => f.write_str(
+                "the tunnel gateway is not running (`tidegate status` on the affected node shows why)",
             ),
-            Lack::FailedLately => f.write_str("a monitor failed lately (within `hold_s`)"),
-            Lack::Monitors { count: 1 } => f.write_str("a monitor fails"),
-            Lack::Monitors { count } => write!(f, "{count} monitors fail"),
+            Lack::NoSessions => f.write_str("sessions from other nodes have not been replicated"),
+            Lack::OldPolicy => f.write_str("the cluster's current policy is not active on the node"),
+            Lack::NoStore => f.write_str(
+                "the Raft store in `cluster.directory` has failed, so the node receives no policy updates",
+            ),
+            Lack::FailedLately => f.write_str("a monitor failed within the last `hold_s` seconds"),
+            Lack::Monitors { count: 1 } => f.write_str("a monitor is failing"),
+            Lack::Monitors { count } => write!(f, "{count} monitors are failing"),
             Lack::Drained => f.write_str("the node is drained"),
-            Lack::Unable => f.write_str("nothing can answer for the addresses"),
-            Lack::Other => f.write_str("something is missing that only its own release can name"),
+            Lack::Unable => f.write_str("the node cannot serve any of the group's virtual addresses"),
+            Lack::Other => f.write_str(
+                "the node reports a problem that this release does not recognise \
+                 (run `tidegate status` on that node)",
+            ),
         }
     }
 }
@@ -216,7 +261,7 @@ pub fn loses_by_move(heir: &[Lack], holder: &[Lack]) -> Vec<Lack> {
 
 /// Lacks in one sentence's end.
 pub fn lacks_in_words(lacks: &[Lack]) -> String {
-    lacks.iter().map(ToString::to_string).collect::<Vec<_>>().join(", and ")
+    lacks.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
 }
 
 /// What members tell each other, so that each can compare.
@@ -269,6 +314,9 @@ pub struct PortReadiness {
     /// True if `up` is false although the link is up. Release 0.4.0 does not send this.
     #[serde(default)]
     pub not_forwarding: bool,
+    /// Why the port is down, unless `up` or `not_forwarding` is true. Release 0.4.0 does not send this.
+    #[serde(default)]
+    pub down_cause: PortDownCause,
     /// Longest packet in bytes.
     pub mtu: Option<u32>,
 }
@@ -310,12 +358,32 @@ mod tests {
 
     #[test]
     fn only_what_the_holder_has_counts_and_unknown_words_of_newer_releases_are_read() {
-        let no = |port: &str| Lack::NoCarrier { port: port.to_owned() };
+        let no = |port: &str| Lack::NoCarrier { port: port.to_owned(), cause: PortDownCause::Unknown };
         let way = |sessions| Lack::NoWay { zone: "wan".to_owned(), sessions, host: "h".to_owned() };
         assert_eq!(lacks_beside(&[no("a"), no("b"), way(3)], &[no("b"), way(9)]), [no("a")]);
         assert_eq!(lacks_beside(&[Lack::Monitors { count: 2 }], &[Lack::Monitors { count: 1 }]).len(), 1);
         let read: Vec<Lack> =
             serde_json::from_str(r#"[{"code":"no_carrier","port":"a"},{"code":"later","x":1}]"#).unwrap();
         assert_eq!(read, [no("a"), Lack::Other]);
+    }
+
+    #[test]
+    fn port_down_cause_is_compatible_across_releases() {
+        #[derive(PartialEq, Debug, Deserialize)]
+        #[serde(tag = "code", rename_all = "snake_case")]
+        enum Released {
+            NoCarrier { port: String },
+        }
+        let starting = Lack::NoCarrier { port: "a".to_owned(), cause: PortDownCause::NotOpenedYet };
+        assert_eq!(starting.to_string(), "port a has not been opened yet");
+        let sent: String = serde_json::to_string(&starting).unwrap();
+        assert_eq!(
+            serde_json::from_str::<Released>(&sent).unwrap(),
+            Released::NoCarrier { port: "a".to_owned() }
+        );
+        let newer: Lack =
+            serde_json::from_str(r#"{"code":"no_carrier","port":"a","cause":"later"}"#).unwrap();
+        assert_eq!(newer.to_string(), "port a is down");
+        assert!(newer.is_like(&starting));
     }
 }

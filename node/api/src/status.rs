@@ -30,6 +30,9 @@ pub struct Status {
     /// Whether any one member of the cluster may fail; null: there is none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failover: Option<super::Failover>,
+    /// The active node and the standby of each redundancy group, as far as this member knows.
+    #[serde(default)]
+    pub groups: Vec<GroupSummary>,
     /// Ports that carry traffic.
     pub ports_up: u32,
     /// Ports that are configured.
@@ -57,6 +60,17 @@ pub struct Status {
     /// What an operator should know of though the node is whole.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
+}
+
+/// The roles in one redundancy group.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct GroupSummary {
+    /// The group's id.
+    pub id: u8,
+    /// Name of the active node; null: the group has none, or this member does not know which node it is.
+    pub active: Option<String>,
+    /// Name of the node that would take over next; null: no node could.
+    pub standby: Option<String>,
 }
 
 /// Use of the session table.

@@ -294,7 +294,7 @@ pub(crate) fn node(dir: &Path, workers: u16, capacity: u32, hung: &[u16]) -> (Ar
         list_editor: ListEditor::new().0,
     });
     tasks.spawn(ageing::follow(node.ageing.clone()));
-    tasks.spawn(groups::follow(core.clone(), redundancy.clone()));
+    tasks.spawn(groups::follow(core.clone(), redundancy.clone(), node.port_table.clone()));
     tasks.spawn(follow(core.clone(), replication, redundancy, handler(&node)));
     tasks.spawn(journal::follow(core.membership.clone(), core.journal.clone()));
     (node, tasks)

@@ -13,10 +13,11 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
+use tidegate_api::PortDownCause;
 use tidegate_config::programs::udp_ports;
 use tidegate_dataplane::nat::ReplyIndex;
 use tidegate_dataplane::route::PortId;
-use tidegate_netlink::{KernelLink, MirrorHandle, PortState, Update};
+use tidegate_netlink::{Derived, KernelLink, MirrorHandle, PortState, Update};
 use tidegate_workers::dataplane::{LOCAL_ADDRESSES_MAX, PortCare, Ports};
 use tidegate_xdp::XdpMode;
 use tidegate_xdp::socket::SocketMode;
@@ -41,6 +42,8 @@ pub(crate) struct PortRuntime {
     pub queues: u16,
     /// Why it is not open, or does not carry all traffic.
     pub problem: Option<String>,
+    /// True if the last attempt to open the interface, or to keep it open, failed.
+    pub has_open_failed: bool,
     /// True if `problem` means that the open interface does not forward.
     pub is_not_forwarding: bool,
     /// The modes of the open interface.
@@ -53,6 +56,21 @@ pub(crate) struct PortRuntime {
 
 /// Runtime of all ports, for those who show it.
 pub(crate) type PortRuntimes = Arc<DashMap<PortId, PortRuntime>>;
+
+/// Returns why a port is down. The result is meaningless for a port that is up.
+pub(crate) fn down_cause(id: PortId, derived: &Derived, runtimes: &PortRuntimes) -> PortDownCause {
+    let link: Option<&KernelLink> =
+        derived.ports.iter().find(|port| port.id == id).and_then(|port| port.link.as_ref());
+    match link {
+        None => PortDownCause::NoInterface,
+        Some(link) if !link.admin_up => PortDownCause::AdminDown,
+        Some(_) if runtimes.get(&id).is_some_and(|runtime| runtime.has_open_failed) => {
+            PortDownCause::OpenFailed
+        }
+        Some(link) if !link.up => PortDownCause::NoCarrier,
+        Some(_) => PortDownCause::NotOpenedYet,
+    }
+}
 
 /// The task's state.
 pub(crate) struct PortKeeper {
@@ -147,7 +165,7 @@ impl PortKeeper {
                 let is_new: bool =
                     before.problem.is_none() || (is_not_forwarding && !before.is_not_forwarding);
                 if let Some(problem) = trouble.as_ref().filter(|_| is_new) {
-                    tracing::error!(port = id.0, %problem, "a port does not carry all traffic");
+                    tracing::error!(port = id.0, %problem, "a port is not forwarding all traffic");
                 }
                 if before.is_not_forwarding && !is_not_forwarding {
                     tracing::info!(port = id.0, "the interface no longer shows a forwarding fault");
@@ -155,13 +173,25 @@ impl PortKeeper {
                 let (open, problem) = (before.open, trouble);
                 self.note(
                     id,
-                    PortRuntime { open, queues, problem, is_not_forwarding, modes, note, no_express },
+                    PortRuntime {
+                        open,
+                        queues,
+                        problem,
+                        has_open_failed: false,
+                        is_not_forwarding,
+                        modes,
+                        note,
+                        no_express,
+                    },
                 );
             }
             Err(problem) => {
-                tracing::error!(port = id.0, %problem, "a port was closed");
+                tracing::error!(port = id.0, %problem, "port closed after an error");
                 self.mirror.set_open(id, None);
-                self.note(id, PortRuntime { problem: Some(problem), ..PortRuntime::default() });
+                self.note(
+                    id,
+                    PortRuntime { problem: Some(problem), has_open_failed: true, ..PortRuntime::default() },
+                );
             }
         }
     }
@@ -195,7 +225,7 @@ impl PortKeeper {
         let coming = ports.iter().filter(opens).map(|_| self.blocking(|ports| ports.prepare()));
         for prepared in futures::future::join_all(coming).await {
             if let Err(error) = prepared {
-                tracing::debug!(%error, "a port is made ready when it is opened");
+                tracing::debug!(%error, "cannot prepare a port in advance; retrying when it is opened");
             }
         }
     }
@@ -211,8 +241,8 @@ impl PortKeeper {
             beyond => self.troubles.note(
                 ADDRESSES,
                 format!(
-                    "this machine has {beyond} addresses more than the {LOCAL_ADDRESSES_MAX} of a family that can be told from \
-                     transit: packets to those are dropped"
+                    "this machine exceeds the limit of {LOCAL_ADDRESSES_MAX} local addresses per address \
+                     family by {beyond}: packets to the excess addresses are dropped"
                 ),
             ),
         }
@@ -226,7 +256,7 @@ impl PortKeeper {
                 true
             }
             Err(error) => {
-                tracing::error!(%error, "cannot tell the XDP program the node's own addresses");
+                tracing::error!(%error, "cannot update the local addresses in the XDP program");
                 false
             }
         }
@@ -246,7 +276,7 @@ impl PortKeeper {
                 self.replies.set_ports_of_programs(udp_ports());
             }
             Err(error) => {
-                tracing::error!(%error, "cannot tell the XDP program that translated flows have the node's addresses");
+                tracing::error!(%error, "cannot configure the XDP program for NAT to interface addresses");
             }
         }
         shares == self.shares_local
@@ -265,7 +295,7 @@ impl PortKeeper {
                 continue;
             }
             if let Err(error) = self.blocking(move |ports| ports.receive_groups(id, receive)).await {
-                tracing::error!(port = id.0, %error, "a port may not receive multicast");
+                tracing::error!(port = id.0, %error, "cannot change multicast reception on a port");
                 settled = false;
             } else if receive {
                 self.groups.insert((id, link));
@@ -284,7 +314,7 @@ impl PortKeeper {
         if before.open.is_some() && before.open != wanted {
             self.mirror.set_open(id, None);
             if let Err(error) = self.blocking(move |ports| ports.close(id)).await {
-                tracing::error!(port = id.0, %error, "closing a port failed");
+                tracing::error!(port = id.0, %error, "cannot close a port");
             }
             tracing::info!(port = id.0, ifindex = before.open, "port closed: its interface is gone");
             self.note(id, PortRuntime::default());
@@ -305,7 +335,8 @@ impl PortKeeper {
             return true;
         }
         if !link.admin_up {
-            let problem = Some(format!("{} is set down (`ip link set dev {0} up`)", link.name));
+            let problem =
+                Some(format!("{} is administratively down; run `ip link set dev {0} up`", link.name));
             self.note(id, PortRuntime { problem, ..PortRuntime::default() });
             return true;
         }
@@ -334,7 +365,10 @@ impl PortKeeper {
                 if before.problem.as_ref() != Some(&problem) {
                     tracing::error!(port = id.0, interface = link.name, %problem, "cannot open a port");
                 }
-                self.note(id, PortRuntime { problem: Some(problem), ..PortRuntime::default() });
+                self.note(
+                    id,
+                    PortRuntime { problem: Some(problem), has_open_failed: true, ..PortRuntime::default() },
+                );
                 false
             }
         }

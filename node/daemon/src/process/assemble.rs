@@ -158,7 +158,7 @@ pub(crate) fn assemble(
         tasks.spawn(mirror.run());
         tasks.spawn(resolving);
         let policies = core.delivery.policies();
-        let keeper = PortKeeper::new((ports, replies), mirror_handle, port_table, policies, troubles);
+        let keeper = PortKeeper::new((ports, replies), mirror_handle, port_table.clone(), policies, troubles);
         tasks.spawn(keeper.run());
         tasks.spawn(supervise::workers(node.clone()));
         tasks.spawn(supervise::walls(node.clone()));
@@ -166,7 +166,7 @@ pub(crate) fn assemble(
         tasks.spawn(services::follow(core.clone(), services));
         tasks.spawn(ageing::follow(ageing.clone()));
         tasks.spawn(ageing::decide(ageing));
-        tasks.spawn(groups::follow(core.clone(), redundancy.clone()));
+        tasks.spawn(groups::follow(core.clone(), redundancy.clone(), port_table));
         tasks.spawn(load::keep(core.clone(), node.services.clone(), node.load.clone()));
         tasks.spawn(rule_use::keep(core.clone(), rule_book));
         tasks.spawn(neighbours::follow(core.clone(), redundancy.clone(), replication.clone()));

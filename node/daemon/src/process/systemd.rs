@@ -36,7 +36,7 @@ pub(crate) async fn follow(node: Arc<Node>) {
 /// Tells systemd that the daemon has begun to end.
 pub(crate) fn ending() {
     if let Some(systemd) = Systemd::of_this_process() {
-        systemd.send("STOPPING=1\nSTATUS=ending");
+        systemd.send("STOPPING=1\nSTATUS=stopping");
     }
 }
 
@@ -61,7 +61,7 @@ struct Systemd {
 impl Systemd {
     fn of_this_process() -> Option<Systemd> {
         let name = std::env::var_os("NOTIFY_SOCKET")?;
-        Systemd::at(&name).inspect_err(|e| tracing::warn!("cannot talk to systemd at {name:?}: {e}")).ok()
+        Systemd::at(&name).inspect_err(|e| tracing::warn!("cannot notify systemd at {name:?}: {e}")).ok()
     }
 
     /// A path, or behind an `@` a name that is no file.
@@ -125,13 +125,13 @@ mod tests {
         systemd.tell(&node);
         let first = heard(&socket);
         assert_eq!(first[..2], ["WATCHDOG=1", "READY=1"]);
-        assert!(first[2].starts_with("STATUS=not ready: port outside is absent"), "{first:?}");
+        assert!(first[2].starts_with("STATUS=not ready: port outside has not been opened yet"), "{first:?}");
         systemd.tell(&node);
         assert_eq!(heard(&socket), ["WATCHDOG=1"]);
         node.alive[0].store(false, Ordering::Relaxed);
         systemd.tell(&node);
         let hangs = heard(&socket);
-        assert!(hangs.len() == 1 && hangs[0].contains("worker 0 does not answer"), "{hangs:?}");
+        assert!(hangs.len() == 1 && hangs[0].contains("worker 0 is not responding"), "{hangs:?}");
         std::fs::remove_dir_all(dir).unwrap();
     }
 

@@ -35,7 +35,7 @@ fn of_port(mine: &PortReadiness, theirs: &PortReadiness) -> Vec<Lack> {
     if theirs.up && !mine.up {
         lacks.push(match mine.not_forwarding {
             true => Lack::NotForwarding { port: port() },
-            false => Lack::NoCarrier { port: port() },
+            false => Lack::NoCarrier { port: port(), cause: mine.down_cause },
         });
     }
     if let (Some(mtu), Some(elsewhere)) = (mine.mtu, theirs.mtu)
@@ -81,7 +81,7 @@ impl Lasting {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidegate_api::ZoneRoute;
+    use tidegate_api::{PortDownCause, ZoneRoute};
 
     fn node(ports: &[(&str, &str, bool)], routes: &[(&str, &str)]) -> NodeReadiness {
         let port = |(port, zone, up): &(&str, &str, bool)| PortReadiness {
@@ -89,6 +89,7 @@ mod tests {
             zone: (*zone).to_owned(),
             up: *up,
             not_forwarding: false,
+            down_cause: PortDownCause::NoCarrier,
             mtu: Some(1500),
         };
         let route = |(prefix, zone): &(&str, &str)| ZoneRoute {
@@ -129,6 +130,15 @@ mod tests {
     }
 
     #[test]
+    fn unopened_port_is_not_reported_as_no_carrier() {
+        let peer: NodeReadiness = node(&[("lan", "lan", true)], &[]);
+        let mut starting: NodeReadiness = node(&[("lan", "lan", false)], &[]);
+        starting.ports[0].down_cause = PortDownCause::NotOpenedYet;
+        let issues: Vec<Lack> = lacks(&starting, &BTreeMap::from([(2, peer)]));
+        assert_eq!(tidegate_api::lacks_in_words(&issues), "port lan has not been opened yet");
+    }
+
+    #[test]
     fn nodes_that_differ_are_not_all_unready() {
         // Red when two uplinks without a group make both nodes unready, or a standby with swapped zones is ready.
         assert!(is_better((0, false), (1, true)) && is_better((1, true), (1, false)));
@@ -140,7 +150,7 @@ mod tests {
     fn a_difference_of_a_moment_counts_only_at_the_start() {
         let (start, mut lasting) = (Instant::now(), Lasting::default());
         let at = |s| start + Duration::from_secs(s);
-        let lack = || vec![Lack::NoCarrier { port: "lan".to_owned() }];
+        let lack = || vec![Lack::NoCarrier { port: "lan".to_owned(), cause: PortDownCause::NoCarrier }];
         assert_eq!(lasting.of(lack(), start), lack());
         assert_eq!(lasting.of(Vec::new(), at(1)), []);
         assert_eq!(lasting.of(lack(), at(20)), []);

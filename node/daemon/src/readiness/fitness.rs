@@ -24,9 +24,9 @@ impl SelfCheck {
     pub(super) fn of(node: &Node) -> SelfCheck {
         let ports = node.port_list(&DataplaneNumbers::default()).ports;
         let unable = [
-            (node.alive.iter().any(|it| !it.load(Ordering::Relaxed)), "a worker does not answer"),
-            (node.core.policy.current().is_none(), "no policy is in force"),
-            (!node.core.mirror.status().in_sync, "the kernel's routes have not been read"),
+            (node.alive.iter().any(|it| !it.load(Ordering::Relaxed)), "a worker is not responding"),
+            (node.core.policy.current().is_none(), "no policy is active"),
+            (!node.core.mirror.status().in_sync, "the kernel's routing table has not been read yet"),
             (!ports.iter().any(PortShow::carries_traffic), "no port is up"),
         ];
         let status = node.core.membership.cluster();

@@ -17,6 +17,7 @@ mod quiet;
 use crate::node::Node;
 use crate::parts::groups::Compared;
 use crate::parts::members::{NoMemberAnswer, OtherMember};
+use crate::parts::ports::down_cause;
 use compare::Lasting;
 use fitness::SelfCheck;
 use futures::future::join_all;
@@ -26,7 +27,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tidegate_api::question::{self, Nothing};
-use tidegate_api::{Fitness, Lack, NodeReadiness, PortReadiness, ZoneRoute};
+use tidegate_api::{Fitness, Lack, NodeReadiness, PortDownCause, PortReadiness, PortState, ZoneRoute};
 use tidegate_dataplane::engine::{Engine, LostWay};
 use tidegate_dataplane::route::{PortId, Route};
 use tidegate_dataplane::time::Now;
@@ -136,9 +137,14 @@ fn accepted_names(node: &Node, others: &BTreeMap<u16, NodeReadiness>) -> Vec<Str
 /// What this node has, and what it lacks.
 pub(crate) fn own(node: &Node) -> NodeReadiness {
     let ports = node.port_list(&DataplaneNumbers::default()).ports.into_iter();
+    let update = node.core.mirror.updates().borrow().clone();
     let ports = ports.map(|port| PortReadiness {
         up: port.carries_traffic(),
         not_forwarding: port.not_forwarding,
+        down_cause: match port.state == PortState::Up {
+            true => PortDownCause::Unknown,
+            false => down_cause(PortId(port.id), &update.derived, &node.port_table),
+        },
         port: port.name,
         zone: port.zone,
         mtu: port.mtu,
@@ -218,7 +224,9 @@ pub(crate) fn objection(node: &Node) -> Option<String> {
         return node.readyz().problems.into_iter().next().or(drained);
     }
     if is_early(node) {
-        return Some("it has not been compared with the other nodes yet".to_owned());
+        return Some(
+            "this node has not yet compared its ports and routes with those of its peers".to_owned(),
+        );
     }
     let (compared, others) = (node.redundancy.compared(), node.others());
     let there = others.iter().filter(|other| other.is_there());

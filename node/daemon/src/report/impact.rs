@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use tidegate_api::GroupRole;
 use tidegate_api::MemberRole;
 use tidegate_api::{
-    AddressMove, ClusterStatus, Failover, GroupList, GroupNode, GroupShow, Lack, MemberImpact, MemberStatus,
-    lacks_beside, lacks_in_words,
+    AddressMove, ClusterStatus, Failover, GroupList, GroupNode, GroupShow, GroupSummary, Lack, MemberImpact,
+    MemberStatus, lacks_beside,
 };
 use tidegate_dataplane::session::owner::ClusterView;
 
@@ -37,35 +37,33 @@ fn of(lost: &MemberStatus, cluster: &ClusterStatus, groups: &GroupList, nodes: &
     let votes = cluster.members.iter().filter(|it| it.votes).count();
     let votes_left = others().filter(|it| it.votes && it.connected).count();
     let held = groups.groups.iter().filter(|group| group.holder.as_deref() == Some(&*lost.node));
-    let heirs: Vec<(&GroupShow, Option<&GroupNode>)> =
-        held.map(|group| (group, heir(group, &lost.node))).collect();
+    let heirs: Vec<(&GroupShow, Option<&GroupNode>)> = held.map(|group| (group, heir(group))).collect();
     let mut problems = Vec::new();
     let heirs_in_sync = || others().filter(|it| it.connected && nodes.in_sync.contains(&it.node_id));
     if lost.role == MemberRole::Node && !others().any(|it| it.role == MemberRole::Node && it.connected) {
-        problems.push("no other node forwards".to_owned());
+        problems.push("no other node is available to forward traffic".to_owned());
     } else if lost.role == MemberRole::Node && heirs_in_sync().next().is_none() {
-        problems.push("no other node has all sessions".to_owned());
+        problems.push("no other node is in sync".to_owned());
     } else if lost.role == MemberRole::Node && groups.groups.is_empty() {
         // Without groups, others lead traffic to whoever is left: one of them must be able to forward it.
         let lacks = heirs_in_sync().map(|it| (it, nodes.lacks_beside(it.node_id, lost.node_id)));
-        if let Some((heir, lacks)) = lacks.min_by_key(|(_, lacks)| lacks.len())
-            && !lacks.is_empty()
-        {
-            problems.push(format!("{} goes on, where {}", heir.node, lacks_in_words(&lacks)));
+        if let Some((heir, lacks)) = lacks.min_by_key(|(_, lacks)| lacks.len()) {
+            let problem =
+                |lack: &Lack| format!("{} would take over the traffic but is not ready: {lack}", heir.node);
+            problems.extend(lacks.iter().map(problem));
         }
     } else {
         for (group, heir) in &heirs {
             match heir {
-                None => problems.push(format!("no other node could answer for group {}", group.id)),
+                None => problems.push(format!("no other node could take over group {}", group.id)),
                 Some(heir) if !heir.in_sync => {
-                    problems.push(format!("{} would take group {}, and lacks sessions", heir.node, group.id));
+                    problems
+                        .push(format!("{} would take over group {} but is not in sync", heir.node, group.id));
                 }
                 Some(heir) => {
-                    let lacks = beside_holder(group, heir);
-                    if !lacks.is_empty() {
-                        let (heir, lacks) = (&heir.node, lacks_in_words(&lacks));
-                        problems.push(format!("{heir} would take group {}, where {lacks}", group.id));
-                    }
+                    problems.extend(beside_holder(group, heir).iter().map(|lack| {
+                        format!("{} would take over group {} but is not ready: {lack}", heir.node, group.id)
+                    }));
                 }
             }
         }
@@ -85,9 +83,19 @@ fn of(lost: &MemberStatus, cluster: &ClusterStatus, groups: &GroupList, nodes: &
     }
 }
 
-/// Who would answer for a group without that node.
-fn heir<'g>(group: &'g GroupShow, lost: &str) -> Option<&'g GroupNode> {
-    let able = group.nodes.iter().filter(|it| it.node != lost && it.role == GroupRole::Standby);
+/// Returns the active node and the failover target of each group.
+pub(crate) fn group_summaries(groups: &GroupList) -> Vec<GroupSummary> {
+    let summary = |group: &GroupShow| GroupSummary {
+        id: group.id,
+        active: group.holder.clone(),
+        standby: heir(group).map(|heir| heir.node.clone()),
+    };
+    groups.groups.iter().map(summary).collect()
+}
+
+/// Returns the standby that would take over the group if its active node failed.
+fn heir(group: &GroupShow) -> Option<&GroupNode> {
+    let able = group.nodes.iter().filter(|it| it.role == GroupRole::Standby);
     let graves = |it: &GroupNode| it.lacks.iter().filter(|lack| lack.is_grave()).count();
     able.min_by_key(|it| (!it.in_sync, graves(it), !it.lacks.is_empty(), Reverse(it.priority)))
 }
@@ -107,8 +115,10 @@ pub(crate) fn in_sync(view: Option<&ClusterView>) -> Vec<u64> {
 
 /// Whether any one of them may fail.
 pub(crate) fn failover(members: &[MemberImpact]) -> Failover {
-    let why = |it: &MemberImpact| format!("without {} {}", it.node, it.problems.join(", and "));
-    let problems: Vec<_> = members.iter().filter(|it| !it.problems.is_empty()).map(why).collect();
+    let problems: Vec<String> = members
+        .iter()
+        .flat_map(|it| it.problems.iter().map(|problem| format!("if {} failed, {problem}", it.node)))
+        .collect();
     Failover { ok: problems.is_empty(), problems }
 }
 
@@ -116,7 +126,7 @@ pub(crate) fn failover(members: &[MemberImpact]) -> Failover {
 mod tests {
     use super::*;
     use tidegate_api::Standing;
-    use tidegate_api::{ClusterPolicy, GroupAddress};
+    use tidegate_api::{ClusterPolicy, GroupAddress, PortDownCause};
 
     fn member(node_id: u64, node: &str, role: &str, connected: bool) -> MemberStatus {
         MemberStatus {
@@ -203,12 +213,12 @@ mod tests {
         assert!(all[1].moves.is_empty());
 
         let drained = failover(&of_each(&cluster(whole()), &groups("unfit", true), &nodes(&[1, 2])));
-        assert_eq!(drained.problems, ["without a no other node could answer for group 1"]);
+        assert_eq!(drained.problems, ["if a failed, no other node could take over group 1"]);
         let behind = failover(&of_each(&cluster(whole()), &groups("standby", false), &nodes(&[1, 2])));
-        assert_eq!(behind.problems, ["without a b would take group 1, and lacks sessions"]);
+        assert_eq!(behind.problems, ["if a failed, b would take over group 1 but is not in sync"]);
 
         let late = failover(&of_each(&cluster(whole()), &GroupList::default(), &nodes(&[1])));
-        assert_eq!(late.problems, ["without a no other node has all sessions"]);
+        assert_eq!(late.problems, ["if a failed, no other node is in sync"]);
 
         let mut without_witness = whole();
         without_witness[2].connected = false;
@@ -217,21 +227,34 @@ mod tests {
         let mut alone = whole();
         alone[1].connected = false;
         let alone = failover(&of_each(&cluster(alone), &groups("unheard", false), &nodes(&[1])));
-        assert_eq!(alone.problems, ["without a no other node forwards"]);
+        assert_eq!(alone.problems, ["if a failed, no other node is available to forward traffic"]);
+    }
+
+    #[test]
+    fn summary_names_active_node_and_standby() {
+        let summary = |standby: Option<&str>| GroupSummary {
+            id: 1,
+            active: Some("a".to_owned()),
+            standby: standby.map(str::to_owned),
+        };
+        assert_eq!(group_summaries(&groups("standby", true)), [summary(Some("b"))]);
+        assert_eq!(group_summaries(&groups("unfit", true)), [summary(None)]);
+        assert_eq!(group_summaries(&groups("unheard", false)), [summary(None)]);
     }
 
     #[test]
     fn a_heir_must_have_what_its_holder_has() {
         // Look only at who is there and in sync, and everybody is moved to a node without a cable.
         let pair = cluster(vec![member(1, "a", "node", true), member(2, "b", "node", true)]);
-        let no = |port: &str| Lack::NoCarrier { port: port.to_owned() };
+        let no = |port: &str| Lack::NoCarrier { port: port.to_owned(), cause: PortDownCause::NoCarrier };
         let mut of_b = groups("standby", true);
         of_b.groups[0].nodes[1].lacks = vec![no("inside"), no("guest")];
         let says = |groups: &GroupList| failover(&of_each(&pair, groups, &nodes(&[1, 2]))).problems;
         assert_eq!(
             says(&of_b),
             [
-                "without a b would take group 1, where port inside has no carrier, and port guest has no carrier"
+                "if a failed, b would take over group 1 but is not ready: port inside has no carrier",
+                "if a failed, b would take over group 1 but is not ready: port guest has no carrier"
             ]
         );
         // What both lack is no loss, nor what has passed.
@@ -244,6 +267,9 @@ mod tests {
         let mut without = nodes(&[1, 2]);
         without.lacks.insert(2, vec![no("inside")]);
         let says = failover(&of_each(&pair, &GroupList::default(), &without)).problems;
-        assert_eq!(says, ["without a b goes on, where port inside has no carrier"]);
+        assert_eq!(
+            says,
+            ["if a failed, b would take over the traffic but is not ready: port inside has no carrier"]
+        );
     }
 }

@@ -34,13 +34,13 @@ impl Node {
             let (word, problem) = match (link, open) {
                 (Some(l), true) if l.up => (PortState::Up, runtime.problem.clone()),
                 (Some(l), true) if l.admin_up => {
-                    let problem =
-                        format!("no carrier: the cable of {} is out, or its other end is down", l.name);
+                    let problem = format!("no carrier on {}: check the cable and the link partner", l.name);
                     (PortState::Down, Some(problem))
                 }
-                (Some(l), true) => {
-                    (PortState::Down, Some(format!("set down: `ip link set dev {} up`", l.name)))
-                }
+                (Some(l), true) => (
+                    PortState::Down,
+                    Some(format!("{} is administratively down; run `ip link set dev {0} up`", l.name)),
+                ),
                 _ => (
                     PortState::Absent,
                     runtime.problem.clone().or_else(|| state.and_then(|s| s.problem.clone())),
@@ -137,8 +137,8 @@ impl Node {
             self.core.membership.cluster().map(|cluster| cluster.absent_addresses()).unwrap_or_default();
         degraded.extend(absent.iter().map(|address| {
             format!(
-                "this machine does not have the address {address}, where other members reach it: if it has another one \
-                 now, write that into `cluster.listen` and restart the daemon"
+                "cluster address {address}, which other members use to reach this member, is not assigned \
+                 to this machine; if the address has changed, update `cluster.listen` and restart the daemon"
             )
         }));
         match &cluster {
@@ -165,7 +165,10 @@ impl Node {
         let of_forwards =
             policy.iter().flat_map(|p| in_the_way("policy", &p.file)).map(|found| found.message);
         let of_walls = walls.no_router.iter().map(|setting| {
-            format!("IPv6 hosts may drop a default route that they learned from a router advertisement: `sysctl -w {setting}=1`")
+            format!(
+                "IPv6 hosts may drop a default route that they learned from a router advertisement; run \
+                 `sysctl -w {setting}=1`"
+            )
         });
         let notes = of_ports
             .chain(routes.notes.iter().cloned())
@@ -175,12 +178,16 @@ impl Node {
             .chain(trial)
             .chain(of_forwards)
             .chain(of_walls);
-        let failover =
-            cluster.as_ref().filter(|it| it.members.len() > 1 && !self.is_witness()).map(|cluster| {
-                let view = self.replication.view();
-                let groups = groups::report::list(&self.core, &self.redundancy, view.as_deref());
-                impact::failover(&impact::of_each(cluster, &groups, &self.node_facts()))
-            });
+        let group_list: api::GroupList =
+            groups::report::list(&self.core, &self.redundancy, self.replication.view().as_deref());
+        let failover = cluster
+            .as_ref()
+            .filter(|it| it.members.len() > 1 && !self.is_witness())
+            .map(|cluster| impact::failover(&impact::of_each(cluster, &group_list, &self.node_facts())));
+        let group_summaries: Vec<api::GroupSummary> = match self.is_witness() {
+            true => self.replication.witnessed_groups(&self.core.node_names()),
+            false => impact::group_summaries(&group_list),
+        };
         let accepted = self.redundancy.compared();
         let accepted = accepted.accepted.iter().map(|lack| format!("{lack} (accepted)"));
         let notes =
@@ -197,6 +204,7 @@ impl Node {
             cluster,
             sync,
             failover,
+            groups: group_summaries,
             ports_up: ports.ports.iter().filter(|p| p.carries_traffic()).count() as u32,
             ports_configured: ports.ports.len() as u32,
             workers_alive: self.alive_workers(),
@@ -221,11 +229,12 @@ impl Node {
     /// What a node that should be in a cluster lacks while it is in none.
     fn no_cluster(&self) -> Option<String> {
         if self.is_witness() {
-            Some("this witness is in no cluster: `tidegate cluster join TOKEN` makes it a member".to_owned())
+            Some("this witness is not in a cluster; run `tidegate cluster join TOKEN`".to_owned())
         } else if self.core.policy.current().is_none() {
             Some(
-                "no policy is loaded, everything is denied: `tidegate cluster join TOKEN` gets the cluster's, \
-                 `tidegate cluster init` founds one, `policy` in the configuration names a file"
+                "no policy is loaded, so all traffic is denied; join a cluster (`tidegate cluster join \
+                 TOKEN`), create one (`tidegate cluster init`), or set `policy` in the configuration to a \
+                 policy file"
                     .to_owned(),
             )
         } else {
@@ -258,13 +267,15 @@ impl Node {
         }
         let mirror = self.core.mirror.status();
         if !mirror.in_sync {
-            problems.push("the kernel's routes have not been read".to_owned());
+            problems.push("the kernel's routing table has not been read yet".to_owned());
         }
         if readiness::is_outdone(self) {
             problems.extend(self.lacks_in_words());
         }
         if problems.is_empty() && readiness::is_early(self) {
-            problems.push("it has not been compared with the other nodes yet".to_owned());
+            problems.push(
+                "this node has not yet compared its ports and routes with those of its peers".to_owned(),
+            );
         }
         api::HealthProbe { ok: problems.is_empty(), problems }
     }
@@ -273,7 +284,7 @@ impl Node {
     fn late_workers(&self) -> Vec<String> {
         let ports = (0..self.core.config.ports.len()).map(|i| PortId(i as u8));
         let late = self.core.delivery.workers_without(ports);
-        late.iter().map(|w| format!("worker {w} has not heard that all ports are up")).collect()
+        late.iter().map(|w| format!("worker {w} is not forwarding to all ports yet")).collect()
     }
 
     /// What is known here of what nodes lack.
@@ -299,7 +310,7 @@ impl Node {
             )
         });
         let words = |lack: &Lack| match lack.name() {
-            Some(name) => format!("{lack} (if that is meant: `tidegate node accept {name}`)"),
+            Some(name) => format!("{lack} (if this is intended, run `tidegate node accept {name}`)"),
             None => lack.to_string(),
         };
         lacks.iter().map(words).collect()
@@ -311,7 +322,7 @@ impl Node {
 
     fn dead_workers(&self) -> Vec<String> {
         let dead = self.alive.iter().enumerate().filter(|(_, a)| !a.load(Ordering::Relaxed));
-        dead.map(|(w, _)| format!("worker {w} does not answer")).collect()
+        dead.map(|(w, _)| format!("worker {w} is not responding")).collect()
     }
 
     fn route_status(&self) -> api::RouteStatus {
@@ -335,7 +346,7 @@ impl Node {
             let lost = self.core.config.ports.iter().filter(|p| !zones.iter().any(|z| *z.name == *p.zone));
             why.extend(lost.map(|p| {
                 format!(
-                    "port {}: the policy has no zone \"{}\"; what comes in there is dropped",
+                    "port {}: the policy has no zone \"{}\", so traffic received on this port is dropped",
                     p.name, p.zone
                 )
             }));
@@ -345,15 +356,19 @@ impl Node {
         }
         if !walls.kernel_forwarding_off {
             why.push(
-                "KERNEL FORWARDING IS ON and cannot be switched off: transit may bypass the policy"
+                "KERNEL FORWARDING IS ON and cannot be switched off: transit traffic may bypass the policy"
                     .to_owned(),
             );
         }
-        why.extend(walls.wrong_settings.iter().map(|s| format!("kernel setting {s} should be 0")));
+        why.extend(walls.wrong_settings.iter().map(|s| format!("kernel setting {s}")));
         if !walls.xdp_program_attached {
-            why.push("the XDP program is missing on an open port: transit may reach the kernel".to_owned());
+            why.push(
+                "the XDP program is missing on an open port: transit traffic may reach the kernel".to_owned(),
+            );
         }
-        why.extend(routes.error.iter().map(|e| format!("the kernel's routes are not followed: {e}")));
+        why.extend(
+            routes.error.iter().map(|e| format!("cannot track changes to the kernel's routing table: {e}")),
+        );
         why
     }
 }
@@ -367,14 +382,18 @@ fn no_room(numbers: &Numbers) -> Option<String> {
         (false, false) => return None,
     };
     Some(format!(
-        "{whose} is full: new sessions are refused, except those of critical rules (table.capacity)"
+        "{whose} is full: new sessions are refused unless they match a critical rule (see `table.capacity`)"
     ))
 }
 
 fn port_problems(ports: &api::PortList, of: fn(&api::PortShow) -> bool) -> impl Iterator<Item = String> + '_ {
     ports.ports.iter().filter(move |p| of(p)).map(|p| {
-        let problem = p.problem.as_deref().unwrap_or("not opened yet");
-        let state = if p.state == PortState::Up { String::new() } else { format!(" is {}", p.state) };
-        format!("port {}{state}: {problem}", p.name)
+        let Some(problem) = &p.problem else { return format!("port {} has not been opened yet", p.name) };
+        match &p.state {
+            PortState::Up => format!("port {}: {problem}", p.name),
+            // `absent` also covers an interface that exists and is not open.
+            PortState::Absent if p.interface.is_some() => format!("port {} is not open: {problem}", p.name),
+            state => format!("port {} is {state}: {problem}", p.name),
+        }
     })
 }

@@ -1,14 +1,16 @@
 //! Keeps true to the facts what this node is to each group, and tells engines and ports of virtual addresses.
 
+use super::drain::DrainedWhy;
 use super::rivals::Rival;
 use super::standalone::LoneHolder;
 use super::terms::{Failures, Own, TermFacts};
 use super::{Compared, Redundancy};
 use crate::parts::core::NodeCore;
 use crate::parts::journal::Happening;
+use crate::parts::ports::PortRuntimes;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tidegate_api::loses_by_move;
+use tidegate_api::{Lack, loses_by_move};
 use tidegate_config::PortConfig;
 use tidegate_dataplane::addr::{Addr, Mac};
 use tidegate_dataplane::group::{GroupId, VirtualAddresses};
@@ -29,9 +31,9 @@ const LINGER: Duration = Duration::from_millis(250);
 const LOOK_ALONE: Duration = Duration::from_millis(50);
 
 /// Follows policy, ports and neighbours. Never ends.
-pub(crate) async fn follow(core: Arc<NodeCore>, groups: Arc<Redundancy>) {
+pub(crate) async fn follow(core: Arc<NodeCore>, groups: Arc<Redundancy>, runtimes: PortRuntimes) {
     let about = |group| (core.name(), addresses(&groups.own(), &core.config.ports, group));
-    tokio::join!(groups.notifier.run(about), keep(&core, &groups));
+    tokio::join!(groups.notifier.run(about), keep(&core, &groups, &runtimes));
 }
 
 /// A node that has just started has no ports yet: that is no failure, unless it lasts.
@@ -42,7 +44,7 @@ async fn wait_for_ports(core: &NodeCore) {
     drop(tokio::time::timeout(PORTS_MAX, updates.wait_for(are_up)).await);
 }
 
-async fn keep(core: &NodeCore, it: &Arc<Redundancy>) {
+async fn keep(core: &NodeCore, it: &Arc<Redundancy>, runtimes: &PortRuntimes) {
     wait_for_ports(core).await;
     let (mut updates, mut policies) = (core.mirror.updates(), core.delivery.policies());
     let (mut memberships, mut drained) = (core.membership.watch(), it.drained.watch());
@@ -61,6 +63,7 @@ async fn keep(core: &NodeCore, it: &Arc<Redundancy>) {
             node: &core.name(),
             ports: &core.config.ports,
             derived: &update.derived,
+            runtimes,
             out,
             common: &compared.lacks,
             now: core.started.reading(),
@@ -70,7 +73,7 @@ async fn keep(core: &NodeCore, it: &Arc<Redundancy>) {
         if told.as_ref() != Some(&own.addresses) && tell(core, &own.addresses).await {
             told = Some(own.addresses.clone());
         }
-        say_problems(core, &it.own(), &own);
+        say_problems(core, &it.own(), &own, out);
         let own = Arc::new(own);
         it.own.send_if_modified(|before| {
             let changed = *before != own;
@@ -104,7 +107,7 @@ async fn tell(core: &NodeCore, addresses: &Arc<VirtualAddresses>) -> bool {
     let set = tokio::task::spawn_blocking(move || ports.set_virtual(by_port)).await;
     let set = set.unwrap_or_else(|e| Err(e.to_string()));
     if let Err(error) = &set {
-        tracing::error!(%error, "a port does not listen for all virtual addresses; it is tried again");
+        tracing::error!(%error, "cannot configure the virtual addresses on a port; retrying");
     }
     core.delivery.address(addresses.clone());
     set.is_ok()
@@ -137,16 +140,26 @@ fn worse(own: &Own, compared: &Compared) -> Vec<(GroupId, u16)> {
     worse
 }
 
-fn say_problems(core: &NodeCore, before: &Own, now: &Own) {
+/// Returns the reasons why this node is not ready for a group. A daemon that is stopping advertises itself
+/// to its peers as drained, but no operator has drained it.
+fn not_ready_reasons(lacks: &[Lack], out: DrainedWhy) -> String {
+    let reason = |lack: &Lack| match lack {
+        Lack::Drained if !out.drained => "the daemon is stopping".to_owned(),
+        _ => lack.to_string(),
+    };
+    lacks.iter().map(reason).collect::<Vec<_>>().join("; ")
+}
+
+fn say_problems(core: &NodeCore, before: &Own, now: &Own, out: DrainedWhy) {
     for (id, lacks) in &now.lacks {
         if before.lacks.get(id) != Some(lacks) {
-            let (group, cause) = (id.0, lacks.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "));
-            tracing::warn!(group, "{cause}");
+            let (group, cause) = (id.0, not_ready_reasons(lacks, out));
+            tracing::warn!(group, "this node is not ready for the redundancy group: {cause}");
             core.journal.note(Happening::MonitorFailed { group, cause });
         }
     }
     for id in before.lacks.keys().filter(|id| !now.lacks.contains_key(id)) {
-        tracing::info!(group = id.0, "this node lacks nothing for the group any more");
+        tracing::info!(group = id.0, "this node is ready for the redundancy group again");
         core.journal.note(Happening::MonitorWell { group: id.0 });
     }
 }
@@ -189,7 +202,25 @@ impl Redundancy {
         for Rival { port, address, mac, .. } in self.rivals.new_ones(|group| self.turn(group), Instant::now())
         {
             let port = port.0;
-            tracing::error!(port, %address, %mac, "another machine answers for a virtual address that this node holds");
+            tracing::error!(
+                port,
+                %address,
+                %mac,
+                "address conflict: another machine is using a virtual address that is active on this node"
+            );
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stopping_daemon_is_not_reported_as_drained() {
+        let stopping = DrainedWhy { ends: true, ..DrainedWhy::default() };
+        assert_eq!(not_ready_reasons(&[Lack::Drained], stopping), "the daemon is stopping");
+        let drained = DrainedWhy { drained: true, ..DrainedWhy::default() };
+        assert_eq!(not_ready_reasons(&[Lack::Drained], drained), "the node is drained");
     }
 }

@@ -7,7 +7,7 @@ use crate::parts::journal::{Happening, Journal};
 use arrayvec::ArrayVec;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use tidegate_api::Lack;
+use tidegate_api::{Lack, cause_text};
 use tidegate_dataplane::group::{GROUPS_MAX, GroupId, Holding, SegmentSigns};
 use tidegate_dataplane::session::owner::Boot;
 use tidegate_dataplane::time::Now;
@@ -110,10 +110,20 @@ impl GroupKeeper {
         let GroupNews { group, holds, claim, before, vacant_ms, own } = *news;
         let node = |it: Option<Boot>| it.map(|it| it.node);
         let cause = own.map_or(claim.why.name(), OwnChange::name);
+        let reason: &str = cause_text(cause);
         if holds {
-            tracing::info!(group = group.0, cause, "this node answers for the group's addresses");
+            tracing::info!(
+                group = group.0,
+                cause,
+                "this node is now active for the redundancy group (cause: {reason})"
+            );
         } else {
-            tracing::info!(group = group.0, cause, holder = node(claim.holder), "another node's turn");
+            tracing::info!(
+                group = group.0,
+                cause,
+                holder = node(claim.holder),
+                "this node is no longer active for the redundancy group (cause: {reason})"
+            );
         }
         let took_ms = Some(vacant_ms).filter(|ms| *ms > 0);
         let (group, me, cause) = (group.0, Some(self.me.node), cause.to_owned());

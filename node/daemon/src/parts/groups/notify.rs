@@ -92,11 +92,15 @@ impl Notifier {
             let pause = before.and_then(|progress| progress.again).map_or(AGAIN.0, |(_, pause)| pause);
             let again = match run(command, change, &node, &addresses).await {
                 Ok(()) => {
-                    tracing::info!(group, holds, "`group.notify` was run");
+                    tracing::info!(group, holds, "the `group.notify` command succeeded");
                     None
                 }
                 Err(why) => {
-                    tracing::error!(group, holds, "`group.notify` failed, and is run again: {why}");
+                    tracing::error!(
+                        group,
+                        holds,
+                        "the `group.notify` command failed and will be retried: {why}"
+                    );
                     Some((Instant::now() + pause, (pause * 2).min(AGAIN.1)))
                 }
             };
@@ -106,7 +110,7 @@ impl Notifier {
 }
 
 async fn run(notify: &NotifyConfig, change: GroupChange, node: &str, addresses: &str) -> Result<(), String> {
-    let program = notify.command.first().ok_or("it names no program")?;
+    let program = notify.command.first().ok_or("the command is empty")?;
     let mut child = Command::new(program)
         .args(&notify.command[1..])
         .env("TIDEGATE_GROUP", change.group.0.to_string())
@@ -128,7 +132,10 @@ async fn run(notify: &NotifyConfig, change: GroupChange, node: &str, addresses: 
     listening.abort();
     let said = std::mem::take(&mut *lock(&said));
     let Ok(status) = ended else {
-        return Err(format!("{program} was ended after {} s (`group.notify.timeout_s`)", notify.timeout_s));
+        return Err(format!(
+            "{program} timed out and was killed after {} s (`group.notify.timeout_s`)",
+            notify.timeout_s
+        ));
     };
     match status {
         Ok(status) if status.success() => Ok(()),

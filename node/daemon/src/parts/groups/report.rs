@@ -99,8 +99,8 @@ pub(crate) fn single_way(core: &NodeCore, it: &Redundancy) -> Option<String> {
     let state = cluster.state().borrow().clone();
     let ways = state.members.get(&cluster.id())?.addresses.len();
     (ways == 1 && state.members.len() > 1 && !it.own().terms.is_empty()).then(|| {
-        "other members reach this node at one address only: add that of a port to `cluster.listen`, so that one failed \
-         switch does not separate them"
+        "other members reach this node at only one address; add the address of a forwarding interface to \
+         `cluster.listen`, so that a single switch failure cannot partition the cluster"
             .to_owned()
     })
 }
@@ -117,31 +117,33 @@ pub(crate) fn degraded(core: &NodeCore, it: &Redundancy) -> Vec<String> {
         shown.missing.iter().map(|id| names.get(id).cloned().unwrap_or_else(|| id.to_string())).collect();
     match shown.right {
         Right::Doubt => why.push(format!(
-            "not heard: {}. There is no witness to ask: the other side may answer for the virtual addresses as well",
+            "possible split brain: no heartbeats from {}, and no witness to break the tie; the virtual \
+             addresses may be active on both sides",
             missing.join(", ")
         )),
         Right::No if shown.holds_unheard() => why.push(format!(
-            "this node hears neither {} nor enough others: it goes on answering for the virtual addresses, since no other \
-             node does so on their segments",
+            "this node receives no heartbeats from {} and has no majority; it remains active because no \
+             other node answers for the virtual addresses on their network segments",
             missing.join(", ")
         )),
         Right::No if !missing.is_empty() => why.push(format!(
-            "this node answers for no virtual address: it hears neither {} nor enough others",
+            "this node serves no virtual addresses: it receives no heartbeats from {} and has no majority",
             missing.join(", ")
         )),
         _ => {}
     }
     let is_held = |id: &GroupId| shown.is_answered(*id, core.id());
     for terms in own.terms.iter().filter(|terms| !is_held(&terms.group)) {
-        why.push(format!("no node answers for the addresses of group {}", terms.group.0));
+        why.push(format!("redundancy group {} has no active node", terms.group.0));
     }
     for (group, lacks) in &own.lacks {
-        why.extend(lacks.iter().map(|lack| format!("group {}: {lack}", group.0)));
+        why.extend(lacks.iter().map(|lack| format!("not ready for group {}: {lack}", group.0)));
     }
     for rival in it.rivals.now() {
         let port = core.config.ports.get(usize::from(rival.port.0)).map_or("?", |port| &port.name);
         why.push(format!(
-            "{} behind port {port} is answered for by {} too: another holder, or a host with this address",
+            "address conflict on port {port}: virtual address {} is also used by {}, which is either a \
+             second active node or a host with the same address",
             rival.address, rival.mac
         ));
     }

@@ -1,6 +1,7 @@
 //! What this node is to each group: from the policy, its ports, neighbours and routes.
 
 use super::drain::DrainedWhy;
+use crate::parts::ports::{PortRuntimes, down_cause};
 use ipnet::{IpNet, Ipv6Net};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -41,6 +42,7 @@ pub(super) struct TermFacts<'a> {
     pub(super) node: &'a str,
     pub(super) ports: &'a [PortConfig],
     pub(super) derived: &'a Derived,
+    pub(super) runtimes: &'a PortRuntimes,
     /// Why it holds nothing that another node could hold.
     pub(super) out: DrainedWhy,
     /// What it lacks whatever the group.
@@ -78,7 +80,10 @@ impl TermFacts<'_> {
             Monitor::Port(name) => match self.port(name) {
                 Some(id) if self.carries_traffic(id) => None,
                 Some(id) if self.has_carrier(id) => Some(Lack::NotForwarding { port: name.to_string() }),
-                Some(_) => Some(Lack::NoCarrier { port: name.to_string() }),
+                Some(id) => Some(Lack::NoCarrier {
+                    port: name.to_string(),
+                    cause: down_cause(id, self.derived, self.runtimes),
+                }),
                 None => Some(Lack::NoPort { port: name.to_string() }),
             },
             Monitor::Neighbour(address) => {
@@ -117,7 +122,7 @@ impl Failures {
         let mut addresses = VirtualAddresses::default();
         for group in groups {
             let mut lacks = self.lacks(group, facts);
-            let of_ports = |lack: &&Lack| concerns(group, lack) && !lacks.contains(lack);
+            let of_ports = |lack: &&Lack| concerns(group, lack) && !lacks.iter().any(|own| own.is_like(lack));
             let common: Vec<Lack> = facts.common.iter().filter(of_ports).cloned().collect();
             let undrained = self.trouble(group, facts, &lacks, &common);
             let trouble = match undrained {

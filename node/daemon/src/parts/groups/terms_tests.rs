@@ -1,8 +1,10 @@
 use super::*;
+use crate::parts::ports::PortRuntime;
+use tidegate_api::PortDownCause;
 use tidegate_config::{PartialChecksumsConfig, Select};
 use tidegate_dataplane::addr::Mac;
 use tidegate_dataplane::route::{NextHop, PortInfo};
-use tidegate_netlink::PortState;
+use tidegate_netlink::{KernelLink, PortState};
 use tidegate_policy::check;
 
 const POLICY: &str = r#"
@@ -59,7 +61,9 @@ fn judge(failures: &mut Failures, derived: &Derived, drained: bool, now: u64) ->
 fn judge_beside(failures: &mut Failures, derived: &Derived, drained: bool, common: &[Lack], now: u64) -> Own {
     let ports = [port("outside"), port("inside")];
     let out = DrainedWhy { drained, ..DrainedWhy::default() };
-    let facts = TermFacts { node: "fw-1", ports: &ports, derived, out, common, now: Now(now) };
+    let runtimes = PortRuntimes::default();
+    let facts =
+        TermFacts { node: "fw-1", ports: &ports, derived, runtimes: &runtimes, out, common, now: Now(now) };
     failures.judge(&groups(), &facts)
 }
 
@@ -117,6 +121,49 @@ fn what_fails_counts_for_a_while_after_it_is_well() {
 }
 
 #[test]
+fn port_that_is_down_reports_the_true_cause() {
+    let link = |admin_up: bool, up: bool| {
+        Some(KernelLink {
+            index: 2,
+            name: "eth1".to_owned(),
+            mac: None,
+            mtu: 1500,
+            admin_up,
+            up,
+            is_vlan: false,
+            in_vrf: false,
+        })
+    };
+    let cases = [
+        (link(true, true), false, "port inside has not been opened yet"),
+        (link(true, true), true, "port inside could not be opened"),
+        (link(true, false), false, "port inside has no carrier"),
+        (link(false, false), false, "port inside is administratively down"),
+        (None, false, "port inside has no usable interface"),
+    ];
+    // The comparison with peers reports the same port with an outdated cause. It must be listed once.
+    let common = [Lack::NoCarrier { port: "inside".to_owned(), cause: PortDownCause::Unknown }];
+    for (link, has_open_failed, expected) in cases {
+        let (mut derived, runtimes) = (well(), PortRuntimes::default());
+        (derived.ports[1].link, derived.infos[1].up) = (link, false);
+        runtimes.insert(PortId(1), PortRuntime { has_open_failed, ..PortRuntime::default() });
+        let facts = TermFacts {
+            node: "fw-1",
+            ports: &[port("outside"), port("inside")],
+            derived: &derived,
+            runtimes: &runtimes,
+            out: DrainedWhy::default(),
+            common: &common,
+            now: Now(0),
+        };
+        let own: Own = Failures::default().judge(&groups(), &facts);
+        let reported: Vec<String> = own.all_lacks[&GroupId(1)].iter().map(ToString::to_string).collect();
+        assert_eq!(reported, [expected]);
+        assert_eq!(own.terms[0].trouble, 2, "{expected}");
+    }
+}
+
+#[test]
 fn interface_that_does_not_forward_counts_like_lost_carrier() {
     for port in 0..2 {
         let (mut unplugged, mut faulty) = (well(), well());
@@ -161,8 +208,16 @@ fn a_node_that_cannot_answer_or_was_taken_out_says_so() {
     let derived = well();
     let out = DrainedWhy { is_behind: true, ..DrainedWhy::default() };
     let well = DrainedWhy::default();
-    let facts =
-        TermFacts { node: "fw-2", ports: &ports, derived: &derived, out: well, common: &[], now: Now(0) };
+    let runtimes = PortRuntimes::default();
+    let facts = TermFacts {
+        node: "fw-2",
+        ports: &ports,
+        derived: &derived,
+        runtimes: &runtimes,
+        out: well,
+        common: &[],
+        now: Now(0),
+    };
     let own = Failures::default().judge(&groups(), &facts);
     assert_eq!((own.terms[0].priority, own.terms[0].trouble), (0, 2), "it serves the port that it has");
     assert_eq!(own.lacks[&GroupId(1)], [Lack::NoPort { port: "inside".to_owned() }]);
@@ -184,7 +239,10 @@ fn what_other_nodes_have_counts_less_than_a_monitor_except_for_a_ports_zone() {
         zone: "wan".to_owned(),
         elsewhere: "lan".to_owned(),
     };
-    let own = of(&[route.clone(), Lack::NoCarrier { port: "guest".to_owned() }], false);
+    let own = of(
+        &[route.clone(), Lack::NoCarrier { port: "guest".to_owned(), cause: PortDownCause::NoCarrier }],
+        false,
+    );
     assert_eq!((own.terms[0].trouble, own.all_lacks[&GroupId(1)].len()), (trouble::LATELY, 2));
     assert!(own.lacks.is_empty(), "{own:?}");
     assert_eq!(of(&[zone("inside"), zone("guest")], false).terms[0].trouble, 2);

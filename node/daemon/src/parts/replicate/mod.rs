@@ -99,6 +99,8 @@ pub(crate) struct Replication {
     wanted: AtomicBool,
     /// Whether the cluster has agreed on a later format than the first: peers say what they wait for.
     peers_read_format_1: AtomicBool,
+    /// On a witness, the roles in each redundancy group according to the nodes' heartbeats.
+    witnessed: Arc<Mutex<Vec<witness::GroupRoles>>>,
 }
 
 impl Replication {
@@ -130,6 +132,7 @@ impl Replication {
             exchange: Mutex::default(),
             wanted: AtomicBool::new(false),
             peers_read_format_1: AtomicBool::new(false),
+            witnessed: Arc::default(),
         })
     }
 

@@ -1,10 +1,11 @@
 //! What is shown of replication.
 
+use super::witness::GroupRoles;
 use super::{Replication, lock};
 use crate::parts::core::NodeCore;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use tidegate_api::{SyncPeer, SyncStatus, ViewNode};
+use tidegate_api::{GroupSummary, SyncPeer, SyncStatus, ViewNode};
 use tidegate_dataplane::session::owner::ClusterView;
 use tidegate_sync::replication::coordinator::{CoordinatorStatus, PeerReport};
 use tidegate_sync::replication::detect::HeartbeatState;
@@ -67,9 +68,20 @@ impl Replication {
     /// Why it is not in sync, without asking the workers. `names`: of nodes, by number.
     pub(crate) fn quick_status(&self, names: &BTreeMap<u16, String>) -> Option<String> {
         let Some(c) = self.status.load_full() else {
-            return self.is_wanted().then(|| "not in sync: replication has just begun".to_owned());
+            return self.is_wanted().then(|| "not in sync: replication is starting".to_owned());
         };
         brief(&c, names).not_in_sync()
+    }
+
+    /// Returns the roles in each redundancy group as a witness sees them. `names` maps node ids to names.
+    pub(crate) fn witnessed_groups(&self, names: &BTreeMap<u16, String>) -> Vec<GroupSummary> {
+        let witnessed: Vec<GroupRoles> = lock(&self.witnessed).clone();
+        let summary = |roles: &GroupRoles| GroupSummary {
+            id: roles.group.0,
+            active: roles.active.map(|node| name(names, node)),
+            standby: roles.standby.map(|node| name(names, node)),
+        };
+        witnessed.iter().map(summary).collect()
     }
 
     fn peer(&self, report: &PeerReport, shards: &[&ShardStatus], names: &BTreeMap<u16, String>) -> SyncPeer {

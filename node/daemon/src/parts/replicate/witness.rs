@@ -6,13 +6,16 @@ use super::lock;
 use super::membership::{members, taking_part};
 use crate::parts::journal::Journal;
 use crate::parts::policy::compiles;
+use std::cmp::Reverse;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tidegate_config::policy::check_agreed;
+use tidegate_dataplane::group::GroupId;
 use tidegate_dataplane::session::owner::Boot;
 use tidegate_dataplane::time::Now;
-use tidegate_sync::groups::relay;
+use tidegate_sync::groups::{GroupAdvert, relay, trouble};
+use tidegate_sync::life::NodeLife;
 use tidegate_sync::replication::detect::{DetectConfig, Detector};
 use tidegate_sync::replication::heartbeat::Heartbeat;
 use tidegate_sync_net::cluster::Cluster;
@@ -48,7 +51,7 @@ impl HeartbeatOrders {
 /// One membership, until it ends.
 pub(super) async fn member(replication: &Replication, cluster: Cluster) {
     let Ok(number) = u16::try_from(cluster.id().0) else {
-        tracing::error!("a witness numbered above 65535 takes no part in heartbeats");
+        tracing::error!("this witness cannot exchange heartbeats: its node id is above 65535");
         return std::future::pending().await;
     };
     let mut standing = cluster.standing();
@@ -67,11 +70,16 @@ pub(super) async fn member(replication: &Replication, cluster: Cluster) {
             thread: "heartbeat".to_owned(),
         };
         let detector = Detector::new(me, orders.detect());
-        let heart =
-            Witness { detector, orders: orders.clone(), journal: replication.journal.clone(), last: Now(0) };
+        let heart = Witness {
+            detector,
+            orders: orders.clone(),
+            journal: replication.journal.clone(),
+            groups: replication.witnessed.clone(),
+            last: Now(0),
+        };
         match cluster.exchange(config, Wiring { links: Arc::new(NoLinks), heart: Box::new(heart) }) {
             Ok(exchange) => break exchange,
-            Err(why) => tracing::error!("the witness takes no part in heartbeats: {why}"),
+            Err(why) => tracing::error!("this witness cannot exchange heartbeats: {why}"),
         }
         tokio::time::sleep(RETRY).await;
     };
@@ -105,12 +113,46 @@ fn detect(policy: &str) -> Option<DetectConfig> {
     Some(DetectConfig { interval_ms: settings.heartbeat_interval_ms, misses: settings.heartbeat_misses })
 }
 
+/// The active node and the failover target of a redundancy group, by node id.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct GroupRoles {
+    pub(super) group: GroupId,
+    pub(super) active: Option<u16>,
+    pub(super) standby: Option<u16>,
+}
+
+/// Derives the roles in a group from its newest claim and from the adverts of the reachable members.
+/// Standbys are ranked as the nodes rank themselves in a failover.
+fn group_roles<'a>(
+    newest: &GroupAdvert,
+    adverts: impl Iterator<Item = (u16, &'a [GroupAdvert])>,
+    reachable: &[NodeLife],
+) -> GroupRoles {
+    let holder: Option<Boot> = newest.claim.holder.filter(|it| reachable.iter().any(|life| life.it == *it));
+    let active: Option<u16> = holder.map(|it| it.node);
+    let ranks = adverts.filter(|(node, _)| Some(*node) != active).filter_map(|(node, adverts)| {
+        let advert: &GroupAdvert = adverts.iter().find(|advert| advert.group == newest.group)?;
+        let is_in_sync: bool = reachable.iter().any(|life| life.it.node == node && life.in_sync);
+        let is_eligible: bool = advert.priority > 0 && advert.trouble < trouble::DRAINED;
+        is_eligible.then_some((!is_in_sync, advert.trouble, Reverse(advert.priority), node))
+    });
+    GroupRoles { group: newest.group, active, standby: ranks.min().map(|(.., node)| node) }
+}
+
 /// Whom it hears.
 struct Witness {
     detector: Detector,
     orders: Arc<HeartbeatOrders>,
     journal: Arc<Journal>,
+    /// Published for `status` with every heartbeat.
+    groups: Arc<Mutex<Vec<GroupRoles>>>,
     last: Now,
+}
+
+impl Drop for Witness {
+    fn drop(&mut self) {
+        lock(&self.groups).clear();
+    }
 }
 
 impl HeartbeatHandler for Witness {
@@ -142,6 +184,11 @@ impl HeartbeatHandler for Witness {
         into.latest_ms = self.journal.latest_ms();
         into.pace = Some(self.detector.config().pace());
         into.policy = self.orders.policy.load(Ordering::Relaxed);
+        let reachable = self.detector.alive(now);
+        let mut groups = lock(&self.groups);
+        groups.clear();
+        groups
+            .extend(into.groups.iter().map(|newest| group_roles(newest, self.detector.groups(), &reachable)));
     }
 
     fn interval_ms(&self) -> u32 {
@@ -158,4 +205,33 @@ impl LinkObserver for NoLinks {
     }
 
     fn down(&self, _: u16, _: u64) {}
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tidegate_sync::groups::Claim;
+
+    #[test]
+    fn witness_derives_roles_from_heartbeats() {
+        let boot = |node: u16| Boot { node, boot: 1 };
+        let claim = Claim { number: 1, holder: Some(boot(1)), ..Claim::default() };
+        let advert =
+            |priority: u8, trouble: u8| [GroupAdvert { group: GroupId(1), claim, priority, trouble }];
+        let adverts = [advert(250, 0), advert(100, 0), advert(200, 0), advert(255, trouble::DRAINED)];
+        // Each reachable node is given as its id and whether it is in sync.
+        let roles = |nodes: &[(u16, bool)]| {
+            let reachable: Vec<NodeLife> = nodes
+                .iter()
+                .map(|&(node, in_sync)| NodeLife { it: boot(node), in_sync, direct: true })
+                .collect();
+            let received = nodes.iter().map(|&(node, _)| (node, &adverts[usize::from(node) - 1][..]));
+            let roles: GroupRoles = group_roles(&adverts[0][0], received, &reachable);
+            (roles.active, roles.standby)
+        };
+        assert_eq!(roles(&[(1, true), (2, true), (3, true), (4, true)]), (Some(1), Some(3)));
+        assert_eq!(roles(&[(1, true), (2, true), (3, false)]), (Some(1), Some(2)));
+        assert_eq!(roles(&[(1, true), (4, true)]), (Some(1), None));
+        assert_eq!(roles(&[(2, true)]), (None, Some(2)));
+    }
 }
