@@ -144,12 +144,16 @@ impl Node {
             Ok(in_force) => {
                 self.enforce(&in_force, false).await;
                 let why = format!(
-                    "policy revision {revision} was not confirmed in time: the one before it is in force again, until \
-                     `policy reload` or a restart reads the file"
+                    "policy revision {revision} was not confirmed in time and was rolled back; the previous \
+                     policy stays active until `tidegate policy reload` or a restart reads the policy file \
+                     again"
                 );
                 self.troubles.note(UNCONFIRMED, why);
             }
-            Err(error) => tracing::error!("revision {revision} was not confirmed, and stays: {error}"),
+            Err(error) => tracing::error!(
+                "policy revision {revision} was not confirmed, but remains active because the rollback \
+                 failed: {error}"
+            ),
         }
     }
 
@@ -163,7 +167,7 @@ impl Node {
             false => self.core.delivery.put(Some(policy)),
         };
         let silent = self.core.delivery.without(serial, ANSWER_MAX).await;
-        tracing::info!(revision = in_force.policy.revision(), ?silent, "policy in force");
+        tracing::info!(revision = in_force.policy.revision(), ?silent, "policy activated");
         self.core.journal.note(Happening::policy_read(in_force.policy.revision(), &in_force.source));
         for warning in &in_force.warnings {
             tracing::warn!("{}", warning.render(None).trim_end());

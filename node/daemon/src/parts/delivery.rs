@@ -300,7 +300,7 @@ async fn deliver_routes(
 }
 
 async fn retry(worker: u16, what: &'static str) {
-    tracing::warn!(worker, what, "a worker did not take what it was handed; trying again");
+    tracing::warn!(worker, what, "a worker did not accept an update; retrying");
     tokio::time::sleep(RETRY_PAUSE).await;
 }
 

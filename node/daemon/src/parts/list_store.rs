@@ -57,7 +57,8 @@ impl ListStore {
             Ok(bytes) => serde_json::from_slice(&bytes).map_err(|error| error.to_string()),
         };
         let own = own.map_err(|why| {
-            let help = "put it back from a backup, or remove it to start without these lists and blocks";
+            let help =
+                "restore the file from a backup, or remove it to start without its address lists and blocks";
             format!("cannot read {}: {why}\n  help: {help}", file.display())
         })?;
         let known = Mutex::new(Known { own, ..Known::default() });
@@ -149,7 +150,7 @@ impl ListStore {
             tracing::info!(number, by = block.by, why = block.why, "{} is blocked", block.prefix);
         }
         for (number, block) in before.blocks.iter().filter(|(number, _)| !next.blocks.contains_key(number)) {
-            tracing::info!(number = format!("{number:016x}"), "a block of {} is over", block.prefix);
+            tracing::info!(number = format!("{number:016x}"), "a block of {} has ended", block.prefix);
         }
         known.in_force = next;
         if listed != *addresses {

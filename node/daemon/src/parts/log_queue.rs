@@ -123,7 +123,8 @@ pub(crate) fn lines_lost() -> u64 {
 pub(crate) fn trouble() -> Option<String> {
     LOG.get().filter(|log| log.state.fails.load(Ordering::Relaxed)).map(|_| {
         format!(
-            "the log cannot be written: nobody reads it, or its disk is full; {} lines are lost",
+            "cannot write the log: the process that reads it has stopped, or the disk is full (lines lost \
+             so far: {})",
             lines_lost()
         )
     })
@@ -139,7 +140,7 @@ fn write_all(queue: &Receiver<Vec<u8>>, state: &LogState, mut out: impl Write) {
         state.waiting.fetch_sub(1, Ordering::SeqCst);
         let lost = state.unsaid.swap(0, Ordering::Relaxed);
         if lost > 0 {
-            tracing::warn!(lines = lost, "lines of this log are lost: they could not be written in time");
+            tracing::warn!(lines = lost, "log lines were dropped because they could not be written in time");
         }
     }
 }

@@ -47,7 +47,9 @@ impl NoMemberAnswer {
     pub(crate) fn why(self) -> String {
         match self {
             NoMemberAnswer::Silent(why) => why,
-            NoMemberAnswer::NotFound => "it does not know the question; is it of another version?".to_owned(),
+            NoMemberAnswer::NotFound => {
+                "the member does not support this request; it may be running a different release".to_owned()
+            }
         }
     }
 }
@@ -82,7 +84,7 @@ impl OtherMember {
             let reply = self.send(core, question, request, within).await?;
             let bytes = reply.all(ANSWER_MAX).await.map_err(NoMemberAnswer::Silent)?;
             serde_json::from_slice(&bytes)
-                .map_err(|e| NoMemberAnswer::Silent(format!("its answer is not understood: {e}")))
+                .map_err(|e| NoMemberAnswer::Silent(format!("cannot parse the member's reply: {e}")))
         };
         let late = || NoMemberAnswer::Silent(format!("no answer within {} ms", within.as_millis()));
         tokio::time::timeout(within, read).await.unwrap_or_else(|_| Err(late()))
@@ -109,7 +111,7 @@ impl OtherMember {
         within: Duration,
     ) -> Result<NodeReply, NoMemberAnswer> {
         let Some(cluster) = core.membership.cluster() else {
-            return Err(NoMemberAnswer::Silent("this node is in no cluster any more".to_owned()));
+            return Err(NoMemberAnswer::Silent("this node is no longer in a cluster".to_owned()));
         };
         let (path, body) = asked(question, request).map_err(|e| NoMemberAnswer::Silent(e.to_string()))?;
         let request = NodeRequest { path, body, by: format!("an operator at {}", core.name()) };
@@ -217,7 +219,7 @@ impl AnswerLines {
                 return Ok(Some(self.buffer.split_to(end + 1).freeze()));
             }
             if self.buffer.len() > LINE_MAX {
-                return Err("it sent a line without end".to_owned());
+                return Err("the member's reply contains a line that is too long".to_owned());
             }
             let part = match &mut self.from {
                 AnswerFrom::Here(receiver) => receiver.recv().await.map(|Ok(bytes)| bytes),
@@ -226,7 +228,7 @@ impl AnswerLines {
             match part {
                 Some(bytes) => self.buffer.extend_from_slice(&bytes),
                 None if self.buffer.is_empty() => return Ok(None),
-                None => return Err("its answer ends in the middle of a line".to_owned()),
+                None => return Err("the member's reply was truncated in the middle of a line".to_owned()),
             }
         }
     }

@@ -31,6 +31,11 @@ pub(crate) fn sha256(text: &str) -> [u8; 32] {
     Sha256::digest(text.as_bytes()).into()
 }
 
+/// Returns "zone a" or "zones a, b".
+fn zone_list(names: &[&str]) -> String {
+    format!("{} {}", if names.len() == 1 { "zone" } else { "zones" }, names.join(", "))
+}
+
 /// One policy that is or was in force.
 #[derive(Debug)]
 pub(crate) struct PolicyInForce {
@@ -58,8 +63,12 @@ impl PolicyInForce {
         let zones =
             self.policy.zones().iter().map(|zone| &*zone.name).filter(|name| !of_tunnels.contains(name));
         let empty: Vec<&str> = zones.filter(|zone| !ports.iter().any(|port| port.zone == *zone)).collect();
-        let says =
-            || format!("no port is in zone {}: its rules match nothing on this node", empty.join(", "));
+        let says = || {
+            format!(
+                "no port is in {}, so the corresponding rules match no traffic on this node",
+                zone_list(&empty)
+            )
+        };
         (!empty.is_empty() && !ports.is_empty()).then(says)
     }
 
@@ -70,8 +79,9 @@ impl PolicyInForce {
         let open: Vec<&str> = zones.map(|zone| &*zone.name).collect();
         let says = || {
             format!(
-                "all that listens on this node answers zone {}: `services` in the policy limits it",
-                open.join(", ")
+                "every service that listens on this node is reachable from {}; to restrict access, set the \
+                 zone's `services` in the policy",
+                zone_list(&open)
             )
         };
         (!open.is_empty()).then(says)
@@ -83,17 +93,20 @@ impl PolicyInForce {
 pub(crate) enum LoadError {
     /// The configuration names no file.
     #[error(
-        "the configuration names no policy file\n  help: set `policy` in it, or make this node a member of a cluster: `tidegate cluster init` or `tidegate cluster join`"
+        "the configuration specifies no policy file\n  help: set `policy` in the configuration, or make \
+         this node a cluster member with `tidegate cluster init` or `tidegate cluster join`"
     )]
     NoFile,
     /// The node is a member of a cluster, whose policy counts.
     #[error(
-        "this node is a member of cluster {0}, whose policy is agreed on and not read from a file\n  help: `tidegate policy apply FILE` proposes it to the cluster"
+        "this node is a member of cluster {0}, so its policy comes from the cluster and not from a \
+         file\n  help: change the cluster's policy with `tidegate policy apply FILE`"
     )]
     Agreed(String),
     /// Who is connected to the node itself could not come again.
     #[error(
-        "from then on these could not connect again: {0}; the policy in force stays\n  help: add their service to `services` of the zone, or give --yes if that is meant"
+        "the new policy would prevent these clients from reconnecting: {0}; the active policy is \
+         unchanged\n  help: add the service to the zone's `services`, or pass --yes if this is intended"
     )]
     LocksOut(String),
     /// The file cannot be read.
@@ -105,7 +118,7 @@ pub(crate) enum LoadError {
         source: std::io::Error,
     },
     /// The file has errors.
-    #[error("the policy {from} has errors; the one in force stays")]
+    #[error("the policy {from} has errors; the active policy is unchanged")]
     Invalid {
         /// The file, or which revision.
         from: String,
@@ -211,7 +224,7 @@ impl PolicyStore {
     /// Puts an earlier policy in force again, under the next number.
     pub(crate) fn restore(&self, before: &PolicyInForce) -> Result<Arc<PolicyInForce>, LoadError> {
         let mut count = lock(&self.loading);
-        let (name, text) = ("the policy before", before.policy.source_text());
+        let (name, text) = ("to be restored", before.policy.source_text());
         let checked = check_agreed(name, text);
         let in_force = self.make((name, &before.source), (text, before.sha256), checked, *count + 1)?;
         *count += 1;
@@ -348,7 +361,7 @@ mod tests {
         };
         let in_force = PolicyStore::new(None).put(1, [0; 32], POLICY, "test").unwrap();
         let said = in_force.zones_without_port(&ports(&["b"])).unwrap();
-        assert!(said.starts_with("no port is in zone a, c:"), "{said}");
+        assert!(said.starts_with("no port is in zones a, c, so"), "{said}");
         assert_eq!(in_force.zones_without_port(&ports(&["a", "b", "c"])), None);
         assert_eq!(in_force.zones_without_port(&[]), None);
     }

@@ -26,7 +26,7 @@ impl RuleBook {
         let file = directory.join("rule-use.json");
         let before = match std::fs::read(&file) {
             Ok(text) => serde_json::from_slice(&text).unwrap_or_else(|error| {
-                tracing::warn!("{} is not understood, and rules are counted anew: {error}", file.display());
+                tracing::warn!("cannot parse {}: {error}; rule hit counts restart from zero", file.display());
                 RuleUses::new()
             }),
             // The first start.
@@ -97,7 +97,7 @@ pub(crate) async fn keep(core: Arc<NodeCore>, book: Arc<RuleBook>) {
         }
         match book.write(&uses) {
             Ok(()) => last = Some(uses),
-            Err(error) => tracing::warn!("the use of rules is not kept: {}: {error}", book.file.display()),
+            Err(error) => tracing::warn!("cannot save rule hit counts to {}: {error}", book.file.display()),
         }
     }
 }

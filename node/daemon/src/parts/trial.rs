@@ -48,7 +48,8 @@ impl Trial {
         let OnTrial { revision, ends, .. } = now.as_ref()?;
         let left = ends.saturating_duration_since(Instant::now()).as_secs();
         Some(format!(
-            "policy revision {revision} is on trial: `tidegate policy confirm` within {left} s keeps it"
+            "policy revision {revision} is awaiting confirmation: run `tidegate policy confirm` within \
+             {left} s, or it will be rolled back"
         ))
     }
 }

@@ -21,7 +21,7 @@ impl Troubles {
     /// It is there again.
     pub(crate) fn end(&self, about: &'static str) {
         if let Some(why) = lock(&self.0).remove(about) {
-            tracing::info!("no more: {why}");
+            tracing::info!("problem resolved (was: {why})");
         }
     }
 

@@ -58,13 +58,18 @@ impl WorkerEvents {
         let (bound, why) = match reason {
             DropReason::TableReserved => (
                 &self.no_room[1],
-                "a session table has only its reserve left: new sessions are refused (limits.reserve_percent)",
+                "only the reserved slots of a session table are still free: new sessions are refused (see \
+                 `limits.reserve_percent`)",
             ),
             DropReason::SourceLimit => (
                 &self.no_room[2],
-                "a source has as many sessions as one may have: more are refused (limits.sessions_per_source)",
+                "a source address has reached its session limit: its new sessions are refused (see \
+                 `limits.sessions_per_source`)",
             ),
-            _ => (&self.no_room[0], "the session table is full: new sessions are refused (table.capacity)"),
+            _ => (
+                &self.no_room[0],
+                "the session table is full: new sessions are refused (see `table.capacity`)",
+            ),
         };
         let Some(left_out) = bound.admit(Instant::now()) else {
             self.lines_left_out.fetch_add(1, Ordering::Relaxed);

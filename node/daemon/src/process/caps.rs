@@ -29,7 +29,7 @@ pub(crate) fn check() -> Result<(), Missing> {
     if effective >> IPC_LOCK & 1 == 0 && memlock_bytes(&limits) < MEMLOCK_BYTES_MIN {
         tracing::warn!(
             "locked memory is limited and CAP_IPC_LOCK is missing: opening ports may fail; \
-             set LimitMEMLOCK=infinity or give CAP_IPC_LOCK"
+             set LimitMEMLOCK=infinity or grant CAP_IPC_LOCK"
         );
     }
     let missing = missing(effective);

@@ -18,7 +18,7 @@ impl ExpressLane {
             maps
         });
         ExpressLane(maps.map_err(|error| {
-            tracing::warn!(%error, "all packets go through the engines");
+            tracing::warn!(%error, "cannot set up the XDP fast path; the workers will forward all packets");
             error.to_string()
         }))
     }

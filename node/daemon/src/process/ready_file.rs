@@ -41,7 +41,10 @@ pub(crate) async fn keep(node: Arc<Node>, config: ReadyConfig, mut stopping: wat
         }
     }
     if set(&node, &config.file, None).await && verdict.is_ready {
-        tracing::info!(linger_s = config.linger_s, "routers should send no traffic here: the daemon ends");
+        tracing::info!(
+            linger_s = config.linger_s,
+            "signalling to routers that this node is not ready for traffic: the daemon is stopping"
+        );
         tokio::time::sleep(Duration::from_secs(config.linger_s.into())).await;
     }
 }
@@ -59,14 +62,14 @@ impl Verdict {
     fn follow(&mut self, objection: Option<String>, now: Instant) {
         let Some(why) = objection else {
             if !self.is_ready {
-                tracing::info!("routers may send traffic here");
+                tracing::info!("signalling to routers that this node is ready for traffic");
             }
             *self = Verdict { is_ready: true, ..Verdict::default() };
             return;
         };
         let since = *self.objected_since.get_or_insert(now);
         if now.duration_since(since) >= LASTS && self.told.as_ref() != Some(&why) {
-            tracing::warn!("routers should send no traffic here: {why}");
+            tracing::warn!("signalling to routers that this node is not ready for traffic: {why}");
             *self = Verdict { is_ready: false, objected_since: Some(now), told: Some(why) };
         }
     }
@@ -80,8 +83,10 @@ async fn set(node: &Node, file: &Path, uptime_s: Option<u64>) -> bool {
     match &done {
         Ok(()) => node.troubles.end(TROUBLE),
         Err(error) => {
-            let why =
-                format!("routers are told nothing: cannot keep {} (`ready.file`): {error}", file.display());
+            let why = format!(
+                "cannot signal readiness to routers: cannot update {} (`ready.file`): {error}",
+                file.display()
+            );
             node.troubles.note(TROUBLE, why);
         }
     }
@@ -98,7 +103,7 @@ fn write(file: &Path, uptime_s: Option<u64>) -> io::Result<()> {
     };
     match (std::fs::symlink_metadata(file), uptime_s) {
         (Ok(found), _) if !found.is_file() || found.len() > 0 && !is_ours() => {
-            Err(io::Error::other("something else has this name; choose another one"))
+            Err(io::Error::other("the path exists and is not a Tidegate ready file; choose a different path"))
         }
         (Err(error), None) if error.kind() == ErrorKind::NotFound => Ok(()),
         (_, None) => std::fs::remove_file(file),

@@ -48,7 +48,7 @@ const END_MAX: Duration = Duration::from_secs(5);
 const CONTROL_NICE: i32 = 10;
 
 /// Why the daemon ends when it should not.
-const TASK_ENDED: &str = "a task of the daemon ended";
+const TASK_ENDED: &str = "an internal task exited unexpectedly";
 
 /// How long a start waits for the clock whose number cannot be kept, and how often it looks: a clock that was set back is not
 /// waited for.
@@ -98,7 +98,8 @@ fn readers(config: &Config) -> Result<Option<Readers>, VerbFailure> {
     let Some(name) = &config.read_group else { return Ok(None) };
     Readers::find(name).map(Some).ok_or_else(|| {
         VerbFailure::usage(format!(
-            "`control.read_group` is \"{name}\", and this machine has no such group\n  help: `groupadd --system {name}`, or remove the key"
+            "`control.read_group` is \"{name}\", but this machine has no such group\n  help: run `groupadd \
+             --system {name}`, or remove the key"
         ))
     })
 }
@@ -111,7 +112,7 @@ fn runtime(name: &str, threads: usize) -> Result<Runtime, VerbFailure> {
         .on_thread_start(|| rustix::process::setpriority_process(None, CONTROL_NICE).unwrap_or_default())
         .enable_all()
         .build()
-        .map_err(|e| VerbFailure::error(format!("cannot start: {e}")))
+        .map_err(|e| VerbFailure::error(format!("cannot start the {name} threads: {e}")))
 }
 
 fn policy_failure(error: LoadError) -> VerbFailure {
@@ -119,14 +120,14 @@ fn policy_failure(error: LoadError) -> VerbFailure {
     if let LoadError::Invalid { from, text, findings } = &error {
         message = tidegate_policy::diagnostic::render(findings, Some(&hide_in_lines(text)));
         message.push_str(&format!(
-            "the policy {from} has errors, and no other one is in force: nothing is forwarded"
+            "the policy {from} has errors, and no other policy is active: no traffic is forwarded"
         ));
     } else {
         message.push_str(&error.to_string());
     }
     if matches!(error, LoadError::Read { .. }) {
         message.push_str(
-            "\n  help: set `policy` in the configuration; deploy/examples/policy.toml is one to start from",
+            "\n  help: set `policy` in the configuration; see deploy/examples/policy.toml for an example",
         );
     }
     VerbFailure::new(Exit::Usage, message)
@@ -141,18 +142,19 @@ async fn member_or_policy(
     let directory = &config.cluster.directory;
     let opened = member_starter.open(directory).await;
     if let Some(cluster) =
-        opened.map_err(|e| VerbFailure::error(format!("cannot take part in the cluster: {e}")))?
+        opened.map_err(|e| VerbFailure::error(format!("cannot start as a cluster member: {e}")))?
     {
         if cluster.role() != config.role {
             return Err(VerbFailure::usage(format!(
-                "{} holds the identity of a {}, and the configuration says role = \"{}\"\n  help: set `role` under [node] to \"{0}\", or name another `cluster.directory`",
+                "{} holds the identity of a {}, but the configuration has role = \"{}\"\n  help: set `role` \
+                 under [node] to \"{0}\", or use a different `cluster.directory`",
                 directory.display(),
                 cluster.role().name(),
                 config.role.name()
             )));
         }
         if config.policy.is_some() {
-            tracing::info!("the policy file of the configuration is not used: the cluster's policy counts");
+            tracing::info!("ignoring the configured policy file: this node uses the cluster's policy");
         }
         config.name = cluster.name().to_owned();
         return Ok((Some(cluster), None));
@@ -176,7 +178,7 @@ async fn boot_number(config: &Config, member: bool) -> Result<u32, VerbFailure> 
     }
     let directory = Directory::create(&config.cluster.directory);
     let boot = directory.and_then(|directory| directory.next_boot(clock_s()));
-    let boot = boot.map_err(|e| VerbFailure::error(format!("cannot count this start: {e}")))?;
+    let boot = boot.map_err(|e| VerbFailure::error(format!("cannot update the boot counter: {e}")))?;
     // On a full disk the next start goes by the clock alone. With the same number the others would take it for this one, and
     // send it no sessions.
     let began = Instant::now();
@@ -251,7 +253,7 @@ async fn daemon(
         () = replicate::follow(node.core.clone(), node.replication.clone()) => TASK_ENDED,
     };
     leave.send_replace(true);
-    tracing::info!(why, "ending");
+    tracing::info!(why, "stopping");
     systemd::ending();
     node.core.journal.note(Happening::Ending { cause: why.to_owned() });
     stop.send_replace(true);
@@ -266,7 +268,7 @@ async fn daemon(
     if let Some(cluster) = node.core.membership.cluster()
         && tokio::time::timeout(END_MAX, cluster.shutdown()).await.is_err()
     {
-        tracing::warn!("the cluster was not left in order in time");
+        tracing::warn!("timed out while shutting down the cluster connections");
     }
     tasks.shutdown().await;
     node.load.finish().await;
@@ -274,10 +276,10 @@ async fn daemon(
     // The last holders: sockets close, threads end, the XDP programs stay.
     let stopped = tokio::task::spawn_blocking(move || drop((node, xdp)));
     if tokio::time::timeout(END_MAX, stopped).await.is_err() {
-        return Err(VerbFailure::error("the workers did not end in time"));
+        return Err(VerbFailure::error("timed out waiting for the workers to stop"));
     }
     drop(socket);
-    tracing::info!("ended");
+    tracing::info!("stopped");
     if why == TASK_ENDED { Err(VerbFailure::error(why)) } else { Ok(()) }
 }
 
@@ -292,7 +294,8 @@ async fn serve_metrics(
         match tokio::net::TcpListener::bind(address).await {
             Ok(listener) => break listener,
             Err(why) => {
-                let why = format!("no metrics: cannot listen at {address} (`metrics.listen`): {why}");
+                let why =
+                    format!("metrics are unavailable: cannot listen on {address} (`metrics.listen`): {why}");
                 node.troubles.note("metrics", why);
             }
         }
@@ -309,7 +312,9 @@ fn keep_awake(node: &Node) -> Option<KeepAwake> {
     if !node.core.config.workers.keep_awake || node.is_witness() {
         return None;
     }
-    KeepAwake::start().inspect_err(|error| tracing::warn!(%error, "CPUs are not kept awake")).ok()
+    KeepAwake::start()
+        .inspect_err(|error| tracing::warn!(%error, "cannot keep the CPUs awake (`workers.keep_awake`)"))
+        .ok()
 }
 
 fn announce(node: &Node) {
@@ -321,7 +326,7 @@ fn announce(node: &Node) {
         policy_revision = node.core.policy.current().map(|p| p.policy.revision()),
         workers = node.core.workers.count(),
         capacity = node.core.config.capacity,
-        "tidegate {} runs",
+        "tidegate {} started",
         env!("CARGO_PKG_VERSION")
     );
 }
@@ -353,7 +358,7 @@ impl EndCauses {
                 _ = self.interrupt.recv() => return "SIGINT",
                 _ = self.hangup.recv() => reload(node).await,
                 ended = tasks.join_next() => {
-                    tracing::error!(?ended, "a task of the daemon ended");
+                    tracing::error!(?ended, "an internal task exited unexpectedly");
                     return TASK_ENDED;
                 }
             }

@@ -28,9 +28,9 @@ pub(crate) async fn workers(node: Arc<Node>) {
                 let lived = node.alive[usize::from(worker)].swap(lives, Ordering::Relaxed);
                 match (lived, lives) {
                     (true, false) => {
-                        tracing::error!(worker, "a worker does not answer; its sessions stand still")
+                        tracing::error!(worker, "a worker is not responding; its sessions are stalled")
                     }
-                    (false, true) => tracing::info!(worker, "the worker answers again"),
+                    (false, true) => tracing::info!(worker, "the worker is responding again"),
                     _ => {}
                 }
             }
@@ -49,12 +49,15 @@ pub(crate) async fn walls(node: Arc<Node>) {
         let looked = look(&node, before.settings_repaired).await;
         if looked.wrong_settings != said {
             for setting in &looked.wrong_settings {
-                tracing::error!("FAIL CLOSED IS NOT ASSURED: {setting}");
+                tracing::error!("FAIL-CLOSED PROTECTION IS NOT GUARANTEED: {setting}");
             }
             said.clone_from(&looked.wrong_settings);
         }
         if before.xdp_program_attached && !looked.xdp_program_attached {
-            tracing::error!("FAIL CLOSED IS NOT ASSURED: the XDP program is gone from an open port");
+            tracing::error!(
+                "FAIL-CLOSED PROTECTION IS NOT GUARANTEED: the XDP program is no longer attached to an open \
+                 port"
+            );
         }
         *lock(&node.walls) = looked;
     }
@@ -92,7 +95,7 @@ pub(crate) fn first_wall(interfaces: &[String], repaired_before: u64) -> Walls {
     let report = tidegate_xdp::sysctl::enforce(interfaces.iter().map(String::as_str));
     if !report.fixed.is_empty() {
         let settings: Vec<String> = report.fixed.iter().map(ToString::to_string).collect();
-        tracing::warn!(count = settings.len(), "kernel settings set right: {}", settings.join("; "));
+        tracing::warn!(count = settings.len(), "corrected kernel settings: {}", settings.join("; "));
     }
     Walls {
         kernel_forwarding_off: !report.unfixable.iter().any(|u| u.name.contains("forward")),

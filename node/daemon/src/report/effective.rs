@@ -56,8 +56,8 @@ pub(crate) fn settings(file: &PolicyFile) -> Vec<Setting> {
     add("tcp", "rst_sequence_check", rst_sequence_check.to_string());
     add("tcp", "syn_check_in_tunnel", syn_check_in_tunnel.to_string());
     let MssSettings { all_tcp, tunnel } = file.mss;
-    add("mss", "all_tcp", all_tcp.map_or("unset (not lowered)".to_owned(), |b| format!("{b} bytes")));
-    add("mss", "tunnel", tunnel.map_or("unset (as all_tcp)".to_owned(), |b| format!("{b} bytes")));
+    add("mss", "all_tcp", all_tcp.map_or("unset (no clamping)".to_owned(), |b| format!("{b} bytes")));
+    add("mss", "tunnel", tunnel.map_or("unset (same as all_tcp)".to_owned(), |b| format!("{b} bytes")));
     let LogSettings { default_deny } = file.log;
     add("log", "default_deny", default_deny.to_string());
     for (key, value) in replication(&file.replication) {
@@ -68,14 +68,14 @@ pub(crate) fn settings(file: &PolicyFile) -> Vec<Setting> {
     }
     let LimitSettings { reserve_percent, sessions_per_source, half_open_percent } = file.limits;
     let reserve = reserve_percent.map(|p| format!("{p} %"));
-    let reserve =
-        reserve.unwrap_or_else(|| format!("unset ({RESERVE_PERCENT_CLUSTERED} % in a cluster, 0 % alone)"));
+    let reserve = reserve
+        .unwrap_or_else(|| format!("unset ({RESERVE_PERCENT_CLUSTERED} % in a cluster, 0 % standalone)"));
     add("limits", "reserve_percent", reserve);
     let or_none = |n: u32, unit: &str| if n == 0 { "0 (no limit)".to_owned() } else { format!("{n}{unit}") };
     add("limits", "sessions_per_source", or_none(sessions_per_source, ""));
     add("limits", "half_open_percent", or_none(half_open_percent, " %"));
     let SessionTtl { default, ports } = &file.session_ttl;
-    let default = default.map_or("unset (the protocol's own)".to_owned(), |t| format!("{t} s"));
+    let default = default.map_or("unset (the protocol's timeout applies)".to_owned(), |t| format!("{t} s"));
     add("session_ttl", "default", default.replace("never s", "never"));
     for entry in ports {
         let ports = entry.ports.map_or("every port".to_owned(), |p| format!("port {p}"));
@@ -94,7 +94,7 @@ pub(crate) fn settings(file: &PolicyFile) -> Vec<Setting> {
 }
 
 fn services(file: &PolicyFile, zone: &Zone) -> String {
-    let Some(services) = &zone.services else { return "unset (everything)".to_owned() };
+    let Some(services) = &zone.services else { return "unset (all services permitted)".to_owned() };
     let one = |service: &Service| {
         let name = file.service_name(service.what);
         match service.source.as_slice() {
@@ -135,8 +135,9 @@ fn gateway(settings: &GatewaySettings, written: &toml::Table) -> Vec<Setting> {
     all.push(Setting { key: "user (number)".to_owned(), value, from: "file".to_owned() });
     for server in radius {
         let group = server.group.and_then(|group| auth_groups.get(usize::from(group)));
-        let group = group.map_or("by the server's answer", |group| &group.name);
-        let value = format!("{} tries of {} s; group: {group}", server.tries, server.timeout_s);
+        let group = group.map_or("from the server's reply", |group| &group.name);
+        let value =
+            format!("{} attempts with a timeout of {} s; group: {group}", server.tries, server.timeout_s);
         all.push(Setting { key: format!("radius {}", server.address), value, from: "file".to_owned() });
     }
     all
@@ -152,8 +153,8 @@ fn wireguard(settings: &WireGuardSettings, table: Option<&toml::Value>) -> Vec<S
         ("public_key", public_key.to_string()),
         ("pool", words(pool)),
         ("mtu", mtu.to_string()),
-        ("endpoint", endpoint.as_ref().map_or("the group's address".to_owned(), ToString::to_string)),
-        ("routes", if routes.is_empty() { "everything".to_owned() } else { words(routes) }),
+        ("endpoint", endpoint.as_ref().map_or("the group's virtual address".to_owned(), ToString::to_string)),
+        ("routes", if routes.is_empty() { "all traffic".to_owned() } else { words(routes) }),
         ("dns", words(dns)),
         ("peer", format!("{} peers", peers.len())),
     ];
@@ -241,7 +242,7 @@ fn replication(settings: &ReplicationSettings) -> [(&'static str, String); 8] {
         min_age_s,
     } = settings;
     let parking = match park_ms {
-        None => "unset (by the round trip, 20 to 200 ms)".to_owned(),
+        None => "unset (derived from the round-trip time, 20 to 200 ms)".to_owned(),
         Some(0) => "0 ms (off)".to_owned(),
         Some(ms) => format!("{ms} ms"),
     };
@@ -287,6 +288,6 @@ mod tests {
         assert_eq!(find("replication.park_ms"), Some(("40 ms".into(), "file".into())));
         assert_eq!(find("replication.protocols"), Some(("any".into(), "default".into())));
         assert_eq!(find("mss.all_tcp"), Some(("1400 bytes".into(), "file".into())));
-        assert_eq!(find("mss.tunnel"), Some(("unset (as all_tcp)".into(), "default".into())));
+        assert_eq!(find("mss.tunnel"), Some(("unset (same as all_tcp)".into(), "default".into())));
     }
 }

@@ -52,7 +52,11 @@ impl Ageing {
     /// Why a member's table is not known.
     fn silence(&self, member: u16) -> String {
         let is_alive = self.replication.view().is_some_and(|v| v.alive().iter().any(|b| b.node == member));
-        let why = if is_alive { "its heartbeats do not come here, only to others" } else { "it is down" };
+        let why = if is_alive {
+            "the node's heartbeats reach other members, but not this node"
+        } else {
+            "the node is down"
+        };
         why.to_owned()
     }
 }

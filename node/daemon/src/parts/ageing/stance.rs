@@ -155,7 +155,7 @@ fn say(turn: &api::AgeingTurnShow) {
     let api::AgeingTurnShow { ageing: now, reaped, .. } = turn;
     let cause = now.cause.as_deref().unwrap_or_default();
     if now.aggressive {
-        tracing::warn!(epoch = now.epoch, decided_by = now.decided_by, "sessions age aggressively: {cause}");
+        tracing::warn!(epoch = now.epoch, decided_by = now.decided_by, "aggressive ageing started: {cause}");
     } else {
         tracing::info!(
             epoch = now.epoch,
@@ -163,7 +163,7 @@ fn say(turn: &api::AgeingTurnShow) {
             early_ageout = reaped.early_ageout,
             early = reaped.early,
             half_open = reaped.half_open,
-            "sessions age normally again: {cause}"
+            "aggressive ageing stopped: {cause}"
         );
     }
 }
@@ -190,8 +190,8 @@ async fn propose(core: Arc<NodeCore>, change: EpochChange) {
     match cluster.propose(command, "the cluster", PROPOSE_MAX).await {
         // Refused: another node was first. Its word has come by now, or comes.
         Ok(Outcome::Done | Outcome::Refused(_)) => {}
-        Ok(other) => tracing::debug!(?other, "an ageing epoch was answered by something else"),
-        Err(error) => tracing::warn!(epoch, "the next ageing epoch was not agreed on: {error}"),
+        Ok(other) => tracing::debug!(?other, "unexpected reply to the proposal of an ageing epoch"),
+        Err(error) => tracing::warn!(epoch, "the cluster could not commit the next ageing epoch: {error}"),
     }
 }
 

@@ -35,7 +35,8 @@ pub(super) async fn follow_after(core: &NodeCore, redundancy: &Redundancy, patie
             continue;
         }
         tracing::error!(
-            "this member does not enforce the policy that was agreed on: others forward, if they do"
+            "this node is not enforcing the cluster's current policy; any node that does enforce it will \
+             take over the traffic"
         );
         redundancy.set_behind(true);
         loop {
@@ -46,7 +47,7 @@ pub(super) async fn follow_after(core: &NodeCore, redundancy: &Redundancy, patie
         }
         refuse_new_flows(core, false).await;
         redundancy.set_behind(false);
-        tracing::info!("this member enforces what was agreed on again");
+        tracing::info!("this node is enforcing the cluster's current policy again");
     }
 }
 

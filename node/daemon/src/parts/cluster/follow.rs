@@ -141,7 +141,8 @@ impl<'a> ClusterFollower<'a> {
         let Ok(number) = u16::try_from(self.cluster.id().0) else {
             tracing::error!(
                 node = self.cluster.id().0,
-                "a number above 65535 cannot be in a session's id: sessions carry the configured one"
+                "a node id above 65535 does not fit in a session id; sessions will carry the configured \
+                 node id instead"
             );
             return tasks;
         };
@@ -170,7 +171,7 @@ impl<'a> ClusterFollower<'a> {
     async fn hand_on(&mut self, wanted: Option<Arc<EnforcedPolicy>>, coming: Coming) {
         let Some(wanted) = wanted else {
             self.core.policy.withdraw();
-            tracing::warn!("no policy: everything is denied");
+            tracing::warn!("no active policy: all traffic is denied");
             self.underway = Some(Underway { serial: self.core.delivery.put(None), key: None, coming });
             return;
         };
@@ -199,13 +200,17 @@ impl<'a> ClusterFollower<'a> {
         // Ports of a zone that is new: what comes in there is dropped until the workers know it, so a mirror
         // in trouble delays the word and does not prevent it.
         if tokio::time::timeout(ANSWER_MAX, self.core.delivery.zones(&bindings)).await.is_err() {
-            tracing::warn!(revision = wanted.revision, "workers have not heard of all zones yet");
+            tracing::warn!(
+                revision = wanted.revision,
+                "the workers have not received all zone assignments yet"
+            );
         }
         if let Some(from) = wanted.fell_back_from {
             tracing::warn!(
                 revision = wanted.revision,
                 from,
-                "the newest policy was not confirmed in time: the last confirmed one is in force again"
+                "the latest policy revision was not confirmed in time; rolled back to the last confirmed \
+                 revision"
             );
         }
         self.underway = Some(Underway { serial, key: Some((wanted.revision, wanted.sha256)), coming });

@@ -26,15 +26,16 @@ pub(crate) struct Forming {
 }
 
 /// Why a cluster takes no such policy.
-pub(crate) const NOT_IN_A_CLUSTER: &str =
-    "translation to the address of an interface needs a node of its own: no other node could go on with it";
+pub(crate) const NOT_IN_A_CLUSTER: &str = "NAT to an interface address works only on a standalone node, \
+     because no other node could take over its sessions";
 
 /// Why the node did not become a member, or its cluster was not recovered.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FormError {
     /// The node is a member already.
     #[error(
-        "this node is a member of cluster {cluster} already, as node {node}\n  help: to leave it, remove this node there (`tidegate cluster remove {node}`), stop the daemon and move {directory} away"
+        "this node is already a member of cluster {cluster}, as node {node}\n  help: to leave the cluster, \
+         run `tidegate cluster remove {node}`, stop the daemon and move {directory} away"
     )]
     Member {
         /// The cluster.
@@ -46,22 +47,26 @@ pub(crate) enum FormError {
     },
     /// The node is in no cluster.
     #[error(
-        "this node is in no cluster\n  help: `tidegate cluster init` founds one, `tidegate cluster join TOKEN` joins one"
+        "this node is not in a cluster\n  help: create one with `tidegate cluster init`, or join one with \
+         `tidegate cluster join TOKEN`"
     )]
     NoMember,
     /// A witness cannot be the first.
     #[error(
-        "a witness cannot found a cluster: it holds no policy and no CA key\n  help: run `tidegate cluster init` on a node that forwards, then join this one"
+        "a witness cannot create a cluster: it holds no policy and no CA key\n  help: run `tidegate cluster \
+         init` on a forwarding node, then join this witness to that cluster"
     )]
     WitnessFounds,
     /// The policy in force has what clusters do not.
     #[error(
-        "{NOT_IN_A_CLUSTER}\n  help: give the address to a [[group]], and write \"group\" in place of \"interface\""
+        "{NOT_IN_A_CLUSTER}\n  help: make the address a virtual address of a [[group]], and replace \
+         \"interface\" with \"group\" in the NAT settings"
     )]
     SharesInterfaces,
     /// The token is for another role.
     #[error(
-        "the join token is for a {token}, and this daemon is configured as a {own}\n  help: create one with `tidegate cluster token create --role {own}`, or change `role` under [node]"
+        "the join token is for a {token}, but this daemon is configured as a {own}\n  help: create a token \
+         with `tidegate cluster token create --role {own}`, or change `role` under [node]"
     )]
     Role {
         /// The token's.
@@ -77,7 +82,9 @@ pub(crate) enum FormError {
     Open(#[from] MemberOpenError),
     /// Changes can still be agreed on.
     #[error(
-        "the cluster has a quorum, and a recovery would throw {0} out\n  help: remove single nodes with `tidegate cluster remove`; recover only when the others are lost"
+        "the cluster still has a quorum, and recovery would remove all other members ({0})\n  help: remove \
+         individual members with `tidegate cluster remove`; use recovery only when the other members are \
+         permanently lost"
     )]
     HasQuorum(String),
     /// The recovery did not work.
@@ -143,7 +150,7 @@ impl MemberStarter {
         }
         if health.quorum {
             let others: Vec<_> = health.peers.iter().map(|p| p.name.clone()).collect();
-            let others = if others.is_empty() { "nobody".to_owned() } else { others.join(", ") };
+            let others = if others.is_empty() { "currently none".to_owned() } else { others.join(", ") };
             return Err(FormError::HasQuorum(others));
         }
         Ok(cluster)

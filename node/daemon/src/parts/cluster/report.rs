@@ -90,9 +90,9 @@ pub(super) fn changes_refused(health: &Health, state: &ClusterState) -> Option<S
         return Some(no_leader(health, state, found));
     }
     let mut why =
-        format!("no quorum: this node reaches {found} of {} voters, {needed} are needed", voters.len());
+        format!("no quorum: this node reaches {found} of {} voters, but needs {needed}", voters.len());
     if !lost.is_empty() {
-        why.push_str(&format!(" (not reached: {})", lost.join(", ")));
+        why.push_str(&format!(" (unreachable: {})", lost.join(", ")));
     }
     Some(why)
 }
@@ -102,14 +102,20 @@ fn no_leader(health: &Health, state: &ClusterState, found: usize) -> String {
     let silent = health.peers.iter().filter(|p| p.connected && !p.connected_from);
     let silent: Vec<_> = silent.filter(|p| state.voters().contains(&p.id)).map(|p| p.name.as_str()).collect();
     let cause = match silent.is_empty() {
-        true => "an election takes about a second; if this stays, some voters do not reach each other: compare `tidegate cluster status` on all of them".to_owned(),
+        true => "an election takes about a second; if this persists, some voters cannot reach each other, \
+             so compare `tidegate cluster status` on all voters"
+            .to_owned(),
         false => format!(
-            "no connection has come from {} yet; if this stays, `tidegate cluster status` there says why",
+            "no inbound connection from {} yet; if this persists, run `tidegate cluster status` on {0} to \
+             see why",
             silent.join(" and ")
         ),
     };
     let voters = state.voters().len();
-    format!("no quorum: this node reaches {found} of {voters} voters, but hears no leader: {cause}")
+    format!(
+        "no quorum: this node reaches {found} of {voters} voters, but has no contact with a Raft leader: \
+         {cause}"
+    )
 }
 
 /// Seconds that are left of a trial, as this node counts them.
@@ -183,7 +189,7 @@ fn member(
     let problem = match connected {
         true if this_node => None,
         true => silence,
-        false => last_error.or_else(|| Some("not reached yet".to_owned())),
+        false => last_error.or_else(|| Some("no connection established yet".to_owned())),
     };
     MemberStatus {
         node_id: id.0,
@@ -218,7 +224,7 @@ pub(crate) fn degraded(s: &ClusterStatus) -> Vec<String> {
     match &s.standing_note {
         Some(note) => why.push(note.clone()),
         None => why.extend(s.changes_refused.iter().map(|reason| {
-            format!("{reason}; forwarding goes on under the last agreed policy, changes are refused")
+            format!("{reason}; forwarding continues with the last agreed policy, but changes are refused")
         })),
     }
     let lost = s.members.iter().filter(|m| !m.connected);
@@ -238,7 +244,8 @@ pub(crate) fn degraded(s: &ClusterStatus) -> Vec<String> {
                 (false, _) => "see `tidegate cluster rotate`",
                 (true, false) => "stop the daemon, run `tidegate cluster reissue`, and start it again",
                 (true, true) =>
-                    "only a full node could renew it: remove this witness there, and let it join again",
+                    "a witness cannot reissue its own certificate, so run `tidegate cluster remove` for this \
+                     witness on a forwarding node, then join again",
             },
         ));
     } else if let Some(error) = &s.certificate_renewal_error {
@@ -256,11 +263,13 @@ fn behind(s: &ClusterStatus) -> impl Iterator<Item = String> {
         let is_behind = (enforced, member.enforced_sha256.as_ref()) != (agreed, Some(sha256));
         is_behind.then(|| match enforced > agreed {
             true => format!(
-                "{} enforces policy revision {enforced}, and this node has heard of {agreed} only",
+                "{} enforces policy revision {enforced}, but the latest revision known to this member is \
+                 {agreed}",
                 member.node
             ),
             false => format!(
-                "{} is behind: it enforces policy revision {enforced}, and {agreed} was agreed on",
+                "{} is behind: it enforces policy revision {enforced}, but the cluster's current revision \
+                 is {agreed}",
                 member.node
             ),
         })
@@ -275,14 +284,17 @@ pub(crate) fn not_enforced(s: &ClusterStatus) -> Option<String> {
     }
     match (p.agreed_revision, &p.error) {
         (_, Some(error)) => Some(error.clone()),
-        (None, _) if s.standing == Standing::Member => {
-            Some("no policy was agreed on yet: everything is denied; see `tidegate policy apply`".to_owned())
+        (None, _) if s.standing == Standing::Member => Some(
+            "the cluster has no policy yet, so all traffic is denied; run `tidegate policy apply FILE`"
+                .to_owned(),
+        ),
+        (None, _) => {
+            Some("the policy has been withdrawn from this node, so all traffic is denied".to_owned())
         }
-        (None, _) => Some("the policy is withdrawn: everything is denied".to_owned()),
         (Some(agreed), _)
             if p.enforced_revision != p.agreed_revision || p.enforced_sha256 != p.agreed_sha256 =>
         {
-            Some(format!("the workers have not all taken policy revision {agreed} yet"))
+            Some(format!("policy revision {agreed} is not active on all workers yet"))
         }
         _ => None,
     }

@@ -27,7 +27,8 @@ pub(crate) fn opened(cluster: &Cluster, text: &Arc<str>) -> Arc<str> {
             let hash = sealer.open(sealed);
             if hash.is_none() {
                 tracing::error!(
-                    "a password hash or preshared key in the cluster's policy cannot be opened here: it lets nobody in"
+                    "cannot decrypt a password hash or preshared key in the cluster's policy; \
+                     authentication with that credential will fail on this node"
                 );
             }
             hash

@@ -274,11 +274,14 @@ async fn without_a_leader_nobody_is_told_that_voters_are_missing() {
     let state = member.state().borrow().clone();
     let mut health = member.health();
     let told = |health: &_| super::report::changes_refused(health, &state).unwrap();
-    assert!(told(&health).contains("reaches 1 of 3 voters, 2 are needed (not reached: n2, w)"));
+    assert!(told(&health).contains("reaches 1 of 3 voters, but needs 2 (unreachable: n2, w)"));
     health.peers.iter_mut().for_each(|peer| peer.connected = true);
     let why = told(&health);
-    assert!(why.contains("hears no leader: no connection has come from n2 and w yet"), "{why}");
+    assert!(why.contains("no contact with a Raft leader: no inbound connection from n2 and w yet"), "{why}");
     health.peers.iter_mut().for_each(|peer| peer.connected_from = true);
     let why = told(&health);
-    assert!(why.contains("hears no leader: an election") && !why.contains("are needed"), "{why}");
+    assert!(
+        why.contains("no contact with a Raft leader: an election") && !why.contains("but needs"),
+        "{why}"
+    );
 }

@@ -35,7 +35,11 @@ impl Connection {
         let tls = tls.map(client).transpose()?;
         let stream = TcpStream::connect(server).await?;
         if let Err(error) = sockopt::set_tcp_user_timeout(&stream, SILENCE_MS) {
-            tracing::debug!(%server, %error, "a dead syslog server is noticed late");
+            tracing::debug!(
+                %server,
+                %error,
+                "cannot set TCP_USER_TIMEOUT; detecting a dead syslog server will take longer"
+            );
         }
         let mut connection = Connection { stream, tls, written: 0 };
         if connection.tls.is_some() {
@@ -122,7 +126,7 @@ fn client(settings: &SyslogTls) -> io::Result<ClientConnection> {
 fn certificates(file: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
     let all: Result<Vec<_>, _> = CertificateDer::pem_file_iter(file).and_then(Iterator::collect);
     let all = all.map_err(|e| unusable(file, &e))?;
-    if all.is_empty() { Err(unusable(file, &"there is no certificate in it")) } else { Ok(all) }
+    if all.is_empty() { Err(unusable(file, &"the file contains no certificate")) } else { Ok(all) }
 }
 
 fn unusable(file: &Path, why: &dyn std::fmt::Display) -> io::Error {

@@ -102,7 +102,7 @@ impl Logs {
     /// Says how many records were left out, where a second of it is over.
     pub(super) fn owed(&self, now: Instant) {
         if let Some(left_out) = self.stderr.owed(now) {
-            tracing::info!(left_out, "flow records were left out");
+            tracing::info!(left_out, "session log records were dropped");
         }
         self.servers.iter().for_each(|s| s.owed(now));
     }

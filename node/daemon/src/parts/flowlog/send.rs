@@ -223,7 +223,11 @@ impl TcpWay {
                 match within(connection.write(frame.as_bytes())).await {
                     Ok(place) => *end = place,
                     Err(error) => {
-                        tracing::warn!(server = %self.server, %error, "the connection to the syslog server broke");
+                        tracing::warn!(
+                            server = %self.server,
+                            %error,
+                            "lost the connection to the syslog server"
+                        );
                         continue;
                     }
                 }
@@ -256,7 +260,7 @@ impl TcpWay {
                 Err(error) if told.replace(error.kind()) != Some(error.kind()) => {
                     tracing::warn!(%server, %error, "cannot reach the syslog server; trying again");
                 }
-                Err(error) => tracing::debug!(%server, %error, "the syslog server is still not reached"),
+                Err(error) => tracing::debug!(%server, %error, "the syslog server is still unreachable"),
             }
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(longest);

@@ -79,7 +79,7 @@ impl Journal {
         let writer = JournalWriter::open(directory, shared.clone());
         let thread = std::thread::Builder::new().name("journal".to_owned());
         if let Err(error) = thread.spawn(move || writer.run(&orders)) {
-            tracing::warn!("no events are noted: {error}");
+            tracing::warn!("cannot start the journal thread, so no events will be recorded: {error}");
         }
         Arc::new(Journal { shared, to_writer, in_sync: AtomicBool::default() })
     }
@@ -91,9 +91,9 @@ impl Journal {
         };
         let last = self.shared.kept().iter().rev().find(is_about_runs).map(|event| event.what.clone());
         let cause = match last.as_deref() {
-            None => "for the first time here",
-            Some("ending") => "its last run ended in order",
-            Some(_) => "its last run did not end in order: killed, crashed, or without power",
+            None => "first start on this machine",
+            Some("ending") => "the previous run shut down cleanly",
+            Some(_) => "the previous run did not shut down cleanly: it was killed, crashed or lost power",
         };
         self.note(Happening::Started { cause: cause.to_owned() });
     }

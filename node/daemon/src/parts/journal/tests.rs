@@ -34,7 +34,7 @@ fn events_survive_a_restart_and_go_on_in_order() {
     let all = kept(&journal);
     assert_eq!(all.events[..3], first.events);
     let causes: Vec<_> = all.events.iter().filter_map(|event| event.cause.as_deref()).collect();
-    assert_eq!(causes, ["for the first time here", "SIGTERM", "its last run ended in order"]);
+    assert_eq!(causes, ["first start on this machine", "SIGTERM", "the previous run shut down cleanly"]);
     assert!(all.events.is_sorted_by_key(|event| (event.at_unix_ms, event.number)), "{all:?}");
     let new = journal.events(&OwnEventQuery { after: Some(first.newest), ..OwnEventQuery::default() });
     assert_eq!((new.events.len(), new.newest), (1, all.newest));
@@ -106,7 +106,7 @@ fn what_comes_too_fast_is_counted() {
     drop(journal);
     writer.run(&orders);
     let texts: Vec<String> = shared.kept().iter().map(|event| event.text.clone()).collect();
-    assert_eq!(texts, ["{peer} is down", "4 events were left out"]);
+    assert_eq!(texts, ["{peer} is down", "dropped 4 events"]);
     std::fs::remove_dir_all(dir).unwrap();
 }
 

@@ -20,7 +20,7 @@ fn event(kind: EventKind, what: &str, text: impl Into<String>) -> EventShow {
 /// On one line, and not too long.
 fn cause(text: impl Into<String>) -> Option<String> {
     let text: String = text.into();
-    let mut line = text.split_whitespace().collect::<Vec<_>>().join(" ");
+    let mut line = text.replace("\n  help:", "; help:").split_whitespace().collect::<Vec<_>>().join(" ");
     if let Some((end, _)) = line.char_indices().nth(CAUSE_MAX) {
         line.truncate(end);
         line.push_str("...");
@@ -38,13 +38,16 @@ impl From<Happening> for EventShow {
         match happening {
             Happening::GroupTaken { group, from, to, cause: why, took_ms, sessions } => {
                 let whose = if from.is_some() && from != to { " from {from}" } else { "" };
-                let taken = event(EventKind::Group, "taken", format!("took group {group}{whose}"));
+                let taken = event(EventKind::Group, "taken", format!("took over group {group}{whose}"));
                 let taken = EventShow { took_ms, sessions, ..because(why, taken) };
                 EventShow { group: Some(group), from_id: from, to_id: to, ..taken }
             }
             Happening::GroupLetGo { group, from, to, cause: why, took_ms } => {
-                let whom = if to.is_some() && from != to { " to {to}" } else { "" };
-                let let_go = event(EventKind::Group, "let_go", format!("let group {group} go{whom}"));
+                let text: String = match to.is_some() && from != to {
+                    true => format!("released group {group} to {{to}}"),
+                    false => format!("released group {group}"),
+                };
+                let let_go = event(EventKind::Group, "let_go", text);
                 let let_go = EventShow { took_ms, ..because(why, let_go) };
                 EventShow { group: Some(group), from_id: from, to_id: to, ..let_go }
             }
@@ -53,32 +56,32 @@ impl From<Happening> for EventShow {
                 EventShow { group, from_id: from, to_id: to, ..because(why, asked) }
             }
             Happening::MonitorFailed { group, cause: why } => {
-                let text = format!("lacks something that group {group} needs");
+                let text = format!("is not ready for group {group}");
                 EventShow {
                     group: Some(group),
                     ..because(why, event(EventKind::Group, "monitor_failed", text))
                 }
             }
             Happening::MonitorWell { group } => {
-                let text = format!("has all again that group {group} needs");
+                let text = format!("is ready for group {group} again");
                 EventShow { group: Some(group), ..event(EventKind::Group, "monitor_well", text) }
             }
             Happening::NodeAlive { node } => {
-                EventShow { peer_id: Some(node), ..event(EventKind::Node, "alive", "{peer} is alive") }
+                EventShow { peer_id: Some(node), ..event(EventKind::Node, "alive", "{peer} is up") }
             }
             Happening::NodeDown { node } => {
                 EventShow { peer_id: Some(node), ..event(EventKind::Node, "down", "{peer} is down") }
             }
             Happening::InSync => event(EventKind::Node, "in_sync", "is in sync"),
             Happening::CutOff => because(
-                "it was cut off with fewer nodes than are on the other side",
-                event(EventKind::Node, "cut_off", "is not in sync any more"),
+                "the node was on the minority side of a partition",
+                event(EventKind::Node, "cut_off", "is no longer in sync"),
             ),
             Happening::Paused { took_ms } => {
-                EventShow { took_ms: Some(took_ms), ..event(EventKind::Node, "paused", "stood still") }
+                EventShow { took_ms: Some(took_ms), ..event(EventKind::Node, "paused", "stalled") }
             }
             Happening::Started { cause: why } => because(why, event(EventKind::Node, "started", "started")),
-            Happening::Ending { cause: why } => because(why, event(EventKind::Node, "ending", "ends")),
+            Happening::Ending { cause: why } => because(why, event(EventKind::Node, "ending", "is stopping")),
             Happening::Ageing { epoch, is_aggressive, is_agreed, cause: why, took_ms } => {
                 // A node that decides alone does so at its own time.
                 let shared = is_agreed.then(|| format!("ageing {epoch}"));
@@ -98,40 +101,49 @@ impl From<Happening> for EventShow {
             },
             Happening::Fault { fault, lasts_ms, cause: why } => because(why, begun(&fault, lasts_ms)),
             Happening::GatewayServes { federations } => {
-                let text = format!("the tunnel gateway serves clients here; {federations} may come back");
+                let text = format!(
+                    "the tunnel gateway is active on this node; {} can reconnect",
+                    counted(federations, "client")
+                );
                 event(EventKind::Gateway, "serves", text)
             }
-            Happening::GatewayFailed { cause: why } => {
-                because(why, event(EventKind::Gateway, "failed", "the tunnel gateway does not run here"))
-            }
+            Happening::GatewayFailed { cause: why } => because(
+                why,
+                event(EventKind::Gateway, "failed", "the tunnel gateway is not running on this node"),
+            ),
             Happening::Blocked { prefix, is_blocked, cause: why } => {
                 let what = if is_blocked { "blocked" } else { "unblocked" };
                 because(why, event(EventKind::Block, what, format!("{prefix} was {what}")))
             }
             Happening::GatewayCleared { federations, cause: why } => {
-                let text = format!("{federations} sessions of the tunnel gateway were ended");
+                let text = format!("cleared {}", counted(federations, "tunnel gateway session"));
                 because(why, event(EventKind::Gateway, "cleared", text))
             }
             Happening::SessionsCleared { sessions, cause: why } => {
                 let cleared = because(
                     why,
-                    event(EventKind::Session, "cleared", format!("{sessions} sessions were cleared")),
+                    event(EventKind::Session, "cleared", format!("cleared {}", counted(sessions, "session"))),
                 );
                 EventShow { sessions: Some(sessions), ..cleared }
             }
             Happening::Drained { is_out, cause: why } => because(
                 why,
                 match is_out {
-                    true => event(EventKind::Node, "drained", "is drained: it holds no groups"),
-                    false => event(EventKind::Node, "undrained", "is drained no more"),
+                    true => event(EventKind::Node, "drained", "was drained by an operator"),
+                    false => event(EventKind::Node, "undrained", "is no longer drained"),
                 },
             ),
             Happening::LeftOut { count } => because(
-                "they came faster than they could be kept",
-                event(EventKind::Journal, "left_out", format!("{count} events were left out")),
+                "events occurred faster than they could be recorded",
+                event(EventKind::Journal, "left_out", format!("dropped {}", counted(count, "event"))),
             ),
         }
     }
+}
+
+/// Returns the count followed by the noun, in the plural unless the count is 1.
+fn counted(count: u64, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
 fn move_asked(group: Option<u8>, is_whom_named: bool, is_forced: bool) -> EventShow {
@@ -141,13 +153,13 @@ fn move_asked(group: Option<u8>, is_whom_named: bool, is_forced: bool) -> EventS
     };
     let which = group.map_or_else(|| "all groups".to_owned(), |group| format!("group {group}"));
     let whom = if is_whom_named { " to {to}" } else { "" };
-    event(EventKind::Group, what, format!("{verb} of {which}{whom} asked for"))
+    event(EventKind::Group, what, format!("{verb} of {which}{whom} requested"))
 }
 
 fn ageing(is_aggressive: bool) -> EventShow {
     match is_aggressive {
-        true => event(EventKind::Ageing, "aggressive", "sessions age aggressively"),
-        false => event(EventKind::Ageing, "normal", "sessions age normally again"),
+        true => event(EventKind::Ageing, "aggressive", "aggressive ageing started"),
+        false => event(EventKind::Ageing, "normal", "aggressive ageing stopped"),
     }
 }
 
@@ -157,7 +169,11 @@ fn begun(fault: &NodeFault, lasts_ms: u64) -> EventShow {
         0 => String::new(),
         ms => format!(" for {:.1} s", ms as f64 / 1e3),
     };
-    event(EventKind::Drill, "fault", format!("a drill does `{}` to this node{lasts}", fault.name()))
+    event(
+        EventKind::Drill,
+        "fault",
+        format!("a drill injected the fault `{}` on this node{lasts}", fault.name()),
+    )
 }
 
 /// What all nodes call a change of the members.
@@ -166,7 +182,7 @@ pub(super) fn members_name(what: &str, index: u64) -> String {
 }
 
 fn of_policy(turn: PolicyTurn, revision: u32) -> EventShow {
-    let in_force = format!("policy revision {revision} in force");
+    let in_force = format!("policy revision {revision} is active");
     match turn {
         PolicyTurn::Own => event(EventKind::Policy, "in_force", in_force),
         PolicyTurn::Agreed => EventShow {
@@ -181,10 +197,14 @@ fn of_policy(turn: PolicyTurn, revision: u32) -> EventShow {
             shared: Some(format!("policy {revision} after {from}")),
             ..event(EventKind::Policy, "fell_back", in_force + " again")
         },
-        PolicyTurn::Withdrawn => event(EventKind::Policy, "withdrawn", "no policy: everything is denied"),
-        PolicyTurn::Refused => {
-            event(EventKind::Policy, "refused", format!("policy revision {revision} cannot be enforced here"))
+        PolicyTurn::Withdrawn => {
+            event(EventKind::Policy, "withdrawn", "no active policy: all traffic is denied")
         }
+        PolicyTurn::Refused => event(
+            EventKind::Policy,
+            "refused",
+            format!("policy revision {revision} cannot be enforced on this node"),
+        ),
     }
 }
 
@@ -218,7 +238,7 @@ mod tests {
         name_nodes(&mut event, |node| format!("fw-{node}"));
         assert_eq!(
             (event.text.as_str(), event.cause.as_deref()),
-            ("took group 3 from fw-1", Some("node 1 is down"))
+            ("took over group 3 from fw-1", Some("node 1 is down"))
         );
         assert_eq!((event.from.as_deref(), event.to.as_deref()), (Some("fw-1"), Some("fw-2")));
         let mut down = EventShow::from(Happening::NodeDown { node: 2 });
@@ -226,5 +246,12 @@ mod tests {
         assert_eq!(down.text, "fw-2 is down");
         let long = EventShow::from(Happening::Ending { cause: "ä".repeat(9_999) });
         assert_eq!(long.cause.unwrap().chars().count(), CAUSE_MAX + 3);
+    }
+
+    #[test]
+    fn help_line_is_joined_to_its_error() {
+        let failed =
+            EventShow::from(Happening::GatewayFailed { cause: "no key\n  help: create one".to_owned() });
+        assert_eq!(failed.cause.as_deref(), Some("no key; help: create one"));
     }
 }

@@ -41,7 +41,10 @@ impl JournalWriter {
             (Vec::new(), 0)
         });
         if damaged > 0 {
-            tracing::warn!("{damaged} damaged lines in the events of {} are left out", directory.display());
+            tracing::warn!(
+                "skipped corrupt lines in the event journal in {}: {damaged}",
+                directory.display()
+            );
         }
         let now_ms = unix_ms();
         events.iter().for_each(|event| writer.shared.clock.hear(event.at_unix_ms, now_ms));
@@ -88,10 +91,11 @@ impl JournalWriter {
         match written {
             Err(error) if !self.is_failing => {
                 tracing::warn!(
-                    "events are kept in memory only, until the next restart: {directory}: {error}"
+                    "cannot use the event journal in {directory}: {error}; events are kept in memory only \
+                     and will be lost on restart"
                 );
             }
-            Ok(()) if self.is_failing => tracing::info!("events are written to {directory} again"),
+            Ok(()) if self.is_failing => tracing::info!("events are being written to {directory} again"),
             _ => {}
         }
         self.is_failing = written.is_err();

@@ -25,7 +25,8 @@ pub(super) struct Found {
 /// Asks one server after the other; without any, those of `/etc/resolv.conf`.
 pub(super) async fn look_up(host: &str, servers: &[SocketAddr]) -> io::Result<Found> {
     let servers = if servers.is_empty() { of_machine() } else { servers.to_vec() };
-    let mut why = io::Error::other("/etc/resolv.conf names no server: write `dns` into the [[address_list]]");
+    let mut why =
+        io::Error::other("/etc/resolv.conf lists no name server; set `dns` in the [[address_list]]");
     for server in servers {
         let both = async { tokio::try_join!(ask(server, host, TYPE::A), ask(server, host, TYPE::AAAA)) };
         match tokio::time::timeout(ANSWER_MAX, both)
@@ -64,7 +65,7 @@ async fn ask(server: SocketAddr, host: &str, kind: TYPE) -> io::Result<Vec<(Opti
     }
     let answer = Packet::parse(&bytes).map_err(io::Error::other)?;
     if !matches!(answer.rcode(), RCODE::NoError | RCODE::NameError) {
-        return Err(io::Error::other(format!("it answers {:?}", answer.rcode())));
+        return Err(io::Error::other(format!("the DNS server returned {:?}", answer.rcode())));
     }
     let address = |data: &RData<'_>| match data {
         RData::A(it) => Some(Ipv4Addr::from(it.address).into()),

@@ -39,10 +39,13 @@ impl ListEditor {
     /// Makes a change, for all nodes.
     pub(crate) async fn change(&self, change: ListChange) -> Edited {
         let (answer, answered) = oneshot::channel();
-        let busy =
-            |_| ListError::Refused(format!("{WAITING_MAX} changes wait already: put many entries into one"));
+        let busy = |_| {
+            ListError::Refused(format!(
+                "{WAITING_MAX} list changes are already queued; combine several entries into one change"
+            ))
+        };
         self.0.try_send((change, answer)).map_err(busy)?;
-        answered.await.unwrap_or_else(|_| Err(ListError::Refused("the node ends".to_owned())))
+        answered.await.unwrap_or_else(|_| Err(ListError::Refused("the daemon is stopping".to_owned())))
     }
 }
 

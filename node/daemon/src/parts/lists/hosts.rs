@@ -75,7 +75,7 @@ async fn refresh(
             tracing::warn!(
                 list,
                 host,
-                "a name cannot be looked up, and keeps the addresses that it has: {why}"
+                "cannot resolve a host name in an address list; keeping its previous addresses: {why}"
             );
             return RETRY;
         }

@@ -121,7 +121,8 @@ impl CoordinatorThread {
                 tracing::warn!(
                     worker = shard,
                     ms,
-                    "a worker was stopped: nothing ages until what was missed has come"
+                    "a worker stalled; session ageing is suspended until the missed updates have arrived \
+                     from peers"
                 );
                 c.worker_paused(now);
             }

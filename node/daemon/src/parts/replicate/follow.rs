@@ -72,12 +72,12 @@ pub(crate) async fn follow(core: Arc<NodeCore>, replication: Arc<Replication>) {
 /// One membership, until it ends.
 async fn member(replication: &Arc<Replication>, cluster: Cluster, policies: watch::Receiver<EnforcedView>) {
     let Ok(number) = u16::try_from(cluster.id().0) else {
-        tracing::error!("a node numbered above 65535 does not replicate sessions");
+        tracing::error!("this node cannot replicate sessions: its node id is above 65535");
         return std::future::pending().await;
     };
     replication.wanted.store(true, Ordering::Relaxed);
     while let Err(why) = replication.enable().await {
-        tracing::error!("sessions are not replicated: {why}");
+        tracing::error!("cannot start session replication: {why}");
         tokio::time::sleep(LOOK).await;
     }
     let drawn = |cluster: &Cluster| cluster.state().borrow().nat_ports.drawn_by(cluster.id());
@@ -97,11 +97,11 @@ async fn member(replication: &Arc<Replication>, cluster: Cluster, policies: watc
     let exchange = loop {
         match replication.start(me, &cluster) {
             Ok(exchange) => break exchange,
-            Err(why) => tracing::error!("sessions are not replicated: {why}"),
+            Err(why) => tracing::error!("cannot start session replication: {why}"),
         }
         tokio::time::sleep(LOOK).await;
     };
-    tracing::info!(node = number, boot = me.boot, "sessions are replicated");
+    tracing::info!(node = number, boot = me.boot, "session replication started");
     *lock(&replication.exchange) = Some(exchange);
     tokio::select! {
         () = hand_on(replication, &cluster, policies) => {}

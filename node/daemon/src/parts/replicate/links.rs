@@ -30,7 +30,11 @@ impl LinkObserver for LinkHandler {
         let peer = replication.place(it.node)?;
         let workers = replication.workers.count();
         if senders.len() != usize::from(workers) {
-            tracing::error!(senders = senders.len(), workers, "a link does not fit this node's workers");
+            tracing::error!(
+                senders = senders.len(),
+                workers,
+                "the number of streams on a replication link does not match the number of workers"
+            );
             return None;
         }
         let applied = StreamProgress::new(streams, workers);
@@ -83,11 +87,15 @@ impl LinkObserver for LinkHandler {
 
 /// The body of a frame of that kind.
 fn body(frame: &[u8], wanted: FrameKind) -> Result<&[u8], String> {
-    let (head, body) = frame.split_first_chunk::<ENVELOPE_BYTES>().ok_or("a frame without an envelope")?;
+    let (head, body) = frame
+        .split_first_chunk::<ENVELOPE_BYTES>()
+        .ok_or("received a frame that is too short for its header")?;
     let (kind, length) = read_envelope(head).map_err(|e| e.to_string())?;
     match kind == wanted && length == body.len() {
         true => Ok(body),
-        false => Err(format!("a frame of kind {kind:?} and {length} bytes where {wanted:?} belongs")),
+        false => Err(format!(
+            "expected a complete {wanted:?} frame, but received a {kind:?} frame of {length} bytes"
+        )),
     }
 }
 
@@ -158,7 +166,7 @@ impl Intake for AckHandler {
                 Back::Ack { stream, number } => {
                     let inbox = replication.inboxes().get(usize::from(stream));
                     let inbox = inbox
-                        .ok_or_else(|| format!("an acknowledgement of stream {stream}, which is not"))?;
+                        .ok_or_else(|| format!("received an acknowledgement for unknown stream {stream}"))?;
                     let at = replication.now();
                     inbox.items(ToShard::Acked { peer, link, number, at }, false).await;
                 }
@@ -171,7 +179,7 @@ impl Intake for AckHandler {
                     tracing::info!(
                         node = *node,
                         why = why.name(),
-                        "a peer wants everything that this node owns"
+                        "a peer requested a resync of all sessions that this node owns"
                     );
                     replication.tell(ToCoordinator::Resync(*node));
                 }

@@ -51,7 +51,7 @@ pub(crate) async fn let_go_at_end(cluster: &Cluster) {
     if !cluster.state().borrow().nat_ports.promised_by(node).is_empty()
         && let Err(why) = cluster.propose(Command::LetPortsGo { node }, "cluster", END_MAX).await
     {
-        tracing::warn!("a node that has joined waits for ports to translate with: {why}");
+        tracing::warn!("cannot hand over NAT port blocks to a newly joined node: {why}");
     }
 }
 
@@ -70,7 +70,7 @@ pub(super) async fn let_go(replication: &Replication, cluster: &Cluster) {
             sleep(LOOK).await;
         }
         if let Err(why) = cluster.propose(Command::LetPortsGo { node: me }, "cluster", PROPOSE_MAX).await {
-            tracing::warn!("a node that has joined waits for ports to translate with: {why}");
+            tracing::warn!("cannot hand over NAT port blocks to a newly joined node: {why}");
         }
     }
 }

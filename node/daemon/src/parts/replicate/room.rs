@@ -26,18 +26,20 @@ impl Replication {
         }
         let made = match timeout(ANSWER_MAX, self.intake.write()).await {
             Ok(_closed) => self.free_numbers(delivery).await,
-            Err(_) => Err("a worker does not take what other nodes tell".to_owned()),
+            Err(_) => Err("a worker is not accepting replication updates from peers".to_owned()),
         };
         match made {
-            Ok(()) => tracing::info!("names and timeouts that nothing uses any more were forgotten"),
-            Err(why) => tracing::warn!("names and timeouts of earlier policies are kept: {why}"),
+            Ok(()) => tracing::info!("freed the unused names and timeouts of earlier policies"),
+            Err(why) => {
+                tracing::warn!("cannot free the unused names and timeouts of earlier policies: {why}")
+            }
         }
     }
 
     /// While nothing comes from other nodes, and workers make sessions by the policy in force alone.
     async fn free_numbers(&self, delivery: &Delivery) -> Result<(), String> {
         if !delivery.is_taken(ANSWER_MAX).await {
-            return Err("a worker does not have the policy in force yet".to_owned());
+            return Err("a worker has not loaded the active policy yet".to_owned());
         }
         let mut used = UsedNumbers::default();
         for worker in 0..self.workers.count() {
@@ -50,7 +52,7 @@ impl Replication {
                 };
                 self.workers.walk(worker, slice, |part| used.add(&part)).await
             };
-            noted.await.map_err(|NoWorkerAnswer(worker)| format!("worker {worker} does not answer"))?;
+            noted.await.map_err(|NoWorkerAnswer(worker)| format!("worker {worker} is not responding"))?;
         }
         let store = Arc::clone(&self.policy);
         let freed = tokio::task::spawn_blocking(move || store.make_room(&used)).await;

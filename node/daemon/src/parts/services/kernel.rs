@@ -68,7 +68,7 @@ pub(super) async fn nft(arguments: &[&str], input: &str) -> Result<String, Strin
             .stderr(Stdio::piped())
             .kill_on_drop(true)
             .spawn()
-            .map_err(|error| format!("cannot run `nft`: {error}; install the package nftables"))?;
+            .map_err(|error| format!("cannot run `nft`: {error}; install the nftables package"))?;
         if let Some(mut stdin) = child.stdin.take() {
             // One that does not read to the end says why.
             let _ = stdin.write_all(input.as_bytes()).await;
@@ -77,10 +77,10 @@ pub(super) async fn nft(arguments: &[&str], input: &str) -> Result<String, Strin
         let said = String::from_utf8_lossy(&output.stderr);
         match output.status.success() {
             true => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
-            false => Err(format!("`nft` says: {}", said.lines().next().unwrap_or("nothing"))),
+            false => Err(format!("`nft` failed: {}", said.lines().next().unwrap_or("no error message"))),
         }
     };
-    let late = |_| Err(format!("`nft` did not end within {} s", NFT_MAX.as_secs()));
+    let late = |_| Err(format!("`nft` did not finish within {} s", NFT_MAX.as_secs()));
     tokio::time::timeout(NFT_MAX, run).await.unwrap_or_else(late)
 }
 

@@ -63,8 +63,8 @@ impl Services {
         let tables = lock(&self.firewalls).join("`, `");
         (!tables.is_empty()).then(|| {
             format!(
-                "another firewall (nftables: `{tables}`) may refuse what `services` permits: permit it there too, or stop \
-                 that firewall"
+                "another firewall (nftables: `{tables}`) may block traffic that `services` permits; permit \
+                 the traffic in that firewall too, or disable that firewall"
             )
         })
     }
@@ -74,7 +74,7 @@ impl Services {
         if *now != trouble {
             match &trouble {
                 Some(why) => tracing::error!("{why}"),
-                None => tracing::info!("the services of the policy are in force"),
+                None => tracing::info!("the policy's `services` are enforced"),
             }
             *now = trouble;
         }
@@ -86,7 +86,8 @@ impl Services {
         (
             "service",
             packets,
-            "It was for the node itself, and is none of its zone's `services`, or of a blocked address.",
+            "The packet was addressed to the node itself and matched none of its zone's `services`, or it \
+             was between the node and a blocked address.",
         )
     }
 }
@@ -156,7 +157,8 @@ impl Keeper {
 
     fn load_again(&mut self) {
         tracing::warn!(
-            "somebody removed or changed a table of the node's services in the kernel; it is loaded again"
+            "an nftables table that enforces `services` was removed or changed by another program; \
+             reloading it"
         );
         self.loaded = None;
     }
@@ -193,7 +195,8 @@ impl Keeper {
             Err(_) if rules.is_none() && !is_there => {}
             Err(why) => {
                 let why = format!(
-                    "the `services` of the policy are not in force, hosts reach more of this node than it says: {why}"
+                    "the policy's `services` are not enforced, so hosts can reach services on this node \
+                     that the policy does not permit: {why}"
                 );
                 self.services.note(Some(why));
                 self.retry_at = Some(Instant::now() + COUNT_INTERVAL);
@@ -228,7 +231,8 @@ impl Keeper {
         match OwnedTable::load(rules).await {
             Ok(owned) => self.owned = Some(owned),
             Err(why) => tracing::warn!(
-                "whoever empties the kernel's packet filter opens all services of this node for some seconds: {why}"
+                "cannot create the daemon-owned nftables table, so flushing the ruleset would expose all \
+                 services on this node for a few seconds: {why}"
             ),
         }
     }

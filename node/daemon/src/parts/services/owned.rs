@@ -18,7 +18,7 @@ pub(super) struct OwnedTable {
 impl OwnedTable {
     /// Loads these rules.
     pub(super) async fn load(rules: &str) -> Result<OwnedTable, String> {
-        let late = |_| Err(format!("`nft -i` did not answer within {} s", NFT_MAX.as_secs()));
+        let late = |_| Err(format!("`nft -i` did not respond within {} s", NFT_MAX.as_secs()));
         tokio::time::timeout(NFT_MAX, start(rules)).await.unwrap_or_else(late)
     }
 
@@ -42,7 +42,7 @@ async fn start(rules: &str) -> Result<OwnedTable, String> {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut nft = command.spawn().map_err(failed)?;
     let (Some(input), Some(output), Some(errors)) = (&mut nft.stdin, &mut nft.stdout, &mut nft.stderr) else {
-        return Err("`nft -i` has no input".to_owned());
+        return Err("cannot open pipes to `nft -i`".to_owned());
     };
     // It takes one line at a time, and is silent about what it has done. So it is asked for something of the table.
     let load = table::owned(rules).replace('\n', "; ");
@@ -52,9 +52,9 @@ async fn start(rules: &str) -> Result<OwnedTable, String> {
     let (mut answers, mut reasons) = (BufReader::new(output).lines(), BufReader::new(errors).lines());
     tokio::select! {
         biased;
-        Ok(Some(why)) = reasons.next_line() => Err(format!("`nft -i` says: {why}")),
+        Ok(Some(why)) = reasons.next_line() => Err(format!("`nft -i` failed: {why}")),
         Ok(Some(_)) = answers.next_line() => Ok(()),
-        else => Err("`nft -i` ended".to_owned()),
+        else => Err("`nft -i` exited unexpectedly".to_owned()),
     }?;
     Ok(OwnedTable { rules: rules.to_owned(), nft })
 }
