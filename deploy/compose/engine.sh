@@ -21,7 +21,7 @@ wait_for() {
         fi
         sleep 0.5
     done
-    fail "$what: not after $looks looks. The last one: $answer"
+    fail "timed out waiting until $what ($looks attempts). Last output: $answer"
 }
 
 # The node that answers for the virtual addresses, as another one knows it.
@@ -34,7 +34,7 @@ need_engine() {
         fail "Docker is missing: install engine 20.10 or newer with Compose (Debian: apt-get install docker.io docker-compose)"
     local version
     version=$(docker version --format '{{.Server.Version}}' 2>&1) ||
-        fail "no container engine answers: start it, or run this as a user who may use it. It said: $version"
+        fail "cannot connect to Docker: start it, or run this script as a user with access to it. Error: $version"
     if docker compose version >/dev/null 2>&1; then
         COMPOSE="docker compose"
     elif command -v docker-compose >/dev/null; then

@@ -32,7 +32,7 @@ become_member() {
 # The engine writes the settings under `sysctls` in any order, and this one is reset by ip_forward. A node whose first wall has
 # a hole does not start; the engine starts it again, and writes them anew.
 if [ "$role" = node ] && [ "$(cat /proc/sys/net/ipv4/conf/all/accept_redirects)" != 0 ]; then
-    echo "the kernel would follow redirects (net.ipv4.conf.all.accept_redirects is not 0): starting again"
+    echo "the kernel accepts ICMP redirects (net.ipv4.conf.all.accept_redirects is not 0); restarting the container"
     exit 1
 fi
 

@@ -6,7 +6,7 @@ cd "$(dirname "$0")/../.."
 . deploy/compose/engine.sh
 
 if ! docker version >/dev/null 2>&1; then
-    echo "compose test skipped: no container engine answers"
+    echo "compose test skipped: cannot connect to Docker"
     exit 0
 fi
 [ -x target/release/tidegate ] || fail "target/release/tidegate is missing: run \`make build\` first"
@@ -41,20 +41,20 @@ on() {
 
 deploy/base-images.sh debian:bookworm-slim
 deploy/compose/up.sh
-say "the cluster runs"
+say "the cluster is running"
 diff <(compose config) <(env -u COMPOSE_FILE -u TIDEGATE_GATEWAY_MODE -u TIDEGATE_BUILD $COMPOSE config) ||
-    fail "Compose by hand would make the containers anew: see .env"
+    fail "running Compose manually would recreate the containers: check .env"
 
-on fw-a tidegate status || fail "fw-a is not well, see above"
-on fw-a tidegate status | grep -q 'members: *3 of 3 connected' || fail "there are not three members"
+on fw-a tidegate status || fail "fw-a is not healthy; see the status above"
+on fw-a tidegate status | grep -q ' 3 of 3 members connected' || fail "the cluster does not have three connected members"
 
-wait_for "the page says that a node may fail" 'Any one node may fail' curl -sS http://198.18.0.11:9477/
+wait_for "the status page reports redundancy" 'survives the loss of any one node' curl -sS http://198.18.0.11:9477/
 
 active=$(holder fw-a)
 case $active in
 fw-a) other=fw-b ;;
 fw-b) other=fw-a ;;
-*) fail "no node holds the gateways: '$active'" ;;
+*) fail "expected fw-a or fw-b as the active node, found '$active'" ;;
 esac
 
 # The download flows, but slowly, until the node is dead: so it cannot be over before, however long that takes.
@@ -67,20 +67,20 @@ download() {
 wanted=$(on server sha256sum /srv/64MiB)
 download &
 downloading=$!
-wait_for "the download begins" '^[1-9]' on client stat -c %s /tmp/download
+wait_for "the download has started" '^[1-9]' on client stat -c %s /tmp/download
 compose kill "$active"
 say "$active was killed after $(on client stat -c %s /tmp/download) of 67108864 bytes"
 on client touch /tmp/killed
 wait "$downloading" || fail "the download ended with an error"
-[ "$(on client sha256sum /tmp/download | cut -d' ' -f1)" = "${wanted%% *}" ] || fail "the download did not survive the death of $active"
-[ "$(holder "$other")" = "$other" ] || fail "$other does not hold the gateways"
-say "the download went on through $other, every byte right"
+[ "$(on client sha256sum /tmp/download | cut -d' ' -f1)" = "${wanted%% *}" ] || fail "the download did not survive the loss of $active"
+[ "$(holder "$other")" = "$other" ] || fail "$other did not become the active node"
+say "the download finished through $other with the correct checksum"
 
 compose start "$active"
-wait_for "$active is back and in sync" '"ok":true' \
+wait_for "$active has restarted and is in sync" '"ok":true' \
     on "$active" curl -sS --unix-socket /run/tidegate/control.sock http://node/readyz
-wait_for "the cluster is whole again" 'state: *ok' on "$other" tidegate status
-say "$active is back"
+wait_for "the cluster has recovered" 'state: *ok' on "$other" tidegate status
+say "$active has rejoined the cluster"
 
 # Exit code 5 is a broken promise. After 1 or 4 nobody can tell, because this machine was too busy.
 for drill in table-flood flood-and-kill; do

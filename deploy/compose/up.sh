@@ -29,9 +29,9 @@ base_image debian:bookworm-slim
 [ "$TIDEGATE_BUILD" = binary ] || base_image rust:1-slim-bookworm
 compose build fw-a
 compose up -d
-echo "waiting until the nodes have formed their cluster, and traffic runs"
-wait_for "three members are connected" 'members: *([3-9]) of \1 connected' compose exec -T fw-a tidegate status
-wait_for "fw-a is well" 'state: *ok' compose exec -T fw-a tidegate status
+echo "waiting until the nodes have formed a cluster and are forwarding traffic"
+wait_for "three members are connected" ' ([3-9]) of \1 members connected' compose exec -T fw-a tidegate status
+wait_for "fw-a is healthy" 'state: *ok' compose exec -T fw-a tidegate status
 wait_for "the client reaches the server" '"state":"running"' compose exec -T client curl -sS http://localhost:9478/v1/probe
 active=$(holder fw-a)
 
@@ -39,10 +39,11 @@ cat <<END
 
 The client talks to the server through fw-a and fw-b. Try next:
 
-  $COMPOSE exec fw-a tidegate status     # the cluster, as any node sees it
-  $COMPOSE kill $active                     # the node that answers for their gateways dies
-  $COMPOSE logs --tail=20 client         # what the client's connections saw of it
-  http://198.18.0.11:9477/               # in a browser on this machine: may a node fail now?
+  $COMPOSE exec fw-a tidegate status     # show the cluster's health
+  $COMPOSE kill $active                     # kill the active node
+  $COMPOSE logs --tail=20 client         # see the effect on the client
+  http://198.18.0.11:9477/               # status page (browse from this machine)
 
-It comes back with \`$COMPOSE start $active\`, and \`make compose-down\` removes everything.
+Restart the node with \`$COMPOSE start $active\`.
+Remove everything with \`make compose-down\`.
 END

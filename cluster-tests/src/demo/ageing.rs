@@ -21,10 +21,10 @@ pub(super) fn watermarks() -> String {
 }
 
 pub(super) fn flood_one_node(lab: &Lab, stream: &Streams, stop: &Stop, show: &Show) -> Result<(), LabError> {
-    show.say(&format!("{SYNS_PER_S} SYNs a second go through node1 only; each table has {CAPACITY} slots"));
+    show.say(&format!("flooding node1 with {SYNS_PER_S} SYNs/s; each node has {CAPACITY} session slots"));
     let flood: Flood = flood(lab, &lab.at(1).netns(), SYNS_PER_S)?;
     wait_for_epoch(lab, 1, stop, show)?;
-    show.passed(&format!("above {HIGH_WATERMARK} %, both nodes start aggressive ageing (epoch 1)"));
+    show.passed(&format!("above {HIGH_WATERMARK} % occupancy, both nodes start aggressive ageing (epoch 1)"));
     drop(flood);
     show.say("the flood stops");
     let tables: String = wait_for_epoch(lab, 2, stop, show)?;

@@ -40,7 +40,10 @@ pub fn run(stop: &Stop) -> Result<(), LabError> {
     result?;
     let left: Vec<_> = plan.netns_names().into_iter().filter(|name| Netns::new(name).exists()).collect();
     if !left.is_empty() || plan.dir.exists() {
-        return Err(LabError::Check(format!("something is left behind: {left:?} {}", plan.dir.display())));
+        return Err(LabError::Check(format!(
+            "the lab was not fully removed: check namespaces {left:?} and directory {}",
+            plan.dir.display()
+        )));
     }
     show.end();
     Ok(())
@@ -51,12 +54,12 @@ fn all_parts(lab: &Lab, stop: &Stop, show: &Show) -> Result<(), LabError> {
     policy::change_policy(lab, stop, show)?;
     show.heading("2. Replicated sessions survive kill -9");
     let stream: Streams = takeover::takeover(lab, stop, show)?;
-    show.heading("3. The whole cluster ages sessions under a flood");
+    show.heading("3. A SYN flood triggers aggressive ageing on all nodes");
     ageing::flood_one_node(lab, &stream, stop, show)?;
     match lab.members().map(|member| forwarded_by_kernel(&member.netns())).sum::<Result<u64, LabError>>()? {
         0 => Ok(()),
         packets => {
-            Err(LabError::Check(format!("the kernels have forwarded {packets} packets past the dataplane")))
+            Err(LabError::Check(format!("the kernel forwarded {packets} packets, bypassing the dataplane")))
         }
     }
 }
@@ -88,6 +91,6 @@ fn forwarded_by_kernel(node: &Netns) -> Result<u64, LabError> {
         snmp6.lines().find_map(|line| line.strip_prefix("Ip6OutForwDatagrams")?.trim().parse().ok());
     match (snmp_value(&snmp, "Ip:", "ForwDatagrams"), ipv6) {
         (Some(ipv4), Some(ipv6)) => Ok(ipv4 + ipv6),
-        _ => Err(LabError::Check("the kernel does not count forwarded packets".into())),
+        _ => Err(LabError::Check("cannot find the kernel's counters of forwarded packets".into())),
     }
 }

@@ -41,7 +41,7 @@ impl Show {
 
     /// The end of it all.
     pub(super) fn end(&self) {
-        self.line(&format!("\nEvery check passed in {:.1} s, and the lab is removed.", self.seconds()));
+        self.line(&format!("\nEvery check passed in {:.1} s, and the lab has been removed.", self.seconds()));
     }
 
     fn line(&self, text: &str) {

@@ -59,7 +59,7 @@ pub(super) fn takeover(lab: &Lab, stop: &Stop, show: &Show) -> Result<Streams, L
     })?;
     if bytes != FILE_BYTES || received_sha256 != sha256 {
         return Err(LabError::Check(format!(
-            "the file arrived as {bytes} bytes with SHA-256 {received_sha256}"
+            "the download differs from the original: received {bytes} bytes with SHA-256 {received_sha256}"
         )));
     }
     show.passed(&format!(
@@ -78,7 +78,7 @@ pub(super) fn takeover(lab: &Lab, stop: &Stop, show: &Show) -> Result<Streams, L
     })?;
     activate_node1(lab, stop)?;
     stream.go_on(TIMEOUT)?;
-    show.passed("node1 is restarted, resynchronised and active again");
+    show.passed("node1 has restarted and resynced, and is the active node again");
     Ok(stream)
 }
 
@@ -94,9 +94,12 @@ fn kill_during_download(lab: &Lab, received: &AtomicU64, stop: &Stop, show: &Sho
     })?;
     show.passed("both sessions are replicated to node2");
     lab.at(1).kill()?;
-    show.say(&format!("node1 is killed with kill -9 after {} MiB", received.load(Ordering::Relaxed) / MIB));
+    show.say(&format!(
+        "killed node1 with kill -9, {} MiB into the download",
+        received.load(Ordering::Relaxed) / MIB
+    ));
     wait_until_active(lab, 2, stop)?;
-    show.passed("node2 has taken over the gateway addresses");
+    show.passed("node2 has taken over the virtual addresses");
     Ok(())
 }
 

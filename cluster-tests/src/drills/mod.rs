@@ -74,18 +74,20 @@ pub fn run_all(order: &DrillOrder, stop: &Stop) -> Result<(), LabError> {
     let text = serde_json::to_string_pretty(&json!({ "controls": order.controls, "drills": reports }));
     let text = text.map_err(|error| LabError::Check(error.to_string()))?;
     if let Some(directory) = Path::new(SUMMARY).parent() {
-        std::fs::create_dir_all(directory).map_err(|source| LabError::system("make target/drill", source))?;
+        std::fs::create_dir_all(directory)
+            .map_err(|source| LabError::system("create target/drill", source))?;
     }
     write_file(Path::new(SUMMARY), &(text + "\n"))?;
-    eprintln!("{SUMMARY} holds all reports");
+    eprintln!("wrote all reports to {SUMMARY}");
     let wanted = if order.controls { "failed" } else { "passed" };
     let others: Vec<&str> =
         reports.iter().filter(|it| it["verdict"] != wanted).filter_map(|it| it["name"].as_str()).collect();
     match others.is_empty() {
         true => Ok(()),
-        false => {
-            Err(LabError::Check(format!("these should have {wanted}, and have not: {}", others.join(", "))))
-        }
+        false => Err(LabError::Check(format!(
+            "these drills should have {wanted} but did not: {}",
+            others.join(", ")
+        ))),
     }
 }
 
@@ -133,8 +135,9 @@ pub fn run_drill(at: LabMember<'_>, name: &str, probe: Option<&str>) -> Result<V
         verb.extend(["--probe", url]);
     }
     let output = at.tidegate(&verb)?;
-    serde_json::from_str(&output.stdout)
-        .map_err(|_| LabError::Check(format!("drill {name} left no report: {}", output.stderr.trim_end())))
+    serde_json::from_str(&output.stdout).map_err(|_| {
+        LabError::Check(format!("drill {name} produced no report: {}", output.stderr.trim_end()))
+    })
 }
 
 /// Waits for the drill's epoch, then sends SYNs faster than aggressive ageing can end them, so that the tables stay above the
@@ -158,9 +161,8 @@ fn cut_client(lab: &Lab, stop: &Stop) -> Result<(), LabError> {
     let nft = |rules: &str| run("ip", &["netns", "exec", client.name(), "nft", rules]).map(drop);
     // The drill has asked the probe by then.
     stop.sleep(Duration::from_millis(1_500))?;
-    nft(
-        "add table inet control; add chain inet control in { type filter hook input priority 0; policy drop; }",
-    )?;
+    nft("add table inet control; add chain inet control in { type filter hook input priority 0; policy \
+         drop; }")?;
     let slept = stop.sleep(CUT);
     nft("delete table inet control")?;
     slept

@@ -45,7 +45,7 @@ impl DrillTraffic {
             }
             std::thread::sleep(Duration::from_millis(100));
         }
-        Err(LabError::Check("the probe's flows do not all run".to_owned()))
+        Err(LabError::Check("timed out waiting for all probe flows to start".to_owned()))
     }
 }
 

@@ -217,6 +217,21 @@ pub struct DrillCheck {
     pub found: String,
 }
 
+impl DrillCheck {
+    /// Returns the name to print for people. `name` identifies the check for scripts and must not change.
+    pub fn label(&self) -> &str {
+        match self.name.as_str() {
+            "steps" => "drill steps",
+            "cluster whole" => "cluster recovery",
+            "copies of sessions" => "session replicas",
+            "bytes" => "data integrity",
+            "gaps" => "longest traffic gap",
+            "datagrams" => "UDP packet loss",
+            name => name,
+        }
+    }
+}
+
 /// `drill report` without an id: what a node keeps.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct DrillReports {

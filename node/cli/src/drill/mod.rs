@@ -37,28 +37,14 @@ pub(super) async fn drill(
 
 async fn list(client: &ControlClient, output: OutputFormat) -> VerbResult {
     let all: DrillList = client.get(question::Drills).await?;
-    if output == OutputFormat::Json {
-        return print_json(&all).map(|()| Exit::Ok);
-    }
-    let first_line = |text: &str| text.lines().next().unwrap_or_default().to_owned();
-    let row = |drill: &tidegate_api::DrillInfo| {
-        let can = drill.problem.as_deref().map_or("yes".to_owned(), |why| format!("no: {}", first_line(why)));
-        vec![drill.name.clone(), drill.does.clone(), can]
-    };
-    print_table(&["DRILL", "WHAT IT DOES", "CAN RUN"], all.drills.iter().map(row)).map(|()| Exit::Ok)
+    print_value(output, &all, render::list).map(|()| Exit::Ok)
 }
 
 async fn run(client: &ControlClient, output: OutputFormat, yes: bool, request: &DrillRequest) -> VerbResult {
     let plan: DrillPlan = client.ask(question::PlanDrill, request).await?;
-    eprintln!(
-        "drill {}: {}\nexpected: {}\nconducted by {}; over within {} s",
-        plan.name, plan.does, plan.expects, plan.conductor, plan.lasts_s_max
-    );
-    if let Some(warning) = &plan.warning {
-        eprintln!("warning: {warning}");
-    }
-    gate(yes, &format!("`drill run {}` hurts {}", plan.name, plan.hurts.join(", ")))?;
-    confirm(yes, "Begin?")?;
+    eprint!("{}", render::plan(&plan));
+    gate(yes, &format!("`drill run {}` disrupts {}", plan.name, plan.hurts.join(", ")))?;
+    confirm(yes, "Start the drill?")?;
     let begun: DrillReport = client.ask(question::RunDrill, request).await?;
     let limit = Duration::from_secs(plan.lasts_s_max + 60);
     let report = follow(client, begun, limit).await?;
@@ -100,10 +86,10 @@ async fn follow(
             () = tokio::time::sleep(LOOK) => {}
             _ = interrupts.recv() => {
                 if stop != EarlyStop::No {
-                    return Err(VerbFailure::error(gone(&begun, "not waited for")));
+                    return Err(VerbFailure::error(gone(&begun, "stopped waiting for the drill")));
                 }
                 stop = EarlyStop::Wanted;
-                eprintln!("stopping the drill; its faults end now");
+                eprintln!("stopping the drill and removing the injected faults");
             }
         }
         if stop == EarlyStop::Wanted {
@@ -117,7 +103,10 @@ async fn follow(
         let Some(report) = found.ok().and_then(|mut all| all.reports.pop()) else {
             // Nothing of it for a while: the drill's own doing.
             if began.elapsed() > limit {
-                return Err(VerbFailure::new(Exit::Unreachable, gone(&begun, "not heard of any more")));
+                return Err(VerbFailure::new(
+                    Exit::Unreachable,
+                    gone(&begun, "cannot get the status of the drill"),
+                ));
             }
             continue;
         };
@@ -134,7 +123,8 @@ async fn follow(
 
 fn gone(begun: &DrillReport, what: &str) -> String {
     format!(
-        "the drill is {what}; it ends by itself\n  help: `tidegate drill report {}` at {} shows what came of it",
+        "{what}; the drill will end automatically\n  help: run `tidegate drill report {}` on {} to see the \
+         result",
         begun.id, begun.conductor
     )
 }
@@ -148,7 +138,7 @@ async fn report(
     let is_one = id.is_some();
     let all = client.ask(question::DrillReports, &DrillReportQuery { id, conductor: None }).await?;
     for silent in &all.unanswered_nodes {
-        eprintln!("tidegate: the reports of {} are missing: {}", silent.node, silent.why);
+        eprintln!("tidegate: cannot get the drill reports from {}: {}", silent.node, silent.why);
     }
     let exit = if all.unanswered_nodes.is_empty() { Exit::Ok } else { Exit::Degraded };
     if format.junit {
@@ -159,7 +149,7 @@ async fn report(
     }
     let Some(report) = all.reports.first() else {
         return Err(VerbFailure::error(
-            "there is no report yet\n  help: `tidegate drill run NAME` makes one",
+            "there are no drill reports yet\n  help: run a drill with `tidegate drill run NAME`",
         ));
     };
     match (format, output) {

@@ -16,14 +16,15 @@ pub fn html(report: &DrillReport) -> String {
     let verdict = text::verdict(report.verdict);
     let name = escaped(&report.name);
     let picture = picture(report);
-    let picture = if picture.is_empty() { picture } else { format!("<h2>When it happened</h2>\n{picture}") };
+    let picture = if picture.is_empty() { picture } else { format!("<h2>Timing</h2>\n{picture}") };
     format!(
         "<!DOCTYPE html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n\
          <meta http-equiv=\"Content-Security-Policy\" content=\"default-src 'none'; style-src 'sha256-{}'; \
          base-uri 'none'; form-action 'none'\">\n\
          <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n\
          <title>{name}: {verdict}</title>\n<style>{STYLE}</style>\n</head>\n<body>\n\
-         <header><span class=\"verdict {verdict}\">{verdict}</span>\n<h1>Drill {name}</h1>\n<p>{}</p></header>\n\
+         <header><span class=\"verdict {verdict}\">{verdict}</span>\n<h1>Drill \
+         {name}</h1>\n<p>{}</p></header>\n\
          {}{picture}{}{}{}{}</body>\n</html>\n",
         BASE64.encode(&Sha256::digest(STYLE)),
         escaped(&report.summary),
@@ -42,7 +43,7 @@ fn checks(report: &DrillReport) -> String {
         let verdict = text::verdict(check.verdict);
         vec![
             Cell(verdict, verdict.to_owned()),
-            Cell("name", escaped(&check.name)),
+            Cell("name", escaped(check.label())),
             Cell("fact", escaped(&check.expected)),
             Cell("fact", escaped(&check.found)),
         ]
@@ -60,7 +61,11 @@ fn gaps(report: &DrillReport) -> String {
         n => format!("<details><summary>{n} more flows</summary>\n{}</details>\n", flow_table(rest)),
     };
     let figures = escaped(&text::gaps(report));
-    format!("<h2>Longest gap of each flow</h2>\n<p>{figures}</p>\n{}{rest}{}", flow_table(first), note(more))
+    format!(
+        "<h2>Longest traffic gap per flow</h2>\n<p>{figures}</p>\n{}{rest}{}",
+        flow_table(first),
+        note(more)
+    )
 }
 
 fn flow_table(flows: &[&DrillFlow]) -> String {
@@ -74,7 +79,7 @@ fn flow_table(flows: &[&DrillFlow]) -> String {
             count(flow.corrupted_bytes),
         ]
     });
-    table(&["flow", "gap", "lost", "resets", "wrong bytes"], rows)
+    table(&["flow", "gap", "lost", "resets", "corrupted bytes"], rows)
 }
 
 fn sessions(report: &DrillReport) -> String {
@@ -93,8 +98,8 @@ fn timeline(report: &DrillReport) -> String {
             Cell("", escaped(&step.text)),
         ]
     });
-    let table = table(&["seconds", "event", "node", "what happened"], rows);
-    let since = if steps.is_empty() { "Nothing happened." } else { "Since the first fault." };
+    let table = table(&["seconds", "event", "node", "details"], rows);
+    let since = if steps.is_empty() { "No events." } else { "Times are in seconds since the first fault." };
     format!("<h2>Timeline</h2>\n<p class=\"muted\">{since}</p>\n{table}{}", note(more))
 }
 

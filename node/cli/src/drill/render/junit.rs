@@ -16,8 +16,8 @@ pub fn junit(reports: &[DrillReport]) -> String {
     let output: String = reports.iter().map(|report| terminal(report) + "\n").collect();
     format!(
         "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n<testsuites>\n\
-         <testsuite id=\"0\" package=\"tidegate\" name=\"drills\" hostname=\"{}\" timestamp=\"{}\" time=\"{}\" \
-         tests=\"{}\" failures=\"{failed}\" errors=\"0\" skipped=\"{skipped}\">\n\
+         <testsuite id=\"0\" package=\"tidegate\" name=\"drills\" hostname=\"{}\" timestamp=\"{}\" \
+         time=\"{}\" tests=\"{}\" failures=\"{failed}\" errors=\"0\" skipped=\"{skipped}\">\n\
          <properties></properties>\n{cases}<system-out>{}</system-out>\n<system-err></system-err>\n\
          </testsuite>\n</testsuites>\n",
         escaped(host.unwrap_or("localhost")),
@@ -59,7 +59,7 @@ fn is_repeated(report: &DrillReport, reports: &[DrillReport]) -> bool {
 /// A line for each check, failed ones first.
 fn checks(report: &DrillReport) -> String {
     let line = |check: &&tidegate_api::DrillCheck| {
-        let [name, expected, found] = [&check.name, &check.expected, &check.found].map(|text| visible(text));
+        let [name, expected, found] = [check.label(), &check.expected, &check.found].map(visible);
         format!("{}: {name}: expected {expected}, found {found}\n", text::verdict(check.verdict))
     };
     text::checks(report).iter().take(text::ROWS_MAX).map(line).collect()

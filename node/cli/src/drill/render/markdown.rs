@@ -20,7 +20,7 @@ pub fn markdown(report: &DrillReport) -> String {
     out.push_str(&format!("\n**Sessions:** {}\n", inline(&text::sessions(report))));
     out.push_str("\n### About this drill\n");
     let facts = text::facts(report).into_iter().map(|(name, value)| vec![name.to_owned(), cell(&value)]);
-    table(&mut out, &["what", "value"], facts, None);
+    table(&mut out, &["field", "value"], facts, None);
     out
 }
 
@@ -33,7 +33,7 @@ fn checks(out: &mut String, report: &DrillReport) {
             DrillVerdict::Failed => "**FAILED**",
             other => text::verdict(other),
         };
-        vec![verdict.to_owned(), cell(&check.name), cell(&check.expected), cell(&check.found)]
+        vec![verdict.to_owned(), cell(check.label()), cell(&check.expected), cell(&check.found)]
     });
     table(out, &["verdict", "check", "expected", "found"], rows, more);
 }
@@ -43,17 +43,17 @@ fn timeline(out: &mut String, report: &DrillReport) {
     let (steps, more) = shown(&steps, STEPS_MAX, "steps are");
     out.push_str("\n### Timeline\n");
     if steps.is_empty() {
-        return out.push_str("\nNothing happened.\n");
+        return out.push_str("\nNo events.\n");
     }
     let rows = steps.iter().map(|step| {
         let node = step.node.as_deref().unwrap_or_default();
         vec![text::at(step.at_ms), cell(&text::step_name(&step.what)), cell(node), cell(&step.text)]
     });
-    table(out, &["s since the first fault", "event", "node", "what happened"], rows, more);
+    table(out, &["seconds since the first fault", "event", "node", "details"], rows, more);
 }
 
 fn gaps(out: &mut String, report: &DrillReport) {
-    out.push_str(&format!("\n### Longest gap of each flow\n\n{}\n", inline(&text::gaps(report))));
+    out.push_str(&format!("\n### Longest traffic gap per flow\n\n{}\n", inline(&text::gaps(report))));
     let flows = text::flows(report);
     let rest = flows.len().saturating_sub(FLOWS);
     let more = (rest > 0).then(|| format!("and {rest} more flows"));
@@ -61,7 +61,7 @@ fn gaps(out: &mut String, report: &DrillReport) {
         let counts = [flow.lost, flow.resets, flow.corrupted_bytes].map(|count| count.to_string());
         [vec![code(&flow.flow).replace('|', "\\|"), text::span(flow.gap_max_ms)], counts.to_vec()].concat()
     });
-    table(out, &["flow", "gap", "lost", "resets", "wrong bytes"], rows, more);
+    table(out, &["flow", "gap", "lost", "resets", "corrupted bytes"], rows, more);
 }
 
 /// Rows of cells that are Markdown already. Without rows there is no table.

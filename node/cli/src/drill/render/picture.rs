@@ -47,7 +47,7 @@ pub(super) fn picture(report: &DrillReport) -> String {
     let near = Axis::new(0.0, end);
     // Bars that leave the first picture are whole in the second one.
     let long_flows = if gap_max <= near.end { &[][..] } else { &flows };
-    figure("The beginning, enlarged", &near, &takeover, &flows, None)
+    figure("The start of the drill, enlarged", &near, &takeover, &flows, None)
         + &figure("The whole drill, with the enlarged part shaded", &whole, &marks, long_flows, Some(&near))
 }
 
@@ -92,11 +92,14 @@ fn figure(
     let height = y + AXIS;
     let bars = match flows.len() {
         0 => "",
-        _ => "<p class=\"muted\">A bar is as long as the longest gap of one flow, whenever that was.</p>",
+        _ => {
+            "<p class=\"muted\">Each bar shows the length of one flow's longest gap, not when it \
+             occurred.</p>"
+        }
     };
     format!(
         "<figure><figcaption>{caption}</figcaption>\n\
-         <svg role=\"img\" aria-label=\"{caption}. The tables hold the same figures.\" height=\"{height}\">\
+         <svg role=\"img\" aria-label=\"{caption}. The tables contain the same data.\" height=\"{height}\">\
          {}{}{rows}</svg>{bars}</figure>\n",
         shade.unwrap_or_default(),
         grid(axis, y),
@@ -144,7 +147,8 @@ fn row(axis: &Axis, what: &str, marks: &[&DrillStep], y: u32) -> String {
         let node = step.node.as_ref().map(|node| format!("{node}: ")).unwrap_or_default();
         let title = markup(&visible(&format!("{} s, {node}{}", text::at(step.at_ms), step.text)));
         out.push_str(&format!(
-            "<circle class=\"{what}\" cx=\"{place:.2}%\" cy=\"{middle}\" r=\"5\"><title>{title}</title></circle>"
+            "<circle class=\"{what}\" cx=\"{place:.2}%\" cy=\"{middle}\" \
+             r=\"5\"><title>{title}</title></circle>"
         ));
     }
     out
@@ -160,7 +164,8 @@ fn gaps(axis: &Axis, flows: &[&DrillFlow], y: u32) -> (String, u32) {
     for (n, flow) in (0..).zip(flows) {
         let title = markup(&visible(&format!("{}: {}", flow.flow, text::span(flow.gap_max_ms))));
         out.push_str(&format!(
-            "<rect class=\"gap\" x=\"{begin:.2}%\" y=\"{}\" width=\"{:.2}%\" height=\"{}\"><title>{title}</title></rect>",
+            "<rect class=\"gap\" x=\"{begin:.2}%\" y=\"{}\" width=\"{:.2}%\" \
+             height=\"{}\"><title>{title}</title></rect>",
             y + 4 + n * pitch,
             (axis.place(flow.gap_max_ms) - begin).max(0.0),
             pitch - (pitch / 4).max(1),
@@ -172,7 +177,8 @@ fn gaps(axis: &Axis, flows: &[&DrillFlow], y: u32) -> (String, u32) {
 /// Two lines left of the axis.
 fn label(name: &str, detail: &str, y: u32) -> String {
     format!(
-        "<text x=\"-{LABELS}\" y=\"{}\">{name}</text><text class=\"small\" x=\"-{LABELS}\" y=\"{}\">{detail}</text>",
+        "<text x=\"-{LABELS}\" y=\"{}\">{name}</text><text class=\"small\" x=\"-{LABELS}\" \
+         y=\"{}\">{detail}</text>",
         y + 16,
         y + 31
     )

@@ -1,7 +1,11 @@
 //! For a terminal of 80 columns, without colours.
 
 use super::text::{self, ROWS_MAX, STEPS_MAX, shown, visible};
-use tidegate_api::{DrillCheck, DrillFlow, DrillReport, DrillStep, DrillVerdict};
+use crate::output::table;
+use std::collections::BTreeMap;
+use tidegate_api::{
+    DrillCheck, DrillFlow, DrillInfo, DrillList, DrillPlan, DrillReport, DrillStep, DrillVerdict,
+};
 
 /// Columns, where words are short enough.
 const WIDTH: usize = 80;
@@ -11,6 +15,46 @@ const TEXT_WIDTH_MIN: usize = 24;
 const INDENT: usize = 11;
 /// Flows with their own line.
 const FLOWS: usize = 5;
+
+/// Formats `drill list`. The reasons why drills cannot run follow the table, to keep its rows short.
+pub fn list(all: &DrillList) -> String {
+    let row = |drill: &DrillInfo| {
+        let can_run: &str = if drill.problem.is_none() { "yes" } else { "no" };
+        vec![drill.name.clone(), drill.does.clone(), can_run.to_owned()]
+    };
+    let mut out: String = table(&["DRILL", "WHAT IT DOES", "CAN RUN"], all.drills.iter().map(row));
+    let mut names_by_reason: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for drill in &all.drills {
+        if let Some(reason) = drill.problem.as_deref().and_then(|problem| problem.lines().next()) {
+            names_by_reason.entry(reason).or_default().push(&drill.name);
+        }
+    }
+    for (reason, names) in names_by_reason {
+        out.push('\n');
+        wrapped(&mut out, "", &format!("Cannot run {}:", names.join(", ")));
+        wrapped(&mut out, "  ", reason);
+    }
+    out
+}
+
+/// Formats the plan that the operator confirms before a drill starts.
+pub fn plan(plan: &DrillPlan) -> String {
+    let mut out: String = String::new();
+    fact(&mut out, "drill", &plan.name);
+    fact(&mut out, "action", &plan.does);
+    fact(&mut out, "expected", &plan.expects);
+    fact(&mut out, "coordinator", &plan.conductor);
+    fact(&mut out, "duration", &format!("at most {} s", plan.lasts_s_max));
+    if let Some(warning) = &plan.warning {
+        wrapped(&mut out, "warning: ", warning);
+    }
+    out
+}
+
+/// Appends a labelled value, aligned with the other values.
+fn fact(out: &mut String, label: &str, value: &str) {
+    wrapped(out, &format!("{label:<11}  "), value);
+}
 
 /// The whole report. Checks come last, where the next prompt is.
 pub fn terminal(report: &DrillReport) -> String {
@@ -22,7 +66,7 @@ pub fn terminal(report: &DrillReport) -> String {
     }
     out.push('\n');
     for (name, value) in text::facts(report) {
-        wrapped(&mut out, &format!("{name:<9}  "), &value);
+        fact(&mut out, name, &value);
     }
     timeline(&mut out, report);
     gaps(&mut out, report);
@@ -44,7 +88,7 @@ pub fn progress(step: &DrillStep) -> String {
 fn timeline(out: &mut String, report: &DrillReport) {
     let steps = text::steps(report);
     if steps.is_empty() {
-        return out.push_str("\nTimeline: nothing happened\n");
+        return out.push_str("\nTimeline: no events\n");
     }
     out.push_str("\nTimeline, in seconds since the first fault\n");
     let (steps, more) = shown(&steps, STEPS_MAX, "steps are");
@@ -65,20 +109,17 @@ fn gaps(out: &mut String, report: &DrillReport) {
     out.push('\n');
     let of = match report.flows.len() {
         0 => String::new(),
-        flows => format!(" of each of {flows} flows"),
+        flows => format!(" per flow ({flows} measured)"),
     };
-    wrapped(out, &format!("Longest gap{of}: "), &text::gaps(report));
+    wrapped(out, &format!("Longest traffic gap{of}: "), &text::gaps(report));
     let flows = text::flows(report);
     if flows.is_empty() {
         return;
     }
-    out.push_str("     GAP  LOST  RESETS  WRONG BYTES  FLOW\n");
+    out.push_str("     GAP  LOST  RESETS  BAD BYTES  FLOW\n");
     for DrillFlow { flow, gap_max_ms, lost, resets, corrupted_bytes } in flows.iter().take(FLOWS) {
         let gap = text::span(*gap_max_ms);
-        out.push_str(&format!(
-            "{gap:>8}  {lost:>4}  {resets:>6}  {corrupted_bytes:>11}  {}\n",
-            visible(flow)
-        ));
+        wrapped(out, &format!("{gap:>8}  {lost:>4}  {resets:>6}  {corrupted_bytes:>9}  "), flow);
     }
     if flows.len() > FLOWS {
         out.push_str(&format!("          and {} more flows\n", flows.len() - FLOWS));
@@ -87,7 +128,8 @@ fn gaps(out: &mut String, report: &DrillReport) {
 
 /// A passed check is one line; any other says what was expected beside what was found.
 fn check(out: &mut String, check: &DrillCheck) {
-    let DrillCheck { name, verdict, expected, found } = check;
+    let DrillCheck { verdict, expected, found, .. } = check;
+    let name: &str = check.label();
     match verdict {
         DrillVerdict::Passed if found == expected => {
             wrapped(out, "  ok       ", &format!("{name}: {found}, as expected"))

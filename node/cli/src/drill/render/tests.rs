@@ -4,7 +4,10 @@ use super::text::visible;
 use super::*;
 use serde_json::Value;
 use std::slice::from_ref;
-use tidegate_api::{DrillCheck, DrillFlow, DrillReport, DrillStep, DrillVerdict, Gaps};
+use tidegate_api::{
+    DrillCheck, DrillFlow, DrillInfo, DrillList, DrillPlan, DrillReport, DrillSessions, DrillStep,
+    DrillVerdict, Gaps, LostSessions,
+};
 
 const PASSED: &str = include_str!("samples/kill-active-passed.json");
 const FAILED: &str = include_str!("samples/sync-cut-failed.json");
@@ -29,14 +32,14 @@ fn count(page: &str, text: &str) -> usize {
 fn a_terminal_shows_verdict_first_and_failed_checks_loudly() {
     // Sort checks as they come, or print a failed one like a passed one, and this fails.
     let page = terminal(&report(FAILED));
-    assert!(page.starts_with("FAILED: drill sync-cut\n312 sessions that began"), "{page}");
+    assert!(page.starts_with("FAILED: drill sync-cut\nsession replicas: expected"), "{page}");
     let checks = page.split_once("Checks: 1 of 5 failed\n").expect("checks come last").1;
-    assert!(checks.starts_with("  FAILED   both nodes hold the same sessions\n"), "{checks}");
-    assert!(line(checks, "312 sessions").trim_start().starts_with("found "), "{checks}");
-    assert!(checks.contains("\n  unclear  fw-b is in sync again\n"), "{checks}");
+    assert!(checks.starts_with("  FAILED   session replicas\n"), "{checks}");
+    assert!(line(checks, "differences").trim_start().starts_with("found "), "{checks}");
+    assert!(checks.contains("\n  unclear  cluster recovery\n"), "{checks}");
     assert_eq!(count(&page, "FAILED"), 2);
-    assert!(line(&page, "30.002").contains("restore       fw-a  the cut is over"), "{page}");
-    assert!(page.contains("5210 before, 5196 kept, 14 lost (11 closed, 3 aged)"), "{page}");
+    assert!(line(&page, "30.002").contains("restore       fw-a  removed all injected faults"), "{page}");
+    assert!(page.contains("0 of 5210 lost; 5196 still open, 14 ended (11 closed, 3 timed out)"), "{page}");
 }
 
 #[test]
@@ -47,6 +50,43 @@ fn a_terminal_of_80_columns_is_wide_enough() {
             assert!(line.chars().count() <= 80, "{line}");
         }
     }
+}
+
+#[test]
+fn only_unexplained_sessions_count_as_lost() {
+    let with_ended = |cause: &str| {
+        let lost: Vec<LostSessions> = vec![LostSessions { cause: cause.into(), sessions: 1200 }];
+        DrillReport { sessions: DrillSessions { before: 1200, kept: 0, lost }, ..report(PASSED) }
+    };
+    for format in [terminal, markdown, html] {
+        let page: String = format(&with_ended("aged"));
+        assert!(page.contains("0 of 1200 lost; 0 still open, 1200 ended (1200 timed out)"), "{page}");
+        assert!(!page.contains("1200 of 1200 lost"), "{page}");
+        let page: String = format(&with_ended("unknown"));
+        assert!(page.contains("1200 of 1200 lost; 0 still open") && !page.contains("1200 ended"), "{page}");
+    }
+}
+
+#[test]
+fn list_groups_reasons_below_the_table() {
+    let drill = |name: &str, problem: Option<&str>| DrillInfo {
+        name: name.into(),
+        problem: problem.map(str::to_owned),
+        ..DrillInfo::default()
+    };
+    let refusal: Option<&str> = Some("no witness\n  help: add one");
+    let page: String =
+        list(&DrillList { drills: vec![drill("one", None), drill("two", refusal), drill("three", refusal)] });
+    assert!(line(&page, "one").ends_with(" yes") && line(&page, "two").ends_with(" no"), "{page}");
+    assert!(page.ends_with("\n\nCannot run two, three:\n  no witness\n"), "{page}");
+}
+
+#[test]
+fn plan_fits_in_80_columns() {
+    let long: String = "word ".repeat(40);
+    let page: String = plan(&DrillPlan { does: long.clone(), warning: Some(long), ..DrillPlan::default() });
+    assert_eq!(count(&page, "word"), 80);
+    assert!(page.lines().all(|line| line.len() <= 80), "{page}");
 }
 
 #[test]
@@ -76,21 +116,21 @@ fn missing_parts_are_named() {
     let over = DrillReport { verdict: DrillVerdict::Stopped, ..report(INCONCLUSIVE) };
     let running = DrillReport { verdict: DrillVerdict::Running, checks: vec![], ..over.clone() };
     for format in [terminal, markdown, html] {
-        assert!(format(&over).contains("no probe ran"), "{}", format(&over));
-        assert!(format(&over).contains("none were looked at"));
-        assert!(!format(&running).contains("no probe ran"), "{}", format(&running));
-        assert!(format(&running).contains("nothing is judged yet"));
+        assert!(format(&over).contains("no probe was used"), "{}", format(&over));
+        assert!(format(&over).contains("none were tracked"));
+        assert!(!format(&running).contains("no probe was used"), "{}", format(&running));
+        assert!(format(&running).contains("not evaluated yet"));
     }
     // Counted before, and the node that would count again did not come back.
     let mut lost = report(PASSED);
     lost.sessions.kept = 0;
-    assert!(terminal(&lost).contains("1240 before, not counted since"));
+    assert!(terminal(&lost).contains("1240 before the drill, not counted afterwards"));
     // Nothing but a verdict: no empty tables, no picture of nothing.
     let empty = DrillReport { verdict: DrillVerdict::Stopped, ..DrillReport::default() };
     assert_eq!(count(&html(&empty), "<table>") + count(&html(&empty), "<svg"), 0);
     assert!(junit(from_ref(&empty)).contains("<skipped message=\"stopped\"/>"));
     for format in [terminal, markdown, html] {
-        assert!(format(&empty).to_lowercase().contains("nothing happened"), "{}", format(&empty));
+        assert!(format(&empty).to_lowercase().contains("no events"), "{}", format(&empty));
     }
 }
 
@@ -103,15 +143,15 @@ fn junit_counts_what_failed_and_what_tells_nothing() {
         "tests=\"4\"",
         "failures=\"1\"",
         "skipped=\"2\"",
-        "time=\"103.250\"",
+        "time=\"113.250\"",
         "timestamp=\"2026-03-21T10:15:30\"",
     ] {
         assert!(suite.contains(fact), "{fact}: {suite}");
     }
     let failure = line(&page, "<failure ");
     assert!(failure.contains("name=\"sync-cut\" time=\"64.410\""), "{failure}");
-    assert!(failure.ends_with("found 312 sessions of fw-a are missing on fw-b"), "{failure}");
-    assert!(line(&page, "name=\"freeze-active\"").contains("<skipped message=\"inconclusive: The conductor"));
+    assert!(failure.ends_with("found differences; run `tidegate session verify`"), "{failure}");
+    assert!(line(&page, "name=\"freeze-active\"").contains("<skipped message=\"inconclusive: cluster"));
     // Two cases of one name would be one to a CI system.
     assert!(page.contains("name=\"kill-active (7f3a91c2)\"") && page.contains("name=\"kill-active (2)\""));
 }

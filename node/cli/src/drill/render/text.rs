@@ -2,7 +2,9 @@
 
 use tidegate_api::MemberRole;
 pub(super) use tidegate_api::markup::{markup, visible};
-use tidegate_api::{DrillCheck, DrillFlow, DrillReport, DrillSessions, DrillStep, DrillVerdict};
+use tidegate_api::{
+    DrillCheck, DrillFlow, DrillReport, DrillSessions, DrillStep, DrillVerdict, LostSessions,
+};
 
 /// Steps that are shown.
 pub(super) const STEPS_MAX: usize = 500;
@@ -10,6 +12,8 @@ pub(super) const STEPS_MAX: usize = 500;
 pub(super) const ROWS_MAX: usize = 100;
 /// No drill takes so long.
 pub(super) const DAY_MS: f64 = 86_400_000.0;
+/// The cause of a session that disappeared although no node reported its end. Only these sessions are lost.
+const UNKNOWN_CAUSE: &str = "unknown";
 
 /// A verdict as JSON has it.
 pub(super) fn verdict(verdict: DrillVerdict) -> &'static str {
@@ -24,7 +28,11 @@ pub(super) fn verdict(verdict: DrillVerdict) -> &'static str {
 
 /// `first packet`: what happened in a step.
 pub(super) fn step_name(what: &str) -> String {
-    what.replace('_', " ")
+    match what {
+        "decide" => "takeover".to_owned(),
+        "whole" => "health check".to_owned(),
+        other => other.replace('_', " "),
+    }
 }
 
 /// A duration: `3.2 ms`, `104 ms`, `2.41 s`, `62.0 s`.
@@ -72,14 +80,14 @@ pub(super) fn facts(report: &DrillReport) -> Vec<(&'static str, String)> {
         _ => format!("{}, took {}", report.started_at, span(report.took_ms as f64)),
     };
     let facts = [
-        ("does", report.does.clone()),
-        ("expects", report.expects.clone()),
-        ("hurts", report.hurts.join(", ")),
+        ("action", report.does.clone()),
+        ("expected", report.expects.clone()),
+        ("targets", report.hurts.join(", ")),
         ("cluster", report.cluster.clone()),
         ("members", report.nodes.iter().map(member).collect::<Vec<_>>().join(", ")),
         ("started", took),
-        ("asked by", report.by.clone()),
-        ("conductor", report.conductor.clone()),
+        ("started by", report.by.clone()),
+        ("coordinator", report.conductor.clone()),
         ("report", report.id.clone()),
     ];
     facts.into_iter().filter(|(_, value)| !value.is_empty()).collect()
@@ -108,8 +116,8 @@ pub(super) fn checks_summary(report: &DrillReport) -> String {
     let count = |verdict| report.checks.iter().filter(|check| check.verdict == verdict).count();
     let all = report.checks.len();
     match (count(DrillVerdict::Failed), count(DrillVerdict::Passed)) {
-        _ if all == 0 && report.verdict == DrillVerdict::Running => "nothing is judged yet".to_owned(),
-        _ if all == 0 => "nothing was judged".to_owned(),
+        _ if all == 0 && report.verdict == DrillVerdict::Running => "not evaluated yet".to_owned(),
+        _ if all == 0 => "none were evaluated".to_owned(),
         (0, passed) if passed == all => format!("all {all} passed"),
         (0, passed) => format!("{passed} of {all} passed, none failed"),
         (failed, _) => format!("{failed} of {all} failed"),
@@ -128,7 +136,7 @@ pub(super) fn gaps(report: &DrillReport) -> String {
     match report.gaps_ms {
         Some(g) => format!("p50 {}, p99 {}, max {}", span(g.p50), span(g.p99), span(g.max)),
         None if report.verdict == DrillVerdict::Running => "not known yet".to_owned(),
-        None => "not measured, as no probe ran (drill run --probe URL)".to_owned(),
+        None => "not measured, because no probe was used (drill run --probe URL)".to_owned(),
     }
 }
 
@@ -137,13 +145,23 @@ pub(super) fn sessions(report: &DrillReport) -> String {
     let DrillSessions { before, kept, lost } = &report.sessions;
     match (before, kept) {
         (0, _) if report.verdict == DrillVerdict::Running => return "not known yet".to_owned(),
-        (0, _) => return "none were looked at".to_owned(),
+        (0, _) => return "none were tracked".to_owned(),
         // If they had all ended, there would be reasons.
-        (_, 0) if lost.is_empty() => return format!("{before} before, not counted since"),
+        (_, 0) if lost.is_empty() => return format!("{before} before the drill, not counted afterwards"),
         _ => {}
     }
-    let (causes, more) = shown(lost, ROWS_MAX, "reasons are");
-    let causes = causes.iter().map(|l| format!("{} {}", l.sessions, l.cause)).chain(more).collect::<Vec<_>>();
-    let why = if causes.is_empty() { String::new() } else { format!(" ({})", causes.join(", ")) };
-    format!("{before} before, {kept} kept, {} lost{why}", before.saturating_sub(*kept))
+    let ended: Vec<&LostSessions> = lost.iter().filter(|entry| entry.cause != UNKNOWN_CAUSE).collect();
+    let ended_count: u64 = ended.iter().map(|entry| entry.sessions).fold(0, u64::saturating_add);
+    let lost_count: u64 = before.saturating_sub(*kept).saturating_sub(ended_count);
+    let counts: String = format!("{lost_count} of {before} lost; {kept} still open");
+    if ended.is_empty() {
+        return counts;
+    }
+    let describe = |entry: &&LostSessions| {
+        let cause: &str = if entry.cause == "aged" { "timed out" } else { &entry.cause };
+        format!("{} {cause}", entry.sessions)
+    };
+    let (causes, more) = shown(&ended, ROWS_MAX, "reasons are");
+    let causes: Vec<String> = causes.iter().map(describe).chain(more).collect();
+    format!("{counts}, {ended_count} ended ({})", causes.join(", "))
 }

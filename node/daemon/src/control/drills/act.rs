@@ -80,7 +80,7 @@ pub(super) async fn act(
                 traces.by_hand = scene.members.iter().flat_map(|it| it.held_by_hand.clone()).collect();
             }
             move_to(node, to, author).await?;
-            Ok(Some(format!("the virtual addresses were moved to {to}")))
+            Ok(Some(format!("moved the virtual addresses to {to}")))
         }
         Act::Reset => reset(node, traces).await.map(|()| None),
         Act::Back { node: name } => back(node, name, traces.injected_at).await.map(Some),
@@ -94,7 +94,7 @@ pub(super) async fn act(
                 &look::scene(node).await.forwarding().map(|it| it.status.node.clone()).collect::<Vec<_>>(),
             )
             .await;
-            Ok(Some("all faults ended".to_owned()))
+            Ok(Some("removed all injected faults".to_owned()))
         }
         Act::Policy => policy(node, author, traces).await.map(Some),
     }
@@ -102,8 +102,8 @@ pub(super) async fn act(
 
 fn in_words(fault: &NodeFault, lasts_ms: u64) -> String {
     match lasts_ms {
-        0 => format!("fault `{}`", fault.name()),
-        ms => format!("fault `{}` for {} s", fault.name(), ms as f64 / 1e3),
+        0 => format!("injected fault `{}`", fault.name()),
+        ms => format!("injected fault `{}` for {} s", fault.name(), ms as f64 / 1e3),
     }
 }
 
@@ -128,10 +128,12 @@ where
 {
     let member = node.all_others().into_iter().find(|member| member.name == name);
     // One that has just come back may be hurt again.
-    let member = member.ok_or_else(|| format!("{name} is no member any more"))?.patiently();
+    let member = member.ok_or_else(|| format!("{name} is no longer a member of the cluster"))?.patiently();
     member.ask(&node.core, question, request, SOON).await.map(drop).map_err(|e| match e {
         NoMemberAnswer::Silent(why) => format!("{name}: {why}"),
-        NoMemberAnswer::NotFound => format!("{name} does not know faults; is it of another version?"),
+        NoMemberAnswer::NotFound => {
+            format!("{name} does not support fault injection; check which release it runs")
+        }
     })
 }
 
@@ -147,7 +149,7 @@ pub(super) async fn end_faults(node: &Arc<Node>, names: &[String]) {
 }
 
 async fn move_to(node: &Arc<Node>, to: &str, author: &Author) -> Result<(), String> {
-    let asker = Operator(format!("drill {}, asked for by {}", author.drill, author.by));
+    let asker = Operator(format!("drill {}, requested by {}", author.drill, author.by));
     let request = MoveRequest { group: None, to: Some(to.to_owned()), forced: false };
     let moved = groups::shift(node.clone(), asker, request).await;
     moved.map(drop).map_err(|e| e.to_string())
@@ -171,11 +173,12 @@ async fn back(node: &Arc<Node>, name: &str, died: Instant) -> Result<String, Str
         // The one that is about to die is older than that.
         let is_new = |uptime_s: f64| uptime_s < died.elapsed().as_secs_f64();
         if look::member_state(node, name).await.is_some_and(|it| is_new(it.status.uptime_s)) {
-            return Ok(format!("{name} runs again"));
+            return Ok(format!("the daemon on {name} has restarted"));
         }
     }
     Err(format!(
-        "{name} does not run again after {BACK_S_MAX} s: a supervisor (systemd, compose) should start an ended daemon"
+        "the daemon on {name} did not restart within {BACK_S_MAX} s; check that a supervisor (systemd or \
+         Compose) restarts it"
     ))
 }
 
@@ -188,7 +191,10 @@ pub(super) async fn whole(node: &Arc<Node>) -> Result<(), String> {
             return Ok(());
         }
         if began.elapsed() > Duration::from_secs(BACK_S_MAX) {
-            return Err(format!("after {BACK_S_MAX} s the cluster is not whole: {}", problems.join("; ")));
+            return Err(format!(
+                "the cluster did not recover within {BACK_S_MAX} s: {}",
+                problems.join("; ")
+            ));
         }
         sleep(LOOK).await;
     }
@@ -196,16 +202,17 @@ pub(super) async fn whole(node: &Arc<Node>) -> Result<(), String> {
 
 /// Applies the policy in force with a comment more, then the one before again.
 async fn policy(node: &Arc<Node>, author: &Author, traces: &mut Traces) -> Result<String, String> {
-    let cluster = node.core.membership.cluster().ok_or("this node is in no cluster any more")?;
+    let cluster = node.core.membership.cluster().ok_or("this node is no longer a member of a cluster")?;
     let state = cluster.read(AGREE_MAX).await.map_err(|e| e.to_string())?;
     if let Some((pending, _)) = state.policy.pending() {
         return Err(format!(
-            "policy revision {} awaits confirmation, and the drill would make it permanent",
+            "policy revision {} is awaiting confirmation, and the drill would make it permanent",
             pending.number
         ));
     }
-    let in_force = state.policy.in_force().ok_or("there is no policy to apply again")?;
-    let (base, text) = (in_force.number, in_force.text.clone().ok_or("the text in force is not kept")?);
+    let in_force = state.policy.in_force().ok_or("the cluster has no active policy")?;
+    let (base, text) =
+        (in_force.number, in_force.text.clone().ok_or("the text of the active policy is not stored")?);
     let marked = format!("{}{}", text.trim_end(), policy_marker(author));
     let began = Instant::now();
     let apply = Command::ApplyPolicy { base, text: marked.into(), lease: None };
@@ -214,7 +221,7 @@ async fn policy(node: &Arc<Node>, author: &Author, traces: &mut Traces) -> Resul
     let revision = agreed(cluster.propose(apply, &author.by, AGREE_MAX).await)?;
     let took_ms = began.elapsed().as_millis();
     roll_back(node, author, traces).await?;
-    Ok(format!("policy revision {revision} agreed on in {took_ms} ms, and the one before again"))
+    Ok(format!("committed policy revision {revision} in {took_ms} ms, then rolled it back"))
 }
 
 /// Returns the comment that the drill appends to the policy.
@@ -225,7 +232,7 @@ fn policy_marker(author: &Author) -> String {
 fn agreed(outcome: Result<Outcome, impl std::fmt::Display>) -> Result<u32, String> {
     match outcome {
         Ok(Outcome::Revision { number, .. }) => Ok(number),
-        Ok(other) => Err(format!("the cluster answered {other:?}")),
+        Ok(other) => Err(format!("unexpected response from the cluster: {other:?}")),
         Err(e) => Err(e.to_string()),
     }
 }
@@ -233,7 +240,7 @@ fn agreed(outcome: Result<Outcome, impl std::fmt::Display>) -> Result<u32, Strin
 /// Restores the policy from before the drill, unless an operator has replaced the drill's revision in the meantime.
 pub(super) async fn roll_back(node: &Arc<Node>, author: &Author, traces: &mut Traces) -> Result<(), String> {
     let Some(to) = traces.policy_before else { return Ok(()) };
-    let cluster = node.core.membership.cluster().ok_or("this node is in no cluster any more")?;
+    let cluster = node.core.membership.cluster().ok_or("this node is no longer a member of a cluster")?;
     let state = cluster.read(AGREE_MAX).await.map_err(|e| e.to_string())?;
     let base = state.policy.in_force().map_or(0, |revision| revision.number);
     let text: Option<&str> = state.policy.in_force().and_then(|revision| revision.text.as_deref());

@@ -53,7 +53,7 @@ pub(super) async fn conduct(
         &clock,
         "ready",
         None,
-        format!("{} sessions, one leader, all in sync", sessions.before.len()),
+        format!("the cluster is healthy; tracking {} sessions", sessions.before.len()),
     );
     let (mut traces, mut failed_steps) = (Traces::new(&before), Vec::new());
     let mut stop = running.stop.subscribe();
@@ -68,7 +68,7 @@ pub(super) async fn conduct(
     restore(&node, &running, &clock, &author, &mut traces).await;
     let whole_ms = wait_whole(&node).await;
     let after = look::scene(&node).await;
-    let what = if whole_ms.is_some() { "the cluster is whole" } else { "the cluster is not whole" };
+    let what = if whole_ms.is_some() { "the cluster is healthy" } else { "the cluster has not recovered" };
     note(&running, &clock, "whole", None, what.to_owned());
     let same_sessions = compare(&node, &before).await;
     let asked = OwnEventQuery { since_unix_ms: Some(clock.first_unix_ms), ..OwnEventQuery::default() };
@@ -121,7 +121,7 @@ fn conclude(
     judge::bound(&mut report);
     if is_stopped {
         (report.verdict, report.summary) =
-            (DrillVerdict::Stopped, "it was stopped before its end".to_owned());
+            (DrillVerdict::Stopped, "the drill was stopped before it finished".to_owned());
     }
     report.took_ms = clock.began.elapsed().as_millis() as u64;
 }
@@ -141,7 +141,7 @@ fn note(running: &RunningDrill, clock: &DrillClock, what: &str, node: Option<Str
     let mut report = running.report();
     report.took_ms = clock.began.elapsed().as_millis() as u64;
     let at_ms = clock.first.elapsed().as_millis() as i64;
-    report.timeline.push(DrillStep { at_ms, what: what.to_owned(), node, text });
+    report.timeline.push(DrillStep { at_ms, what: what.to_owned(), node, text: judge::one_line(&text) });
 }
 
 /// All steps; the first one that fails is the last. Returns why.
@@ -194,7 +194,7 @@ async fn restore(
     let moved = act::move_back(node, author, traces).await;
     let rolled = act::roll_back(node, author, traces).await;
     for why in [moved, rolled].into_iter().filter_map(Result::err) {
-        note(running, clock, "restore", None, format!("not all is as it was: {why}"));
+        note(running, clock, "restore", None, format!("cannot undo all of the drill's changes: {why}"));
     }
 }
 

@@ -45,12 +45,12 @@ impl FloodProgress {
                 look::member_state(node, name).await.map(|it| it.status.table.occupancy_percent);
             if percent.is_some_and(|percent| percent < f64::from(low)) {
                 self.took_ms = self.began.elapsed().as_millis() as u64;
-                return Ok(format!("the table of {name} is below the low watermark of {low} %"));
+                return Ok(format!("the session table on {name} is below the low watermark of {low} %"));
             }
             sleep(LOOK).await;
         }
         Err(format!(
-            "ageing did not bring the table of {name} below {low} % within {} s",
+            "ageing did not bring the session table on {name} below {low} % within {} s",
             AGED_OUT_MAX.as_secs()
         ))
     }

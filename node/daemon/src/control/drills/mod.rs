@@ -50,9 +50,9 @@ fn known(name: &str) -> Result<&'static Drill, ApiError> {
         let names = DRILLS.iter().map(|drill| drill.name);
         let help = match nearest(name, names.clone()) {
             Some(name) => format!("did you mean {name}?"),
-            None => format!("one of: {}", names.collect::<Vec<_>>().join(", ")),
+            None => format!("the drills are {}", names.collect::<Vec<_>>().join(", ")),
         };
-        ApiError::usage(format!("there is no drill {name}\n  help: {help}"))
+        ApiError::usage(format!("unknown drill {name}\n  help: {help}"))
     })
 }
 
@@ -62,8 +62,8 @@ pub(super) async fn list(node: Arc<Node>) -> Answer<DrillList> {
     let scene = look::scene(&node).await;
     let one = |drill: &Drill| DrillInfo {
         name: drill.name.to_owned(),
-        does: drill.does.replace("{node}", drill.hurts.in_words()),
-        expects: drill.expects.replace("{node}", "that node"),
+        does: drill.summary.to_owned(),
+        expects: drill.expects.replace("{node}", "the target node"),
         needs: drill.needs.iter().map(ToString::to_string).collect(),
         problem: plan::plan(drill, &scene, &node.name(), None).err(),
     };
@@ -75,11 +75,11 @@ async fn ready(node: &Arc<Node>, request: &DrillRequest) -> Result<ReadyDrill, A
     let drill = known(&request.name)?;
     super::cluster::member(node)?;
     let scene = look::settled_scene(node).await;
-    let refused = |why: String| ApiError::gate(format!("drill {}: {why}", drill.name));
+    let refused = |why: String| ApiError::gate(format!("cannot run drill {}: {why}", drill.name));
     let problems = scene.problems();
     if !problems.is_empty() {
         return Err(refused(format!(
-            "the cluster is not whole, and a drill would say nothing about it:\n  {}",
+            "the cluster is not healthy; fix these problems first:\n  {}",
             problems.join("\n  ")
         )));
     }
@@ -98,7 +98,7 @@ pub(super) async fn run(
     request: DrillRequest,
 ) -> Answer<DrillReport> {
     let plan = ready(&node, &request).await?;
-    let request = DrillRequest { by: Some(format!("{by} at {}", node.name())), ..request };
+    let request = DrillRequest { by: Some(format!("{by} on {}", node.name())), ..request };
     if plan.shown.conductor == node.name() {
         return begin(&node, plan, request).await;
     }
@@ -113,7 +113,8 @@ pub(super) async fn run(
 pub(super) async fn run_for_member(node: Arc<Node>, request: DrillRequest) -> Answer<DrillReport> {
     let plan = ready(&node, &request).await?;
     if plan.shown.conductor != node.name() {
-        let message = format!("{} would conduct it by now: ask again", plan.shown.conductor);
+        let message =
+            format!("the drill's coordinator has changed to {}; run the command again", plan.shown.conductor);
         return Err(ApiError::conflict(message));
     }
     begin(&node, plan, request).await
@@ -123,7 +124,8 @@ async fn begin(node: &Arc<Node>, plan: ReadyDrill, request: DrillRequest) -> Res
     let probe = match &request.probe {
         Some(url) => Some(AnsweringProbe::open(url).await.map_err(|why| {
             ApiError::usage(format!(
-                "--probe {url}: {why}\n  help: {} asks it, so it must be reached from there: `tidegate probe client --report ADDRESS:PORT`",
+                "--probe {url}: {why}\n  help: run `tidegate probe client --report ADDRESS:PORT` with an \
+                 address that {} can reach",
                 node.name()
             ))
         })?),
@@ -134,7 +136,7 @@ async fn begin(node: &Arc<Node>, plan: ReadyDrill, request: DrillRequest) -> Res
     let report = DrillReport {
         id: format!("{}-{stamp}", plan.shown.name),
         name: plan.shown.name.clone(),
-        summary: "it goes on".to_owned(),
+        summary: "the drill is still running".to_owned(),
         cluster: node
             .core
             .membership
@@ -155,24 +157,27 @@ async fn begin(node: &Arc<Node>, plan: ReadyDrill, request: DrillRequest) -> Res
         let mut now = node.drills.running();
         if let Some(other) = now.as_ref().map(|it| it.report().id.clone()) {
             return Err(ApiError::conflict(format!(
-                "{} conducts a drill already: {other}\n  help: `tidegate drill report {other}` shows it",
+                "{} is already running drill {other}\n  help: `tidegate drill report {other}` shows its \
+                 progress",
                 node.name()
             )));
         }
         *now = Some(running.clone());
     }
-    tracing::warn!(id = report.id, by = report.by, hurts = ?report.hurts, "a drill begins");
+    tracing::warn!(id = report.id, by = report.by, hurts = ?report.hurts, "drill started");
     let node = node.clone();
     tokio::spawn(async move {
         // Also when it fails by a fault in it, the next one may begin.
         let conducted = tokio::spawn(conduct::conduct(node.clone(), plan, running.clone(), probe));
         if conducted.await.is_err() {
             let mut report = running.report();
-            (report.verdict, report.summary) =
-                (DrillVerdict::Inconclusive, "its conductor failed: see the daemon's log".to_owned());
+            (report.verdict, report.summary) = (
+                DrillVerdict::Inconclusive,
+                "internal error on the coordinator; see its daemon log".to_owned(),
+            );
         }
         let report = running.report().clone();
-        tracing::warn!(id = report.id, verdict = ?report.verdict, "a drill is over: {}", report.summary);
+        tracing::warn!(id = report.id, verdict = ?report.verdict, "drill finished: {}", report.summary);
         node.drills.keeper.keep(report).await;
         *node.drills.running() = None;
     });
@@ -191,11 +196,12 @@ where
     Q: AskedBy<Members> + Question<Answer: DeserializeOwned>,
 {
     let member = node.all_others().into_iter().find(|member| member.name == name);
-    let member = member.ok_or_else(|| ApiError::not_found(format!("there is no other member {name}")))?;
+    let member =
+        member.ok_or_else(|| ApiError::not_found(format!("this node has no cluster peer named {name}")))?;
     member.ask(&node.core, question, request, within).await.map_err(|e| match e {
-        NoMemberAnswer::NotFound => ApiError::not_found(format!("{} knows no such drill", member.name)),
+        NoMemberAnswer::NotFound => ApiError::not_found(format!("drill not found on {}", member.name)),
         NoMemberAnswer::Silent(why) => {
-            ApiError::unreachable(format!("{} did not answer: {why}", member.name))
+            ApiError::unreachable(format!("the request to {} failed: {why}", member.name))
         }
     })
 }
@@ -231,7 +237,7 @@ pub(super) async fn report(node: Arc<Node>, query: DrillReportQuery) -> Answer<D
     let unanswered_nodes = answers.silent;
     if let (Some(id), true, true) = (&query.id, reports.is_empty(), unanswered_nodes.is_empty()) {
         return Err(ApiError::not_found(format!(
-            "there is no report {id}\n  help: `tidegate drill report` names them"
+            "drill report {id} not found\n  help: `tidegate drill report` lists the recent reports"
         )));
     }
     reports.sort_by(|a, b| b.started_at.cmp(&a.started_at));
@@ -242,8 +248,8 @@ pub(super) async fn report(node: Arc<Node>, query: DrillReportQuery) -> Answer<D
 /// `question::EndDrill` as another member asks it.
 pub(super) async fn end_own(node: Arc<Node>, end: DrillEnd) -> Answer<DrillReport> {
     let running = node.drills.running().clone().filter(|it| it.report().id == end.id);
-    let running =
-        running.ok_or_else(|| ApiError::not_found(format!("{} does not conduct {}", node.name(), end.id)))?;
+    let running = running
+        .ok_or_else(|| ApiError::not_found(format!("{} is not running drill {}", node.name(), end.id)))?;
     running.stop.send_replace(true);
     let report = running.report().clone();
     Ok(report)

@@ -28,11 +28,11 @@ impl AnsweringProbe {
     /// A probe by its URL: `http://192.0.2.1:9478`, or without `http://`.
     pub(super) async fn open(url: &str) -> Result<AnsweringProbe, String> {
         let whole = if url.contains("://") { url.to_owned() } else { format!("http://{url}") };
-        let uri: Uri = whole.parse().map_err(|e| format!("no URL: {e}"))?;
+        let uri: Uri = whole.parse().map_err(|e| format!("invalid URL: {e}"))?;
         if uri.scheme_str() != Some("http") {
-            return Err("only http:// is spoken".to_owned());
+            return Err("only http:// URLs are supported".to_owned());
         }
-        let authority = uri.authority().ok_or("it names no host")?;
+        let authority = uri.authority().ok_or("the URL has no host")?;
         let authority = match authority.port_u16() {
             Some(_) => authority.to_string(),
             None => format!("{authority}:80"),
@@ -74,10 +74,11 @@ async fn get(authority: &str, since_ms: Option<u64>) -> Result<ProbeReport, Stri
         let body =
             Limited::new(response.into_body(), BYTES_MAX).collect().await.map_err(|e| e.to_string())?;
         if !status.is_success() {
-            return Err(format!("it answered {status}"));
+            return Err(format!("the probe returned HTTP status {status}"));
         }
-        serde_json::from_slice(&body.to_bytes()).map_err(|e| format!("no probe answers there: {e}"))
+        serde_json::from_slice(&body.to_bytes())
+            .map_err(|e| format!("the response is not a probe report: {e}"))
     };
-    let late = || Err(format!("no answer within {} s", ANSWER_MAX.as_secs()));
+    let late = || Err(format!("no response within {} s", ANSWER_MAX.as_secs()));
     tokio::time::timeout(ANSWER_MAX, exchange).await.unwrap_or_else(|_| late())
 }

@@ -5,6 +5,8 @@
 pub(crate) struct Drill {
     /// What `drill run` calls it.
     pub(crate) name: &'static str,
+    /// A short description for `drill list`.
+    pub(crate) summary: &'static str,
     /// `{node}` stands for the node that it hurts.
     pub(crate) does: &'static str,
     pub(crate) expects: &'static str,
@@ -31,15 +33,15 @@ pub(crate) enum Hurts {
 }
 
 impl Hurts {
-    /// For whoever reads about a drill that is not planned yet.
+    /// Describes the target nodes without naming them.
     pub(crate) fn in_words(self) -> &'static str {
         match self {
-            Hurts::Holder => "the node that answers for the virtual addresses",
-            Hurts::Leader => "the member that leads the cluster",
-            Hurts::Standby => "a node that answers for no virtual address",
-            Hurts::EachInTurn => "all other nodes that forward",
+            Hurts::Holder => "the active node",
+            Hurts::Leader => "the Raft leader",
+            Hurts::Standby => "a standby",
+            Hurts::EachInTurn => "all other forwarding nodes",
             Hurts::Others => "all other members",
-            Hurts::All => "all nodes that forward",
+            Hurts::All => "all forwarding nodes",
         }
     }
 
@@ -53,106 +55,130 @@ impl Hurts {
 pub(crate) const DRILLS: [Drill; 15] = [
     Drill {
         name: "switchover",
-        does: "moves the virtual addresses of {node} to another node, and back",
-        expects: "no packet is lost",
+        summary: "moves the virtual addresses away and back",
+        does: "moves the virtual addresses from {node} to another node, and back",
+        expects: "no packets are lost",
         needs: &["switchover"],
         hurts: Hurts::Holder,
     },
     Drill {
         name: "kill-active",
-        does: "kills the daemon of {node} as kill -9 does",
-        expects: "another node answers for its virtual addresses and forwards its sessions; it comes back by itself",
+        summary: "kills the active node's daemon",
+        does: "kills the daemon on {node} with SIGKILL",
+        expects: "another node takes over the virtual addresses and sessions, and the daemon on {node} \
+                  restarts automatically",
         needs: &["exit"],
         hurts: Hurts::Holder,
     },
     Drill {
         name: "freeze-active",
-        does: "has the daemon of {node} stand still for 5 s",
-        expects: "another node takes over; when {node} goes on it answers for nothing that is not its own any more",
+        summary: "pauses the active node's daemon for 5 s",
+        does: "pauses the daemon on {node} for 5 s",
+        expects: "another node takes over, and {node} no longer uses the virtual addresses when it resumes",
         needs: &["freeze"],
         hurts: Hurts::Holder,
     },
     Drill {
         name: "sync-cut",
-        does: "cuts {node} off from the other nodes that forward for 8 s; a witness hears all of them",
-        expects: "no session ends; no two nodes answer for one address",
+        summary: "cuts a standby's links to other nodes for 8 s",
+        does: "blocks cluster traffic between {node} and the other forwarding nodes for 8 s; any witness \
+               can still reach all nodes",
+        expects: "no sessions are lost, and there is no split brain",
         needs: &["cut"],
         hurts: Hurts::Standby,
     },
     Drill {
         name: "one-way-cut",
-        does: "stops all that {node} sends to other members for 8 s, while it still hears them",
-        expects: "no session ends; no two nodes answer for one address",
+        summary: "drops cluster traffic from a standby for 8 s",
+        does: "drops all cluster traffic sent by {node} for 8 s, while {node} still receives cluster traffic",
+        expects: "no sessions are lost, and there is no split brain",
         needs: &["cut"],
         hurts: Hurts::Standby,
     },
     Drill {
         name: "partition",
-        does: "cuts {node} off from all other members for 8 s",
-        expects: "the other side answers for the virtual addresses, and afterwards all hold the same sessions",
+        summary: "isolates the active node for 8 s",
+        does: "isolates {node} from all other members for 8 s",
+        expects: "the other side of the partition serves the virtual addresses, and all nodes have the same \
+                  sessions afterwards",
         needs: &["cut"],
         hurts: Hurts::Holder,
     },
     Drill {
         name: "sync-switch",
-        does: "cuts {node} off from all members for 8 s, as when the switch between them fails: nobody hears anybody",
-        expects: "the node that answers for the virtual addresses goes on, and no other one does",
+        summary: "isolates all members from each other for 8 s",
+        does: "isolates {node} from all other members for 8 s, as if the switch between the members had \
+               failed",
+        expects: "the active node stays active, and no other node takes over",
         needs: &["cut"],
         hurts: Hurts::Others,
     },
     Drill {
         name: "leader-kill",
-        does: "kills the daemon of {node}, which leads the cluster",
-        expects: "another member leads; the policy stays",
+        summary: "kills the Raft leader's daemon",
+        does: "kills the daemon on {node} to force a Raft leader election",
+        expects: "another member becomes the Raft leader, and the policy is unchanged",
         needs: &["exit"],
         hurts: Hurts::Leader,
     },
     Drill {
         name: "rolling-restart",
-        does: "kills the daemons of {node} one after the other, each when the one before is back",
-        expects: "no session ends",
+        summary: "kills the other nodes' daemons one at a time",
+        does: "kills the daemon on {node}, one node at a time, and waits for each node to recover",
+        expects: "no sessions are lost",
         needs: &["exit"],
         hurts: Hurts::EachInTurn,
     },
     Drill {
         name: "restart-storm",
-        does: "kills the daemon of {node} three times, each time as soon as it is back",
-        expects: "no session ends, and it does not take addresses that it cannot keep",
+        summary: "kills a standby's daemon three times in a row",
+        does: "kills the daemon on {node} three times, each time as soon as it has restarted",
+        expects: "no sessions are lost, and {node} does not take over virtual addresses while it is unstable",
         needs: &["exit"],
         hurts: Hurts::Standby,
     },
     Drill {
         name: "slow-peer",
-        does: "delays all that {node} sends to other members by 200 ms for 8 s",
-        expects: "nobody takes it for dead, and traffic does not notice",
+        summary: "delays a standby's cluster traffic by 200 ms",
+        does: "delays all cluster traffic sent by {node} by 200 ms, for 8 s",
+        expects: "{node} is not declared down, and forwarded traffic is unaffected",
         needs: &["delay"],
         hurts: Hurts::Standby,
     },
     Drill {
         name: "sync-loss",
-        does: "loses 10 % of the packets between {node} and other members for 8 s",
-        expects: "nobody takes it for dead, and traffic does not notice",
+        summary: "drops 10 % of a standby's cluster traffic",
+        does: "drops 10 % of the packets between {node} and the other members for 8 s",
+        expects: "{node} is not declared down, and forwarded traffic is unaffected",
         needs: &["loss"],
         hurts: Hurts::Standby,
     },
     Drill {
         name: "table-flood",
-        does: "fills up to 90 % of the session table of {node} with idle dummy sessions",
-        expects: "all nodes enter and leave aggressive ageing together, ageing brings the table below the low watermark, and active connections survive",
+        summary: "floods the active node's session table",
+        does: "fills up to 90 % of the session table on {node} with idle dummy sessions",
+        expects: "all nodes enter and leave aggressive ageing together, ageing brings the table below the \
+                  low watermark, and active connections survive",
         needs: &["fill"],
         hurts: Hurts::Holder,
     },
     Drill {
         name: "flood-and-kill",
-        does: "fills up to 90 % of a standby's session table with idle dummy sessions, and kills the daemon of the active node",
-        expects: "the standby takes over, ageing brings its table below the low watermark, and active connections survive",
+        summary: "floods a standby, then kills the active node",
+        does: "fills up to 90 % of a standby's session table with idle dummy sessions, and kills the daemon \
+               of the active node",
+        expects: "the standby takes over, ageing brings its table below the low watermark, and active \
+                  connections survive",
         needs: &["fill", "exit"],
         hurts: Hurts::All,
     },
     Drill {
         name: "policy-under-failure",
-        does: "cuts {node} off from all other members for 8 s, and applies a policy meanwhile: the one in force with a comment more, and back",
-        expects: "the others agree on it and enforce it at once, and {node} does when it is back",
+        summary: "changes the policy while a standby is isolated",
+        does: "isolates {node} from all other members for 8 s; meanwhile, applies the active policy with a \
+               comment added, and rolls it back",
+        expects: "the other members commit the change and enforce it immediately, and {node} catches up \
+                  when it reconnects",
         needs: &["cut"],
         hurts: Hurts::Standby,
     },
@@ -161,4 +187,18 @@ pub(crate) const DRILLS: [Drill; 15] = [
 /// The drill of that name.
 pub(crate) fn find(name: &str) -> Option<&'static Drill> {
     DRILLS.iter().find(|drill| drill.name == name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn drill_list_fits_in_80_columns() {
+        let name_width: usize = DRILLS.iter().map(|drill| drill.name.len()).max().unwrap();
+        for drill in &DRILLS {
+            let row: String = format!("{:name_width$}  {}  CAN RUN", drill.name, drill.summary);
+            assert!(row.len() <= 80, "{row}");
+        }
+    }
 }

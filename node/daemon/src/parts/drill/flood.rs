@@ -6,8 +6,9 @@ use tidegate_api::{DrillAgeing, NodeLook};
 /// How full the drills make a session table, in percent.
 pub(super) const FILLED_PERCENT: u8 = 90;
 /// Shown before the operator confirms a flood drill.
-pub(super) const WARNING: &str = "aggressive ageing applies to all sessions on all nodes, so real sessions that have been \
-                                  idle for nearly their whole timeout may end early too";
+pub(super) const WARNING: &str = "real sessions may end early too if they have been idle for nearly their \
+                                  whole timeout, because aggressive ageing applies to all sessions on all \
+                                  nodes";
 /// The time to start an epoch and to sweep a small table, with a margin.
 const REACTION_MS: u64 = 3_000;
 /// How many slots of a worker's table are filled and aged out per millisecond, with a margin.
@@ -30,15 +31,16 @@ pub(super) fn check_preconditions(scene: &Scene) -> Result<(), String> {
     let high: u32 = scene.forwarding().map(|node| node.high_watermark).max().unwrap_or(0);
     if high >= FILLED_PERCENT.into() {
         return Err(format!(
-            "it fills a table to {FILLED_PERCENT} %, but the policy's high watermark is {high} %, so aggressive ageing would not \
-             start\n  help: set `high_watermark` and `low_watermark` under [aging], for example to 80 and 60"
+            "the drill fills a session table to {FILLED_PERCENT} %, but the policy's high watermark is \
+             {high} %, so aggressive ageing would not start\n  help: set `high_watermark` and \
+             `low_watermark` under [aging], for example to 80 and 60"
         ));
     }
     for node in scene.forwarding().map(|node| &node.status) {
         if node.ageing.aggressive || node.table.occupancy_percent >= f64::from(scene.low_watermark) {
             return Err(format!(
-                "the table of {} is {:.0} % full, and the drill must start with normal ageing and below the low watermark of \
-                 {} %\n  help: run it when the load is lower",
+                "the session table on {} is {:.0} % full, but the drill needs normal ageing and a table \
+                 below the low watermark of {} %\n  help: run the drill when the load is lower",
                 node.node, node.table.occupancy_percent, scene.low_watermark
             ));
         }
@@ -46,9 +48,10 @@ pub(super) fn check_preconditions(scene: &Scene) -> Result<(), String> {
             REACTION_MS + node.table.capacity / u64::from(node.workers_started).max(1) / SLOTS_PER_MS;
         if scene.dummy_ageing_window_ms < needed_ms {
             return Err(format!(
-                "the policy cannot age out the drill's dummy sessions (UDP port 9): aggressive ageing shortens their timeout by \
-                 {} s, and the table of {} needs {} s\n  help: raise `early_ageout` under [aging], and give UDP a timeout that is \
-                 longer than that and not `never`",
+                "the policy cannot age out the drill's dummy sessions (UDP port 9): aggressive ageing \
+                 shortens their timeout by {} s, but the session table on {} needs {} s\n  help: raise \
+                 `early_ageout` under [aging], and set a UDP timeout that is longer than `early_ageout` but \
+                 not `never`",
                 scene.dummy_ageing_window_ms.div_ceil(1_000),
                 node.node,
                 needed_ms.div_ceil(1_000)
@@ -82,13 +85,13 @@ pub(super) fn measure(before: &Scene, result: &FloodResult) -> DrillAgeing {
 pub(super) fn evaluate(before: &Scene, result: &FloodResult) -> Result<String, String> {
     let DrillAgeing { epoch, aged_out, took_ms } = measure(before, result);
     for name in before.forwarding().map(|node| &node.status.node) {
-        let node: &NodeLook = result.after.member(name).ok_or_else(|| format!("{name} did not answer"))?;
+        let node: &NodeLook = result.after.member(name).ok_or_else(|| format!("no response from {name}"))?;
         if node.status.ageing.epoch != epoch + 1 || node.status.ageing.aggressive {
-            return Err(format!("{name} is in epoch {} instead of {}", node.status.ageing.epoch, epoch + 1));
+            return Err(format!("{name} in epoch {} instead of {}", node.status.ageing.epoch, epoch + 1));
         }
         if node.status.table.occupancy_percent >= f64::from(before.low_watermark) {
             return Err(format!(
-                "the table of {name} is still {:.0} % full",
+                "the session table on {name} still {:.0} % full",
                 node.status.table.occupancy_percent
             ));
         }
@@ -99,12 +102,14 @@ pub(super) fn evaluate(before: &Scene, result: &FloodResult) -> Result<String, S
     };
     let least: u64 = (before.forwarding().map(distance).min().unwrap_or(0) / 2).max(1);
     match aged_out {
-        Some(count) if count < least => Err(format!("only {count} sessions were aged out")),
+        Some(count) if count < least => Err(format!("only {count} sessions aged out")),
         Some(count) => Ok(format!(
-            "{count} sessions aged out in epoch {epoch}, below the low watermark after {took_ms} ms"
+            "{count} sessions aged out in epoch {epoch}, and the flooded table below the low watermark \
+             after {took_ms} ms"
         )),
         None => Ok(format!(
-            "below the low watermark after {took_ms} ms in epoch {epoch}; an older release reports no count"
+            "the flooded table below the low watermark after {took_ms} ms in epoch {epoch} (a node runs an \
+             older release that does not count aged-out sessions)"
         )),
     }
 }
@@ -132,10 +137,10 @@ mod tests {
         let failures: [(&str, Change); 5] = [
             // The table was cleared, or its sessions reached their normal timeout.
             ("only 999 sessions", |after| after.members[0].aged_out = Some(999)),
-            ("b is in epoch 0", |after| after.members[1].status.ageing.epoch = 0),
-            ("a is in epoch 4", |after| after.members[0].status.ageing.epoch = 4),
+            ("b in epoch 0", |after| after.members[1].status.ageing.epoch = 0),
+            ("a in epoch 4", |after| after.members[0].status.ageing.epoch = 4),
             ("still 60 % full", |after| after.members[1].status.table.occupancy_percent = 60.0),
-            ("b did not answer", |after| _ = after.members.remove(1)),
+            ("no response from b", |after| _ = after.members.remove(1)),
         ];
         for (expected, change) in failures {
             let mut result = aged();

@@ -44,7 +44,7 @@ pub(crate) struct Measured {
 /// Puts checks, flows, sessions and the verdict into a report.
 pub(crate) fn judge(report: &mut DrillReport, promise: &Promise, it: &Measured) {
     let mut checks = Vec::new();
-    checks.extend(it.failed_steps.iter().map(|why| check("steps", false, "all done", why)));
+    checks.extend(it.failed_steps.iter().map(|why| check("steps", false, "no errors", error(why))));
     checks.push(whole(it));
     checks.push(policy(it));
     checks.extend(holder(promise, it));
@@ -60,7 +60,7 @@ pub(crate) fn judge(report: &mut DrillReport, promise: &Promise, it: &Measured) 
                 checks.extend(traffic(promise, before, after, &report.flows));
             }
             Err(why) => {
-                let check = check("probe", false, "it answers", why);
+                let check = check("probe", false, "a report from the probe", error(why));
                 checks.push(DrillCheck { verdict: DrillVerdict::Inconclusive, ..check });
             }
         }
@@ -78,7 +78,7 @@ pub(crate) fn judge(report: &mut DrillReport, promise: &Promise, it: &Measured) 
         };
         for check in checks.iter_mut().filter(is_excused) {
             check.verdict = DrillVerdict::Inconclusive;
-            check.found += &format!("; a machine stood still for {late_ms} ms meanwhile");
+            check.found += &format!(" (a host stalled for {late_ms} ms during the drill)");
         }
     }
     report.sessions = it.sessions.clone();
@@ -93,13 +93,13 @@ pub(crate) fn judge(report: &mut DrillReport, promise: &Promise, it: &Measured) 
 }
 
 fn say(check: &DrillCheck) -> String {
-    format!("{}: {}, not {}", check.name, check.found, check.expected)
+    format!("{}: expected {}, found {}", check.label(), check.expected, check.found)
 }
 
 fn passed(report: &DrillReport) -> String {
     match &report.gaps_ms {
-        Some(gaps) => format!("all as promised; the longest gap of a flow was {:.0} ms", gaps.max),
-        None => "all as promised".to_owned(),
+        Some(gaps) => format!("all checks passed; the longest traffic gap was {:.0} ms", gaps.max),
+        None => "all checks passed".to_owned(),
     }
 }
 
@@ -119,19 +119,38 @@ fn explains(late_ms: u64, promise: &Promise, flows: &[DrillFlow]) -> bool {
 
 fn check(name: &str, is_well: bool, expected: impl Into<String>, found: impl Into<String>) -> DrillCheck {
     let verdict = if is_well { DrillVerdict::Passed } else { DrillVerdict::Failed };
-    DrillCheck { name: name.to_owned(), verdict, expected: expected.into(), found: found.into() }
+    DrillCheck { name: name.to_owned(), verdict, expected: expected.into(), found: one_line(&found.into()) }
+}
+
+/// Describes an error as the result of a check.
+fn error(message: &str) -> String {
+    format!("an error: {message}")
+}
+
+/// Joins the lines of a message, such as an error and its `help:` hint. Reports escape line breaks.
+pub(crate) fn one_line(message: &str) -> String {
+    message.replace("\n  help:", "; help:").split_whitespace().collect::<Vec<&str>>().join(" ")
+}
+
+/// Formats a count with a noun that has a regular plural: `1 byte`, `2 bytes`.
+fn counted(count: u64, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
 fn whole(it: &Measured) -> DrillCheck {
-    let expected = format!("one leader, all in sync within {WHOLE_S_MAX} s");
+    let expected = format!("a healthy cluster within {WHOLE_S_MAX} s");
     match it.whole_ms {
         Some(ms) => check(
             "cluster whole",
             ms <= WHOLE_S_MAX * 1_000,
             expected,
-            format!("after {:.1} s", ms as f64 / 1e3),
+            format!("a healthy cluster after {:.1} s", ms as f64 / 1e3),
         ),
-        None => check("cluster whole", false, expected, it.after.problems().join("; ")),
+        None => {
+            let mut found: Vec<String> = vec!["no recovery".to_owned()];
+            found.extend(it.after.problems());
+            check("cluster whole", false, expected, found.join("; "))
+        }
     }
 }
 
@@ -144,7 +163,7 @@ fn policy(it: &Measured) -> DrillCheck {
         scene.forwarding().filter_map(known).max()
     };
     let Some((revision, sha256)) = it.applied.clone().or_else(|| of(&it.before)) else {
-        return check("policy", true, "none", "none");
+        return check("policy", true, "no policy", "no policy");
     };
     let has = |node: &&tidegate_api::NodeLook| {
         // A later revision has its own text.
@@ -153,11 +172,12 @@ fn policy(it: &Measured) -> DrillCheck {
     };
     let lacks: Vec<&str> =
         it.after.forwarding().filter(|node| !has(node)).map(|node| &*node.status.node).collect();
+    let expected: String = format!("revision {revision} active on all nodes");
     let found = match lacks.is_empty() {
-        true => "on all nodes".to_owned(),
-        false => format!("not on {}", lacks.join(", ")),
+        true => expected.clone(),
+        false => format!("a different policy on {}", lacks.join(", ")),
     };
-    check("policy", lacks.is_empty(), format!("revision {revision} in force on all nodes"), found)
+    check("policy", lacks.is_empty(), expected, found)
 }
 
 fn holder(promise: &Promise, it: &Measured) -> Option<DrillCheck> {
@@ -167,19 +187,20 @@ fn holder(promise: &Promise, it: &Measured) -> Option<DrillCheck> {
     let others = taken.iter().find(|event| event.node != *former);
     let nobody = it.after.members.iter().all(|it| it.holds.is_empty());
     if nobody {
-        return Some(check("virtual addresses", false, "a node answers for them", "none does"));
+        return Some(check("virtual addresses", false, "an active node", "no active node"));
     }
     let expected = match promise.holder {
         AddressHolder::Any => return None,
-        AddressHolder::Changes => "another node takes them",
-        AddressHolder::Stays => "they stay",
+        AddressHolder::Changes => "a takeover by another node",
+        AddressHolder::Stays => "no takeover",
     };
     let found = match taken.last() {
-        None => "they stayed".to_owned(),
+        None => "no takeover".to_owned(),
         Some(last) => {
             let event = others.unwrap_or(last);
-            let took = event.took_ms.map_or(String::new(), |ms| format!(", {ms} ms after the last holder"));
-            format!("{} took them{took}", event.node)
+            let took =
+                event.took_ms.map_or(String::new(), |ms| format!(" after {ms} ms without an active node"));
+            format!("a takeover by {}{took}", event.node)
         }
     };
     let is_well = if promise.holder == AddressHolder::Changes { others.is_some() } else { taken.is_empty() };
@@ -194,15 +215,15 @@ fn tables(it: &Measured) -> DrillCheck {
         node.table_full.saturating_sub(before.map_or(0, |then| then.table_full))
     };
     let packets: u64 = it.after.members.iter().map(full).sum();
-    check("session tables", packets == 0, "never full", format!("{packets} packets found one full"))
+    let drops = |count: u64| format!("{} dropped because a table was full", counted(count, "packet"));
+    check("session tables", packets == 0, drops(0), drops(packets))
 }
 
 fn sessions(it: &Measured) -> DrillCheck {
     let unknown: u64 =
         it.sessions.lost.iter().filter(|lost| lost.cause == UNKNOWN).map(|lost| lost.sessions).sum();
-    let found =
-        format!("{} of {} kept, {unknown} gone without a reason", it.sessions.kept, it.sessions.before);
-    check("sessions", unknown == 0, "none gone without a reason", found)
+    let found = format!("{unknown} of {} lost", it.sessions.before);
+    check("sessions", unknown == 0, "none lost", found)
 }
 
 /// Cause of an end that nobody told.
@@ -226,15 +247,15 @@ pub(crate) fn compare(
 }
 
 fn same(it: &Measured) -> Option<DrillCheck> {
-    let expected = "all nodes hold the same ones";
+    let expected = "the same sessions on all nodes";
     Some(match it.same_sessions.as_ref()? {
-        Ok(true) => check("copies of sessions", true, expected, "no difference"),
+        Ok(true) => check("copies of sessions", true, expected, expected),
         Ok(false) => {
-            check("copies of sessions", false, expected, "some differ: see `tidegate session verify`")
+            check("copies of sessions", false, expected, "differences; run `tidegate session verify`")
         }
         Err(why) => DrillCheck {
             verdict: DrillVerdict::Inconclusive,
-            ..check("copies of sessions", false, expected, why)
+            ..check("copies of sessions", false, expected, error(why))
         },
     })
 }
@@ -243,13 +264,14 @@ fn ageing(promise: &Promise, it: &Measured) -> Option<DrillCheck> {
     if !promise.ages {
         let is_start = |event: &&EventShow| event.kind == EventKind::Ageing && event.what == "aggressive";
         let starts: usize = it.events.iter().filter(is_start).count();
-        return (starts > 0).then(|| check("ageing", false, "normal", format!("aggressive {starts} times")));
+        let found: String = format!("{} of aggressive ageing", counted(starts as u64, "start"));
+        return (starts > 0).then(|| check("ageing", false, "normal ageing throughout", found));
     }
     let found: Result<String, String> = match &it.flood {
         Some(result) => flood::evaluate(&it.before, result),
-        None => Err("the epoch did not start and end in time".to_owned()),
+        None => Err("no complete epoch of aggressive ageing within the time limit".to_owned()),
     };
-    let expected: &str = "all tables aged below the low watermark in one epoch";
+    let expected: &str = "all session tables below the low watermark after one epoch of aggressive ageing";
     Some(check("ageing", found.is_ok(), expected, found.unwrap_or_else(|why| why)))
 }
 
@@ -292,7 +314,7 @@ fn traffic(
     flows: &[DrillFlow],
 ) -> Vec<DrillCheck> {
     if flows.is_empty() {
-        return vec![check("probe", false, "it has flows", "it has none")];
+        return vec![check("probe", false, "at least one probe flow", "no flows")];
     }
     let sum = |of: fn(&DrillFlow) -> u64| flows.iter().map(of).sum::<u64>();
     let (resets, corrupted, lost) = (sum(|it| it.resets), sum(|it| it.corrupted_bytes), sum(|it| it.lost));
@@ -300,16 +322,16 @@ fn traffic(
     let limit = promise.gap_ms_max;
     let denied = after.denied_seen.saturating_sub(before.denied_seen);
     let mut checks = vec![
-        check("connections", resets == 0, "none breaks", format!("{resets} broke")),
-        check("bytes", corrupted == 0, "as they were sent", format!("{corrupted} were others")),
+        check("connections", resets == 0, "none broken", format!("{resets} broken")),
+        check("bytes", corrupted == 0, "0 corrupted bytes", counted(corrupted, "corrupted byte")),
         check(GAPS, gap <= limit as f64, format!("at most {limit} ms"), format!("{gap:.0} ms")),
     ];
     if promise.lossless {
         checks.push(check("datagrams", lost == 0, "none lost", format!("{lost} lost")));
     }
     if after.denied_sent > 0 {
-        let found = format!("{denied} came to the server");
-        checks.push(check("denied traffic", denied == 0, "nothing passes", found));
+        let found = format!("{} reaching the server", counted(denied, "denied attempt"));
+        checks.push(check("denied traffic", denied == 0, "0 denied attempts reaching the server", found));
     }
     checks
 }
@@ -352,7 +374,7 @@ pub(crate) fn first_packet(probe: &ProbeReport, began_ms: u64) -> Option<DrillSt
         at_ms: flow.gap_max_end_ms as i64 - began_ms as i64,
         what: "first_packet".to_owned(),
         node: None,
-        text: format!("traffic of every flow goes on; the longest gap was {:.0} ms", flow.gap_max_ms),
+        text: format!("traffic resumed on all flows; the longest gap was {:.0} ms", flow.gap_max_ms),
     })
 }
 
@@ -442,6 +464,17 @@ mod tests {
         assert_eq!(judged(&stays, &good()).verdict, DrillVerdict::Failed);
         let ages = Promise { ages: true, ..PROMISE };
         assert_eq!(judged(&ages, &good()).verdict, DrillVerdict::Failed);
+    }
+
+    #[test]
+    fn failed_step_is_reported_on_one_line() {
+        let refusal: &str = "b is not ready\n  help: set\n    allow = []";
+        let report = judged(&PROMISE, &Measured { failed_steps: vec![refusal.into()], ..good() });
+        assert_eq!(report.checks[0].name, "steps");
+        assert_eq!(
+            report.summary,
+            "drill steps: expected no errors, found an error: b is not ready; help: set allow = []"
+        );
     }
 
     #[test]

@@ -58,7 +58,7 @@ impl ReportKeeper {
         let keeper = self.clone();
         let kept = tokio::task::spawn_blocking(move || keeper.write(&report)).await;
         if let Ok(Err(error)) = kept {
-            tracing::error!("the report of a drill is lost: {}: {error}", self.directory.display());
+            tracing::error!("cannot save the drill report in {}: {error}", self.directory.display());
         }
     }
 
@@ -104,7 +104,9 @@ impl ReportKeeper {
 
 fn read(path: PathBuf) -> Option<DrillReport> {
     let report: Result<DrillReport, _> = serde_json::from_slice(&fs::read(&path).ok()?);
-    report.inspect_err(|error| tracing::warn!("{} is no report: {error}", path.display())).ok()
+    report
+        .inspect_err(|error| tracing::warn!("ignoring invalid drill report {}: {error}", path.display()))
+        .ok()
 }
 
 #[cfg(test)]

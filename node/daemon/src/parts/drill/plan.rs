@@ -92,7 +92,7 @@ pub(crate) fn plan(
     let hurts: Vec<String> = hurt.iter().map(|it| it.status.node.clone()).collect();
     let named = hurts.join(", ");
     let limit = match scene.forwarding().any(|it| !it.holds.is_empty()) {
-        true => format!("; no flow has a longer gap than {:.1} s", promise.gap_ms_max as f64 / 1e3),
+        true => format!("; no traffic gap is longer than {:.1} s", promise.gap_ms_max as f64 / 1e3),
         false => String::new(),
     };
     let shown = DrillPlan {
@@ -127,21 +127,23 @@ fn hurt<'a>(
 ) -> Result<Vec<&'a NodeLook>, String> {
     if let Some(name) = wanted {
         if !drill.hurts.is_one() {
-            return Err(format!("`{}` is about {}: leave --node out", drill.name, drill.hurts.in_words()));
+            return Err(format!("`{}` targets {}; omit --node", drill.name, drill.hurts.in_words()));
         }
         let known = || scene.members.iter().map(|it| &*it.status.node).collect::<Vec<_>>().join(", ");
-        let it = scene.member(name).ok_or_else(|| format!("there is no member {name}, only {}", known()))?;
+        let it = scene
+            .member(name)
+            .ok_or_else(|| format!("unknown member {name}; the members are {}", known()))?;
         if it.status.role != MemberRole::Node && drill.hurts != Hurts::Leader {
-            return Err(format!("{name} is a witness: `{}` is about a node that forwards", drill.name));
+            return Err(format!("{name} is a witness, but `{}` must target a forwarding node", drill.name));
         }
         return Ok(vec![it]);
     }
-    let nobody = || "there is no node that forwards".to_owned();
+    let nobody = || "the cluster has no forwarding node".to_owned();
     let first = |it: Option<&'a NodeLook>| it.map(|it| vec![it]).ok_or_else(nobody);
     match drill.hurts {
         Hurts::Holder => first(scene.holder().or_else(|| scene.forwarding().next())),
         Hurts::Leader => {
-            scene.leader().map(|it| vec![it]).ok_or_else(|| "nobody leads the cluster".to_owned())
+            scene.leader().map(|it| vec![it]).ok_or_else(|| "the cluster has no Raft leader".to_owned())
         }
         // Rather another one than the node that the operator talks to.
         Hurts::Standby => {
@@ -160,25 +162,28 @@ fn hurt<'a>(
 /// Whether the cluster has what it takes, and the nodes allow it.
 fn may(drill: &Drill, scene: &Scene, hurt: &[&NodeLook]) -> Result<(), String> {
     if scene.forwarding().count() < 2 {
-        return Err("it needs two nodes that forward: with one, nobody can take over".to_owned());
+        return Err("at least two forwarding nodes are required, so that one can take over".to_owned());
     }
     let is_split = drill.needs.contains(&"cut") || drill.hurts == Hurts::Leader;
     if is_split && scene.members.len() < 3 {
         return Err(
-            "it needs a third member: of two that are cut apart nobody knows which one is cut off\n  help: add a witness"
+            "at least three members are required, because two members lose quorum when one fails or is \
+             isolated\n  help: add a witness"
                 .to_owned(),
         );
     }
     if drill.needs.contains(&"switchover") && hurt.iter().all(|it| it.holds.is_empty()) {
-        return Err("no node answers for a virtual address: the policy has no [[group]]".to_owned());
+        return Err("the target node has no virtual addresses to move\n  help: define a [[group]] in the \
+                    policy, and target its active node"
+            .to_owned());
     }
     let mut policies = scene.members.iter().filter_map(|it| it.status.cluster.as_ref()).map(|it| &it.policy);
     if drill.name == "policy-under-failure"
         && let Some(pending) = policies.find_map(|it| it.pending.as_ref())
     {
         return Err(format!(
-            "policy revision {} awaits confirmation, and the drill would make it permanent\n  help: run `tidegate policy \
-             confirm` or wait for the automatic rollback",
+            "policy revision {} is awaiting confirmation, and the drill would make it permanent\n  help: \
+             run `tidegate policy confirm` or wait for the automatic rollback",
             pending.revision
         ));
     }
@@ -193,7 +198,8 @@ fn may(drill: &Drill, scene: &Scene, hurt: &[&NodeLook]) -> Result<(), String> {
         let all: Vec<String> =
             allowed.iter().map(|it| &**it).chain([*missing]).map(|word| format!("\"{word}\"")).collect();
         return Err(format!(
-            "{} does not allow the fault `{missing}`\n  help: in its node.toml write, under [drill]:\n    allow = [{}]\n  and start it again",
+            "{} does not allow the fault `{missing}`\n  help: add this line under [drill] in that node's \
+             node.toml, then restart its daemon:\n    allow = [{}]",
             it.status.node,
             all.join(", ")
         ));
@@ -218,7 +224,7 @@ fn conductor<'a>(scene: &'a Scene, asked: &str, dying: &[&str]) -> Result<&'a No
     // Members answer no witness: it could take the whole cluster down.
     let left = scene.forwarding().filter(stays);
     let conductor = left.min_by_key(|it| it.status.node != asked);
-    conductor.ok_or_else(|| "no node is left to conduct it".to_owned())
+    conductor.ok_or_else(|| "no unaffected node is available to coordinate the drill".to_owned())
 }
 
 fn acts(drill: &Drill, scene: &Scene, hurt: &[&NodeLook]) -> Result<Vec<Act>, String> {
@@ -234,7 +240,9 @@ fn acts(drill: &Drill, scene: &Scene, hurt: &[&NodeLook]) -> Result<Vec<Act>, St
     let recovered: [Act; 2] = [Act::AgeingEnded, Act::End];
     let other = || {
         let other = scene.forwarding().find(|it| it.status.node != node);
-        other.map(|it| it.status.node.clone()).ok_or_else(|| "there is no other node".to_owned())
+        other
+            .map(|it| it.status.node.clone())
+            .ok_or_else(|| "the cluster has no other forwarding node".to_owned())
     };
     let everybody = Vec::new;
     Ok(match drill.name {
@@ -271,8 +279,9 @@ fn acts(drill: &Drill, scene: &Scene, hurt: &[&NodeLook]) -> Result<Vec<Act>, St
         "flood-and-kill" => {
             let holder = scene.holder().map_or(node, |it| it.status.node.clone());
             let heir = scene.forwarding().find(|it| it.status.node != holder);
-            let heir =
-                heir.map(|it| it.status.node.clone()).ok_or_else(|| "there is no other node".to_owned())?;
+            let heir = heir
+                .map(|it| it.status.node.clone())
+                .ok_or_else(|| "the cluster has no other forwarding node".to_owned())?;
             let [kill, back]: [Act; 2] = dies(&holder);
             filled(&heir).chain([kill, Act::AgedOut { node: heir }, back]).chain(recovered).collect()
         }
@@ -280,7 +289,7 @@ fn acts(drill: &Drill, scene: &Scene, hurt: &[&NodeLook]) -> Result<Vec<Act>, St
             let cut = NodeFault::Cut { peers: everybody(), way: CutWay::Both };
             vec![does(&node, cut, IMPAIRED_MS), Act::Policy, Act::Pause { ms: IMPAIRED_MS }]
         }
-        unknown => return Err(format!("there is no drill {unknown}")),
+        unknown => return Err(format!("unknown drill {unknown}")),
     })
 }
 

@@ -48,7 +48,7 @@ impl Scene {
     /// What keeps a cluster from being whole. Empty: nothing.
     pub(crate) fn problems(&self) -> Vec<String> {
         let mut all: Vec<String> =
-            self.silent.iter().map(|(node, why)| format!("{node} does not answer: {why}")).collect();
+            self.silent.iter().map(|(node, why)| format!("{node} is unreachable: {why}")).collect();
         for it in &self.members {
             all.extend(it.status.degraded.iter().map(|why| format!("{}: {why}", it.status.node)));
             if it.status.sync.as_ref().is_some_and(|sync| !sync.in_sync) {
@@ -56,10 +56,10 @@ impl Scene {
             }
         }
         if self.leader().is_none() {
-            all.push("the members do not agree on a leader".to_owned());
+            all.push("the members do not agree on a Raft leader".to_owned());
         }
         if !self.one_state() {
-            all.push("members hold different states of the cluster".to_owned());
+            all.push("the replicated cluster state differs between members".to_owned());
         }
         // A rollback repeats an earlier text, so equal hashes do not show that a node has the newest revision.
         let revisions: Vec<(Option<u32>, Option<&String>)> = self
@@ -67,7 +67,7 @@ impl Scene {
             .map(|it| (it.status.policy_revision, it.status.policy_sha256.as_ref()))
             .collect();
         if revisions.windows(2).any(|two| two[0] != two[1]) {
-            all.push("nodes enforce different policies".to_owned());
+            all.push("the nodes have different active policies".to_owned());
         }
         all
     }
@@ -106,6 +106,7 @@ pub(super) mod tests {
             cluster: Some(cluster.unwrap()),
             sync: (role == "node").then_some(sync),
             failover: None,
+            groups: Vec::new(),
             ports_up: 0,
             ports_configured: 0,
             workers_alive: 0,

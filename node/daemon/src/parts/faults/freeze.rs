@@ -15,7 +15,8 @@ pub(super) fn freeze(lasts: Duration) -> Result<(), FaultRefused> {
         && lasts >= watchdog / 2
     {
         return Err(FaultRefused::Invalid(format!(
-            "the daemon would be ended by its supervisor, whose watchdog waits {} s: it can stand still for less than half of that",
+            "a freeze must be shorter than half of the watchdog timeout of {} s, or the supervisor may kill \
+             the daemon",
             watchdog.as_secs()
         )));
     }
@@ -27,7 +28,11 @@ pub(super) fn freeze(lasts: Duration) -> Result<(), FaultRefused> {
         // Ctrl-C in the daemon's terminal is not for it.
         .process_group(0)
         .spawn()
-        .map_err(|e| FaultRefused::Impossible(format!("no process that would end the freeze: {e}")))?;
+        .map_err(|e| {
+            FaultRefused::Impossible(format!(
+                "cannot start the process that pauses and resumes the daemon: {e}"
+            ))
+        })?;
     tokio::spawn(async move { child.wait().await });
     Ok(())
 }
@@ -39,9 +44,10 @@ fn watchdog() -> Option<Duration> {
 
 /// Stops the process that started this one, and lets it go on after so long.
 pub fn hold_parent(ms: u64) -> Result<(), VerbFailure> {
-    let failed = |e: rustix::io::Errno| VerbFailure::error(format!("cannot stop the daemon: {e}"));
+    let failed = |e: rustix::io::Errno| VerbFailure::error(format!("cannot pause or resume the daemon: {e}"));
     let parent = getppid().filter(|pid| *pid != Pid::INIT);
-    let parent = parent.ok_or_else(|| VerbFailure::error("there is no daemon to stop"))?;
+    let parent =
+        parent.ok_or_else(|| VerbFailure::error("cannot pause the daemon: the parent process has exited"))?;
     // Its answer to who asked leaves first.
     std::thread::sleep(super::LAST_WORDS);
     kill_process(parent, Signal::STOP).map_err(failed)?;

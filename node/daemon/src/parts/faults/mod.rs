@@ -35,11 +35,12 @@ const LAST_WORDS: Duration = Duration::from_millis(50);
 pub(crate) enum FaultRefused {
     /// The configuration does not allow it.
     #[error(
-        "{node} does not allow the fault `{fault}`\n  help: in its node.toml write, under [drill]:\n    allow = [{allow}]\n  and start it again"
+        "{node} does not allow the fault `{fault}`\n  help: add this line under [drill] in that node's \
+         node.toml, then restart its daemon:\n    allow = [{allow}]"
     )]
     NotAllowed { node: String, fault: &'static str, allow: String },
     /// One at a time.
-    #[error("{node} suffers a fault already, `{fault}`, for {remaining_ms} ms more")]
+    #[error("the fault `{fault}` is already active on {node}, and ends in {remaining_ms} ms")]
     Busy { node: String, fault: &'static str, remaining_ms: u64 },
     /// It makes no sense, or is beyond a limit.
     #[error("{0}")]
@@ -111,8 +112,8 @@ impl Faults {
         let until = Instant::now() + lasts;
         self.take_turn(core, &fault, until)?;
         let is_drill: bool = drill.is_some();
-        let cause = drill.map_or_else(|| by.to_owned(), |drill| format!("drill {drill}, asked for by {by}"));
-        tracing::warn!(fault = fault.name(), lasts_ms, cause, "a drill does something to this node");
+        let cause = drill.map_or_else(|| by.to_owned(), |drill| format!("drill {drill}, requested by {by}"));
+        tracing::warn!(fault = fault.name(), lasts_ms, cause, "injecting a fault on this node");
         let happening = Happening::Fault { fault: fault.clone(), lasts_ms, cause };
         let begun = self.inflict(core, &fault, lasts, until, is_drill, happening).await;
         let mut now = self.now();
@@ -154,7 +155,7 @@ impl Faults {
                 Some(Impairment { delay, ..impairment(addresses(core, peers)?, until) })
             }
             NodeFault::StepDown if cluster.is_none() => {
-                return impossible("this node is in no cluster".to_owned());
+                return impossible("this node is not a member of a cluster".to_owned());
             }
             NodeFault::Fill { .. } if core.is_witness() => {
                 return impossible("a witness has no session table to fill".to_owned());
@@ -176,7 +177,7 @@ impl Faults {
                     && !cluster.step_down().await
                 {
                     return impossible(format!(
-                        "{} did not give the lead away: it does not lead, or nobody else could",
+                        "{} did not step down: it is not the Raft leader, or no other member could take over",
                         core.name()
                     ));
                 }
@@ -215,7 +216,7 @@ impl Faults {
             fill::empty(&core.workers).await;
         }
         if remaining_ms(until).is_some() {
-            tracing::info!(fault = fault.name(), "the drill's fault is over before its time");
+            tracing::info!(fault = fault.name(), "the injected fault was ended early");
         }
     }
 }
@@ -232,18 +233,18 @@ fn lasts(fault: &NodeFault, lasts_ms: u64) -> Result<Duration, FaultRefused> {
     match fault {
         NodeFault::Exit | NodeFault::StepDown => return Ok(Duration::ZERO),
         NodeFault::Loss { percent, .. } if !(1..=100).contains(percent) => {
-            return invalid(format!("{percent} % of the packets cannot get lost: 1 to 100 can"));
+            return invalid(format!("the packet loss must be between 1 and 100 %, not {percent} %"));
         }
         NodeFault::Fill { percent } if !(1..=95).contains(percent) => {
-            return invalid(format!("a table is filled to 1 to 95 %, not to {percent} %"));
+            return invalid(format!("the fill level must be between 1 and 95 %, not {percent} %"));
         }
         NodeFault::Delay { delay_ms, .. } if !(1..=DELAY_MS_MAX).contains(delay_ms) => {
-            return invalid(format!("packets are delayed by 1 to {DELAY_MS_MAX} ms, not by {delay_ms} ms"));
+            return invalid(format!("the delay must be between 1 and {DELAY_MS_MAX} ms, not {delay_ms} ms"));
         }
         _ => {}
     }
     if !(1..=LASTS_MS_MAX).contains(&lasts_ms) {
-        return invalid(format!("it lasts 1 to {LASTS_MS_MAX} ms, not {lasts_ms} ms"));
+        return invalid(format!("the duration must be between 1 and {LASTS_MS_MAX} ms, not {lasts_ms} ms"));
     }
     Ok(Duration::from_millis(lasts_ms))
 }
@@ -259,7 +260,7 @@ fn impairment(peers: Vec<IpAddr>, until: Instant) -> Impairment {
 fn addresses(core: &NodeCore, names: &[String]) -> Result<Vec<IpAddr>, FaultRefused> {
     let Some(cluster) = core.membership.cluster() else {
         return Err(FaultRefused::Impossible(
-            "this node is in no cluster: there is nobody to cut it off from".to_owned(),
+            "this node is not a member of a cluster, so it has no cluster traffic to disrupt".to_owned(),
         ));
     };
     let state = cluster.state().borrow().clone();
@@ -267,7 +268,7 @@ fn addresses(core: &NodeCore, names: &[String]) -> Result<Vec<IpAddr>, FaultRefu
     for name in names {
         let member = state.members.iter().find(|(id, it)| it.name == *name && **id != cluster.id());
         let Some((_, member)) = member else {
-            return Err(FaultRefused::Invalid(format!("{name} is no other member of this cluster")));
+            return Err(FaultRefused::Invalid(format!("this node has no cluster peer named {name}")));
         };
         all.extend(member.addresses.iter().map(|address| address.ip().to_canonical()));
     }
@@ -281,7 +282,7 @@ async fn exit(journal: &Journal) {
     let me = rustix::process::getpid();
     let killed = rustix::process::kill_process(me, rustix::process::Signal::KILL);
     // The first process of a container does not hear its own signals: `init: true` puts another one there.
-    tracing::error!(?killed, "the daemon outlived SIGKILL");
+    tracing::error!(?killed, "SIGKILL did not end the daemon; aborting instead");
     std::process::abort();
 }
 
