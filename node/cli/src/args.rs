@@ -18,39 +18,46 @@ use std::str::FromStr;
 use tidegate_api::{SessionQuery, UnblockRequest};
 use tidegate_config::SOCKET_DEFAULT;
 
-/// A session-aware firewall node: run it, look into it, change its policy.
+/// Tidegate is an active/active stateful firewall for Linux.
+///
+/// The nodes of a cluster replicate their sessions and agree on one policy through Raft, so connections, NAT
+/// and WireGuard tunnels survive the loss of a node. `tidegate run` starts the daemon. Most other commands
+/// talk to the daemon through its control socket.
 #[derive(Parser, Debug)]
 #[command(
     name = "tidegate",
     version,
     propagate_version = true,
     arg_required_else_help = true,
-    args_override_self = true
+    args_override_self = true,
+    max_term_width = 80
 )]
 #[command(after_help = "\
 Examples:
-  tidegate run --config /etc/tidegate/node.toml   start the node in the foreground
-  tidegate status                                 is everything as it should be?
-  tidegate top                                    nodes, the busiest sessions, what happened last
+  tidegate run --config /etc/tidegate/node.toml
+  tidegate status
+  tidegate policy check policy.toml
+  tidegate policy apply policy.toml --confirm-within 5m
   tidegate session list --protocol tcp --destination-port 443
-  tidegate policy check policy.toml               every mistake in the file, no daemon needed
-  tidegate policy apply policy.toml               agreed on by the cluster, enforced by every node
-  tidegate sync status                            do all nodes hold all sessions?
-  tidegate cluster members                        who is in the cluster, and how it is with them
-  tidegate events --since 1h                      what happened, on all nodes
-  tidegate explain tcp 10.0.4.7 192.0.2.10:443    why does this connection fail?
-  tidegate drops                                  why were packets not forwarded?
+  tidegate explain tcp 10.0.4.7 192.0.2.10:443
+  tidegate events --since 1h
+  tidegate cluster switchover --to fw-2
 
-Exit codes: 0 ok, 1 error, 2 usage or configuration, 3 no daemon reached or no
-quorum, 4 refused without confirmation, 5 degraded or a drill failed.")]
+Exit codes:
+  0  Success
+  1  Error
+  2  Invalid command line, configuration or policy
+  3  Daemon unreachable, no quorum, or the outcome of a change is unknown
+  4  Refused for safety, for example because confirmation is required
+  5  Degraded, or a drill failed")]
 pub struct Cli {
-    /// Control socket of the daemon.
+    /// Path of the daemon's control socket.
     #[arg(long, global = true, value_name = "SOCKET", env = "TIDEGATE_CONTROL", default_value = SOCKET_DEFAULT)]
     pub control: PathBuf,
-    /// Output: a table, a wider table, or JSON for scripts.
+    /// Output format.
     #[arg(short, long, global = true, value_name = "FORMAT", value_enum, default_value_t = OutputFormat::Table)]
     pub output: OutputFormat,
-    /// Do not ask before a change that cannot be undone.
+    /// Skip the confirmation prompt for disruptive or irreversible changes.
     #[arg(long, global = true)]
     pub yes: bool,
     /// What to do.
@@ -77,42 +84,48 @@ impl FromStr for FlowEnd {
                 let end: SocketAddr = text.parse()?;
                 Ok::<_, std::net::AddrParseError>(FlowEnd { address: end.ip(), port: Some(end.port()) })
             })
-            .map_err(|_| "no address; write such as 192.0.2.10, 192.0.2.10:443 or [2001:db8::1]:443")
+            .map_err(|_| "expected an IP address, such as 192.0.2.10, 192.0.2.10:443 or [2001:db8::1]:443")
     }
 }
 
 /// Output format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub enum OutputFormat {
-    /// The columns that matter most.
+    /// A table with the most important columns.
     Table,
-    /// All columns.
+    /// A table with all columns.
     Wide,
-    /// JSON, snake_case, units in names.
+    /// JSON for scripts. Keys are in snake_case and include their unit.
     Json,
 }
 
 /// The verbs.
 #[derive(Subcommand, Debug)]
 pub enum Verb {
-    /// Run the node in the foreground until SIGTERM or SIGINT.
+    /// Run the firewall daemon in the foreground.
     ///
-    /// Checks the configuration and the needed capabilities first, and says what to do if something
-    /// is wrong. Logs go to stderr. Needs CAP_NET_ADMIN, CAP_NET_RAW, CAP_SYS_ADMIN and,
-    /// where locked memory is limited, CAP_IPC_LOCK.
-    #[command(after_help = "Example:\n  tidegate run --config deploy/examples/node.toml")]
+    /// The daemon first checks its configuration and capabilities, and explains how to fix any problem. It
+    /// logs to stderr and runs until SIGTERM or SIGINT.
+    ///
+    /// Requires CAP_NET_ADMIN, CAP_NET_RAW and CAP_SYS_ADMIN, and also CAP_IPC_LOCK if locked memory is
+    /// limited.
+    #[command(after_help = "Example:\n  tidegate run --config /etc/tidegate/node.toml")]
     Run {
-        /// The node's configuration file.
+        /// Node configuration file (node.toml).
         #[arg(long, value_name = "FILE")]
         config: PathBuf,
     },
-    /// What runs, what forwards, what is wrong. Exit code 5 if anything is.
-    Status,
-    /// Nodes, the busiest sessions and the last events, until q.
+    /// Show the health of this node and any problems.
     ///
-    /// Shows how full each node's session table is against the watermarks, the first sessions by rate, bytes, duration
-    /// or remaining time (the keys r, b, d and m), and what happened last. Sends only what changed: on a slow line
-    /// give a longer --interval. Colors are off with NO_COLOR.
+    /// Exits with code 5 if there is a problem.
+    Status,
+    /// Show a live view of nodes, top sessions and recent events.
+    ///
+    /// Shows each node's session table occupancy against the watermarks, the top sessions and the latest
+    /// events. Press r, b, d or m to sort by rate, bytes, duration or remaining time, and q to quit.
+    ///
+    /// Only the changed parts of the screen are redrawn. On a slow connection, use a longer --interval. Set
+    /// NO_COLOR to disable colours.
     #[command(after_help = "\
 Examples:
   tidegate top
@@ -121,76 +134,92 @@ Examples:
   tidegate top --by source --most bytes
   tidegate top --by port --most refused --interval 10s -o json")]
     Top(Box<TopArgs>),
-    /// What happened on all nodes, in one order: roles, ageing, members, policies, and nodes that came and went.
+    /// Show the event log: failovers, policy and membership changes.
     ///
-    /// Shows the newest 50 events, whichever node is asked. What all nodes agree on is shown once, at the time of the
-    /// first of them. A node that does not answer is named, and the exit code is 5. `-o wide` says who noted it.
+    /// Merges the events of all nodes into one timeline, including aggressive ageing and nodes going up or
+    /// down. Shows the latest 50 events by default, and gives the same result on any node.
+    ///
+    /// A cluster-wide event is shown once, with the time at which the first node recorded it. `-o wide` lists
+    /// all nodes that recorded it. If a node does not respond, the output names that node and the exit code
+    /// is 5.
     #[command(after_help = "\
 Examples:
   tidegate events
   tidegate events --since 2h
-  tidegate events --since 2026-01-31T03:00:00Z -o json | jq '.events[] | select(.kind == \"group\")'
+  tidegate events --since 2026-01-31T03:00:00Z
+  tidegate events -o json | jq '.events[] | select(.kind == \"group\")'
   tidegate events --follow")]
     Events {
-        /// Go on with new events as they come, until Ctrl-C. With -o json one object a line.
+        /// Keep printing new events until Ctrl-C (with -o json, one object per line).
         #[arg(short, long)]
         follow: bool,
-        /// All since then: how long ago, or a time in UTC.
+        /// Show all events since this point: a duration such as 2h, or a time in UTC.
         #[arg(long, value_name = "DURATION|TIME")]
         since: Option<String>,
     },
-    /// The ports that the dataplane has taken over.
+    /// List the firewall's interfaces, or release them to the kernel.
     #[command(subcommand)]
     Port(PortVerb),
-    /// Sessions: every flow that is let through has one, for both directions.
+    /// List, watch, capture and clear sessions.
+    ///
+    /// Every permitted flow has one session, which covers both directions and includes any NAT mapping.
     #[command(subcommand)]
     Session(Box<SessionVerb>),
-    /// The policy: check a file, apply it to the cluster, look at what is in force and what was before.
+    /// Check, apply, roll back and import firewall and NAT policy.
     #[command(subcommand)]
     Policy(PolicyVerb),
-    /// The cluster: form it, see who is in it, let nodes in and out.
+    /// Manage the Raft cluster: members, switchover and failover.
     #[command(subcommand)]
     Cluster(ClusterVerb),
-    /// Virtual addresses: which node answers for them, and which could.
+    /// Show redundancy groups, virtual addresses and active nodes.
     #[command(subcommand)]
     Group(GroupVerb),
-    /// The tunnel gateway.
+    /// Manage the VPN gateway: WireGuard peers and CONNECT-IP clients.
     #[command(subcommand)]
     Gateway(GatewayVerb),
-    /// Address lists: rules name them, and they change without a new policy.
+    /// Manage the address lists that policy rules refer to.
+    ///
+    /// You can change the entries of a list without applying a new policy.
     #[command(subcommand)]
     List(ListVerb),
-    /// Deny everything from and to an address at once, on all nodes; or list what is blocked.
+    /// Block an address or prefix on all nodes, or list the blocks.
     ///
-    /// A block is asked before the first rule, also for the nodes' own programs and the tunnel gateway. Live sessions end. It
-    /// works without a quorum too (exit code 5). Whoever is connected to a node itself is named, and cut off only with --yes.
-    #[command(
-        after_help = "Examples:\n  tidegate block 198.51.100.7 --for 1h --why \"scans us\"\n  tidegate block"
-    )]
+    /// A block takes effect immediately, denies all traffic from and to the address, and ends its existing
+    /// sessions. Blocks are checked before all rules, and also apply to the nodes' own services and to the
+    /// VPN gateway.
+    ///
+    /// Blocking also works without a quorum, in which case the exit code is 5. If the block would cut off a
+    /// connection to a node itself, such as SSH, the command names that connection and requires --yes.
+    #[command(after_help = "\
+Examples:
+  tidegate block 198.51.100.7 --for 1h --why \"port scan\"
+  tidegate block")]
     Block(BlockArgs),
-    /// End blocks.
+    /// Remove the block on an address or prefix.
     #[command(after_help = "Example:\n  tidegate unblock 198.51.100.7")]
     Unblock {
-        /// The address or prefix as it was blocked, or the number of one block.
+        /// Address or prefix exactly as it was blocked, or a block number from `tidegate block`.
         #[arg(value_name = "ADDRESS|NUMBER", value_parser = block_named)]
         which: UnblockRequest,
     },
-    /// Take this node out, and in again.
+    /// Drain or undrain this node, or accept differences between nodes.
     #[command(subcommand)]
     Node(NodeVerb),
-    /// Rehearse failures: what the cluster promises is measured and judged.
+    /// Run failover and flood drills, and show their reports.
     #[command(subcommand)]
     Drill(DrillVerb),
-    /// Replication of sessions: how far each node is, and having all of them sent again.
+    /// Show the status of session replication, or force a resync.
     #[command(subcommand)]
     Sync(SyncVerb),
-    /// Why a flow passes or fails: its way through each node, step by step.
+    /// Trace a flow through routing, policy and NAT on every node.
     ///
-    /// Says what would become of its first packet now: port, zones, route, rule with its line, neighbour, translation; then its
-    /// sessions, and what was dropped lately between the two. Nodes with another answer are shown too. Asks the neighbour, and
-    /// sends nothing else.
+    /// Shows how the first packet of the flow would be handled now: ingress interface, zones, route, matching
+    /// rule with its line number, next hop and NAT. Then shows the existing sessions and recent drops between
+    /// the two hosts. Nodes that would handle the packet differently are shown too. The only packets sent are
+    /// ARP or NDP requests for the next hop.
     ///
-    /// With one address: where each node has that host, its sessions, and what of its traffic failed lately.
+    /// Given a single address, shows where each node locates that host, along with the host's sessions and
+    /// its recently failed traffic.
     #[command(after_help = "\
 Examples:
   tidegate explain tcp 10.0.4.7 192.0.2.10:443
@@ -199,46 +228,63 @@ Examples:
   tidegate explain tcp [2001:db8::7]:40000 [2001:db8:1::1]:22 --interface dmz
   tidegate explain tcp 10.0.4.7 192.0.2.10:443 --at '2026-01-31 03:12'")]
     Explain {
-        /// Protocol: tcp, udp, icmp, icmpv6, sctp, gre, esp, or a number. Or one address, and nothing else.
+        /// Protocol (tcp, udp, icmp, icmpv6, sctp, gre, esp or a number), or a host address as the only
+        /// argument.
         #[arg(value_name = "PROTOCOL|ADDRESS")]
         protocol: String,
-        /// Who begins it: an address, and a port if that matters.
+        /// Source address, optionally with a port.
         #[arg(requires = "destination")]
         source: Option<FlowEnd>,
-        /// Whom it is for: an address, and its port.
+        /// Destination address, with a port if the protocol has ports.
         destination: Option<FlowEnd>,
-        /// The port or network interface that it comes in by; otherwise the one that leads back to its source.
-        #[arg(long, value_name = "PORT", requires = "source")]
+        /// Ingress interface or `[[port]]` name (default: the interface on the route back to the source).
+        #[arg(long, value_name = "INTERFACE", requires = "source")]
         interface: Option<String>,
-        /// By the policy of then, with the zones and routes of now: how long ago, or a time in UTC. Only in a cluster.
+        /// Use the policy that was active at this point: a duration ago, or a time in UTC. Requires a
+        /// cluster.
+        ///
+        /// The current zones and routes are still used.
         #[arg(long, value_name = "DURATION|TIME", requires = "source")]
         at: Option<String>,
     },
-    /// Why packets were dropped: every reason with its count, or each flow as it happens.
+    /// Show drop counters by reason, or follow dropped flows live.
+    ///
+    /// The counters are for this node only. --follow covers all nodes.
     #[command(after_help = "\
 Examples:
   tidegate drops --nonzero
   tidegate drops --follow
   tidegate drops --follow --source-prefix 10.0.4.7 -o json")]
     Drops(Box<DropsArgs>),
-    /// Traffic between two hosts that shows every gap, loss and break on the way. Needs no daemon.
+    /// Measure outages and packet loss between two hosts.
+    ///
+    /// Sends test traffic from a client to a server, and reports every gap, lost datagram and broken
+    /// connection. Does not need the daemon.
     #[command(subcommand)]
     Probe(ProbeVerb),
-    /// Connect this machine to a tunnel gateway. Needs no daemon.
+    /// Connect this machine to a VPN gateway as a client.
+    ///
+    /// Uses CONNECT-IP over HTTP/3. Does not need the daemon.
     #[command(subcommand)]
     Tunnel(TunnelVerb),
-    /// Print a completion script for a shell.
+    /// Print a shell completion script.
     #[command(after_help = "Example:\n  tidegate completions bash > /etc/bash_completion.d/tidegate")]
     Completions {
-        /// The shell.
+        /// Shell to generate the script for.
         shell: clap_complete::Shell,
     },
     /// Print the version.
     Version,
-    /// Has the daemon that starts it stand still for a drill.
+    /// Write the man pages of all commands (used to build packages).
+    #[command(hide = true)]
+    ManPages {
+        /// Output directory, which is created if it does not exist.
+        directory: PathBuf,
+    },
+    /// Pause the parent daemon for a drill (internal).
     #[command(hide = true)]
     HoldParent {
-        /// For so many milliseconds.
+        /// Length of the pause in milliseconds.
         ms: u64,
     },
 }
@@ -246,15 +292,17 @@ Examples:
 /// `port`.
 #[derive(Subcommand, Debug)]
 pub enum PortVerb {
-    /// Every configured port: interface, state, addresses, packets. `-o wide` adds MAC, MTU, drops.
-    List,
-    /// Give interfaces back to the kernel, when the daemon is stopped for good.
+    /// List the configured interfaces with their state, addresses and packet counters.
     ///
-    /// Takes the XDP program off, which drops transit while no daemon runs. The kernel forwards nothing all the same,
-    /// until you switch its forwarding on. Needs root, and no daemon.
+    /// `-o wide` adds the MAC address, MTU and drops.
+    List,
+    /// Release interfaces to the kernel after stopping the daemon permanently.
+    ///
+    /// Detaches the XDP program, which drops transit traffic while the daemon is not running. The kernel
+    /// still forwards nothing until you enable IP forwarding. Requires root, and the daemon must be stopped.
     #[command(after_help = "Examples:\n  tidegate port release\n  tidegate port release eth1 eth2")]
     Release {
-        /// Network interfaces; without any all that have the program.
+        /// Interfaces to release (default: all that have Tidegate's XDP program).
         #[arg(value_name = "INTERFACE")]
         interfaces: Vec<String>,
     },
@@ -263,16 +311,19 @@ pub enum PortVerb {
 /// `sync`.
 #[derive(Subcommand, Debug)]
 pub enum SyncVerb {
-    /// Who is there, who is in sync, and how far each peer is behind. Exit code 5 if anything is not as it should be.
+    /// Show which peers are reachable and in sync, and their replication lag.
     ///
-    /// LAG is changes that were not sent to the peer yet; PENDING what it has not acknowledged. `-o wide` adds records
-    /// by kind, resyncs by reason, and what was refused.
+    /// LAG counts changes that have not been sent to the peer yet. PENDING counts those that the peer has not
+    /// acknowledged. `-o wide` adds records by type, resyncs by reason, and rejected records. Exits with code
+    /// 5 if replication has a problem.
     #[command(after_help = "Examples:\n  tidegate sync status\n  tidegate sync status -o wide")]
     Status,
-    /// Exchange all sessions with the peers anew. Interrupts nothing; needed only when `session verify` finds something.
+    /// Resynchronise all sessions with the peers.
+    ///
+    /// Traffic is not interrupted. A resync is only needed if `session verify` finds differences.
     #[command(after_help = "Examples:\n  tidegate sync resync\n  tidegate sync resync --peer fw-2")]
     Resync {
-        /// Only with this peer: name or number.
+        /// Resync only with this peer (name or number).
         #[arg(long, value_name = "NODE")]
         peer: Option<String>,
     },
@@ -281,10 +332,11 @@ pub enum SyncVerb {
 /// `session`.
 #[derive(Subcommand, Debug)]
 pub enum SessionVerb {
-    /// List sessions, all or those that the filters name. They stream: `| head` is cheap.
+    /// List all sessions, or those that match the filters.
     ///
-    /// In a cluster every node answers for the sessions that it owns, whichever node is asked. A node that does not
-    /// answer is named, and the exit code is 5.
+    /// The output is streamed, so piping it to `head` is cheap. In a cluster, the list covers all nodes, and
+    /// each node reports the sessions that it owns. If a node does not respond, the output names that node
+    /// and the exit code is 5.
     #[command(after_help = "\
 Examples:
   tidegate session list --protocol udp --destination-port 53
@@ -295,93 +347,101 @@ Examples:
   tidegate session list --local
   tidegate session list --policy trust/untrust/web -o json")]
     List {
-        /// Which sessions.
-        #[command(flatten)]
-        filter: SessionQuery,
-        /// At most so many. With --sort 1000, if not given, and at most 100000.
+        /// Maximum number of sessions to list (with --sort: default 1000, at most 100000).
         #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
         limit: Option<u64>,
         /// Sort by duration, idle, remaining, timeout, packets, bytes, protocol, state, source, destination,
-        /// source-port or destination-port; with :desc the largest first.
+        /// source-port or destination-port. Append :desc for descending order.
         #[arg(long, value_name = "FIELD[:desc]")]
         sort: Option<String>,
-        /// Only the table of this node: copies of sessions that other nodes own too.
+        /// Use only this node's session table, including replicas of other nodes' sessions.
         #[arg(long)]
         local: bool,
+        /// Which sessions.
+        #[command(flatten)]
+        filter: SessionQuery,
     },
-    /// Everything about one session, both wings.
+    /// Show all details of one session, in both directions.
     #[command(after_help = "Example:\n  tidegate session show 1-6b01a2c3-42")]
     Show {
-        /// Session id, as `session list` prints it.
+        /// Session ID, as shown by `session list`.
         id: String,
-        /// As this node's table has it, also if another node owns it.
+        /// Show the entry in this node's session table, even if another node owns the session.
         #[arg(long)]
         local: bool,
     },
-    /// Tell of sessions as they come, change their state and end, until Ctrl-C.
+    /// Print sessions as they are created, change state and end.
     ///
-    /// With -o json one object a line. When more happens than is read, events are left out, and a line says
-    /// how many.
+    /// Runs until Ctrl-C. With -o json, prints one object per line. If events occur faster than the output is
+    /// read, some are skipped, and a line reports how many.
     #[command(after_help = "\
 Examples:
   tidegate session watch --destination-port 443
   tidegate session watch --policy trust/untrust/web -o json")]
     Watch {
+        /// Watch only this node's session table.
+        #[arg(long)]
+        local: bool,
         /// Which sessions.
         #[command(flatten)]
         filter: SessionQuery,
-        /// Only what happens in the table of this node.
-        #[arg(long)]
-        local: bool,
     },
-    /// Write the packets of a session, or of a filter, on all nodes into one pcapng file. Only for root.
+    /// Capture packets on all nodes into one pcapng file.
     ///
-    /// tcpdump on a port does not see what is forwarded. Each packet is there as it came and as it left, with its verdict as a
-    /// comment; dropped ones too. Exit code 5 if the file lacks something, such as the part of a node that died.
+    /// Captures one session, or the traffic that matches the filters. Requires root. Use this command instead
+    /// of tcpdump, which does not see forwarded traffic on the firewall's interfaces.
+    ///
+    /// Each packet is recorded as received and as sent, with the verdict as a comment. Dropped packets are
+    /// included. Exits with code 5 if the capture is incomplete, for example because a node failed.
     #[command(after_help = "\
 Examples:
   tidegate session capture 1-6b01a2c3-42 -w session.pcapng
-  tidegate session capture --source-prefix 10.0.4.7 --for 5m --snaplen 128 -w host.pcapng
+  tidegate session capture --source-prefix 10.0.4.7 --for 5m --snaplen 128 \\
+      -w host.pcapng
   tidegate session capture --destination-port 53 -w - | tshark -r -")]
     Capture(Box<CaptureArgs>),
-    /// How many sessions there are, by protocol and state, and how full the table is.
+    /// Show session counts by protocol and state, and table occupancy.
     ///
-    /// Sums over all nodes of the cluster, each of which counts the sessions that it owns; then each node by itself.
-    #[command(
-        after_help = "Examples:\n  tidegate session summary\n  tidegate session summary --node fw-2 --protocol udp"
-    )]
+    /// Shows the totals for the cluster, followed by each node. Each node counts the sessions that it owns.
+    #[command(after_help = "\
+Examples:
+  tidegate session summary
+  tidegate session summary --node fw-2 --protocol udp")]
     Summary {
+        /// Use only this node's session table, including replicas of other nodes' sessions.
+        #[arg(long)]
+        local: bool,
         /// Which sessions to count.
         #[command(flatten)]
         filter: SessionQuery,
-        /// Only the table of this node: copies of sessions that other nodes own too.
-        #[arg(long)]
-        local: bool,
     },
-    /// Do all nodes hold the same sessions? Compares digests, then names sessions and fields that differ.
+    /// Check that all nodes have the same sessions.
     ///
-    /// What is on its way between nodes is given a moment. Sessions whose protocol or rule is not replicated are
-    /// left out. Exit code 5 when sessions differ, or a node does not answer.
+    /// Compares digests, then lists the sessions and fields that differ. Updates that are still in flight are
+    /// given a moment to arrive. Sessions whose protocol or rule is not replicated are ignored. Exits with
+    /// code 5 if sessions differ or a node does not respond.
     #[command(after_help = "Examples:\n  tidegate session verify\n  tidegate session verify -o json")]
     Verify,
-    /// End sessions at once. Their next packets are judged anew, as first packets.
+    /// Delete sessions immediately.
     ///
-    /// In a cluster on all nodes, each of which ends the sessions that it owns; --node names one of them.
+    /// The next packet of a cleared session is evaluated as the first packet of a new flow. In a cluster,
+    /// every node clears the matching sessions that it owns. Use --node to clear only the sessions of one
+    /// node.
     ///
-    /// Asks first on a terminal, and says if your own SSH connection would go. Without a terminal it
-    /// refuses (exit code 4) unless --yes is given.
+    /// On a terminal, the command asks for confirmation, and warns if your own SSH connection would be
+    /// cleared. Without a terminal, it requires --yes and otherwise exits with code 4.
     #[command(after_help = "\
 Examples:
   tidegate session clear --id 1-6b01a2c3-42
   tidegate session clear --protocol tcp --destination-port 8000-8099
   tidegate session clear --all --yes")]
     Clear {
+        /// Clear all sessions (cannot be combined with filters).
+        #[arg(long, conflicts_with = "SessionQuery")]
+        all: bool,
         /// Which sessions.
         #[command(flatten)]
         filter: SessionQuery,
-        /// Every session; takes no filter beside it.
-        #[arg(long, conflicts_with = "SessionQuery")]
-        all: bool,
     },
 }
 

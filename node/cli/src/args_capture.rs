@@ -9,22 +9,24 @@ use tidegate_api::{CAPTURE_MS_MAX, SessionQuery};
 /// `session capture`.
 #[derive(Args, Debug)]
 pub struct CaptureArgs {
-    /// One session, as `session list` prints its id. Without it the filters say which packets.
+    /// Session to capture, as shown by `session list` (default: all traffic that matches the filters).
     #[arg(value_name = "ID", conflicts_with = "id")]
     pub session: Option<String>,
-    /// The file, which only its owner may read; - is stdout. One that exists is replaced only with --yes.
+    /// Output file, or - for stdout.
+    ///
+    /// The file is readable only by its owner. Overwriting an existing file requires --yes.
     #[arg(short, long, value_name = "FILE")]
     pub write: PathBuf,
-    /// End after so long: seconds, or such as 30s, 5m. At most 1h.
+    /// Stop after this time, such as 30s or 5m (at most 1h; a plain number means seconds).
     #[arg(long = "for", value_name = "DURATION", default_value = "1m", value_parser = lasts)]
     pub lasts: Duration,
-    /// End before the packets in the file are more than so many megabytes.
+    /// Stop before the captured packets exceed this size in megabytes.
     #[arg(long, value_name = "MB", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=100_000))]
     pub max_size: u64,
-    /// Only the first bytes of each frame, 64 or more. 128 have the headers, and little else.
+    /// Capture only this many bytes of each frame (at least 64; 128 covers the headers).
     #[arg(short, long, value_name = "BYTES", value_parser = clap::value_parser!(u16).range(64..))]
     pub snaplen: Option<u16>,
-    /// Only on the node that is asked.
+    /// Capture only on this node.
     #[arg(long, conflicts_with_all = ["node", "owner"])]
     pub local: bool,
     /// Which packets.
@@ -35,5 +37,5 @@ pub struct CaptureArgs {
 fn lasts(text: &str) -> Result<Duration, String> {
     let lasts = duration(text)?;
     let is_sane = (1..=u128::from(CAPTURE_MS_MAX)).contains(&lasts.as_millis());
-    is_sane.then_some(lasts).ok_or_else(|| "out of range; write 1ms to 1h".to_owned())
+    is_sane.then_some(lasts).ok_or_else(|| "the duration must be between 1ms and 1h".to_owned())
 }

@@ -8,145 +8,174 @@ use std::time::Duration;
 /// `cluster`.
 #[derive(Subcommand, Debug)]
 pub enum ClusterVerb {
-    /// Found a cluster with this node as its first member.
+    /// Create a cluster with this node as its first member.
     ///
-    /// Makes the cluster's own certificate authority and this node's certificate, and takes the policy in force
-    /// as revision 1. Nothing that is forwarded is interrupted. Other nodes come with `cluster token create` here
-    /// and `cluster join` there.
+    /// Creates the cluster's certificate authority (CA) and this node's certificate. The active policy
+    /// becomes revision 1. Traffic is not interrupted.
+    ///
+    /// To add a node, run `cluster token create` on this node and `cluster join` on the new node.
     #[command(after_help = "\
 Examples:
   tidegate cluster init --name edge --address 10.90.0.1
-  tidegate cluster init --name edge --node fw-1 --address 10.90.0.1 --address 192.0.2.1:7400")]
+  tidegate cluster init --name edge --node fw-1 \\
+      --address 10.90.0.1 --address 192.0.2.1:7400")]
     Init {
-        /// The cluster's name: letters, digits, - and _.
+        /// Cluster name (letters, digits, - and _).
         #[arg(long)]
         name: String,
-        /// This node's name in it; without it the configured one. Log records of flows carry it from the next start on.
+        /// Name of this node in the cluster (default: the configured name).
+        ///
+        /// Session logs use this name after the next restart.
         #[arg(long, value_name = "NAME")]
         node: Option<String>,
-        /// Where other nodes reach this one, IP[:PORT]; repeat it for each path, the best first.
-        /// Without a port 7400 (UDP).
-        #[arg(long = "address", value_name = "ADDR", required = true, num_args = 1..)]
+        /// Address at which other members reach this node (default port: UDP 7400).
+        ///
+        /// Repeat this option for each heartbeat path, with the preferred path first.
+        #[arg(long = "address", value_name = "IP[:PORT]", required = true, num_args = 1..)]
         addresses: Vec<String>,
     },
-    /// Make this node a member, by a token that a member created.
+    /// Join this node to a cluster, using a join token.
     ///
-    /// The cluster's fingerprint in the token is checked before its secret is shown. From then on the cluster's
-    /// policy is in force here, and not a file's. The same command again, after an answer that was lost, costs
-    /// nothing.
-    #[command(override_usage = "tidegate cluster join [OPTIONS] <TOKEN> --address <ADDR>...")]
+    /// The node verifies the cluster against the fingerprint in the token before it sends the token's secret.
+    /// After joining, the node enforces the cluster's policy instead of its policy file. If the reply is
+    /// lost, you can safely run the same command again.
+    #[command(override_usage = "tidegate cluster join [OPTIONS] <TOKEN> --address <IP[:PORT]>...")]
     #[command(after_help = "\
 Examples:
   tidegate cluster join tidegate-join-1-... --address 10.90.0.2
   tidegate cluster join token.txt --address 10.90.0.2
-  ssh fw-1 tidegate cluster token create | tidegate cluster join - --address 10.90.0.2")]
+  ssh fw-1 tidegate cluster token create \\
+      | tidegate cluster join - --address 10.90.0.2")]
     Join {
-        /// The token, a file that holds it, or `-` for stdin.
+        /// Join token, a file that contains the token, or - for stdin.
         token: String,
-        /// This node's name in the cluster; without it the configured one. Log records of flows carry it from the next
-        /// start on.
+        /// Name of this node in the cluster (default: the configured name).
+        ///
+        /// Session logs use this name after the next restart.
         #[arg(long, value_name = "NAME")]
         node: Option<String>,
-        /// Where other nodes reach this one, IP[:PORT]; repeat it for each path, the best first.
-        /// Without a port 7400 (UDP).
-        #[arg(long = "address", value_name = "ADDR", required = true, num_args = 1..)]
+        /// Address at which other members reach this node (default port: UDP 7400).
+        ///
+        /// Repeat this option for each heartbeat path, with the preferred path first.
+        #[arg(long = "address", value_name = "IP[:PORT]", required = true, num_args = 1..)]
         addresses: Vec<String>,
     },
-    /// Join tokens: each lets one node in, once.
+    /// Create, list and revoke single-use join tokens.
     #[command(subcommand)]
     Token(TokenVerb),
-    /// The cluster as this node sees it: leader, quorum, policy, certificate, members.
+    /// Show the Raft leader, quorum, policy, certificate and members, as seen by this node.
     Status,
-    /// Every member: role, addresses, whether it is connected, and the policy revision that it enforces.
+    /// List the members with their role, addresses, connection state and active policy revision.
     Members,
-    /// How full the session tables are: of each node, and of the cluster. Works on a node in no cluster too.
+    /// Show session table occupancy for each node and for the cluster.
     ///
-    /// OWNED is sessions that the node decides about, USED also its copies of other nodes' sessions. The cluster's
-    /// share is all sessions, each counted once, of what the smallest table can hold. Exit code 5 if a node's table is
-    /// not known.
-    #[command(
-        after_help = "Examples:\n  tidegate cluster occupancy\n  tidegate cluster occupancy -o json | jq .cluster.occupancy_percent"
-    )]
+    /// OWNED counts the sessions that the node owns. USED also counts its replicas of other nodes' sessions.
+    /// The occupancy of the cluster is the number of distinct sessions relative to the capacity of the
+    /// smallest table.
+    ///
+    /// Also works on a standalone node. Exits with code 5 if the occupancy of a node is unknown.
+    #[command(after_help = "\
+Examples:
+  tidegate cluster occupancy
+  tidegate cluster occupancy -o json | jq .cluster.occupancy_percent")]
     Occupancy,
-    /// What would happen if a member died now: its sessions, its addresses, and the policy.
+    /// Show how the loss of a member would affect sessions, virtual addresses and the policy.
     ///
-    /// Exit code 5 if traffic would suffer.
+    /// Exits with code 5 if traffic would be affected.
     #[command(after_help = "Examples:\n  tidegate cluster impact\n  tidegate cluster impact fw-1")]
     Impact {
-        /// Name or number; without it each member.
+        /// Member name or number (default: each member in turn).
         node: Option<String>,
     },
-    /// Every change that was agreed on: when, who asked, at which node, and what became of it.
+    /// Show the changes committed through Raft, with time, user, node and outcome.
     History {
-        /// Instead, when sessions began to age aggressively, when normally again, and why.
+        /// Show instead when aggressive ageing started and stopped, and why.
         #[arg(long)]
         ageing: bool,
     },
-    /// Have another node answer for virtual addresses, without losing a packet.
+    /// Gracefully move redundancy groups to another node, without packet loss.
     ///
-    /// Waits until that node has all sessions. Refused (exit code 4) with the reason if it could not take over. The group
-    /// stays there until it is moved again, or `group reset` lets priorities count.
+    /// Waits until the target node has all sessions, then makes it the active node for the virtual addresses.
+    /// If the target is not ready to take over, the command gives the reason and exits with code 4.
+    ///
+    /// The group stays on the target node until it is moved again, or until `group reset` restores selection
+    /// by priority.
     #[command(after_help = "\
 Examples:
   tidegate cluster switchover --to fw-2
   tidegate cluster switchover --group 1 --to fw-2")]
     Switchover {
-        /// Only this group; without it all that other nodes hold.
+        /// Move only this redundancy group (default: all groups that are active on other nodes).
         #[arg(long, value_name = "ID")]
         group: Option<u8>,
-        /// The node that is to answer: name or number.
+        /// Node that becomes active (name or number).
         #[arg(long, value_name = "NODE")]
         to: String,
     },
-    /// Have a node answer for virtual addresses at once, without waiting for sessions or monitors.
+    /// Force an immediate failover, without waiting for session sync or monitors.
     ///
-    /// For when `switchover` is refused. A node that is drained, has priority 0, or cannot answer is refused here too. Sessions that the node does not have are cut. Says first what may be lost, and
-    /// asks on a terminal; without one it wants --yes (exit code 4).
+    /// Use this command when `switchover` is refused. Connections whose sessions have not reached the target
+    /// node are cut. The failover is still refused if the target is drained, has priority 0 or cannot serve
+    /// the virtual addresses.
+    ///
+    /// On a terminal, the command shows what may be lost and asks for confirmation. Without a terminal, it
+    /// requires --yes and otherwise exits with code 4.
     #[command(after_help = "Example:\n  tidegate cluster failover --to fw-2 --yes")]
     Failover {
-        /// Only this group; without it all that other nodes hold.
+        /// Move only this redundancy group (default: all groups that are active on other nodes).
         #[arg(long, value_name = "ID")]
         group: Option<u8>,
-        /// The node that is to answer; without it the one that is asked.
+        /// Node that becomes active (default: this node).
         #[arg(long, value_name = "NODE")]
         to: Option<String>,
     },
-    /// Remove a member for good; its number never returns. It denies everything from then on.
+    /// Permanently remove a member from the cluster.
     ///
-    /// Asks first on a terminal; without one it wants --yes (exit code 4). To come back, the node's cluster
-    /// directory is moved away and the node joins anew.
-    #[command(
-        after_help = "Examples:\n  tidegate cluster remove fw-2\n  tidegate cluster remove 2 --yes\n  tidegate cluster remove --stolen fw-2"
-    )]
+    /// The removed node denies all traffic from then on, and its member number is never reused. To bring the
+    /// node back, move its cluster directory aside and join it again.
+    ///
+    /// On a terminal, the command asks for confirmation. Without a terminal, it requires --yes and otherwise
+    /// exits with code 4.
+    #[command(after_help = "\
+Examples:
+  tidegate cluster remove fw-2
+  tidegate cluster remove 2 --yes
+  tidegate cluster remove --stolen fw-2")]
     Remove {
-        /// Name or number.
+        /// Member name or number.
         node: String,
-        /// Somebody else has the machine, its disk or a copy of it: change the cluster's CA too, so that what the node holds
-        /// opens nothing any more. Also for a node that was removed already. Members that are away must join again.
+        /// Also replace the cluster's CA, because the machine, its disk or a backup is compromised.
+        ///
+        /// The keys on that machine then no longer give access to the cluster. This option also works for a
+        /// node that has already been removed. Members that are unreachable at the time must join again.
         #[arg(long)]
         stolen: bool,
     },
-    /// New keys and certificates for all members, without losing a connection. They also renew themselves.
-    Rotate,
-    /// Carry the cluster on from this node alone, when the others are lost and there is no quorum.
+    /// Rotate the keys and certificates of all members.
     ///
-    /// Starts a new generation with this node's copy of policy and history. All other members are fenced: one
-    /// that comes back denies everything until it has joined anew. A change that the lost ones had agreed on
-    /// without this node is gone. Refused while there is a quorum (exit code 4). Asks first on a terminal;
-    /// without one it wants --yes.
+    /// No connection is lost. Certificates are also renewed automatically.
+    Rotate,
+    /// Recover the cluster from this node alone, after quorum is permanently lost.
+    ///
+    /// Starts a new cluster generation from this node's copy of the policy and history. Any change that the
+    /// lost members committed without this node is lost. All other members are fenced: a member that comes
+    /// back denies all traffic until it joins again.
+    ///
+    /// Refused with exit code 4 while the cluster has a quorum. On a terminal, the command asks for
+    /// confirmation. Without a terminal, it requires --yes.
     #[command(after_help = "Example:\n  tidegate cluster recover --force")]
     Recover {
-        /// Yes, without a quorum.
+        /// Acknowledge that recovery proceeds without a quorum.
         #[arg(long, required = true)]
         force: bool,
     },
-    /// Issue this node's certificate anew, offline: for when all have expired. The daemon must be stopped.
+    /// Reissue this node's certificate offline, after all certificates have expired.
     ///
-    /// Needs the CA key, which every full member has. Works on the files of `cluster.directory`; start the daemon
-    /// afterwards.
+    /// Stop the daemon first, and start it again afterwards. The command works directly on the files in
+    /// `cluster.directory`. It needs the CA key, which every member except a witness has.
     #[command(after_help = "Example:\n  tidegate cluster reissue --config /etc/tidegate/node.toml")]
     Reissue {
-        /// The node's configuration file.
+        /// Node configuration file (node.toml).
         #[arg(long, value_name = "FILE")]
         config: PathBuf,
     },
@@ -155,24 +184,26 @@ Examples:
 /// `cluster token`.
 #[derive(Subcommand, Debug)]
 pub enum TokenVerb {
-    /// Print a new token. Whoever has it can join once: hand it over as one hands over a password.
+    /// Create a join token and print it.
+    ///
+    /// Anyone who has the token can use it to join the cluster once, so treat it like a password.
     #[command(after_help = "\
 Examples:
   tidegate cluster token create
   tidegate cluster token create --role witness --ttl 1h")]
     Create {
-        /// How long it is good.
+        /// How long the token is valid.
         #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = duration)]
         ttl: Duration,
-        /// What may join with it.
+        /// Role of the member that joins with this token.
         #[arg(long, value_enum, default_value_t = MemberRole::Node)]
         role: MemberRole,
     },
-    /// All tokens that may still matter, without their secrets.
+    /// List join tokens, without their secrets.
     List,
-    /// Take a token back.
+    /// Revoke a join token.
     Revoke {
-        /// Its id, as `cluster token list` prints it.
+        /// Token ID, as shown by `cluster token list`.
         id: String,
     },
 }
@@ -180,9 +211,9 @@ Examples:
 /// `--role`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub enum MemberRole {
-    /// Forwards and votes.
+    /// Forwards traffic and votes in Raft.
     Node,
-    /// Only votes: the third vote of a pair.
+    /// Only votes in Raft, as the tiebreaker for a pair of nodes.
     Witness,
 }
 

@@ -5,37 +5,41 @@ use clap::{Args, Subcommand};
 /// `drill`.
 #[derive(Subcommand, Debug)]
 pub enum DrillVerb {
-    /// Every drill: what it does, and whether it can run here now.
+    /// List the drills, and whether each can run on this cluster now.
     #[command(after_help = "Examples:\n  tidegate drill list\n  tidegate drill list -o json")]
     List,
-    /// Rehearse a failure: what it will do is shown first, then it is done, measured and judged.
+    /// Inject a failure and check how the cluster handles it.
     ///
-    /// The cluster must be whole. A member that the drill does not hurt conducts it and keeps the report, so it goes on
-    /// when this command ends. Ctrl-C stops the drill and waits until the cluster is whole again. Exit code 5 if a promise
-    /// was broken, 1 if the drill was stopped or nobody can tell.
+    /// Shows the plan first, then injects the failure, measures its effect and reports whether the drill
+    /// passed. The cluster must be healthy.
+    ///
+    /// A member that the drill does not affect coordinates the drill and stores the report, so the drill
+    /// continues if this command is killed. Ctrl-C aborts the drill and waits for the cluster to recover.
+    ///
+    /// Exits with code 5 if the drill failed, and with code 1 if it was aborted or inconclusive.
     #[command(after_help = "\
 Examples:
   tidegate drill run switchover
   tidegate drill run kill-active --probe 192.0.2.10:9478
   tidegate drill run sync-cut --node fw-2 --yes -o json")]
     Run {
-        /// Its name, as `drill list` shows it.
+        /// Drill name, as shown by `drill list`.
         name: String,
-        /// The node that it hurts. Without it the drill chooses.
+        /// Node to inject the failure on (default: chosen by the drill).
         #[arg(long, value_name = "NODE")]
         node: Option<String>,
-        /// Where `tidegate probe client` answers: the gaps of its flows are judged too.
+        /// Report address of a running `tidegate probe client`, whose traffic gaps are then checked too.
         #[arg(long, value_name = "URL")]
         probe: Option<String>,
     },
-    /// The newest reports of all members, or one of them.
+    /// List the latest drill reports from all members, or show one report.
     #[command(after_help = "\
 Examples:
   tidegate drill report
   tidegate drill report kill-active-20260131T030000Z
   tidegate drill report kill-active-20260131T030000Z --html > report.html")]
     Report {
-        /// Its id. With a format and without an id: the newest one.
+        /// Report ID (default with --html, --markdown or --junit: the latest report).
         id: Option<String>,
         /// As what.
         #[command(flatten)]
@@ -47,13 +51,13 @@ Examples:
 #[derive(Args, Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[group(multiple = false)]
 pub struct ReportFormat {
-    /// One page that needs nothing else, with the timeline as a picture.
+    /// Print a self-contained HTML page with a timeline chart.
     #[arg(long)]
     pub html: bool,
-    /// Markdown, for a ticket.
+    /// Print Markdown, for example for a ticket.
     #[arg(long)]
     pub markdown: bool,
-    /// JUnit XML, for a CI system.
+    /// Print JUnit XML for a CI system.
     #[arg(long)]
     pub junit: bool,
 }

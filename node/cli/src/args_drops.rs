@@ -6,13 +6,13 @@ use tidegate_api::SessionQuery;
 /// `drops`.
 #[derive(Args, Debug)]
 pub struct DropsArgs {
-    /// Leave out reasons that no packet was dropped for.
+    /// Hide drop reasons whose counter is zero.
     #[arg(long, conflicts_with = "follow")]
     pub nonzero: bool,
-    /// Tell of dropped flows of all nodes as they happen, with reason and rule, until Ctrl-C. Takes the filters.
+    /// Print dropped flows from all nodes live, with reason and rule, until Ctrl-C. Accepts the filters.
     #[arg(short, long)]
     pub follow: bool,
-    /// With --follow: only the drops of the node that is asked.
+    /// With --follow, show only the drops on this node.
     #[arg(long, requires = "follow", conflicts_with_all = ["node", "owner"])]
     pub local: bool,
     /// Which flows.

@@ -8,60 +8,72 @@ use tidegate_api::GatewayClear;
 /// `gateway`.
 #[derive(Subcommand, Debug)]
 pub enum GatewayVerb {
-    /// Clients' sessions: how many there are in each state, then every federation, and every peer of WireGuard. `-o wide` adds traffic.
+    /// List VPN client sessions and WireGuard peers.
+    ///
+    /// Shows the number of client sessions in each state, then each federation (the apps on one device that
+    /// share a login) and each WireGuard peer. `-o wide` adds traffic counters and public keys.
     #[command(after_help = "Examples:\n  tidegate gateway sessions\n  tidegate gateway sessions -o json")]
     Sessions,
-    /// Whether clients are served, and by which node; addresses, credentials and dropped packets in numbers.
+    /// Show the status of the VPN gateway and the node on which it is active.
     ///
-    /// Exit code 5 if no client is served.
+    /// Includes the gateway's addresses, address pool usage, and counters for authentications and dropped
+    /// packets. Exits with code 5 if the gateway is not serving clients.
     #[command(after_help = "Example:\n  tidegate gateway show")]
     Show,
-    /// End sessions of clients at once: their apps must authenticate again.
+    /// Disconnect VPN clients immediately, forcing them to authenticate again.
     #[command(after_help = "Examples:\n  tidegate gateway clear --user ann\n  tidegate gateway clear --all")]
+    #[command(override_usage = "tidegate gateway clear [OPTIONS] <--id|--user|--peer|--all>")]
     Clear(GatewayClearArgs),
-    /// Make the hash of a user's password, for `password` of a [[user]] in the policy. Needs no daemon.
+    /// Hash a password for a `[[user]]` in the policy.
     ///
-    /// Asks for the password twice, and shows nothing of it. Without a terminal it reads one line from stdin.
-    #[command(
-        after_help = "Examples:\n  tidegate gateway hash-password\n  tidegate gateway hash-password < password.txt"
-    )]
+    /// Prints the value for the `password` key. On a terminal, the command prompts for the password twice
+    /// without echoing it. Otherwise it reads one line from stdin. Does not need the daemon.
+    #[command(after_help = "\
+Examples:
+  tidegate gateway hash-password
+  tidegate gateway hash-password < password.txt")]
     HashPassword,
-    /// Make the private key of [wireguard], and print its public key. Needs no daemon.
+    /// Generate the gateway's WireGuard private key and print the public key.
     ///
-    /// If the file is there already, it stays as it is, and its public key is printed.
+    /// If the file already exists, it is left unchanged and its public key is printed. Does not need the
+    /// daemon.
     #[command(after_help = "Example:\n  tidegate gateway make-key /etc/tidegate/wireguard.key")]
     MakeKey {
-        /// The file, for `wireguard_key` in node.toml. All nodes need the same.
+        /// Key file to set as `wireguard_key` in node.toml. All nodes need the same key.
         file: PathBuf,
     },
-    /// Make keys and find an address for a device or site with WireGuard, and print its file.
+    /// Generate a WireGuard configuration for a new device or site.
     ///
-    /// The file goes to stdout; the table for the policy, and on a terminal a QR code for phones, go to stderr. The peer's
-    /// private key is in that file only, and never reaches the cluster.
-    #[command(
-        after_help = "Examples:\n  tidegate gateway add-peer ann-phone --apply\n  tidegate gateway add-peer branch --network 10.20.0.0/16 --apply > branch.conf"
-    )]
+    /// Generates the peer's keys, picks a free address and prints the peer's configuration file to stdout.
+    /// The TOML table to add to the policy goes to stderr, as does a QR code for phones if stderr is a
+    /// terminal.
+    ///
+    /// The peer's private key exists only in that configuration file, and is never sent to the cluster.
+    #[command(after_help = "\
+Examples:
+  tidegate gateway add-peer ann-phone --apply
+  tidegate gateway add-peer branch --network 10.20.0.0/16 --apply > branch.conf")]
     AddPeer(AddPeerArgs),
 }
 
 /// `gateway add-peer`.
 #[derive(Args, Debug)]
 pub struct AddPeerArgs {
-    /// What the policy, reports and logs call it.
+    /// Peer name, as used in the policy, reports and logs.
     pub name: String,
-    /// Add it to the cluster's policy at once.
+    /// Add the peer to the cluster's policy immediately.
     #[arg(long)]
     pub apply: bool,
-    /// A network behind it: it is a site's router. May be given several times.
+    /// Network behind the peer, for a site-to-site tunnel (repeatable).
     #[arg(long, value_name = "PREFIX")]
     pub network: Vec<IpNet>,
-    /// What it sends into the tunnel, in place of `routes` of [wireguard]. May be given several times.
+    /// Prefix that the peer routes into the tunnel, overriding `routes` in `[wireguard]` (repeatable).
     #[arg(long, value_name = "PREFIX")]
     pub route: Vec<IpNet>,
-    /// The zone that it is in, if not `tunnel`.
+    /// Zone of the peer (default: tunnel).
     #[arg(long, value_name = "NAME")]
     pub zone: Option<String>,
-    /// Print the QR code also where stderr is no terminal.
+    /// Print the QR code even if stderr is not a terminal.
     #[arg(long)]
     pub qr: bool,
 }
@@ -70,16 +82,18 @@ pub struct AddPeerArgs {
 #[derive(Args, Debug)]
 #[group(required = true)]
 pub struct GatewayClearArgs {
-    /// This federation; `gateway sessions` names them.
+    /// Disconnect the federation with this ID, as shown by `gateway sessions`.
     #[arg(long, value_name = "ID")]
     id: Option<String>,
-    /// Those of this user.
+    /// Disconnect all sessions of this user.
     #[arg(long, value_name = "NAME")]
     user: Option<String>,
-    /// The tunnel of this peer of WireGuard. It comes back by itself: remove it from the policy to lock it out.
+    /// Disconnect this WireGuard peer.
+    ///
+    /// The peer reconnects automatically. To lock it out, remove it from the policy.
     #[arg(long, value_name = "NAME")]
     peer: Option<String>,
-    /// All of them.
+    /// Disconnect all clients and peers.
     #[arg(long)]
     all: bool,
 }

@@ -5,21 +5,22 @@ use clap::Subcommand;
 /// `group`.
 #[derive(Subcommand, Debug)]
 pub enum GroupVerb {
-    /// Every group: its addresses, the node that answers for them, and the nodes that could.
+    /// List the redundancy groups with their virtual addresses, active node and standbys.
     #[command(after_help = "Examples:\n  tidegate group list\n  tidegate group list -o json")]
     List,
-    /// One group: what each node is to it, and what a node lacks.
+    /// Show each node's role in a redundancy group, and why a node is not ready.
     #[command(after_help = "Example:\n  tidegate group show 1")]
     Show {
-        /// Its number.
+        /// Redundancy group number.
         id: u8,
     },
-    /// Let priorities count again for a group that an operator has moved.
+    /// Restore selection by priority after a manual switchover or failover.
     ///
-    /// Moves nothing by itself: with `preempt` the group goes to the node of the highest priority after `hold_s`.
+    /// This command does not move the group by itself. If `preempt` is set, the group moves to the node with
+    /// the highest priority after `hold_s` seconds.
     #[command(after_help = "Example:\n  tidegate group reset 1")]
     Reset {
-        /// Its number.
+        /// Redundancy group number.
         id: u8,
     },
 }
@@ -27,27 +28,37 @@ pub enum GroupVerb {
 /// `node`.
 #[derive(Subcommand, Debug)]
 pub enum NodeVerb {
-    /// Take this node out: its groups go to other nodes, and it takes none, until `node undrain`.
+    /// Drain this node for maintenance, moving its redundancy groups to other nodes.
     ///
-    /// Holds over restarts. Sessions go on, and so does what other routes lead here. Exit code 5 if it keeps a group for
-    /// now, because every other node would serve it worse.
-    #[command(
-        after_help = "Example, for a restart that nobody notices:\n  tidegate node drain && systemctl restart tidegate\n  curl -s --unix-socket /run/tidegate/control.sock http://localhost/readyz     until it says \"ok\":true\n  tidegate node undrain"
-    )]
+    /// The node does not become active for any group until `node undrain`, even after a restart. Existing
+    /// sessions continue, and the node still forwards traffic that reaches it by other routes.
+    ///
+    /// If every other node is less healthy for a group, this node stays active for that group for now, and
+    /// the exit code is 5.
+    #[command(after_help = "\
+Example:
+  # Restart a node without interrupting traffic.
+  tidegate node drain && systemctl restart tidegate
+  # Repeat until the reply contains \"ok\":true.
+  curl -s --unix-socket /run/tidegate/control.sock http://localhost/readyz
+  tidegate node undrain")]
     Drain,
-    /// Let it take groups again.
+    /// Allow this node to become active for redundancy groups again.
     Undrain,
-    /// Accept a difference between this node and others, such as another uplink: it is shown, and nothing else.
+    /// Accept an intended difference between nodes, such as a different uplink.
     ///
-    /// `tidegate status` names differences that count. What one node accepts holds for all. Without a name: what is
-    /// accepted, and what is not.
+    /// An accepted difference is still shown, but no longer counts as a problem. Accepting it on one node
+    /// applies to the whole cluster. `tidegate status` names the differences that count as problems.
+    ///
+    /// Without a name, lists the differences and shows which of them are accepted.
     #[command(
         after_help = "Examples:\n  tidegate node accept way:wan\n  tidegate node accept --again way:wan"
     )]
     Accept {
-        /// Its name: way:ZONE, zone:PORT or mtu:PORT.
+        /// Differences to accept: way:ZONE (the route to a zone), zone:PORT or mtu:PORT, where PORT is a
+        /// `[[port]]` name.
         names: Vec<String>,
-        /// Let it count again.
+        /// Undo the acceptance, so that the difference counts as a problem again.
         #[arg(long, requires = "names")]
         again: bool,
     },

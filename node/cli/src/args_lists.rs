@@ -11,19 +11,23 @@ use tidegate_api::UnblockRequest;
 /// `list ...`.
 #[derive(Subcommand, Debug)]
 pub enum ListVerb {
-    /// All lists, or the entries of one.
+    /// Show all address lists, or the entries of one list.
     #[command(after_help = "Examples:\n  tidegate list show\n  tidegate list show scanners > scanners.txt")]
     Show {
-        /// The list whose entries are wanted, one a line.
+        /// Print the entries of this list, one per line.
         name: Option<String>,
     },
-    /// Put entries into a list, on all nodes.
+    /// Add entries to a list on all nodes.
     #[command(after_help = "Example:\n  tidegate list add mirrors 192.0.2.0/24 deb.example.org")]
     Add(ListEntries),
-    /// Take entries out, as they stand in it.
+    /// Remove entries from a list.
+    ///
+    /// Specify each entry as it appears in the list.
     #[command(after_help = "Example:\n  tidegate list remove mirrors 192.0.2.0/24")]
     Remove(ListEntries),
-    /// Make these all that a list holds. The same content changes nothing; emptying it needs --yes.
+    /// Replace all entries of a list.
+    ///
+    /// Nothing changes if the entries are the same. Emptying a list requires confirmation or --yes.
     #[command(after_help = "Example:\n  tidegate list replace scanners --file scanners.txt")]
     Replace(ListEntries),
 }
@@ -31,11 +35,13 @@ pub enum ListVerb {
 /// A list, and entries.
 #[derive(Args, Debug)]
 pub struct ListEntries {
-    /// An [[address_list]] of the policy.
+    /// Name of an `[[address_list]]` in the policy.
     pub name: String,
     /// Addresses, prefixes and host names.
     pub entries: Vec<String>,
-    /// A file with one entry a line, and comments behind `#` or `;`. `-` is the standard input.
+    /// Read entries from this file, or from stdin with -.
+    ///
+    /// The file has one entry per line. Comments start with `#` or `;`.
     #[arg(long, value_name = "FILE")]
     pub file: Option<PathBuf>,
 }
@@ -43,20 +49,20 @@ pub struct ListEntries {
 /// `block`.
 #[derive(Args, Debug)]
 pub struct BlockArgs {
-    /// An address or a prefix. Without one, the blocks are listed.
+    /// Address or prefix to block. Omit it to list the current blocks.
     #[arg(value_name = "ADDRESS", value_parser = prefix)]
     pub prefix: Option<IpNet>,
-    /// End it by itself after this time, such as 10m or 1h.
+    /// Remove the block automatically after this time, such as 10m or 1h.
     #[arg(long = "for", value_name = "DURATION", value_parser = duration, requires = "prefix")]
     pub lasts: Option<Duration>,
-    /// For whoever wonders later.
+    /// Reason, shown in the block list.
     #[arg(long, value_name = "TEXT", requires = "prefix")]
     pub why: Option<String>,
 }
 
 fn prefix(text: &str) -> Result<IpNet, &'static str> {
     let prefix = text.parse().or_else(|_| text.parse::<IpAddr>().map(|ip| ip.to_canonical().into()));
-    prefix.map_err(|_| "write an address, or a prefix such as 192.0.2.0/24")
+    prefix.map_err(|_| "expected an IP address, or a prefix such as 192.0.2.0/24")
 }
 
 pub(super) fn block_named(text: &str) -> Result<UnblockRequest, &'static str> {

@@ -8,183 +8,220 @@ use std::time::Duration;
 /// `policy`.
 #[derive(Subcommand, Debug)]
 pub enum PolicyVerb {
-    /// Check a policy file without a daemon: every error and warning, with file, line and column.
+    /// Check a policy file for errors and warnings.
     ///
-    /// Exit code 0 if it could be put in force (warnings are allowed), 2 if not.
-    #[command(
-        after_help = "Examples:\n  tidegate policy check policy.toml\n  tidegate policy check policy.toml -o json"
-    )]
+    /// Reports each finding with its file, line and column. Does not need the daemon. Exits with code 0 if
+    /// the policy can be applied, even with warnings, and with code 2 otherwise.
+    #[command(after_help = "\
+Examples:
+  tidegate policy check policy.toml
+  tidegate policy check policy.toml -o json")]
     Check {
-        /// The policy file; `-` reads it from stdin.
+        /// Policy file, or - for stdin.
         file: PathBuf,
     },
-    /// Put a policy in force on every node of the cluster. Ask any node; it answers for all.
+    /// Apply a policy to every node of the cluster.
     ///
-    /// The file is checked first; one with errors changes nothing (exit code 2). Then the cluster agrees on it
-    /// as the next revision, and each node is waited for until its engines enforce it: a packet sees the old
-    /// policy or the new one, never a mix, and live sessions are judged again before their next packet. The
-    /// same text again changes nothing (exit code 0). Exit code 3: no quorum, nothing was changed, or the outcome
-    /// is not known (the message says which). Exit code 5: agreed on, but a connected node does not enforce it
-    /// yet; a node that is not connected is named and catches up by itself.
+    /// Run this command on any node. It checks the file, commits it through Raft as the next revision, waits
+    /// until each node enforces it, and prints what changed. Every packet is evaluated against either the old
+    /// or the new policy, never a mix. Existing sessions are re-evaluated before their next packet. A node
+    /// that is unreachable is named in the output, and catches up automatically.
     ///
-    /// What it changes is printed. A file of `policy export` says in its first line which revision it comes from. If it lacks
-    /// what came in force since, it would undo that, and is refused without --base (exit code 4).
+    /// With --confirm-within (commit-confirm), you must run `policy confirm` in time. Otherwise every node
+    /// rolls back to the last confirmed policy by itself, even if it can no longer reach the other members.
     ///
-    /// If somebody is connected to one of the nodes themselves, by SSH for example, and could not connect again under
-    /// the new policy, that is named, and nothing changes without --yes (exit code 4).
+    /// A file from `policy export` records its revision in the first line. An outdated export that would
+    /// revert newer changes is refused with exit code 4, unless you give --base.
     ///
-    /// With --confirm-within the policy is on trial: without a `policy confirm` in time every node goes back
-    /// to the last confirmed one by itself, also when it cannot reach the others any more.
+    /// If the new policy would lock out a current connection to a node itself, such as SSH, the command names
+    /// that connection and exits with code 4, unless you give --yes.
+    ///
+    /// Applying the same text again changes nothing and exits with code 0. A file with errors changes nothing
+    /// and exits with code 2. Exit code 3 means either that there is no quorum and nothing changed, or that
+    /// the outcome is unknown; the message says which. Exit code 5 means that the policy was committed, but a
+    /// connected node does not enforce it yet.
     #[command(after_help = "\
 Examples:
   tidegate policy apply policy.toml --dry-run
-  tidegate policy apply policy.toml --dry-run --watch 1h   what would it refuse until then?
-  tidegate policy apply policy.toml --confirm-within 5m    then: tidegate policy confirm
-  tidegate policy apply policy.toml --base 41              only if revision 41 is in force, whatever the file says
-  tidegate policy apply policy.toml -o json | jq .revision")]
+  tidegate policy apply policy.toml -o json | jq .revision
+  # Watch live traffic for an hour to see what the new policy would deny.
+  tidegate policy apply policy.toml --dry-run --watch 1h
+  # Roll back automatically unless confirmed within five minutes.
+  tidegate policy apply policy.toml --confirm-within 5m
+  tidegate policy confirm
+  # Apply only if revision 41 is still active.
+  tidegate policy apply policy.toml --base 41")]
     Apply {
-        /// The policy file; `-` reads it from stdin.
+        /// Policy file, or - for stdin.
         file: PathBuf,
-        /// Check it and print what would change; change nothing.
+        /// Check the policy and show what would change, without applying it.
         #[arg(long)]
         dry_run: bool,
-        /// Go on for so long, such as 1h, and say which new flows it would refuse that pass now.
+        /// With --dry-run, watch live traffic for this long, such as 1h, and report flows that the file would
+        /// deny.
         ///
-        /// New flows of all nodes are judged beside the traffic. For each rule the first flow is shown that it lets in and
-        /// the file would refuse, and the sums at the end, also after Ctrl-C.
+        /// New flows on all nodes are also evaluated against the file, without affecting traffic. For each
+        /// active rule, the command shows the first flow that the rule permits and the file would deny.
+        /// Totals are printed at the end, or after Ctrl-C.
         #[arg(long, value_name = "DURATION", value_parser = duration, requires = "dry_run")]
         watch: Option<Duration>,
-        /// Fall back to the last confirmed policy unless confirmed in this time, such as 30s or 5m.
+        /// Roll back to the last confirmed policy unless `policy confirm` is run within this time, such as
+        /// 30s or 5m.
         #[arg(long, value_name = "DURATION", value_parser = duration)]
         confirm_within: Option<Duration>,
-        /// The revision that must be in force now: another one means that somebody else was faster.
+        /// Apply only if this revision is active, to guard against concurrent changes.
         ///
-        /// It counts, and not what the file says of the revision that it comes from.
+        /// Overrides the revision recorded in the first line of an exported file.
         #[arg(long, value_name = "REV")]
         base: Option<u32>,
     },
-    /// Keep a policy that came in force with --confirm-within.
+    /// Confirm a policy applied with --confirm-within, so that it is not rolled back.
     Confirm {
-        /// Which revision; without it the one that waits.
+        /// Revision to confirm (default: the one awaiting confirmation).
         #[arg(value_name = "REV")]
         revision: Option<u32>,
     },
-    /// The policy in force on this node: revision, source, rules in order, and how often each matched.
-    #[command(
-        after_help = "Examples:\n  tidegate policy show\n  tidegate policy show --effective\n  tidegate policy show 41"
-    )]
+    /// Show this node's active policy: revision, source, and rules with their hit counts.
+    #[command(after_help = "\
+Examples:
+  tidegate policy show
+  tidegate policy show --effective
+  tidegate policy show 41")]
     Show {
-        /// Another revision of the cluster's policy (without hits).
+        /// Show this revision instead, without hit counts.
         #[arg(value_name = "REV")]
         revision: Option<u32>,
-        /// Also print every flow setting in force and where it comes from.
+        /// Also show the effective value of every flow setting, and where it is set.
         #[arg(long)]
         effective: bool,
-        /// Only rules that have matched nothing on any node for so long, and have no session.
+        /// Show only rules with no sessions and no hits on any node for this long.
         ///
-        /// A rule is left out while some node has not counted it for that long. Exit code 5 if a node does not answer.
+        /// A rule is omitted if any node has been counting its hits for less than this time. Exits with code
+        /// 5 if a node does not respond.
         #[arg(long, value_name = "DURATION", value_parser = duration, conflicts_with = "revision")]
         unused: Option<Duration>,
     },
-    /// Compare a policy file, or an earlier revision, with the policy in force; or two revisions.
+    /// Compare a file or revision with the active policy, or compare two revisions.
     ///
-    /// Prints a unified diff, nothing when they are the same: `-` is in force (or in the first revision), `+` is
-    /// in the file (or in the other revision). A number is a revision; write ./41 for a file of that name. A file
-    /// with errors is refused with its findings (exit code 2). Exit code 0 otherwise, whether or not they differ;
-    /// scripts read `changed` of `-o json`.
+    /// Prints a unified diff, or nothing if there is no difference. Lines marked `-` are from the active
+    /// policy, and lines marked `+` are from the file or revision. With two revisions, `-` is the first and
+    /// `+` is the second. A number means a revision, so write ./41 for a file named 41.
+    ///
+    /// If the file has errors, the command prints them and exits with code 2. Otherwise it exits with code 0,
+    /// whether or not the policies differ. In scripts, use -o json and read `changed`.
     #[command(after_help = "\
 Examples:
   tidegate policy diff policy.toml
-  tidegate policy diff 41          what a rollback to revision 41 would change
+  tidegate policy diff policy.toml -o json | jq .changed
   tidegate policy diff 41 42
-  tidegate policy diff policy.toml -o json | jq .changed")]
+  # Show what a rollback to revision 41 would change.
+  tidegate policy diff 41")]
     Diff {
-        /// The policy file to compare with, or a revision.
+        /// Policy file or revision to compare.
         #[arg(value_name = "FILE|REV")]
         first: String,
-        /// Another revision: compare the first with this one.
+        /// Second revision, to compare with the first.
         #[arg(value_name = "REV")]
         second: Option<u32>,
     },
-    /// Every policy revision of the cluster: when, by whom, and what became of it.
+    /// List the cluster's policy revisions with their time, author and outcome.
     History,
-    /// Put the text of an earlier revision in force again, as a new revision.
+    /// Roll back by applying an earlier revision as a new revision.
     ///
-    /// As `policy apply` of that text: checked, agreed on, waited for, with the same exit codes.
+    /// Works like `policy apply` with the text of that revision, and has the same checks and exit codes.
     #[command(
         after_help = "Examples:\n  tidegate policy diff 41\n  tidegate policy rollback 41 --confirm-within 5m"
     )]
     Rollback {
-        /// The revision whose text comes back.
+        /// Revision to roll back to.
         #[arg(value_name = "REV")]
         revision: u32,
-        /// Fall back to the last confirmed policy unless confirmed in this time, such as 30s or 5m.
+        /// Roll back to the last confirmed policy unless `policy confirm` is run within this time, such as
+        /// 30s or 5m.
         #[arg(long, value_name = "DURATION", value_parser = duration)]
         confirm_within: Option<Duration>,
-        /// The revision that must be in force now: another one means that somebody else was faster.
+        /// Roll back only if this revision is active, to guard against concurrent changes.
         #[arg(long, value_name = "REV")]
         base: Option<u32>,
     },
-    /// Print the policy in force as it was written, comments and all. In a cluster the first line says which revision it is.
-    #[command(
-        after_help = "Examples:\n  tidegate policy export > policy.toml\n  tidegate policy export 41 > before.toml"
-    )]
+    /// Print the active policy as it was written, including comments.
+    ///
+    /// In a cluster, the first line records the revision.
+    #[command(after_help = "\
+Examples:
+  tidegate policy export > policy.toml
+  tidegate policy export 41 > before.toml")]
     Export {
-        /// Another revision of the cluster's policy.
+        /// Export this revision instead of the active one.
         #[arg(value_name = "REV")]
         revision: Option<u32>,
     },
-    /// Turn another firewall's configuration into a policy file, without a daemon.
+    /// Convert a Junos, FortiOS, nftables or iptables configuration to a policy file.
     ///
-    /// Nothing passes the result that the source denies: where a part cannot be taken over, a deny holds more and a
-    /// permit less. The policy file goes to stdout, a summary of such differences to stderr. Exit code 0 if there are
-    /// none, 5 if there are, 1 if the policy cannot be put in force, 2 if nothing is imported.
+    /// The result never permits traffic that the original denies. Where a construct cannot be converted
+    /// exactly, deny rules are widened and permit rules are narrowed. The policy goes to stdout, and a
+    /// summary of these differences to stderr. Does not need the daemon.
+    ///
+    /// Exits with code 0 if there are no differences, 5 if there are differences, 1 if the resulting policy
+    /// cannot be applied, and 2 if nothing was imported.
     #[command(after_help = "\
 Examples:
-  tidegate policy import --from nftables --zone wan=eth0 --zone lan=eth1,eth2 > policy.toml   (on the router, as root)
-  tidegate policy import --from nftables ruleset.json > policy.toml                           (`nft -j list ruleset`)
-  tidegate policy import --from iptables rules.v4 rules.v6 > policy.toml                      (`iptables-save -c`)
-  tidegate policy import --from junos fw.set > policy.toml      (`show configuration`, with `| display set` or without)
+  # The active nftables ruleset; run as root on the router.
+  tidegate policy import --from nftables \\
+      --zone wan=eth0 --zone lan=eth1,eth2 > policy.toml
+  # Saved output of `nft -j list ruleset`.
+  tidegate policy import --from nftables ruleset.json > policy.toml
+  # Saved output of `iptables-save -c` and `ip6tables-save -c`.
+  tidegate policy import --from iptables rules.v4 rules.v6 > policy.toml
+  # Output of `show configuration`, with or without `| display set`.
   tidegate policy import --from junos fw.set --verbose > policy.toml
-  tidegate policy import --from fortios fw.conf > policy.toml   (a backup, or `config system session-ttl` ... `end`)
-  tidegate policy import --from junos fw.set -o json | jq .findings")]
+  tidegate policy import --from junos fw.set -o json | jq .findings
+  # A FortiOS backup, or its `config system session-ttl` block.
+  tidegate policy import --from fortios fw.conf > policy.toml")]
     Import {
-        /// Whose configuration it is.
+        /// Format of the configuration to import.
         #[arg(long, value_name = "VENDOR", value_enum)]
         from: ImportVendor,
-        /// The logical system, tenant or VDOM to import, instead of the main one.
+        /// Logical system, tenant or VDOM to import instead of the main one.
         #[arg(long, value_name = "NAME")]
         context: Option<String>,
-        /// nftables and iptables: a zone with its interfaces. Default: a zone for each interface.
+        /// nftables and iptables: define a zone and its interfaces (default: one zone per interface).
         #[arg(long = "zone", value_name = "NAME=INTERFACE,...", value_parser = zone)]
         zones: Vec<(String, Vec<String>)>,
-        /// nftables and iptables: the router's addresses on an interface. Name all of them, or none.
+        /// nftables and iptables: the router's own addresses on an interface. Specify either all of the
+        /// router's addresses or none.
         #[arg(long = "address", value_name = "INTERFACE=ADDRESS,...", value_parser = addresses)]
         addresses: Vec<(String, Vec<IpAddr>)>,
-        /// FortiOS: policies with inspection profiles become plain permits, in place of denies.
+        /// FortiOS: import policies with inspection profiles as plain permit rules instead of deny rules.
         #[arg(long)]
         without_inspection: bool,
-        /// Say of every line why it was not taken, or what was changed.
+        /// Explain for each line why it was skipped or how it was changed.
         #[arg(long)]
         verbose: bool,
-        /// The configuration, as text. nftables and iptables: then what `iptables-save` and `ip6tables-save` print, if
-        /// needed; without a file, the rules that are in force on this machine.
+        /// Configuration file to import.
+        ///
+        /// For nftables and iptables, you can add further files with the output of `iptables-save` and
+        /// `ip6tables-save`. If you give no file, this machine's active ruleset is imported.
         #[arg(value_name = "FILE", required_if_eq_any = [("from", "junos"), ("from", "fortios")])]
         files: Vec<PathBuf>,
     },
-    /// Read the policy file again and put it in force, on a node that is in no cluster.
+    /// Reload the policy file on a standalone node.
     ///
-    /// A file with errors changes nothing: its findings are printed and the exit code is 2. A member of a
-    /// cluster refuses: there a policy is agreed on, with `policy apply`. Whoever is connected to the node itself, and
-    /// could not connect again, is named, and nothing changes without --yes (exit code 4).
+    /// If the file has errors, the command prints them, changes nothing and exits with code 2. A cluster
+    /// member refuses to reload; use `policy apply` instead.
     ///
-    /// With --confirm-within the policy before comes back unless `policy confirm` is given in time. A restart ends the
-    /// trial, and reads the file.
-    #[command(
-        after_help = "Example:\n  tidegate policy reload --confirm-within 5m    then: tidegate policy confirm"
-    )]
+    /// If the new policy would lock out a current connection to the node itself, such as SSH, the command
+    /// names that connection and exits with code 4, unless you give --yes.
+    ///
+    /// With --confirm-within, the node rolls back to the previous policy unless you run `policy confirm` in
+    /// time. Restarting the daemon cancels the pending rollback and loads the policy file.
+    #[command(after_help = "\
+Example:
+  tidegate policy reload --confirm-within 5m
+  tidegate policy confirm")]
     Reload {
-        /// Fall back to the policy before unless confirmed in this time, such as 30s or 5m.
+        /// Roll back to the previous policy unless `policy confirm` is run within this time, such as 30s or
+        /// 5m.
         #[arg(long, value_name = "DURATION", value_parser = duration)]
         confirm_within: Option<Duration>,
     },
@@ -193,19 +230,19 @@ Examples:
 /// `policy import --from`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub enum ImportVendor {
-    /// Juniper Junos, as `set` lines or in braces.
+    /// Juniper Junos, as `set` commands or in curly-brace format.
     Junos,
-    /// Fortinet FortiOS: a backup, or the `config system session-ttl` block alone.
+    /// Fortinet FortiOS: a backup, or just the `config system session-ttl` block.
     Fortios,
-    /// Linux: what `nft -j list ruleset` prints.
+    /// Output of `nft -j list ruleset`.
     Nftables,
-    /// Linux: what `iptables-save -c` prints, and `ip6tables-save -c`.
+    /// Output of `iptables-save -c` and `ip6tables-save -c`.
     Iptables,
 }
 
 /// `lan=eth1,eth2`.
 fn zone(text: &str) -> Result<(String, Vec<String>), String> {
-    named_list(text).ok_or_else(|| "write a zone and its interfaces, such as lan=eth1,eth2".to_owned())
+    named_list(text).ok_or_else(|| "expected a zone and its interfaces, such as lan=eth1,eth2".to_owned())
 }
 
 /// `eth0=192.0.2.1,2001:db8::1`. A prefix length, as `ip address` shows it, says nothing here.
@@ -213,7 +250,9 @@ fn addresses(text: &str) -> Result<(String, Vec<IpAddr>), String> {
     let address = |text: &String| text.split('/').next()?.parse().ok();
     named_list(text)
         .and_then(|(interface, list)| Some((interface, list.iter().map(address).collect::<Option<_>>()?)))
-        .ok_or_else(|| "write an interface and its addresses, such as eth0=192.0.2.1,2001:db8::1".to_owned())
+        .ok_or_else(|| {
+            "expected an interface and its addresses, such as eth0=192.0.2.1,2001:db8::1".to_owned()
+        })
 }
 
 fn named_list(text: &str) -> Option<(String, Vec<String>)> {
@@ -226,5 +265,5 @@ fn named_list(text: &str) -> Option<(String, Vec<String>)> {
 pub(super) fn duration(text: &str) -> Result<Duration, String> {
     let plain = text.parse().ok().map(Duration::from_secs);
     let duration = plain.or_else(|| humantime::parse_duration(text).ok());
-    duration.ok_or_else(|| "no duration; write seconds, or such as 30s, 5m, 1h".to_owned())
+    duration.ok_or_else(|| "expected a number of seconds, or a duration such as 30s, 5m or 1h".to_owned())
 }

@@ -10,58 +10,65 @@ use tidegate_probe::{FLOWS_MAX, PORT, RATE_MAX};
 /// `probe`.
 #[derive(Subcommand, Debug)]
 pub enum ProbeVerb {
-    /// Answer clients, over TCP and UDP, until Ctrl-C.
+    /// Answer probe clients over TCP and UDP until Ctrl-C.
     #[command(after_help = "\
 Examples:
   tidegate probe server
-  tidegate probe server --listen '[::]:7600'       IPv4 and IPv6
-  tidegate probe server --denied 23 --denied 445   ports that nobody should reach")]
+  # Listen on both IPv4 and IPv6.
+  tidegate probe server --listen '[::]:7600'
+  # Count traffic to ports that the firewall should deny.
+  tidegate probe server --denied 23 --denied 445")]
     Server {
-        /// Where to listen.
+        /// Address and port to listen on.
         #[arg(long, value_name = "ADDRESS:PORT", default_value = "0.0.0.0:7600")]
         listen: SocketAddr,
-        /// A port that the policy must deny: what arrives there is counted, and the client is told. May be repeated.
+        /// Port that the policy should deny (repeatable).
+        ///
+        /// Traffic that arrives on this port is counted and reported to the client.
         #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
         denied: Vec<u16>,
     },
-    /// Keep flows to a server busy, and tell of every gap, loss, break and wrong byte.
+    /// Send test traffic to a probe server and report gaps, loss, resets and corruption.
     ///
-    /// Waits until the server answers. A terminal shows the flows live; otherwise there is a line every five seconds, and
-    /// one whenever something happens. With -o json these lines go to stderr, and the report at the end to stdout.
+    /// Waits until the server responds. On a terminal, the flows are shown live. Otherwise the client prints
+    /// a line every five seconds and a line for each event. With -o json, these lines go to stderr and the
+    /// final report goes to stdout.
     ///
-    /// Exit code 0 if nothing broke, 5 if a datagram was lost, a connection broke, a byte was wrong, a flow stands still
-    /// or something came to a denied port, 3 if the server has never answered.
+    /// Exits with code 0 if there was no failure, and with code 3 if the server never responded. Exits with
+    /// code 5 if a datagram was lost, a connection broke, data was corrupted, a flow is stalled, or traffic
+    /// reached a denied port.
     #[command(after_help = "\
 Examples:
   tidegate probe client 10.1.0.10
   tidegate probe client server.example:7600 --tcp 100 --udp 100 --for 1m
   tidegate probe client 10.1.0.10 --for 30s -o json | jq .gaps_ms
-  curl 'http://127.0.0.1:9478/v1/probe?since_ms=5000'   while it runs")]
+  # Fetch the report while the client is running.
+  curl 'http://127.0.0.1:9478/v1/probe?since_ms=5000'")]
     Client(Box<ProbeClientArgs>),
 }
 
 /// `probe client`.
 #[derive(Args, Debug)]
 pub struct ProbeClientArgs {
-    /// The server: a name or an address, and its port unless that is 7600.
+    /// Host name or address of the server (default port: 7600).
     #[arg(value_name = "SERVER[:PORT]", value_parser = server)]
     pub server: ServerName,
-    /// TCP connections.
+    /// Number of TCP connections.
     #[arg(long, value_name = "COUNT", default_value_t = 10, value_parser = clap::value_parser!(u16).range(..=i64::from(FLOWS_MAX)))]
     pub tcp: u16,
-    /// UDP flows.
+    /// Number of UDP flows.
     #[arg(long, value_name = "COUNT", default_value_t = 10, value_parser = clap::value_parser!(u16).range(..=i64::from(FLOWS_MAX)))]
     pub udp: u16,
-    /// Chunks or datagrams a second, of each flow. Gaps are seen no finer.
+    /// Messages per second on each flow. This sets the resolution of gap measurements.
     #[arg(long, value_name = "COUNT", default_value_t = 50, value_parser = clap::value_parser!(u16).range(1..=i64::from(RATE_MAX)))]
     pub rate: u16,
-    /// A port that the policy must deny, and that the server was given too. May be repeated.
+    /// Port that the policy should deny (repeatable). Give the server the same option.
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub denied: Vec<u16>,
-    /// Where the report is served over HTTP, to whoever reaches that address; `none`: nowhere.
+    /// Serve the report over unauthenticated HTTP at this address, or `none` to disable.
     #[arg(long, value_name = "ADDRESS:PORT", default_value = "127.0.0.1:9478", value_parser = report)]
     pub report: ReportAt,
-    /// End after this time: seconds, or such as 30s, 5m. Otherwise with Ctrl-C.
+    /// Stop after this time, such as 30s or 5m; a plain number means seconds (default: run until Ctrl-C).
     #[arg(long = "for", value_name = "DURATION", value_parser = duration)]
     pub lasts: Option<Duration>,
 }
@@ -74,14 +81,15 @@ fn report(text: &str) -> Result<ReportAt, String> {
     match text {
         "none" => Ok(ReportAt(None)),
         _ => text.parse().map(|address| ReportAt(Some(address))).map_err(|_| {
-            "no address with a port; write such as 127.0.0.1:9478, 0.0.0.0:9478 or [::1]:9478, or none"
+            "expected an address and port, such as 127.0.0.1:9478, 0.0.0.0:9478 or [::1]:9478, or `none`"
                 .to_owned()
         }),
     }
 }
 
 fn server(text: &str) -> Result<ServerName, String> {
-    let help = "write a name or an address, and a port if it is not 7600: server.example, 10.1.0.10:7600, [fd00::10]:7600";
+    let help = "expected a host name or address with an optional port (default 7600), such as \
+                server.example, 10.1.0.10:7600 or [fd00::10]:7600";
     let named = |host: &str, port| match host.is_empty() || host.contains(['/', ' ', '[', ']']) {
         true => Err(help.to_owned()),
         false => Ok(ServerName { host: host.to_owned(), port }),

@@ -12,25 +12,27 @@ const INTERVAL: RangeInclusive<Duration> = Duration::from_millis(200)..=Duration
 /// `top`.
 #[derive(Args, Debug)]
 pub struct TopArgs {
-    /// What the sessions are sorted by at first. Keys switch it.
+    /// Initial sort order of the sessions.
     #[arg(long, value_name = "FIELD", value_enum, default_value_t = TopOrder::Rate)]
     pub sort: TopOrder,
-    /// Top hosts instead of sessions: add them up by this. With -o json one look, as JSON.
-    #[arg(long, value_name = "WHAT", value_enum, conflicts_with = "sort")]
+    /// Show top talkers instead of sessions, grouped by this field.
+    ///
+    /// With -o json, prints one sample as JSON.
+    #[arg(long, value_name = "FIELD", value_enum, conflicts_with = "sort")]
     pub by: Option<Grouping>,
-    /// With --by: who has most of this comes first. Default: sessions.
-    #[arg(long, value_name = "WHAT", value_enum, requires = "by", conflicts_with = "sort")]
+    /// With --by, rank by this counter (default: sessions).
+    #[arg(long, value_name = "COUNTER", value_enum, requires = "by", conflicts_with = "sort")]
     pub most: Option<Measure>,
-    /// Time from one look to the next: seconds, or such as 500ms, 10s. Longer for a slow line.
+    /// Refresh interval, such as 500ms or 10s; a plain number means seconds.
     #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = interval)]
     pub interval: Duration,
-    /// Print so many screens as plain text, and end. Needs no terminal.
+    /// Print this many screens as plain text and exit. Does not need a terminal.
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     pub batch: Option<u32>,
-    /// At most so many sessions or hosts. If not given, as many as the terminal has room for; with --batch 20.
+    /// Maximum number of rows (default: as many as fit the terminal, or 20 with --batch).
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=1000))]
     pub limit: Option<u16>,
-    /// Only the sessions in the table of this node: copies of sessions that other nodes own too.
+    /// Use only this node's session table, including replicas of other nodes' sessions.
     #[arg(long)]
     pub local: bool,
     /// Which sessions.
@@ -41,18 +43,18 @@ pub struct TopArgs {
 /// What comes first.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub enum TopOrder {
-    /// The most bytes in a second, since the last look.
+    /// Highest byte rate since the last refresh first.
     Rate,
-    /// The most bytes.
+    /// Most bytes first.
     Bytes,
-    /// The oldest.
+    /// Oldest first.
     Duration,
-    /// Those that age out first.
+    /// Closest to expiry first.
     Remaining,
 }
 
 fn interval(text: &str) -> Result<Duration, String> {
     let interval = duration(text)?;
     let is_sane = INTERVAL.contains(&interval);
-    is_sane.then_some(interval).ok_or_else(|| "out of range; write 200ms to 1h".to_owned())
+    is_sane.then_some(interval).ok_or_else(|| "the interval must be between 200ms and 1h".to_owned())
 }

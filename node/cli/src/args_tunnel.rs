@@ -7,23 +7,29 @@ use tidegate_gateway_net::client::GatewayUrl;
 /// `tunnel`.
 #[derive(Subcommand, Debug)]
 pub enum TunnelVerb {
-    /// Connect this machine to a gateway, until Ctrl-C. Needs root, or CAP_NET_ADMIN.
+    /// Connect this machine to a VPN gateway until Ctrl-C.
     ///
-    /// Makes a network device with the addresses that the gateway assigns, and routes what the tunnel reaches through it.
-    /// When the tunnel is lost it is looked for until it is back: without credentials, as long as the gateway remembers
-    /// it. What is sent meanwhile is dropped, and nothing goes another way. With --full that is true of both IP families, also
-    /// if the tunnel carries only one. Names are looked up as before, unless --dns is given.
+    /// Creates a tunnel interface with the addresses that the gateway assigns, and adds routes for the
+    /// networks behind the tunnel. DNS settings are unchanged unless you give --dns. Requires root or
+    /// CAP_NET_ADMIN.
     ///
-    /// The password comes from --password-file, from TIDEGATE_PASSWORD, or is asked for. One line tells of each change;
-    /// with -o json it is an object.
+    /// If the tunnel goes down, the client keeps trying to reconnect, and needs no credentials as long as the
+    /// gateway still has its session. In the meantime, traffic for the tunnel is dropped and never takes
+    /// another route. With --full, this applies to both IPv4 and IPv6, even if the tunnel carries only one of
+    /// them.
+    ///
+    /// The password is read from --password-file, from TIDEGATE_PASSWORD or from a prompt. Each change of
+    /// state is printed as one line, or as one object with -o json.
     #[command(after_help = "\
 Examples:
   tidegate tunnel connect https://vpn.example --app backup --user ann
-  tidegate tunnel connect https://vpn.example:8443 --app backup --user ann --password-file /etc/tidegate/password \\
+  tidegate tunnel connect https://vpn.example:8443 --app backup --user ann \\
+      --password-file /etc/tidegate/password \\
       --state /var/lib/tidegate/backup.json
-  tidegate tunnel connect https://10.0.0.1 --app laptop --full --ca ca.pem --cert ann.pem --key ann.key")]
+  tidegate tunnel connect https://10.0.0.1 --app laptop --full \\
+      --ca ca.pem --cert ann.pem --key ann.key")]
     Connect(Box<TunnelConnectArgs>),
-    /// The tunnels of this machine.
+    /// List the tunnels on this machine.
     #[command(after_help = "Examples:\n  tidegate tunnel status\n  tidegate tunnel status -o json")]
     Status,
 }
@@ -31,43 +37,45 @@ Examples:
 /// `tunnel connect`.
 #[derive(Args, Debug)]
 pub struct TunnelConnectArgs {
-    /// The gateway: https://HOST, and its port unless that is 443.
+    /// Gateway URL, as `https://HOST[:PORT]` (default port: 443).
     #[arg(value_name = "URL")]
     pub gateway: GatewayUrl,
     /// Name of the app that the tunnel is for.
     #[arg(long, value_name = "NAME")]
     pub app: String,
-    /// Apps of one federation log in once for all: those that are started later need no password.
+    /// Share one login among the apps on this device that use this name. Only the first app needs the
+    /// password.
     #[arg(long, value_name = "NAME")]
     pub federation: Option<String>,
-    /// Name of this device; otherwise its host name. Two machines of one user need different ones.
+    /// Name of this device (default: the host name). Each of a user's machines needs a different name.
     #[arg(long, value_name = "NAME")]
     pub device: Option<String>,
-    /// Send everything through the tunnel, not only what its group names.
+    /// Route all traffic through the tunnel, not only the `targets` of the user's auth group.
     #[arg(long)]
     pub full: bool,
-    /// Use the DNS servers that the gateway names, for as long as the tunnel runs. Needs systemd-resolved or resolvconf.
+    /// Use the DNS servers that the gateway provides while the tunnel is running. Requires systemd-resolved
+    /// or resolvconf.
     #[arg(long)]
     pub dns: bool,
-    /// User.
+    /// User name for password authentication.
     #[arg(long, value_name = "NAME", required_unless_present = "cert", conflicts_with = "cert")]
     pub user: Option<String>,
-    /// File whose first line is the user's password.
+    /// Read the password from the first line of this file.
     #[arg(long, value_name = "FILE", requires = "user")]
     pub password_file: Option<PathBuf>,
-    /// Certificate to log in with, and those that lead to its CA (PEM).
+    /// Client certificate, followed by any intermediate certificates (PEM).
     #[arg(long, value_name = "FILE", requires = "key")]
     pub cert: Option<PathBuf>,
-    /// The certificate's private key (PEM).
+    /// Private key of the client certificate (PEM).
     #[arg(long, value_name = "FILE", requires = "cert")]
     pub key: Option<PathBuf>,
-    /// CAs that the gateway's certificate may be from (PEM), in place of those of the system.
+    /// Verify the gateway against these CA certificates (PEM) instead of the system trust store.
     #[arg(long, value_name = "FILE")]
     pub ca: Option<PathBuf>,
-    /// Keep here what the tunnel comes back by, so that it needs no credentials after a restart either.
+    /// Save the reconnection state in this file, so that no credentials are needed after a client restart.
     #[arg(long, value_name = "FILE")]
     pub state: Option<PathBuf>,
-    /// Name of the network device; otherwise the system chooses one.
+    /// Name of the tunnel interface (default: chosen by the kernel).
     #[arg(long, value_name = "NAME")]
     pub interface: Option<String>,
 }

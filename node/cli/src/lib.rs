@@ -31,10 +31,12 @@ mod follow;
 mod gateway;
 mod groups;
 mod hash_password;
+mod help;
 mod impact;
 mod import;
 mod lists;
 mod make_key;
+mod man;
 mod occupancy;
 mod output;
 mod peer_address;
@@ -65,7 +67,7 @@ pub use args_probe::{ProbeClientArgs, ProbeVerb, ReportAt};
 pub use args_top::{TopArgs, TopOrder};
 pub use args_tunnel::{TunnelConnectArgs, TunnelVerb};
 
-use clap::{CommandFactory, Parser};
+use clap::{CommandFactory, FromArgMatches};
 use std::io::Write;
 use std::path::Path;
 use std::process::ExitCode;
@@ -83,7 +85,7 @@ pub struct DaemonVerbs {
 
 /// The program.
 pub fn main(daemon: &DaemonVerbs) -> ExitCode {
-    let cli = match Cli::try_parse() {
+    let cli = match parse_arguments() {
         Ok(cli) => cli,
         Err(e) => {
             // Help and version are no errors and go to stdout; a failed print changes nothing.
@@ -108,6 +110,12 @@ pub fn main(daemon: &DaemonVerbs) -> ExitCode {
     }
 }
 
+/// Parses the command line like `Cli::try_parse`, but with the commands grouped in the top-level help.
+fn parse_arguments() -> Result<Cli, clap::Error> {
+    let matches: clap::ArgMatches = help::group_commands(Cli::command()).try_get_matches()?;
+    Cli::from_arg_matches(&matches)
+}
+
 fn dispatch(cli: Cli, daemon: &DaemonVerbs) -> VerbResult {
     let Cli { control, output, yes, verb } = cli;
     match verb {
@@ -118,6 +126,7 @@ fn dispatch(cli: Cli, daemon: &DaemonVerbs) -> VerbResult {
             output::print(&String::from_utf8_lossy(&script))?;
             Ok(Exit::Ok)
         }
+        Verb::ManPages { directory } => man::write_pages(Cli::command(), &directory).map(|()| Exit::Ok),
         Verb::Version => {
             let version = Version::current();
             output::print_value(output, &version, |version| format!("tidegate {}\n", version.version))?;
@@ -152,7 +161,7 @@ fn dispatch(cli: Cli, daemon: &DaemonVerbs) -> VerbResult {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()
-                .map_err(|e| VerbFailure::error(format!("cannot start: {e}")))?;
+                .map_err(|e| VerbFailure::error(format!("cannot start the async runtime: {e}")))?;
             runtime.block_on(ask(verb, ControlClient::new(control), output, yes))
         }
     }
@@ -218,6 +227,7 @@ async fn ask(verb: Verb, client: ControlClient, output: OutputFormat, yes: bool)
         Verb::Policy(verb) => ask_policy(verb, &client, output, yes).await,
         Verb::Run { .. }
         | Verb::Completions { .. }
+        | Verb::ManPages { .. }
         | Verb::Version
         | Verb::HoldParent { .. }
         | Verb::Gateway(GatewayVerb::HashPassword | GatewayVerb::MakeKey { .. })

@@ -54,10 +54,12 @@ const FILTERS: [(&str, &str); 16] = [
 /// What to say about a command line that is none here, if it is one of theirs.
 pub(super) fn help(error: &clap::Error, arguments: &[String]) -> Option<String> {
     match error.kind() {
-        ErrorKind::InvalidSubcommand => Some(format!("here it is `tidegate {}`", command(arguments)?)),
+        ErrorKind::InvalidSubcommand => {
+            Some(format!("the equivalent command is `tidegate {}`", command(arguments)?))
+        }
         ErrorKind::UnknownArgument => {
             let Some(ContextValue::String(wrong)) = error.get(ContextKind::InvalidArg) else { return None };
-            Some(format!("here it is `--{}`", filter(wrong.trim_start_matches('-'))?))
+            Some(format!("the equivalent option is `--{}`", filter(wrong.trim_start_matches('-'))?))
         }
         _ => None,
     }
@@ -116,9 +118,16 @@ mod tests {
             ("diagnose sys session filter dport 443", "session list --destination-port 443"),
             ("get system ha status", "group list"),
         ] {
-            assert_eq!(said(theirs), Some(format!("here it is `tidegate {ours}`")), "{theirs}");
+            assert_eq!(
+                said(theirs),
+                Some(format!("the equivalent command is `tidegate {ours}`")),
+                "{theirs}"
+            );
         }
-        assert_eq!(said("session list --dport 443").as_deref(), Some("here it is `--destination-port`"));
+        assert_eq!(
+            said("session list --dport 443").as_deref(),
+            Some("the equivalent option is `--destination-port`")
+        );
         assert_eq!([said("session lits"), said("session list --prot 6")], [None, None]);
     }
 
