@@ -59,10 +59,11 @@ setup-build:
 build: setup-build ## both binaries, in target/release
 	$(BUILD) --release --bin tidegate --bin tidegate-lab
 
-deb: build ## a Debian package, in target/debian
+deb: build ## build a Debian package in target/debian
 	@$(CARGO) deb --version >/dev/null 2>&1 || $(QUICKLY_BUILT) $(CARGO) install --locked --quiet cargo-deb
 	@mkdir -p target/completions
 	@for s in bash fish zsh; do target/release/tidegate completions $$s >target/completions/tidegate.$$s || exit; done
+	@rm -rf target/man && target/release/tidegate man-pages target/man && gzip -9n target/man/*.1
 	$(CARGO) deb --locked --no-build --strip --compress-system --quiet --package tidegate
 
 advisories: setup-build ## known weaknesses of what we depend on: they come without a commit, so .ci/weekly asks

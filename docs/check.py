@@ -1,28 +1,33 @@
 #!/usr/bin/env python3
-"""Checks what code and documents refer to; `make lint` runs it.
+"""Checks the references in code and documents. `make lint-quick` runs this script.
 
-- Every row that is cited (J7, F5) has a heading or table row of its own in docs/reference/session-behaviour.md.
-- Every relative link in a page, and every page under docs/ that is named anywhere, leads to a file; an anchor behind it
-  leads to a heading there.
+- Every cited row (J7, F5) has its own heading or table row in docs/reference/session-behaviour.md.
+- Every relative link in a page, and every mention of a page under docs/, points to an existing file. An anchor
+  must match a heading in that file.
+- A page that the Debian package ships links only to files that the package ships in the same relative location.
 
-Prints `file:line: what is missing; what to do`, and ends with 1 if anything is.
+Prints `file:line: problem; fix` for each problem, and exits with code 1 if there are any.
 """
+import glob
 import os
 import re
 import sys
+import tomllib
 from functools import cache
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 ROWS_PAGE = ROOT / "docs/reference/session-behaviour.md"
-CODE = {".rs", ".c", ".h", ".toml", ".sh", ".py", ".service", ".yml"}
+PACKAGE_MANIFEST = ROOT / "node/Cargo.toml"
+PACKAGE_DOCS = Path("usr/share/doc/tidegate")
+CODE = {".rs", ".c", ".h", ".toml", ".sh", ".py", ".service", ".timer", ".yml"}
 
 ROW = re.compile(r"\b[JF][1-9]\d?\b")
 # Tests have addresses called B4 and B6: in code only a comment can cite a row B.
 ROW_IN_TEXT = re.compile(r"\b[JFB][1-9]\d?\b")
 ROW_DEFINED = re.compile(r"^(?:#+ |\| *)([JFB][1-9]\d?)\b", re.M)
-LINK = re.compile(r"\]\(([^()\s]+)\)|^\[[^\]]+\]: *(\S+)")
-PAGE_NAMED = re.compile(r"(?<![\w./-])docs/[\w./-]+\.md(?:#[\w-]+)?")
+LINK = re.compile(r"\]\(([^()\s]+)\)|^\[[^\]]+\]: *(\S+)|\b(?:src|href)=\"([^\"]+)\"")
+PAGE_NAMED = re.compile(rf"(?:(?<![\w./-])|(?<={PACKAGE_DOCS}/))docs/[\w./-]+\.md(?:#[\w-]+)?")
 HAS_SCHEME = re.compile(r"[a-z][a-z+.-]*:")
 
 
@@ -66,14 +71,40 @@ def missing(folder, target):
     path, _, anchor = target.partition("#")
     page = folder / path
     if not page.exists():
-        return f"`{target}` leads to no file; correct the path, or write the page"
+        return f"`{target}` does not exist; correct the path or create the file"
     if anchor and page.suffix == ".md" and anchor not in anchors(page):
-        return f"`{target}` leads to no heading; take one of {page.resolve().relative_to(ROOT)}"
+        return f"`{target}` does not match a heading; use an anchor from {page.resolve().relative_to(ROOT)}"
     return None
+
+
+def packaged_files() -> set[Path]:
+    """Returns the source files that the package installs under PACKAGE_DOCS, at their path in the source tree."""
+    assets = tomllib.loads(PACKAGE_MANIFEST.read_text())["package"]["metadata"]["deb"]["assets"]
+    packaged: set[Path] = set()
+    for pattern, destination, _mode in assets:
+        # Like cargo-deb, keep the part of the path from the first wildcard on, or else the file name.
+        parts = Path(pattern).parts
+        start = next((index for index, part in enumerate(parts) if re.search(r"[*?\[]", part)), len(parts) - 1)
+        for match in glob.glob(pattern, root_dir=PACKAGE_MANIFEST.parent, recursive=True):
+            source = Path(os.path.normpath(PACKAGE_MANIFEST.parent / match))
+            installed = Path(destination, *Path(match).parts[start:]) if destination.endswith("/") else Path(destination)
+            if source.is_file() and installed == PACKAGE_DOCS / source.relative_to(ROOT):
+                packaged.add(source)
+    return packaged
+
+
+def packaging_problem(folder: Path, link: str, packaged: set[Path]) -> str | None:
+    """Returns a message if the link works in the source tree but would be broken in the installed package."""
+    target = Path(os.path.normpath(folder / link.partition("#")[0]))
+    if not target.exists() or any(file.is_relative_to(target) for file in packaged):
+        return None
+    manifest = PACKAGE_MANIFEST.relative_to(ROOT)
+    return f"`{link}` is not in the Debian package; add it to `assets` in {manifest}, or remove the link"
 
 
 def main():
     rows = set(ROW_DEFINED.findall(ROWS_PAGE.read_text())) if ROWS_PAGE.exists() else set()
+    packaged = packaged_files()
     cited = linked = 0
     wrong = []
     for path in files():
@@ -90,17 +121,19 @@ def main():
                     cited += 1
                     if row not in rows:
                         where = ROWS_PAGE.relative_to(ROOT)
-                        found.append(f"row {row} is not in {where}; cite one that is, or describe it there")
+                        found.append(f"row {row} is not in {where}; cite an existing row or add this one")
             targets = [(ROOT, page) for page in PAGE_NAMED.findall(line)]
             if is_page:
-                links = (a or b for a, b in LINK.findall(re.sub(r"`[^`]*`", "", outside)))
+                links = ("".join(groups) for groups in LINK.findall(re.sub(r"`[^`]*`", "", outside)))
                 for link in links:
                     if not HAS_SCHEME.match(link):
                         targets.append((path if link.startswith("#") else path.parent, link))
+                        if path in packaged and (problem := packaging_problem(path.parent, link, packaged)):
+                            found.append(problem)
             linked += len(targets)
             found += filter(None, (missing(*target) for target in targets))
             wrong += (f"{path.relative_to(ROOT)}:{number}: {what}" for what in found)
-    print("\n".join(wrong + [f"docs/check.py: {cited} cited rows and {linked} links checked, {len(wrong)} wrong"]))
+    print("\n".join(wrong + [f"docs/check.py: {cited} cited rows and {linked} links checked, {len(wrong)} broken"]))
     return 1 if wrong else 0
 
 

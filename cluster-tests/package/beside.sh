@@ -57,7 +57,7 @@ ssh=$!
 from_inside() { ip netns exec client nc -z -w 1 10.1.0.1 22; }
 not() { ! "$@"; }
 await "SSH does not answer the inside" from_inside
-await "the services are not in force" nft list table inet tidegate_running
+await "the nftables table for services is not loaded" nft list table inet tidegate_running
 
 mkdir -p /etc/systemd/system/nftables.service.d
 printf '[Unit]\nStartLimitIntervalSec=0\n' >/etc/systemd/system/nftables.service.d/often.conf
@@ -69,24 +69,24 @@ for _ in {1..300}; do systemctl restart nftables; done
 rm /tmp/trying
 wait "$trying"
 if grep -q in /tmp/tries; then fail "$(grep -c in /tmp/tries) connections got in while nftables restarted"; fi
-ok "300 restarts of nftables: none of $(wc -l </tmp/tries) tries of SSH got in"
+ok "300 restarts of nftables: none of $(wc -l </tmp/tries) SSH attempts got through"
 
 # As docs/operating/services.md says.
 { echo "flush ruleset"; nft list ruleset | sed '/^table inet tidegate/,/^}/d'; } >/etc/nftables.conf
-systemctl restart nftables || fail "what was saved does not load"
+systemctl restart nftables || fail "the saved ruleset does not load"
 services() { policy "$1" && tidegate --yes policy reload >/dev/null; }
 services '[]'
 await "SSH stays open" not from_inside
 { echo "flush ruleset"; nft list table inet tidegate; } >/etc/nftables.conf
 services '["ssh"]'
 systemctl restart nftables
-await "a table that was saved wins over the policy" from_inside
-ok "saved tables load, and an old one of ours gives way"
+await "a saved table overrides the policy" from_inside
+ok "saved tables load, and an outdated Tidegate table is replaced"
 
 warnings=$(journalctl --no-pager -u "$unit" -p warning)
-grep -q "it is loaded again" <<<"$warnings" || fail "the journal has no warning"
-if grep -q " INFO " <<<"$warnings"; then fail "news count as warnings"; fi
-ok "the journal knows warnings from news"
+grep -q "was removed or changed by another program" <<<"$warnings" || fail "the journal has no warning"
+if grep -q " INFO " <<<"$warnings"; then fail "INFO messages are logged as warnings"; fi
+ok "the journal distinguishes warnings from INFO messages"
 
 systemctl start firewalld
 unit=firewalld.service await "firewalld is not named" sh -c 'tidegate status | grep "inet firewalld"'
@@ -105,7 +105,7 @@ END
 }
 rsyslog another
 ip netns exec client nc -z -w 1 10.2.0.10 4711 || true
-await "nobody says that rsyslog refuses the node" sh -c "journalctl -u $unit -p warning | grep 'cannot reach the syslog server'"
+await "no warning is logged when rsyslog rejects the node" sh -c "journalctl -u $unit -p warning | grep 'cannot reach the syslog server'"
 rsyslog node
 await "rsyslog does not get the record" grep 'SESSION_CREATE.*4711' /var/log/sessions
 ok "rsyslog gets records over TLS, also those from the time when it refused the node"

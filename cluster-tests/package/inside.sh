@@ -36,6 +36,15 @@ for extra in tidegate-drill.timer tidegate-routes.service; do
 done
 ok "installing starts nothing; /etc/tidegate holds examples"
 
+man1=/usr/share/man/man1
+zgrep -qF 'active/active stateful firewall' "$man1/tidegate.1.gz" || fail "the man page tidegate(1) is missing"
+zgrep -qF 'confirm\-within' "$man1/tidegate-policy-apply.1.gz" \
+  || fail "the man page tidegate-policy-apply(1) is missing or does not list its options"
+for file in README.md ARCHITECTURE.md LICENSE docs/reference/cli.md deploy/examples/node.toml; do
+  [ -f "/usr/share/doc/tidegate/$file" ] || fail "$file is missing from /usr/share/doc/tidegate"
+done
+ok "the man pages and the manual are installed"
+
 said=$(systemd-analyze verify "/lib/systemd/system/$unit" 2>&1) || fail "systemd-analyze verify: $said"
 [ -z "$said" ] || fail "systemd-analyze verify: $said"
 # In tenths: more than 3.0 is refused.
@@ -58,7 +67,7 @@ END
 cp /etc/tidegate/policy.toml.example /etc/tidegate/policy.toml
 
 systemctl start "$unit" || fail "the unit does not start"
-await "the node is not well" tidegate status
+await "the node is not healthy" tidegate status
 flow || fail "no flow through the firewall"
 ok "the unit starts, and a flow passes"
 
@@ -70,14 +79,14 @@ flow || fail "no flow after the restart"
 ok "a killed daemon is started again"
 
 systemctl stop "$unit"
-has_program inside0 && has_program outside0 || fail "the XDP program went with the daemon"
+has_program inside0 && has_program outside0 || fail "stopping the daemon detached the XDP program"
 echo "nonsense" >>/etc/tidegate/node.toml
-if systemctl start "$unit" 2>/dev/null; then fail "it starts with a wrong file"; fi
+if systemctl start "$unit" 2>/dev/null; then fail "the unit starts with an invalid configuration"; fi
 sleep 1.5
-[ "$(systemctl is-active "$unit")" = failed ] || fail "a wrong file is tried again and again"
+[ "$(systemctl is-active "$unit")" = failed ] || fail "the unit keeps restarting with an invalid configuration"
 sed -i '$d' /etc/tidegate/node.toml
 systemctl start "$unit" || fail "the unit does not start after the file was corrected"
-ok "the XDP program stays when the daemon stops; a wrong file ends the start"
+ok "the XDP program stays when the daemon stops; an invalid configuration fails the unit"
 
 systemctl stop "$unit"
 cp /etc/tidegate/node.toml /etc/tidegate/firewall.toml
@@ -89,9 +98,9 @@ await "the witness does not answer" tidegate version
 witness=/proc/$(systemctl show --value -p MainPID "$unit")/status
 [ "$(awk '/^Uid:/ { print $2 }' "$witness")" != 0 ] || fail "the witness runs as root"
 [ "$(awk '/^CapBnd:/ { print $2 }' "$witness")" = 0000000000000000 ] || fail "the witness may have capabilities"
-tidegate cluster init --name edge --address 127.0.0.1 >/tmp/said 2>&1 && fail "a witness founded a cluster"
-grep -q 'a witness cannot found a cluster' /tmp/said || fail "$(cat /tmp/said)"
-ok "a witness runs without any right of a firewall"
+tidegate cluster init --name edge --address 127.0.0.1 >/tmp/said 2>&1 && fail "a witness created a cluster"
+grep -q 'a witness cannot create a cluster' /tmp/said || fail "$(cat /tmp/said)"
+ok "a witness runs without privileges"
 systemctl stop "$unit"
 unit=tidegate.service
 mv /etc/tidegate/firewall.toml /etc/tidegate/node.toml
@@ -100,8 +109,8 @@ systemctl start "$unit" || fail "the firewall does not start after the witness"
 dpkg --remove tidegate >/dev/null || fail "removing failed"
 if has_program inside0 || has_program outside0; then fail "removing left the XDP program"; fi
 [ -z "$(pidof tidegate)" ] || fail "removing left the daemon"
-[ -e /etc/tidegate/node.toml ] || fail "removing took the configuration"
-ok "removing ends the daemon and detaches the XDP program"
+[ -e /etc/tidegate/node.toml ] || fail "removing deleted the configuration"
+ok "removing stops the daemon and detaches the XDP program"
 
 dpkg --purge tidegate >/dev/null || fail "purging failed"
 left=$(comm -13 <(echo "$before") <(files))

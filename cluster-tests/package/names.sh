@@ -67,12 +67,12 @@ asked() {
   grep -lF "$1" client.log company.log | xargs
 }
 expect() { # NAME SERVER
-  [ "$(asked "$1")" = "$2.log" ] || fail "$1 was asked of $(asked "$1")"
+  [ "$(asked "$1")" = "$2.log" ] || fail "$1 was resolved by $(asked "$1")"
 }
 is_gone() { ! grep -qs 10.4.0.53 /etc/resolv.conf /run/systemd/resolve/resolv.conf /run/dnsmasq.servers; }
 kill_tunnel() {
   kill -9 "$tunnel"
-  await "the tunnel's server stays" is_gone
+  await "the tunnel's DNS server is still configured" is_gone
 }
 
 systemctl start systemd-resolved
@@ -82,7 +82,7 @@ connect
 expect one.corp.example company
 expect one.private.example client
 kill_tunnel
-ok "systemd-resolved: the company hears of its own names only, and nothing stays after kill -9"
+ok "systemd-resolved: only the company's domain is resolved through the tunnel, and nothing is left after kill -9"
 
 # Its folder stays behind.
 systemctl stop systemd-resolved
@@ -99,10 +99,10 @@ for program in resolvconf openresolv; do
   echo "nameserver 10.1.0.10" | resolvconf -a eth0
   connect
   expect "$program.corp.example" company
-  grep -q "cannot choose by domain" said || fail "$program: $(cat said)"
+  grep -q "does not support split DNS" said || fail "$program: $(cat said)"
   kill_tunnel
   expect "$program.private.example" client
-  ok "$program: the tunnel's server comes first, the client says that it hears all names, and nothing stays after kill -9"
+  ok "$program: the tunnel's DNS server comes first, the client warns that it gets all queries, and nothing is left after kill -9"
   [ "$program" = openresolv ] || { dpkg --purge resolvconf >/dev/null 2>&1 && rm -rf /run/resolvconf /etc/resolv.conf; }
 done
 
@@ -116,7 +116,7 @@ if is_gone; then fail "there is nothing to clean up"; fi
 "${client[@]}" --app next >said 2>&1 &
 await "the next start does not clean up" is_gone
 kill $!
-ok "what a client and its shell leave behind goes with the next start"
+ok "the next start removes the DNS settings left by a killed client"
 
 printf 'name_servers=127.0.0.1\ndnsmasq_conf=/run/dnsmasq.servers\ndnsmasq_resolv=/run/dnsmasq.resolv\ndnsmasq_restart=true\n' >/etc/resolvconf.conf
 resolvconf -u
@@ -125,13 +125,13 @@ dnsmasq --user=root --listen-address=127.0.0.1 --bind-interfaces --conf-file=/ru
 expect two.corp.example company
 expect two.private.example client
 kill_tunnel
-ok "openresolv with dnsmasq: the company hears of its own names only"
+ok "openresolv with dnsmasq: only the company's domain is resolved through the tunnel"
 
 many=()
 for app in {1..20}; do
   "${client[@]}" --app "app$app" >"said$app" 2>&1 &
   many+=($!)
 done
-for app in {1..20}; do await "one of many has no tunnel" sh -c "cat said$app; grep -q 'connected to' said$app"; done
-kill "${many[@]}" || fail "one of many has ended"
+for app in {1..20}; do await "a concurrent client has no tunnel" sh -c "cat said$app; grep -q 'connected to' said$app"; done
+kill "${many[@]}" || fail "a concurrent client has exited"
 ok "20 tunnels start at the same moment"
