@@ -81,7 +81,7 @@ pub(super) async fn groups(client: &ControlClient) -> Option<GroupList> {
 }
 
 fn late(within: Duration) -> VerbFailure {
-    VerbFailure::new(Exit::Unreachable, format!("the daemon does not answer within {} s", within.as_secs()))
+    VerbFailure::new(Exit::Unreachable, format!("the daemon did not respond within {} s", within.as_secs()))
 }
 
 /// The sessions.
@@ -130,7 +130,7 @@ async fn list(
             ListLine::End(end) => return Ok((sessions, end)),
         }
     }
-    Err(VerbFailure::error("the daemon's answer was cut off before its end"))
+    Err(VerbFailure::error("the daemon's response was truncated"))
 }
 
 /// Asks for everything until nobody takes it any more.

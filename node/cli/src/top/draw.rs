@@ -1,5 +1,7 @@
 //! The screen: from what is known to characters. No I/O.
 
+use super::fit::ColumnKind::{Essential, Identifier, List, Optional};
+use super::fit::{Column, GAP, column_widths, display_width, first_that_fits, truncate_words};
 use super::hosts::{self, HostsView};
 use super::state::{TopRow, TopState, bytes as moved};
 use crate::TopOrder;
@@ -11,28 +13,26 @@ use ratatui::buffer::Buffer;
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::{Color, Modifier, Style};
 use ratatui::text::Line;
-use ratatui::widgets::{Table, Widget};
-use tidegate_api::NodeOccupancy;
+use ratatui::widgets::{Row, Table, Widget};
+use tidegate_api::{AgeingShow, NodeOccupancy};
 
 /// Characters of a node's bar.
 const BAR: usize = 24;
+/// On terminals narrower than this, the bar is half as long, to leave space for the other columns.
+const FULL_BAR_MIN_WIDTH: u16 = 100;
 /// Characters of the trend.
 const TREND: usize = 60;
 /// Problems that are shown; `tidegate status` has them all.
 const PROBLEMS_MAX: usize = 4;
 /// Events that are shown.
 const EVENTS: usize = 8;
-/// Columns of what is left of a line that are worth a cut cell.
-const CUT_MIN: u16 = 6;
-/// Between two columns.
-const GAP: u16 = 2;
 
-const KEYS: &str = "r rate   b bytes   d duration   m remaining   h hosts   q quit";
-const HOSTS_KEYS: &str = "h by what   s sessions   p packets   b bytes   f refused   r back   q quit";
+const KEYS: &[&str] = &["r rate", "b bytes", "d duration", "m remaining", "h hosts"];
+const HOSTS_KEYS: &[&str] = &["h group by", "s sessions", "p packets", "b bytes", "f refused", "r back"];
 
 type TopColumn = (&'static str, fn(&TopRow) -> String);
 
-/// Of a session, in this order; what it is sorted by comes first. A narrow terminal shows the first ones.
+/// Of a session, in this order; what it is sorted by comes first.
 const COLUMNS: [TopColumn; 10] = [
     ("RATE", |r| or_dash(r.rate.map(|rate| format!("{}/s", bytes(rate as u64))))),
     ("BYTES", |r| bytes(moved(&r.session))),
@@ -131,7 +131,7 @@ pub(super) fn draw(state: &TopState, look: Look, area: Rect, buffer: &mut Buffer
     let [summary, problems, _, nodes, _, sessions, _, events, keys] = parts.areas(area);
     draw_summary(state, look, summary, buffer);
     for (row, problem) in problems.rows().zip(state.problems()) {
-        Line::styled(problem, look.loud(Color::Red)).render(row, buffer);
+        draw_line(&problem, look.loud(Color::Red), row, buffer);
     }
     draw_nodes(state, look, nodes, buffer);
     match state.view {
@@ -140,38 +140,60 @@ pub(super) fn draw(state: &TopState, look: Look, area: Rect, buffer: &mut Buffer
     }
     draw_events(state, events, buffer);
     if look.terminal {
-        Line::raw(if state.view.is_some() { HOSTS_KEYS } else { KEYS }).render(keys, buffer);
+        draw_keys(if state.view.is_some() { HOSTS_KEYS } else { KEYS }, keys, buffer);
     }
+}
+
+/// Draws one line of text, with an ellipsis in place of the words that do not fit.
+fn draw_line(text: &str, style: Style, area: Rect, buffer: &mut Buffer) {
+    Line::styled(truncate_words(text, usize::from(area.width)), style).render(area, buffer);
+}
+
+/// Draws as many of `keys` as fit, followed by the key that quits.
+fn draw_keys(keys: &[&str], area: Rect, buffer: &mut Buffer) {
+    let variants: Vec<String> =
+        (0..=keys.len()).rev().map(|count| [&keys[..count], &["q quit"]].concat().join("   ")).collect();
+    Line::raw(first_that_fits(&variants, usize::from(area.width))).render(area, buffer);
 }
 
 fn draw_summary(state: &TopState, look: Look, area: Rect, buffer: &mut Buffer) {
     let o = &state.occupancy;
     let all = &o.cluster;
-    let text = format!(
-        "{} sessions, {} of {}, {}   watermarks: {}   ageing: {}",
-        all.sessions,
-        percent(all.occupancy_percent),
-        all.capacity,
-        growth(all.growth_per_s),
-        watermarks(o),
-        ageing(&o.ageing),
-    );
+    let count = format!("{} sessions", all.sessions);
+    let share = format!("{count}, {}", percent(all.occupancy_percent));
+    let totals = format!("{share} of {}, {}", all.capacity, growth(all.growth_per_s));
+    let marks = format!("watermarks: {}", watermarks(o));
+    let mode = format!("ageing: {}", ageing(&AgeingShow { since: None, ..o.ageing.clone() }));
+    // The ageing mode is the last field to go, because nothing else on the screen shows it.
+    let variants = [
+        format!("{totals}   {marks}   ageing: {}", ageing(&o.ageing)),
+        format!("{totals}   {marks}   {mode}"),
+        format!("{totals}   {mode}"),
+        format!("{share}   {mode}"),
+        format!("{count}   {mode}"),
+        mode,
+    ];
     let style = if o.ageing.aggressive { look.loud(Color::Red) } else { Style::new() };
+    let width = usize::from(area.width);
     let mut rows = area.rows();
     if let Some(row) = rows.next() {
-        Line::styled(text, style).render(row, buffer);
+        Line::styled(first_that_fits(&variants, width), style).render(row, buffer);
     }
     if let Some(row) = rows.next() {
-        let over = f64::from(o.history_step_s) * o.history_percent.len() as f64;
-        let trend = sparkline(&o.history_percent, TREND.min(usize::from(row.width)));
-        Line::raw(format!("{trend}  the last {}", duration(Some(over)))).render(row, buffer);
+        // Omit the oldest samples until the line fits. The label states the period that is shown.
+        let mut trends = (1..=o.history_percent.len().min(TREND)).rev().map(|samples| {
+            let period = duration(Some(f64::from(o.history_step_s) * samples as f64));
+            format!("{}  occupancy, last {period}", sparkline(&o.history_percent, samples))
+        });
+        Line::raw(trends.find(|trend| display_width(trend) <= width).unwrap_or_default()).render(row, buffer);
     }
 }
 
 fn draw_nodes(state: &TopState, look: Look, area: Rect, buffer: &mut Buffer) {
     let o = &state.occupancy;
     let marks = [o.low_watermark, o.high_watermark].map(f64::from);
-    let share = |value: f64| format!("{} {:>7}", bar(value, &marks, BAR), percent(value));
+    let bar_width = if area.width < FULL_BAR_MIN_WIDTH { BAR / 2 } else { BAR };
+    let share = |value: f64| format!("{} {:>7}", bar(value, &marks, bar_width), percent(value));
     let node = |n: &NodeOccupancy| {
         let numbers = [n.owned, n.used, n.capacity].map(|number| number.to_string());
         let [owned, used, capacity] = numbers;
@@ -207,7 +229,15 @@ fn draw_nodes(state: &TopState, look: Look, area: Rect, buffer: &mut Buffer) {
         _ => Style::new(),
     };
     let rows = rows.map(|(cells, percent)| (cells, style(percent))).collect();
-    let header = ["NODE", "OCCUPANCY", "OWNED", "USED", "CAPACITY", "GROWTH", "ANSWERS FOR"];
+    let header = [
+        ("NODE", Identifier),
+        ("OCCUPANCY", Essential),
+        ("OWNED", Optional),
+        ("USED", Optional),
+        ("CAPACITY", Optional),
+        ("GROWTH", Optional),
+        ("ACTIVE FOR", List),
+    ];
     let shown = if state.groups.groups.is_empty() { header.len() - 1 } else { header.len() };
     grid(&header[..shown], rows, area, buffer);
 }
@@ -220,20 +250,27 @@ fn draw_sessions(state: &TopState, area: Rect, buffer: &mut Buffer) {
     let rows = state.rows.iter().take(usize::from(area.height));
     let rows = rows.map(|row| (columns.iter().map(|(_, cell)| cell(row)).collect(), Style::new())).collect();
     let title = format!("{} of {} sessions, by {}", state.rows.len(), state.matched, state.order.name());
-    grid(&columns.map(|(name, _)| name), rows, below(title, area, buffer), buffer);
+    let header = columns.map(|(name, _)| match name {
+        "SOURCE" | "DESTINATION" => (name, Identifier),
+        _ if name == first || name == "PROTO" => (name, Essential),
+        _ => (name, Optional),
+    });
+    grid(&header, rows, below(&title, area, buffer), buffer);
 }
 
 fn draw_hosts(state: &TopState, view: HostsView, area: Rect, buffer: &mut Buffer) {
-    let header: Vec<&str> = std::iter::once(view.column()).chain(hosts::HEADER).collect();
+    let measures = hosts::MEASURES
+        .map(|(name, measure)| (name, if measure == view.most { Essential } else { Optional }));
+    let header: Vec<Column> = std::iter::once((view.column(), Identifier)).chain(measures).collect();
     let rows =
         state.hosts().map(hosts::rows).unwrap_or_default().into_iter().map(|cells| (cells, Style::new()));
-    grid(&header, rows.collect(), below(view.title(state.hosts()), area, buffer), buffer);
+    grid(&header, rows.collect(), below(&view.title(state.hosts()), area, buffer), buffer);
 }
 
 /// Draws a title, and returns what is left below it.
-fn below(title: String, area: Rect, buffer: &mut Buffer) -> Rect {
+fn below(title: &str, area: Rect, buffer: &mut Buffer) -> Rect {
     let [top, rest] = Layout::vertical([Constraint::Length(1), Constraint::Min(0)]).areas(area);
-    Line::styled(title, Style::new().add_modifier(Modifier::BOLD)).render(top, buffer);
+    draw_line(title, Style::new().add_modifier(Modifier::BOLD), top, buffer);
     rest
 }
 
@@ -242,37 +279,29 @@ fn draw_events(state: &TopState, area: Rect, buffer: &mut Buffer) {
     let Some(top) = rows.next() else { return };
     let more = match state.left_out {
         0 => String::new(),
-        count => format!(" ({count} left out)"),
+        count => format!(" ({count} skipped)"),
     };
-    Line::styled(format!("Last events, UTC{more}"), Style::new().add_modifier(Modifier::BOLD))
-        .render(top, buffer);
+    draw_line(&format!("Recent events, UTC{more}"), Style::new().add_modifier(Modifier::BOLD), top, buffer);
     for (row, event) in rows.zip(state.last_events(usize::from(area.height) - 1)) {
-        Line::raw(format!("{}  {}", event.when(), event.text)).render(row, buffer);
+        draw_line(&format!("{}  {}", event.when(), event.text), Style::new(), row, buffer);
     }
 }
 
-/// A table with those of the first columns that fit.
-fn grid(header: &[&str], rows: Vec<(Vec<String>, Style)>, area: Rect, buffer: &mut Buffer) {
-    let width = |column: usize| {
-        let cells = rows.iter().map(|(cells, _)| cells[column].chars().count());
-        cells.chain([header[column].len()]).max().unwrap_or(0) as u16
+/// Draws a table, omitting or shortening columns as their kinds allow.
+fn grid(columns: &[Column], mut rows: Vec<(Vec<String>, Style)>, area: Rect, buffer: &mut Buffer) {
+    // Rows below the visible area must not affect the column widths.
+    rows.truncate(usize::from(area.height.saturating_sub(1)));
+    let cells: Vec<&[String]> = rows.iter().map(|(cells, _)| cells.as_slice()).collect();
+    let widths = column_widths(columns, &cells, usize::from(area.width));
+    let fitted = |cells: &[String]| {
+        let cells = cells.iter().zip(columns).zip(&widths);
+        Row::new(cells.filter_map(|((cell, (_, kind)), width)| Some(kind.fit(cell, (*width)?))))
     };
-    let mut widths = Vec::new();
-    let mut left = area.width;
-    for column in 0..header.len() {
-        let wanted = width(column);
-        if left < wanted.min(CUT_MIN) {
-            break;
-        }
-        widths.push(Constraint::Length(wanted.min(left)));
-        left = left.saturating_sub(wanted + GAP);
-    }
-    let shown = widths.len();
-    let cut = |cells: Vec<String>| ratatui::widgets::Row::new(cells.into_iter().take(shown));
-    let header = cut(header.iter().map(|h| (*h).to_owned()).collect());
-    let rows = rows.into_iter().map(|(cells, style)| cut(cells).style(style));
-    let table = Table::new(rows, widths).column_spacing(GAP);
-    Widget::render(table.header(header.style(Modifier::REVERSED)), area, buffer);
+    let headings: Vec<String> = columns.iter().map(|(heading, _)| (*heading).to_owned()).collect();
+    let rows = rows.iter().map(|(cells, style)| fitted(cells).style(*style));
+    let constraints = widths.iter().flatten().map(|width| Constraint::Length(*width as u16));
+    let table = Table::new(rows, constraints).column_spacing(GAP as u16);
+    Widget::render(table.header(fitted(&headings).style(Modifier::REVERSED)), area, buffer);
 }
 
 /// A screen as plain text, without what is blank at the ends of its lines and at its own.

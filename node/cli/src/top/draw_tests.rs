@@ -45,7 +45,7 @@ fn full(nodes: u16, sessions: usize) -> TopState {
     state.take(TopNews::Occupancy(Ok(occupancy(nodes))));
     let all = (0..sessions).map(|n| session(&format!("1-7-{n}"), 3_000_000 - n as u64, 61.0, Some(1_800.0)));
     state.take(TopNews::Sessions(Duration::from_secs(1), Ok(listed(all.collect()))));
-    let text = "fw-1: tcp 198.51.100.7:50000 -> 192.0.2.5:443 began, outside/inside/web".to_owned();
+    let text = "fw-1: tcp 198.51.100.7:50000 -> 192.0.2.5:443 created, policy outside/inside/web".to_owned();
     let address = |address: &str| GroupAddress { port: "outside".to_owned(), address: address.to_owned() };
     let group = GroupShow {
         addresses: vec![address("198.51.100.1"), address("192.0.2.1")],
@@ -79,9 +79,9 @@ fn a_screen_shows_nodes_sessions_and_events() {
     let shown = lines(&terminal(&full(2, 2), PLAIN, 120, 18));
     let wanted = [
         "600 sessions, 60.0 % of 1000, +24/s   watermarks: high 80 %, low 70 %   ageing: normal",
-        "▁▅█  the last 15.0s",
+        "▁▅█  occupancy, last 15.0s",
         "",
-        "NODE     OCCUPANCY                         OWNED  USED  CAPACITY  GROWTH  ANSWERS FOR",
+        "NODE     OCCUPANCY                         OWNED  USED  CAPACITY  GROWTH  ACTIVE FOR",
         "cluster  ██████████████··|··|····  60.0 %  600    -     1000      +24/s",
         "fw-1     ███████████████·|··|····  61.0 %  300    600   1000      +12/s",
         "fw-2     ███████████████·|··|····  62.0 %  300    600   1000      +12/s   198.51.100.1 192.0.2.1",
@@ -93,11 +93,87 @@ fn a_screen_shows_nodes_sessions_and_events() {
         "",
         "",
         "",
-        "Last events, UTC",
-        "03-04 10:15:30  fw-1: tcp 198.51.100.7:50000 -> 192.0.2.5:443 began, outside/inside/web",
+        "Recent events, UTC",
+        "03-04 10:15:30  fw-1: tcp 198.51.100.7:50000 -> 192.0.2.5:443 created, policy outside/inside/web",
         "r rate   b bytes   d duration   m remaining   h hosts   q quit",
     ];
     assert_eq!(shown, wanted);
+}
+
+const LONG_SOURCE: &str = "2001:db8:1111:2222:3333:4444:5555:6666";
+const LONG_DESTINATION: &str = "2001:db8:aaaa:bbbb:cccc:dddd:eeee:ffff";
+
+/// Returns a state in which the first session and one virtual address use full-length IPv6 addresses.
+fn with_ipv6() -> TopState {
+    let mut state = full(2, 2);
+    let forward = &mut state.rows[0].session.forward;
+    (forward.source, forward.destination) = (LONG_SOURCE.to_owned(), LONG_DESTINATION.to_owned());
+    state.groups.groups[0].addresses[1].address = LONG_DESTINATION.to_owned();
+    state
+}
+
+#[test]
+fn eighty_columns_omit_whole_fields() {
+    let shown = lines(&terminal(&full(2, 2), PLAIN, 80, 18));
+    assert_eq!(shown[0], "600 sessions, 60.0 % of 1000, +24/s   ageing: normal");
+    assert_eq!(shown[3], "NODE     OCCUPANCY             OWNED  USED  CAPACITY  GROWTH  ACTIVE FOR");
+    assert_eq!(shown[6], "fw-2     ███████·||··  62.0 %  300    600   1000      +12/s   198.51.100.1 …");
+    assert_eq!(shown[9], "BYTES    RATE  PROTO  SOURCE              DESTINATION    AGE    REMAINING");
+    assert_eq!(shown[16], "03-04 10:15:30  fw-1: tcp 198.51.100.7:50000 -> 192.0.2.5:443 created, policy …");
+}
+
+#[test]
+fn long_ipv6_endpoints_are_visibly_abbreviated() {
+    let state = with_ipv6();
+    let shown = lines(&terminal(&state, PLAIN, 80, 18));
+    assert_eq!(shown[10], "2.9 MiB  tcp    [2001:db8:1111:…555:6666]:50000  [2001:db8:aaaa:…:eeee:ffff]:443");
+    assert_eq!(
+        shown[11].split_whitespace().collect::<Vec<_>>()[3..],
+        ["198.51.100.7:50000", "192.0.2.5:443"]
+    );
+    let wide = &lines(&terminal(&state, PLAIN, 120, 18))[10];
+    assert!(wide.contains(&format!("[{LONG_SOURCE}]:50000  [{LONG_DESTINATION}]:443")), "{wide}");
+}
+
+#[test]
+fn no_width_truncates_silently() {
+    use tidegate_api::{HostFigures, HostRow, TopHosts};
+    let mut troubled = with_ipv6();
+    troubled.occupancy.ageing.aggressive = true;
+    troubled.occupancy.ageing.since = Some("2025-03-04T10:15:30.123Z".to_owned());
+    troubled.take(TopNews::Occupancy(Err(format!("cannot connect to {LONG_SOURCE} within 5000 ms"))));
+    let mut by_host = with_ipv6();
+    let figures = HostFigures { sessions: 123_456, packets: 987_654_321, bytes: 2_048, refused: 77_777 };
+    let rows = vec![HostRow { name: LONG_SOURCE.to_owned(), figures }];
+    by_host.view = Some(HostsView::default());
+    by_host.take(TopNews::Hosts(Ok(TopHosts { rows, total: figures, ..TopHosts::default() })));
+    for mut state in [full(2, 2), with_ipv6(), troubled, by_host] {
+        // With one sample, the trend is either shown unchanged or omitted.
+        state.occupancy.history_percent.truncate(1);
+        let complete = lines(&terminal(&state, PLAIN, 300, 24)).join("\n");
+        // The summary loses a comma when the field after it is omitted.
+        let words: Vec<&str> = complete.split_whitespace().map(|word| word.trim_end_matches(',')).collect();
+        for width in 1..=160 {
+            let shown = lines(&terminal(&state, PLAIN, width, 24)).join("\n");
+            for word in shown.split_whitespace().map(|word| word.trim_end_matches(',')) {
+                let is_bar = word.chars().all(|c| "█·|".contains(c));
+                assert!(words.contains(&word) || word.contains('…') || is_bar, "{word} at {width}:\n{shown}");
+            }
+            if width >= 40 {
+                let mode = if state.occupancy.ageing.aggressive { "AGGRESSIVE" } else { "normal" };
+                let wanted = [&format!("ageing: {mode}"), "62.0 %", "SOURCE", "q quit"];
+                assert!(wanted.iter().all(|text| shown.contains(text)), "at {width}:\n{shown}");
+            }
+        }
+    }
+}
+
+#[test]
+fn trend_label_matches_the_samples_shown() {
+    let mut state = full(2, 2);
+    (state.occupancy.history_percent, state.occupancy.history_step_s) = (vec![60.0; 60], 1);
+    let shown = lines(&terminal(&state, PLAIN, 60, 18));
+    assert_eq!(shown[1], format!("{}  occupancy, last 37.0s", "▁".repeat(37)));
 }
 
 #[test]
@@ -123,10 +199,10 @@ fn keys_lead_to_the_top_hosts_and_back() {
     })));
     assert_eq!(
         press(&mut state, "h"),
-        ["Most sessions, by source", "SOURCE  SESSIONS  PACKETS  BYTES  REFUSED", "", ""]
+        ["Top sources by sessions", "SOURCE  SESSIONS  PACKETS  BYTES  REFUSED", "", ""]
     );
     let wanted = [
-        "Most bytes, by destination; refused: in the last 2.0s",
+        "Top destinations by bytes; REFUSED covers the last 2.0s",
         "DESTINATION  SESSIONS  PACKETS  BYTES    REFUSED",
         "all          3         40       2.0 KiB  7",
         "192.0.2.5    3         40       2.0 KiB  7",
@@ -161,7 +237,7 @@ fn a_text_is_as_long_as_what_it_shows() {
     state.take(TopNews::Occupancy(Ok(occupancy)));
     let text = text(&state, TEXT, 120);
     assert_eq!(text.matches("192.0.2.5:443 ").count(), 51, "{text}");
-    assert!(text.contains("fw-16 ") && text.contains("fw-17 does not answer"), "{text}");
+    assert!(text.contains("fw-16 ") && text.contains("fw-17 did not respond"), "{text}");
     assert!(!text.contains("q quit") && text.lines().all(|line| line.trim_end() == line), "{text}");
 }
 

@@ -2,7 +2,7 @@
 
 use super::super::output::duration;
 use super::super::session::end;
-use tidegate_api::{EventShow, FlowRecord, WatchLine};
+use tidegate_api::{EventKind, EventShow, FlowRecord, WatchLine, cause_text};
 
 /// Something that happened.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -18,7 +18,7 @@ impl TopEvent {
     /// Of a session's life its begin and its end.
     pub(super) fn of_session(line: &WatchLine) -> Option<TopEvent> {
         let (flow, what) = match line {
-            WatchLine::Created(flow) => (flow, format!("began, {}", flow.policy)),
+            WatchLine::Created(flow) => (flow, format!("created, policy {}", flow.policy)),
             WatchLine::Ended(flow) => (flow, ended(flow)),
             _ => return None,
         };
@@ -30,8 +30,11 @@ impl TopEvent {
 
     /// As `tidegate events` tells it.
     pub(super) fn of_cluster(event: &EventShow) -> TopEvent {
-        let EventShow { time, node, text, cause, .. } = event;
-        let cause = cause.as_ref().map_or(String::new(), |cause| format!(": {cause}"));
+        let EventShow { time, node, kind, what, text, cause, .. } = event;
+        // Only a role change has a machine-readable cause. Other causes are free text.
+        let is_role_change = *kind == EventKind::Group && matches!(what.as_str(), "taken" | "let_go");
+        let cause = cause.as_deref().map(|cause| if is_role_change { cause_text(cause) } else { cause });
+        let cause = cause.map_or(String::new(), |cause| format!(": {cause}"));
         TopEvent { time: time.clone(), text: format!("{node}: {text}{cause}"), is_of_session: false }
     }
 
@@ -46,4 +49,22 @@ fn ended(flow: &FlowRecord) -> String {
     let reason = flow.reason.as_deref().unwrap_or("ended");
     let bytes = super::super::output::bytes(flow.bytes.saturating_add(flow.reply_bytes));
     format!("{reason} after {}, {bytes}", duration(Some(flow.duration_s.unwrap_or_default())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failover_cause_is_described() {
+        let event = EventShow {
+            node: "fw-2".to_owned(),
+            kind: EventKind::Group,
+            what: "taken".to_owned(),
+            text: "group 1 moved".to_owned(),
+            cause: Some("drained".to_owned()),
+            ..EventShow::default()
+        };
+        assert_eq!(TopEvent::of_cluster(&event).text, "fw-2: group 1 moved: drained or stopped");
+    }
 }

@@ -3,7 +3,13 @@
 use crate::output::{bytes, duration};
 use tidegate_api::{Grouping, HostFigures, Measure, TopHosts};
 
-pub(super) const HEADER: [&str; 4] = ["SESSIONS", "PACKETS", "BYTES", "REFUSED"];
+/// The headings of the numeric columns, each with the measure that it shows.
+pub(super) const MEASURES: [(&str, Measure); 4] = [
+    ("SESSIONS", Measure::Sessions),
+    ("PACKETS", Measure::Packets),
+    ("BYTES", Measure::Bytes),
+    ("REFUSED", Measure::Refused),
+];
 
 /// What is added up by, and who comes first.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -39,13 +45,13 @@ impl HostsView {
             Measure::Sessions => "sessions",
             Measure::Packets => "packets",
             Measure::Bytes => "bytes",
-            Measure::Refused => "refused tries",
+            Measure::Refused => "refused attempts",
         };
-        let title = format!("Most {most}, by {}", self.column().to_lowercase());
+        let title = format!("Top {}s by {most}", self.column().to_lowercase());
         let Some(found) = found else { return title };
         let over = duration(Some(found.over_ms as f64 / 1000.0));
-        let about = if found.is_approximate { "; too many to count all exactly" } else { "" };
-        format!("{title}; refused: in the last {over}{about}")
+        let about = if found.is_approximate { " (approximate: too many to count exactly)" } else { "" };
+        format!("{title}{about}; REFUSED covers the last {over}")
     }
 }
 

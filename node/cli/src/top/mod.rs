@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `state` | what is known, and rates; pure |
 //! | `draw` | the screen, of a terminal or as text; pure |
+//! | `fit` | fits lines and tables to the terminal width; pure |
 //! | `event` | what happened, as a line |
 //! | `hosts` | top hosts: which are looked at, and their table; pure |
 //! | `ask` | questions to the daemon |
@@ -12,6 +13,7 @@
 mod ask;
 mod draw;
 mod event;
+mod fit;
 mod hosts;
 mod state;
 pub(super) mod terminal;
@@ -48,7 +50,9 @@ pub(super) async fn top(client: &ControlClient, output: OutputFormat, args: TopA
     let is_json = output == OutputFormat::Json;
     if is_json && args.by.is_none() {
         return Err(VerbFailure::usage(
-            "top prints no JSON without --by\n  help: `tidegate top --by source -o json`, `tidegate cluster occupancy -o json` and `tidegate session list --sort bytes:desc --limit 20 -o json` do",
+            "`top -o json` requires --by\n  help: for JSON output, use `tidegate top --by source -o json`, \
+             `tidegate cluster occupancy -o json` or \
+             `tidegate session list --sort bytes:desc --limit 20 -o json`",
         ));
     }
     if args.batch.is_none() && !is_json {
@@ -102,7 +106,7 @@ async fn hosts_as_json(
     for _ in 0..count {
         let found = ask::hosts(client, wanted, view, interval).await?;
         print_json(&found)?;
-        let of_nodes = note_nodes(&found.unanswered_nodes, "its part is missing above");
+        let of_nodes = note_nodes(&found.unanswered_nodes, "the results above do not include that node");
         exit = exit.max(of_nodes).max(note_unanswered(&found.unanswered_workers));
     }
     Ok(exit)

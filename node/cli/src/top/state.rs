@@ -244,9 +244,9 @@ impl TopState {
         let first_line = |why: &str| why.lines().next().unwrap_or_default().to_owned();
         let mut all = Vec::new();
         if let Some(why) = &self.no_occupancy {
-            all.push(format!("no answer, these figures are old: {}", first_line(why)));
+            all.push(format!("no response, data is stale: {}", first_line(why)));
         } else if let Some(why) = &self.no_sessions {
-            all.push(format!("these sessions are old: {}", first_line(why)));
+            all.push(format!("session data is stale: {}", first_line(why)));
         }
         let silent = self.occupancy.unanswered_nodes.iter().chain(&self.silent);
         let mut told = Vec::new();
@@ -254,7 +254,7 @@ impl TopState {
             if !told.contains(&node.node_id) {
                 told.push(node.node_id);
                 all.push(format!(
-                    "{} does not answer, what it owns is missing: {}",
+                    "{} did not respond, so its sessions are missing: {}",
                     node.node,
                     first_line(&node.why)
                 ));
@@ -278,7 +278,7 @@ pub(super) fn silent(nodes: &[UnansweredNode], workers: &[u16]) -> Vec<Unanswere
     let of_worker = |worker| UnansweredNode {
         node: "this node".to_owned(),
         node_id: 0,
-        why: format!("worker {worker} did not answer"),
+        why: format!("worker {worker} did not respond"),
     };
     nodes.iter().cloned().chain(workers.iter().map(of_worker)).collect()
 }

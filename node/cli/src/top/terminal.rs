@@ -27,20 +27,18 @@ pub(super) enum KeyInput {
 
 /// Whether there is a terminal that can show a screen; if not, what to do instead.
 pub(super) fn check() -> Result<(), VerbFailure> {
-    let help = "help: `tidegate top --batch 1` prints a screen as plain text";
+    let help = "help: `tidegate top --batch 1` prints one snapshot as plain text";
     if !io::stdout().is_terminal() || !io::stdin().is_terminal() {
-        return Err(VerbFailure::usage(format!(
-            "top needs a terminal, for its screen and for keys\n  {help}"
-        )));
+        return Err(VerbFailure::usage(format!("top requires a terminal on stdin and stdout\n  {help}")));
     }
     if std::env::var("TERM").is_ok_and(|term| term == "dumb") {
-        return Err(VerbFailure::usage(format!("a dumb terminal (TERM) cannot show a screen\n  {help}")));
+        return Err(VerbFailure::usage(format!("top cannot run on a dumb terminal (TERM=dumb)\n  {help}")));
     }
     // Serial lines do not say theirs.
     match size() {
         Ok((width, height)) if width > 0 && height > 0 => Ok(()),
         _ => Err(VerbFailure::usage(
-            "the size of this terminal is not known\n  help: tell it, for example by `stty cols 80 rows 24`",
+            "cannot determine the terminal size\n  help: set it, for example with `stty cols 80 rows 24`",
         )),
     }
 }
@@ -109,8 +107,9 @@ pub(crate) struct EndSignals([Signal; 3]);
 
 impl EndSignals {
     pub(crate) fn new() -> Result<EndSignals, VerbFailure> {
-        let listen =
-            |kind| signal(kind).map_err(|e| VerbFailure::error(format!("cannot listen for signals: {e}")));
+        let listen = |kind| {
+            signal(kind).map_err(|e| VerbFailure::error(format!("cannot install signal handlers: {e}")))
+        };
         Ok(EndSignals([
             listen(SignalKind::terminate())?,
             listen(SignalKind::interrupt())?,
