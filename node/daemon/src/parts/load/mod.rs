@@ -38,7 +38,10 @@ impl LoadBook {
         // At the first start there is none.
         let steps = read_utf8(&file, FILE_BYTES_MAX).ok().map(|text| {
             serde_json::from_str(&text).unwrap_or_else(|error| {
-                tracing::warn!("{} is not understood, and the curves begin anew: {error}", file.display());
+                tracing::warn!(
+                    "cannot parse {}, so the status page charts start empty: {error}",
+                    file.display()
+                );
                 Steps::default()
             })
         });
@@ -84,7 +87,7 @@ pub(crate) async fn keep(core: Arc<NodeCore>, services: Arc<Services>, book: Arc
             let written = book.write().await;
             if let (Err(error), true) = (&written, was_written) {
                 let directory = core.config.cluster.directory.display();
-                tracing::warn!("the curves of the status page are not kept in {directory}: {error}");
+                tracing::warn!("cannot save the status page chart history in {directory}: {error}");
             }
             was_written = written.is_ok();
         }

@@ -43,7 +43,7 @@ pub(super) struct Curve<'a> {
 }
 
 /// The classes that give something the colour of that number.
-pub(super) fn colour(number: usize) -> String {
+fn colour(number: usize) -> String {
     format!("c{}{}", number % COLOURS, if number < COLOURS { "" } else { " again" })
 }
 

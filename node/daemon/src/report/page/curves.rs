@@ -5,6 +5,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use tidegate_api::markup::escaped;
 use tidegate_api::{LoadSpan, LoadStep};
+use tidegate_dataplane::drops::DropReason;
 
 /// Reasons for drops that have a curve of their own; the rest share one.
 const REASONS: usize = 5;
@@ -31,17 +32,17 @@ struct Measure {
 const MEASURES: [Measure; 6] = [
     Measure { title: "Traffic", unit: "bit/s", least_top: 10e3, of: |it| 8.0 * per_s(it.bytes, it) },
     Measure { title: "Packets", unit: "per second", least_top: 10.0, of: |it| per_s(it.packets, it) },
-    Measure { title: "Sessions", unit: "that the node owns", least_top: 10.0, of: |it| it.sessions as f64 },
+    Measure { title: "Sessions", unit: "owned by the node", least_top: 10.0, of: |it| it.sessions as f64 },
     Measure { title: "New sessions", unit: "per second", least_top: 2.0, of: |it| per_s(it.created, it) },
     Measure {
-        title: "CPU of the daemon",
-        unit: "% of one",
+        title: "Daemon CPU",
+        unit: "% of one core",
         least_top: 10.0,
         of: |it| per_s(it.daemon_ms, it) / 10.0,
     },
     Measure {
-        title: "CPU of the machine",
-        unit: "% of all",
+        title: "System CPU",
+        unit: "% of all cores",
         least_top: 100.0,
         of: |it| per_s(it.machine_ms, it) / 10.0,
     },
@@ -54,7 +55,9 @@ fn per_s(count: u64, step: &LoadStep) -> f64 {
 /// All figures. A node's colour is its place among `nodes`.
 pub(super) fn curves(nodes: &[NodeLoad], window: &Window) -> String {
     if nodes.is_empty() {
-        return "<h2>Load</h2>\n<p class=\"muted\">A witness has no curves, and only its own events: open the page of a node.</p>\n".to_owned();
+        return "<h2>Load</h2>\n<p class=\"muted\">A witness has no charts and shows only its own events. \
+                Open the status page of a node instead.</p>\n"
+            .to_owned();
     }
     let link = |span, query, words| {
         let current = if span == window.span { " aria-current=\"page\"" } else { "" };
@@ -62,15 +65,21 @@ pub(super) fn curves(nodes: &[NodeLoad], window: &Window) -> String {
     };
     let silent = nodes.iter().filter(|node| node.is_silent);
     let silent = silent.map(|node| {
-        format!("<p class=\"no\">{} does not answer with its curves.</p>\n", escaped(&node.name))
+        format!(
+            "<p class=\"no\">{} did not respond, so its charts are not up to date.</p>\n",
+            escaped(&node.name)
+        )
     });
     let moves = match window.moves_unix_s.iter().any(|at| at + window.span.length_s() >= window.now_unix_s) {
-        true => "<p class=\"muted small\">Dotted lines: virtual addresses moved.</p>\n",
+        true => "<p class=\"muted small\">Dotted vertical lines mark a change of active node.</p>\n",
         false => "",
     };
     format!(
         "<header><h2>Load</h2><nav>{}{}</nav></header>\n{}<div class=\"figures\">\n{}</div>\n{moves}\
-         <h2>Dropped packets</h2>\n<div class=\"figures\">\n{}</div>\n",
+         <h2>Dropped packets</h2>\n\
+         <p class=\"muted small\">These charts and totals exclude <code>virtual_address</code> drops, \
+         which are normally harmless. <code>tidegate drops</code> shows every reason.</p>\n\
+         <div class=\"figures\">\n{}</div>\n",
         link(LoadSpan::Hour, "hour", "Hour"),
         link(LoadSpan::Day, "day", "Day"),
         silent.collect::<String>(),
@@ -88,11 +97,16 @@ fn of_all(measure: &Measure, nodes: &[NodeLoad], window: &Window) -> String {
     chart(measure.title, measure.unit, measure.least_top, &curves.collect::<Vec<_>>(), window)
 }
 
+/// Returns the drop counts of `step` without `virtual_address`. A standby drops every ARP request for a
+/// virtual address, and those drops would hide the ones that matter.
+fn charted_drops(step: &LoadStep) -> impl Iterator<Item = (&String, &u64)> {
+    step.drops.iter().filter(|(reason, _)| *reason != DropReason::VirtualAddress.name())
+}
+
 /// A figure for each node. A reason has the same colour in all of them.
 fn drops(nodes: &[NodeLoad], window: &Window) -> String {
     let mut sums: BTreeMap<&str, u64> = BTreeMap::new();
-    for (reason, packets) in nodes.iter().flat_map(|node| window.steps(&node.steps)).flat_map(|it| &it.drops)
-    {
+    for (reason, packets) in nodes.iter().flat_map(|node| window.steps(&node.steps)).flat_map(charted_drops) {
         let sum = sums.entry(reason).or_default();
         *sum = sum.saturating_add(*packets);
     }
@@ -102,12 +116,12 @@ fn drops(nodes: &[NodeLoad], window: &Window) -> String {
     let figure = |node: &NodeLoad| {
         let curve = |name, colour, is_meant: &dyn Fn(&str) -> bool| {
             let packets = |step: &LoadStep| {
-                let meant = step.drops.iter().filter(|(reason, _)| is_meant(reason));
+                let meant = charted_drops(step).filter(|(reason, _)| is_meant(reason));
                 meant.fold(0, |sum, (_, packets)| packets.saturating_add(sum))
             };
             let sum: f64 = window.steps(&node.steps).map(|it| packets(it) as f64).sum();
             let points = window.steps(&node.steps).map(|it| (it.unix_s, per_s(packets(it), it))).collect();
-            (sum > 0.0).then(|| Curve { name, colour, points, says: format!("{} in all", short(sum)) })
+            (sum > 0.0).then(|| Curve { name, colour, points, says: format!("{} total", short(sum)) })
         };
         // From the far end of the colours: the first ones stand for nodes.
         let own = most.iter().enumerate().map(|(at, name)| curve(*name, GREY - 1 - at, &|it| it == *name));
@@ -117,7 +131,24 @@ fn drops(nodes: &[NodeLoad], window: &Window) -> String {
             let points = window.steps(&node.steps).map(|it| (it.unix_s, 0.0)).collect();
             curves.push(Curve { name: "none", colour: GREY, points, says: String::new() });
         }
-        chart(&node.name, "per second", 2.0, &curves, window)
+        chart(&node.name, "packets per second", 2.0, &curves, window)
     };
     nodes.iter().map(figure).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn virtual_address_drops_are_not_charted() {
+        let counts = [("virtual_address".to_owned(), 9_000), ("policy_deny".to_owned(), 7)];
+        let step = LoadStep { unix_s: 10_000, ms: 10_000, drops: counts.into(), ..LoadStep::default() };
+        let nodes = [NodeLoad { id: 1, name: "fw-1".to_owned(), steps: vec![step], is_silent: false }];
+        let window = Window { span: LoadSpan::Hour, now_unix_s: 10_000, moves_unix_s: Vec::new() };
+        let charts = drops(&nodes, &window);
+        assert!(charts.contains("policy_deny <b>7 total</b>"), "{charts}");
+        assert!(!charts.contains("virtual_address") && !charts.contains("other reasons"), "{charts}");
+        assert!(curves(&nodes, &window).contains("exclude <code>virtual_address</code> drops"));
+    }
 }

@@ -22,7 +22,9 @@ use data_encoding::BASE64;
 use sha2::{Digest, Sha256};
 use tidegate_api::markup::escaped;
 use tidegate_api::moment::{rfc3339_s, unix_ms};
-use tidegate_api::{ClusterOccupancy, EventKind, EventList, EventShow, GroupList, LoadSpan, Status};
+use tidegate_api::{
+    ClusterOccupancy, EventKind, EventList, EventShow, GroupList, LoadSpan, Status, cause_text,
+};
 
 const STYLE: &str = include_str!("page.css");
 /// Events of each member among which moves of addresses are looked for.
@@ -94,12 +96,12 @@ fn render(facts: &Facts<'_>) -> String {
          <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n\
          <meta http-equiv=\"refresh\" content=\"10\">\n\
          <title>{name}</title>\n<style>{STYLE}</style>\n</head>\n<body>\n\
-         <header><h1>{name}</h1><p class=\"muted small\">as {} sees it, {}</p></header>\n{}\
+         <header><h1>{name}</h1><p class=\"muted small\">reported by {}, {}</p></header>\n{}\
          <div class=\"halves\"><section>\n{}</section><section>\n{}{}</section></div>\n{}{}</body>\n</html>\n",
         escaped(&status.node),
         when(&rfc3339_s(facts.window.now_unix_s)),
         verdict(status),
-        picture::picture(status, &facts.groups.groups, &facts.occupancy, facts.nodes),
+        picture::picture(status, &facts.groups.groups, &facts.occupancy),
         policy(status),
         past(facts),
         curves::curves(facts.nodes, &facts.window),
@@ -113,12 +115,14 @@ fn verdict(status: &Status) -> String {
         if items.is_empty() { items } else { format!("<ul>\n{items}</ul>\n") }
     };
     let failover = status.failover.as_ref().map(|it| match it.ok {
-        true => "<p class=\"yes\"><b>Any one node may fail.</b></p>\n".to_owned(),
-        false => format!("<p class=\"no\"><b>A node must not fail now:</b></p>\n{}", list(&it.problems)),
+        true => "<p class=\"yes\"><b>Redundant: survives the loss of any one node</b></p>\n".to_owned(),
+        false => format!("<p class=\"no\"><b>No redundancy</b></p>\n{}", list(&it.problems)),
     });
     let troubles = match status.degraded.is_empty() {
-        true => format!("<p>{} is well.</p>\n", escaped(&status.node)),
-        false => format!("<p class=\"no\">{} says:</p>\n{}", escaped(&status.node), list(&status.degraded)),
+        true => format!("<p>{} is healthy.</p>\n", escaped(&status.node)),
+        false => {
+            format!("<p class=\"no\">{} is degraded:</p>\n{}", escaped(&status.node), list(&status.degraded))
+        }
     };
     let is_well = status.degraded.is_empty() && status.failover.as_ref().is_none_or(|it| it.ok);
     let class = if is_well { "well" } else { "unwell" };
@@ -127,39 +131,51 @@ fn verdict(status: &Status) -> String {
 
 fn policy(status: &Status) -> String {
     let revision =
-        status.policy_revision.map_or("none is in force".to_owned(), |it| format!("revision {it}"));
+        status.policy_revision.map_or("No active policy".to_owned(), |it| format!("Revision {it}"));
     let trial = status.cluster.as_ref().and_then(|cluster| cluster.policy.pending.as_ref());
-    let trial = trial.map_or(String::new(), |it| format!(", on trial for {:.0} s more", it.remaining_s));
+    let trial =
+        trial.map_or(String::new(), |it| format!(", awaiting confirmation ({:.0} s left)", it.remaining_s));
     format!("<h2>Policy</h2>\n<p>{revision}{trial}</p>\n")
 }
 
 fn past(facts: &Facts<'_>) -> String {
     let moved = facts.events.events.iter().rfind(|it| is_move(it));
-    let moved = moved.map(|it| format!("<p>{} {}: {}</p>\n", escaped(&it.node), told(it), when(&it.time)));
+    let moved = moved.map(|it| {
+        format!(
+            "<p>Last change of active node: {}<br>{}: {}</p>\n",
+            when(&it.time),
+            escaped(&it.node),
+            told(it)
+        )
+    });
     let proven = match &facts.proven {
         Some(it) => {
-            format!("<p>Last proven by the drill {}: {}</p>\n", escaped(&it.name), when(&it.started_at))
+            format!("<p>Last passed drill: {}, {}</p>\n", escaped(&it.name), when(&it.started_at))
         }
-        None => "<p class=\"muted\">No drill has passed here yet.</p>\n".to_owned(),
+        None => "<p class=\"muted\">No drill run from this node has passed yet.</p>\n".to_owned(),
     };
     format!("<h2>Failover</h2>\n{}{proven}", moved.unwrap_or_default())
 }
 
 fn events(list: &EventList) -> String {
     let missing = list.unanswered_nodes.iter();
-    let missing = missing
-        .map(|it| format!("<p class=\"no\">{} does not answer with its events.</p>\n", escaped(&it.node)));
+    let missing = missing.map(|it| {
+        format!("<p class=\"no\">{} did not respond, so its events are missing.</p>\n", escaped(&it.node))
+    });
     let row = |it: &EventShow| {
         format!("<li>{}<b>{}</b><span>{}</span></li>\n", when(&it.time), escaped(&it.node), told(it))
     };
     let rows: String = list.events.iter().rev().take(EVENTS_SHOWN).map(row).collect();
-    format!("<h2>Last events</h2>\n{}<ol class=\"events\">\n{rows}</ol>\n", missing.collect::<String>())
+    format!("<h2>Recent events</h2>\n{}<ol class=\"events\">\n{rows}</ol>\n", missing.collect::<String>())
 }
 
 /// What happened, how long it took, and why.
 fn told(event: &EventShow) -> String {
     let took = event.took_ms.map_or(String::new(), |ms| format!(", {ms}&nbsp;ms"));
-    let why = event.cause.as_ref().map(|why| format!(" <span class=\"muted\">({})</span>", escaped(why)));
+    // Only a role change has a machine-readable cause. Other causes are free text.
+    let is_role_change = event.kind == EventKind::Group && matches!(event.what.as_str(), "taken" | "let_go");
+    let why = event.cause.as_deref().map(|why| if is_role_change { cause_text(why) } else { why });
+    let why = why.map(|why| format!(" <span class=\"muted\">({})</span>", escaped(why)));
     format!("{}{took}{}", escaped(&event.text), why.unwrap_or_default())
 }
 
@@ -174,6 +190,24 @@ mod tests {
     use super::*;
     use crate::fake;
     use tidegate_api::{GroupAddress, GroupShow, LoadStep};
+
+    #[tokio::test]
+    async fn banner_states_redundancy() {
+        let (node, _tasks) = fake::node(&fake::folder("page-banner"), 1, 1_000, &[]);
+        let mut status = look(&node, LoadSpan::Hour, &[], EventList::default()).await.status;
+        for (ok, banner) in [(true, "Redundant: survives the loss of any one node"), (false, "No redundancy")]
+        {
+            status.failover = Some(tidegate_api::Failover { ok, problems: Vec::new() });
+            assert!(verdict(&status).contains(&format!("<b>{banner}</b>")));
+        }
+    }
+
+    #[test]
+    fn failover_cause_is_described() {
+        let (what, cause) = ("taken".to_owned(), Some("drained".to_owned()));
+        let event = EventShow { kind: EventKind::Group, what, cause, ..EventShow::default() };
+        assert!(told(&event).contains("(drained or stopped)"));
+    }
 
     #[tokio::test]
     async fn names_and_troubles_stay_text() {
