@@ -27,145 +27,158 @@ macro_rules! drop_reasons {
 drop_reasons! {
     /// The frame is shorter than its Ethernet header.
     EthernetTruncated = "ethernet_truncated",
-    /// The frame is not for this port: its destination MAC is somebody else's, or that of a group that nothing leads on.
+    /// The destination MAC address belongs to another host, or is a broadcast address or a multicast group
+    /// with no forwarding entry.
     NotForUs = "not_for_us",
-    /// The EtherType is neither IPv4 nor IPv6 nor a VLAN tag.
+    /// The EtherType is not IPv4, IPv6 or a VLAN tag.
     UnknownEtherType = "unknown_ethertype",
-    /// A VLAN tag is cut short, or more than two are stacked.
+    /// A VLAN tag is truncated, or the frame has more than two tags.
     VlanMalformed = "vlan_malformed",
-    /// The frame is of a VLAN that is no port, or has two tags.
+    /// The frame's VLAN is not configured as a `[[port]]`, or the frame has two VLAN tags.
     VlanTransit = "vlan_transit",
-    /// The IPv4 header is cut short, its lengths contradict each other, or its version is wrong.
+    /// The IPv4 header is truncated, has inconsistent lengths or has the wrong version.
     Ipv4Malformed = "ipv4_malformed",
-    /// The IPv4 header checksum is wrong.
+    /// The IPv4 header checksum is invalid.
     Ipv4Checksum = "ipv4_checksum",
     /// An IPv4 option is malformed.
     Ipv4Options = "ipv4_options",
-    /// An IPv4 source route option (RFC 7126) is refused.
+    /// The packet has an IPv4 source route option, which is not allowed (RFC 7126).
     Ipv4SourceRoute = "ipv4_source_route",
-    /// The IPv6 header is cut short, its lengths contradict each other, or its version is wrong.
+    /// The IPv6 header is truncated, has inconsistent lengths or has the wrong version.
     Ipv6Malformed = "ipv6_malformed",
-    /// An IPv6 extension header is malformed, out of place, or there are more than eight.
+    /// An IPv6 extension header is malformed or out of order, or the packet has more than eight.
     Ipv6Extensions = "ipv6_extensions",
-    /// An IPv6 routing header of type 0 (RFC 5095), or one with segments left, is refused.
+    /// The packet has an IPv6 routing header of type 0 (RFC 5095), or one with segments left.
     Ipv6RoutingHeader = "ipv6_routing_header",
-    /// A source or destination address that no transit packet may have (RFC 1812, RFC 6890).
+    /// The source or destination address is not valid in a transit packet (RFC 1812, RFC 6890).
     Martian = "martian",
-    /// The fragment offset, length or flags contradict each other.
+    /// The fragment's offset, length and flags are inconsistent.
     FragmentMalformed = "fragment_malformed",
-    /// The first fragment does not hold the whole upper-layer header.
+    /// The first fragment does not contain the complete upper-layer header.
     FragmentTiny = "fragment_tiny",
-    /// A fragment that overlaps another of its datagram, and every later one of that datagram (RFC 5722).
+    /// Fragments of the datagram overlap (RFC 5722). All its later fragments are dropped too.
     FragmentOverlap = "fragment_overlap",
-    /// A fragment that contradicts others of its datagram (two ends, bytes beyond the end, another protocol), and every later one of that datagram.
+    /// Fragments of the datagram conflict (two last fragments, data past the end, or different protocols).
+    /// All its later fragments are dropped too.
     FragmentInconsistent = "fragment_inconsistent",
-    /// A fragment that repeats one of its datagram exactly.
+    /// The fragment is an exact duplicate of an earlier one.
     FragmentDuplicate = "fragment_duplicate",
-    /// Too many fragments of one datagram, or of all, already wait for a first fragment.
+    /// Too many fragments, of this datagram or in total, are already waiting for a first fragment.
     FragmentQueueFull = "fragment_queue_full",
-    /// The first fragment did not come within the time that others wait for it (`fragments.timeout_ms`).
+    /// The first fragment of the datagram did not arrive in time (`fragments.timeout_ms`).
     FragmentTimeout = "fragment_timeout",
-    /// A fragment that waited while its datagram had to make room for newer ones (`fragments.datagrams`).
+    /// The fragment was queued, and its datagram was evicted from the full fragment cache
+    /// (`fragments.datagrams`).
     FragmentEvicted = "fragment_evicted",
-    /// A later fragment of a datagram whose first one was not forwarded.
+    /// The first fragment of the datagram was not forwarded.
     FragmentUntracked = "fragment_untracked",
-    /// The TCP header is cut short or its data offset is wrong.
+    /// The TCP header is truncated or has an invalid data offset.
     TcpMalformed = "tcp_malformed",
-    /// A combination of TCP flags that no stack sends (SYN with FIN or RST, FIN with RST, neither SYN, RST nor ACK).
+    /// The combination of TCP flags is invalid (SYN with FIN or RST, FIN with RST, or none of SYN, RST and
+    /// ACK).
     TcpFlags = "tcp_flags",
-    /// The UDP header is cut short or its length is wrong.
+    /// The UDP header is truncated or has an invalid length.
     UdpMalformed = "udp_malformed",
-    /// The SCTP header is cut short or a chunk is malformed.
+    /// The SCTP header is truncated, or a chunk is malformed.
     SctpMalformed = "sctp_malformed",
-    /// The ICMP message is cut short.
+    /// The ICMP message is truncated, or is a query with a non-zero code.
     IcmpMalformed = "icmp_malformed",
-    /// The GRE or ESP header is cut short or of an unknown version.
+    /// The GRE or ESP header is truncated or has an unknown version.
     TunnelMalformed = "tunnel_malformed",
-    /// The upper-layer checksum is wrong.
+    /// The TCP, UDP, SCTP or ICMP checksum is invalid.
     L4Checksum = "l4_checksum",
-    /// Source and destination are the same address and port.
+    /// The source address and port are the same as the destination address and port (LAND attack).
     Land = "land",
-    /// The packet is for one of this node's own addresses; the kernel answers those.
+    /// The packet is for one of this node's own addresses, which the kernel handles.
     ForThisNode = "for_this_node",
-    /// It asks for a virtual address that another node answers for, or is sent to one of this node and is no ping.
+    /// The packet is for a virtual address that is active on another node, or for one that is active on this
+    /// node but the packet is not a ping. Usually harmless.
     VirtualAddress = "virtual_address",
-    /// The first fragment of a datagram to the tunnel gateway, which takes only whole ones.
+    /// The packet is the first fragment of a datagram for the tunnel gateway, which does not accept
+    /// fragments.
     GatewayFragment = "gateway_fragment",
-    /// The port that it came in by belongs to no zone, or to one that the policy does not declare.
+    /// The ingress interface has no zone, or its zone is not declared in the policy.
     NoZone = "no_zone",
-    /// A session has this tuple, but bound to another ingress zone (J1).
+    /// The packet matches a session, but arrived from a different zone than the session expects.
     ZoneMismatch = "zone_mismatch",
-    /// No route leads to the destination.
+    /// There is no route to the destination.
     NoRoute = "no_route",
-    /// The route is a blackhole, unreachable or prohibit route, or one that the dataplane cannot follow.
+    /// The route is a blackhole, unreachable or prohibit route, or is not supported by the dataplane.
     RouteRefused = "route_refused",
-    /// The egress port is down.
+    /// The egress interface is down.
     PortDown = "port_down",
-    /// A multicast packet came by another port than the one that its group's entry names (`in`).
+    /// The multicast packet did not arrive on the interface that its `[[multicast]]` entry specifies (`in`).
     MulticastWrongPort = "multicast_wrong_port",
-    /// Another node of the cluster forwards this multicast stream.
+    /// Another node in the cluster forwards this multicast stream.
     MulticastOtherNode = "multicast_other_node",
-    /// A copy of a multicast packet for one leaf found no room: too many copies at once, or no free packet buffer.
+    /// The multicast packet could not be copied to one egress interface: too many copies at once, or no free
+    /// packet buffer.
     MulticastCopyLost = "multicast_copy_lost",
-    /// The next hop did not answer the neighbour request in time.
+    /// The next hop did not reply to ARP or neighbour discovery in time.
     NeighbourUnresolved = "neighbour_unresolved",
-    /// Too many packets already wait for neighbours.
+    /// Too many packets are already waiting for ARP or neighbour discovery.
     NeighbourQueueFull = "neighbour_queue_full",
-    /// The TTL or hop limit ran out.
+    /// The TTL or hop limit expired.
     TtlExpired = "ttl_expired",
-    /// Larger than the MTU of the egress port and must not be fragmented.
+    /// The packet exceeds the MTU of the egress interface and must not be fragmented.
     TooBig = "too_big",
     /// Denied by a rule.
     PolicyDeny = "policy_deny",
-    /// Rejected by a rule; the sender was told.
+    /// Rejected by a rule; the sender was notified.
     PolicyReject = "policy_reject",
     /// No rule matched; the default is deny.
     PolicyDefault = "policy_default",
-    /// The session was permitted once and the policy in force denies it now.
+    /// The session was permitted earlier, but the active policy denies it.
     PolicyRevoked = "policy_revoked",
-    /// A TCP packet that starts no session and belongs to none (J7 `tcp.syn_check`).
+    /// The TCP packet matches no session and cannot start one (`tcp.syn_check`).
     TcpNoSession = "tcp_no_session",
-    /// A TCP segment outside the window of its connection (J7 `tcp.sequence_check`).
+    /// The TCP segment is outside the connection's window (`tcp.sequence_check`).
     TcpOutOfWindow = "tcp_out_of_window",
-    /// A RST outside the window of its connection (J7 `tcp.rst_sequence_check`).
+    /// The TCP RST is outside the connection's window (`tcp.rst_sequence_check`).
     TcpRstOutOfWindow = "tcp_rst_out_of_window",
-    /// Payload before the TCP handshake was done (J7 `tcp.strict_syn_check`).
+    /// The TCP segment carries data before the handshake has completed (`tcp.strict_syn_check`).
     TcpEarlyData = "tcp_early_data",
-    /// An ICMP error that is about no session of ours, or contradicts it.
+    /// The ICMP error matches no session, or is inconsistent with the session that it refers to.
     IcmpErrorUnmatched = "icmp_error_unmatched",
-    /// An ICMP reply without its query.
+    /// The ICMP reply matches no request.
     IcmpReplyUnmatched = "icmp_reply_unmatched",
-    /// The session table is full (J14).
+    /// The session table is full.
     TableFull = "table_full",
-    /// The session table of this node, or of another one that must hold the session too, has only its reserve left (`limits.reserve_percent`).
+    /// Only reserved slots are left in the session table of this node, or of a peer that must store a replica
+    /// (`limits.reserve_percent`).
     TableReserved = "table_reserved",
-    /// The source has as many sessions as one may have (`limits.sessions_per_source`).
+    /// The source address has reached its session limit (`limits.sessions_per_source`).
     SourceLimit = "source_limit",
-    /// No peer acknowledged the new session in time, and policy drops its packets then (`replication.setup_ack`), or it ended while they waited.
+    /// No peer acknowledged the new session in time and the policy says to drop (`replication.setup_ack`), or
+    /// the session ended while its packets were waiting.
     SetupUnacknowledged = "setup_unacknowledged",
-    /// Too many packets already wait for peers to hold a session (`replication.setup_ack`).
+    /// Too many packets are already waiting for peers to acknowledge new sessions (`replication.setup_ack`).
     SetupQueueFull = "setup_queue_full",
-    /// The ring to the worker that owns the flow is full.
+    /// The queue to the worker that owns the flow is full.
     HandoverFull = "handover_full",
-    /// The transmit ring of the egress port is full, or the port has no transmit queue.
+    /// The transmit ring of the egress interface is full, or the interface has no transmit queue.
     TransmitFull = "transmit_full",
-    /// No port is free with the outside addresses of the flow (`[[source_nat]]`): add addresses to its pool, or let sessions end sooner.
+    /// No NAT port is free on the flow's public addresses (`[[source_nat]]`): add addresses to the pool, or
+    /// shorten session timeouts.
     NatPortsUsed = "nat_ports_used",
-    /// A flow to translate, while this node has no ports yet: it has just started or joined, and draws from its own once it is in sync.
+    /// This node cannot allocate NAT ports yet: it has just started or joined the cluster, and is not in
+    /// sync.
     NatNotReady = "nat_not_ready",
-    /// The flow is to leave with the address of a group, and none has one behind that port.
+    /// The flow needs source NAT, but no usable virtual or interface address exists on the egress interface.
     NatNoAddress = "nat_no_address",
-    /// The flow is to leave with another address, and its protocol has no ports: it cannot share one.
+    /// The flow needs NAT, but its protocol has no ports and cannot share a public address.
     NatNoPorts = "nat_no_ports",
-    /// A packet to an outside address of translated flows that belongs to none of them, or one past the translation of its session.
+    /// The packet is for a public NAT address but matches no session, or it bypassed its session's NAT
+    /// mapping.
     NatMismatch = "nat_mismatch",
     /// No policy is loaded.
     NoPolicy = "no_policy",
-    /// This node stood still, and does not know yet whether its policy is still in force.
+    /// This node stalled, and has not yet confirmed that its policy is still the cluster's active policy.
     PolicyDoubtful = "policy_doubtful",
-    /// A new flow, while the cluster has agreed on a newer policy that this node does not enforce, and another node does.
+    /// New flows are dropped because this node does not enforce the cluster's latest policy, and another node
+    /// does.
     PolicyBehind = "policy_behind",
-    /// Its source or destination is blocked: `tidegate block` lists them.
+    /// The source or destination address is blocked; `tidegate block` lists the blocks.
     Blocked = "blocked",
 }
 

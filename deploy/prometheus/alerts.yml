@@ -1,6 +1,6 @@
-# Alerts for Prometheus. Each one is explained in docs/operating/alerts.md: what it means, how to check, what to do.
-# `critical`: packets are lost, or pass without a rule. `warning`: the next failure would hurt.
-# The job of each cluster has a name of its own that begins with `tidegate`. `make alerts` checks this file.
+# Prometheus alert rules. docs/operating/alerts.md explains each alert, how to check it and how to fix it.
+# `critical`: traffic is being lost or may bypass the firewall. `warning`: traffic flows, but is at risk.
+# Give each cluster its own job, with a name that starts with `tidegate`. `make alerts` checks this file.
 groups:
   - name: tidegate
     rules:
@@ -9,79 +9,79 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} does not answer"
-          description: "If its daemon is gone, it forwards nothing. See docs/operating/alerts.md#tidegatedown"
+          summary: "{{ $labels.instance }} is unreachable"
+          description: "Prometheus cannot scrape this member. A node forwards no traffic while its daemon is down. See docs/operating/alerts.md#tidegatedown"
 
       - alert: TidegateNotFailClosed
         expr: tidegate_wall_kernel_forwarding_off == 0 or tidegate_wall_xdp_program_attached == 0
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }}: traffic may pass without a rule"
-          description: "The kernel may forward past the firewall. See docs/operating/alerts.md#tidegatenotfailclosed"
+          summary: "{{ $labels.instance }}: traffic may bypass the firewall"
+          description: "Kernel forwarding is enabled or the XDP program is missing. See docs/operating/alerts.md#tidegatenotfailclosed"
 
       - alert: TidegateAddressUnanswered
         expr: sum by (job, group) (tidegate_group_held) == 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "Nobody answers for the virtual addresses of group {{ $labels.group }}"
-          description: "Hosts have lost their gateway. See docs/operating/alerts.md#tidegateaddressunanswered"
+          summary: "No node is active for redundancy group {{ $labels.group }}"
+          description: "Hosts that use the group's virtual addresses have no gateway. See docs/operating/alerts.md#tidegateaddressunanswered"
 
       - alert: TidegateAddressAnsweredTwice
         expr: sum by (job, group) (tidegate_group_held) > 1
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value }} nodes answer for the virtual addresses of group {{ $labels.group }}"
-          description: "They do not hear each other. See docs/operating/alerts.md#tidegateaddressansweredtwice"
+          summary: "{{ $value }} nodes are active for redundancy group {{ $labels.group }}"
+          description: "Split brain. The nodes are not receiving each other's heartbeats. See docs/operating/alerts.md#tidegateaddressansweredtwice"
 
       - alert: TidegateSessionsRefused
         expr: sum by (job, instance) (increase(tidegate_sessions_failed_total[5m])) > 0
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} has no room for new sessions"
-          description: "New connections fail. See docs/operating/alerts.md#tidegatesessionsrefused"
+          summary: "{{ $labels.instance }} is refusing new sessions"
+          description: "The session table is full, so new connections fail. See docs/operating/alerts.md#tidegatesessionsrefused"
 
       - alert: TidegateNotInSync
         expr: tidegate_sync_in_sync == 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} does not hold all sessions"
-          description: "It could not take over without breaking connections. See docs/operating/alerts.md#tidegatenotinsync"
+          summary: "{{ $labels.instance }} is not in sync"
+          description: "The node is missing sessions, so a failover to it would break connections. See docs/operating/alerts.md#tidegatenotinsync"
 
       - alert: TidegateNoQuorum
         expr: tidegate_cluster_quorum == 0
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} hears no majority of its cluster"
-          description: "Changes of the policy are refused. See docs/operating/alerts.md#tidegatenoquorum"
+          summary: "{{ $labels.instance }} has no quorum"
+          description: "The member cannot reach a majority of the cluster, so policy changes are refused. See docs/operating/alerts.md#tidegatenoquorum"
 
       - alert: TidegateDegraded
         expr: tidegate_degraded > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }}: {{ $value }} things do not work"
-          description: "`tidegate status` there names them. See docs/operating/alerts.md#tidegatedegraded"
+          summary: "{{ $labels.instance }} is degraded (problems: {{ $value }})"
+          description: "Run `tidegate status` on the node to list the problems. See docs/operating/alerts.md#tidegatedegraded"
 
       - alert: TidegateNoFailover
         expr: min by (job) (tidegate_failover_ready) == 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }}: one more failure would cut people off"
-          description: "`tidegate cluster impact` says which, and why. See docs/operating/alerts.md#tidegatenofailover"
+          summary: "{{ $labels.job }}: no redundancy"
+          description: "The loss of one node could interrupt traffic. `tidegate cluster impact` shows which node, and why. See docs/operating/alerts.md#tidegatenofailover"
 
       - alert: TidegateRestarts
         expr: resets(tidegate_uptime_seconds[1h]) >= 3
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has started {{ $value }} times within an hour"
-          description: "Its daemon crashes or hangs. See docs/operating/alerts.md#tidegaterestarts"
+          summary: "{{ $labels.instance }} has restarted {{ $value }} times in the last hour"
+          description: "The daemon may be crashing or hanging. See docs/operating/alerts.md#tidegaterestarts"
 
       - alert: TidegateTableFills
         expr: max by (job) (tidegate_cluster_occupancy_percent) > 90
@@ -89,9 +89,10 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The session tables are {{ $value | printf \"%.0f\" }} % full"
-          description: "From 98 % on new sessions are refused. See docs/operating/alerts.md#tidegatetablefills"
+          description: "By default, new sessions are refused at 98 %. See docs/operating/alerts.md#tidegatetablefills"
 
-      # Tries are as likely to fail as ports are to be in use: with three quarters it takes four.
+      # A candidate port is taken with a probability equal to the share of ports in use, so an average of
+      # four tries per allocation means that three quarters of the ports are in use.
       - alert: TidegateNatPortsLow
         expr: >-
           sum by (job, instance) (rate(tidegate_nat_tries_total[5m]))
@@ -99,24 +100,24 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} runs out of ports for translated connections"
-          description: "New connections will fail. See docs/operating/alerts.md#tidegatenatportslow"
+          summary: "{{ $labels.instance }} is running out of NAT ports"
+          description: "New connections that need NAT will fail when no port is left. See docs/operating/alerts.md#tidegatenatportslow"
 
       - alert: TidegateCertificateExpires
         expr: tidegate_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }}: the certificate ends in {{ $value | humanizeDuration }}"
-          description: "It was not renewed. See docs/operating/alerts.md#tidegatecertificateexpires"
+          summary: "{{ $labels.instance }}: the node certificate expires in {{ $value | humanizeDuration }}"
+          description: "The certificate was not renewed automatically. See docs/operating/alerts.md#tidegatecertificateexpires"
 
       - alert: TidegateRevocationListStale
         expr: min by (job, group) (tidegate_gateway_crl_expiry_timestamp_seconds) < time()
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }}: a revocation list of group {{ $labels.group }} is missing or has expired"
-          description: "Revoked clients may get in. See docs/operating/alerts.md#tidegaterevocationliststale"
+          summary: "{{ $labels.job }}: a revocation list of auth group {{ $labels.group }} is missing or has expired"
+          description: "Clients with revoked certificates may be able to connect. See docs/operating/alerts.md#tidegaterevocationliststale"
 
       - alert: TidegateNotProven
         expr: >-
@@ -125,5 +126,5 @@ groups:
         for: 1d
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }}: no drill has passed for 90 days"
-          description: "Nobody knows whether a failover would work. See docs/operating/alerts.md#tidegatenotproven"
+          summary: "{{ $labels.job }}: no drill has passed in the last 90 days"
+          description: "Failover has not been tested recently. See docs/operating/alerts.md#tidegatenotproven"

@@ -1,8 +1,8 @@
-# For each alert: series that raise it, and next to them some that must not. `make alerts` runs this.
+# Tests each alert with series that must fire it and series that must not. `make alerts` runs these tests.
 rule_files: [alerts.yml]
 evaluation_interval: 15s
 tests:
-  - name: a node that is gone, and one that missed a scrape
+  - name: a node is down, and another misses one scrape
     interval: 15s
     input_series:
       - {series: 'up{job="tidegate", instance="fw-1"}', values: '1 0x20'}
@@ -15,10 +15,10 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: tidegate, instance: fw-1}
             exp_annotations:
-              summary: fw-1 does not answer
-              description: If its daemon is gone, it forwards nothing. See docs/operating/alerts.md#tidegatedown
+              summary: fw-1 is unreachable
+              description: Prometheus cannot scrape this member. A node forwards no traffic while its daemon is down. See docs/operating/alerts.md#tidegatedown
 
-  - name: either wall is missing; a witness has none
+  - name: either fail-closed protection is missing; a witness has neither
     interval: 15s
     input_series:
       - {series: 'tidegate_wall_kernel_forwarding_off{instance="fw-1"}', values: '0x20'}
@@ -34,15 +34,16 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, instance: fw-1}
             exp_annotations:
-              summary: "fw-1: traffic may pass without a rule"
-              description: The kernel may forward past the firewall. See docs/operating/alerts.md#tidegatenotfailclosed
+              summary: "fw-1: traffic may bypass the firewall"
+              description: Kernel forwarding is enabled or the XDP program is missing. See docs/operating/alerts.md#tidegatenotfailclosed
           - exp_labels: {severity: critical, instance: fw-2}
             exp_annotations:
-              summary: "fw-2: traffic may pass without a rule"
-              description: The kernel may forward past the firewall. See docs/operating/alerts.md#tidegatenotfailclosed
+              summary: "fw-2: traffic may bypass the firewall"
+              description: Kernel forwarding is enabled or the XDP program is missing. See docs/operating/alerts.md#tidegatenotfailclosed
 
-  # Group 1 moves in order, group 2 has lost its holder, group 3 has two. The other cluster has a group 1 too.
-  - name: groups without a holder, with one, and with two
+  # Group 1 switches over normally, group 2 has no active node and group 3 has two.
+  # The other cluster also has a group 1.
+  - name: groups with zero, one and two active nodes
     interval: 15s
     input_series:
       - {series: 'tidegate_group_held{job="tidegate", instance="fw-1", group="1"}', values: '1 1 0x20'}
@@ -58,17 +59,17 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: tidegate, group: 2}
             exp_annotations:
-              summary: Nobody answers for the virtual addresses of group 2
-              description: Hosts have lost their gateway. See docs/operating/alerts.md#tidegateaddressunanswered
+              summary: No node is active for redundancy group 2
+              description: Hosts that use the group's virtual addresses have no gateway. See docs/operating/alerts.md#tidegateaddressunanswered
       - eval_time: 2m
         alertname: TidegateAddressAnsweredTwice
         exp_alerts:
           - exp_labels: {severity: critical, job: tidegate, group: 3}
             exp_annotations:
-              summary: 2 nodes answer for the virtual addresses of group 3
-              description: They do not hear each other. See docs/operating/alerts.md#tidegateaddressansweredtwice
+              summary: 2 nodes are active for redundancy group 3
+              description: Split brain. The nodes are not receiving each other's heartbeats. See docs/operating/alerts.md#tidegateaddressansweredtwice
 
-  - name: new sessions are refused now; others were yesterday
+  - name: only current session refusals fire the alert
     interval: 15s
     input_series:
       - {series: 'tidegate_sessions_failed_total{job="tidegate", instance="fw-1", worker="0"}', values: '0x8 0+100x40'}
@@ -80,10 +81,10 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: tidegate, instance: fw-1}
             exp_annotations:
-              summary: fw-1 has no room for new sessions
-              description: New connections fail. See docs/operating/alerts.md#tidegatesessionsrefused
+              summary: fw-1 is refusing new sessions
+              description: The session table is full, so new connections fail. See docs/operating/alerts.md#tidegatesessionsrefused
 
-  # fw-1 has just started, and gets its sessions; fw-2 never gets them.
+  # fw-1 has just started and completes its resync; fw-2 never does.
   - name: a node that stays out of sync
     interval: 15s
     input_series:
@@ -96,10 +97,10 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: fw-2}
             exp_annotations:
-              summary: fw-2 does not hold all sessions
-              description: It could not take over without breaking connections. See docs/operating/alerts.md#tidegatenotinsync
+              summary: fw-2 is not in sync
+              description: The node is missing sessions, so a failover to it would break connections. See docs/operating/alerts.md#tidegatenotinsync
 
-  - name: no quorum, and something that does not work
+  - name: a degraded node without quorum
     interval: 15s
     input_series:
       - {series: 'tidegate_cluster_quorum{instance="fw-1"}', values: '0x40'}
@@ -112,17 +113,17 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: fw-1}
             exp_annotations:
-              summary: fw-1 hears no majority of its cluster
-              description: Changes of the policy are refused. See docs/operating/alerts.md#tidegatenoquorum
+              summary: fw-1 has no quorum
+              description: The member cannot reach a majority of the cluster, so policy changes are refused. See docs/operating/alerts.md#tidegatenoquorum
       - eval_time: 6m
         alertname: TidegateDegraded
         exp_alerts:
           - exp_labels: {severity: warning, instance: fw-1}
             exp_annotations:
-              summary: "fw-1: 2 things do not work"
-              description: "`tidegate status` there names them. See docs/operating/alerts.md#tidegatedegraded"
+              summary: "fw-1 is degraded (problems: 2)"
+              description: "Run `tidegate status` on the node to list the problems. See docs/operating/alerts.md#tidegatedegraded"
 
-  - name: a daemon that starts again and again, and one that was upgraded
+  - name: a restart loop, and a single restart for an upgrade
     interval: 1m
     input_series:
       - {series: 'tidegate_uptime_seconds{instance="fw-1"}', values: '0+60x5 0+60x5 0+60x5 0+60x20'}
@@ -133,11 +134,11 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: fw-1}
             exp_annotations:
-              summary: fw-1 has started 3 times within an hour
-              description: Its daemon crashes or hangs. See docs/operating/alerts.md#tidegaterestarts
+              summary: fw-1 has restarted 3 times in the last hour
+              description: The daemon may be crashing or hanging. See docs/operating/alerts.md#tidegaterestarts
 
-  # The end of the certificate is a Unix time, and the test begins at 0: 13 days and 15 days.
-  - name: tables that fill, and a certificate that ends
+  # The test starts at Unix time 0, so the certificates expire in 13 and 15 days.
+  - name: nearly full tables and an expiring certificate
     interval: 1m
     input_series:
       - {series: 'tidegate_cluster_occupancy_percent{job="tidegate", instance="fw-1"}', values: '93.4x100'}
@@ -152,17 +153,17 @@ tests:
           - exp_labels: {severity: warning, job: tidegate}
             exp_annotations:
               summary: The session tables are 93 % full
-              description: From 98 % on new sessions are refused. See docs/operating/alerts.md#tidegatetablefills
+              description: By default, new sessions are refused at 98 %. See docs/operating/alerts.md#tidegatetablefills
       - {eval_time: 30m, alertname: TidegateCertificateExpires}
       - eval_time: 80m
         alertname: TidegateCertificateExpires
         exp_alerts:
           - exp_labels: {severity: warning, instance: fw-1}
             exp_annotations:
-              summary: "fw-1: the certificate ends in 12d 22h 40m 0s"
-              description: It was not renewed. See docs/operating/alerts.md#tidegatecertificateexpires
+              summary: "fw-1: the node certificate expires in 12d 22h 40m 0s"
+              description: The certificate was not renewed automatically. See docs/operating/alerts.md#tidegatecertificateexpires
 
-  - name: a revocation list that is missing, and one that is good
+  - name: one missing and one valid revocation list
     interval: 1m
     input_series:
       - {series: 'tidegate_gateway_crl_expiry_timestamp_seconds{job="tidegate", instance="fw-1", group="staff"}', values: '0x100'}
@@ -175,11 +176,11 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: tidegate, group: staff}
             exp_annotations:
-              summary: "tidegate: a revocation list of group staff is missing or has expired"
-              description: Revoked clients may get in. See docs/operating/alerts.md#tidegaterevocationliststale
+              summary: "tidegate: a revocation list of auth group staff is missing or has expired"
+              description: Clients with revoked certificates may be able to connect. See docs/operating/alerts.md#tidegaterevocationliststale
 
-  # fw-1 tries five ports for each that it draws, fw-2 three.
-  - name: outside ports that run out
+  # fw-1 tries five ports per allocation, and fw-2 tries three.
+  - name: NAT ports are running out
     interval: 1m
     input_series:
       - {series: 'tidegate_nat_draws_total{instance="fw-1"}', values: '0+60x30'}
@@ -192,12 +193,12 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: fw-1}
             exp_annotations:
-              summary: fw-1 runs out of ports for translated connections
-              description: New connections will fail. See docs/operating/alerts.md#tidegatenatportslow
+              summary: fw-1 is running out of NAT ports
+              description: New connections that need NAT will fail when no port is left. See docs/operating/alerts.md#tidegatenatportslow
 
-  # Time begins at 0 here. The first cluster was proven 93 days before that, the second one when it began; the third is a node
-  # alone.
-  - name: drills that nobody runs
+  # The test starts at Unix time 0. The first cluster last passed a drill 93 days earlier, and the second at
+  # time 0. The third job is a standalone node.
+  - name: no recent drill
     interval: 4m
     input_series:
       - {series: 'tidegate_drill_last_passed_timestamp_seconds{job="tidegate", instance="fw-1"}', values: '-8035200x400'}
@@ -213,11 +214,11 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: tidegate}
             exp_annotations:
-              summary: "tidegate: no drill has passed for 90 days"
-              description: Nobody knows whether a failover would work. See docs/operating/alerts.md#tidegatenotproven
+              summary: "tidegate: no drill has passed in the last 90 days"
+              description: Failover has not been tested recently. See docs/operating/alerts.md#tidegatenotproven
 
-  # In one cluster a standby has had no default route for a while; in the other one a node was started again.
-  - name: a node whose failure would cut people off
+  # In one cluster, the standby has had no default route for some time. In the other, a node restarted.
+  - name: a cluster without redundancy
     interval: 15s
     input_series:
       - {series: 'tidegate_failover_ready{job="tidegate", instance="fw-1"}', values: '0x40'}
@@ -229,5 +230,5 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: tidegate}
             exp_annotations:
-              summary: "tidegate: one more failure would cut people off"
-              description: "`tidegate cluster impact` says which, and why. See docs/operating/alerts.md#tidegatenofailover"
+              summary: "tidegate: no redundancy"
+              description: "The loss of one node could interrupt traffic. `tidegate cluster impact` shows which node, and why. See docs/operating/alerts.md#tidegatenofailover"

@@ -97,8 +97,8 @@ impl<T: Ord + Clone> Numbered<T> {
 /// More names of one kind than a process can number.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
-    "sessions of earlier policies still use too many different names and timeouts\n  help: `tidegate session clear` ends \
-     them; or apply a policy with fewer names and timeouts first"
+    "sessions created under earlier policies still use too many distinct names and timeouts\n  help: end \
+     those sessions with `tidegate session clear`, or apply a policy with fewer names and timeouts first"
 )]
 pub struct NamesFull;
 

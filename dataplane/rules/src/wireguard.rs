@@ -82,7 +82,7 @@ pub struct SecretKey(pub [u8; 32]);
 
 /// A text is no key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("a key has 44 characters of Base64, and the last one is `=`")]
+#[error("a WireGuard key is 44 Base64 characters, ending in `=`")]
 pub struct NoKey;
 
 fn decode(text: &str) -> Result<[u8; 32], NoKey> {

@@ -68,7 +68,7 @@ impl std::fmt::Display for SessionId {
 
 /// A text that is no session id.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("`{0}` is no session id; they look like 1-5f3a-42: take one from `tidegate session list`")]
+#[error("`{0}` is not a valid session ID (example: 1-5f3a-42); `tidegate session list` shows the IDs")]
 pub struct SessionIdError(String);
 
 impl std::str::FromStr for SessionId {

@@ -41,12 +41,10 @@ pub const CAPACITY_MAX: u32 = 1 << 31;
 #[derive(Debug, thiserror::Error)]
 pub enum TableError {
     /// The capacity is 0 or above [`CAPACITY_MAX`].
-    #[error("a table of {0} sessions is not possible: 1 to {CAPACITY_MAX} are")]
+    #[error("invalid session table capacity {0}: must be between 1 and {CAPACITY_MAX}")]
     Capacity(u32),
     /// The kernel did not grant the memory.
-    #[error(
-        "the session table needs {bytes} bytes, and the system refuses them ({source}): lower table.capacity"
-    )]
+    #[error("cannot allocate {bytes} bytes for the session table ({source}): lower table.capacity")]
     Memory {
         /// Size of the array that was asked for.
         bytes: usize,
@@ -59,11 +57,11 @@ pub enum TableError {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum InsertError {
     /// Every slot is taken.
-    #[error("every slot of the session table is taken")]
+    #[error("the session table is full")]
     Full,
     /// A slot is free, but the bounded search of the index found no place for the entry; counted in
     /// [`Table::probe_failures`].
-    #[error("the session table's index has no place for this session")]
+    #[error("the session table index has no free entry for this session")]
     NoPlace,
 }
 

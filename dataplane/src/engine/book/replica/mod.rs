@@ -124,7 +124,7 @@ pub enum Change {
 
 /// The reader's cursor is older than the log: it needs a resync.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("the change log no longer holds what this reader lacks")]
+#[error("the change log no longer contains the changes that the peer needs")]
 pub struct FellOut;
 
 /// What became of something that a peer has sent.
