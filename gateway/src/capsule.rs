@@ -129,7 +129,7 @@ impl Capsule {
     /// `None`: of a type that is not known.
     fn read(kind: u64, mut value: &[u8]) -> Result<Option<Capsule>, BadCapsule> {
         let bad = |why| BadCapsule { kind, why };
-        let short = bad("it ends too early");
+        let short = bad("the capsule is truncated");
         Ok(Some(match kind {
             DATAGRAM => Capsule::Datagram(value.to_vec()),
             ADDRESS_ASSIGN | ADDRESS_REQUEST => {
@@ -137,9 +137,9 @@ impl Capsule {
                 while !value.is_empty() {
                     let request = read_varint(&mut value).ok_or(short)?;
                     let version = take::<1>(&mut value).ok_or(short)?[0];
-                    let ip = read_ip(&mut value, version).ok_or(bad("no address"))?;
+                    let ip = read_ip(&mut value, version).ok_or(bad("missing or invalid IP address"))?;
                     let length = take::<1>(&mut value).ok_or(short)?[0];
-                    let prefix = IpNet::new(ip, length).map_err(|_| bad("a prefix that is too long"))?;
+                    let prefix = IpNet::new(ip, length).map_err(|_| bad("invalid prefix length"))?;
                     addresses.push(Address { request, prefix });
                 }
                 match kind {
@@ -151,11 +151,11 @@ impl Capsule {
                 let mut routes = Vec::new();
                 while !value.is_empty() {
                     let version = take::<1>(&mut value).ok_or(short)?[0];
-                    let first = read_ip(&mut value, version).ok_or(bad("no address"))?;
-                    let last = read_ip(&mut value, version).ok_or(bad("no address"))?;
+                    let first = read_ip(&mut value, version).ok_or(bad("missing or invalid IP address"))?;
+                    let last = read_ip(&mut value, version).ok_or(bad("missing or invalid IP address"))?;
                     let protocol = take::<1>(&mut value).ok_or(short)?[0];
                     if first > last {
-                        return Err(bad("a range that ends before it begins"));
+                        return Err(bad("an address range ends before it starts"));
                     }
                     routes.push(Route { first, last, protocol });
                 }
@@ -218,7 +218,7 @@ impl CapsuleReader {
                 continue;
             }
             if length > CAPSULE_BYTES_MAX as u64 {
-                return Err(BadCapsule { kind, why: "it is too long" });
+                return Err(BadCapsule { kind, why: "the capsule is too long" });
             }
             let Some(value) = rest.get(..length as usize) else { return Ok(None) };
             let capsule = Capsule::read(kind, value)?;
@@ -353,11 +353,11 @@ mod tests {
     fn what_breaks_the_format_is_refused() {
         // Take a check out of `Capsule::read` and its line passes.
         for (bytes, why) in [
-            (&[1, 7, 0, 4, 10, 0, 0, 1, 33][..], "a prefix that is too long"),
-            (&[1, 7, 0, 5, 10, 0, 0, 1, 32], "no address"),
-            (&[1, 1, 0], "it ends too early"),
-            (&[3, 10, 4, 10, 0, 0, 2, 10, 0, 0, 1, 0], "a range that ends before it begins"),
-            (&[0, 0x80, 1, 0, 1], "it is too long"),
+            (&[1, 7, 0, 4, 10, 0, 0, 1, 33][..], "invalid prefix length"),
+            (&[1, 7, 0, 5, 10, 0, 0, 1, 32], "missing or invalid IP address"),
+            (&[1, 1, 0], "the capsule is truncated"),
+            (&[3, 10, 4, 10, 0, 0, 2, 10, 0, 0, 1, 0], "an address range ends before it starts"),
+            (&[0, 0x80, 1, 0, 1], "the capsule is too long"),
         ] {
             assert_eq!(read(bytes, 100).map_err(|bad| bad.why), Err(why), "{bytes:?}");
         }

@@ -114,10 +114,13 @@ fn signature(packet: &[u8], secret: &[u8]) -> [u8; 16] {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Doubtful {
     /// It is none, answers something else, or comes from somebody with another secret.
-    #[error("an answer that does not fit `radius_secret`")]
+    #[error("invalid reply; check that `radius_secret` matches the server's shared secret")]
     Foreign,
     /// Whoever is on the way could have changed it (RFC 2869 section 5.14).
-    #[error("an answer without Message-Authenticator: let the server add it to its replies")]
+    #[error(
+        "the reply has no Message-Authenticator; configure the server to include this attribute in its \
+         replies"
+    )]
     Unsigned,
 }
 

@@ -58,7 +58,7 @@ pub struct Token {
 
 /// Text that is no token.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("no reconnect token")]
+#[error("malformed reconnect token")]
 pub struct NoToken;
 
 impl Token {

@@ -270,13 +270,15 @@ impl std::fmt::Debug for Area {
 #[derive(Debug, thiserror::Error)]
 pub enum AreaError {
     /// Not a size that the kernel takes.
-    #[error("frames of {0} bytes: 2048 or 4096 are possible")]
+    #[error("invalid packet buffer size of {0} bytes: the size must be 2048 or 4096")]
     FrameBytes(u32),
     /// None, or absurdly many.
-    #[error("between 1 and 4194304 frames are possible in all")]
+    #[error(
+        "the total number of packet buffers (workers times `frames.per_worker`) must be between 1 and 4194304"
+    )]
     Frames,
     /// No memory.
-    #[error("cannot map {bytes} bytes of packet memory; use fewer frames or workers")]
+    #[error("cannot map {bytes} bytes of packet memory; lower `frames.per_worker` or use fewer workers")]
     Map {
         /// Size asked for.
         bytes: u64,

@@ -41,12 +41,15 @@ impl Cutter {
     /// Makes it, and a count of what it cannot cut.
     pub(crate) fn new(device: &CandidatePort) -> Result<(Cutter, Map), PortError> {
         let cannot = |source| PortError::Kernel {
-            what: format!("large packets of {} cannot be cut, and are lost", device.name),
+            what: format!(
+                "cannot set up GSO segmentation on {}, so large GRO and TSO packets will be dropped",
+                device.name
+            ),
             source,
         };
         if device.mtu > MTU_MAX {
             let said = format!(
-                "its MTU is above {MTU_MAX}: lower it, or keep the kernel from merging packets: `ethtool -K {} gro off`",
+                "the MTU is above {MTU_MAX}; lower the MTU, or disable GRO with `ethtool -K {} gro off`",
                 device.name
             );
             return Err(cannot(io::Error::other(said)));
@@ -60,7 +63,7 @@ impl Cutter {
         }
         let made = || {
             if !ethtool::send_vlan_tags(sends) {
-                return Err(cannot(io::Error::other("packets would lose their VLAN tags")));
+                return Err(cannot(io::Error::other("segmented packets would lose their VLAN tags")));
             }
             let to = CandidatePort::find(&PortSelector::Name(sends.clone()))?.ifindex;
             let loaded = load(device, to).map_err(|error| cannot(io::Error::other(error)))?;

@@ -13,7 +13,7 @@ pub enum PortError {
         selector: String,
     },
     /// More than one does.
-    #[error("{selector} is on several interfaces ({names}); select the port by name")]
+    #[error("found several interfaces {selector} ({names}); select the interface by name")]
     Ambiguous {
         /// Prefix as configured.
         selector: String,
@@ -21,7 +21,7 @@ pub enum PortError {
         names: String,
     },
     /// It is a kind of interface that cannot be a port.
-    #[error("{name} is {what} and cannot be a port")]
+    #[error("{name} is {what} and cannot be used as a port")]
     Unsuitable {
         /// Interface.
         name: String,
@@ -30,7 +30,8 @@ pub enum PortError {
     },
     /// More receive queues than the XDP program's table of sockets has places.
     #[error(
-        "{name} has {queues} receive queues, {most} at most are possible: `ethtool -L {name} combined {most}`"
+        "{name} has {queues} receive queues, but at most {most} are supported; run \
+         `ethtool -L {name} combined {most}`"
     )]
     Queues {
         /// Interface.
@@ -42,7 +43,8 @@ pub enum PortError {
     },
     /// More addresses than the XDP program has places for.
     #[error(
-        "this node has {count} {kind} addresses of one family; the XDP program has places for {most} at most"
+        "this node has {count} {kind} addresses in one address family, but the XDP program supports at most \
+         {most}"
     )]
     Addresses {
         /// How many.
@@ -53,7 +55,9 @@ pub enum PortError {
         most: usize,
     },
     /// Ring sizes that the kernel does not take.
-    #[error("ring sizes rx {rx}, tx {tx}, fill {fill}: each must be a power of two from 64 to 2048")]
+    #[error(
+        "invalid ring sizes (rx {rx}, tx {tx}, fill {fill}): each must be a power of two from 64 to 2048"
+    )]
     Rings {
         /// Receive ring.
         rx: u32,
@@ -64,7 +68,9 @@ pub enum PortError {
     },
     /// Its MTU does not fit into a frame.
     #[error(
-        "{name} has an MTU of {mtu}, and packets above {fits} are lost there: `ip link set dev {name} mtu {fits}`{advice}", advice = frames_advice(*mtu, *frame_bytes)
+        "{name} has an MTU of {mtu}, but packets larger than {fits} bytes do not fit in a packet buffer and \
+         are dropped; run `ip link set dev {name} mtu {fits}`{advice}",
+        advice = frames_advice(*mtu, *frame_bytes)
     )]
     MtuTooLarge {
         /// Interface.
@@ -78,7 +84,9 @@ pub enum PortError {
     },
     /// Packets were larger than a frame, though its MTU fits.
     #[error(
-        "{name} has lost {count} packets that were larger than its MTU. Where their sender is: `ip link set dev DEVICE mtu {mtu}`, or `ethtool -K DEVICE tso off gso off` if it has that MTU"
+        "{name} has dropped packets larger than its MTU ({count} so far). On the sending host, run \
+         `ip link set dev DEVICE mtu {mtu}`, or `ethtool -K DEVICE tso off gso off` if the sender already \
+         has that MTU"
     )]
     TooLarge {
         /// Interface.
@@ -90,7 +98,9 @@ pub enum PortError {
     },
     /// Somebody else's XDP program is there.
     #[error(
-        "{name} already has the XDP program {program:?} (id {id}), which is not ours; remove it first: `ip link set dev {name} xdp off`, or its bpf_link by ending its owner"
+        "{name} already has the XDP program {program:?} (id {id}), which does not belong to Tidegate; remove \
+         the program with `ip link set dev {name} xdp off` or, if it is attached through a bpf_link, stop \
+         the process that owns the link"
     )]
     ForeignProgram {
         /// Interface.
@@ -156,14 +166,15 @@ pub enum PortError {
     #[error("the port is closed")]
     Closed,
     /// The port is open already.
-    #[error("port {name} is open already")]
+    #[error("interface {name} is already open as a port")]
     AlreadyOpen {
         /// Interface.
         name: String,
     },
     /// Another port's frames would pass for its own.
     #[error(
-        "{name} and its VLAN {vlan} cannot both be ports: which frames are of a VLAN is not seen on {name}. Make a port of each VLAN's interface, and none of {name}"
+        "{name} and its VLAN {vlan} cannot both be ports: the XDP program cannot see VLAN tags on {name}. \
+         Configure a port for each VLAN interface, and none for {name} itself"
     )]
     VlansHidden {
         /// Interface.
@@ -191,7 +202,10 @@ pub enum WorkerError {
         source: io::Error,
     },
     /// The number of engines is not the number of workers.
-    #[error("{pipelines} engines for {workers} workers")]
+    #[error(
+        "internal error: the number of forwarding engines ({pipelines}) differs from the number of workers \
+         ({workers})"
+    )]
     Pipelines {
         /// Engines given.
         pipelines: usize,
@@ -199,16 +213,16 @@ pub enum WorkerError {
         workers: u16,
     },
     /// Too many.
-    #[error("{0} workers: between 1 and 64 are possible")]
+    #[error("cannot start {0} workers: the number of workers must be between 1 and 64")]
     Workers(u16),
     /// A command found its queue full.
-    #[error("worker {0} has too many commands waiting")]
+    #[error("the command queue of worker {0} is full")]
     Busy(u16),
     /// A command found its worker stopped.
     #[error("worker {0} has stopped")]
     Stopped(u16),
     /// Frames were lost: a bug, and the numbers that show it.
-    #[error("packet memory: {0:?}")]
+    #[error("internal error: packet buffers are unaccounted for: {0:?}")]
     Audit(crate::stats::FrameAudit),
 }
 
@@ -218,7 +232,7 @@ fn frames_advice(mtu: u32, frame_bytes: u32) -> String {
     if frame_bytes >= 4096 || mtu > most {
         return String::new();
     }
-    format!(", or `frames.size_bytes = 4096` in node.toml, which holds an MTU of up to {most}")
+    format!(", or set `frames.size_bytes = 4096` in node.toml, which allows an MTU of up to {most}")
 }
 
 /// In Linux 6.1, virtio_net applies its MTU limit for XDP also when a program is removed.
@@ -235,7 +249,7 @@ fn is_permission(e: &io::Error) -> bool {
 
 fn socket_advice(e: &io::Error) -> &'static str {
     if e.raw_os_error() == Some(libc::EBUSY) {
-        "\nAnother process has an AF_XDP socket on that queue (`ss --xdp -p` shows it); end it"
+        "\nAnother process has an AF_XDP socket on that queue (see `ss --xdp -p`); stop that process"
     } else {
         capability_advice(is_permission(e))
     }
@@ -254,9 +268,9 @@ fn memlock_advice(e: &io::Error) -> &'static str {
     match e.raw_os_error() {
         Some(libc::ENOBUFS | libc::ENOMEM) => {
             "\nThe limit on locked memory is too low: raise it (`ulimit -l unlimited`, systemd: \
-             LimitMEMLOCK=infinity) or give the capability IPC_LOCK"
+             LimitMEMLOCK=infinity) or grant the IPC_LOCK capability"
         }
-        Some(libc::EAFNOSUPPORT) => "\nThis kernel has no AF_XDP (CONFIG_XDP_SOCKETS)",
+        Some(libc::EAFNOSUPPORT) => "\nThis kernel does not support AF_XDP (CONFIG_XDP_SOCKETS)",
         _ => capability_advice(is_permission(e)),
     }
 }

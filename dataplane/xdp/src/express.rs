@@ -26,7 +26,7 @@ const MACS: &str = "express_macs";
 
 /// The kernel refuses maps of the lane, or what is to be in them.
 #[derive(Debug, thiserror::Error)]
-#[error("the express lane cannot be had: {0}")]
+#[error("the XDP fast path is unavailable: {0}")]
 pub struct ExpressError(String);
 
 /// The lane's maps. They live as long as the process: workers and programs use their memory until its end.
@@ -132,7 +132,7 @@ impl From<PortError> for ExpressError {
 }
 
 fn missing() -> ExpressError {
-    ExpressError("its XDP program lacks a map".into())
+    ExpressError("a BPF map is missing from the XDP program".into())
 }
 
 fn cannot(error: &dyn std::error::Error) -> ExpressError {

@@ -21,8 +21,10 @@ pub(crate) struct LaneLosses {
 impl LaneLosses {
     /// Has the kernel count from now on, in the network namespace of the calling thread.
     pub(crate) fn count() -> Result<LaneLosses, PortError> {
-        let cannot =
-            |source| PortError::Kernel { what: "losses of the express lane are not counted".into(), source };
+        let cannot = |source| PortError::Kernel {
+            what: "cannot count transmit drops on the XDP fast path".into(),
+            source,
+        };
         let namespace = std::fs::metadata("/proc/thread-self/ns/net").map_err(cannot)?.ino() as u32;
         let other = |e: &dyn std::error::Error| cannot(std::io::Error::other(e.to_string()));
         let btf = Btf::from_sys_fs().map_err(|e| other(&e))?;
@@ -44,7 +46,11 @@ impl LaneLosses {
         if let Some(mut devices) = devices
             && let Err(error) = devices.insert(device, u32::from(port.0), 0)
         {
-            tracing::error!(port = port.0, %error, "losses of the express lane are not counted at a port");
+            tracing::error!(
+                port = port.0,
+                %error,
+                "cannot count XDP fast path transmit drops for this interface"
+            );
         }
     }
 
@@ -65,5 +71,5 @@ impl LaneLosses {
 }
 
 fn missing() -> std::io::Error {
-    std::io::Error::other("its program is missing")
+    std::io::Error::other("the BPF program that counts drops is missing")
 }

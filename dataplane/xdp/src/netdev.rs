@@ -55,7 +55,7 @@ fn ask(family: u16, command: u8, key: u16, value: &[u8], wanted: u16) -> io::Res
 
 /// The number that an attribute of an answer holds.
 fn number(answer: &[u8], wanted: u16) -> io::Result<u64> {
-    let short = || io::Error::new(io::ErrorKind::InvalidData, "answer not understood");
+    let short = || io::Error::new(io::ErrorKind::InvalidData, "cannot parse the kernel's netlink reply");
     let header = answer.first_chunk::<MESSAGE_HEADER>().ok_or_else(short)?;
     if u16::from_ne_bytes([header[4], header[5]]) == ERROR {
         let code = answer[MESSAGE_HEADER..].first_chunk().map_or(0, |code| i32::from_ne_bytes(*code));

@@ -326,7 +326,11 @@ fn ask(message: Message, flags: u16) -> Result<Vec<Message>, KernelRefusal> {
                 }
                 Some(_) => {}
                 None if !dump => {
-                    return Err(io::Error::new(io::ErrorKind::InvalidData, "answer not understood").into());
+                    return Err(io::Error::new(
+                        io::ErrorKind::InvalidData,
+                        "cannot parse the kernel's netlink reply",
+                    )
+                    .into());
                 }
                 None => {}
             }

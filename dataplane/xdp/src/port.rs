@@ -127,9 +127,9 @@ impl CandidatePort {
             return Err(unsuitable("the loopback interface"));
         }
         if !link.ethernet {
-            return Err(unsuitable("no Ethernet interface"));
+            return Err(unsuitable("not an Ethernet interface"));
         }
-        let mac = link.mac.ok_or_else(|| unsuitable("without a MAC address"))?;
+        let mac = link.mac.ok_or_else(|| unsuitable("an interface without a MAC address"))?;
         let (rx_queues, tx_queues) = ethtool::channels(&link.name).unwrap_or_else(|| {
             let n = link.num_rx_queues.max(1);
             (n, n)
@@ -151,10 +151,12 @@ impl CandidatePort {
 
     /// The interface with this number.
     pub(crate) fn at(ifindex: u32) -> Result<CandidatePort, PortError> {
-        let link = netlink::link(ifindex)
-            .map_err(|source| PortError::Kernel { what: "cannot read an interface".into(), source })?;
+        let link = netlink::link(ifindex).map_err(|source| PortError::Kernel {
+            what: "cannot read the state of an interface".into(),
+            source,
+        })?;
         link.map_or_else(
-            || Err(PortError::NotFound { selector: format!("number {ifindex}") }),
+            || Err(PortError::NotFound { selector: format!("with index {ifindex}") }),
             CandidatePort::of,
         )
     }

@@ -109,7 +109,9 @@ impl<P: Pipeline> OpenPorts<P> {
     ) -> OpenPorts<P> {
         let count = |_| {
             let counting = LaneLosses::count();
-            counting.inspect_err(|error| tracing::warn!(%error, "a port may lose more than is said")).ok()
+            counting
+                .inspect_err(|error| tracing::warn!(%error, "interface drop counters may be too low"))
+                .ok()
         };
         let losses = express.as_ref().ok().and_then(count).map(Mutex::new);
         let table = PortTable {
@@ -156,7 +158,11 @@ impl<P: Pipeline> OpenPorts<P> {
         // Without the groups a port still forwards, and IPv4 hosts find their gateway.
         let behind = table.behind.get(&spec.id).cloned().unwrap_or_default();
         let solicited = join(&info, &behind).unwrap_or_else(|error| {
-            tracing::error!(port = info.name, %error, "IPv6 hosts may not find virtual addresses");
+            tracing::error!(
+                port = info.name,
+                %error,
+                "IPv6 neighbour discovery for virtual addresses may fail"
+            );
             None
         });
         if let Some(device) = table.devices.get(&segment.device) {
@@ -205,7 +211,7 @@ impl<P: Pipeline> OpenPorts<P> {
         };
         open.groups = match receive {
             true => Some(sys::receive_all_groups(open.info.ifindex).map_err(|source| PortError::Kernel {
-                what: format!("{} cannot receive multicast", open.info.name),
+                what: format!("cannot enable all-multicast mode on {}", open.info.name),
                 source,
             })?),
             false => None,
@@ -240,9 +246,9 @@ impl<P: Pipeline> OpenPorts<P> {
         let name: &str = &info.name;
         let generic: Option<String> = program
             .generic_reason()
-            .map(|reason| format!("{name} works in the slower generic XDP mode, because {}", reason.text));
+            .map(|reason| format!("{name} uses the slower generic XDP mode because {}", reason.text));
         let copy: Option<String> =
-            copy_reason.as_ref().map(|reason| format!("{name} works in copy mode, because {reason}"));
+            copy_reason.as_ref().map(|reason| format!("{name} uses AF_XDP copy mode because {reason}"));
         generic.into_iter().chain(copy).collect()
     }
 
@@ -350,11 +356,11 @@ fn join(port: &CandidatePort, addresses: &BTreeSet<IpAddr>) -> Result<Option<Udp
     }
     let cannot = |what: String| move |source| PortError::Kernel { what, source };
     let socket = sys::unbound_udp6()
-        .map_err(cannot(format!("{} cannot join IPv6 groups: the kernel has no IPv6 socket", port.name)))?;
+        .map_err(cannot(format!("cannot open an IPv6 socket to join multicast groups on {}", port.name)))?;
     for group in groups {
         socket
             .join_multicast_v6(&group, port.ifindex)
-            .map_err(cannot(format!("{} cannot join the IPv6 group {group}", port.name)))?;
+            .map_err(cannot(format!("cannot join IPv6 multicast group {group} on {}", port.name)))?;
     }
     Ok(Some(socket))
 }

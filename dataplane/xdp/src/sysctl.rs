@@ -38,9 +38,7 @@ impl fmt::Display for Fixed {
 
 /// A setting that is wrong and could not be put right: the kernel may forward past this node.
 #[derive(Debug, thiserror::Error)]
-#[error(
-    "{name} is {is} and must be {wanted}, but cannot be set ({source}); set it by hand: `sysctl -w {name}={wanted}`"
-)]
+#[error("{name} is {is} and must be {wanted}, but cannot be set ({source}); run `sysctl -w {name}={wanted}`")]
 pub struct Unfixable {
     /// Its name.
     pub name: String,
@@ -188,7 +186,7 @@ fn enforce_one(root: &Path, path: &Path, wanted: &'static str, report: &mut Sysc
     match written.and(after) {
         Ok(true) => report.fixed.push(Fixed { name, was: is, now: wanted }),
         Ok(false) => {
-            let source = io::Error::other("the kernel kept its value");
+            let source = io::Error::other("the kernel kept the old value");
             report.unfixable.push(Unfixable { name, is, wanted, source });
         }
         Err(e) if e.kind() == io::ErrorKind::NotFound => {}

@@ -101,7 +101,7 @@ impl<P: Pipeline, Q: PacketIo> Workers<P, Q> {
                     if let Some(cpu) = cpu
                         && let Err(e) = sys::pin_to_cpu(cpu)
                     {
-                        tracing::warn!(worker = index, cpu, "cannot bind the worker to its CPU: {e}");
+                        tracing::warn!(worker = index, cpu, "cannot pin the worker to its CPU: {e}");
                     }
                     Worker::<P, Q>::new(parts).run(start)
                 })
@@ -261,7 +261,10 @@ struct EndProcessOnPanic(u16);
 impl Drop for EndProcessOnPanic {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("tidegate: worker {} panicked; ending the process (transit stays blocked)", self.0);
+            eprintln!(
+                "tidegate: worker {} panicked; aborting the process (transit traffic stays blocked)",
+                self.0
+            );
             std::process::abort();
         }
     }

@@ -65,7 +65,7 @@ impl TunnelHandle {
     /// Ends the tunnel for another one of the same app. A client that did not ask for that one itself stops: two machines
     /// that call themselves alike would take the tunnel from each other for ever.
     pub fn replace(&self) {
-        self.0.link.connection().close(Code::Replaced.into(), b"another client has taken its place");
+        self.0.link.connection().close(Code::Replaced.into(), b"another client has taken over the tunnel");
     }
 
     pub(crate) fn link(&self) -> &PacketLink {

@@ -157,7 +157,8 @@ async fn a_connection_without_a_tunnel_does_not_stay() {
     let (_endpoint, connection) = connect(&identity, server.local_addr().unwrap(), None).await;
     let end = soon("its end", connection.closed()).await;
     assert!(
-        matches!(&end, ConnectionError::ApplicationClosed(close) if &close.reason[..] == b"no tunnel came up in time"),
+        matches!(&end, ConnectionError::ApplicationClosed(close)
+            if &close.reason[..] == b"timed out waiting for a tunnel to be established"),
         "{end:?}"
     );
 }

@@ -82,7 +82,7 @@ async fn a_client_comes_back_by_token_when_another_node_takes_over() {
     client.sender().send(&[1; 100]).unwrap();
     let lost = change(&mut client, "lost", |_| true).await;
     let Change::Lost { why } = &lost else { panic!("{lost:?}") };
-    assert_eq!(why, "the gateway does not know the connection any more");
+    assert_eq!(why, "the gateway no longer recognises the connection (QUIC stateless reset)");
     let back = change(&mut client, "back", |_| true).await;
     assert!(matches!(back, Change::Up { by_token: true, away: Some(_), .. }), "{back:?}");
     assert_eq!(door.seen(), (1, 1));
@@ -114,7 +114,8 @@ async fn refusals_reach_the_client() {
     );
     let unavailable = try_in(Refusal::Unavailable("no address is free".to_owned())).await;
     assert!(
-        matches!(&unavailable, Some(Change::Waiting { why, .. }) if why.contains("no address is free (503)")),
+        matches!(&unavailable, Some(Change::Waiting { why, .. })
+            if why.contains("no address is free (HTTP 503)")),
         "{unavailable:?}"
     );
 }

@@ -57,16 +57,16 @@ pub struct Entry {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum NoEntry {
     /// The policy has changed meanwhile.
-    #[error("the group is not in the policy any more")]
+    #[error("the user's authentication group is no longer in the policy")]
     NoGroup,
     /// So has what the client has logged in by.
-    #[error("the policy does not know this login any more")]
+    #[error("the active policy no longer accepts these credentials")]
     Withdrawn,
     /// The pools of the group are empty.
-    #[error("the group has no free address")]
+    #[error("the authentication group's address pool is exhausted")]
     NoAddress,
     /// [`FEDERATIONS_MAX`] or [`APPS_MAX`].
-    #[error("there are too many tunnels")]
+    #[error("the tunnel limit has been reached")]
     Full,
 }
 

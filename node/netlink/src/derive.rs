@@ -141,7 +141,7 @@ fn select_all(
             if let Ok(link) = &found
                 && let Some(other) = taken.get(&link.index)
             {
-                found = Err(format!("{} is port \"{other}\" already", link.name));
+                found = Err(format!("{} is already used by port \"{other}\"", link.name));
             }
             if let Ok(link) = &found {
                 taken.insert(link.index, binding.config.name.clone());
@@ -186,15 +186,15 @@ fn select<'a>(
     let links = if ethernet.is_empty() { all.get(..1).unwrap_or_default() } else { &ethernet };
     match links {
         [] => Err(match select {
-            Select::Interface(name) => format!("there is no interface {name}"),
+            Select::Interface(name) => format!("interface {name} does not exist"),
             Select::Address(address) => format!("no interface has the address {address}"),
             Select::Prefix(prefix) => format!("no interface has an address in {prefix}"),
         }),
-        [link] if link.mac.is_none() => Err(format!("{} is no Ethernet interface", link.name)),
+        [link] if link.mac.is_none() => Err(format!("{} is not an Ethernet interface", link.name)),
         [link] => Ok(link),
         many => {
             let names: Vec<&str> = many.iter().map(|l| l.name.as_str()).collect();
-            Err(format!("{select} fits more than one interface: {}", names.join(", ")))
+            Err(format!("{select} matches more than one interface: {}", names.join(", ")))
         }
     }
 }

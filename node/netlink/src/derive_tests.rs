@@ -57,7 +57,7 @@ fn ports_are_found_by_name_address_and_prefix_and_never_twice() {
         binding(1, Select::Address("10.1.0.1".parse().unwrap())),
     ];
     let d = derive(&k, &twice, &|_, _| true);
-    assert_eq!(d.ports[1].problem.as_deref(), Some("veth1 is port \"p0\" already"));
+    assert_eq!(d.ports[1].problem.as_deref(), Some("veth1 is already used by port \"p0\""));
     let d = derive(&k, &[binding(0, Select::Prefix(net("10.0.0.0/8")))], &|_, _| false);
     assert!(d.ports[0].problem.as_deref().unwrap().contains("more than one"));
 }
@@ -80,7 +80,7 @@ fn addresses_that_come_elsewhere_leave_a_port_its_interface() {
     assert_eq!(chosen(&k, true).map(|link| link.index), Some(2));
     assert_eq!(chosen(&k, false), None, "which of two is meant, nobody can know");
     let only = derive(&k, &[binding(0, Select::Address("10.2.0.100".parse().unwrap()))], &|_, _| false);
-    assert_eq!(only.ports[0].problem.as_deref(), Some("lo is no Ethernet interface"));
+    assert_eq!(only.ports[0].problem.as_deref(), Some("lo is not an Ethernet interface"));
 }
 
 #[test]

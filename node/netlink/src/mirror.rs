@@ -192,7 +192,10 @@ impl KernelMirror {
         let mut pause = Duration::from_millis(50);
         loop {
             let Err(error) = self.follow().await;
-            tracing::error!(%error, "the mirror of the kernel's routes lost its connection; connecting again");
+            tracing::error!(
+                %error,
+                "lost the netlink connection that tracks the kernel's routes; reconnecting"
+            );
             self.note_lost(&error);
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(Duration::from_secs(5));

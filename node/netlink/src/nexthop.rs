@@ -186,7 +186,7 @@ pub(super) mod tests {
 pub(super) enum MirrorError {
     #[error("cannot open a netlink socket: {0}")]
     Open(#[from] std::io::Error),
-    #[error("reading the kernel's tables failed: {0}")]
+    #[error("cannot read the kernel's network tables: {0}")]
     Read(#[from] rtnetlink::Error),
     #[error("the netlink socket was closed")]
     Closed,

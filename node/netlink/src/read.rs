@@ -145,7 +145,7 @@ fn number(attribute: &impl Nla) -> Option<u32> {
 /// What a route does; `None`: nothing to packets that are forwarded.
 fn kind(header: &RouteHeader) -> Option<RouteKind> {
     if header.tos != 0 {
-        return Some(RouteKind::NotFollowed("it is for one type of service only"));
+        return Some(RouteKind::NotFollowed("the route matches on TOS"));
     }
     Some(match header.kind {
         RouteType::Unicast => RouteKind::Unicast,
@@ -155,7 +155,7 @@ fn kind(header: &RouteHeader) -> Option<RouteKind> {
         RouteType::Prohibit => RouteKind::Prohibit,
         RouteType::Throw => RouteKind::Throw,
         RouteType::Multicast => return None,
-        _ => RouteKind::NotFollowed("its type is unknown"),
+        _ => RouteKind::NotFollowed("the route type is unknown"),
     })
 }
 

@@ -52,7 +52,9 @@ pub(super) fn routes(kernel: &Kernel, by_link: &BTreeMap<u32, PortId>) -> Kernel
     if notes.len() > NAMED {
         let more = notes.len() - NAMED;
         notes.truncate(NAMED);
-        notes.push(format!("{more} more routes cannot be followed: their packets are dropped"));
+        notes.push(format!(
+            "additional routes that the dataplane cannot use: {more}; matching packets are dropped"
+        ));
     }
     let main = tables.remove(&MAIN).unwrap_or_default();
     let numbers: Vec<u32> = std::iter::once(MAIN).chain(tables.keys().copied()).collect();
@@ -121,8 +123,11 @@ impl<'a> KernelTable<'a> {
 
 fn note(route: &KernelRoute, why: &str) -> String {
     let from = route.source.map_or(String::new(), |source| format!(" from {source}"));
-    let table = if route.table == MAIN { String::new() } else { format!(" of table {}", route.table) };
-    format!("route {}{from}{table} cannot be followed ({why}): its packets are dropped", route.prefix)
+    let table = if route.table == MAIN { String::new() } else { format!(" in table {}", route.table) };
+    format!(
+        "the dataplane cannot use route {}{from}{table} ({why}); matching packets are dropped",
+        route.prefix
+    )
 }
 
 /// Packets of a route by an interface that is no port are dropped. That goes without saying for the subnet of, say, a
@@ -133,7 +138,10 @@ fn note_no_port(kernel: &Kernel, route: &KernelRoute, way: &Route) -> Option<Str
         return None;
     }
     let link = kernel.links.get(&route.hops.first()?.link)?;
-    Some(format!("route {} leaves by {}, which is no port: its packets are dropped", route.prefix, link.name))
+    Some(format!(
+        "route {} uses interface {}, which is not a configured port; matching packets are dropped",
+        route.prefix, link.name
+    ))
 }
 
 /// What a route does, or why that cannot be done here.
@@ -147,17 +155,17 @@ fn forwarding(
         RouteKind::Unreachable => Ok(Route::Unreachable),
         RouteKind::Prohibit => Ok(Route::Prohibit),
         RouteKind::Throw => Ok(Route::Throw),
-        RouteKind::Local => Err("it is for this node; only single addresses can be"),
+        RouteKind::Local => Err("local routes are supported only for single addresses in the local table"),
         RouteKind::NotFollowed(why) => Err(why),
         RouteKind::Unicast => {
             let hops = match route.next_hop.filter(|_| route.hops.is_empty()) {
-                Some(id) => Cow::Owned(ways_of(kernel, id).ok_or("its nexthop object is unknown")?),
+                Some(id) => Cow::Owned(ways_of(kernel, id).ok_or("the nexthop object is unknown")?),
                 None => Cow::Borrowed(route.hops.as_slice()),
             };
             let ways: Vec<_> = hops.iter().filter(|hop| !hop.dead).collect();
             match ways.iter().all(|hop| hop.encapsulated) {
-                true if ways.is_empty() => Err("it has no next hop"),
-                true => Err("it encapsulates"),
+                true if ways.is_empty() => Err("the route has no next hop"),
+                true => Err("encapsulation is not supported"),
                 false => Ok(Route::Via(ways.into_iter().map(|way| hop(way, route.mtu, by_link)).collect())),
             }
         }
@@ -209,11 +217,16 @@ fn rules(
             continue;
         }
         if rule.action == RuleAction::NotFollowed {
-            notes.push(format!("rule {} cannot be followed: its packets are dropped", rule.priority));
+            notes.push(format!(
+                "routing rule {} has an action that the dataplane does not support; matching packets are \
+                 dropped",
+                rule.priority
+            ));
         }
         let kind = (!rule.unknown.is_empty()).then(|| {
             notes.push(format!(
-                "rule {} looks at {}, which is not known here: packets that it would lead elsewhere are dropped",
+                "routing rule {} matches on {}, which the dataplane cannot evaluate; packets whose route \
+                 depends on this rule are dropped",
                 rule.priority, rule.unknown
             ));
             let kind = (rule.unknown.as_str(), rule.not);
@@ -261,7 +274,8 @@ fn vrf_rules(kernel: &Kernel, by_link: &BTreeMap<u32, PortId>, notes: &mut Vec<S
     let mut rules = Vec::new();
     for (link, port) in inside.filter(|(link, _)| link.in_vrf) {
         notes.push(format!(
-            "{} belongs to a VRF, which cannot be followed: what comes in there is dropped",
+            "{} belongs to a VRF, which the dataplane does not support; packets received on this interface \
+             are dropped",
             link.name
         ));
         rules.extend([Ipv4Net::default().into(), Ipv6Net::default().into()].map(|any| RoutingRule {

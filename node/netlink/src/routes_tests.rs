@@ -118,7 +118,11 @@ fn refusals_and_foreign_interfaces_are_kept_apart() {
     assert_eq!(found.main[&net("10.8.0.0/16")], Route::Prohibit);
     assert_eq!(to(&k, "10.7.0.1"), Err(DropReason::NoRoute));
     assert_eq!(to(&k, "10.6.0.1"), Err(DropReason::NoRoute));
-    assert_eq!(found.notes, ["route 10.6.0.0/16 leaves by eth9, which is no port: its packets are dropped"]);
+    assert_eq!(
+        found.notes,
+        ["route 10.6.0.0/16 uses interface eth9, which is not a configured port; matching packets are \
+             dropped"]
+    );
 }
 
 #[test]
@@ -135,14 +139,14 @@ fn what_cannot_be_followed_is_refused_and_named() {
     }
     let notes = derived(&k).0.notes;
     assert_eq!(notes.len(), 4, "{notes:?}");
-    assert!(
-        notes.contains(&"route 10.3.0.0/16 cannot be followed (because): its packets are dropped".to_owned())
-    );
+    assert!(notes.contains(
+        &"the dataplane cannot use route 10.3.0.0/16 (because); matching packets are dropped".to_owned()
+    ));
     let more = (0..20).map(|n| route(&format!("10.50.{n}.0/24"), RouteKind::NotFollowed("because"), &[]));
     k.routes.extend(more);
     let notes = derived(&k).0.notes;
     assert_eq!(notes.len(), NAMED + 1);
-    assert!(notes[NAMED].starts_with("16 more routes"), "{notes:?}");
+    assert!(notes[NAMED].starts_with("additional routes that the dataplane cannot use: 16;"), "{notes:?}");
     // One way of several that encapsulates leaves the others.
     let mut two = route("10.1.0.0/16", RouteKind::Unicast, &[2, 3]);
     two.hops[0].encapsulated = true;
@@ -197,7 +201,7 @@ fn rules_are_followed_as_far_as_they_look_at_what_is_known() {
     k.rules.insert(1, marked);
     assert_eq!(way(&k, "10.2.0.5", "10.7.0.1"), REFUSED);
     let notes = derived(&k).0.notes;
-    assert!(notes[0].starts_with("rule 15 looks at fwmark 0x1"), "{notes:?}");
+    assert!(notes[0].starts_with("routing rule 15 matches on fwmark 0x1"), "{notes:?}");
 }
 
 #[test]

@@ -75,23 +75,31 @@ pub struct PortCare {
 /// Packets that no engine has seen, for they were lost before: as what `drops` counts them, their cause among the counters of a
 /// port, and a sentence.
 pub const LOST_BELOW: [(&str, &str, &str); 6] = [
-    ("port_no_socket", "drop_no_socket", "It came by a receive queue at which nobody listened."),
+    ("port_no_socket", "drop_no_socket", "The packet arrived on a receive queue that had no AF_XDP socket."),
     (
         "port_too_large",
         "drop_too_large",
-        "It was larger than a packet buffer: its sender has a larger MTU than the port.",
+        "The packet was larger than a packet buffer: the sender's MTU is larger than the interface's.",
     ),
     (
         "port_other_device",
         "drop_other_device",
-        "The port received it through another device, which has queues of its own.",
+        "The interface received the packet through another device, whose queues have no AF_XDP sockets.",
     ),
-    ("port_transmit_full", "express_lost", "The express lane sent it faster than the port could take it."),
-    ("port_receive_full", "rx_ring_full", "The worker was too slow to take it from its port."),
+    (
+        "port_transmit_full",
+        "express_lost",
+        "The XDP fast path forwarded packets faster than the egress interface could transmit them.",
+    ),
+    (
+        "port_receive_full",
+        "rx_ring_full",
+        "The AF_XDP receive ring was full because the worker could not keep up.",
+    ),
     (
         "port_no_buffer",
         "kernel_dropped",
-        "There was no free packet buffer to receive it in (`frames.per_worker`).",
+        "No packet buffer was free to receive the packet (see `frames.per_worker`).",
     ),
 ];
 
@@ -151,7 +159,7 @@ pub trait Ports: Send + Sync + 'static {
         far_end: &Arc<dyn FarEnd>,
     ) -> Result<ProcessPort, String> {
         let _ = (port, macs, far_end);
-        Err("there is no dataplane".to_owned())
+        Err("this member has no dataplane".to_owned())
     }
     /// Whether a port is open and its XDP program is still on the interface.
     fn is_sound(&self, port: PortId) -> bool;
@@ -221,7 +229,8 @@ impl CommandSink for XdpSink {
     }
 }
 
-const VLANS_HIDDEN: &str = "frames of other VLANs cannot be told from its own (docs/operating/vlans.md)";
+const VLANS_HIDDEN: &str = "VLAN tags are not visible on this interface, so frames from other VLANs are \
+    treated as this port's traffic (see docs/operating/vlans.md)";
 
 /// The AF_XDP ports.
 struct XdpPorts(OpenPorts<EngineWithSync>);
@@ -237,7 +246,7 @@ impl Ports for XdpPorts {
         if info.ifindex != ifindex {
             // Made again while we looked: the mirror will tell the new index.
             self.close(port)?;
-            return Err(format!("{interface} was made again meanwhile"));
+            return Err(format!("{interface} was recreated while the port was being opened"));
         }
         Ok(info.rx_queues as u16)
     }

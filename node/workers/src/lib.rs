@@ -53,7 +53,7 @@ pub trait CommandSink: Send + Sync + 'static {
 
 /// A worker did not answer in time, or has ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("worker {0} did not answer")]
+#[error("worker {0} did not respond")]
 pub struct NoWorkerAnswer(pub u16);
 
 /// All workers of the node.

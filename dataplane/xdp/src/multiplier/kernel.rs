@@ -69,7 +69,7 @@ impl Kernel {
 }
 
 fn missing() -> io::Error {
-    io::Error::other("the multiplier's object lacks a program or a map")
+    io::Error::other("a program or map is missing from the BPF object for XDP batch transmit")
 }
 
 fn program<'a>(programs: &'a mut Ebpf, name: &str) -> io::Result<&'a mut Xdp> {

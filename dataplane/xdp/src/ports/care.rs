@@ -67,7 +67,7 @@ impl<P: Pipeline> OpenPorts<P> {
             };
             if let Some(Reopen { cause, generic }) = reopen {
                 self.renew(&mut table, index, generic)?;
-                care.mended = Some(format!("{} was opened again: {cause}", now.name));
+                care.mended = Some(format!("reopened {}: {cause}", now.name));
             } else if care.trouble.is_none() {
                 care.mended = self.check_program_runs(&mut table, &now).or(care.mended);
                 care.trouble = table.devices.get(&index).and_then(describe_symptom);
@@ -93,7 +93,7 @@ impl<P: Pipeline> OpenPorts<P> {
         device.program.put_again(now)?;
         table.record_attach(now.ifindex);
         self.counted().entry(port).or_default().put_back += 1;
-        Ok(Some(format!("somebody had taken the XDP program off {}: it was put back", now.name)))
+        Ok(Some(format!("the XDP program had been removed from {} and was reattached", now.name)))
     }
 
     /// Samples the health of an interface, and replaces its program if the driver may have lost it: after a link-up, and when
@@ -114,8 +114,9 @@ impl<P: Pipeline> OpenPorts<P> {
         table.record_attach(now.ifindex);
         self.sample_health(table.devices.get_mut(&now.ifindex)?, now);
         match replaced {
-            Ok(()) => is_bypassed
-                .then(|| format!("frames bypassed the XDP program of {}: it was replaced", now.name)),
+            Ok(()) => is_bypassed.then(|| {
+                format!("frames were bypassing the XDP program on {}, so the program was replaced", now.name)
+            }),
             Err(error) => Some(error.to_string()),
         }
     }
@@ -159,8 +160,9 @@ impl<P: Pipeline> OpenPorts<P> {
         match device.health.queues_without_buffers() {
             0 => lately.then(|| PortError::TooLarge { name, mtu, count }.to_string()),
             starved => Some(format!(
-                "{name} has no packet buffers for {starved} of its receive queues, which drop all transit traffic: raise \
-                 `frames.per_worker` in node.toml, or use fewer queues (`ethtool -L`)"
+                "{name} has no packet buffers for {starved} of its receive queues, so all transit traffic on \
+                 those queues is dropped; raise `frames.per_worker` in node.toml, or use fewer queues \
+                 (`ethtool -L`)"
             )),
         }
     }
@@ -177,8 +179,8 @@ impl<P: Pipeline> OpenPorts<P> {
             && now.rx_queues <= QUEUES_MAX
         {
             return reopen(format!(
-                "it has {} receive queues in place of {}",
-                now.rx_queues, before.rx_queues
+                "its receive/transmit queue counts changed from {}/{} to {}/{}",
+                before.rx_queues, before.tx_queues, now.rx_queues, now.tx_queues
             ));
         }
         if device.health.has_surplus_buffers() {
@@ -190,17 +192,19 @@ impl<P: Pipeline> OpenPorts<P> {
                 return reopen(mtu_change());
             }
             if !reason.is_permanent && ethtool::features(&now.name) != device.features {
-                return reopen("its features changed".to_owned());
+                return reopen("its offload features changed".to_owned());
             }
             // The GSO segmenter depends on the MAC address.
             let is_intact: bool =
                 now.mac == before.mac && device.cutter.as_ref().is_none_or(Cutter::is_sound);
-            let cause: &str = "its MAC address changed, or its veth pair for segmentation is gone";
+            let cause: &str =
+                "its MAC address changed, or the veth pair used for GSO segmentation was deleted";
             return (!is_intact).then(|| Reopen { cause: cause.to_owned(), generic: generic.cloned() });
         }
         if device.program.stats().drop_other_device > 0 {
-            let reason: &str = "it receives through another device, whose queues have no sockets";
-            let cause: String = format!("{reason}, so it now uses generic XDP");
+            let reason: &str =
+                "the interface receives packets through another device, whose queues have no AF_XDP sockets";
+            let cause: String = format!("{reason}; switched to generic XDP mode");
             return Some(Reopen { cause, generic: Some(GenericReason::permanent(reason)) });
         }
         let fits_zero_copy: bool =
@@ -217,7 +221,9 @@ impl<P: Pipeline> OpenPorts<P> {
 fn describe_symptom(device: &Device) -> Option<String> {
     let name: &str = &device.info.name;
     let symptom: String = match device.health.symptom()? {
-        Symptom::Bypass => "the kernel receives packets there that the XDP program never saw".to_owned(),
+        Symptom::Bypass => {
+            "packets are reaching the kernel without passing through the XDP program".to_owned()
+        }
         Symptom::TransmitStall { queue } => format!("transmissions on queue {queue} never complete"),
     };
     Some(format!(

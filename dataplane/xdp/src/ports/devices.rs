@@ -68,8 +68,8 @@ impl PortTable {
                 || self.recovery.entry(info.ifindex).or_default().native_retries.try_acquire(Instant::now());
             (!is_allowed).then(|| {
                 GenericReason::temporary(
-                    "native XDP has been tried too often. It is tried again at the next start, or at a change of MTU or \
-                     features after a minute without one",
+                    "native XDP has been tried too often. Native mode is retried when the daemon restarts, \
+                     or when the MTU or offload features change after a minute without changes",
                 )
             })
         })
@@ -210,7 +210,11 @@ impl<P: Pipeline> OpenPorts<P> {
         if is_generic && !cutter::is_end(&info.name) {
             // Without it the port works, but for packets that a sender nearby did not cut.
             if let Err(error) = self.open_cutter(table, info) {
-                tracing::error!(device = info.name, %error, "TCP from senders on this machine may be slow");
+                tracing::error!(
+                    device = info.name,
+                    %error,
+                    "GSO segmentation is unavailable; TCP from senders on this machine may be slow"
+                );
             }
         }
         Ok(())
@@ -223,8 +227,8 @@ impl<P: Pipeline> OpenPorts<P> {
         self.open_device(table, &cutter.receives, None)?;
         if table.devices.get(&end).is_none_or(|end| end.program.mode() != XdpMode::Driver) {
             self.take_down(table, end).map_err(|_| PortError::Stopped)?;
-            let source = std::io::Error::other("the driver of veth pairs takes no XDP program");
-            return Err(PortError::Kernel { what: "large packets cannot be cut".into(), source });
+            let source = std::io::Error::other("the veth driver does not accept a native XDP program");
+            return Err(PortError::Kernel { what: "cannot set up GSO segmentation".into(), source });
         }
         let Some(device) = table.devices.get_mut(&info.ifindex) else { return Ok(()) };
         device.cutter = Some(cutter);

@@ -68,9 +68,9 @@ impl<P: Pipeline> OpenPorts<P> {
         let open = table.open.get(&port)?;
         let (index, is_vlan) = (open.segment.device, open.segment.vlan != 0);
         let place = match table.devices.get(&index) {
-            _ if is_vlan => LanePlace::No("its frames have a VLAN tag".to_owned()),
+            _ if is_vlan => LanePlace::No("VLAN interfaces cannot use the XDP fast path".to_owned()),
             Some(device) => lane::place(now, &device.program, device.socket_mode, trusts_veth),
-            None => LanePlace::No("it is not open".to_owned()),
+            None => LanePlace::No("the interface is not open".to_owned()),
         };
         let obstacle = match place {
             LanePlace::No(why) => Some(why),
@@ -92,14 +92,16 @@ impl<P: Pipeline> OpenPorts<P> {
     fn refuses(&self, table: &mut PortTable, port: PortId, now: &CandidatePort) -> Option<String> {
         let Some(losses) = self.losses() else {
             return Some(
-                "this kernel does not say whether it takes redirected frames, nor what is lost".to_owned(),
+                "this kernel reports neither whether the interface can transmit XDP-redirected frames nor \
+                 how many are dropped"
+                    .to_owned(),
             );
         };
         let presumed = table.express.presumed.entry(port).or_default();
         presumed.look(losses.refusals(port), now.link.carrier_changes.into());
         presumed.refuses.then(|| {
-            "its driver, or the other end of its veth pair, has refused redirected frames: it is out until the daemon \
-             starts again"
+            "the driver or the veth peer rejected XDP-redirected frames; the XDP fast path is disabled on \
+             this interface until the daemon restarts"
                 .to_owned()
         })
     }
@@ -135,7 +137,11 @@ impl<P: Pipeline> OpenPorts<P> {
         let device = table.open.get(&port).and_then(|open| table.devices.get_mut(&open.segment.device));
         let told = device.map_or(Ok(()), |device| device.program.set_express(None, device.info.mac, maps));
         if let Err(error) = told.map_err(ExpressError::from).and_then(|()| maps.close(port)) {
-            tracing::error!(port = port.0, %error, "a port that left the express lane stands in its maps");
+            tracing::error!(
+                port = port.0,
+                %error,
+                "cannot remove the interface from the BPF maps of the XDP fast path"
+            );
         }
     }
 

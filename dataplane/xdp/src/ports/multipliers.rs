@@ -28,7 +28,12 @@ impl<P: Pipeline> OpenPorts<P> {
             match Multiplier::new(device.ifindex) {
                 Ok(multiplier) => self.set_multiplier(worker, port, Some(Box::new(multiplier))),
                 Err(error) => {
-                    return tracing::warn!(interface = device.name, %error, "batches of small frames leave by AF_XDP, which is slower");
+                    return tracing::warn!(
+                        interface = device.name,
+                        %error,
+                        "cannot set up XDP batch transmit; small frames are sent through AF_XDP, \
+                         which is slower"
+                    );
                 }
             }
             *count += 1;

@@ -40,7 +40,7 @@ impl fmt::Display for CopyReason {
         match self {
             CopyReason::GenericXdp => f.write_str("zero-copy needs native XDP"),
             CopyReason::MtuAbove(mtu) => write!(f, "the NIC could split frames at an MTU above {mtu}"),
-            CopyReason::Refused(error) => write!(f, "its driver refuses zero-copy: {error}"),
+            CopyReason::Refused(error) => write!(f, "its driver rejected zero-copy mode: {error}"),
         }
     }
 }

@@ -105,7 +105,7 @@ impl<K: KnownAddress> Addresses<K> {
         }
         .map_err(|source| PortError::Kernel {
             what: format!(
-                "cannot tell the XDP program about the {} address {}",
+                "cannot update the XDP program's map for {} address {}",
                 self.kind,
                 address.address()
             ),

@@ -75,9 +75,15 @@ impl Program {
                     return Ok(());
                 }
                 Err(error) => {
-                    tracing::debug!(device = device.name, ?build, %error, "a build of the XDP program is refused");
+                    tracing::debug!(
+                        device = device.name,
+                        ?build,
+                        %error,
+                        "the kernel rejected a variant of the XDP program"
+                    );
                     if build.express {
-                        self.without_express = Some(format!("the kernel refuses its XDP program ({error})"));
+                        self.without_express =
+                            Some(format!("the kernel rejected the XDP fast path program ({error})"));
                     }
                 }
             }

@@ -15,7 +15,10 @@ const FILTER: &str = "tidegate_stack";
 impl Program {
     /// Starts counting the frames that reach the stack on this interface, for as long as the value lives.
     pub(crate) fn count_stack_frames(&mut self, device: &CandidatePort) -> Result<(), PortError> {
-        let missing = || PortError::Load { reason: format!("no program {FILTER}"), permission: false };
+        let missing = || PortError::Load {
+            reason: format!("the BPF object has no program named {FILTER}"),
+            permission: false,
+        };
         let cannot = |source| PortError::Kernel {
             what: format!("cannot open a packet socket on {}", device.name),
             source,

@@ -85,7 +85,7 @@ pub(crate) fn place(
 ) -> LanePlace {
     let no = |why: &str| LanePlace::No(why.to_owned());
     if program.mode() != XdpMode::Driver {
-        return no("its XDP program works in the generic mode");
+        return no("the interface uses generic XDP mode");
     }
     if let Some(refused) = program.without_express() {
         return no(refused);
@@ -98,20 +98,20 @@ pub(crate) fn place(
     }
     match netdev::takes_frames(device.ifindex) {
         Ok(Some(true)) => LanePlace::Yes,
-        Ok(Some(false)) if is_veth => {
-            no("its other end takes no redirected frames: `ethtool -K INTERFACE gro on` there lets it")
-        }
-        Ok(Some(false)) => no("its driver takes no redirected frames"),
+        Ok(Some(false)) if is_veth => no("the veth peer does not accept XDP-redirected frames; run \
+             `ethtool -K INTERFACE gro on` on the peer"),
+        Ok(Some(false)) => no("the driver cannot transmit XDP-redirected frames"),
         Ok(None) if cards::sends_redirected(&driver) || is_veth && trusts_veth => LanePlace::Presumably,
-        Ok(None) if is_veth => no(
-            "Linux before 6.3 does not say whether its other end takes redirected frames: if `ethtool -K INTERFACE gro on` \
-             was said there, set `express.mode = \"on\"`",
-        ),
-        Ok(None) => LanePlace::No(format!(
-            "nothing is known of whether the driver {driver} takes redirected frames, and Linux before 6.3 does not say"
-        )),
-        Err(error) => {
-            LanePlace::No(format!("the kernel does not say whether it takes redirected frames: {error}"))
+        Ok(None) if is_veth => {
+            no("Linux before 6.3 does not report whether the veth peer accepts XDP-redirected frames; if \
+             you have run `ethtool -K INTERFACE gro on` on the peer, set `express.mode = \"on\"`")
         }
+        Ok(None) => LanePlace::No(format!(
+            "the {driver} driver is not known to transmit XDP-redirected frames, and Linux before 6.3 does \
+             not report this capability"
+        )),
+        Err(error) => LanePlace::No(format!(
+            "cannot query whether the interface can transmit XDP-redirected frames: {error}"
+        )),
     }
 }

@@ -195,7 +195,7 @@ impl Program {
             XDP_PASS => Ok(Answer::Passes),
             XDP_DROP => Ok(Answer::Dropped),
             XDP_REDIRECT => Ok(Answer::Forwarded),
-            other => Err(io::Error::other(format!("the XDP program answered {other}"))),
+            other => Err(io::Error::other(format!("the XDP program returned unexpected action {other}"))),
         }
     }
 
@@ -297,7 +297,7 @@ pub fn interfaces() -> Result<Vec<String>, PortError> {
     let mut ours = Vec::new();
     for link in netlink::links().map_err(failed("cannot list interfaces".into()))? {
         let Some(attached) = link.xdp.filter(|_| !cutter::is_end(&link.name)) else { continue };
-        let what = format!("cannot read which XDP program {} has; run as root", link.name);
+        let what = format!("cannot identify the XDP program on {} (run as root)", link.name);
         let name = program_name(attached.id).ok_or_else(|| io::Error::from_raw_os_error(libc::EPERM));
         if name.map_err(failed(what))? == PROGRAM {
             ours.push(link.name);
@@ -362,14 +362,17 @@ fn loaded(id: u32) -> Option<ProgramInfo> {
 fn load(bpf: &mut Ebpf) -> Result<(), PortError> {
     let program: &mut Xdp = bpf
         .program_mut(PROGRAM)
-        .ok_or_else(|| PortError::Load { reason: format!("no program {PROGRAM}"), permission: false })?
+        .ok_or_else(|| PortError::Load {
+            reason: format!("the BPF object has no program named {PROGRAM}"),
+            permission: false,
+        })?
         .try_into()
         .map_err(|e: aya::programs::ProgramError| load_error(&e))?;
     program.load().map_err(|e| load_error(&e))
 }
 
 fn no_map(name: &str) -> PortError {
-    PortError::Load { reason: format!("it has no map {name}"), permission: false }
+    PortError::Load { reason: format!("the BPF object has no map named {name}"), permission: false }
 }
 
 /// Flattens aya's error: the reason is a few sources down.

@@ -35,7 +35,7 @@ pub(crate) fn native_obstacle(device: &CandidatePort) -> Option<GenericReason> {
         // A native program would run on the members, whose queues are not the ones that the sockets are bound to.
         Some("bond") => Some(GenericReason::permanent("Tidegate does not use native XDP on bonds")),
         Some(kind @ ("bridge" | "macvlan" | "vlan")) => {
-            Some(GenericReason::permanent(format!("a {kind} interface has no native XDP")))
+            Some(GenericReason::permanent(format!("{kind} interfaces do not support native XDP")))
         }
         _ => {
             let driver: String = ethtool::driver(&device.name);
@@ -61,20 +61,21 @@ pub(super) fn explain_refusal(device: &CandidatePort, refused: &KernelRefusal) -
     let is_veth: bool = device.kind.as_deref() == Some("veth");
     match (refused.error.raw_os_error(), refused.said.as_deref()) {
         (Some(libc::ERANGE), _) if is_veth => GenericReason::temporary(format!(
-            "the MTU of its other end is too large for native XDP: set {} there too",
+            "the MTU of its veth peer is too large for native XDP; set the peer's MTU to {}",
             device.mtu
         )),
         (Some(libc::ENOSPC), _) if is_veth => GenericReason::temporary(format!(
-            "its other end has more transmit queues than {name} has receive queues: `ethtool -L {name} rx NUMBER`"
+            "its veth peer has more transmit queues than {name} has receive queues; run \
+             `ethtool -L {name} rx NUMBER`"
         )),
         (_, Some(message)) if message.contains(NO_NATIVE_XDP) => {
-            GenericReason::permanent("its driver has no native XDP")
+            GenericReason::permanent("its driver does not support native XDP")
         }
         (_, Some(message)) => {
-            GenericReason::temporary(format!("its driver refuses native XDP: \"{message}\""))
+            GenericReason::temporary(format!("its driver rejected native XDP: \"{message}\""))
         }
         (_, None) => GenericReason::temporary(format!(
-            "its driver refuses native XDP: {}. `dmesg` may show the reason",
+            "its driver rejected native XDP: {}. `dmesg` may show the reason",
             refused.error
         )),
     }

@@ -59,15 +59,16 @@ pub(super) fn load<'p>(
     let wanted = object.maps.clone();
     let filled = |(name, wanted)| Some((String::as_str(name), descriptor(map(name)?)?, wanted));
     let maps: Option<Vec<(&str, RawFd, &aya_obj::Map)>> = wanted.iter().map(filled).collect();
-    let maps = maps.ok_or_else(|| io::Error::other("the other program lacks a map"))?;
+    let maps = maps
+        .ok_or_else(|| io::Error::other("a BPF map that this variant of the XDP program needs is missing"))?;
     let sections = object.functions.keys().map(|(section, _)| *section).collect();
     object.relocate_maps(maps.into_iter(), &sections).map_err(io::Error::other)?;
     let key = object.programs.get(PROGRAM).map(aya_obj::Program::function_key);
     let program = key.and_then(|key| object.functions.get_mut(&key));
-    let program = program.ok_or_else(|| io::Error::other("its object holds no program"))?;
+    let program = program.ok_or_else(|| io::Error::other("the BPF object contains no XDP program"))?;
     if variant.beside {
         let function =
-            function().ok_or_else(|| io::Error::other(format!("this kernel has no {FUNCTION}")))?;
+            function().ok_or_else(|| io::Error::other(format!("this kernel does not provide {FUNCTION}")))?;
         for call in program.instructions.iter_mut().filter(|i| i.code == BPF_CALL && i.imm == PLACEHOLDER) {
             call.set_src_reg(BPF_PSEUDO_KFUNC_CALL);
             call.imm = function as i32;

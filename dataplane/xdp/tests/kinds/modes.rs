@@ -15,10 +15,11 @@ fn zero_copy_falls_back_with_a_note() {
     let ports = lab.start_with(Setup { settings, frame_bytes: 4096, ..Setup::default() });
     ip(&format!("-n {} link set p1 mtu 3400", lab.node));
     [OUTSIDE, INSIDE].into_iter().for_each(|port| lab.open(&ports, port));
-    for (port, reason) in [(OUTSIDE, "its driver refuses zero-copy"), (INSIDE, "at an MTU above 3046")] {
+    for (port, reason) in [(OUTSIDE, "its driver rejected zero-copy mode"), (INSIDE, "at an MTU above 3046")]
+    {
         assert_eq!(ports.modes(port), Some((XdpMode::Driver, SocketMode::Copy)));
         let notes = ports.mode_notes(port).concat();
-        assert!(notes.contains("works in copy mode") && notes.contains(reason), "{notes}");
+        assert!(notes.contains("uses AF_XDP copy mode") && notes.contains(reason), "{notes}");
     }
     assert!(echo(&lab, "10.77.2.2", 16));
     assert!(ports.workers().frame_audit().unwrap().is_whole());

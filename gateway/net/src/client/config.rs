@@ -68,7 +68,7 @@ pub struct GatewayUrl {
 
 /// Text that names no gateway.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("not the address of a gateway; write such as https://vpn.example or https://10.0.0.1:8443")]
+#[error("invalid gateway URL; expected a URL such as https://vpn.example or https://10.0.0.1:8443")]
 pub struct BadUrl;
 
 impl FromStr for GatewayUrl {
@@ -108,16 +108,16 @@ impl fmt::Display for GatewayUrl {
 #[derive(Debug, thiserror::Error)]
 pub enum BadClientConfig {
     /// An app, a federation or a device.
-    #[error("the name of the {0} is not 1 to 63 printable bytes")]
+    #[error("the {0} name must be 1 to 63 bytes long and contain no control characters")]
     Name(&'static str),
     /// A user with a colon, which HTTP Basic cannot tell from the password.
-    #[error("a user's name has no colon")]
+    #[error("the user name must not contain a colon")]
     User,
     /// Certificates of CAs.
-    #[error("no certificate of a CA can be used: {0}")]
+    #[error("cannot load the CA certificates: {0}")]
     Cas(String),
     /// The client's certificate.
-    #[error("the client's certificate or its key cannot be used: {0}")]
+    #[error("cannot use the client certificate or its key: {0}")]
     Certificate(String),
     /// The file for the seed.
     #[error("{}: {why}", file.display())]
@@ -146,7 +146,7 @@ pub(super) fn tls(config: &ClientConfig) -> Result<Arc<QuicClientConfig>, BadCli
     }
     if roots.is_empty() {
         return Err(BadClientConfig::Cas(
-            "there is none; install ca-certificates, or name a file".to_owned(),
+            "none were found; install ca-certificates, or specify a CA file with --ca".to_owned(),
         ));
     }
     let builder =

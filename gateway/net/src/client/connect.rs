@@ -77,10 +77,12 @@ impl Dialler {
         if !self.is_known {
             // RFC 9220 section 3. Later ones save the way there and back.
             let Ok(peer) = settings.wait_for(Option::is_some).await.map(|peer| *peer) else {
-                return Err(Failure::later("the connection was lost at its start".to_owned()));
+                return Err(Failure::later("the connection was lost during setup".to_owned()));
             };
             if !peer.is_some_and(|peer| peer.tunnels) {
-                return Err(Failure::Final(Denied::NoGateway("it does not offer tunnels".to_owned())));
+                return Err(Failure::Final(Denied::NoGateway(
+                    "the server does not support CONNECT-IP tunnels".to_owned(),
+                )));
             }
             self.is_known = true;
         }
@@ -93,7 +95,7 @@ impl Dialler {
             }
             Credentials::Certificate { .. } => None,
             Credentials::Federation => {
-                let why = "no app of the federation is logged in: log in with one of them";
+                let why = "no app in the federation is logged in; log in with one of its apps";
                 return Err(Failure::Later { why: why.to_owned(), at_least: LOGIN_EVERY });
             }
         };
@@ -122,7 +124,9 @@ impl Dialler {
                 else => {}
             }
             if attempts.is_empty() && next.len() == 0 {
-                return Err(failure.unwrap_or_else(|| Failure::later("no address to try".to_owned())));
+                return Err(failure.unwrap_or_else(|| {
+                    Failure::later("the gateway has no address to connect to".to_owned())
+                }));
             }
         }
     }
@@ -135,7 +139,7 @@ impl Dialler {
             .map_err(|e| Failure::later(e.to_string()))?;
         timeout(HANDSHAKE_MAX, connecting)
             .await
-            .map_err(|_| Failure::later(format!("{remote} does not answer")))?
+            .map_err(|_| Failure::later(format!("no response from {remote}")))?
             .map_err(handshake_failed)
     }
 
@@ -147,7 +151,7 @@ impl Dialler {
         let mut exporter = [0; 32];
         connection
             .export_keying_material(&mut exporter, EXPORTER_LABEL, b"")
-            .map_err(|_| Failure::later("TLS exports no keys".to_owned()))?;
+            .map_err(|_| Failure::later("cannot export TLS keying material".to_owned()))?;
         // Another app of the federation may have logged in anew meanwhile.
         for _ in 0..SEEDS_TRIED {
             let Some(token) = seed.token(&exporter) else { break };
@@ -177,7 +181,11 @@ impl Dialler {
                         break fields;
                     }
                 }
-                _ => return Err(Failure::later("the gateway gave no answer".to_owned())),
+                _ => {
+                    return Err(Failure::later(
+                        "the gateway sent no response to the tunnel request".to_owned(),
+                    ));
+                }
             }
         };
         let number = |name: &str| fields.get(name).and_then(|text| text.parse::<u64>().ok());
@@ -291,10 +299,13 @@ fn refused(status: u16, sentence: String, retry_after: Duration) -> Failure {
     match status {
         401 => Failure::Final(Denied::Credentials),
         403 => Failure::Final(Denied::NotAllowed(sentence)),
-        409 | 429 | 500..=599 if status != 501 => {
-            Failure::Later { why: format!("the gateway says: {sentence} ({status})"), at_least: retry_after }
+        409 | 429 | 500..=599 if status != 501 => Failure::Later {
+            why: format!("the gateway refused the tunnel: {sentence} (HTTP {status})"),
+            at_least: retry_after,
+        },
+        _ => {
+            Failure::Final(Denied::NoGateway(format!("the server responded with HTTP {status}: {sentence}")))
         }
-        _ => Failure::Final(Denied::NoGateway(format!("it answers {status}: {sentence}"))),
     }
 }
 

@@ -59,7 +59,7 @@ pub async fn carry_out(device: Arc<AsyncDevice>, sender: PacketSender, barred: A
             }
             // The device is gone.
             Err(e) if e.raw_os_error().is_some() => return e,
-            Err(e) => debug!("a packet of the host cannot be read: {e}"),
+            Err(e) => debug!("cannot read a packet from the TUN device: {e}"),
         }
     }
 }
@@ -125,7 +125,7 @@ impl InnerPackets for ToHost {
         let packets = &mut self.packets[..std::mem::take(&mut self.waiting)];
         // The device's own function, which does not wait: a host that is too slow loses packets, as with any link.
         if let Err(e) = (**self.device).send_multiple(&mut self.merged, packets, VIRTIO_NET_HDR_LEN) {
-            debug!("packets for the host are lost: {e}");
+            debug!("cannot write packets to the TUN device: {e}");
         }
     }
 }

@@ -74,14 +74,15 @@ impl KeptSeed {
         let Some(path) = &config.state else { return Ok(kept(None, new)) };
         let bad = |why: String| BadClientConfig::State { file: path.to_owned(), why };
         let content = match read(path) {
-            Ok(text) => serde_json::from_str::<Content>(&text)
-                .map_err(|e| bad(format!("this is no file of a tunnel ({e}); remove it, or name another")))?,
+            Ok(text) => serde_json::from_str::<Content>(&text).map_err(|e| {
+                bad(format!("not a tunnel state file ({e}); remove the file or specify another"))
+            })?,
             Err(e) if e.kind() == io::ErrorKind::NotFound => new,
-            Err(e) => return Err(bad(format!("cannot be read: {e}"))),
+            Err(e) => return Err(bad(format!("cannot read the state file: {e}"))),
         };
         if (&content.gateway, &content.app) != (&gateway, &owner) {
             return Err(bad(format!(
-                "belongs to '{}' at {}; name another file",
+                "the state file belongs to '{}' at {}; specify another file",
                 content.app, content.gateway
             )));
         }
@@ -89,10 +90,13 @@ impl KeptSeed {
         if config.is_state_shared {
             let users =
                 File::create(path.with_extension("users")).and_then(|it| it.lock_shared().map(|()| it));
-            kept.users = Some(users.map_err(|e| bad(format!("cannot be shared: {e}")))?);
+            kept.users = Some(
+                users
+                    .map_err(|e| bad(format!("cannot lock the state file for sharing between apps: {e}")))?,
+            );
         }
         // Found out now, not when the gateway dies.
-        kept.write().map_err(|e| bad(format!("cannot be written: {e}")))?;
+        kept.write().map_err(|e| bad(format!("cannot write the state file: {e}")))?;
         Ok(kept)
     }
 
@@ -147,7 +151,7 @@ impl KeptSeed {
 
     fn save(&self) {
         if let Err(e) = self.write() {
-            warn!("the reconnect seed cannot be kept, so a restart needs credentials: {e}");
+            warn!("cannot save the reconnect seed, so the client will need credentials after a restart: {e}");
         }
     }
 

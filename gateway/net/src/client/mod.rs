@@ -96,21 +96,22 @@ pub enum Change {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Denied {
     /// User and password, or the certificate.
-    #[error("the gateway does not accept the credentials")]
+    #[error("the gateway rejected the credentials")]
     Credentials,
     /// Known, and not let in.
-    #[error("the gateway does not allow it: {0}")]
+    #[error("the gateway does not allow this tunnel: {0}")]
     NotAllowed(String),
     /// Something else is there.
-    #[error("this is no gateway for tunnels: {0}")]
+    #[error("not a usable tunnel gateway: {0}")]
     NoGateway(String),
     /// Somebody else has it now.
     #[error(
-        "another client with the same user, device and app has taken the tunnel: give this one another name (--device), or stop the other"
+        "another client with the same user, device and app has taken over the tunnel; give this client a \
+         different device name (--device), or stop the other client"
     )]
     Replaced,
     /// Its certificate is not trusted, or it does not trust ours.
-    #[error("no secure connection: {0}")]
+    #[error("TLS handshake failed: {0}")]
     Tls(String),
 }
 
@@ -180,7 +181,7 @@ impl Client {
     /// Leaves, and waits a moment until the gateway knows.
     pub async fn close(self) {
         self.task.abort();
-        self.endpoint.close(crate::h3::Code::None.into(), b"the client leaves");
+        self.endpoint.close(crate::h3::Code::None.into(), b"the client is disconnecting");
         // A gateway that does not answer finds out by itself (B5).
         let _ = timeout(LEAVE_MAX, self.endpoint.wait_idle()).await;
     }
@@ -189,7 +190,7 @@ impl Client {
 impl Drop for Client {
     fn drop(&mut self) {
         self.task.abort();
-        self.endpoint.close(crate::h3::Code::None.into(), b"the client leaves");
+        self.endpoint.close(crate::h3::Code::None.into(), b"the client is disconnecting");
     }
 }
 
@@ -237,7 +238,9 @@ impl Keeper {
         let mut pauses = Pauses::default();
         loop {
             let attempt = timeout(ATTEMPT_MAX, self.attempt()).await;
-            let failure = match attempt.unwrap_or_else(|_| Err(Failure::later("no answer".to_owned()))) {
+            let failure = match attempt
+                .unwrap_or_else(|_| Err(Failure::later("the connection attempt timed out".to_owned())))
+            {
                 Ok(granted) => {
                     let since = Instant::now();
                     match self.carry(granted).await {
@@ -286,11 +289,14 @@ impl Keeper {
         let look_up = tokio::net::lookup_host((gateway.host.as_str(), gateway.port));
         let found = match timeout(RESOLVE_MAX, look_up).await {
             Ok(Ok(found)) => found.take(ADDRESSES_MAX).collect(),
-            Ok(Err(e)) => return Err(Failure::later(format!("{}: {e}", gateway.host))),
+            Ok(Err(e)) => return Err(Failure::later(format!("cannot resolve {}: {e}", gateway.host))),
             Err(_) => Vec::new(),
         };
         match found.is_empty() {
-            true => Err(Failure::later(format!("no address is known for {}", gateway.host))),
+            true => Err(Failure::later(format!(
+                "cannot resolve {}: the lookup timed out or returned no address",
+                gateway.host
+            ))),
             false => Ok(found),
         }
     }

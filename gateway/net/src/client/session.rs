@@ -35,7 +35,7 @@ pub(super) async fn run(granted: Granted, client: Client<'_>) -> Result<String, 
     let why = match carry(granted, &client.link.clone(), client).await {
         Ok(why) => why.to_owned(),
         Err(H3Error::Lost(ConnectionError::Reset)) => {
-            "the gateway does not know the connection any more".to_owned()
+            "the gateway no longer recognises the connection (QUIC stateless reset)".to_owned()
         }
         Err(H3Error::Lost(ConnectionError::ApplicationClosed(close)))
             if close.error_code == Code::Replaced.into() =>
@@ -43,7 +43,7 @@ pub(super) async fn run(granted: Granted, client: Client<'_>) -> Result<String, 
             return Err(Denied::Replaced);
         }
         Err(H3Error::Lost(ConnectionError::ApplicationClosed(close))) => {
-            format!("the gateway has closed it: {}", String::from_utf8_lossy(&close.reason))
+            format!("closed by the gateway: {}", String::from_utf8_lossy(&close.reason))
         }
         Err(e) => e.to_string(),
     };
@@ -71,13 +71,13 @@ async fn carry(
             capsule = granted.capsules.next() => capsule?,
             _ = look.tick() => {
                 if pulse.is_dead(link) {
-                    return Ok("the gateway does not answer");
+                    return Ok("the gateway is not responding");
                 }
                 continue;
             }
         };
         match capsule {
-            None => return Ok("the gateway has ended it"),
+            None => return Ok("the gateway closed the tunnel"),
             Some(Capsule::AddressAssign(assigned)) => {
                 addresses = Some(assigned.iter().map(|address| address.prefix).collect::<Vec<_>>());
             }

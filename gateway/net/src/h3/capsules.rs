@@ -32,11 +32,19 @@ impl CapsuleStream {
             match self.frames.next().await? {
                 Some(Frame::Data(part)) => self.capsules.push(&part),
                 None if self.capsules.is_between() => return Ok(None),
-                None => return Err(H3Error::ended(Code::MessageError, "the stream ends within a capsule")),
+                None => {
+                    return Err(H3Error::ended(
+                        Code::MessageError,
+                        "the HTTP/3 stream ended in the middle of a capsule",
+                    ));
+                }
                 // Trailers, which say nothing.
                 Some(Frame::Headers(_)) => {}
                 Some(Frame::Settings(_)) => {
-                    return Err(H3Error::ended(Code::FrameUnexpected, "settings on the stream of a request"));
+                    return Err(H3Error::ended(
+                        Code::FrameUnexpected,
+                        "unexpected HTTP/3 SETTINGS frame on a request stream",
+                    ));
                 }
             }
         }

@@ -25,7 +25,7 @@ impl Fields {
 
     /// Reads the payload of such a frame.
     pub(crate) fn read(section: &[u8]) -> Result<Fields, H3Error> {
-        let bad = || H3Error::ended(Code::QpackDecompression, "header fields cannot be read");
+        let bad = || H3Error::ended(Code::QpackDecompression, "cannot decode the HTTP/3 header fields");
         check_integers(section).ok_or_else(bad)?;
         Ok(Fields(Decoder::decode(section).map_err(|_| bad())?.into_iter().collect()))
     }

@@ -59,7 +59,12 @@ impl FrameReader {
             match self.stream.read_chunk(READ_BYTES, true).await? {
                 Some(chunk) => self.buffer.extend_from_slice(&chunk.bytes),
                 None if self.buffer.is_empty() && matches!(self.rest, Rest::None) => return Ok(None),
-                None => return Err(H3Error::ended(Code::FrameError, "a stream ends within a frame")),
+                None => {
+                    return Err(H3Error::ended(
+                        Code::FrameError,
+                        "an HTTP/3 stream ended in the middle of a frame",
+                    ));
+                }
             }
         }
     }
@@ -98,7 +103,7 @@ impl FrameReader {
         match kind {
             HEADERS | SETTINGS => {
                 if length > PAYLOAD_BYTES_MAX {
-                    return Err(H3Error::ended(Code::ExcessiveLoad, "a frame is too long"));
+                    return Err(H3Error::ended(Code::ExcessiveLoad, "an HTTP/3 frame is too long"));
                 }
                 if (behind.len() as u64) < length {
                     return Ok(Begun::TooShort);
@@ -112,7 +117,10 @@ impl FrameReader {
             }
             // Of HTTP/2 (section 7.2.8).
             0x2 | 0x6 | 0x8 | 0x9 => {
-                return Err(H3Error::ended(Code::FrameUnexpected, "a frame of a reserved type"));
+                return Err(H3Error::ended(
+                    Code::FrameUnexpected,
+                    "received an HTTP/3 frame of a reserved type",
+                ));
             }
             DATA => self.rest = Rest::Data(length),
             _ => self.rest = Rest::Skipped(length),

@@ -47,7 +47,7 @@ pub(crate) enum H3Error {
     #[error("{0}")]
     Lost(ConnectionError),
     /// The peer has given up a stream.
-    #[error("the peer has given up the stream")]
+    #[error("the peer aborted the stream")]
     Stopped,
 }
 

@@ -74,14 +74,17 @@ async fn read_one(
     match read_kind(&mut stream).await? {
         CONTROL => {
             if has_control.swap(true, Ordering::Relaxed) {
-                return Err(H3Error::ended(Code::StreamCreation, "a second control stream"));
+                return Err(H3Error::ended(
+                    Code::StreamCreation,
+                    "the peer opened a second HTTP/3 control stream",
+                ));
             }
             read_control(FrameReader::new(stream), settings).await
         }
         // They have nothing to say to us: our table has no room.
         QPACK_ENCODER | QPACK_DECODER => {
             while stream.read_chunk(PAYLOAD_BYTES_MAX as usize, true).await?.is_some() {}
-            Err(H3Error::ended(Code::ClosedCriticalStream, "a stream of QPACK has ended"))
+            Err(H3Error::ended(Code::ClosedCriticalStream, "the peer closed a QPACK stream"))
         }
         _ => {
             // Already ended: nothing to stop.
@@ -104,15 +107,20 @@ async fn read_control(
     settings: &watch::Sender<Option<PeerSettings>>,
 ) -> Result<(), H3Error> {
     let Some(Frame::Settings(payload)) = frames.next().await? else {
-        return Err(H3Error::ended(Code::MissingSettings, "no settings"));
+        return Err(H3Error::ended(
+            Code::MissingSettings,
+            "the HTTP/3 control stream did not start with a SETTINGS frame",
+        ));
     };
     let peer = Settings::with_frame(&SettingsFrame::new_settings(Cow::Borrowed(&payload)))
-        .map_err(|_| H3Error::ended(Code::SettingsError, "the settings cannot be read"))?;
+        .map_err(|_| H3Error::ended(Code::SettingsError, "cannot parse the HTTP/3 SETTINGS frame"))?;
     let is_on = |setting| peer.get(setting) == Some(VarInt::from_u32(1));
     let tunnels = is_on(SettingId::EnableConnectProtocol) && is_on(SettingId::H3Datagram);
     settings.send_replace(Some(PeerSettings { tunnels }));
     match frames.next().await? {
-        Some(_) => Err(H3Error::ended(Code::FrameUnexpected, "a frame that belongs on no control stream")),
-        None => Err(H3Error::ended(Code::ClosedCriticalStream, "the control stream has ended")),
+        Some(_) => {
+            Err(H3Error::ended(Code::FrameUnexpected, "unexpected frame on the HTTP/3 control stream"))
+        }
+        None => Err(H3Error::ended(Code::ClosedCriticalStream, "the peer closed the HTTP/3 control stream")),
     }
 }

@@ -38,10 +38,10 @@ pub struct ServerConfig {
 #[derive(Debug, thiserror::Error)]
 pub enum BadConfig {
     /// Certificate and key.
-    #[error("the certificate or its key cannot be used: {0}")]
+    #[error("cannot use the tunnel gateway's certificate or its key: {0}")]
     Certificate(rustls::Error),
     /// A certificate in `client_cas`.
-    #[error("a certificate of a CA for clients cannot be used: {0}")]
+    #[error("cannot use a CA certificate for client authentication: {0}")]
     ClientCa(rustls::Error),
 }
 

@@ -39,7 +39,7 @@ pub(super) async fn serve(incoming: Incoming, handshake: Handshake, shared: Arc<
         Ok(connecting) => match timeout_at(up_by.min(Instant::now() + HANDSHAKE_MAX), connecting).await {
             Ok(Ok(connection)) => connection,
             Ok(Err(e)) => return debug!(%source, "handshake failed: {e}"),
-            Err(_) => return debug!(%source, "the handshake took too long"),
+            Err(_) => return debug!(%source, "handshake timed out"),
         },
         Err(e) => return debug!(%source, "handshake failed: {e}"),
     };
@@ -79,14 +79,14 @@ async fn run(client: &Arc<Client>, up_by: Instant) -> H3Error {
             },
             Some(served) = requests.join_next() => match served {
                 Ok(Ok(Served::Refused) | Err(H3Error::Stopped)) => {}
-                Ok(Ok(Served::Over)) => return H3Error::ended(Code::None, "the tunnel is over"),
+                Ok(Ok(Served::Over)) => return H3Error::ended(Code::None, "the tunnel has ended"),
                 Ok(Err(e)) => return e,
                 Err(_) => return H3Error::ended(Code::None, "internal error"),
             },
             () = sleep_until(up_by), if !client.is_up.load(Ordering::Relaxed) => {
                 // It may have come up since the branch was armed.
                 if !client.is_up.load(Ordering::Relaxed) {
-                    return H3Error::ended(Code::None, "no tunnel came up in time");
+                    return H3Error::ended(Code::None, "timed out waiting for a tunnel to be established");
                 }
             }
         }
@@ -101,16 +101,21 @@ async fn serve_request(
     let mut frames = FrameReader::new(receive);
     let fields = match frames.next().await? {
         Some(Frame::Headers(section)) => Fields::read(&section)?,
-        Some(_) => return Err(H3Error::ended(Code::FrameUnexpected, "a request without header fields")),
+        Some(_) => {
+            return Err(H3Error::ended(
+                Code::FrameUnexpected,
+                "the request did not start with a HEADERS frame",
+            ));
+        }
         None => return Ok(Served::Refused),
     };
     let chain = client.connection.peer_identity().and_then(|identity| identity.downcast().ok());
     let asked = request::read(&fields, chain.map(|chain: Box<Vec<CertificateDer<'static>>>| *chain));
     let denial = match (asked, client.tunnel.clone().try_lock_owned()) {
         (Err(denial), _) => denial,
-        (Ok(_), Err(_)) => Denial::new(409, "this connection has a tunnel: open another connection"),
+        (Ok(_), Err(_)) => Denial::new(409, "this connection already has a tunnel; open another connection"),
         (Ok(_), _) if client.connection.max_datagram_size().is_none() => {
-            Denial::new(501, "packets are sent as QUIC datagrams, which the client does not take")
+            Denial::new(501, "the tunnel requires QUIC datagrams, which the client does not support")
         }
         (Ok(asked), Ok(_held)) => {
             let tunnel = TunnelHandle::new(PacketLink::new(client.connection.clone(), send.id()));

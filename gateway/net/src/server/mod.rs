@@ -43,7 +43,7 @@ pub enum StartError {
     #[error(transparent)]
     Config(#[from] BadConfig),
     /// Its socket cannot be used.
-    #[error("the gateway's socket cannot be used: {0}")]
+    #[error("cannot use the tunnel gateway's socket: {0}")]
     Socket(#[from] io::Error),
 }
 
@@ -71,7 +71,7 @@ impl GatewayServer {
 
     /// Ends all tunnels, tells their clients, and takes no new ones.
     pub fn close(&self) {
-        self.endpoint.close(Code::None.into(), b"the gateway stops");
+        self.endpoint.close(Code::None.into(), b"the gateway is shutting down");
     }
 
     /// Waits until all clients know, or cannot be reached.

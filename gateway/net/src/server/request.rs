@@ -61,13 +61,13 @@ impl Denial {
 impl From<Refusal> for Denial {
     fn from(refusal: Refusal) -> Denial {
         match refusal {
-            Refusal::Unauthorized => Denial::new(401, "credentials are needed, or were not accepted")
+            Refusal::Unauthorized => Denial::new(401, "credentials are missing or were rejected")
                 .with("www-authenticate", "Basic realm=\"tidegate\""),
             Refusal::NotAllowed(sentence) => Denial::new(403, sentence),
             Refusal::TooMany { retry_after } => {
                 // Rounded up: a client that comes too early counts again.
                 let seconds = retry_after.as_secs() + u64::from(retry_after.subsec_nanos() > 0);
-                Denial::new(429, "too many attempts have failed").with("retry-after", seconds.to_string())
+                Denial::new(429, "too many failed login attempts").with("retry-after", seconds.to_string())
             }
             Refusal::Unavailable(sentence) => Denial::new(503, sentence),
         }
@@ -86,12 +86,16 @@ pub(super) fn read(fields: &Fields, chain: Option<Vec<CertificateDer<'static>>>)
         None => None,
         Some("app") => Some(TunnelKind::App),
         Some("full") => Some(TunnelKind::Full),
-        Some(_) => return Err(Denial::new(400, "tidegate-tunnel is neither app nor full")),
+        Some(_) => return Err(Denial::new(400, "the tidegate-tunnel header must be `app` or `full`")),
     };
     let name = |field: &str| match fields.get(field) {
-        Some(name) if !is_name(name) => {
-            Err(Denial::new(400, format!("{field} is not 1 to {NAME_BYTES_MAX} printable bytes")))
-        }
+        Some(name) if !is_name(name) => Err(Denial::new(
+            400,
+            format!(
+                "the {field} header must be 1 to {NAME_BYTES_MAX} bytes long and contain no control \
+                 characters"
+            ),
+        )),
         name => Ok(name.map(str::to_owned)),
     };
     let ours = ["tidegate-app", "tidegate-federation", "tidegate-device", "tidegate-tunnel"];
@@ -110,20 +114,23 @@ fn check_target(fields: &Fields) -> Result<(), Denial> {
     let scope = fields.get(":path").unwrap_or_default().strip_prefix(PATH);
     if fields.get(":method") != Some("CONNECT") {
         return Err(match scope {
-            None => Denial::new(404, format!("nothing is here but tunnels, at {PATH}*/*/")),
+            None => Denial::new(404, format!("this server only provides tunnels, at {PATH}*/*/")),
             Some(_) => {
-                Denial::new(405, "a tunnel is asked for with the method CONNECT").with("allow", "CONNECT")
+                Denial::new(405, "tunnel requests must use the CONNECT method").with("allow", "CONNECT")
             }
         });
     }
     if fields.get(":protocol") != Some("connect-ip") {
-        return Err(Denial::new(501, "the only protocol here is connect-ip"));
+        return Err(Denial::new(501, "only the connect-ip protocol is supported"));
     }
     // Whoever has configured another path has chosen it for the whole gateway.
     let Some(scope) = scope else { return Ok(()) };
     match scope.replace("%2A", "*").replace("%2a", "*").as_str() {
         "*/*/" => Ok(()),
-        _ => Err(Denial::new(501, format!("a tunnel is for all targets and protocols: ask for {PATH}*/*/"))),
+        _ => Err(Denial::new(
+            501,
+            format!("tunnels scoped to a target or IP protocol are not supported; request {PATH}*/*/"),
+        )),
     }
 }
 
@@ -142,7 +149,9 @@ fn read_authorization(text: &str) -> Result<Proof, Denial> {
         Some((user, password)) => {
             Ok(Proof::Password { user: user.to_owned(), password: password.to_owned() })
         }
-        None => Err(Denial::new(400, "authorization is not user:password in Base64 (RFC 7617)")),
+        None => {
+            Err(Denial::new(400, "the authorization header must contain user:password in Base64 (RFC 7617)"))
+        }
     }
 }
 

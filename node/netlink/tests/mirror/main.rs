@@ -264,7 +264,7 @@ fn an_interface_that_is_made_again_is_found_under_its_new_index() {
         lab.on(&["link", "del", "a0"]);
         until(&mirror, "gone", |d| index(d).is_none() && !d.local.contains(&addr("10.9.0.1"))).await;
         let problem = mirror.updates().borrow().derived.ports[0].problem.clone();
-        assert_eq!(problem.as_deref(), Some("there is no interface a0"));
+        assert_eq!(problem.as_deref(), Some("interface a0 does not exist"));
         lab.link();
         until(&mirror, "back", |d| index(d).is_some_and(|i| i != first)).await;
         let derived = mirror.updates().borrow().derived.clone();

@@ -37,7 +37,7 @@ impl CertificateGroups {
         for group in &settings.auth_groups {
             let Some(ca) = &group.ca else { continue };
             if let Err(why) = all.add(&group.name, ca, &group.revoked) {
-                unusable.push(format!("the CA of [[auth_group]] {} cannot be used: {why}", group.name));
+                unusable.push(format!("cannot use the CA of [[auth_group]] {}: {why}", group.name));
             }
         }
         (all, unusable)
@@ -61,7 +61,7 @@ impl CertificateGroups {
             roots.add(certificate.clone()).map_err(|e| e.to_string())?;
         }
         if roots.is_empty() {
-            return Err("`crl` revokes it".to_owned());
+            return Err("the CA certificate is revoked by `crl`".to_owned());
         }
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build();
@@ -80,18 +80,24 @@ impl CertificateGroups {
     pub(super) fn find(&self, chain: &[CertificateDer<'static>]) -> Result<(String, String, Login), Refused> {
         let user = chain.first().and_then(subject);
         let refused = |why: &str| Refused::new(user.as_deref().unwrap_or_default(), why);
-        let (own, others) = chain.split_first().ok_or_else(|| refused("it has none"))?;
-        let id = identify(own).ok_or_else(|| refused("it cannot be read"))?;
-        let mut why = refused("no [[auth_group]] has its CA");
+        let (own, others) = chain.split_first().ok_or_else(|| refused("the client sent no certificate"))?;
+        let id = identify(own).ok_or_else(|| refused("cannot parse the client certificate"))?;
+        let mut why = refused("no [[auth_group]] trusts the CA that issued the client certificate");
         for group in &self.groups {
             // A revoked CA is as if it were not there: another way to the group's CA may be.
             let (revoked, others): (Vec<_>, Vec<_>) =
                 others.iter().cloned().partition(|it| is_in(&group.revoked, it));
             match group.verifier.verify_client_cert(own, &others, UnixTime::now()) {
-                Ok(_) if group.revoked.contains(&id) => return Err(refused("it is revoked")),
+                Ok(_) if group.revoked.contains(&id) => {
+                    return Err(refused("the client certificate is revoked"));
+                }
                 Ok(_) => {
-                    let user =
-                        user.clone().ok_or_else(|| refused("it has no common name that is a user's"))?;
+                    let user = user.clone().ok_or_else(|| {
+                        refused(
+                            "the common name of the client certificate is missing or is not a valid user \
+                             name",
+                        )
+                    })?;
                     let mut issuers = above(own, others.iter().chain(&group.authorities)).into_iter();
                     let above = [(); CAS_ABOVE_MAX].map(|()| issuers.next());
                     return Ok((
@@ -102,7 +108,7 @@ impl CertificateGroups {
                 }
                 Err(Error::InvalidCertificate(CertificateError::UnknownIssuer)) if revoked.is_empty() => {}
                 Err(Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
-                    why = refused("the CA that issued it is revoked");
+                    why = refused("the CA that issued the client certificate is revoked");
                 }
                 Err(error) => why = refused(&error.to_string()),
             }
@@ -120,7 +126,7 @@ impl CertificateGroups {
 pub(super) fn certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>, String> {
     let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
     match all {
-        Ok(all) if all.is_empty() => Err("there is no certificate in it".to_owned()),
+        Ok(all) if all.is_empty() => Err("the PEM text contains no certificate".to_owned()),
         Ok(all) => Ok(all),
         Err(error) => Err(error.to_string()),
     }
@@ -194,8 +200,8 @@ mod tests {
         for (revoked, why) in [
             (None, None),
             (Some(&renewed), None),
-            (Some(&ann), Some("it is revoked")),
-            (Some(&laptops), Some("the CA that issued it is revoked")),
+            (Some(&ann), Some("the client certificate is revoked")),
+            (Some(&laptops), Some("the CA that issued the client certificate is revoked")),
         ] {
             let mut groups = CertificateGroups::default();
             let list: BTreeSet<_> = revoked.into_iter().filter_map(identify).collect();
@@ -219,7 +225,7 @@ mod tests {
 
         let list = Arc::new(identify(&root_der).into_iter().collect());
         let why = CertificateGroups::default().add(&"staff".into(), &root_pem, &list).unwrap_err();
-        assert!(why.contains("revokes it"), "{why}");
+        assert!(why.contains("revoked by `crl`"), "{why}");
         let stranger = CertificateGroups::default().find(&chain).unwrap_err();
         assert!(stranger.why.contains("no [[auth_group]]"), "{stranger:?}");
     }

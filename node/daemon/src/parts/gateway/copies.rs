@@ -62,7 +62,11 @@ async fn learn_federations(core: &NodeCore, gateway: &Gateway, member: &OtherMem
                 match serde_json::from_slice::<FederationRecord>(&line) {
                     Ok(record) => gateway.learn(record),
                     Err(error) => {
-                        tracing::warn!(node = member.name, %error, "a node's word of a federation is not understood");
+                        tracing::warn!(
+                            node = member.name,
+                            %error,
+                            "cannot parse a tunnel session update from another node"
+                        );
                         break;
                     }
                 }
@@ -82,7 +86,11 @@ async fn learn_peers(core: &NodeCore, gateway: &Gateway, member: &OtherMember) {
             match serde_json::from_slice::<PeerNews>(&line) {
                 Ok(news) => gateway.tunnels.wireguard().change(|device, now| device.learn(news, now)),
                 Err(error) => {
-                    return tracing::warn!(node = member.name, %error, "a node's word of peers is not understood");
+                    return tracing::warn!(
+                        node = member.name,
+                        %error,
+                        "cannot parse a WireGuard peer update from another node"
+                    );
                 }
             };
         }
@@ -122,7 +130,7 @@ impl Gateway {
 
     fn learn(&self, record: FederationRecord) {
         let ended = lock(&self.federations).learn(record, self.started.reading());
-        self.tunnels.close(ended, "the federation has ended, or the address is another client's");
+        self.tunnels.close(ended, "the session has ended, or its address was assigned to another client");
         self.tell_others();
     }
 

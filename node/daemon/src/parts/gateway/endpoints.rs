@@ -91,7 +91,7 @@ impl Name {
         match answer {
             Ok(addresses) => self.addresses = addresses,
             Err(error) if !had_failed => {
-                tracing::warn!(host, %error, "the `endpoint` of a peer is not found")
+                tracing::warn!(host, %error, "cannot resolve the `endpoint` of a WireGuard peer")
             }
             Err(_) => {}
         }

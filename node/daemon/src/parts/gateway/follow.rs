@@ -122,7 +122,7 @@ async fn go_by(
     };
     let (groups, unusable) = CertificateGroups::new(&wanted);
     let radius_secret = match wanted.radius.is_empty() {
-        true => Err("there is no [[radius]]".to_owned()),
+        true => Err("the policy has no [[radius]] section".to_owned()),
         false => radius::read_secret(core.config.gateway.radius_secret.as_deref()),
     };
     let settings = Settings { policy: wanted.clone(), certificates: groups, radius_secret, unusable };
@@ -140,8 +140,8 @@ async fn go_by(
         return Ok(());
     }
     let key = read_key(core.config.gateway.key.as_deref())?;
-    let chain =
-        certificates(&wanted.certificate).map_err(|why| format!("the certificate of [gateway]: {why}"))?;
+    let chain = certificates(&wanted.certificate)
+        .map_err(|why| format!("cannot use the certificate in the policy's [gateway] section: {why}"))?;
     let (outer, wakers) = wires.quic(core, gateway).await?;
     if let Some(Running { server, .. }) = running.take() {
         server.close();
@@ -159,7 +159,7 @@ async fn go_by(
     let gatekeeper: Arc<dyn Gatekeeper> = gateway.clone();
     let _in_runtime = gateway.runtime.enter();
     let server = GatewayServer::start(socket, config, gatekeeper).map_err(|e| e.to_string())?;
-    tracing::info!(group = wanted.group.0, port = wanted.port, "the tunnel gateway listens");
+    tracing::info!(group = wanted.group.0, port = wanted.port, "the tunnel gateway is listening");
     *running = Some(Running { settings: wanted, cluster, server });
     Ok(())
 }
@@ -171,10 +171,11 @@ fn authorities(settings: &GatewaySettings) -> Vec<Arc<str>> {
 /// Reads the certificate's key, which only this daemon may read.
 fn read_key(file: Option<&Path>) -> Result<PrivateKeyDer<'static>, String> {
     let file = file.ok_or(
-        "the policy has a [gateway], and this node no key for its certificate: name the file as `key` under [gateway] \
-         in node.toml",
+        "the policy has a [gateway] section, but this node has no private key for the gateway's certificate; \
+         set `key` under [gateway] in node.toml to the path of the key file",
     )?;
-    let unusable = |why: String| format!("the gateway's key {}: {why}", file.display());
+    let unusable =
+        |why: String| format!("cannot use the tunnel gateway's key file {}: {why}", file.display());
     PrivateKeyDer::from_pem_slice(&read_private(file, KEY_BYTES_MAX).map_err(unusable)?)
         .map_err(|e| unusable(e.to_string()))
 }
@@ -198,7 +199,7 @@ impl Gateway {
         } else {
             lock(&self.federations).let_go();
             let all = self.tunnels.all();
-            self.tunnels.close(all.iter().map(|tunnel| tunnel.id), "the gateway has moved");
+            self.tunnels.close(all.iter().map(|tunnel| tunnel.id), "the gateway node is no longer active");
         }
         self.tell_others();
     }
@@ -214,7 +215,7 @@ impl Gateway {
         let ended = federations.age(&settings.policy, now);
         drop(federations);
         if !ended.is_empty() {
-            self.tunnels.close(ended, "the session has ended: authenticate again");
+            self.tunnels.close(ended, "the session has expired; authenticate again");
         }
         self.tell_others();
     }
@@ -222,7 +223,7 @@ impl Gateway {
     fn note_problem(&self, core: &NodeCore, problem: Option<String>) {
         let mut known = lock(&self.problem);
         if let Some(problem) = problem.as_ref().filter(|problem| known.as_ref() != Some(*problem)) {
-            tracing::error!("the tunnel gateway does not run: {problem}");
+            tracing::error!("the VPN gateway is not running: {problem}");
             core.journal.note(Happening::GatewayFailed { cause: problem.clone() });
         }
         *known = problem;

@@ -71,11 +71,13 @@ impl Gatekeeper for Gateway {
     fn admit(&self, request: TunnelRequest) -> BoxFuture<'static, Result<Opening, Refusal>> {
         let gateway = self.me();
         async move {
-            let gateway =
-                gateway.upgrade().ok_or_else(|| Refusal::Unavailable("the gateway ends".to_owned()))?;
+            let gateway = gateway
+                .upgrade()
+                .ok_or_else(|| Refusal::Unavailable("the gateway is shutting down".to_owned()))?;
             let _short_lived = gateway.begin_tunnel();
             let settings = gateway.settings.load_full();
-            let settings = settings.ok_or_else(|| Refusal::Unavailable("there is no gateway".to_owned()))?;
+            let settings =
+                settings.ok_or_else(|| Refusal::Unavailable("no tunnel gateway is configured".to_owned()))?;
             gateway.admit_by(&settings, request).await
         }
         .boxed()
@@ -90,7 +92,7 @@ impl Gatekeeper for Gateway {
         };
         if !is_known {
             // It was over before anybody could end the tunnel.
-            tunnel.close("the session has ended: authenticate again");
+            tunnel.close("the session has ended; authenticate again");
         }
         self.log_begin(id, tunnel);
         self.tell_others();
@@ -154,7 +156,7 @@ impl Gateway {
             && let Some(count) = self.counts.login_refused(means, Instant::now())
         {
             let by = means.name();
-            tracing::info!(user = ?user, source = %request.source, by, why, count, "a login is refused");
+            tracing::info!(user = ?user, source = %request.source, by, why, count, "tunnel login refused");
         }
         Ok(found.ok())
     }
@@ -167,7 +169,7 @@ impl Gateway {
     ) -> Result<Result<Known, Refused>, Refusal> {
         let entry = settings.policy.user(user);
         let hash = entry.map(|(entry, _)| entry.password.clone());
-        let busy = || Refusal::Unavailable("too many clients come at the same time".to_owned());
+        let busy = || Refusal::Unavailable("too many clients are logging in at the same time".to_owned());
         let is_right = self.checks.passwords.check(password.to_owned(), hash).await.ok_or_else(busy)?;
         Ok(match entry {
             Some((entry, group)) if is_right => Ok(Known {
@@ -177,7 +179,7 @@ impl Gateway {
                 login: Login::Password(fingerprint(&entry.password)),
                 grant: Grant::default(),
             }),
-            Some(_) => Err(Refused::new(user, "the password is wrong")),
+            Some(_) => Err(Refused::new(user, "wrong password")),
             None => Err(Refused::new(user, "the policy has no such user")),
         })
     }
@@ -190,8 +192,8 @@ impl Gateway {
         (user, password): (&str, &str),
     ) -> Result<Result<Known, Refused>, Refusal> {
         let unavailable = |why: &str| {
-            tracing::error!("no RADIUS server says who {user:?} is: {why}");
-            Refusal::Unavailable("whoever knows the users does not answer".to_owned())
+            tracing::error!("cannot authenticate user {user:?} with RADIUS: {why}");
+            Refusal::Unavailable("the authentication server is unavailable".to_owned())
         };
         let secret = settings.radius_secret.as_ref().map_err(|why| unavailable(why))?;
         let source = request.source.ip().to_canonical().to_string();
@@ -224,7 +226,11 @@ impl Gateway {
         let entry = federations.enter(who, &arrival, &settings.policy, fresh, now);
         drop(federations);
         let entry = entry.map_err(|why: NoEntry| {
-            tracing::warn!(user = identity.user, group = identity.group, "no tunnel for a client: {why}");
+            tracing::warn!(
+                user = identity.user,
+                group = identity.group,
+                "refused a tunnel to an authenticated client: {why}"
+            );
             match why {
                 NoEntry::Withdrawn => Refusal::Unauthorized,
                 _ => Refusal::Unavailable(why.to_string()),
@@ -234,12 +240,13 @@ impl Gateway {
             tracing::warn!(
                 user = identity.user,
                 group = identity.group,
-                "a client gets another address than its Framed-IP-Address {granted}: that is in use, or not in the group's pool"
+                "a client was not assigned its RADIUS Framed-IP-Address {granted}: the address is in use or \
+                 outside the authentication group's pool"
             );
         }
         tracing::info!(
             user = identity.user, app = arrival.app, source = %request.source, by = known.means.name(),
-            federation = %entry.federation, "a client has authenticated"
+            federation = %entry.federation, "tunnel client authenticated"
         );
         Ok(self.open(request, group, &arrival, entry))
     }
@@ -263,14 +270,14 @@ impl Gateway {
             Ok((group, arrival, entry)) => {
                 tracing::info!(
                     app = arrival.app, source = %request.source, federation = %entry.federation,
-                    "a client has come back"
+                    "tunnel client reconnected with a token"
                 );
                 Some(self.open(request, &group, &arrival, entry))
             }
             Err(why) => {
                 if let Some(count) = self.counts.token_refused(why, Instant::now()) {
                     let reason = why.name();
-                    tracing::info!(source = %request.source, reason, count, "reconnect tokens are refused");
+                    tracing::info!(source = %request.source, reason, count, "reconnect token refused");
                 }
                 None
             }
@@ -367,10 +374,16 @@ fn arrival(request: &TunnelRequest, group: &AuthGroup) -> Result<Arrival, Refusa
         None => request.app.is_none() && group.full_tunnel,
     };
     if full && !group.full_tunnel {
-        return Err(Refusal::NotAllowed(format!("group {} has no full tunnels", group.name)));
+        return Err(Refusal::NotAllowed(format!(
+            "authentication group {} does not allow full tunnels",
+            group.name
+        )));
     }
     if !full && group.targets.is_empty() {
-        return Err(Refusal::NotAllowed(format!("group {} has no targets for apps", group.name)));
+        return Err(Refusal::NotAllowed(format!(
+            "authentication group {} has no `targets` for app tunnels",
+            group.name
+        )));
     }
     Ok(Arrival {
         app: request.app.clone().unwrap_or_default(),

@@ -39,11 +39,7 @@ pub(super) async fn go_by(
         let key = read_key(core.config.gateway.wireguard_key.as_deref(), &wanted.public_key)?;
         let [inner, outer] = wires.wireguard(core, gateway).await?;
         wireguard.start(key, inner, outer);
-        tracing::info!(
-            group = wanted.group.0,
-            port = wanted.port,
-            "the tunnel gateway listens for WireGuard"
-        );
+        tracing::info!(group = wanted.group.0, port = wanted.port, "WireGuard is listening");
     }
     if !before.is_some_and(|before| Arc::ptr_eq(&before, wanted)) {
         wireguard.change(|device, now| device.go_by(&wanted.peers, now));
@@ -60,10 +56,11 @@ pub(super) async fn go_by(
 /// The private key that belongs to the policy's public one.
 fn read_key(file: Option<&Path>, wanted: &PublicKey) -> Result<SecretKey, String> {
     let file = file.ok_or(
-        "the policy has a [wireguard], and this node no key for it: name the file as `wireguard_key` under [gateway] in \
-         node.toml",
+        "the policy has a [wireguard] section, but this node has no WireGuard private key; set \
+         `wireguard_key` under [gateway] in node.toml to the path of the key file",
     )?;
-    let unusable = |why: String| format!("the key of [wireguard], {}: {why}", file.display());
+    let unusable =
+        |why: String| format!("cannot use the WireGuard private key file {}: {why}", file.display());
     let text = read_private(file, KEY_BYTES_MAX).map_err(unusable)?;
     let key = String::from_utf8_lossy(&text)
         .trim()
@@ -72,7 +69,7 @@ fn read_key(file: Option<&Path>, wanted: &PublicKey) -> Result<SecretKey, String
     match public_key(&key) {
         own if own == *wanted => Ok(key),
         own => Err(unusable(format!(
-            "its public key is {own}, and the policy's {wanted}; all nodes need the same file"
+            "its public key is {own}, but the policy specifies {wanted}; all nodes need the same private key"
         ))),
     }
 }

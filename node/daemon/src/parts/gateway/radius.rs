@@ -67,14 +67,14 @@ pub(super) struct RadiusServers {
 /// Reads the secret, which only this daemon may read: the first line, without the end of it.
 pub(super) fn read_secret(file: Option<&Path>) -> Result<Vec<u8>, String> {
     let file = file.ok_or(
-        "the policy has a [[radius]], and this node no secret for it: name the file as `radius_secret` under [gateway] in \
-         node.toml",
+        "the policy has a [[radius]] section, but this node has no RADIUS shared secret; set `radius_secret` \
+         under [gateway] in node.toml to the path of the secret file",
     )?;
-    let unusable = |why: String| format!("the RADIUS secret {}: {why}", file.display());
+    let unusable = |why: String| format!("cannot use the RADIUS secret file {}: {why}", file.display());
     let text = read_private(file, SECRET_BYTES_MAX).map_err(unusable)?;
     let secret = text.split(|byte| matches!(byte, b'\n' | b'\r')).next().unwrap_or_default();
     match secret.is_empty() {
-        true => Err(unusable("its first line is empty".to_owned())),
+        true => Err(unusable("the first line is empty".to_owned())),
         false => Ok(secret.to_vec()),
     }
 }
@@ -92,7 +92,7 @@ impl RadiusServers {
         let wait = async {
             loop {
                 let Some(mut question) = self.question(settings, secret, who, asker) else {
-                    return Verdict::Unknown(format!("{QUESTIONS_MAX} users wait for an answer already"));
+                    return Verdict::Unknown(format!("{QUESTIONS_MAX} RADIUS requests are already pending"));
                 };
                 let verdict = question.verdict.wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
                 if let Some(verdict) = verdict.filter(|_| question.asker == asker) {
@@ -104,7 +104,7 @@ impl RadiusServers {
                 }
             }
         };
-        let late = |_| Verdict::Unknown(format!("no answer within {} s", ATTEMPT_MAX.as_secs()));
+        let late = |_| Verdict::Unknown(format!("no reply within {} s", ATTEMPT_MAX.as_secs()));
         timeout(ATTEMPT_MAX, wait).await.unwrap_or_else(late)
     }
 
@@ -189,7 +189,7 @@ impl RadiusServers {
                 break;
             }
         }
-        Err(why.unwrap_or_else(|| "no answer".to_owned()))
+        Err(why.unwrap_or_else(|| "no reply".to_owned()))
     }
 }
 
@@ -225,11 +225,12 @@ async fn exchange(
 
 fn judge(settings: &GatewaySettings, server: &RadiusServer, answer: Answer) -> Verdict {
     let why = match answer {
-        Answer::Rejected => "refuses it".to_owned(),
-        Answer::Challenge => "wants more than a password, which is not supported".to_owned(),
+        Answer::Rejected => "rejected the login (Access-Reject)".to_owned(),
+        Answer::Challenge => "sent an Access-Challenge, which is not supported".to_owned(),
         Answer::OtherService(number) => {
             format!(
-                "permits the Service-Type {number}, which is no tunnel: let it answer Framed-User, or none"
+                "returned Service-Type {number}, which does not permit a tunnel; configure the server to \
+                 return Framed-User or no Service-Type"
             )
         }
         Answer::Accepted(names, grant) => {
@@ -238,7 +239,8 @@ fn judge(settings: &GatewaySettings, server: &RadiusServer, answer: Answer) -> V
             match named.or_else(own) {
                 Some(group) => return Verdict::Accepted(group.name.to_string(), grant),
                 None => format!(
-                    "names no auth_group of the policy, only {names:?}: give the [[radius]] a `group`"
+                    "returned no Class or Filter-Id that names an [[auth_group]] in the policy (received \
+                     {names:?}); set `group` in the server's [[radius]] section"
                 ),
             }
         }

@@ -28,7 +28,8 @@ fn show_tally(Tally { current, peak, total }: Tally) -> TallyShow {
 fn show_revocation(group: &AuthGroup) -> Option<RevocationShow> {
     let until_unix_s = group.issuers.iter().map(|issuer| issuer.list_until_unix_s).min()?;
     let warnings = group.issuers.iter().filter_map(|issuer| list_warning(issuer, Some(now_unix_s())));
-    let warnings = warnings.map(|(what, help)| format!("group {} {what}; {help}", group.name)).collect();
+    let warnings =
+        warnings.map(|(what, help)| format!("authentication group {} {what}; {help}", group.name)).collect();
     Some(RevocationShow { group: group.name.to_string(), until_unix_s, warnings })
 }
 
@@ -38,19 +39,28 @@ const CERTIFICATE_LEFT_MIN: Duration = Duration::from_secs(14 * 24 * 3_600);
 impl Gateway {
     /// What keeps the gateway from serving clients here, now or soon, if the policy wants one.
     pub(crate) fn degraded(&self) -> Vec<String> {
-        let problem = lock(&self.problem).as_ref().map(|it| format!("the tunnel gateway does not run: {it}"));
+        let problem = lock(&self.problem).as_ref().map(|it| format!("the VPN gateway is not running: {it}"));
         let settings = self.settings.load_full();
         let until = settings.as_ref().and_then(|settings| until_unix_s(&settings.policy.certificate));
         let left = until.map(|until| Duration::from_secs((until - now_unix_s()).max(0) as u64));
-        let ends = left.filter(|left| *left < CERTIFICATE_LEFT_MIN).map(|left| match left.as_secs() / 86_400 {
-            _ if left.is_zero() => "the tunnel gateway's certificate has expired: clients refuse it".to_owned(),
-            days => {
-                format!("the tunnel gateway's certificate expires in {days} days: put a new one into the policy")
-            }
-        });
+        let ends =
+            left.filter(|left| *left < CERTIFICATE_LEFT_MIN).map(|left| match left.as_secs() / 86_400 {
+                _ if left.is_zero() => {
+                    "the tunnel gateway's certificate has expired, so clients refuse to connect; put a new \
+                     certificate in the policy"
+                        .to_owned()
+                }
+                days => {
+                    let unit: &str = if days == 1 { "day" } else { "days" };
+                    format!(
+                        "the tunnel gateway's certificate expires in {days} {unit}; put a new certificate in \
+                         the policy"
+                    )
+                }
+            });
         let radius = settings.as_ref().and_then(|settings| {
             let why = settings.radius_secret.as_ref().err().filter(|_| !settings.policy.radius.is_empty())?;
-            Some(format!("users of RADIUS servers cannot log in: {why}"))
+            Some(format!("RADIUS users cannot log in: {why}"))
         });
         let unusable = settings.iter().flat_map(|settings| settings.unusable.clone());
         let routes: Option<String> = lock(&self.route_problem).clone();
@@ -154,7 +164,7 @@ impl Gateway {
         };
         let (tunnels, federations) = lock(&self.federations).clear(matches, self.started.reading());
         let count = tunnels.len() as u64 + self.clear_peers(wanted);
-        self.tunnels.close(tunnels, "an operator has ended the session: authenticate again");
+        self.tunnels.close(tunnels, "an operator cleared the session; authenticate again");
         self.tell_others();
         GatewayCleared { federations: federations as u64, tunnels: count }
     }

@@ -20,10 +20,13 @@ pub(super) fn read_private(file: &Path, bytes_max: u64) -> Result<Vec<u8>, Strin
     let metadata = std::fs::metadata(file).map_err(|e| e.to_string())?;
     let mode = metadata.permissions().mode();
     if mode & 0o077 != 0 {
-        return Err(format!("others can read it (mode {:o}); `chmod 600` it", mode & 0o777));
+        return Err(format!(
+            "other users have access to the file (mode {:o}); restrict access with `chmod 600`",
+            mode & 0o777
+        ));
     }
     if metadata.len() > bytes_max {
-        return Err(format!("it has more than {bytes_max} bytes"));
+        return Err(format!("the file is larger than {bytes_max} bytes"));
     }
     std::fs::read(file).map_err(|e| e.to_string())
 }
