@@ -293,7 +293,7 @@ impl Draft {
             (self.sourced_zone.len(), "zone"),
             (self.address_set.len(), "address set"),
             (self.application.len(), "application"),
-            (self.static_nat.len() + self.destination_nat.len() + self.source_nat.len(), "NAT table"),
+            (self.static_nat.len() + self.destination_nat.len() + self.source_nat.len(), "NAT rule"),
             (default, "default timeout"),
             (ports, "port timeout"),
         ];

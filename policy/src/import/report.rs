@@ -91,7 +91,7 @@ impl ImportReport {
         if let Some(first) = lost.first() {
             let more = if lost.len() > 1 { format!(" and {} more", lost.len() - 1) } else { String::new() };
             let said = format!(
-                "Rules that deny more than in the source leave no traffic to later ones that permit: {first}{more}"
+                "Deny rules that were widened during import shadow these later permit rules: {first}{more}"
             );
             self.remarks.push(said);
         }
@@ -159,13 +159,21 @@ impl fmt::Display for ImportSummary<'_> {
         remarks.iter().try_for_each(|remark| writeln!(f, "{remark}"))?;
         let (missing, changed): (Vec<_>, Vec<_>) =
             findings.iter().partition(|finding| finding.effect == Effect::Missing);
-        self.section(f, "Rules differ from the source, so that nothing passes that it denies:", &changed)?;
-        self.section(f, "Not here, though it decides about traffic in the source:", &missing)?;
-        write!(f, "{contents} from {lines_taken} lines")?;
+        self.section(
+            f,
+            "Rules that were changed or skipped, so that traffic that was denied stays denied:",
+            &changed,
+        )?;
+        self.section(
+            f,
+            "Features that affect traffic and are not imported, or behave differently:",
+            &missing,
+        )?;
+        write!(f, "Imported {contents} from {lines_taken} lines")?;
         match not_taken.len() + notes.len() {
             0 => writeln!(f),
-            n if self.everything => writeln!(f, "; {n} not taken as they stand"),
-            n => writeln!(f, "; {n} not taken as they stand (--verbose lists them)"),
+            n if self.everything => writeln!(f, "; {n} changed or not imported"),
+            n => writeln!(f, "; {n} changed or not imported (--verbose lists them)"),
         }
     }
 }
@@ -188,12 +196,12 @@ impl ImportSummary<'_> {
                 writeln!(f, "  {place}: {}", finding.reason)?;
             }
             let what = match finding.effect {
-                Effect::DeniesMore => "denies more",
-                Effect::DeniesInstead => "denies instead",
-                Effect::PermitsLess => "permits less",
-                Effect::LeftOut => "left out",
+                Effect::DeniesMore => "denies more traffic",
+                Effect::DeniesInstead => "replaced by a deny",
+                Effect::PermitsLess => "permits less traffic",
+                Effect::LeftOut => "skipped",
                 Effect::Missing if finding.rules.is_empty() => continue,
-                Effect::Missing => "in",
+                Effect::Missing => "affects",
             };
             let all = finding.rules.len();
             let shown = if finding.loses_rules() { all } else { all.min(most(RULES_SHOWN_MAX)) };

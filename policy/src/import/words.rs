@@ -73,9 +73,10 @@ impl<'t> Words<'t> {
             });
             if let Some(mark) = hidden {
                 let line = self.line + rest_lines(&self.text[self.at..self.at + silent]);
-                let said = format!("a part of the configuration is not shown here (`/* {mark} */`)");
-                return Err(ImportRefusal::new(line, said)
-                    .help("export all of it, as a user who may see it: `show configuration | display set`"));
+                let said = format!("part of the configuration is hidden (`/* {mark} */`)");
+                return Err(ImportRefusal::new(line, said).help(
+                    "run `show configuration | display set` as a user who may view the whole configuration",
+                ));
             }
             let comment = match rest {
                 _ if rest.starts_with("/*") => rest.find("*/").map_or(rest.len(), |end| end + 2),
@@ -137,7 +138,10 @@ impl<'t> Words<'t> {
         let behind = end.and_then(|end| rest[end + 1..].chars().next());
         let end = match end {
             Some(end) if behind.is_none_or(|c| c.is_whitespace() || self.signs.contains(&c)) => end,
-            _ => return Err(ImportRefusal::new(line, "a quote is not closed").help("close it in this line")),
+            _ => {
+                return Err(ImportRefusal::new(line, "missing closing quote")
+                    .help("add the closing quote on this line"));
+            }
         };
         self.skip(end + 2);
         let word = &rest[..end];

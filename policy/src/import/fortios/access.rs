@@ -73,10 +73,10 @@ pub(super) fn write<'t>(
         }
         out.draft.sourced_zone.push(DraftSourcedZone { name: zone.name.clone(), services: Some(allowed) });
     }
-    let ssh: &str = if has_ssh { "" } else { ". No zone lets SSH in" };
+    let ssh: &str = if has_ssh { "" } else { ". No zone allows SSH" };
     out.report.remarks.push(format!(
-        "Zones reach the nodes only as `allowaccess` (IPv4), `ip6-allowaccess` (IPv6) and trusted hosts permit: \
-         add routing protocols, DNS and the like to `services`{ssh}"
+        "Access to the nodes is limited to what `allowaccess` (IPv4), `ip6-allowaccess` (IPv6) and \
+         trusted hosts permit; add routing protocols, DNS and similar services to `services`{ssh}"
     ));
 }
 
@@ -117,8 +117,11 @@ impl<'t> Restrictions<'t> {
         let Some(first) = allowing.first() else { return Vec::new() };
         let label: String = format!("{} over {} (zone {})", service.name, self.family.name(), zone.name);
         let obstacle: Option<Doubt> = if allowing.len() < lists.len() {
-            let reason: String =
-                format!("`set {key}` differs between the interfaces or secondary IPs of {}", zone.name);
+            let reason: String = format!(
+                "`set {key}` differs between the interfaces or secondary IPs of zone {}, so services that \
+                 only some of them allow are closed",
+                zone.name
+            );
             Some(Doubt::new(first.line_of(key), reason))
         } else {
             self.changed_port(service).or_else(|| self.local_in_deny(zones, zone, service))
@@ -134,7 +137,8 @@ impl<'t> Restrictions<'t> {
         };
         clients.invalid.iter().for_each(|invalid| out.omit_service(invalid, &label));
         if clients.nets.is_empty() && clients.invalid.is_empty() {
-            let reason: &str = "no administrator or SNMP host in the file may use this service";
+            let reason: &str = "the file has no administrator or SNMP host that may use this service, so \
+                the service is closed";
             out.omit_service(&Doubt::new(first.line_of(key), reason), &label);
         }
         Prefixes::new("", clients.nets.clone()).nets.clone()
@@ -155,8 +159,10 @@ impl<'t> Restrictions<'t> {
         let global: &Entry = &self.vdom.table("system global")?.own;
         let key: &str = service.port_key?;
         let port: &str = global.word(key).filter(|port| port.parse() != Ok(service.port))?;
-        let reason: String =
-            format!("`set {key} {port}` changes the port: add the port that the nodes use to `services`");
+        let reason: String = format!(
+            "`set {key} {port}` changes the port, so the service is closed; add the port that the nodes \
+             use to `services`"
+        );
         Some(Doubt::new(global.line_of(key), reason))
     }
 
@@ -178,7 +184,8 @@ impl<'t> Restrictions<'t> {
             is_for_zone && denied.iter().flat_map(|one| &one.terms).any(|one| one.common(term).is_some())
         })?;
         let reason: String = format!(
-            "entry {} of `config {}` may deny access to the firewall: add the permitted sources to `services`",
+            "entry {} of `config {}` may deny access to the firewall, so the services are closed; add \
+             them to `services` with the permitted sources",
             deny.entry.name, deny.table
         );
         Some(Doubt::new(deny.entry.line, reason))

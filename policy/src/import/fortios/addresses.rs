@@ -194,14 +194,16 @@ impl<'t> Addresses<'t> {
             }
             (_, Some(entry)) if depth == DEPTH_MAX => {
                 let said =
-                    format!("the group {name} is within itself, or within more than {DEPTH_MAX} others");
-                return Err(ImportRefusal::new(entry.line, said).help("take it out of one of its members"));
+                    format!("address group {name} contains itself or is nested more than {DEPTH_MAX} deep");
+                return Err(ImportRefusal::new(entry.line, said)
+                    .help("remove the group from the member group that contains it"));
             }
             (_, Some(entry)) => self.group(family, entry, depth)?,
             _ if name == "all" => Address::exact(name, vec![family.all()]),
             _ if name == "none" => Address::exact(name, Vec::new()),
             _ => {
-                let doubt = Doubt::new(line, format!("the file has no address or group {name}"));
+                let doubt =
+                    Doubt::new(line, format!("address or address group {name} is not defined in the file"));
                 Address::unknown(vec![family.all()], [doubt])
             }
         };
@@ -262,8 +264,10 @@ impl<'t> Addresses<'t> {
         if self.work <= WORK_MAX {
             return Ok(());
         }
-        let said = format!("with this one, groups hold more than {PREFIXES_MAX} prefixes");
-        Err(ImportRefusal::new(line, said).help("name a large group in policies, not in other groups"))
+        let said =
+            format!("with this object, the addresses and groups expand to more than {PREFIXES_MAX} prefixes");
+        Err(ImportRefusal::new(line, said)
+            .help("use large groups directly in policies instead of nesting them in other groups"))
     }
 }
 
@@ -279,7 +283,7 @@ fn single_address(family: Family, entry: &Entry) -> Address {
             (key, subnet(entry.list(key)).map(|net| vec![net.trunc()]))
         }
         "ipmask" | "ipprefix" if FILLED_BY_DEVICE.contains(&entry.name.as_str()) => {
-            return unknown("type", format!("the device fills the address {} itself", entry.name));
+            return unknown("type", format!("address {} is filled in dynamically by FortiOS", entry.name));
         }
         "ipmask" | "ipprefix" => (key, entry.word("wildcard").is_none().then(|| vec![family.all()])),
         "iprange" => {
@@ -287,12 +291,12 @@ fn single_address(family: Family, entry: &Entry) -> Address {
             ("start-ip", entry.word("end-ip").and_then(|last| prefixes::range(first, last)))
         }
         "wildcard" => ("wildcard", wildcard(entry.list("wildcard"))),
-        _ => return unknown("type", format!("addresses of type {kind} cannot be matched on here")),
+        _ => return unknown("type", format!("addresses of type {kind} are not supported")),
     };
     let unread = keys::ADDRESS.unread(entry, "an address").conditions;
     match nets.filter(|nets| nets.iter().all(|net| family.has(net))) {
         None => {
-            unknown(key, format!("`set {key}` of the address {} cannot be written as prefixes", entry.name))
+            unknown(key, format!("`set {key}` in address {} cannot be converted to prefixes", entry.name))
         }
         Some(nets) if unread.is_empty() => Address::exact(&entry.name, nets),
         Some(nets) => Address::unknown(nets, unread),

@@ -86,8 +86,8 @@ pub(super) fn walk(text: &str, mut take: impl FnMut(&Command<'_>)) -> Outline {
         _ => None,
     });
     outline.cut_off = open.filter(|_| !console.has_shown).map(|path| {
-        ImportRefusal::new(last, format!("the text ends within `config {path}`"))
-            .help("it is cut off: export it again, up to the last `end`")
+        ImportRefusal::new(last, format!("the file ends inside `config {path}`"))
+            .help("the file is truncated; export it again, including the last `end`")
     });
     outline
 }

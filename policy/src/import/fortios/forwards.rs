@@ -67,7 +67,12 @@ pub(super) fn write(
     let mut writer = TableWriter { names: NameBook::default(), is_full: false };
     let mut forwards = Vec::new();
     for (at, vip) in vips.all.iter().enumerate() {
-        let no_room = || Doubt::new(vip.entry.line, format!("VIPs need more than {NAT_TABLES_MAX} tables"));
+        let no_room = || {
+            Doubt::new(
+                vip.entry.line,
+                format!("the VIPs need more than {NAT_TABLES_MAX} destination NAT rules"),
+            )
+        };
         let mut forward = match vip.target.clone() {
             _ if !is_used(at) => Forward::Unused,
             Err(doubt) => Forward::Lost(doubt),
@@ -102,7 +107,7 @@ pub(super) fn write(
             writer.write(vip, &all_of(vip), None, out);
             if forward.target().is_none() {
                 let said = format!(
-                    "flows to the VIP {} that {} before it matches, too",
+                    "flows that match both VIP {} and the earlier VIP {} are not translated",
                     later.entry.name, vip.entry.name
                 );
                 let doubt = Doubt::new(vip.entry.line, said);
@@ -122,7 +127,8 @@ pub(super) fn write(
 fn tell(vip: &Vip<'_>, forward: &Forward, zones: &Zones<'_>, out: &mut Output<'_>) {
     match forward {
         Forward::Unused => {
-            return out.pass_over(&Doubt::new(vip.entry.line, "no policy that is in force names the VIP"));
+            return out
+                .pass_over(&Doubt::new(vip.entry.line, "the VIP is disabled, or no enabled policy uses it"));
         }
         Forward::Lost(_) => return,
         _ => {}
@@ -167,7 +173,10 @@ fn permitted(
 ) -> Vec<Match> {
     let shared: Vec<Term> = twins.iter().flat_map(|(twin, _)| twin.real_terms()).collect();
     let twin = twins.first().map_or("", |(twin, _)| twin.entry.name.as_str());
-    let said = format!("the VIPs {} and {twin} lead to the same port of a server", vip.entry.name);
+    let said = format!(
+        "VIPs {} and {twin} map to the same server and port, so Tidegate rules cannot distinguish them",
+        vip.entry.name
+    );
     let doubt = Doubt::new(vip.entry.line, said);
     let permits = twins.iter().flat_map(|(_, users)| *users).filter(|policy| policy.permits());
     let leads_to: BTreeSet<&String> = permits.flat_map(|policy| &policy.to).collect();

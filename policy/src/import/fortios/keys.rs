@@ -75,8 +75,8 @@ pub(super) const PROFILES: [(&str, &str); 23] = [
     ("av-profile", "antivirus"),
     ("webfilter-profile", "web filter"),
     ("dnsfilter-profile", "DNS filter"),
-    ("emailfilter-profile", "mail filter"),
-    ("spamfilter-profile", "mail filter"),
+    ("emailfilter-profile", "email filter"),
+    ("spamfilter-profile", "email filter"),
     ("dlp-sensor", "data loss prevention"),
     ("dlp-profile", "data loss prevention"),
     ("file-filter-profile", "file filter"),
@@ -147,9 +147,12 @@ impl Keys {
             }
             let said = if key == "type" { format!("type {value}") } else { key.to_owned() };
             match named.has(key, value) {
-                true => unread.missing.push(Doubt::new(setting.line, format!("`set {said}` of {of}"))),
+                true => unread.missing.push(Doubt::new(
+                    setting.line,
+                    format!("`set {said}` in {of} is not supported and is ignored"),
+                )),
                 false => {
-                    let reason = format!("`set {said}` of {of} cannot be followed here");
+                    let reason = format!("`set {said}` in {of} is not supported");
                     unread.conditions.push(Doubt::new(setting.line, reason));
                 }
             }

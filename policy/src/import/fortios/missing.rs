@@ -6,13 +6,13 @@ use super::tables::Vdom;
 /// Tables, and what they are. One of `firewall` that is neither here nor in [`OBJECTS`] is named by its path.
 const TABLES: [(&str, &str); 15] = [
     ("firewall central-snat-map", "central NAT"),
-    ("firewall DoS-policy", "limits against floods"),
-    ("firewall DoS-policy6", "limits against floods"),
-    ("firewall interface-policy", "inspection at interfaces"),
-    ("firewall interface-policy6", "inspection at interfaces"),
-    ("firewall multicast-policy", "multicast"),
-    ("firewall proxy-policy", "the explicit proxy"),
-    ("firewall security-policy", "policies by application"),
+    ("firewall DoS-policy", "DoS policies"),
+    ("firewall DoS-policy6", "DoS policies"),
+    ("firewall interface-policy", "interface policies"),
+    ("firewall interface-policy6", "interface policies"),
+    ("firewall multicast-policy", "multicast policies"),
+    ("firewall proxy-policy", "proxy policies"),
+    ("firewall security-policy", "NGFW security policies"),
     ("firewall shaping-policy", "traffic shaping"),
     ("router policy", "policy routes"),
     ("system sdwan/service", "SD-WAN rules"),
@@ -80,9 +80,11 @@ pub(super) fn tell(vdom: Vdom<'_>, report: &mut ImportReport) {
         };
         let is_object = |rest: &str| OBJECTS.iter().any(|begin| rest.starts_with(begin));
         let said = match TABLES.iter().find(|(known, _)| *known == path) {
-            Some((_, what)) => format!("{what} (`config {}`)", path.replace('/', "`, `config ")),
+            Some((_, what)) => {
+                format!("`config {}` ({what}) is not imported", path.replace('/', "` > `config "))
+            }
             None if path.strip_prefix("firewall ").is_some_and(|rest| !is_object(rest)) => {
-                format!("`config {path}`")
+                format!("`config {path}` is not imported")
             }
             None => continue,
         };
@@ -93,11 +95,12 @@ pub(super) fn tell(vdom: Vdom<'_>, report: &mut ImportReport) {
         let its = entries
             .filter(|entry| vdom.name.is_empty() || entry.word("vdom").is_none_or(|its| its == vdom.name));
         for entry in its.filter(|entry| entry.word(key).is_some_and(|value| value != plain)) {
-            let said = format!("`set {key}` in `config {path}`");
+            let said = format!("`set {key}` in `config {path}` is not imported");
             report.finding(entry.line_of(key), &said, Effect::Missing, None);
-            report
-                .not_taken
-                .push((entry.line_of(key), "it decides about traffic, and is not here".to_owned()));
+            report.not_taken.push((
+                entry.line_of(key),
+                "the setting affects traffic, but the import does not convert it".to_owned(),
+            ));
         }
     }
 }
@@ -106,7 +109,8 @@ pub(super) fn tell(vdom: Vdom<'_>, report: &mut ImportReport) {
 pub(super) fn tell_without_rules(vdom: Vdom<'_>, report: &mut ImportReport) {
     for service in vdom.entries("firewall service custom") {
         if service.word("session-ttl").is_some_and(|ttl| ttl != "0") {
-            let said = "timeouts of services: `inactivity_timeout` of an application here";
+            let said = "per-service `session-ttl` is not imported; set `inactivity_timeout` in an \
+                [[application]] instead";
             report.finding(service.line_of("session-ttl"), said, Effect::Missing, None);
         }
     }

@@ -41,8 +41,9 @@ use session_ttl::TtlBlocks;
 use std::collections::BTreeSet;
 use tables::{Tables, Vdom};
 
-const ONLY_TTL: &str = "only `config system session-ttl` is read";
-const OTHER: &str = "only policies, what they name, and `config system session-ttl` of one VDOM are read";
+const ONLY_TTL: &str = "without firewall policies, the import covers only `config system session-ttl`";
+const OTHER: &str =
+    "the import covers only the policies, the objects they use and `config system session-ttl` of one VDOM";
 /// Groups within groups, at most.
 const DEPTH_MAX: usize = 32;
 
@@ -80,10 +81,10 @@ pub(super) fn read(text: &str, options: &Options, report: &mut ImportReport) -> 
     });
     if !outline.has_config {
         let help = match text.contains("security") {
-            true => "for a configuration of Junos use --from junos",
-            false => "back the configuration up without a password, or export it with `show`",
+            true => "for a Junos configuration, use --from junos",
+            false => "create an unencrypted backup, or export the configuration with `show`",
         };
-        return Err(ImportRefusal::new(0, "this is no configuration of FortiOS").help(help));
+        return Err(ImportRefusal::new(0, "the file is not a FortiOS configuration").help(help));
     }
     // A fault matters where it may hide a deny.
     if let Some(fault) = tables.fault.take().or(outline.cut_off).filter(|_| tables.names_rules) {
@@ -93,13 +94,16 @@ pub(super) fn read(text: &str, options: &Options, report: &mut ImportReport) -> 
     let vdom = tables.vdom(&name);
     let has_rules = vdom.has_rules();
     if !has_rules {
-        let said = "The file has no `config firewall policy`: only the timeouts of `config system session-ttl` are read";
+        let said = "The file has no `config firewall policy`, so only the timeouts in `config system \
+            session-ttl` were imported";
         report.remarks.push(said.to_owned());
     }
     if !name.is_empty() && outline.vdoms.len() > 1 {
         let what = if has_rules { "policies" } else { "timeouts" };
         let names = outline.vdoms.join(", ");
-        report.remarks.push(format!("The {what} of VDOM {name} are taken. With --context NAME: {names}"));
+        report.remarks.push(format!(
+            "The {what} of VDOM {name} were imported. Use --context NAME to select a VDOM: {names}"
+        ));
     }
     let session_ttl = Some(ttl.write(&name, !has_rules, report));
     let mut draft = Draft::default();
@@ -148,10 +152,10 @@ fn choose(
             return Ok(wanted.to_owned());
         }
         let help = match vdoms.is_empty() {
-            true => "leave --context out".to_owned(),
-            false => format!("there are: {}", vdoms.join(", ")),
+            true => "omit --context".to_owned(),
+            false => format!("available VDOMs: {}", vdoms.join(", ")),
         };
-        return Err(ImportRefusal::new(0, format!("it has no VDOM {wanted}")).help(help));
+        return Err(ImportRefusal::new(0, format!("the file has no VDOM named {wanted}")).help(help));
     }
     let with_rules = ["", "root"].into_iter().chain(all()).find(|vdom| tables.vdom(vdom).has_rules());
     let chosen = with_rules.unwrap_or_else(|| match ttl.vdoms()[..] {

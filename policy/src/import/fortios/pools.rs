@@ -35,11 +35,13 @@ impl<'t> Pool<'t> {
     /// The pool of a policy with `set ippool enable`. What is not carried over is added to `missing`.
     pub(super) fn of(vdom: Vdom<'t>, policy: &Entry, missing: &mut Vec<Doubt>) -> Result<Self, Doubt> {
         let line = policy.line_of("poolname");
-        let name =
-            policy.word("poolname").ok_or_else(|| Doubt::new(line, "`set ippool enable` without a pool"))?;
+        let name = policy
+            .word("poolname")
+            .ok_or_else(|| Doubt::new(line, "the policy has `set ippool enable` but no `set poolname`"))?;
         let entry = vdom.entry("firewall ippool", name);
-        let entry = entry.ok_or_else(|| Doubt::new(line, format!("the file has no pool {name}")))?;
-        let unread = keys::POOL.unread(entry, "a pool");
+        let entry =
+            entry.ok_or_else(|| Doubt::new(line, format!("IP pool {name} is not defined in the file")))?;
+        let unread = keys::POOL.unread(entry, "an IP pool");
         if let Some(doubt) = unread.conditions.into_iter().next() {
             return Err(doubt);
         }
@@ -48,11 +50,12 @@ impl<'t> Pool<'t> {
             .and_then(|first| Range::parse(&format!("{first}-{}", entry.word("endip").unwrap_or(first))));
         let range =
             range.filter(|range| !range.0.is_unspecified() && (range.span() as usize) < NAT_ADDRESSES_MAX);
-        let reason = || format!("the pool {name} has no range of 1 to {NAT_ADDRESSES_MAX} addresses");
+        let reason =
+            || format!("IP pool {name} does not have a valid range of 1 to {NAT_ADDRESSES_MAX} addresses");
         let range = range.ok_or_else(|| Doubt::new(entry.line_of("startip"), reason()))?;
         missing.extend(unread.missing);
         if policy.list("poolname").len() > 1 {
-            missing.push(Doubt::new(line, "several pools of a policy: flows leave with the first"));
+            missing.push(Doubt::new(line, "the policy has several IP pools; only the first is used"));
         }
         Ok(Pool { entry, range })
     }
@@ -69,7 +72,7 @@ impl WrittenPools {
         if let Some((other, name)) = self.overlapping(range) {
             if other != range {
                 let said =
-                    format!("{} overlaps with the pool {name}, so its flows leave with that one", entry.name);
+                    format!("{} overlaps with pool {name}, so its flows use that pool instead", entry.name);
                 out.lacks(&Doubt::new(entry.line, said));
             }
             return Some(name);
@@ -77,7 +80,8 @@ impl WrittenPools {
         let used: usize = self.all.iter().map(|(range, _)| range.span() as usize + 1).sum();
         if self.all.len() == NAT_TABLES_MAX || used + range.span() as usize >= NAT_ADDRESSES_MAX {
             let said = format!(
-                "the pool {}: at most {NAT_TABLES_MAX} pools have {NAT_ADDRESSES_MAX} addresses",
+                "pool {} exceeds the limit of {NAT_TABLES_MAX} pools or {NAT_ADDRESSES_MAX} addresses in \
+                 total; its flows use the interface address instead",
                 entry.name
             );
             out.lacks(&Doubt::new(entry.line, said));

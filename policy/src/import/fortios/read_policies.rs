@@ -88,9 +88,13 @@ impl<'t, 'o> PolicyReader<'t, 'o> {
                 kinds.iter().map(|(kind, count)| format!("{kind} ({count})")).collect::<Vec<_>>().join(", ");
             let policies = if count == 1 { "1 policy".to_owned() } else { format!("{count} policies") };
             let said = match self.without_inspection {
-                true => format!("The traffic of {policies} passes without inspection. Lost: {kinds}"),
+                true => format!(
+                    "Traffic of {policies} is now permitted without inspection. Security profiles not \
+                     imported: {kinds}"
+                ),
                 false => format!(
-                    "The traffic of {policies} with inspection is denied. --without-inspection permits it, and loses: {kinds}"
+                    "Traffic of {policies} with security profiles is denied. Use --without-inspection to \
+                     permit it without: {kinds}"
                 ),
             };
             out.report.remarks.insert(0, said);
@@ -112,12 +116,17 @@ impl<'t, 'o> PolicyReader<'t, 'o> {
             choice(entry, key, &["disable", "enable"])?;
         }
         let kinds = if action == "accept" { inspection(entry) } else { BTreeMap::new() };
-        let inspection =
-            kinds.values().min().map(|line| Doubt::new(*line, "inspection by security profiles"));
+        let inspection = kinds
+            .values()
+            .min()
+            .map(|line| Doubt::new(*line, "inspection with security profiles is not supported"));
         // A deny in its place, so that no later rule lets the traffic pass without what it had.
         let instead = match action {
             "accept" | "deny" => inspection.clone().filter(|_| !self.without_inspection),
-            _ => Some(Doubt::new(entry.line_of("action"), format!("`set action {action}` leads into a VPN"))),
+            _ => Some(Doubt::new(
+                entry.line_of("action"),
+                format!("VPN policies (`set action {action}`) are not supported"),
+            )),
         };
         let permits = action == "accept" && instead.is_none();
         let reading = if permits { Reading::Surely } else { Reading::Possibly };
@@ -173,7 +182,7 @@ impl<'t, 'o> PolicyReader<'t, 'o> {
     fn zones(&self, entry: &Entry, key: &str, reading: Reading, found: &mut Found) -> Vec<String> {
         let names = entry.list(key);
         if names.is_empty() {
-            found.conditions.push(Doubt::new(entry.line, format!("a policy without `set {key}`")));
+            found.conditions.push(Doubt::new(entry.line, format!("the policy has no `set {key}`")));
         }
         let is_any = names.is_empty() || names.iter().any(|name| name == ANY);
         let is_limited = key == "srcintf" && reading == Reading::Surely;
@@ -188,7 +197,7 @@ impl<'t, 'o> PolicyReader<'t, 'o> {
         for (zone, is_all) in meant {
             let before = found.doubts.len();
             if !is_all {
-                let reason = format!("a policy for only some interfaces of the zone {}", zone.name);
+                let reason = format!("the policy applies to only some interfaces of zone {}", zone.name);
                 found.doubts.push(Doubt::new(entry.line_of(key), reason));
             }
             found.doubts.extend(zone.conditions.iter().filter(|_| is_limited).cloned());
@@ -238,17 +247,18 @@ impl<'t, 'o> PolicyReader<'t, 'o> {
             if names.is_empty() || !entry.is_on(&negate) && !is_unclear {
                 all.append(&mut members);
             } else if is_unclear {
-                let reason = format!("whether `set {key}-negate` is for IPv6, too, depends on the release");
+                let reason =
+                    format!("whether `set {key}-negate` also applies to IPv6 depends on the FortiOS release");
                 all.push(unknown(Some(Doubt::new(line, reason))));
             } else if members.len() < names.len() {
-                found.conditions.push(Doubt::new(line, "a negated VIP cannot be matched on here"));
+                found.conditions.push(Doubt::new(line, "negated VIPs are not supported"));
                 all.push(unknown(None));
             } else {
                 all.push(self.addresses.negated(family, (names, &members), line)?);
             }
         }
         if !is_said {
-            found.conditions.push(Doubt::new(entry.line, format!("a policy without `set {key}`")));
+            found.conditions.push(Doubt::new(entry.line, format!("the policy has no `set {key}`")));
             all.push(Rc::new(Address::unknown(vec![family.all(), Family::V6.all()], None)));
         }
         found.doubts.extend(all.iter().flat_map(|address| address.doubts.iter().cloned()));
@@ -279,7 +289,10 @@ impl<'t, 'o> PolicyReader<'t, 'o> {
                 start == end && (days.len() == 7 || days.is_empty() && name == "always")
             });
         (!is_always).then(|| {
-            Doubt::new(entry.line_of("schedule"), format!("the schedule {name}: rules here know no times"))
+            Doubt::new(
+                entry.line_of("schedule"),
+                format!("schedule {name} cannot be imported: Tidegate has no time-based rules"),
+            )
         })
     }
 
@@ -297,28 +310,37 @@ impl<'t, 'o> PolicyReader<'t, 'o> {
         let entry = policy.entry;
         let at = |key: &str, reason: &str| Doubt::new(entry.line_of(key), reason);
         if self.vdom.setting("ngfw-mode") == Some("policy-based") {
-            found
-                .conditions
-                .push(at("action", "with `ngfw-mode policy-based` security policies decide, too"));
+            found.conditions.push(at(
+                "action",
+                "with `ngfw-mode policy-based`, traffic must also pass the security policies, which are \
+                 not imported",
+            ));
         }
         if entry.is_on("match-vip-only") {
             found
                 .conditions
-                .push(at("match-vip-only", "`set match-vip-only` of a permit cannot be followed here"));
+                .push(at("match-vip-only", "`set match-vip-only` in an accept policy is not supported"));
         } else if entry.is_on("match-vip") && !self.vips.all.is_empty() && !policy.destination.is_empty() {
-            found
-                .doubts
-                .push(at("match-vip", "`set match-vip` of a permit: it opens no VIP that it does not name"));
+            found.doubts.push(at(
+                "match-vip",
+                "`set match-vip` in an accept policy is ignored; only the VIPs that the policy lists are \
+                 permitted",
+            ));
         }
         match entry.word("session-ttl").filter(|ttl| *ttl != "0").map(|ttl| time(ttl, 1)).transpose() {
             Ok(ttl) => policy.session_ttl = ttl,
-            Err(why) => found.missing.push(at("session-ttl", &format!("the timeout of a policy: {why}"))),
+            Err(why) => found
+                .missing
+                .push(at("session-ttl", &format!("the policy's `session-ttl` is ignored: {why}"))),
         }
         if !entry.is_on("nat") || self.vdom.setting("central-nat") == Some("enable") {
             return;
         }
         if family == Family::V6 || entry.word("srcaddr6").is_some() {
-            found.missing.push(at("nat", "`set nat enable` for IPv6: these flows keep their addresses"));
+            found.missing.push(at(
+                "nat",
+                "`set nat enable` is not supported for IPv6; IPv6 flows are forwarded untranslated",
+            ));
         }
         if family == Family::V6 || entry.word("srcaddr").is_none() {
             return;
@@ -352,7 +374,7 @@ impl Found {
             if counts { out.differs(doubt, Effect::Missing, &policy.name) } else { out.pass_over(doubt) }
         }
         if !policy.matches_flows() {
-            out.pass_over(&Doubt::new(policy.entry.line, "the policy matches no flow here"));
+            out.pass_over(&Doubt::new(policy.entry.line, "the policy matches no traffic after conversion"));
         }
     }
 }
@@ -361,8 +383,8 @@ impl Found {
 fn choice(entry: &Entry, key: &str, values: &[&'static str]) -> Result<&'static str, ImportRefusal> {
     let said = entry.list(key).join(" ");
     values.iter().copied().find(|value| said.is_empty() || *value == said).ok_or_else(|| {
-        let help = format!("write one of: {}", values.join(", "));
-        ImportRefusal::new(entry.line_of(key), format!("`set {key} {said}` is not possible")).help(help)
+        let help = format!("use one of: {}", values.join(", "));
+        ImportRefusal::new(entry.line_of(key), format!("invalid value in `set {key} {said}`")).help(help)
     })
 }
 
@@ -382,7 +404,7 @@ fn inspection(entry: &Entry) -> BTreeMap<&'static str, u32> {
         Some(_) => true,
     };
     if looks_at_tls {
-        kinds.insert("TLS inspection", entry.line_of("ssl-ssh-profile"));
+        kinds.insert("SSL/SSH inspection", entry.line_of("ssl-ssh-profile"));
     }
     kinds
 }

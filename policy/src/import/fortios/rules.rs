@@ -110,7 +110,7 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
                 (Forward::Lost(doubt), _) => lost.push(doubt.clone()),
                 (_, Some(_)) if zones::common(&policy.from, &vip.from).is_empty() => {
                     let said =
-                        format!("the VIP {} is not for the interface that the policy is for", vip.entry.name);
+                        format!("VIP {} does not apply to the policy's source interface", vip.entry.name);
                     lost.push(Doubt::new(policy.entry.line_of("dstaddr"), said));
                 }
                 (_, Some(target)) => self.vip(policy, (vip, target), policy.is_widened)?,
@@ -137,7 +137,8 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
         let before = self.out.draft.rule.len();
         let mut doubts = Vec::new();
         if policy.match_vip == MatchVip::Perhaps {
-            let said = "whether a deny is for VIPs depends on the release, and there is no `#config-version` line or `set match-vip`";
+            let said = "whether a deny policy matches VIPs depends on the FortiOS release, and the file \
+                has no `#config-version` line or `set match-vip`";
             doubts.push(Doubt::new(policy.entry.line, said));
         }
         let is_widened = policy.is_widened || !doubts.is_empty();
@@ -149,7 +150,8 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
             for (vip, target) in live {
                 let Some(is_exact) = policy.reaches(vip, *target) else { continue };
                 if !is_exact {
-                    let said = "a deny names only some of the outside and real addresses of a VIP";
+                    let said =
+                        "the deny policy covers only some of the external and mapped addresses of a VIP";
                     doubts.push(Doubt::new(policy.entry.line_of("dstaddr"), said));
                 }
                 self.vip(policy, (vip, *target), is_widened || !is_exact)?;
@@ -178,7 +180,7 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
         }
         if services.is_empty() {
             let said =
-                format!("no service of the policy has a port that the VIP {} leads to", vip.entry.name);
+                format!("none of the policy's services matches a mapped port of VIP {}", vip.entry.name);
             self.out.report.notes.push((policy.entry.line_of("service"), said));
             return Ok(());
         }
@@ -192,9 +194,10 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
         if !live.is_empty() {
             let servers = live.iter().flat_map(|(_, target)| target.servers.nets()).collect();
             let destination = self.out.addresses(&[Prefixes::new("vip-servers", servers)]);
-            let said = "Hosts inside reach a VIP (hairpin) only if it is for `any` interface, and a policy from their zone names it";
+            let said = "Internal hosts can reach a VIP (hairpin NAT) only if its `extintf` is `any` and a \
+                policy from their zone uses the VIP";
             self.out.report.remarks.push(said.to_owned());
-            let said = "only the rules above open a VIP";
+            let said = "denies all VIP traffic that the rules above do not permit";
             self.push(DraftRule {
                 destination,
                 translated: true,
@@ -212,8 +215,12 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
                 continue;
             };
             for from in &vip.from {
-                let mut rule =
-                    own_rule(&vip.entry.name, (from, ANY), "deny", "flows for a VIP that no table takes");
+                let mut rule = own_rule(
+                    &vip.entry.name,
+                    (from, ANY),
+                    "deny",
+                    "denies traffic to this VIP that no destination NAT rule translates",
+                );
                 rule.destination = self.out.addresses(&[Prefixes::new("", range.nets())]);
                 rule.application = self.out.applications(std::slice::from_ref(&service));
                 if !vip.clients.is_empty() {
@@ -266,9 +273,11 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
         let entry = policy.entry;
         if self.out.draft.rule.len() + part.from.len() * policy.to.len() > RULES_MAX {
             let said = format!(
-                "with this policy there are more than {RULES_MAX} rules: one for each pair of interfaces"
+                "this policy exceeds the limit of {RULES_MAX} rules (each pair of interfaces needs its \
+                 own rule)"
             );
-            return Err(ImportRefusal::new(entry.line, said).help("join interfaces in `config system zone`"));
+            return Err(ImportRefusal::new(entry.line, said)
+                .help("group interfaces into zones with `config system zone`"));
         }
         let rule = DraftRule {
             name: policy.name.clone(),

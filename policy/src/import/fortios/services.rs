@@ -85,9 +85,7 @@ impl ServiceList {
         };
         match (others(&self.possibly), others(&self.surely)) {
             (Some(surely), Some(possibly)) => ServiceList { surely, possibly, doubts: self.doubts },
-            _ => {
-                ServiceList::unknown(Doubt::new(line, "`set service-negate` leaves too many ranges of ports"))
-            }
+            _ => ServiceList::unknown(Doubt::new(line, "`set service-negate` produces too many port ranges")),
         }
     }
 }
@@ -107,7 +105,7 @@ impl<'t> Services<'t> {
     /// Returns the services that a policy matches, with `service-negate` applied.
     pub(super) fn matched_by(&mut self, policy: &'t Entry) -> ServiceList {
         match policy.word("service") {
-            None => ServiceList::unknown(Doubt::new(policy.line, "a policy without `set service`")),
+            None => ServiceList::unknown(Doubt::new(policy.line, "the policy has no `set service`")),
             Some(_) if policy.is_on("service-negate") => {
                 self.of(policy).negated(policy.line_of("service-negate"))
             }
@@ -122,7 +120,7 @@ impl<'t> Services<'t> {
         let assumed: Vec<&str> = self.assumed.into_iter().filter(|name| *name != "ALL").collect();
         if !assumed.is_empty() {
             let said = format!(
-                "Services that are not in the file are taken as a new device has them: {}",
+                "These services are not defined in the file, so the FortiOS factory defaults were used: {}",
                 assumed.join(", ")
             );
             out.report.remarks.push(said);
@@ -149,7 +147,10 @@ impl<'t> Services<'t> {
             }
             if !self.known.contains_key(name.as_str()) {
                 let deep = group.map(|group| {
-                    Doubt::new(group.line, format!("the group {name} is within {DEPTH_MAX} others"))
+                    Doubt::new(
+                        group.line,
+                        format!("service group {name} is nested more than {DEPTH_MAX} deep"),
+                    )
                 });
                 let found = match unread.or(deep) {
                     Some(doubt) => ServiceList::unknown(doubt),
@@ -171,7 +172,7 @@ impl<'t> Services<'t> {
             let Some((_, terms)) = FACTORY.iter().find(|(factory, _)| *factory == name) else {
                 return ServiceList::unknown(Doubt::new(
                     line,
-                    format!("the file has no service or group {name}"),
+                    format!("service or service group {name} is not defined in the file"),
                 ));
             };
             self.assumed.push(name);
@@ -185,8 +186,12 @@ impl<'t> Services<'t> {
         let unread = keys::SERVICE.unread(entry, "a service");
         self.missing.extend(unread.missing);
         let timeout = entry.word("session-ttl").filter(|ttl| *ttl != "0").and_then(|ttl| {
-            let said =
-                |why| Doubt::new(entry.line_of("session-ttl"), format!("the timeout of a service: {why}"));
+            let said = |why| {
+                Doubt::new(
+                    entry.line_of("session-ttl"),
+                    format!("the service's `session-ttl` is ignored: {why}"),
+                )
+            };
             time(ttl, 1).map_err(|why| self.missing.push(said(why))).ok()
         });
         let mut read = ReadTerms::default();
@@ -267,7 +272,7 @@ impl ReadTerms {
     }
 
     fn doubt(&mut self, entry: &Entry, key: &str, wider: Option<Term>) {
-        let reason = format!("`set {key}` of the service {} cannot be matched on here", entry.name);
+        let reason = format!("the value of `set {key}` in service {} is not supported", entry.name);
         self.doubts.push(Doubt::new(entry.line_of(key), reason));
         self.wider.extend(wider);
     }

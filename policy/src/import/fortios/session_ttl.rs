@@ -85,7 +85,10 @@ impl TtlBlocks {
         match self.blocks.remove(vdom) {
             Some(block) => block.write(&mut ttl, report),
             None if is_all => {
-                let said = format!("There is no such block, so the {DEFAULT_S} s of the vendor hold");
+                let said = format!(
+                    "No `config system session-ttl` was found, so the FortiOS default of {DEFAULT_S} s is \
+                     used"
+                );
                 report.remarks.push(said);
             }
             None => {}
@@ -116,7 +119,7 @@ impl VdomBlock {
                 Ok(time) => ttl.default = Some(time),
                 Err(why) => {
                     let said = format!(
-                        "Line {line}: default {value} is not possible here ({why}): {DEFAULT_S} s are used"
+                        "Line {line}: `set default {value}` is invalid ({why}); {DEFAULT_S} s is used instead"
                     );
                     report.remarks.push(said);
                 }
@@ -132,13 +135,13 @@ impl VdomBlock {
                 }
                 Err((at, why)) => {
                     report.lines_taken -= 1;
-                    let said = format!("the timeout of port entry {}: {why}", entry.id);
+                    let said = format!("`session-ttl` port entry {} is skipped: {why}", entry.id);
                     report.finding(at, &said, Effect::Missing, None);
                     let reason = |line| {
                         if line == at {
                             why.clone()
                         } else {
-                            format!("its entry is left out: line {at}, {why}")
+                            format!("the entry is skipped because of line {at}: {why}")
                         }
                     };
                     report.not_taken.extend(entry.lines.iter().map(|line| (*line, reason(*line))));
@@ -164,14 +167,15 @@ impl PortEdit {
                 "refresh-direction" if value == "both" => {}
                 "refresh-direction" => {
                     return Err(wrong(
-                        "any packet of either direction restarts a session's timeout here".into(),
+                        "`refresh-direction` is not supported; packets in either direction refresh a session"
+                            .into(),
                     ));
                 }
-                other => return Err(wrong(format!("{other} is not known in a port entry"))),
+                other => return Err(wrong(format!("unknown setting `{other}` in a port entry"))),
             }
         }
         if self.id > 65_535 {
-            return Err((at, "its id is not a number from 0 to 65535".into()));
+            return Err((at, "the entry ID is not a number from 0 to 65535".into()));
         }
         let [protocol, start, end] = numbers;
         // Both 0 is the vendor's way to say nothing about ports.
@@ -181,7 +185,7 @@ impl PortEdit {
                 return Err((at, format!("protocol {protocol} has no ports")));
             }
             (start, end) if start > end => {
-                return Err((at, format!("start-port {start} is above end-port {end}")));
+                return Err((at, format!("start-port {start} is greater than end-port {end}")));
             }
             (start, end) => (Some(start), Some(end)),
         };
@@ -194,6 +198,6 @@ pub(super) fn time(text: &str, least: u32) -> Result<DraftSeconds, String> {
     if text == "never" {
         return Ok(DraftSeconds(Ttl::Never));
     }
-    let ours = number(text, least..=2_764_800).map_err(|e| format!("{e}, nor `never`"))?;
+    let ours = number(text, least..=2_764_800).map_err(|e| format!("{e} or `never`"))?;
     Ok(DraftSeconds(Ttl::Seconds(ours)))
 }

@@ -51,7 +51,8 @@ pub(super) fn write<'t>(
     if let Some(first) = tables.get(NAT_TABLES_MAX) {
         let Table { from, to, line, .. } = first;
         let said = format!(
-            "source NAT needs more than {NAT_TABLES_MAX} tables: flows from {from} to {to}, and of later zones, keep their addresses"
+            "source NAT needs more than {NAT_TABLES_MAX} rules; flows from {from} to {to} and between the \
+             remaining zone pairs are forwarded untranslated"
         );
         out.lacks(&Doubt::new(*line, said));
         tables.truncate(NAT_TABLES_MAX);
@@ -146,7 +147,8 @@ fn of_pair<'t>(
         };
         if !rivals.is_empty() {
             let said = format!(
-                "source NAT by service: flows of {} may leave as those of {} do",
+                "source NAT cannot depend on the service, so flows of {} may get the source NAT setting \
+                 of {}",
                 loser.name, winner.name
             );
             out.report.finding(loser.line, &said, Effect::Missing, Some(&loser.name));
@@ -163,7 +165,8 @@ fn of_pair<'t>(
     }
     if let Some((table, _)) = own[..own.len() - alike].get(COMPARED_MAX) {
         let said = format!(
-            "source NAT from {from} to {to}: from {} on, flows leave as those of the last policy do",
+            "too many policies from {from} to {to} differ in source NAT; {} and later policies get the \
+             source NAT setting of the last policy",
             table.name
         );
         out.lacks(&Doubt::new(table.line, said));
@@ -196,7 +199,8 @@ fn with_vips<'t>(
                 for to in into.iter().filter(|_| addresses::hold(&table.source, &server)) {
                     if room == 0 {
                         let said = format!(
-                            "servers that leave with the address of their VIP need more than {NAT_TABLES_MAX} tables"
+                            "source NAT to VIP addresses needs more than {NAT_TABLES_MAX} rules; the \
+                             remaining servers use their policy's source NAT instead"
                         );
                         out.lacks(&Doubt::new(vip.entry.line, said));
                         continue;
@@ -248,7 +252,8 @@ fn of_interface(table: &Table<'_>, zones: &Zones<'_>, pools: &WrittenPools, out:
     };
     if range.span() > 0 || fixed.len() > 1 {
         let said = format!(
-            "an interface of {} has an address of the pool {pool}, so flows leave with that pool",
+            "an interface address of zone {} belongs to pool {pool}, so flows use that pool instead of \
+             the interface address",
             table.to
         );
         out.lacks(&Doubt::new(table.line, said));

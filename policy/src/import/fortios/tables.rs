@@ -38,7 +38,7 @@ const READ: [&str; 20] = [
 ];
 /// Tables that are also read, but in which an invalid line is skipped: their secrets are often redacted.
 const READ_LENIENTLY: [&str; 3] = ["system admin", "system snmp community", "system snmp user"];
-const AS_SHOWN: &str = "correct the line, or import what `show` prints on the device";
+const AS_SHOWN: &str = "correct the line, or import the output of `show` from the device";
 
 /// One `set`.
 #[derive(Debug, Default)]
@@ -185,14 +185,17 @@ impl Table {
                 self.order.retain(|at| Some(*at) != gone);
             }
             ([], "purge") => (self.order, self.by_name) = Default::default(),
-            ([], "move") => self.reorder(words).ok_or("`move` does not name two entries of the table")?,
+            ([], "move") => {
+                self.reorder(words).ok_or("`move` must refer to two existing entries of the table")?
+            }
             ([.., OpenBlock::Config(inner)], "edit") => {
-                let entry = self.entries.get_mut(self.open).ok_or("it stands in no entry")?;
+                let entry =
+                    self.entries.get_mut(self.open).ok_or("this nested `edit` is outside any entry")?;
                 entry.change(line, "append", inner.clone(), words);
             }
-            (_, "edit") => return Err("the entry before it has no `next`".to_owned()),
+            (_, "edit") => return Err("missing `next` before this `edit`".to_owned()),
             _ if is_change => {
-                let (key, values) = words.split_first().ok_or(format!("`{verb}` names nothing"))?;
+                let (key, values) = words.split_first().ok_or(format!("`{verb}` requires a setting name"))?;
                 if verb == "set" && values.is_empty() {
                     return Err(format!("`set {key}` has no value"));
                 }
@@ -204,11 +207,11 @@ impl Table {
                     (Some(entry), _) => entry.change(line, verb, key.clone(), values),
                     (None, _) => {
                         self.own.change(line, verb, key.clone(), values);
-                        return Err(format!("`{verb} {key}` stands in no `edit`"));
+                        return Err(format!("`{verb} {key}` is outside an `edit` block"));
                     }
                 }
             }
-            _ => return Err(format!("`{verb}` is no command that can be followed here")),
+            _ => return Err(format!("unknown or unsupported command `{verb}`")),
         }
         Ok(())
     }
@@ -232,8 +235,12 @@ impl Tables {
         }
         if path.is_empty() {
             if ["set", "edit"].contains(&command.verb) {
-                let said = format!("`{}` stands in no `config`", command.verb);
-                self.refuse(command.line, said, "remove the `end` before it, or add the `config` line");
+                let said = format!("`{}` is outside a `config` block", command.verb);
+                self.refuse(
+                    command.line,
+                    said,
+                    "remove the preceding `end`, or add the missing `config` line",
+                );
             }
             return;
         }
@@ -247,7 +254,7 @@ impl Tables {
         match table.follow(command, within) {
             _ if !is_read => {}
             _ if command.is_torn => {
-                self.refuse(command.line, "a quote is not closed", "close it in this line")
+                self.refuse(command.line, "missing closing quote", "add the closing quote on this line")
             }
             Ok(()) => {}
             Err(why) => self.refuse(command.line, why, AS_SHOWN),
@@ -265,8 +272,8 @@ impl Tables {
         if let Some(OpenBlock::Config(outer)) =
             without_global(command.within).first().filter(|_| is_outermost)
         {
-            let said = format!("`config {path}` stands within `config {outer}`");
-            self.refuse(command.line, said, "add the `end` that is missing before it");
+            let said = format!("`config {path}` is nested inside `config {outer}`");
+            self.refuse(command.line, said, "add the missing `end` before this line");
         }
     }
 

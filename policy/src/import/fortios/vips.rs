@@ -102,9 +102,10 @@ impl<'t> Vips<'t> {
         for member in group.list("member") {
             match self.by_name.get(member.as_str()) {
                 Some(at) => found.push(*at),
-                None => {
-                    doubts.push(Doubt::new(group.line_of("member"), format!("the file has no VIP {member}")))
-                }
+                None => doubts.push(Doubt::new(
+                    group.line_of("member"),
+                    format!("VIP {member} is not defined in the file"),
+                )),
             }
         }
         Some((found, doubts))
@@ -113,7 +114,7 @@ impl<'t> Vips<'t> {
     /// Settings of a group of VIPs that cannot be followed.
     pub(super) fn conditions(&self, name: &str) -> Vec<Doubt> {
         let group = self.vdom.entry("firewall vipgrp", name);
-        group.map_or(Vec::new(), |group| keys::VIP_GROUP.unread(group, "a group of VIPs").conditions)
+        group.map_or(Vec::new(), |group| keys::VIP_GROUP.unread(group, "a VIP group").conditions)
     }
 }
 
@@ -170,7 +171,7 @@ impl<'t> Vip<'t> {
     }
 
     fn doubt(&self, key: &str) -> Doubt {
-        let reason = format!("`set {key}` of the VIP {} cannot be followed here", self.entry.name);
+        let reason = format!("`set {key}` in VIP {} is missing, invalid or not supported", self.entry.name);
         Doubt::new(self.entry.line_of(key), reason)
     }
 
@@ -184,7 +185,7 @@ impl<'t> Vip<'t> {
             for (name, (zone, is_all)) in names.iter().filter_map(|name| Some((name, zones.find(name)?))) {
                 if !is_all {
                     let reason =
-                        format!("VIPs of the interface {name} are for all of its zone {} here", zone.name);
+                        format!("VIPs on interface {name} now apply to all interfaces of zone {}", zone.name);
                     self.wider = Some(Doubt::new(self.entry.line_of(key), reason));
                 }
                 if !from.contains(&zone.name) {

@@ -111,9 +111,14 @@ impl<'t> Zones<'t> {
             }
         }
         if zones.all.len() > ZONES_MAX {
-            let said =
-                format!("it has {} zones and interfaces in none; {ZONES_MAX} are possible", zones.all.len());
-            return Err(ImportRefusal::new(0, said).help("join interfaces in `config system zone`"));
+            let said = format!(
+                "the configuration needs {} zones, counting one for each interface outside a zone, but \
+                 the limit is {ZONES_MAX}",
+                zones.all.len()
+            );
+            return Err(
+                ImportRefusal::new(0, said).help("group interfaces into zones with `config system zone`")
+            );
         }
         zones.assign_names_and_conditions();
         Ok(zones)
@@ -131,7 +136,10 @@ impl<'t> Zones<'t> {
             zone.name = names.name(name, |name| name != TUNNEL_ZONE);
             for entry in zone.interfaces.iter().filter_map(|interface| interface.entry) {
                 if entry.word("security-mode").is_some_and(|mode| mode != "none") {
-                    let reason = format!("hosts behind {} must log in (`set security-mode`)", entry.name);
+                    let reason = format!(
+                        "hosts behind {} must authenticate (`set security-mode`), which is not supported",
+                        entry.name
+                    );
                     zone.conditions.push(Doubt::new(entry.line_of("security-mode"), reason));
                 }
             }
@@ -197,14 +205,18 @@ impl<'t> Zones<'t> {
             }
         }
         if held.len() > ADDRESSES_MAX {
-            let said =
-                format!("answers for {} outside addresses: groups have at most {ADDRESSES_MAX}", held.len());
+            let said = format!(
+                "NAT uses {} public addresses, but redundancy groups can have at most {ADDRESSES_MAX} \
+                 virtual addresses; no node answers ARP for the rest",
+                held.len()
+            );
             let first = self.all().flat_map(|zone| &zone.interfaces).find_map(|interface| interface.entry);
             out.report.finding(first.map_or(0, |entry| entry.line), &said, Effect::Missing, None);
         }
         if !addresses.is_empty() {
-            let said = "Outside addresses belong to a [[group]] here, and to no interface. Its ports are called as the \
-                        interfaces of the source: write the names that your ports have";
+            let said = "Public addresses were imported as virtual addresses of a [[group]], not as \
+                interface addresses. The port names in the group are FortiOS interface names: replace \
+                them with your [[port]] names";
             out.report.remarks.push(said.to_owned());
             out.draft.group.push(DraftGroup { id: 1, addresses });
         }

@@ -101,7 +101,7 @@ impl<'a, 't> Books<'a, 't> {
                     None => {
                         doubts.push(UnknownPart::new(
                             tree.line(value),
-                            format!("address {name} is in no address book here"),
+                            format!("address {name} is not in any address book that this policy can use"),
                         ));
                         // Unknown: all of it, where it excludes from a permit or widens a deny.
                         is_any |= excluded == (bound == Reading::Surely);
@@ -146,13 +146,13 @@ impl<'a, 't> Books<'a, 't> {
             _ => {
                 let id = self
                     .find(&self.global, name)
-                    .ok_or(format!("address {name} is not in the global book"))?;
+                    .ok_or(format!("address {name} is not in the global address book"))?;
                 let object = self.object(id, DEPTH_MAX);
                 return match object.doubts.first() {
                     Some(doubt) => Err(doubt.reason.clone()),
-                    None if object.surely.is_empty() => {
-                        Err(format!("address {name} holds nothing that is forwarded"))
-                    }
+                    None if object.surely.is_empty() => Err(format!(
+                        "address {name} is empty, or has only IPv6 prefixes while IPv6 is disabled"
+                    )),
                     None => Ok(object.surely.clone()),
                 };
             }
@@ -203,7 +203,7 @@ impl<'a, 't> Books<'a, 't> {
         let Some(left) = self.prefixes_left.checked_sub(prefixes.len()) else {
             return Err(ImportRefusal::new(
                 0,
-                format!("the rules need more than {PREFIXES_MAX} prefixes, the most that a policy has"),
+                format!("the rules need more than {PREFIXES_MAX} prefixes, which is the limit for a policy"),
             ));
         };
         self.prefixes_left = left;
@@ -268,10 +268,10 @@ impl<'a, 't> Books<'a, 't> {
         let object = if kind.is_some_and(|kind| tree.word(kind) == "address") {
             self.address(id).unwrap_or_else(|why| unknown(&why))
         } else if depth == 0 {
-            unknown("has too many sets within one another")
+            unknown("is an address set that is nested too deeply")
         } else {
             // A set within itself finds this.
-            self.objects.insert(id, Rc::new(unknown("is a set that contains itself")));
+            self.objects.insert(id, Rc::new(unknown("is an address set that contains itself")));
             self.members(id, kind.and_then(|kind| tree.parent(kind)), depth - 1)
         };
         let object = Rc::new(object);
@@ -283,24 +283,28 @@ impl<'a, 't> Books<'a, 't> {
     fn address(&mut self, id: Id) -> Result<Object, String> {
         let tree = self.tree;
         let Some(said) = tree.said(id, &[]).find(|said| tree.word(*said) != "description") else {
-            return Err("says nothing".into());
+            return Err("has no value".into());
         };
         let values = tree.said(said, &[]);
         let surely = match tree.word(said) {
-            "dns-name" => return Err("is a host name, and rules hold prefixes only".into()),
+            "dns-name" => {
+                return Err(
+                    "is a host name (`dns-name`), and Tidegate rules match only on IP prefixes".into()
+                );
+            }
             "wildcard-address" | "range-address" if tree.said(said, &[]).next().is_none() => {
-                return Err("says nothing".into());
+                return Err("has no value".into());
             }
             "wildcard-address" => {
                 let all: Option<Vec<_>> = values.map(|value| Wildcard::parse(tree.word(value))).collect();
-                return Ok(self.wildcards(id, &all.ok_or("has a wildcard that is not understood")?));
+                return Ok(self.wildcards(id, &all.ok_or("has an invalid wildcard address")?));
             }
             "range-address" => {
                 let each =
                     values.map(|first| range(tree.word(first), tree.word(tree.value(first, &["to"])?)));
-                each.collect::<Option<Vec<_>>>().ok_or("is no range of addresses")?.concat()
+                each.collect::<Option<Vec<_>>>().ok_or("has an invalid address range")?.concat()
             }
-            prefix => vec![parse(prefix).ok_or("is no prefix")?],
+            prefix => vec![parse(prefix).ok_or("is not a valid prefix")?],
         };
         let forwarded = |net: &IpNet| !self.ipv4_only || matches!(net, IpNet::V4(_));
         Ok(Object { surely: surely.into_iter().filter(forwarded).collect(), ..Object::default() })
@@ -310,8 +314,12 @@ impl<'a, 't> Books<'a, 't> {
     fn wildcards(&mut self, id: Id, all: &[Wildcard]) -> Object {
         let count = all.iter().fold(0, |sum: usize, one| sum.saturating_add(one.count()));
         let why = match self.wildcard_prefixes_left.checked_sub(count) {
-            _ if count > WILDCARD_PREFIXES_MAX => format!("of more than {WILDCARD_PREFIXES_MAX} prefixes"),
-            None => format!("beyond the {ALL_WILDCARD_PREFIXES_MAX} prefixes that all wildcards may make"),
+            _ if count > WILDCARD_PREFIXES_MAX => {
+                format!("that expands to more than {WILDCARD_PREFIXES_MAX} prefixes")
+            }
+            None => format!(
+                "that exceeds the limit of {ALL_WILDCARD_PREFIXES_MAX} prefixes for all wildcards together"
+            ),
             Some(left) => {
                 self.wildcard_prefixes_left = left;
                 return Object {
@@ -340,7 +348,7 @@ impl<'a, 't> Books<'a, 't> {
                 all.possibly = Possibly::Any;
                 all.doubts.push(UnknownPart::new(
                     tree.line(member),
-                    format!("address {name} is not in the book of its set"),
+                    format!("address {name} is not in the same address book as its address set"),
                 ));
                 continue;
             };
@@ -356,8 +364,11 @@ impl<'a, 't> Books<'a, 't> {
         }
         let is_known = |id: &Id| ["address", "address-set", "description"].contains(&tree.word(*id));
         if let Some(other) = tree.said(set, &[]).find(|id| !is_known(id)) {
-            let why =
-                format!("address set {} has `{}`, which is not known", tree.word(set), tree.word(other));
+            let why = format!(
+                "address set {} contains the unknown statement `{}`",
+                tree.word(set),
+                tree.word(other)
+            );
             all.doubts.push(UnknownPart::new(tree.line(other), why));
             all.possibly = Possibly::Any;
         }

@@ -78,7 +78,10 @@ impl<'a, 't> JunosApplications<'a, 't> {
                 return RuleSide::Any;
             }
             let Some(app) = self.find(name, DEPTH_MAX, draft) else {
-                let why = format!("application {name} is not in the file, nor known as one of the vendor's");
+                let why = format!(
+                    "application {name} is not defined in the file and is not a known predefined Junos \
+                     application"
+                );
                 doubts.push(UnknownPart::new(tree.line(value), why));
                 wider.insert(Wider::Any);
                 continue;
@@ -107,7 +110,12 @@ impl<'a, 't> JunosApplications<'a, 't> {
         for name in names {
             let app = self.find(name, DEPTH_MAX, &mut Draft::default());
             let app = app.filter(|app| app.doubts.is_empty() && !app.terms.is_empty());
-            terms.extend(app.ok_or(format!("application {name} is not wholly known"))?.terms.iter().cloned());
+            terms.extend(
+                app.ok_or(format!("application {name} is unknown or only partly supported"))?
+                    .terms
+                    .iter()
+                    .cloned(),
+            );
         }
         Ok(terms)
     }
@@ -159,7 +167,7 @@ impl<'a, 't> JunosApplications<'a, 't> {
                 ..App::default()
             };
             if depth == 0 {
-                unknown("has too many sets within one another")
+                unknown("is nested too deeply")
             } else {
                 // A set within itself finds this.
                 self.apps.insert(name.to_owned(), Rc::new(unknown("contains itself")));
@@ -188,8 +196,10 @@ impl<'a, 't> JunosApplications<'a, 't> {
                     all.doubts.extend(app.doubts.iter().cloned());
                 }
                 None => {
-                    let why =
-                        format!("application {name} is not in the file, nor known as one of the vendor's");
+                    let why = format!(
+                        "application {name} is not defined in the file and is not a known predefined \
+                         Junos application"
+                    );
                     all.doubts.push(UnknownPart::new(tree.line(member), why));
                     all.possibly.insert(Wider::Any);
                 }
@@ -197,8 +207,11 @@ impl<'a, 't> JunosApplications<'a, 't> {
         }
         let is_known = |id: &Id| ["application", "application-set", "description"].contains(&tree.word(*id));
         if let Some(other) = tree.said(set, &[]).find(|id| !is_known(id)) {
-            let why =
-                format!("application set {} has `{}`, which is not known", tree.word(set), tree.word(other));
+            let why = format!(
+                "application set {} contains the unknown statement `{}`",
+                tree.word(set),
+                tree.word(other)
+            );
             all.doubts.push(UnknownPart::new(tree.line(other), why));
             all.possibly.insert(Wider::Any);
         }
@@ -234,7 +247,8 @@ impl<'a, 't> JunosApplications<'a, 't> {
             maybe.into_iter().partition(|term| term.destination_port.is_some());
         if !icmp.is_empty() {
             let why = format!(
-                "application {name} may be all of ICMP: a deny holds that, a permit echo requests only"
+                "application {name} may match all ICMP types: deny rules match all types, permit rules \
+                 only echo requests"
             );
             app.doubts.push(UnknownPart { is_minor: true, ..UnknownPart::new(0, why) });
             app.possibly.insert(Wider::Terms(format!("{name}-all"), icmp));
@@ -251,15 +265,16 @@ impl<'a, 't> JunosApplications<'a, 't> {
         }
         if !releases.is_empty() {
             let why = format!(
-                "application {name} has more ports in some releases: a deny holds them, a permit does not"
+                "application {name} has additional ports in some Junos releases: deny rules include those \
+                 ports, permit rules do not"
             );
             app.doubts.push(UnknownPart { is_minor: true, ..UnknownPart::new(0, why) });
             app.possibly.insert(Wider::Terms(format!("{name}-other-releases"), releases));
         }
         if !rpc.is_empty() {
             let why = format!(
-                "application {name} is RPC, on ports that are not known beforehand: a deny holds the whole protocol. Take \
-                 it out of the rule, or name the ports"
+                "application {name} uses dynamic RPC ports: deny rules match the whole protocol, permit \
+                 rules omit those ports; remove the application from the policy, or list the ports"
             );
             app.doubts.push(UnknownPart::new(0, why));
             app.possibly.extend(rpc.into_iter().map(|term| Wider::Protocol(term.protocol)));
@@ -318,7 +333,8 @@ impl<'a, 't> JunosApplications<'a, 't> {
         }
         if PREDEFINED.iter().any(|(theirs, _)| *theirs == name) {
             // The vendor adds its own terms to these.
-            let why = format!("application {name} changes what the vendor's own matches");
+            let why =
+                format!("application {name} changes the match conditions of a predefined Junos application");
             let doubts = vec![UnknownPart::new(tree.line(id), why)];
             return App { possibly: [Wider::Any].into(), doubts, ..App::default() };
         }

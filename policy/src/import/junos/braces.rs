@@ -45,9 +45,9 @@ pub(super) fn read(text: &str) -> Result<(WordTree<'_>, ReadCommands), ImportRef
         }
     }
     if let Some((_, line)) = reader.outside.last() {
-        let said = "the file ends within the block that begins here";
+        let said = "the file ends inside the block that starts on this line";
         return Err(
-            ImportRefusal::new(*line, said).help("export the configuration again: its end is missing")
+            ImportRefusal::new(*line, said).help("the file is truncated; export the configuration again")
         );
     }
     reader.finish()?;
@@ -80,7 +80,7 @@ fn list<'t>(words: &mut Words<'t>) -> Result<Vec<Cow<'t, str>>, ImportRefusal> {
             TextPiece::Sign(_) => break,
         }
     }
-    Err(ImportRefusal::new(line, "a list is not closed by `]`").help("export the configuration again"))
+    Err(ImportRefusal::new(line, "missing `]` at the end of a list").help("export the configuration again"))
 }
 
 impl<'t> BracesReader<'t> {
@@ -88,8 +88,8 @@ impl<'t> BracesReader<'t> {
         if self.tokens.is_empty() {
             self.line = line;
         } else if line != self.line && !word.contains('\n') {
-            return Err(ImportRefusal::new(self.line, "no `;` ends this line")
-                .help("add it, or export the configuration again"));
+            return Err(ImportRefusal::new(self.line, "missing `;` at the end of this line")
+                .help("add the semicolon, or export the configuration again"));
         }
         self.tokens.push(JunosToken::Word(word));
         Ok(())
@@ -106,9 +106,7 @@ impl<'t> BracesReader<'t> {
         // The last statement of a block may lack its semicolon.
         self.finish()?;
         let Some((outside, _)) = self.outside.pop() else {
-            return Err(
-                ImportRefusal::new(line, "this `}` closes nothing").help("export the whole configuration")
-            );
+            return Err(ImportRefusal::new(line, "unmatched `}`").help("export the whole configuration"));
         };
         self.place = outside;
         Ok(())
@@ -125,9 +123,10 @@ impl<'t> BracesReader<'t> {
                 // Who writes filters by a program marks them so; the file holds the whole part.
                 "protect:" | "replace:" => {}
                 "delete:" | "rename:" | "insert:" => {
-                    let said = format!("`{tag}` changes a configuration that is not here");
+                    let said =
+                        format!("`{tag}` modifies an existing configuration, which is not in the file");
                     return Err(ImportRefusal::new(self.line, said)
-                        .help("export the result with `show configuration`"));
+                        .help("apply the change on the device, then export with `show configuration`"));
                 }
                 _ => break,
             }

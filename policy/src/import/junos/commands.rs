@@ -117,8 +117,8 @@ pub(super) fn read(text: &str) -> Result<(WordTree<'_>, ReadCommands), ImportRef
     }
     for (line, path) in std::mem::take(&mut session.early) {
         if follow(&mut session.tree, START, &path, Touch::Find)?.is_some() {
-            let said = "it deactivates what only a later line sets";
-            return Err(ImportRefusal::new(line, said).help("put the line behind the one that sets it"));
+            let said = "this line deactivates a statement that is only set on a later line";
+            return Err(ImportRefusal::new(line, said).help("move this line after the `set` command"));
         }
         session.read.idle.push(line);
     }
@@ -138,10 +138,8 @@ fn tokens<'t>(words: &mut Words<'t>) -> Result<Vec<JunosToken<'t>>, ImportRefusa
         }
     }
     match list {
-        Some(_) => {
-            Err(ImportRefusal::new(words.line, "a list is not closed by `]`")
-                .help("write `[ a b ]` in one line"))
-        }
+        Some(_) => Err(ImportRefusal::new(words.line, "missing `]` at the end of a list")
+            .help("write the whole list on one line: `[ a b ]`")),
         None => Ok(tokens),
     }
 }
@@ -184,9 +182,10 @@ impl<'t> CommandSession<'t> {
             verb if CHANGES.contains(&verb) => self.change(line, verb, path),
             "rename" | "copy" if !is_read(&path) => Ok(()),
             verb if REFUSED.contains(&verb) => {
-                let said = format!("`{verb}` is not followed");
-                Err(ImportRefusal::new(line, said)
-                    .help("export the result: `show configuration | display set`"))
+                let said = format!("the `{verb}` command is not supported");
+                Err(ImportRefusal::new(line, said).help(
+                    "apply the commands on the device, then export with `show configuration | display set`",
+                ))
             }
             _ => {
                 self.read.strays.push(line);
@@ -198,8 +197,8 @@ impl<'t> CommandSession<'t> {
 
     fn change(&mut self, line: u32, verb: &str, path: Vec<JunosToken<'t>>) -> Result<(), ImportRefusal> {
         if let Some(cut) = self.cut {
-            let said = "this is no command; it may be the end of the line before, cut by a narrow terminal";
-            return Err(ImportRefusal::new(cut, said).help("join the two lines, or take this one out"));
+            let said = "this line is not a command (the terminal may have wrapped the previous line)";
+            return Err(ImportRefusal::new(cut, said).help("join the two lines, or remove this line"));
         }
         self.has_changed = true;
         match verb {
@@ -234,18 +233,19 @@ impl<'t> CommandSession<'t> {
     /// `insert PATH policy a before policy b`.
     fn insert(&mut self, line: u32, path: &[JunosToken<'t>]) -> Result<(), ImportRefusal> {
         let wrong = |said: &str| {
-            let help = "export the result: `show configuration | display set`";
+            let help =
+                "apply the commands on the device, then export with `show configuration | display set`";
             Err(ImportRefusal::new(line, said.to_owned()).help(help))
         };
         let is = |token: &JunosToken<'_>, word: &str| matches!(token, JunosToken::Word(w) if w == word);
         let Some(at) = path.iter().rposition(|token| is(token, "before") || is(token, "after")) else {
-            return wrong("`insert` names no place: `before` or `after` is missing");
+            return wrong("`insert` requires `before` or `after`");
         };
         let (Some(JunosToken::Word(sibling)), moved) = (path.last(), &path[..at]) else {
-            return wrong("`insert` names no place");
+            return wrong("`insert` requires a single name after `before` or `after`");
         };
         let Some(step) = follow(&mut self.tree, START, moved, Touch::Find)? else {
-            return wrong("it moves what no line before it sets");
+            return wrong("`insert` moves a statement that no earlier line sets");
         };
         let id = step.ends[0];
         let beside =
@@ -255,7 +255,7 @@ impl<'t> CommandSession<'t> {
                 self.tree.move_to(id, sibling, is(&path[at], "before"));
                 Ok(())
             }
-            None => wrong("it names a place that no line before it sets"),
+            None => wrong("the `before` or `after` target of `insert` is not set by any earlier line"),
         }
     }
 }

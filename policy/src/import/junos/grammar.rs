@@ -265,9 +265,8 @@ pub(super) fn statement<'t>(
             (known.iter().find(|s| s.word.starts_with(word.as_ref())), touch)
         {
             let said = format!("`{word}` may be short for `{}`", whole.word);
-            return Err(
-                ImportRefusal::new(line, said).help("write it out, or export with `show configuration`")
-            );
+            return Err(ImportRefusal::new(line, said)
+                .help("write the keyword in full, or export with `show configuration`"));
         }
         return chain(tree, at.node, words, touch);
     };
@@ -349,8 +348,9 @@ fn values<'t>(
     }
     if ends.len() < token.words().len() {
         let said =
-            format!("`{}` has not all of the values that a later command names", tree.word(inner.node));
-        return Err(ImportRefusal::new(tree.line(inner.node), said).help("name only values that are there"));
+            format!("a later command refers to values that `{}` does not contain", tree.word(inner.node));
+        return Err(ImportRefusal::new(tree.line(inner.node), said)
+            .help("remove those values from the later command"));
     }
     if one_of != 0 {
         // The one value is the statement.

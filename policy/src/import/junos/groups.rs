@@ -44,11 +44,10 @@ pub(super) fn inherit(tree: &mut WordTree<'_>, top: Id, parts: &[&str]) -> Resul
     fill(tree, top, &mut path, sources, Some(parts), &mut inherited)?;
     match inherited.applied.iter().find_map(|group| tree.at(*group, &["when"])) {
         Some(when) => {
-            let help =
-                "export the result: `show configuration | display inheritance`, and take the group out";
+            let help = "export with `show configuration | display inheritance`, and remove the group";
             Err(ImportRefusal::new(
                 tree.line(when),
-                "a group is applied at certain times or places only (`when`)",
+                "conditional configuration groups (`when`) are not supported",
             )
             .help(help))
         }

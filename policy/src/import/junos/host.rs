@@ -8,8 +8,8 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::collections::{BTreeMap, BTreeSet};
 
 const BLOCK: &str = "host-inbound-traffic";
-const NO_SSH: &str = "No zone lets SSH in: under this policy you reach a node only by an interface that is no port, or by its \
-                      console";
+const NO_SSH: &str = "No zone allows SSH: with this policy, you can log in to a node only on its console \
+    or through an interface that is not a [[port]]";
 
 /// System services and protocols, and what they are called here. Empty: it is always let in here.
 const NAMES: [(&str, &str); 24] = [
@@ -75,7 +75,8 @@ pub(super) fn write(
             let lost: BTreeSet<&str> = its.difference(&common).map(|(service, _)| *service).collect();
             let lost: String = Vec::from_iter(lost).join(", ");
             let said = format!(
-                "services that {} lets in, and other interfaces of zone {} do not: {lost}",
+                "`services` applies to a whole zone, so these services, which {} allows but other \
+                 interfaces of zone {} do not, are denied: {lost}",
                 tree.word(interface),
                 tree.word(zone)
             );
@@ -118,7 +119,8 @@ fn unfiltered(
             continue;
         };
         let reason: String = format!(
-            "{} may deny access to the firewall: add the permitted sources to `services`",
+            "{} is not evaluated and may deny access to the firewall, so the services are closed; add \
+             them to `services` with the permitted sources",
             filter.description
         );
         let label: String = format!("{service} over {version} (zone {zone})");
@@ -166,7 +168,10 @@ fn judge(tree: &WordTree<'_>, block: Id, judged: &mut Vec<(Id, String)>) {
     for service in tree.children(block).flat_map(|kind| tree.children(kind)) {
         let word = tree.word(service);
         if !["all", "any-service"].contains(&word) && !NAMES.iter().any(|(name, _)| *name == word) {
-            let reason = format!("no service is called `{word}` here: an [[application]] can be one");
+            let reason = format!(
+                "service `{word}` is not imported and stays closed; to allow it, define an \
+                 [[application]] and add it to `services`"
+            );
             judged.push((service, reason));
         }
     }

@@ -59,9 +59,11 @@ const INNER: [&str; 13] = [
     "zones",
     "address-book",
 ];
-const EXPORT: &str = "export it with `show configuration | display set`, or `show configuration`";
-const OTHER: &str = "only security flow, zones, address books, policies, NAT and applications are read";
-const INACTIVE: &str = "inactive in the source (`deactivate`)";
+const EXPORT: &str =
+    "export the configuration with `show configuration | display set` or `show configuration`";
+const OTHER: &str =
+    "the import covers only security flow, zones, address books, policies, NAT and applications";
+const INACTIVE: &str = "the statement is deactivated";
 
 /// Which reading of something that is not wholly known a rule takes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -118,21 +120,24 @@ pub(super) fn read(
         tree.below(top, &["security"]).find(|id| INNER[..INNER.len() - 3].contains(&tree.word(*id)))
     });
     if let Some(inner) = misplaced {
-        let said = format!("`{}` stands within another part, which is not here", tree.word(inner));
+        let said = format!(
+            "`{}` is at the wrong hierarchy level: its parent statement is missing",
+            tree.word(inner)
+        );
         return Err(ImportRefusal::new(tree.line(inner), said).help(EXPORT));
     }
     let parts = ["security", "applications", "interfaces", "routing-instances"];
     let inherited = groups::inherit(&mut tree, top, &parts)?;
     if ["security", "applications"].iter().all(|part| tree.find(top, part).is_none()) {
         return Err(
-            ImportRefusal::new(0, "it has no `security` part, so there is nothing to import").help(EXPORT)
+            ImportRefusal::new(0, "the file has no `security` or `applications` hierarchy").help(EXPORT)
         );
     }
     tell_groups(&inherited, report);
 
     let ipv4_only = settings::is_ipv4_only(&tree, top);
     if ipv4_only {
-        let said = "The source has no IPv6 switched on: rules permit IPv4 only";
+        let said = "IPv6 is not enabled in the Junos configuration, so the imported rules permit only IPv4";
         report.remarks.push(said.to_owned());
     }
     let mut draft = Draft::default();
@@ -173,17 +178,17 @@ fn parse(text: &str) -> Result<(WordTree<'_>, commands::ReadCommands), ImportRef
             return commands::read(text);
         }
         if line.starts_with('<') || line.starts_with("{\"") || line.starts_with("\"") {
-            return Err(ImportRefusal::new(0, "this is XML or JSON").help(EXPORT));
+            return Err(ImportRefusal::new(0, "XML and JSON exports are not supported").help(EXPORT));
         }
         if line.starts_with("config ") && !line.ends_with('{') {
-            let said = "this is a configuration of FortiOS";
+            let said = "the file looks like a FortiOS configuration";
             return Err(ImportRefusal::new(0, said).help("import it with --from fortios"));
         }
         if line.ends_with(['{', ';', '}']) {
             return braces::read(text);
         }
     }
-    Err(ImportRefusal::new(0, "this is no configuration of Junos").help(EXPORT))
+    Err(ImportRefusal::new(0, "the file is not a Junos configuration").help(EXPORT))
 }
 
 /// The configuration to import.
@@ -198,31 +203,34 @@ fn choose(
     match context {
         None if all.is_empty() => Ok(ROOT),
         None => {
-            report
-                .remarks
-                .push(format!("Only the main configuration is imported. With --context NAME: {names}"));
+            report.remarks.push(format!(
+                "Only the main configuration was imported. Use --context NAME to import a logical system \
+                 or tenant: {names}"
+            ));
             Ok(ROOT)
         }
         Some(wanted) => all.iter().find(|(name, _)| *name == wanted).map(|(_, id)| *id).ok_or_else(|| {
             let help = if names.is_empty() {
-                "leave --context out".to_owned()
+                "omit --context".to_owned()
             } else {
-                format!("there are: {names}")
+                format!("available names: {names}")
             };
-            ImportRefusal::new(0, format!("it has no logical system or tenant {wanted}")).help(help)
+            ImportRefusal::new(0, format!("the file has no logical system or tenant named {wanted}"))
+                .help(help)
         }),
     }
 }
 
 fn tell_groups(inherited: &groups::Inherited, report: &mut ImportReport) {
     if let Some(node) = &inherited.node {
-        report
-            .remarks
-            .push(format!("Both nodes of a pair have their own group: the settings of {node} are used"));
+        report.remarks.push(format!(
+            "Each node of the chassis cluster has its own configuration group; the settings of {node} \
+             were used"
+        ));
     }
     if let Some((line, _)) = inherited.missing.first() {
         let names = inherited.missing.iter().map(|(_, name)| name.as_str()).collect::<Vec<_>>().join(", ");
-        let said = format!("groups that are applied and not in the file: {names}");
+        let said = format!("`apply-groups` refers to groups that are not in the file: {names}");
         report.finding(*line, &said, Effect::Missing, None);
     }
 }
@@ -235,7 +243,10 @@ fn tell_lines(tree: &WordTree<'_>, read: &commands::ReadCommands, report: &mut I
             reason => report.not_taken.push((*line, reason.to_owned())),
         }
     }
-    let strays = read.strays.iter().map(|line| (*line, "this is no command".to_owned()));
-    let idle = read.idle.iter().map(|line| (*line, "nothing before it sets what it names".to_owned()));
+    let strays = read.strays.iter().map(|line| (*line, "the line is not a configuration command".to_owned()));
+    let idle = read
+        .idle
+        .iter()
+        .map(|line| (*line, "the command refers to a statement that no earlier line sets".to_owned()));
     report.not_taken.extend(strays.chain(idle));
 }

@@ -11,7 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The zone that stands for the firewall itself.
 pub(super) const HOST: &str = "junos-host";
-pub(super) const OF_THE_HOST: &str = "it is about traffic of the firewall itself";
+pub(super) const OF_THE_HOST: &str =
+    "the statement applies only to traffic to or from the firewall itself (`junos-host`)";
 /// A permit can be for flows that destination NAT has not led elsewhere, or for those that it has.
 const DROPS: [&str; 2] = ["drop-translated", "drop-untranslated"];
 /// What stands among policies and decides nothing.
@@ -90,12 +91,12 @@ pub(super) fn write<'a, 't, 'd>(
         let word = tree.word(part);
         let is_known = ["from-zone", "global", "default-policy"].contains(&word) || SETTINGS.contains(&word);
         if !is_known && !word.starts_with("apply-groups") {
-            let said = format!("`{word}` among policies");
+            let said = format!("unknown statement `{word}` under `security policies` is ignored");
             writer.report.finding(tree.line(part), &said, Effect::Missing, None);
         }
     }
     if let Some(all) = tree.at(top, &["security", "policies", "default-policy", "permit-all"]) {
-        let said = "written as a last rule that permits everything between declared zones";
+        let said = "imported as a final rule that permits all traffic between the declared zones";
         writer.report.notes.push((tree.line(all), said.to_owned()));
         let source = writer.books.any(Reading::Surely);
         let rule = rule("permit", source, RuleSide::Any, RuleSide::Any);
@@ -124,10 +125,8 @@ fn policies<'a>(tree: &'a WordTree<'_>, top: Id) -> Result<Vec<JunosPolicy<'a>>,
                 }
                 word if word.starts_with("apply-groups") => {}
                 word => {
-                    let said = format!("`{word}` is not known among policies");
-                    return Err(
-                        ImportRefusal::new(tree.line(part), said).help("correct the line, or take it out")
-                    );
+                    let said = format!("expected `policy`, found `{word}`");
+                    return Err(ImportRefusal::new(tree.line(part), said).help("correct or remove the line"));
                 }
             }
         }
@@ -220,8 +219,9 @@ impl RuleWriter<'_, '_, '_> {
         self.tell(policy, is_inactive, &because);
         // What is inactive decides about nothing: only what is wholly known is worth its place.
         if is_left_out || is_inactive && !because.is_empty() {
-            let why = because.first().map_or("it matches nothing", |(doubt, _)| doubt.reason.as_str());
-            self.judged.push((id, format!("policy {} is left out: {why}", policy.name)));
+            let why =
+                because.first().map_or("the policy matches no traffic", |(doubt, _)| doubt.reason.as_str());
+            self.judged.push((id, format!("policy {} is skipped: {why}", policy.name)));
             return Ok(None);
         }
         if is_inactive {
@@ -262,14 +262,16 @@ impl RuleWriter<'_, '_, '_> {
         line: u32,
     ) -> Result<(), ImportRefusal> {
         if self.draft.rule.len() >= RULES_MAX {
-            let said = format!("it makes more than {RULES_MAX} rules, the most that a policy has");
+            let said = format!(
+                "the configuration needs more than {RULES_MAX} rules, which is the limit for a policy"
+            );
             return Err(ImportRefusal::new(line, said));
         }
         let (from, to) = (self.zone(from), self.zone(to));
         let names = self.rule_names.entry((from.clone(), to.clone())).or_default();
         let own = names.name(name, |_| true);
         if own != name {
-            self.report.notes.push((line, format!("policy {name} is called {own}")));
+            self.report.notes.push((line, format!("rule {name} is renamed to {own}")));
         }
         self.draft.rule.push(DraftRule { name: own, from, to, ..rule });
         Ok(())
@@ -296,7 +298,7 @@ fn decide(tree: &WordTree<'_>, id: Id, lenient: bool) -> RuleDecision {
     let mut action = action.map(|action| (action, tree.word(action)));
     match action {
         None => {
-            let why = "it has no `then permit`, `deny` or `reject`".to_owned();
+            let why = "the policy has no `then permit`, `then deny` or `then reject`".to_owned();
             because.push((UnknownPart::new(tree.line(id), why), Effect::DeniesInstead));
         }
         Some((permit, "permit")) => {
@@ -335,10 +337,12 @@ fn dropped(tree: &WordTree<'_>, id: Id) -> Option<&'static str> {
 fn beyond(tree: &WordTree<'_>, more: Id) -> String {
     let services = || tree.children(more).map(|service| tree.word(service)).collect::<Vec<_>>().join(", ");
     match tree.word(more) {
-        "tunnel" => "`permit tunnel` sends traffic into a VPN, and there is none here".to_owned(),
-        "application-services" => format!("permitted with inspection, which is not here: {}", services()),
-        "firewall-authentication" => "permitted after a login, which is not here".to_owned(),
-        other => format!("`permit {other}` has no counterpart here"),
+        "tunnel" => "`permit tunnel` requires an IPsec VPN, which is not supported".to_owned(),
+        "application-services" => {
+            format!("inspection with `application-services` is not supported: {}", services())
+        }
+        "firewall-authentication" => "user login with `firewall-authentication` is not supported".to_owned(),
+        other => format!("`permit {other}` is not supported"),
     }
 }
 
@@ -359,7 +363,8 @@ fn conditions(tree: &WordTree<'_>, id: Id) -> Vec<UnknownPart> {
         let is_any = tree.children(field).all(|value| ["any", "none"].contains(&tree.word(value)));
         let says_any = is_any && tree.children(field).next().is_some();
         if !is_known && !says_any {
-            doubts.push(UnknownPart::new(tree.line(field), format!("rules here do not match on {word}")));
+            doubts
+                .push(UnknownPart::new(tree.line(field), format!("Tidegate rules cannot match on `{word}`")));
         }
     }
     for part in tree.children(id) {
@@ -368,13 +373,14 @@ fn conditions(tree: &WordTree<'_>, id: Id) -> Vec<UnknownPart> {
             "scheduler-name" => {
                 doubts.push(UnknownPart::new(
                     tree.line(part),
-                    "it acts at certain hours only (scheduler-name)".to_owned(),
+                    "schedulers (`scheduler-name`) are not supported".to_owned(),
                 ));
             }
             word if word.starts_with("apply-groups") => {}
-            word => {
-                doubts.push(UnknownPart::new(tree.line(part), format!("`{word}` of a policy is not known")))
-            }
+            word => doubts.push(UnknownPart::new(
+                tree.line(part),
+                format!("the policy contains the unknown statement `{word}`"),
+            )),
         }
     }
     doubts

@@ -8,12 +8,13 @@ use super::policies::HOST;
 use super::terms;
 use super::tree::{Id, ROOT, WordTree};
 
-const NO_IPSEC: &str = "it is for GRE and IPsec tunnels, which are not here";
-const ONE_HELPER: &str = "the only helper (ALG) here is the one for FTP, and it has no such setting";
+const NO_IPSEC: &str = "the setting applies to GRE and IPsec tunnels, which Tidegate does not terminate";
+const ONE_HELPER: &str = "Tidegate has only an FTP ALG, which has no such setting";
 /// Values of `application-protocol` that let no further flow pass.
 const LABELS: [&str; 9] = ["none", "http", "https", "imap", "imaps", "pop3", "smtp", "ssh", "telnet"];
-pub(super) const FTP_OFF: &str = "the helper for FTP is off there. Rules for `any` application, and for tcp-any, have it \
-                                  here: put a rule with an application of `alg = \"ignore\"` for TCP port 21 before them";
+pub(super) const FTP_OFF: &str = "the FTP ALG is disabled in Junos, but Tidegate applies it to rules for \
+    application `any` or `tcp-any`; to disable it, add an earlier rule whose application matches TCP port \
+    21 and has `alg = \"ignore\"`";
 
 /// Whether the source forwards no IPv6: it says so, or says nothing of IPv6 at all.
 pub(super) fn is_ipv4_only(tree: &WordTree<'_>, top: Id) -> bool {
@@ -73,14 +74,14 @@ fn flow(tree: &mut WordTree<'_>, top: Id, draft: &mut Draft) {
                 }
                 ("aging", field) => ageing(field, &value, &mut aging).map(|()| taken[1] = true),
                 ("tcp-mss", _) => Err(NO_IPSEC.into()),
-                _ => Err("no such setting here".into()),
+                _ => Err("Tidegate has no equivalent setting".into()),
             };
             if let Err(reason) = result {
                 tree.judge(field, reason);
             }
         }
         if !["tcp-session", "tcp-mss", "aging"].contains(&tree.word(group)) {
-            tree.judge(group, "no such setting here");
+            tree.judge(group, "Tidegate has no equivalent setting");
         }
     }
     draft.tcp = taken[0].then_some(tcp);
@@ -97,7 +98,7 @@ fn tcp_session(field: &str, value: &str, tcp: &mut DraftTcp) -> Result<(), Strin
         "rst-sequence-check" => tcp.rst_sequence_check = Some(true),
         "tcp-initial-timeout" => tcp.initial_timeout = Some(number(value, 4..=300)?),
         "no-syn-check-in-tunnel" => return Err(NO_IPSEC.into()),
-        _ => return Err("no such setting here".into()),
+        _ => return Err("Tidegate has no equivalent setting".into()),
     }
     Ok(())
 }
@@ -111,7 +112,7 @@ fn time_wait(tree: &WordTree<'_>, id: Id, tcp: &mut DraftTcp) -> Result<(), Stri
             }
             "session-ageout" => tcp.time_wait = Some(DraftTimeWait::Word("ageout")),
             "apply-to-half-close-state" => tcp.half_close_time_wait = Some(true),
-            _ => return Err("no such setting here".into()),
+            _ => return Err("Tidegate has no equivalent setting".into()),
         }
     }
     Ok(())
@@ -122,7 +123,7 @@ fn ageing(field: &str, value: &str, aging: &mut DraftAging) -> Result<(), String
         "early-ageout" => aging.early_ageout = Some(number(value, 1..=65_535)?),
         "high-watermark" => aging.high_watermark = Some(number(value, 0..=100)?),
         "low-watermark" => aging.low_watermark = Some(number(value, 0..=100)?),
-        _ => return Err("no such setting of ageing here".into()),
+        _ => return Err("Tidegate has no equivalent ageing setting".into()),
     }
     Ok(())
 }
@@ -146,13 +147,14 @@ fn judge_helpers(tree: &mut WordTree<'_>, top: Id) {
 /// Names what decides about traffic in the source and has no counterpart here. The answer says why it is not taken.
 pub(super) fn tell_missing(tree: &WordTree<'_>, top: Id, report: &mut ImportReport) -> Vec<(Id, String)> {
     if packet_mode(tree, top) {
-        let said = "The source is in packet mode, in which it enforces no policies. Here they are enforced";
+        let said = "The Junos device runs in packet mode and does not enforce its security policies. \
+            Tidegate will enforce them";
         report.remarks.push(said.to_owned());
     }
     let mut policies = tree.below(top, &["security", "policies", "from-zone"]);
     if let Some(own) = policies.find_map(|from| tree.at(from, &["to-zone", HOST])) {
-        let said =
-            "policies for traffic to the firewall itself (`junos-host`): `services` of zones decide there";
+        let said = "policies for traffic to the firewall itself (`junos-host`) are not imported; the \
+            `services` of each zone control that traffic";
         report.finding(tree.line(own), said, Effect::Missing, None);
     }
     let applications = tree.said(top, &["applications", "application"]);
@@ -162,11 +164,14 @@ pub(super) fn tell_missing(tree: &WordTree<'_>, top: Id, report: &mut ImportRepo
         let value = tree.value(field, &[]).map_or("", |value| tree.word(value));
         let (said, decides) = match tree.word(field) {
             "alg" | "application-protocol" if !terms::HELPERS.contains(&value) => (
-                format!("the helper (ALG) for {value}: the only one here is that for FTP"),
+                format!("the {value} ALG is not supported; Tidegate has only an FTP ALG"),
                 !LABELS.contains(&value) && tree.at(top, &["security", "alg", value, "disable"]).is_none(),
             ),
             "inactivity-timeout" if terms::timeout(value).is_none() => (
-                format!("`inactivity-timeout {value}` is no timeout here: that of the protocol counts"),
+                format!(
+                    "`inactivity-timeout {value}` is not a valid timeout and is ignored; the protocol's \
+                     default applies"
+                ),
                 true,
             ),
             _ => continue,

@@ -26,14 +26,14 @@ type Statements = &'static [(&'static str, Fate)];
 
 use Fate::{Block, Missing, Named, Noted, Read};
 
-const IDLE: Fate = Noted("it decides nothing about traffic");
-const OF_NODES: &str = "links and their addresses are set up on each node, not in the policy";
+const IDLE: Fate = Noted("the statement does not affect which traffic is permitted");
+const OF_NODES: &str = "interfaces and their addresses are configured on each node, not in the policy";
 const LINK: Fate = Noted(OF_NODES);
-const OWN_PORTS: Fate = Noted("ports and addresses of a pool are given out in one way here");
-const FILTER: Fate = Missing("packet filters of interfaces");
-const POLICER: Fate = Missing("policers of interfaces, which limit rates");
+const OWN_PORTS: Fate = Noted("NAT address and port allocation is not configurable in Tidegate");
+const FILTER: Fate = Missing("firewall filters on interfaces are not imported");
+const POLICER: Fate = Missing("interface policers (rate limits) are not imported");
 const PORT_RANGE: Fate =
-    Missing("source NAT: ranges and blocks of ports. Here a flow may leave with any port");
+    Missing("source NAT: port ranges and port blocks are not imported; a flow may be translated to any port");
 
 static SECURITY: Statements =
     &[("nat", Block(NAT)), ("zones", Block(ZONES)), ("address-book", Named(BOOK)), ("*", Read)];
@@ -43,8 +43,13 @@ static NAT: Statements = &[
     ("destination", Block(&[("pool", Named(SERVER_POOL)), ("rule-set", Named(RULE_SET))])),
     ("static", Block(&[("rule-set", Named(RULE_SET))])),
     ("proxy-arp", Block(&[("interface", Named(&[("address", Read)]))])),
-    ("proxy-ndp", Missing("`proxy-ndp`: write these addresses into a [[group]], or route them to the nodes")),
-    ("natv6v4", Missing("`natv6v4`: IPv6 is not translated to IPv4")),
+    (
+        "proxy-ndp",
+        Missing(
+            "`proxy-ndp` is not imported; add these addresses to a [[group]], or route them to the nodes",
+        ),
+    ),
+    ("natv6v4", Missing("`natv6v4` is not supported: Tidegate does not translate IPv6 to IPv4")),
     ("traceoptions", IDLE),
 ];
 static SOURCE: Statements = &[
@@ -60,14 +65,30 @@ static SOURCE_POOL: Statements = &[
     ("description pool-utilization-alarm", IDLE),
     ("address-persistent address-pooling address-shared", OWN_PORTS),
     ("port", Block(POOL_PORTS)),
-    ("overflow-pool", Missing("source NAT: `overflow-pool`. Here flows are refused when a pool is used up")),
-    ("limit-ports-per-host", Missing("source NAT: `limit-ports-per-host`. See `sessions_per_source`")),
-    ("routing-instance", Missing("source NAT: pools of a routing instance. A node has one routing table")),
+    (
+        "overflow-pool",
+        Missing(
+            "source NAT: `overflow-pool` is not supported; new flows are refused when the pool is exhausted",
+        ),
+    ),
+    (
+        "limit-ports-per-host",
+        Missing("source NAT: `limit-ports-per-host` is not imported; consider `sessions_per_source` instead"),
+    ),
+    (
+        "routing-instance",
+        Missing(
+            "source NAT: the pool's `routing-instance` is ignored, because a node has only one routing table",
+        ),
+    ),
 ];
 static POOL_PORTS: Statements = &[
     (
         "no-translation",
-        Missing("source NAT: `port no-translation`. Here hosts share addresses, and ports may change"),
+        Missing(
+            "source NAT: `port no-translation` is not supported; hosts share the pool addresses, and \
+             source ports may change",
+        ),
     ),
     ("range block-allocation deterministic", PORT_RANGE),
     ("port-overloading-factor", OWN_PORTS),
@@ -82,18 +103,36 @@ static NAT_RULE: Statements = &[
 
 static ZONES: Statements = &[
     ("security-zone", Named(ZONE)),
-    ("functional-zone", Noted("interfaces for management are no ports here: the policy does not guard them")),
+    (
+        "functional-zone",
+        Noted(
+            "functional zones are not imported: a management interface is not a [[port]], so the policy \
+             does not protect it",
+        ),
+    ),
 ];
 static ZONE: Statements = &[
     ("address-book", Block(BOOK)),
     ("host-inbound-traffic", Block(INBOUND)),
     ("interfaces", Named(&[("host-inbound-traffic", Block(INBOUND))])),
     ("description application-tracking source-identity-log", IDLE),
-    ("tcp-rst", Noted("a rule's own tcp_rst does that here")),
-    ("screen", Missing("screens, which drop floods, scans and odd packets")),
-    ("advance-policy-based-routing-profile", Missing("routing by application")),
-    ("enable-reverse-reroute", Missing("`enable-reverse-reroute`: replies follow the routes here")),
-    ("unidirectional-session-refreshing", Missing("sessions that only one direction keeps alive")),
+    ("tcp-rst", Noted("Tidegate sets `tcp_rst` per rule, not per zone")),
+    ("screen", Missing("screens (protection against floods, scans and malformed packets) are not imported")),
+    (
+        "advance-policy-based-routing-profile",
+        Missing("advanced policy-based routing (APBR) is not supported"),
+    ),
+    (
+        "enable-reverse-reroute",
+        Missing("`enable-reverse-reroute` is not supported; replies follow the routing table"),
+    ),
+    (
+        "unidirectional-session-refreshing",
+        Missing(
+            "`unidirectional-session-refreshing` is not supported; packets in either direction refresh a \
+             session",
+        ),
+    ),
 ];
 static INBOUND: Statements = &[("system-services protocols", Named(&[("except", Read)]))];
 static BOOK: Statements = &[
@@ -110,7 +149,7 @@ static APPLICATIONS: Statements = &[
 const FIELDS: &str = "protocol source-port destination-port icmp-type icmp-code icmp6-type icmp6-code \
                       inactivity-timeout alg application-protocol description";
 const NO_FIELD: Fate =
-    Noted("applications here have no such key: the summary names the rules that it changes");
+    Noted("Tidegate applications have no equivalent setting; the summary lists the affected rules");
 static APPLICATION: Statements =
     &[(FIELDS, Read), ("term", Named(&[(FIELDS, Read), ("*", NO_FIELD)])), ("*", NO_FIELD)];
 
@@ -131,7 +170,7 @@ static INTERFACE: Statements = &[
     ("dialer-options cellular-options modem-options act-sim", LINK),
 ];
 static ETHERNET: Statements = &[
-    ("source-filtering source-address-filter", Missing("filters of interfaces for MAC addresses")),
+    ("source-filtering source-address-filter", Missing("MAC address filters on interfaces are not imported")),
     ("*", LINK),
 ];
 static UNIT: Statements = &[
@@ -142,7 +181,7 @@ static UNIT: Statements = &[
     ("ppp-options pppoe-options dialer-options backup-options", LINK),
     (
         "proxy-arp",
-        Missing("`proxy-arp` of an interface: it answers for every address that it has a route to"),
+        Missing("interface-level `proxy-arp`, which answers ARP for every routable address, is not imported"),
     ),
     ("filter", FILTER),
     ("layer2-policer", POLICER),
@@ -150,7 +189,7 @@ static UNIT: Statements = &[
 static FAMILIES: Statements = &[
     ("inet inet6", Block(FAMILY)),
     ("ethernet-switching bridge", Block(&[("filter", FILTER), ("policer", POLICER), ("*", LINK)])),
-    ("mpls iso ccc tcc vpls", Missing("families other than IPv4 and IPv6")),
+    ("mpls iso ccc tcc vpls", Missing("protocol families other than IPv4 and IPv6 are not supported")),
 ];
 static FAMILY: Statements = &[
     ("address", Named(ADDRESS)),
@@ -159,18 +198,21 @@ static FAMILY: Statements = &[
     ("no-redirects no-neighbor-learn dad-disable nd6-stale-time arp-max-cache arp-new-hold-limit", LINK),
     ("filter simple-filter", FILTER),
     ("policer", POLICER),
+    ("rpf-check", Missing("`rpf-check` (unicast reverse-path forwarding) is not imported")),
+    ("service", Missing("service sets on interfaces are not supported")),
     (
-        "rpf-check",
-        Missing("`rpf-check`, which drops packets whose source has no route back by their interface"),
+        "targeted-broadcast",
+        Missing("`targeted-broadcast` is not supported: Tidegate does not forward broadcasts"),
     ),
-    ("service", Missing("service sets of interfaces")),
-    ("targeted-broadcast", Missing("`targeted-broadcast`: broadcasts are not forwarded here")),
-    ("tcp-mss", Missing("`tcp-mss` of an interface: [mss] is for all flows")),
+    ("tcp-mss", Missing("per-interface `tcp-mss` is not imported; [mss] applies to all flows")),
 ];
 static ADDRESS: Statements = &[
     ("primary preferred master-only broadcast destination eui-64 arp ndp", LINK),
-    ("vrrp-group vrrp-inet6-group", Missing("VRRP: write its virtual addresses into a [[group]]")),
-    ("web-authentication", Missing("`web-authentication`: there is no such login here")),
+    (
+        "vrrp-group vrrp-inet6-group",
+        Missing("VRRP is not imported; add its virtual addresses to a [[group]]"),
+    ),
+    ("web-authentication", Missing("`web-authentication` is not supported")),
 ];
 
 /// Goes through a configuration, and collects what [`WordTree::judge`] is to be told.
@@ -192,7 +234,7 @@ pub(super) fn audit(
         tree.at(top, &[part]).into_iter().for_each(|id| audit.block(id, statements));
     }
     for zone in tree.said(top, &["security", "zones", "security-zone"]) {
-        let said = Noted("which port is in which zone is said in each node's configuration");
+        let said = Noted("interfaces are assigned to zones in each node's configuration, not in the policy");
         tree.at(zone, &["interfaces"]).into_iter().for_each(|id| audit.statement(id, said));
     }
     tree.at(top, &["interfaces"]).into_iter().for_each(|id| audit.statement(id, LINK));
@@ -212,7 +254,7 @@ impl Audit<'_, '_> {
                 .find(|(words, _)| *words == "*" || words.split(' ').any(|one| one == word))
             {
                 Some((_, fate)) => self.statement(id, *fate),
-                None => self.missing(id, &format!("`{word}` below `{}` is not known", tree.word(block))),
+                None => self.missing(id, &format!("unknown statement `{word}` under `{}`", tree.word(block))),
             }
         }
     }
@@ -230,7 +272,7 @@ impl Audit<'_, '_> {
 
     fn missing(&mut self, id: Id, what: &str) {
         self.report.finding(self.tree.line(id), what, Effect::Missing, None);
-        self.judged.push((id, format!("not here: {what}")));
+        self.judged.push((id, what.to_owned()));
     }
 
     fn interface(&mut self, id: Id, units: &Units<'_>) {
@@ -242,7 +284,7 @@ impl Audit<'_, '_> {
             "interface-set" => return,
             "lo0" => {
                 let families = tree.said(id, &["unit"]).flat_map(|unit| tree.said(unit, &["family"]));
-                let what = "the packet filter of lo0, which guards the firewall itself";
+                let what = "the firewall filter on lo0, which protects the device itself, is not imported";
                 return families
                     .filter_map(|id| tree.at(id, &["filter"]))
                     .for_each(|id| self.missing(id, what));
@@ -254,11 +296,17 @@ impl Audit<'_, '_> {
         for (full, zone) in units.of_interface(name).filter_map(|(full, unit)| Some((full, unit.zone?))) {
             let unit = tree.at(id, &["unit", &full[name.len() + 1..]]).unwrap_or(id);
             if let Some(off) = tree.at(id, &["disable"]).or(tree.at(unit, &["disable"])) {
-                self.missing(off, &format!("{full} is switched off: give it no port in zone {zone}"));
+                self.missing(
+                    off,
+                    &format!(
+                        "{full} is disabled in Junos; do not configure a [[port]] for it in zone {zone}"
+                    ),
+                );
             } else if name == "st0" {
                 self.missing(
                     unit,
-                    "IPsec tunnels (st0): the rules of their zones are here, their encryption is not",
+                    "IPsec tunnels (st0) are not supported: the policies of their zones are imported, but \
+                     Tidegate does not encrypt the traffic",
                 );
             }
         }

@@ -37,19 +37,19 @@ pub(super) fn read(tree: &WordTree<'_>, id: Id) -> ReadTerm {
         match tree.word(field) {
             "protocol" => match protocol(value) {
                 Some(protocol) => term.protocol = protocol,
-                None => unknown = Some(format!("protocol {value} is not known")),
+                None => unknown = Some(format!("unknown protocol {value}")),
             },
             "destination-port" | "source-port" => match ports(value) {
                 Some(ports) if tree.word(field) == "source-port" => term.source_port = Some(ports),
                 Some(ports) => term.destination_port = Some(ports),
-                None => unknown = Some(format!("port {value} is not known")),
+                None => unknown = Some(format!("unknown port {value}")),
             },
             "inactivity-timeout" => read.timeout = timeout(value),
             "alg" | "application-protocol" => read.alg = HELPERS.into_iter().find(|helper| *helper == value),
             "icmp-type" | "icmp6-type" => kind = Some((tree.word(field), value)),
             "icmp-code" | "icmp6-code" => code = value,
             "description" | "term" => {}
-            other => unknown = Some(format!("{other} cannot be matched on here")),
+            other => unknown = Some(format!("Tidegate cannot match on `{other}`")),
         }
     }
     if let Some((field, value)) = kind {
@@ -59,18 +59,20 @@ pub(super) fn read(tree: &WordTree<'_>, id: Id) -> ReadTerm {
             // No query has another code.
             Some(IcmpKind::Query(query)) if code == "0" => term.icmp_type = Some(query),
             Some(_) => needs_no_rule = true,
-            None => unknown = Some(format!("{field} {value} cannot be matched on here")),
+            None => unknown = Some(format!("Tidegate cannot match on `{field} {value}`")),
         }
     }
     if kind.is_none() && code != "0" {
-        unknown = Some("a code of ICMP without its type cannot be matched on here".to_owned());
+        unknown = Some("Tidegate cannot match on an ICMP code without an ICMP type".to_owned());
     }
     let has_ports = term.source_port.is_some() || term.destination_port.is_some();
     if has_ports && !WITH_PORTS.contains(&term.protocol) {
-        unknown.get_or_insert_with(|| "its protocol has no ports".to_owned());
+        unknown.get_or_insert_with(|| {
+            "ports are specified, but the protocol is not TCP, UDP or SCTP".to_owned()
+        });
     }
     if term.protocol == 0 {
-        unknown.get_or_insert_with(|| "no protocol is named".to_owned());
+        unknown.get_or_insert_with(|| "no protocol is specified".to_owned());
     }
     read.wider = unknown.is_some().then_some(match term.protocol {
         0 => Wider::Any,

@@ -136,7 +136,7 @@ impl<'t> WordTree<'t> {
             None if self.node(parent).depth >= DEPTH_MAX => {
                 return Err(ImportRefusal::new(
                     line,
-                    format!("more than {DEPTH_MAX} words below one another"),
+                    format!("the configuration is nested more than {DEPTH_MAX} levels deep"),
                 ));
             }
             None => {

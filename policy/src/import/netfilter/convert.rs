@@ -101,11 +101,14 @@ fn filter(
     };
     let mut list = pass(walker, Packets::First, forth)?;
     for (packets, hooks, what) in
-        [(Packets::Later, forth, "later packets"), (Packets::Answers, back, "answers")]
+        [(Packets::Later, forth, "later packets"), (Packets::Answers, back, "replies")]
     {
         let further = pass(walker, packets, hooks)?;
         for place in closing(&list, &further, view.work)? {
-            let why = format!("flows whose {what} the source drops are denied from their first packet");
+            let why = format!(
+                "the ruleset drops the {what} of some flows, so Tidegate denies those flows from the \
+                 first packet"
+            );
             walker.report.finding(place, &why, Effect::DeniesMore, Some(walker.ruleset.name(place)));
         }
         list = both(&list, &further, view.work)?;
@@ -153,24 +156,26 @@ fn open_families(walker: &mut Walker<'_>, hook: Hook, known: &[IpFamily]) -> Ran
     let mut open = Ranges::default();
     for (family, name, program) in [(IpFamily::V4, "IPv4", "iptables"), (IpFamily::V6, "IPv6", "ip6tables")] {
         let why = if !known.contains(&family) {
-            format!("no file has the rules of {name}: add what {program}-save prints")
+            format!("no file contains {name} rules; add the output of {program}-save as another file")
         } else if family == IpFamily::V6
             && !is_filtered(family)
             && (hook == Hook::Forward || is_filtered(IpFamily::V4))
         {
-            "the source has no firewall for IPv6, and lets it pass: write rules for it, if it is used"
+            "the ruleset does not filter IPv6, and this unrestricted access is not imported; add rules if \
+             you use IPv6"
                 .to_owned()
         } else {
             if !is_filtered(family) && hook == Hook::Forward {
                 let said = format!(
-                    "The source has no rules for forwarded {name}, so the policy lets it pass as well"
+                    "The ruleset does not filter forwarded {name} traffic, so the imported policy also \
+                     permits it"
                 );
                 walker.report.remarks.push(said);
             }
             open = open.or(&family.addresses());
             continue;
         };
-        walker.report.finding(0, &why, Effect::LeftOut, Some(&format!("{name} {way}")));
+        walker.report.finding(0, &why, Effect::LeftOut, Some(&format!("{name} {way} (now denied)")));
     }
     open
 }

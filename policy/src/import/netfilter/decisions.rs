@@ -79,7 +79,7 @@ impl Decision {
 
 pub(super) fn push(list: &mut Vec<Decision>, decision: Decision) -> Result<(), TooLarge> {
     if list.len() >= DECISIONS_MAX {
-        return Err(TooLarge { at: decision.place, of: "rules than a policy holds" });
+        return Err(TooLarge { at: decision.place, of: "rules than a policy can hold" });
     }
     list.push(decision);
     Ok(())

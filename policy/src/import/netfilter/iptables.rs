@@ -5,7 +5,7 @@ use super::iptables_rule;
 use super::numbers::IpFamily;
 use super::ruleset::{Base, Chain, DSTNAT, Hook, Place, Ruleset, SRCNAT, Table};
 
-const EXPORT: &str = "save what `iptables-save -c` prints, as root";
+const EXPORT: &str = "run `iptables-save -c` as root and import its output";
 
 /// Adds the tables of a file, and returns the families that it is about.
 pub(super) fn read(text: &str, file: usize, ruleset: &mut Ruleset) -> Result<Vec<IpFamily>, ImportRefusal> {
@@ -23,18 +23,20 @@ pub(super) fn read(text: &str, file: usize, ruleset: &mut Ruleset) -> Result<Vec
                     .iter()
                     .any(|table| !table.is_saved && comment.contains(&format!("`{}'", table.name)))
             {
-                let said = "nft has changed this table, and iptables cannot show it";
-                let help: &str = "save what `nft -j list ruleset` prints, and name that file before this one, \
-                    with --from nftables";
+                let said = "this table was modified with nft, and iptables-save cannot show it";
+                let help: &str = "save the output of `nft -j list ruleset`, and import with --from \
+                    nftables, giving that file before this one";
                 return Err(ImportRefusal::new(number, said).help(help));
             }
             if comment.contains("iptables-legacy tables present")
                 || comment.contains("ip6tables-legacy tables present")
             {
-                let help = "name what iptables-legacy-save prints as a further file, and delete this line";
-                return Err(
-                    ImportRefusal::new(number, "the kernel has further rules, of iptables-legacy").help(help)
-                );
+                let help = "add the output of iptables-legacy-save as another file, and delete this line";
+                return Err(ImportRefusal::new(
+                    number,
+                    "the kernel also has iptables-legacy rules, which this file does not contain",
+                )
+                .help(help));
             }
             if let Some(named) = family_in_header(line) {
                 (family, is_nft_view) = (named, line.contains("(nf_tables)"));
@@ -51,11 +53,13 @@ pub(super) fn read(text: &str, file: usize, ruleset: &mut Ruleset) -> Result<Vec
                     ..Table::default()
                 };
                 if priority(name, Hook::Input).is_none() {
-                    return Err(refuse(&format!("iptables has no table `{name}`")));
+                    return Err(refuse(&format!("unknown iptables table `{name}`")));
                 }
                 open = Some((table, number));
             } else if line.starts_with(['-', ':']) || line.starts_with('[') && line.contains("] -A ") {
-                return Err(refuse("this line is in no table: `*filter` or the like must come before it"));
+                return Err(refuse(
+                    "this line is outside a table (expected a header such as `*filter` before it)",
+                ));
             }
             // Else a prompt, or what a terminal adds.
             continue;
@@ -84,38 +88,43 @@ pub(super) fn read(text: &str, file: usize, ruleset: &mut Ruleset) -> Result<Vec
                     drops: policy == Some("DROP"),
                     only: None,
                 }),
-                _ => return Err(refuse("a built-in chain has the policy ACCEPT or DROP, any other has `-`")),
+                _ => {
+                    return Err(refuse(
+                        "invalid chain policy: expected ACCEPT or DROP for a built-in chain, or `-` for a \
+                         user-defined chain",
+                    ));
+                }
             };
             let chain =
                 Chain { place: ruleset.add_place(place(format!("{name}-policy"))), base, rules: Vec::new() };
             if table.chains.insert(name.to_owned(), chain).is_some() {
-                return Err(refuse(&format!("the chain {name} is declared twice")));
+                return Err(refuse(&format!("chain {name} is declared twice")));
             }
         } else if !line.is_empty() {
             let counted = line.strip_prefix('[').and_then(|rest| rest.split_once(']'));
             let packets = counted.and_then(|(counters, _)| counters.split(':').next()?.parse().ok());
             let words = words(counted.map_or(line, |(_, rule)| rule))
-                .ok_or_else(|| refuse("a quote is not closed"))?;
+                .ok_or_else(|| refuse("missing closing quote"))?;
             let (name, words) = match words.as_slice() {
                 [append, name, words @ ..] if append == "-A" || append == "--append" => (name, words),
-                _ => return Err(refuse("this is no rule (`-A`), no chain (`:`) and no COMMIT")),
+                _ => return Err(refuse("expected a rule (`-A`), a chain declaration (`:`) or COMMIT")),
             };
             let (mut rule, comment) =
                 iptables_rule::read(words, family, table).map_err(|said| refuse(&said))?;
             rule.place = ruleset.add_place(Place { comment, packets, ..place(format!("{name}-{number}")) });
             let chain = table.chains.get_mut(name);
-            chain.ok_or_else(|| refuse(&format!("the chain {name} is not declared")))?.rules.push(rule);
+            chain.ok_or_else(|| refuse(&format!("chain {name} is not declared")))?.rules.push(rule);
         }
     }
     if let Some((table, line)) = open {
-        let said = format!("the file ends within the table `{}`, before its COMMIT", table.name);
+        let said = format!("the file ends inside table `{}`, before its COMMIT", table.name);
         return Err(ImportRefusal::new(line, said).help(EXPORT));
     }
     // Without any rules of its family, the program prints nothing.
     let is_blank = text.lines().all(|line| line.trim().is_empty() || line.starts_with('#'));
     if families.is_empty() && !(is_blank && file > 0) {
         let help = if text.contains("\"nftables\"") { "import it with --from nftables" } else { EXPORT };
-        return Err(ImportRefusal::new(0, "this is not what iptables-save prints").help(help));
+        return Err(ImportRefusal::new(0, "the file is not iptables-save output").help(help));
     }
     families.push(family);
     Ok(families)

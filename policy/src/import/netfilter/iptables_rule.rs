@@ -91,11 +91,11 @@ struct RuleOption<'o> {
 
 impl<'o> RuleOption<'o> {
     fn value(&self) -> Result<&'o str, String> {
-        self.values.first().copied().ok_or_else(|| format!("{} has no value", self.name))
+        self.values.first().copied().ok_or_else(|| format!("option {} requires a value", self.name))
     }
 
     fn wrong(&self) -> String {
-        format!("`{} {}` cannot be read", self.name, self.values.join(" "))
+        format!("cannot parse `{} {}`", self.name, self.values.join(" "))
     }
 
     /// The one value, as `read` understands it.
@@ -147,7 +147,7 @@ fn options(words: &[String]) -> Result<Vec<RuleOption<'_>>, String> {
                     word.split_once('=').map_or((word, Vec::new()), |(name, value)| (name, vec![value]));
                 if !word.starts_with("--") && word.len() > 2 {
                     return Err(format!(
-                        "`{word}` cannot be read: an option and its value must be separate words"
+                        "cannot parse `{word}`: an option and its value must be separate words"
                     ));
                 }
                 let (name, owner): (&str, Option<usize>) = resolve_option(name, &options)?;
@@ -159,7 +159,7 @@ fn options(words: &[String]) -> Result<Vec<RuleOption<'_>>, String> {
                 last.negated |= std::mem::take(&mut negated);
                 last.values.push(word);
             }
-            None => return Err(format!("`{word}` is no option")),
+            None => return Err(format!("expected an option, found `{word}`")),
         }
     }
     if negated { Err("the rule ends with `!`".to_owned()) } else { Ok(options) }
@@ -216,9 +216,10 @@ fn module(name: &str, find: &FindOption<'_>, missing: &mut Vec<String>) -> Optio
         }
         "rpfilter" => assume(find("--invert").is_none(), REVERSE_PATH),
         // Nothing comes out of IPsec here.
-        "policy" if value("--dir") == Some("in") && value("--pol").is_some() => {
-            assume(value("--pol") == Some("none"), "traffic out of IPsec: there is none here")
-        }
+        "policy" if value("--dir") == Some("in") && value("--pol").is_some() => assume(
+            value("--pol") == Some("none"),
+            "IPsec is not supported; all traffic is treated as received without IPsec",
+        ),
         _ => Some(Test::unknown(&format!("-m {name}"))),
     }
 }
@@ -236,7 +237,7 @@ fn test(option: &RuleOption<'_>, family: IpFamily) -> Result<Test, String> {
             match option.read(|text| addresses(text, family))? {
                 Some(addresses) if option.name == "--ctorigdst" => Test::OriginalAddress(addresses),
                 Some(addresses) => Test::Address(end, addresses),
-                None => Test::unknown("a netmask with gaps"),
+                None => Test::Unknown("non-contiguous netmasks are not supported".into()),
             }
         }
         "-i" | "--in-interface" | "-o" | "--out-interface" => {
@@ -296,9 +297,9 @@ fn test(option: &RuleOption<'_>, family: IpFamily) -> Result<Test, String> {
         "--ctdir" => Test::Reply.negated_if(!option.read(Some)?.eq_ignore_ascii_case("REPLY")),
         "--src-type" | "--dst-type" => list(&|name| Test::address_type(end, name))?,
         "--pkt-type" => Test::Is(matches!(&*option.read(Some)?.to_ascii_lowercase(), "unicast" | "host")),
-        "--match-set" => {
-            Test::Unknown(format!("iptables-save does not show the ipset {}", option.value()?).into())
-        }
+        "--match-set" => Test::Unknown(
+            format!("iptables-save does not show the contents of ipset {}", option.value()?).into(),
+        ),
         name => Test::unknown(name),
     })
 }
@@ -306,7 +307,7 @@ fn test(option: &RuleOption<'_>, family: IpFamily) -> Result<Test, String> {
 fn target(option: &RuleOption<'_>, table: &Table, find: &FindOption<'_>) -> Result<Target, String> {
     let name = option.value()?;
     let nat = |key: &str, target: fn(NatTarget) -> Target| {
-        let to = find(key).ok_or_else(|| format!("{name} has no {key}"))?;
+        let to = find(key).ok_or_else(|| format!("target {name} requires {key}"))?;
         // Without an address, or with ports that are shifted.
         let is_odd = to.value()?.starts_with(':') || to.value()?.contains('/');
         if is_odd {

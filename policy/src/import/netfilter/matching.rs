@@ -11,10 +11,12 @@ use super::ruleset::{CONNTRACK, DSTNAT, End, Hook, SRCNAT, Test};
 use super::zones::Zones;
 use std::rc::Rc;
 
-pub(super) const OWN_UNKNOWN: &str = "it depends on the router's own addresses: name them with --address";
-const EVERY_ADDRESS: &str =
-    "services are the same for every address of a node; --address tells which there are";
-const BEFORE_DNAT: &str = "rules here see the server, and not the outside address that a flow came to";
+pub(super) const OWN_UNKNOWN: &str =
+    "the rule depends on the router's own addresses; specify them with --address";
+const EVERY_ADDRESS: &str = "`services` cannot match on individual addresses of a node; specify the \
+    router's addresses with --address";
+const BEFORE_DNAT: &str =
+    "Tidegate rules match the destination after DNAT, not the original address and port";
 
 /// Packets of a flow that netfilter may treat differently.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -151,7 +153,8 @@ impl View<'_> {
                     Packets::Answers => &holds[1..],
                     Packets::Later => &holds[2..],
                 };
-                let doubt = segments.contains(&false).then(|| "rules here cannot ask for TCP flags".into());
+                let doubt =
+                    segments.contains(&false).then(|| "Tidegate rules cannot match on TCP flags".into());
                 let tcp = self.all.with(Axis::Service, &numbers::whole(&Ranges::of([TCP])));
                 tcp.filter(|_| segments.contains(&true)).map(|flows| (flows, doubt)).into_iter().collect()
             }
@@ -162,7 +165,10 @@ impl View<'_> {
             | Test::OriginalPort(_)
                 if is_untracked =>
             {
-                vec![(self.all.clone(), Some("it asks for a connection before the kernel tracks it".into()))]
+                vec![(
+                    self.all.clone(),
+                    Some("the rule matches on connection state in a chain that runs before conntrack".into()),
+                )]
             }
             Test::State { new, established } => {
                 self.all_if(if self.packets == Packets::First { *new } else { *established })

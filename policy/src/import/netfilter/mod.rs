@@ -63,9 +63,15 @@ pub(super) fn import(vendor: Vendor, text: &str, options: &Options<'_>) -> Resul
     let draft = convert::convert(&ruleset, &zones, &known, &mut report).map_err(|too_large| {
         let said = format!("the ruleset needs more {}", too_large.of);
         let help = match too_large.of {
-            rules::SERVICES => "import it without the chain or table that bans addresses at `input`: that can stay on the node",
-            _ => "chains at one hook multiply each other, as do returns and zones of unlike interfaces: \
-                    join the chains, put addresses and ports into sets, or give each interface a zone",
+            rules::SERVICES => {
+                "import the ruleset without the chain or table that bans addresses at the `input` hook; \
+                 that table can stay on the node"
+            }
+            _ => {
+                "the size grows with several base chains on one hook, `return` rules, and zones whose \
+                 interfaces have different rules; merge the chains, put addresses and ports into sets, or \
+                 give each interface its own zone"
+            }
         };
         ruleset.refusal(too_large.at, &said).help(help)
     })?;
@@ -80,32 +86,38 @@ pub(super) fn import(vendor: Vendor, text: &str, options: &Options<'_>) -> Resul
 /// What holds for the whole import.
 fn advise(draft: &Draft, zones: &Zones, options: &Options<'_>, report: &mut ImportReport) {
     let each = zones.zones.iter().map(|zone| format!("{} ({})", zone.name, zones.describe(zone)));
-    report.remarks.insert(0, format!("Zones, which --zone names: {}", each.collect::<Vec<_>>().join(", ")));
+    report.remarks.insert(0, format!("Zones (set with --zone): {}", each.collect::<Vec<_>>().join(", ")));
     for (wildcard, place) in zones.wildcards.iter().filter(|_| !options.zones.is_empty()) {
         if zones.matching(wildcard).is_empty() {
             report.finding(
                 *place,
-                &format!("no interface fits {wildcard}: name one with --zone"),
+                &format!(
+                    "no known interface matches the wildcard {wildcard}; add the interfaces with --zone"
+                ),
                 Effect::Missing,
                 None,
             );
         } else {
             report.remarks.push(format!(
-                "{wildcard} stands for the interfaces that are named here, not for later ones"
+                "The wildcard {wildcard} covers only the interfaces known at import time, not interfaces \
+                 added later"
             ));
         }
     }
     if !draft.nat_pool.is_empty() && zones.own().is_none() {
-        let said = "If a [[nat_pool]] has the address of an interface, say so with --address: the node needs ports of it, too";
+        let said = "If a [[nat_pool]] contains an interface address, import again with --address: the \
+            node also needs ports on that address for its own connections";
         report.remarks.push(said.to_owned());
     }
     if nat::says_interface(draft) {
-        let said = "NAT uses \"interface\", which works on a node in no cluster. In a cluster the address is that of a [[group]]";
+        let said = "NAT rules use \"interface\", which works only on a standalone node. In a cluster, use \
+            a virtual address of a [[group]] instead";
         report.remarks.push(said.to_owned());
     }
     if !draft.destination_nat.is_empty() {
         report.remarks.push(
-            "A program of the node that waits at a forwarded port keeps the server from getting its flows"
+            "A local process that listens on a forwarded port takes precedence: it receives the \
+             connections instead of the server"
                 .to_owned(),
         );
     }

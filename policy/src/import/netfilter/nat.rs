@@ -19,8 +19,8 @@ use tidegate_rules::{NAT_ADDRESSES_MAX, NAT_TABLES_MAX};
 const LIST_MAX: usize = 64;
 /// Up to so many ranges of ports each gets a table, which clusters of every format take.
 const TABLES_OF_PORTS_MAX: usize = 4;
-const TABLES: &str = "NAT tables than a policy holds";
-const IPV6: &str = "IPv6 addresses are not translated here";
+const TABLES: &str = "NAT rules than a policy can hold";
+const IPV6: &str = "IPv6 NAT cannot be imported";
 
 /// `protocol`, `destination_port` and `port` of a table.
 type PortKeys = (Vec<String>, Vec<String>, Option<u16>);
@@ -70,13 +70,13 @@ impl NatWriter<'_> {
             let lost = match decision.fate {
                 Fate::Dnat(_) if is_v6 => Some(IPV6),
                 Fate::Dnat(NatTarget { addresses: (first, last), .. }) if first != last => {
-                    Some("a port forward leads to one server here, not to several")
+                    Some("destination NAT to more than one server is not supported")
                 }
                 Fate::Dnat(NatTarget { addresses: (server, _), .. })
                     if !numbers::unicast().contains(server)
                         || own.as_ref().is_some_and(|own| own.contains(server)) =>
                 {
-                    Some("flows cannot be redirected to the node itself")
+                    Some("redirecting traffic to the node itself is not supported")
                 }
                 Fate::Dnat(NatTarget { addresses: (server, _), .. })
                     if !numbers::to_address(server).is_ipv4() =>
@@ -84,11 +84,11 @@ impl NatWriter<'_> {
                     Some(IPV6)
                 }
                 Fate::Dnat(to) if port_keys(&wider, to.ports).is_none() => {
-                    Some("a port forward cannot change ports in this way here")
+                    Some("destination NAT does not support this port mapping")
                 }
                 _ if !is_exact && is_local && wider[Axis::Kind].contains(PLAIN) => Some(OWN_UNKNOWN),
                 _ if !is_exact => {
-                    Some("a port forward asks only for zone, addresses, protocol and port here")
+                    Some("destination NAT can match only on zone, addresses, protocol and destination port")
                 }
                 _ => None,
             };
@@ -110,7 +110,10 @@ impl NatWriter<'_> {
             // With a table for the wider flows, none of these is translated any more.
             let flows = if hides && !is_v6 { wider } else { decision.flows.clone() };
             let is_wider = flows != decision.flows;
-            let why = decision.doubt.as_deref().or(lost).or(is_wider.then_some("a drop among port forwards"));
+            let why = decision.doubt.as_deref().or(lost).or(is_wider.then_some(
+                "this drop precedes a port forward and was widened, because destination NAT can match \
+                 only on zone, addresses, protocol and destination port",
+            ));
             self.name_denial(decision, why, report);
             for flows in reaching(list, i, flows, self.work)? {
                 let denial = |flows| Decision {
@@ -155,7 +158,7 @@ impl NatWriter<'_> {
                 fate if fate.stops() => Err(decision.doubt.as_deref()),
                 _ if is_v6 => Err(Some(IPV6)),
                 _ if !taken_from_others((list, &overlaps), i, &wider, self.work)?.is_empty() => {
-                    Err(Some("source NAT asks only for zones and addresses here"))
+                    Err(Some("source NAT can match only on zones and addresses"))
                 }
                 Fate::Snat(addresses) => self.outside(addresses, &wider, objects).map_err(Some),
                 Fate::Masquerade => Ok("interface".to_owned()),
@@ -342,7 +345,7 @@ impl NatWriter<'_> {
         if self.pools.iter().any(|((a, b), _)| *a <= last && first <= *b)
             || taken + last - first >= NAT_ADDRESSES_MAX as u128
         {
-            return Err("pools of outside addresses cannot overlap here, or have more than 65536 addresses");
+            return Err("NAT pools cannot overlap or contain more than 65536 addresses in total");
         }
         let name = self.names.name(&format!("pool-{}", numbers::to_address(first)), |_| true);
         let pool =

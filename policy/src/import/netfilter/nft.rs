@@ -9,9 +9,9 @@ use super::ruleset::{Base, Chain, End, Hook, Place, Rule, Ruleset, Table, Target
 use serde_json::Value;
 use std::collections::BTreeMap;
 
-const EXPORT: &str = "save what `nft -j list ruleset` prints, as root";
-const OTHER_TABLES: &str =
-    "if it may be left out, save the others: `nft -j list table FAMILY NAME` for each, all into one file";
+const EXPORT: &str = "run `nft -j list ruleset` as root and import its output";
+const OTHER_TABLES: &str = "if this table is not needed, run `nft -j list table FAMILY NAME` for each of \
+    the other tables and save all output in one file";
 /// Tables that hold the services of a running node.
 const OWN_TABLES: [&str; 2] = ["tidegate", "tidegate_running"];
 
@@ -27,7 +27,7 @@ pub(super) fn read(
     let mut tables: Vec<((&str, &str), Listed<'_>)> = Vec::new();
     let mut indexes = BTreeMap::new();
     for document in &documents {
-        let wrong = || ImportRefusal::new(0, "this JSON is no list of a ruleset").help(EXPORT);
+        let wrong = || ImportRefusal::new(0, "the JSON is not an nftables ruleset").help(EXPORT);
         for item in document["nftables"].as_array().ok_or_else(wrong)? {
             let (kind, object) = item.as_object().and_then(|item| item.iter().next()).ok_or_else(wrong)?;
             if kind == "metainfo" {
@@ -44,12 +44,13 @@ pub(super) fn read(
     }
     tables.retain(|((family, name), _)| *family != "inet" || !OWN_TABLES.contains(name));
     if tables.is_empty() {
-        let help = "if iptables-legacy has the rules, save what `iptables-legacy-save -c` prints, and use --from iptables";
+        let help = "if the router uses iptables-legacy, import the output of `iptables-legacy-save -c` \
+            with --from iptables";
         return Err(ImportRefusal::new(0, "the ruleset is empty").help(help));
     }
     for (key, listed) in &tables {
         if is_dormant(*key, listed)? {
-            report.remarks.push(format!("The table {} {} is dormant, and left out", key.0, key.1));
+            report.remarks.push(format!("Table {} {} is dormant and was skipped", key.0, key.1));
             continue;
         }
         let table = table(*key, listed, ruleset, report)?;
@@ -72,14 +73,17 @@ pub(super) fn documents(source: &str) -> Result<Vec<Value>, ImportRefusal> {
             Some(Err(error)) => {
                 let line = source[..at].matches('\n').count() + error.line();
                 let refusal = match error.is_eof() {
-                    true => ImportRefusal::new(line as u32, "the JSON is cut off").help(format!(
-                        "{EXPORT}. Old releases of nft stop at a dormant table: delete that first"
+                    true => ImportRefusal::new(line as u32, "the JSON is truncated").help(format!(
+                        "{EXPORT}. Old versions of nft stop printing at a dormant table; delete that \
+                         table first"
                     )),
-                    false => ImportRefusal::new(
-                        line as u32,
-                        format!("the JSON is broken at column {}", error.column()),
-                    )
-                    .help(format!("{EXPORT}, into a file: a terminal breaks its long line")),
+                    false => {
+                        ImportRefusal::new(line as u32, format!("invalid JSON at column {}", error.column()))
+                            .help(format!(
+                                "{EXPORT}. Redirect the output to a file, because copying from a terminal \
+                                 breaks the long line"
+                            ))
+                    }
                 };
                 return Err(refusal);
             }
@@ -91,17 +95,18 @@ pub(super) fn documents(source: &str) -> Result<Vec<Value>, ImportRefusal> {
         let help = match source.lines().any(|line| line.trim() == "COMMIT") {
             true => "import it with --from iptables".to_owned(),
             false => format!(
-                "{EXPORT}. Of a file that is not in force: unshare -n sh -c 'nft -f FILE; nft -j list ruleset'"
+                "{EXPORT}. To convert a ruleset file that is not loaded, run: unshare -n sh -c 'nft -f \
+                 FILE; nft -j list ruleset'"
             ),
         };
-        return Err(ImportRefusal::new(0, "this is no JSON of nftables").help(help));
+        return Err(ImportRefusal::new(0, "the file is not nftables JSON").help(help));
     }
     Ok(documents)
 }
 
 fn is_dormant((family, name): (&str, &str), listed: &Listed<'_>) -> Result<bool, ImportRefusal> {
     let Some((_, table)) = listed.iter().find(|(kind, _)| *kind == "table") else {
-        let said = format!("the table {family} {name} is not listed itself");
+        let said = format!("the JSON refers to table {family} {name} but does not define it");
         return Err(ImportRefusal::new(0, said).help(EXPORT));
     };
     let flags: Vec<_> = match &table["flags"] {
@@ -111,7 +116,7 @@ fn is_dormant((family, name): (&str, &str), listed: &Listed<'_>) -> Result<bool,
     };
     // Release 1.0.6 prints freed memory in place of a single flag.
     if !flags.iter().all(|flag| matches!(*flag, "dormant" | "owner" | "persist")) {
-        let said = format!("table {family} {name}: JSON does not show its flags, so it may be dormant");
+        let said = format!("table {family} {name} may be dormant: the JSON does not show its flags");
         return Err(ImportRefusal::new(0, said).help(OTHER_TABLES));
     }
     Ok(flags.contains(&"dormant"))
@@ -162,7 +167,12 @@ fn table(
             // A rule with an empty map keeps its position, by which it is paired with a line of `iptables-save`.
             rules.push(Rule { place, ..Rule::default() });
         }
-        table.chains.get_mut(chain).ok_or_else(|| refuse("its chain is not listed"))?.rules.extend(rules);
+        table
+            .chains
+            .get_mut(chain)
+            .ok_or_else(|| refuse("the rule's chain is missing from the JSON"))?
+            .rules
+            .extend(rules);
     }
     ruleset.set_names.extend(objects.address_sets);
     let is_harmless = |target: &Target| {
@@ -177,8 +187,9 @@ fn table(
         let Some(chain) = table.chains.get_mut(text(&listed["name"])) else { continue };
         let (hook, drops) = (text(&listed["hook"]), listed["policy"] == "drop");
         let priority = listed["prio"].as_i64().filter(|_| drops || listed["policy"] == "accept");
-        let priority = priority
-            .ok_or_else(|| ruleset.refusal(chain.place, "it has no priority or policy").help(EXPORT))?;
+        let priority = priority.ok_or_else(|| {
+            ruleset.refusal(chain.place, "the base chain has no priority or policy").help(EXPORT)
+        })?;
         let base = |hook, priority, only| {
             Some(Base { hook, priority, is_nat: listed["type"] == "nat", drops, only })
         };
@@ -196,12 +207,13 @@ fn table(
                 base(Hook::Postrouting, i64::MAX, on_devices(End::Destination))
             }
             ("arp", ..) | ("bridge", "forward", _) => {
-                let why = "filters of ARP, and between the ports of a bridge, do not exist here";
+                let why = "ARP filtering and filtering between bridge ports are not supported";
                 report.finding(chain.place, why, Effect::Missing, None);
                 None
             }
             _ => {
-                let said = "it drops packets, and JSON does not say of which interfaces";
+                let said =
+                    "the chain can drop packets, but the JSON does not show which interfaces it applies to";
                 return Err(ruleset.refusal(chain.place, said).help(OTHER_TABLES));
             }
         };

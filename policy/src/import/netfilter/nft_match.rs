@@ -6,7 +6,8 @@ use super::ruleset::{End, REVERSE_PATH, SEGMENTS, Test};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
-const HIDDEN_NAME: &str = "JSON hides the wildcards in this set of interfaces: write a rule for each";
+const HIDDEN_NAME: &str =
+    "the JSON does not show the wildcards in this interface set; write a separate rule for each wildcard";
 
 /// Bits of `ct state` and `ct status`.
 const CT_STATES: [(&str, u128); 5] =
@@ -58,7 +59,7 @@ impl<'j> NamedObjects<'j> {
     pub(super) fn test(&mut self, body: &'j Value, missing: &mut Vec<String>) -> Result<Test, String> {
         let (left, right, operator) = (&body["left"], &body["right"], text(&body["op"]));
         if left.is_null() || right.is_null() {
-            return Err("a `match` lacks one of its sides".to_owned());
+            return Err("a `match` has no left or right operand".to_owned());
         }
         if has_unknown_key(left) {
             return Ok(unknown(left));
@@ -111,7 +112,7 @@ impl<'j> NamedObjects<'j> {
         let mut default = None;
         for pair in pairs {
             let Some([key, value]) = pair.as_array().map(Vec::as_slice) else {
-                return Err("an element of its map is no pair".to_owned());
+                return Err("a map element is not a key-value pair".to_owned());
             };
             match plain(key) == "*" {
                 true => default = Some(value),
@@ -142,10 +143,12 @@ impl<'j> NamedObjects<'j> {
         let set = self
             .find("set", name)
             .or(self.find("map", name))
-            .ok_or_else(|| format!("the set {name} is not listed"))?;
+            .ok_or_else(|| format!("set {name} is missing from the JSON"))?;
         let flags = set["flags"].to_string();
         if self.filled.contains(name) || flags.contains("timeout") || flags.contains("dynamic") {
-            missing.push(format!("the set {name} changes, and is taken as it is now"));
+            missing.push(format!(
+                "set {name} is dynamic and is imported as a snapshot; later changes are not tracked"
+            ));
         }
         Ok((set.get("elem").map_or(&[][..], list), Some(name)))
     }
@@ -158,8 +161,9 @@ impl<'j> NamedObjects<'j> {
         if passing.is_empty() {
             return one_of(left, &lasting);
         }
-        let doubt =
-            Test::Unknown(format!("elements of the set {} come and go", set.unwrap_or_default()).into());
+        let doubt = Test::Unknown(
+            format!("elements of set {} are dynamic or can expire", set.unwrap_or_default()).into(),
+        );
         Test::any([one_of(left, &lasting), Test::All(vec![one_of(left, &passing), doubt])])
     }
 }

@@ -136,7 +136,9 @@ fn verdict(verdict: &Value) -> Target {
         ("goto", to) => Target::Goto(text(&to["target"]).to_owned()),
         ("tproxy", _) => Target::redirect(),
         ("", _) => Target::Unknown(
-            "JSON hides what it does, such as the rules of `jump { ... }`: give the chain a name".into(),
+            "the JSON does not show the rule's action, such as an anonymous chain (`jump { ... }`); use a \
+             named chain"
+                .into(),
         ),
         (name, _) => Target::unknown(name),
     }
@@ -171,8 +173,8 @@ fn nat(name: &str, body: &Value, to: &Value) -> Target {
         ("redirect", _) => Target::redirect(),
         ("dnat", Some(to)) => Target::Dnat(to),
         (_, Some(to)) => Target::Snat(to),
-        (_, None) => {
-            Target::Unknown(format!("`{name}` to prefixes, or to what is computed, is not taken over").into())
-        }
+        (_, None) => Target::Unknown(
+            format!("`{name}` to a prefix or to a computed address or port is not supported").into(),
+        ),
     }
 }

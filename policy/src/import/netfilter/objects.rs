@@ -82,7 +82,7 @@ impl<'o> Objects<'o> {
         if self.prefixes > PREFIXES_MAX || self.draft.address_set.len() >= ADDRESS_SETS_MAX {
             return Err(TooLarge {
                 at: self.work.at.get(),
-                of: "prefixes or address sets than a policy holds",
+                of: "prefixes or address sets than a policy can hold",
             });
         }
         let written = match self.set_names.get(addresses) {
@@ -142,7 +142,7 @@ impl<'o> Objects<'o> {
             return Ok(name.clone());
         }
         if self.draft.application.len() >= APPLICATIONS_MAX {
-            return Err(TooLarge { at: self.work.at.get(), of: "applications than a policy holds" });
+            return Err(TooLarge { at: self.work.at.get(), of: "applications than a policy can hold" });
         }
         let word = |term: &DraftTerm| {
             let protocol = match term.protocol.into() {

@@ -19,11 +19,11 @@ const SERVICES_MAX: usize = 256;
 /// Sources of the services of all zones.
 const SERVICE_PREFIXES_MAX: usize = 100_000;
 /// What a ruleset needs too many of if its input chains have long lists of addresses.
-pub(super) const SERVICES: &str = "services, or sources of services, than a policy holds";
+pub(super) const SERVICES: &str = "services or service source prefixes than a policy can hold";
 const DESCRIPTION_BYTES_MAX: usize = 255;
-const UNUSED: &str = "unused in the source";
+const UNUSED: &str = "no hits in the original ruleset";
 const MIXED_ZONE: &str =
-    "the source treats the interfaces of one zone differently: give them zones of their own";
+    "the ruleset treats interfaces of the same zone differently; put them in separate zones";
 
 /// Writes rules and zones.
 pub(super) struct RuleWriter<'r> {
@@ -57,7 +57,7 @@ impl RuleWriter<'_> {
             let application = objects.applications(&decision.flows, decision.fate == Fate::Pass)?;
             let wanted = self.ruleset.name(decision.place);
             if application.is_empty() {
-                let why = "rules here name ports of TCP, UDP and SCTP only";
+                let why = "Tidegate rules can match ports only for TCP, UDP and SCTP";
                 self.report.finding(decision.place, why, Effect::LeftOut, Some(wanted));
                 continue;
             }
@@ -86,7 +86,7 @@ impl RuleWriter<'_> {
             for from in self.zones.names(&decision.flows[Axis::In]) {
                 for to in self.zones.names(&decision.flows[Axis::Out]) {
                     if objects.draft.rule.len() >= RULES_MAX {
-                        return Err(TooLarge { at: decision.place, of: "rules than a policy holds" });
+                        return Err(TooLarge { at: decision.place, of: "rules than a policy can hold" });
                     }
                     let name: String = self.ruleset.allocate_name(decision.place, &mut names);
                     if let Some(traffic) = closed_traffic(decision, all) {
@@ -98,17 +98,19 @@ impl RuleWriter<'_> {
         }
         if !closed.is_empty() {
             self.report.remarks.push(format!(
-                "Unlike in the source, these rules deny everything that reaches them: {}",
+                "These widened rules now deny everything that reaches them: {}",
                 closed.join(", ")
             ));
         }
         if !unused.is_empty() {
             let count = unused.len();
             let said = format!(
-                "Rules whose counters are at zero: {count}. Their description begins with \"{UNUSED}\""
+                "Rules with a packet counter of zero: {count}. Their descriptions begin with \"{UNUSED}\""
             );
             self.report.remarks.push(said);
-            self.report.notes.extend(unused.into_iter().map(|place| (place, format!("marked as {UNUSED}"))));
+            self.report
+                .notes
+                .extend(unused.into_iter().map(|place| (place, format!("marked as \"{UNUSED}\""))));
         }
         Ok(())
     }
@@ -183,7 +185,8 @@ impl RuleWriter<'_> {
     ) -> Result<Vec<Flows>, TooLarge> {
         for forward in forwarded {
             if permitted.iter().any(|flows| flows.overlaps(&forward.flows)) {
-                let why = "its ports are left out of `services`, or programs of the node would get its flows";
+                let why = "the forwarded ports are removed from `services`, so that local processes \
+                    cannot receive traffic meant for the server";
                 self.report.finding(
                     forward.place,
                     why,
@@ -202,7 +205,8 @@ impl RuleWriter<'_> {
         if list.len() <= RULES_MAX && services.len() <= APPLICATIONS_MAX {
             return Ok(list);
         }
-        let said = "A policy cannot hold each rule by itself: neighbours that act alike are joined, under the first one's name";
+        let said = "The ruleset exceeds the policy limits, so adjacent rules with the same action were \
+            merged under the name of the first rule";
         self.report.remarks.push(said.to_owned());
         let is_unused =
             |decision: &Decision| self.ruleset.place(decision.place).is_some_and(|p| p.packets == Some(0));

@@ -213,7 +213,7 @@ impl Test {
 
     /// A condition of the source that a policy cannot state.
     pub(super) fn unknown(what: &str) -> Test {
-        Test::Unknown(format!("rules here cannot ask for `{what}`").into())
+        Test::Unknown(format!("Tidegate rules cannot match on `{what}`").into())
     }
 
     pub(super) fn negated_if(self, negated: bool) -> Test {
@@ -271,11 +271,11 @@ pub(super) enum Target {
 
 impl Target {
     pub(super) fn unknown(what: &str) -> Target {
-        Target::Unknown(format!("`{what}` does not exist here").into())
+        Target::Unknown(format!("`{what}` is not supported").into())
     }
 
     pub(super) fn redirect() -> Target {
-        Target::Unknown("flows cannot be redirected to the node itself".into())
+        Target::Unknown("redirecting traffic to the node itself is not supported".into())
     }
 }
 
@@ -287,6 +287,8 @@ pub(super) struct NatTarget {
 }
 
 /// Said of a rule with a limit, which is read as for traffic below that limit.
-pub(super) const LIMIT: &str = "its limit on rate or connections: all traffic counts as below it";
+pub(super) const LIMIT: &str =
+    "the rate or connection limit is not enforced; all traffic is treated as below the limit";
 /// Said of a rule that asks whether the source has a route back.
-pub(super) const REVERSE_PATH: &str = "its check for forged sources (reverse path)";
+pub(super) const REVERSE_PATH: &str =
+    "the reverse-path check is not enforced; no source address is treated as spoofed";

@@ -23,7 +23,8 @@ pub(super) fn survey(ruleset: &Ruleset, report: &mut ImportReport) -> Result<(),
                 let decides =
                     |target: &Target| matches!(target, Target::Drop | Target::Reject | Target::Dnat(_));
                 if base.drops || targets.any(decides) {
-                    let why = "what the node itself sends is neither filtered nor translated here";
+                    let why = "this output chain is not imported: Tidegate does not filter or translate \
+                        traffic that the node itself sends";
                     report.finding(chain.place, why, Effect::Missing, None);
                 }
             }
@@ -36,13 +37,13 @@ pub(super) fn survey(ruleset: &Ruleset, report: &mut ImportReport) -> Result<(),
             } else if !places.is_empty() {
                 report
                     .not_taken
-                    .extend(places.into_iter().map(|place| (place, "nothing jumps to its chain".into())));
+                    .extend(places.into_iter().map(|place| (place, "no rule jumps to this chain".into())));
                 dead.push(name.as_str());
             }
         }
     }
     if !dead.is_empty() {
-        report.remarks.push(format!("Chains that nothing jumps to are left out: {}", dead.join(", ")));
+        report.remarks.push(format!("Skipped unreachable chains: {}", dead.join(", ")));
     }
     let chains = || ruleset.tables.iter().flat_map(|table| table.chains.keys());
     for (start, program) in
@@ -50,7 +51,7 @@ pub(super) fn survey(ruleset: &Ruleset, report: &mut ImportReport) -> Result<(),
     {
         if chains().any(|name| name.starts_with(start)) {
             let said = format!(
-                "The chains of {program} are taken as they are now: what it changes later does not count"
+                "The {program} chains were imported as a snapshot; later changes by {program} are not applied"
             );
             report.remarks.push(said);
         }
@@ -68,8 +69,10 @@ fn follow<'t>(
 ) -> Result<usize, ImportRefusal> {
     let mut depth = depths.get(name).copied().unwrap_or(0);
     if above + depth > DEPTH_MAX {
-        let said = format!("chains jump to each other in a circle, or more than {DEPTH_MAX} deep");
-        return Err(ruleset.refusal(chain.place, &said).help("export the ruleset that is in force"));
+        let said = format!("chain jumps form a loop or are nested more than {DEPTH_MAX} deep");
+        return Err(ruleset
+            .refusal(chain.place, &said)
+            .help("export the ruleset that is loaded in the kernel"));
     }
     if depth > 0 {
         return Ok(depth);
@@ -77,15 +80,19 @@ fn follow<'t>(
     for rule in &chain.rules {
         match &rule.target {
             Target::Hidden(_) => {
-                let help = "save what `iptables-save -c` and `ip6tables-save -c` print, and name these files after this one. \
-                    If they call the table incompatible, first move the rules that nft wrote to a table of another name";
+                let help = "save the output of `iptables-save -c` and `ip6tables-save -c`, and give those \
+                    files after this one. If they report the table as incompatible, first move the rules \
+                    created by nft to a table with a different name";
                 return Err(ruleset
-                    .refusal(rule.place, "iptables made this rule, and JSON hides what it says")
+                    .refusal(
+                        rule.place,
+                        "this rule was created by iptables, and the JSON does not show all of it",
+                    )
                     .help(help));
             }
             Target::Jump(to) | Target::Goto(to) => {
                 let Some(next) = table.chains.get(to).filter(|next| next.base.is_none()) else {
-                    let said = format!("there is no chain {to} that a rule can jump to");
+                    let said = format!("jump target {to} does not exist or is a base chain");
                     return Err(ruleset.refusal(rule.place, &said).help("export the whole ruleset again"));
                 };
                 depth = depth.max(follow(ruleset, table, (to, next), above + 1, depths)?);

@@ -61,8 +61,8 @@ impl Walker<'_> {
                     let inside =
                         self.base_chain(table, (chain, base), View { priority: 0, ..view }, flows)?;
                     if !are_alike(&its, &inside) {
-                        let why =
-                            "it has the priority of NAT, so flows must pass it with both of their addresses";
+                        let why = "this chain has the same priority as NAT, so a flow is permitted only \
+                            if the chain accepts it both before and after translation";
                         self.report.finding(
                             chain.place,
                             why,
@@ -182,7 +182,7 @@ impl Walker<'_> {
         let doubt = match &rule.target {
             Target::Unknown(why) => Some(why.clone()),
             Target::Dnat(_) | Target::Snat(_) | Target::Masquerade if !translates(walk, fate) => {
-                Some("addresses are not translated at this hook here".into())
+                Some("this type of NAT is not supported in this chain or hook".into())
             }
             _ => doubt,
         };
@@ -220,7 +220,7 @@ impl Walker<'_> {
             self.report.finding(rule.place, &format!("{name}: {what}"), Effect::Missing, None);
         }
         if view.path == Path::ToRouter && view.hook == Hook::Input && rule.target == Target::Accept {
-            let why = "services cannot be for multicast or broadcast addresses only";
+            let why = "`services` cannot match on multicast or broadcast destinations";
             if rule.tests.iter().any(is_for_multicast) {
                 self.report.finding(rule.place, why, Effect::LeftOut, Some(name));
             }
@@ -232,9 +232,13 @@ impl Walker<'_> {
             return;
         }
         let said = match mss {
-            Some(_) => "the MSS is lowered for all ports here, to the lowest value of the source".to_owned(),
+            Some(_) => {
+                "MSS clamping now applies to all TCP connections, using the lowest value in the ruleset"
+                    .to_owned()
+            }
             None => format!(
-                "the MTU of routes is not known: mss.all_tcp = {MSS_OF_PPPOE} fits PPPoE, for all ports"
+                "the path MTU is unknown, so all TCP connections are clamped to mss.all_tcp = \
+                 {MSS_OF_PPPOE}, which suits PPPoE"
             ),
         };
         self.report.finding(rule.place, &said, Effect::Missing, None);

@@ -11,7 +11,7 @@ use std::net::IpAddr;
 
 /// The interface of the router itself: no port has it.
 const LOOPBACK: &str = "lo";
-const NAME_EACH: &str = "name each interface with hosts behind it once, in full: --zone lan=eth1,eth2";
+const NAME_EACH: &str = "list each forwarding interface once, by its full name: --zone lan=eth1,eth2";
 
 /// A zone with its interfaces.
 #[derive(Debug)]
@@ -44,14 +44,17 @@ impl Zones {
         let (mut zones, mut names) = (Zones::default(), NameBook::default());
         for (name, interfaces) in asked {
             if names.name(name, |_| true) != *name {
-                let help = "name each zone once, with letters, digits and _ - . only: --zone lan=eth1,eth2";
+                let help = "use each zone name once, with only letters, digits, `_`, `-` and `.` (`any` \
+                    is reserved): --zone lan=eth1,eth2";
                 return Err(
-                    ImportRefusal::new(0, format!("`{name}` cannot be the name of a zone")).help(help)
+                    ImportRefusal::new(0, format!("invalid or duplicate zone name `{name}`")).help(help)
                 );
             }
             if let Some(odd) = interfaces.iter().find(|name| *name == LOOPBACK || name.ends_with(['*', '+']))
             {
-                let said = format!("`{odd}` cannot be an interface of a zone");
+                let said = format!(
+                    "`{odd}` cannot be in a zone: wildcards and the loopback interface are not allowed"
+                );
                 return Err(ImportRefusal::new(0, said).help(NAME_EACH));
             }
             zones.add(name.clone(), interfaces)?;
@@ -90,16 +93,17 @@ impl Zones {
         let wrong = |said: String| Err(ImportRefusal::new(0, said).help(NAME_EACH));
         for interface in interfaces {
             if self.interfaces.contains(interface) {
-                return wrong(format!("the interface {interface} is named twice"));
+                return wrong(format!("interface {interface} is listed twice"));
             }
             self.interfaces.push(interface.clone());
         }
         if interfaces.is_empty() {
-            return wrong(format!("the zone {name} has no interface"));
+            return wrong(format!("zone {name} has no interfaces"));
         }
         if self.interfaces.len() > ZONES_MAX {
             let said = format!("there are more than {ZONES_MAX} interfaces");
-            return Err(ImportRefusal::new(0, said).help("leave out the tables of containers and machines"));
+            return Err(ImportRefusal::new(0, said)
+                .help("import the ruleset without the tables for containers and virtual machines"));
         }
         let members = Ranges::span(first as u128, self.interfaces.len() as u128 - 1);
         self.zones.push(ImportedZone { name, members });

@@ -107,7 +107,8 @@ set applications application rpc protocol tcp rpc-program-number 100003
         assert_eq!(findings.len(), usize::from(!said.is_empty()), "{findings:?}");
         // The others leave UDP, or other destinations.
         let covers_all = ["host name", "nothing-such"].contains(&said);
-        let is_told = imported.remarks.iter().any(|remark| remark.contains("leave no traffic to later ones"));
+        let is_told =
+            imported.remarks.iter().any(|remark| remark.contains("shadow these later permit rules"));
         assert_eq!(is_told, covers_all, "{said}: {:?}", imported.remarks);
         assert!(findings.iter().all(|reason| reason.contains(said)), "{findings:?}");
         assert!(
@@ -419,7 +420,7 @@ fn what_the_display_left_out_is_refused() {
         );
         let refusal = refused(&text);
         assert_eq!(refusal.line, 3, "{refusal:?}");
-        assert!(refusal.message.contains("not shown") && refusal.help.unwrap().contains("display set"));
+        assert!(refusal.message.contains("is hidden") && refusal.help.unwrap().contains("display set"));
     }
     assert!(junos("/* OMIT */\nset security policies default-policy permit-all").is_complete());
 }
@@ -432,16 +433,16 @@ fn what_is_not_here_is_named_in_the_summary() {
         (imported.summary(false).to_string(), imported.is_complete())
     };
     let (said, complete) = says("set security alg ftp disable");
-    assert!(said.contains("the helper for FTP is off there") && !complete, "{said}");
+    assert!(said.contains("the FTP ALG is disabled in Junos") && !complete, "{said}");
     let (said, complete) = says("set security policies from-zone a to-zone junos-host policy p then deny");
     assert!(said.contains("junos-host") && !complete, "{said}");
     let (said, complete) =
         says("set security zones security-zone a host-inbound-traffic system-services ping");
-    assert!(said.contains("No zone lets SSH in") && complete, "{said}");
+    assert!(said.contains("No zone allows SSH") && complete, "{said}");
     let (said, complete) = says("set security forwarding-options family mpls mode packet-based");
     assert!(said.contains("packet mode") && complete, "{said}");
     let (said, complete) = says("set system host-name fw");
-    assert!(!said.contains("here") && complete, "{said}");
+    assert!(!said.contains("behave differently") && complete, "{said}");
 }
 
 /// Red when a tag that generators write, or a configuration that stands in a group as a whole, is refused.

@@ -184,28 +184,36 @@ fn what_cannot_be_followed_is_refused_with_its_line() {
     let deny = "set security policies from-zone a to-zone b policy no then deny";
     for (text, line, said) in [
         (cut.to_owned(), 47, "file ends"),
-        (BRACES.replacen("application any;\n", "application any\n  source-address any;\n", 1), 19, "no `;`"),
-        (format!("{deny}\nny\n{deny}"), 2, "no command"),
+        (
+            BRACES.replacen("application any;\n", "application any\n  source-address any;\n", 1),
+            19,
+            "missing `;`",
+        ),
+        (format!("{deny}\nny\n{deny}"), 2, "not a command"),
         (
             format!(
                 "{deny}\nset security policies from-zone a to-zone b policy no match application x\ndelete security policies from-zone a to-zone b policy no match application [ x y ]"
             ),
             2,
-            "not all",
+            "does not contain",
         ),
         (format!("{deny}\nrename security policies x to policy y"), 2, "`rename`"),
         (
             format!("{deny}\ninsert security policies from-zone a to-zone b policy no before policy x"),
             2,
-            "place",
+            "target of `insert`",
         ),
         (format!("deactivate security policies from-zone a to-zone b policy no\n{deny}"), 1, "later line"),
         (format!("{deny} description \"x\nset security \"y\""), 1, "quote"),
-        ("set from-zone a to-zone b policy p then deny".to_owned(), 1, "within another part"),
+        ("set from-zone a to-zone b policy p then deny".to_owned(), 1, "wrong hierarchy level"),
         ("set security policies from-zone a to-zone b polcy p then deny".to_owned(), 1, "`polcy`"),
-        ("set security policy from-zone a to-zone b policy p then deny".to_owned(), 1, "within another part"),
+        (
+            "set security policy from-zone a to-zone b policy p then deny".to_owned(),
+            1,
+            "wrong hierarchy level",
+        ),
         ("set security pol from-zone a to-zone b policy p then deny".to_owned(), 1, "short for `policies`"),
-        ("set system host-name x".to_owned(), 0, "no `security` part"),
+        ("set system host-name x".to_owned(), 0, "no `security` or `applications` hierarchy"),
         (format!("{deny}\nset groups g when time 8 to 18\nset apply-groups g"), 2, "`when`"),
         ("<rpc-reply><configuration>".to_owned(), 0, "XML"),
         ("config system global\nend".to_owned(), 0, "FortiOS"),

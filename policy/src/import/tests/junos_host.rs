@@ -20,7 +20,7 @@ fn services(statements: &[&str]) -> Vec<String> {
 fn no_host_inbound_traffic_opens_nothing() {
     let imported = with(&["ZONE a interfaces ge-0/0/0.0"]);
     assert_eq!([node_services(&imported, "a"), node_services(&imported, "b")], [[""; 0]; 2]);
-    assert_in_summary(&imported, "No zone lets SSH in");
+    assert_in_summary(&imported, "No zone allows SSH");
 }
 
 #[test]
@@ -67,7 +67,7 @@ fn filters_and_host_policies_close_services() {
             with(&[IPV6, SSH, "ZONE a interfaces ge-0/0/0.0", "ZONE b interfaces ge-0/0/1.0", statement]);
         assert_eq!(node_services(&imported, "a"), expected, "{statement}");
         if expected != ["ssh"] {
-            assert_in_summary(&imported, "left out: ssh over IPv");
+            assert_in_summary(&imported, "skipped: ssh over IPv");
         }
     }
 }

@@ -161,11 +161,7 @@ fn what_is_left_out_does_not_fall_to_a_later_forward() {
         ));
         assert_eq!(reaches(&imported, "b", ("192.0.2.1", 22)), "192.0.2.1:22", "{more} {then}");
         assert_eq!(reaches(&imported, "b", ("192.0.2.1", 80)), "10.0.2.10:80", "{more} {then}");
-        assert_eq!(
-            imported.summary(false).to_string().contains("left out: ssh (from b)"),
-            is_named,
-            "{more}"
-        );
+        assert_eq!(imported.summary(false).to_string().contains("skipped: ssh (from b)"), is_named, "{more}");
     }
 }
 
@@ -177,7 +173,7 @@ fn a_redirection_that_is_left_out_denies() {
          in dns match destination-address 0.0.0.0/0 destination-port 53
          in dns then destination-nat pool farm",
     );
-    assert_says(&imported, &["to several servers", "denies", "left out: dns (from b)"]);
+    assert_says(&imported, &["more than one server", "denies", "skipped: dns (from b)"]);
     let each =
         [("b", 53), ("b", 54), ("c", 53)].map(|(from, port)| reaches(&imported, from, ("10.1.1.1", port)));
     assert_eq!(each, ["denied", "10.1.1.1:54", "10.1.1.1:53"]);
@@ -192,8 +188,13 @@ fn source_rules_that_are_left_out_are_all_named() {
          up six match source-address ::/0\nup six then source-nat interface
          up rest match source-address 0.0.0.0/0 application any\nup rest then source-nat interface",
     );
-    let named =
-        ["left out: vpn (a to b), web (a to b)", "untranslated", "IPv6", "six (a to b)", "in: rest (a to b)"];
+    let named = [
+        "skipped: vpn (a to b), web (a to b)",
+        "untranslated",
+        "IPv6",
+        "six (a to b)",
+        "affects: rest (a to b)",
+    ];
     assert_says(&imported, &named);
     let each = [("10.2.0.1", "10.9.0.1"), ("10.1.0.1", "8.8.8.8"), ("10.2.0.1", "8.8.8.8")];
     let each = each.map(|(src, dst)| leaves(&imported, src, dst));
@@ -211,7 +212,7 @@ fn every_forward_beyond_the_limit_is_named() {
     let imported = site(&(1..=270).map(rule).collect::<String>());
     assert_eq!(checked(&imported).destination_nat.len(), 256);
     let lost = (257..=270).map(|i| format!("r{i} (from b)")).collect::<Vec<_>>().join(", ");
-    assert_says(&imported, &[&format!("left out: {lost}\n")]);
+    assert_says(&imported, &[&format!("skipped: {lost}\n")]);
 }
 
 /// Red when ports or protocols of a forward lead elsewhere than in the source.
@@ -246,7 +247,7 @@ fn a_rule_set_for_an_interface_comes_first() {
     assert!(alone.is_complete() && reaches(&alone, "b", ("192.0.2.1", 22)) == "10.0.2.11:22");
     let shared = site(&format!("{lines}\nset security zones security-zone b interfaces ge-0/0/3.0"));
     assert_eq!(reaches(&shared, "b", ("192.0.2.1", 22)), "192.0.2.1:22");
-    assert_says(&shared, &["by interface", "left out: ssh"]);
+    assert_says(&shared, &["by interface", "skipped: ssh"]);
 }
 
 /// Red when static NAT acts for a zone that its rule set does not name.
@@ -279,7 +280,7 @@ fn nptv6_is_taken_over() {
     let taken = of("nptv6-prefix fd00:1::/48");
     assert!(taken.is_complete() && checked(&taken).prefix_nat.len() == 1);
     for then in ["prefix fd00:1::/48", "nptv6-prefix fd00:1::/64", "inet"] {
-        assert_says(&of(then), &["left out: six"]);
+        assert_says(&of(then), &["skipped: six"]);
     }
 }
 
@@ -294,7 +295,10 @@ fn the_group_answers_where_the_source_does() {
          proxy-arp interface ge-0/0/0.0 address 192.0.2.99/32",
     );
     assert_eq!(group(&whole), ["b 192.0.2.16", "b 192.0.2.17"]);
-    assert_says(&whole, &["line 14: `proxy-arp` for addresses that no table has"]);
+    assert_says(
+        &whole,
+        &["line 14: `proxy-arp` is not imported for addresses that no imported NAT rule uses"],
+    );
     let second = |family: &str| {
         site(&format!(
             "set interfaces ge-0/0/3 unit 0 family inet {family}
@@ -303,7 +307,7 @@ fn the_group_answers_where_the_source_does() {
         ))
     };
     assert_eq!(group(&second("address 203.0.113.1/24")), ["ge-0_0_0_0 192.0.2.1", "ge-0_0_3_0 203.0.113.1"]);
-    assert_says(&second("dhcp"), &["ge-0/0/3.0 has no fixed address"]);
+    assert_says(&second("dhcp"), &["ge-0/0/3.0 has no static address"]);
 }
 
 /// Red when a pool takes the only address that other flows could leave with.
@@ -314,7 +318,7 @@ fn a_pool_with_the_address_of_the_interface_is_shared() {
          up rest match source-address 0.0.0.0/0\nup rest then source-nat interface",
     );
     assert_eq!(leaves(&imported, "10.0.2.7", "8.8.8.8"), NatAddress::Pool(0));
-    assert_says(&imported, &["pool p has the address of the interface"]);
+    assert_says(&imported, &["pool p contains the interface address"]);
 }
 
 /// Red when a full cone is lost in silence, or opens the hosts of another rule.
@@ -335,7 +339,7 @@ fn persistent_nat_is_a_full_cone_for_a_pool_of_its_own() {
         of("pool p persistent-nat permit target-host", ""),
     ] {
         assert!(!checked(&other).has_full_cone());
-        assert_says(&other, &["hosts outside can no longer begin", "in: games (a to b)"]);
+        assert_says(&other, &["external hosts can no longer initiate", "affects: games (a to b)"]);
     }
 }
 

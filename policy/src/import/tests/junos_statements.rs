@@ -39,7 +39,7 @@ fn what_decides_or_is_unknown_is_named() {
     let known = [
         ("security nat proxy-ndp interface ge-0/0/0.0 address 2001:db8::1/128", "proxy-ndp"),
         ("security nat source pool p port no-translation", "no-translation"),
-        ("interfaces ge-0/0/0 disable", "switched off"),
+        ("interfaces ge-0/0/0 disable", "is disabled"),
         ("interfaces ge-0/0/0 unit 0 family inet rpf-check", "rpf-check"),
         ("interfaces lo0 unit 0 family inet filter input own", "lo0"),
         ("applications application x protocol udp application-protocol sip", "sip"),

@@ -101,7 +101,7 @@ fn nonsense_is_refused_with_a_reason() {
         }
     }
     let deep = "x { ".repeat(200_000);
-    assert!(refused(&deep).message.contains("below one another"));
+    assert!(refused(&deep).message.contains("levels deep"));
 }
 
 proptest! {

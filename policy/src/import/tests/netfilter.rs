@@ -60,8 +60,8 @@ fn what_cannot_be_asked_opens_nothing() {
                  -A FORWARD -p tcp -m multiport --dports 23,80 -j ACCEPT";
     let imported = iptables(&filter(rules));
     assert_eq!(ports(&imported), [80]);
-    assert!(says(&imported, "line 6: rules here cannot ask for `-m mark`\n    left out: FORWARD-6"));
-    assert!(says(&imported, "ipset bad\n    denies more: FORWARD-7"));
+    assert!(says(&imported, "line 6: Tidegate rules cannot match on `-m mark`\n    skipped: FORWARD-6"));
+    assert!(says(&imported, "ipset bad\n    denies more traffic: FORWARD-7"));
 }
 
 /// Red when a limit closes its service, or is lost in silence.
@@ -81,7 +81,7 @@ fn a_flow_without_answers_is_denied() {
     let rules = "-A FORWARD -i a0 -j ACCEPT\n-A FORWARD -i b0 -p tcp --sport 80 ! --syn -j ACCEPT";
     let imported = iptables(&filter(rules).replace(REPLIES, ""));
     assert_eq!(ports(&imported), [80]);
-    assert!(says(&imported, "whose answers the source drops"));
+    assert!(says(&imported, "drops the replies of some flows"));
 }
 
 /// Red when a zone gets what only one of its interfaces has.
@@ -93,7 +93,7 @@ fn a_zone_gets_what_all_its_interfaces_have() {
         |zones: &[_]| import(Vendor::Iptables, &filter(rules), &Options { zones, ..Options::default() });
     let imported = with(&zones(&[("a", "a0,a1"), ("b", "b0")])).unwrap();
     assert_eq!(ports(&imported), [22, 80]);
-    assert!(says(&imported, "give them zones of their own"));
+    assert!(says(&imported, "put them in separate zones"));
     assert!(
         with(&[]).unwrap().policy.starts_with("# zone a0: a0\n# zone a1: a1\n# zone a: a*\n# zone other:")
     );
@@ -141,7 +141,10 @@ fn a_redirect_becomes_a_deny() {
         let imported = iptables(&nat(&rules, "-A FORWARD -j ACCEPT"));
         assert_eq!(ports(&imported), [22, 23]);
         assert_eq!(checked(&imported).destination_nat[0].address, None);
-        assert!(says(&imported, "redirected to the node itself\n    denies instead: PREROUTING-11"));
+        assert!(says(
+            &imported,
+            "to the node itself is not supported\n    replaced by a deny: PREROUTING-11"
+        ));
     }
 }
 
@@ -196,7 +199,7 @@ fn a_forwarded_port_is_no_service() {
         .iter()
         .map(|zone| zone.services.iter().flatten().count())
         .collect::<Vec<_>>();
-    assert!(services == [1, 2] && says(&imported, "left out of `services`"), "{}", imported.policy);
+    assert!(services == [1, 2] && says(&imported, "removed from `services`"), "{}", imported.policy);
 }
 
 /// Red when logs, comments, the MSS or counters at zero are lost, or a ruleset that was just loaded counts as unused.
@@ -210,7 +213,7 @@ fn logs_comments_and_counters_are_taken() {
     assert!(imported.policy.contains("all_tcp = 1300"));
     let rules_of = |imported: &Imported| imported.policy.parse::<toml::Table>().unwrap()["rule"].clone();
     let description = |imported: &Imported| rules_of(imported)[0]["description"].as_str().unwrap().to_owned();
-    assert_eq!(description(&imported), "unused in the source: a \"b\"");
+    assert_eq!(description(&imported), "no hits in the original ruleset: a \"b\"");
     assert_eq!(description(&iptables(&filter(&rules.replace("7:420", "0:0")))), "a \"b\"");
     let (fixture, file) = (Fixture::new(&imported.policy), checked(&imported));
     let is_logged = |port| {
@@ -225,14 +228,14 @@ fn logs_comments_and_counters_are_taken() {
 fn a_broken_file_gets_its_line() {
     for (text, line, said) in [
         (filter("").replace("COMMIT", ""), 1, "before its COMMIT"),
-        (filter("-A FORWARD -s 10.0.0.300 -j DROP"), 6, "cannot be read"),
-        (filter("-A FORWARD -p tcp --dport 2 2 -j DROP"), 6, "cannot be read"),
+        (filter("-A FORWARD -s 10.0.0.300 -j DROP"), 6, "cannot parse"),
+        (filter("-A FORWARD -p tcp --dport 2 2 -j DROP"), 6, "cannot parse"),
         (filter("-A FORWARD -m comment --comment \"a"), 6, "quote"),
-        (filter("-I FORWARD -j DROP"), 6, "no rule"),
+        (filter("-I FORWARD -j DROP"), 6, "expected a rule"),
         (filter("-A nowhere -j DROP"), 6, "not declared"),
-        (filter("-A FORWARD -j nowhere"), 6, "no chain nowhere"),
-        (filter("-A FORWARD -j sub\n-A sub -j sub"), 4, "circle"),
-        (filter("") + "-A FORWARD -j DROP", 8, "in no table"),
+        (filter("-A FORWARD -j nowhere"), 6, "nowhere does not exist"),
+        (filter("-A FORWARD -j sub\n-A sub -j sub"), 4, "form a loop"),
+        (filter("") + "-A FORWARD -j DROP", 8, "outside a table"),
     ] {
         let refusal = try_iptables(&text).unwrap_err();
         assert!(
@@ -286,7 +289,7 @@ fn a_ruleset_that_blows_up_is_refused() {
     let chains: String = (0..=40).map(|i| format!(":c{i} - [0:0]\n")).collect();
     let jumps: String = (0..40).map(|i| format!("-A c{i} -j c{}\n", i + 1).repeat(2)).collect();
     let refusal = try_iptables(&filter(&format!("{chains}-A FORWARD -j c0\n{jumps}"))).unwrap_err();
-    assert!(refusal.line > 0 && refusal.message.contains("more steps"), "{refusal:?}");
+    assert!(refusal.line > 0 && refusal.message.contains("more processing steps"), "{refusal:?}");
 }
 
 #[test]
@@ -367,6 +370,6 @@ fn rules_behind_a_widened_deny_are_kept() {
         assert!(ports(&imported).is_empty(), "{text}");
         assert_eq!(ports(&without_rule(&imported, deny)), [22], "{text}");
         assert!(says(&imported, &format!("{deny} (all IPv4 from any to any)")), "{}", imported.summary(true));
-        assert!(says(&imported, "leave no traffic to later ones"), "{text}");
+        assert!(says(&imported, "shadow these later permit rules"), "{text}");
     }
 }

@@ -82,9 +82,7 @@ fn an_element_that_expires_permits_nothing() {
         json!({"name": "s", "flags": ["timeout"], "elem": [{"elem": {"val": "10.0.1.1", "expires": 9}}]});
     let rule = json!([is(header("ip", "saddr"), "==", json!("@s")), accept()]);
     let imported = nft(&ruleset(&[("set", set)], &[rule]), &[]).unwrap();
-    assert!(
-        ports(&imported).is_empty() && says(&imported, "inet t forward, handle 2: elements of the set s")
-    );
+    assert!(ports(&imported).is_empty() && says(&imported, "inet t forward, handle 2: elements of set s"));
 }
 
 /// Red when a gap in the JSON is read as "matches everything", or as "does nothing".
@@ -98,7 +96,10 @@ fn what_json_hides_opens_nothing() {
     ];
     let imported = nft(&ruleset(&[], &rules), &[]).unwrap();
     assert_eq!(ports(&imported), [80]);
-    assert!(says(&imported, "handle 2: JSON hides") && says(&imported, "handle 3: JSON hides"));
+    assert!(
+        says(&imported, "handle 2: the JSON does not show")
+            && says(&imported, "handle 3: the JSON does not show")
+    );
 
     let flagged = |flags: &str| {
         ruleset(&[], &[]).replace("\"name\":\"t\"", &format!("\"name\":\"t\",\"flags\":\"{flags}\""))
@@ -107,7 +108,7 @@ fn what_json_hides_opens_nothing() {
     assert!(says(&nft(&flagged("dormant"), &[]).unwrap(), "is dormant"));
     let ingress =
         ruleset(&[], &[]).replace("inet", "netdev").replace("\"hook\":\"forward\"", "\"hook\":\"ingress\"");
-    assert!(nft(&ingress, &[]).unwrap_err().message.contains("of which interfaces"));
+    assert!(nft(&ingress, &[]).unwrap_err().message.contains("which interfaces it applies to"));
 }
 
 /// Red when a match of iptables is skipped, or what `iptables-save` says does not take its place.
@@ -222,7 +223,7 @@ fn summary_names_the_deny_among_equal_handles() {
     let v6 =
         ruleset(&[], &[json!([mark, {"drop": null}]), json!([port(80), accept()])]).replace("inet", "ip6");
     let imported = nft(&format!("{v4}\n{v6}"), &[]).unwrap();
-    assert!(says(&imported, "denies more: forward-2_2\n"), "{}", imported.summary(true));
+    assert!(says(&imported, "denies more traffic: forward-2_2\n"), "{}", imported.summary(true));
     assert_eq!(open(&without_rule(&imported, "forward-2_2"), ("fd00::1", "fd01::1"), &[22, 80]), [80]);
 }
 
@@ -232,6 +233,6 @@ fn json_is_found_between_prompts_and_must_be_whole() {
     let text = ruleset(&[], &[json!([port(22), accept()])]);
     assert_eq!(ports(&nft(&format!("fw# nft -j list ruleset\r\n{text}\r\nfw# "), &[]).unwrap()), [22]);
     let cut = nft(&format!("\n{}", &text[..200]), &[]).unwrap_err();
-    assert_eq!((cut.line, &*cut.message), (2, "the JSON is cut off"));
+    assert_eq!((cut.line, &*cut.message), (2, "the JSON is truncated"));
     assert!(nft("table inet t {\n}\n", &[]).unwrap_err().help.unwrap().contains("nft -j list ruleset"));
 }

@@ -44,7 +44,7 @@ impl NatWriter<'_, '_, '_, '_> {
         let server = rule.exact_action().and_then(|action| match self.tree.word(action) {
             "off" => Ok(None),
             "pool" => self.server(&rule, action).map(Some),
-            other => Err(format!("`destination-nat {other}` is not here")),
+            other => Err(format!("`destination-nat {other}` is not supported")),
         });
         (rule, server)
     }
@@ -53,23 +53,25 @@ impl NatWriter<'_, '_, '_, '_> {
         let tree = self.tree;
         let name = values::words(tree, action).join(" ");
         let pool = tree.at(self.nat, &["destination", "pool", &name]);
-        let pool = pool.ok_or(format!("pool {name} is not in the file"))?;
+        let pool = pool.ok_or(format!("pool {name} is not defined in the file"))?;
         let is_known = |id: &Id| ["address", "description", "routing-instance"].contains(&tree.word(*id));
         if let Some(other) = tree.said(pool, &[]).find(|id| !is_known(id)) {
-            return Err(format!("`{}` of its pool is not known", tree.word(other)));
+            return Err(format!("the pool contains the unknown statement `{}`", tree.word(other)));
         }
         let mut words = tree.at(pool, &["address"]).map(|id| values::words(tree, id)).unwrap_or_default();
         let mut port = ServerPort::Same;
         if let Some(at) = words.iter().position(|word| *word == "port") {
             let number = words.get(at + 1).and_then(|word| word.parse().ok()).filter(|port| *port > 0);
-            port = ServerPort::One(number.ok_or("the port of its pool is not understood")?);
+            port = ServerPort::One(number.ok_or("the pool has an invalid port")?);
             words.drain(at..at + 2);
         }
         let address = match values::addresses(&words).unwrap_or_default()[..] {
-            [] => return Err("the address of its pool is not understood".to_owned()),
+            [] => return Err("the pool has no valid address".to_owned()),
             [IpNet::V4(one)] if one.prefix_len() == 32 && rule.flows.has_ipv4() => one.addr(),
-            [IpNet::V4(_), ..] if rule.flows.has_ipv4() => return Err("to several servers".to_owned()),
-            _ => return Err("IPv6 is not translated".to_owned()),
+            [IpNet::V4(_), ..] if rule.flows.has_ipv4() => {
+                return Err("pools with more than one server address are not supported".to_owned());
+            }
+            _ => return Err("IPv6 addresses are not supported".to_owned()),
         };
         self.tell_instance(rule, pool);
         Ok(Server { address, port })
@@ -81,7 +83,11 @@ impl NatWriter<'_, '_, '_, '_> {
         if let Some(said) = tree.at(within, &["routing-instance"])
             && values::words(tree, said) != [MAIN_INSTANCE]
         {
-            self.differs(rule, said, "servers in a routing instance. A node has one routing table");
+            self.differs(
+                rule,
+                said,
+                "`routing-instance` is ignored, because a node has only one routing table",
+            );
         }
     }
 
@@ -123,13 +129,16 @@ impl NatWriter<'_, '_, '_, '_> {
     /// Flows to the firewall's own addresses end there. Others would go on to a host that the source keeps them from.
     fn lose_forward(&mut self, rule: &NatRule, why: &str) -> Result<(), ImportRefusal> {
         let is_own = rule.flows.destination.nets.iter().all(|net| self.answers.is_own(*net));
-        let like = DraftRule { widened: true, ..guard(rule.kind, "stands for a rule that is left out") };
+        let like = DraftRule {
+            widened: true,
+            ..guard(rule.kind, "denies the traffic of a rule that could not be imported")
+        };
         let name = format!("nat-{}", rule.name);
         let is_denied = !is_own && self.deny((&name, self.tree.line(rule.id)), &rule.flows, like)?;
         let so = if is_denied {
-            "a rule `nat-NAME` denies what it may match"
+            "a rule named `nat-NAME` denies all traffic that the skipped rule could match"
         } else {
-            "its flows reach no server"
+            "matching traffic is not forwarded to a server"
         };
         self.left_out(rule, why, so);
         Ok(())
@@ -190,7 +199,7 @@ fn same_ports(rule: &NatRule) -> Vec<TablePorts> {
 fn other_ports(rule: &NatRule, port: u16, all_to_one: bool) -> Result<Vec<TablePorts>, Unsaid> {
     let services = &rule.flows.services;
     if services.is_empty() || services.iter().any(|service| service.ports.is_empty()) {
-        return Err("all ports lead to one".to_owned());
+        return Err("mapping all ports to a single port is not supported".to_owned());
     }
     let mut tables = Vec::new();
     for Service { protocols, ports } in services {
@@ -201,7 +210,7 @@ fn other_ports(rule: &NatRule, port: u16, all_to_one: bool) -> Result<Vec<TableP
             false => ports.clone(),
         };
         if each.len() > LIST_MAX {
-            return Err(format!("more than {LIST_MAX} ports lead to one"));
+            return Err(format!("mapping more than {LIST_MAX} ports to a single port is not supported"));
         }
         let table = |ports| (Service { protocols: protocols.clone(), ports: vec![ports] }, Some(port));
         tables.extend(each.into_iter().map(table));

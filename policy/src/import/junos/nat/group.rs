@@ -115,7 +115,8 @@ impl Answers {
         used.sort_by_key(|(_, answer)| answer.usage);
         if let Some((first, _)) = used.get(ADDRESSES_MAX) {
             let said = format!(
-                "groups have at most {ADDRESSES_MAX} addresses: nobody answers for {} more, from {first} on. Route them to the nodes",
+                "redundancy groups can have at most {ADDRESSES_MAX} virtual addresses, so no node answers \
+                 ARP for the remaining {}, starting at {first}; route those addresses to the nodes",
                 used.len() - ADDRESSES_MAX
             );
             out.report.finding(self.line, &said, Effect::Missing, None);
@@ -139,8 +140,9 @@ impl Answers {
         if addresses.is_empty() {
             return;
         }
-        let said = "Outside addresses belong to a [[group]] here, and to no interface. Its ports are called as their zones \
-                    or interfaces: write the names that your ports have";
+        let said = "Public addresses were imported as virtual addresses of a [[group]], not as interface \
+            addresses. The port names in the group are Junos zone or interface names: replace them with \
+            your [[port]] names";
         out.report.remarks.push(said.to_owned());
         out.draft.group.push(DraftGroup { id: 1, addresses });
     }
@@ -152,13 +154,16 @@ impl Answers {
         for (said, addresses) in &self.proxies {
             let (line, unused) = (out.tree.line(*said), addresses.iter().filter(is_unused).count());
             if unused == addresses.len() {
-                let what = "`proxy-arp` for addresses that no table has: nobody answers for them";
+                let what = "`proxy-arp` is not imported for addresses that no imported NAT rule uses; no \
+                    node answers ARP for them";
                 out.report.finding(line, what, Effect::Missing, None);
                 out.judged.push((*said, what.to_owned()));
             } else if unused > 0 {
                 out.report.notes.push((
                     line,
-                    format!("no table has {unused} of these addresses: nobody answers for them"),
+                    format!(
+                        "no imported NAT rule uses {unused} of these addresses; no node answers ARP for them"
+                    ),
                 ));
             }
         }

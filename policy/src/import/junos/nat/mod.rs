@@ -93,7 +93,7 @@ impl NatWriter<'_, '_, '_, '_> {
     fn left_out(&mut self, rule: &NatRule, why: &str, so: &str) {
         let said = format!("{} NAT: {why}; {so}", rule.kind.word());
         self.out.report.finding(self.tree.line(rule.id), &said, Effect::LeftOut, Some(&rule.label));
-        self.out.judged.push((rule.id, format!("rule {} is left out: {why}", rule.name)));
+        self.out.judged.push((rule.id, format!("rule {} is skipped: {why}", rule.name)));
     }
 
     /// Says something of the whole import, once.
@@ -129,7 +129,7 @@ impl NatWriter<'_, '_, '_, '_> {
         has_room(tables + new.map(|(lost, _)| count(lost)).sum::<usize>())?;
         for (lost, _) in before.iter().filter(|(lost, _)| lost.wider.is_some()) {
             let what = format!(
-                "flows that {}, which is left out, may match are not translated by later rules",
+                "flows that could match the skipped rule {} are not translated by later rules",
                 lost.name
             );
             self.differs(rule, rule.id, &what);
@@ -186,7 +186,7 @@ impl NatWriter<'_, '_, '_, '_> {
 fn has_room(tables: usize) -> Result<(), Unsaid> {
     match tables <= NAT_TABLES_MAX {
         true => Ok(()),
-        false => Err(format!("a policy has at most {NAT_TABLES_MAX} tables of a kind")),
+        false => Err(format!("a policy can have at most {NAT_TABLES_MAX} NAT rules of each type")),
     }
 }
 

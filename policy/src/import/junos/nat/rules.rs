@@ -99,7 +99,9 @@ impl RuleReader<'_, '_, '_, '_> {
             let from = self.context(set, "from");
             let to = match kind {
                 NatKind::Source => self.context(set, "to"),
-                _ => Context::any(tree.at(set, &["to"]).map(|_| "its rule set has `to`".to_owned())),
+                _ => Context::any(
+                    tree.at(set, &["to"]).map(|_| "`to` is valid only in a source NAT rule set".to_owned()),
+                ),
             };
             if from.zones.is_empty() || to.zones.is_empty() {
                 self.out.judged.push((set, OF_THE_HOST.to_owned()));
@@ -124,7 +126,9 @@ impl RuleReader<'_, '_, '_, '_> {
             _ => None,
         };
         let Some(rank) = rank else {
-            return Context::any(Some(format!("`{side}` of its rule set names no zones or interfaces")));
+            return Context::any(Some(format!(
+                "`{side}` in the rule set does not specify zones or interfaces"
+            )));
         };
         let found = match CONTEXTS[rank] {
             "interface" => self.of_interfaces(&names),
@@ -139,14 +143,21 @@ impl RuleReader<'_, '_, '_, '_> {
 
     /// The zones of interfaces, and why they hold more than these.
     fn of_interfaces(&self, names: &[&str]) -> Result<(Vec<String>, Option<Unsaid>), Unsaid> {
-        let zone =
-            |name: &&str| self.units.zone_of(name).ok_or(format!("by interface {name}, which is in no zone"));
+        let zone = |name: &&str| {
+            self.units
+                .zone_of(name)
+                .ok_or(format!("the rule set matches on interface {name}, which is not in a zone"))
+        };
         let zones = names.iter().map(zone).collect::<Result<BTreeSet<_>, _>>()?;
         let named: BTreeSet<String> = names.iter().map(|name| full_name(name)).collect();
         let shared =
             zones.iter().find(|zone| self.units.of_zone(zone).any(|(name, _)| !named.contains(name)));
-        let wider = shared
-            .map(|zone| format!("by interface, and tables go by zone: {zone} has other interfaces too"));
+        let wider = shared.map(|zone| {
+            format!(
+                "the rule set matches by interface, but Tidegate matches by zone, and zone {zone} has \
+                 other interfaces"
+            )
+        });
         Ok((zones.into_iter().map(str::to_owned).collect(), wider))
     }
 
@@ -156,7 +167,7 @@ impl RuleReader<'_, '_, '_, '_> {
             let before = zones.len();
             zones.extend(self.units.zones_in(name));
             if zones.len() == before {
-                return Err(format!("by routing instance {name}, which has no zone"));
+                return Err(format!("the rule set matches on routing instance {name}, which has no zone"));
             }
         }
         // One table does for all zones.
@@ -171,13 +182,13 @@ impl RuleReader<'_, '_, '_, '_> {
         let mut doubts: Vec<Unsaid> = from.wider.iter().chain(&to.wider).cloned().collect();
         let parts = tree.said(id, &[]).map(|part| tree.word(part));
         let unknown = parts.filter(|part| !["match", "then", "description"].contains(part));
-        doubts.extend(unknown.map(|part| format!("`{part}` of a rule is not known")));
+        doubts.extend(unknown.map(|part| format!("the rule contains the unknown statement `{part}`")));
         let fields = tree.said(id, &["match"]).map(|field| tree.word(field));
         doubts.extend(fields.filter(|field| !FIELDS.contains(field)).map(no_match));
         let source = or_all(self.addresses(id, "source-address"), &mut doubts);
         let destination = or_all(self.addresses(id, "destination-address"), &mut doubts);
         if destination.is_none() && kind != NatKind::Source {
-            doubts.push("it has no destination address".to_owned());
+            doubts.push("the rule has no destination address".to_owned());
         }
         let services = self.services(id, &mut doubts);
         if !self.ports(id, "source-port").is_ok_and(|ports| ports.is_empty()) {
@@ -209,9 +220,9 @@ impl RuleReader<'_, '_, '_, '_> {
         let own = format!("{}-nat", kind.word());
         let is_known = |id: &Id| [own.as_str(), "rule-session-count-alarm"].contains(&tree.word(*id));
         let mut actions = tree.said(rule, &["then", &own]);
-        let action = actions.next().ok_or(format!("it has no `then {own}`"))?;
+        let action = actions.next().ok_or(format!("the rule has no `then {own}`"))?;
         match tree.said(rule, &["then"]).find(|id| !is_known(id)).or(actions.next()) {
-            Some(other) => Err(format!("`{}` is not here", tree.word(other))),
+            Some(other) => Err(format!("`{}` is not supported", tree.word(other))),
             None => Ok(action),
         }
     }
@@ -221,7 +232,7 @@ impl RuleReader<'_, '_, '_, '_> {
         let tree = self.out.tree;
         let mut nets = Vec::new();
         for text in tree.said(rule, &["match", field]).map(|id| tree.word(id)) {
-            nets.push(super::super::prefixes::parse(text).ok_or(format!("{text} is no prefix"))?);
+            nets.push(super::super::prefixes::parse(text).ok_or(format!("{text} is not a valid prefix"))?);
         }
         let names = tree.at(rule, &["match", &format!("{field}-name")]);
         let names = names.filter(|names| tree.said(*names, &[]).next().is_some());
@@ -237,8 +248,7 @@ impl RuleReader<'_, '_, '_, '_> {
     fn ports(&self, rule: Id, field: &str) -> Result<Vec<Ports>, Unsaid> {
         let tree = self.out.tree;
         let words = tree.at(rule, &["match", field]).map(|id| values::words(tree, id)).unwrap_or_default();
-        let ports =
-            values::ports(&words).ok_or(format!("`{field} {}` is not understood", words.join(" ")))?;
+        let ports = values::ports(&words).ok_or(format!("cannot parse `{field} {}`", words.join(" ")))?;
         Ok(if field == "source-port" && ports.iter().any(|ports| is_every(*ports)) {
             Vec::new()
         } else {
@@ -250,7 +260,7 @@ impl RuleReader<'_, '_, '_, '_> {
         let tree = self.out.tree;
         let protocol = |id: Id| {
             let number = terms::protocol(tree.word(id)).and_then(|number| u8::try_from(number).ok());
-            number.ok_or(format!("protocol {} is not known", tree.word(id)))
+            number.ok_or(format!("unknown protocol {}", tree.word(id)))
         };
         let protocols: Vec<u8> =
             or_all(tree.said(rule, &["match", "protocol"]).map(protocol).collect(), doubts);
@@ -263,10 +273,10 @@ impl RuleReader<'_, '_, '_, '_> {
             return of_terms(&terms, doubts);
         }
         if has_applications {
-            doubts.push(no_match("an application beside a protocol or port"));
+            doubts.push(no_match("an application combined with a protocol or port"));
         }
         if !ports.is_empty() && !protocols.iter().all(|protocol| WITH_PORTS.contains(protocol)) {
-            doubts.push(no_match("ports of other protocols than TCP and UDP"));
+            doubts.push(no_match("ports of protocols other than TCP and UDP"));
             return vec![Service { protocols, ports: Vec::new() }];
         }
         vec![Service { protocols: if protocols.is_empty() { WITH_PORTS.to_vec() } else { protocols }, ports }]
@@ -295,7 +305,7 @@ fn of_terms(terms: &[DraftTerm], doubts: &mut Vec<Unsaid>) -> Vec<Service> {
         if term.source_port.as_ref().and_then(range).is_some() {
             doubts.push(no_match("source-port"));
         } else if term.icmp_type.is_some() || ports != said {
-            doubts.push(no_match("types of ICMP, or ports of SCTP"));
+            doubts.push(no_match("ICMP types or SCTP ports"));
         }
         by_protocol.entry(protocol).or_default().insert(ports);
     }
@@ -323,5 +333,5 @@ fn or_all<T: Default>(read: Result<T, Unsaid>, doubts: &mut Vec<Unsaid>) -> T {
 }
 
 fn no_match(field: &str) -> Unsaid {
-    format!("tables here do not match on {field}")
+    format!("Tidegate cannot match on {field} in this type of NAT")
 }

@@ -13,8 +13,8 @@ use super::{KEEP, NatWriter, TableOrder, Unsaid, guard, has_room};
 use ipnet::{IpNet, Ipv4Net};
 use std::net::Ipv4Addr;
 
-const NO_IPV6: &str = "IPv6 is not translated";
-const UNTRANSLATED: &str = "its flows leave untranslated";
+const NO_IPV6: &str = "IPv6 addresses are not supported";
+const UNTRANSLATED: &str = "matching traffic is forwarded untranslated";
 const PERSISTENT: &str = "persistent-nat";
 
 /// A rule and what its flows leave with.
@@ -40,7 +40,7 @@ impl<'w, 'a> NatWriter<'w, 'a, '_, '_> {
                 ("interface", []) => Ok(NewSource::Interface),
                 ("pool", [name]) => self.pool(name, action).map(NewSource::Pool),
                 (other, more) => {
-                    Err(format!("`source-nat {}` is not here", [&[other], more].concat().join(" ")))
+                    Err(format!("`source-nat {}` is not supported", [&[other], more].concat().join(" ")))
                 }
             }
         });
@@ -49,12 +49,13 @@ impl<'w, 'a> NatWriter<'w, 'a, '_, '_> {
 
     fn pool(&self, name: &str, action: Id) -> Result<Pool, Unsaid> {
         let tree = self.tree;
-        let pool =
-            tree.at(self.nat, &["source", "pool", name]).ok_or(format!("pool {name} is not in the file"))?;
+        let pool = tree
+            .at(self.nat, &["source", "pool", name])
+            .ok_or(format!("pool {name} is not defined in the file"))?;
         let words = tree.at(pool, &["address"]).map(|id| values::words(tree, id)).unwrap_or_default();
         let nets = values::addresses(&words).unwrap_or_default();
         match nets.last() {
-            None => Err(format!("the addresses of pool {name} are not understood")),
+            None => Err(format!("pool {name} has missing or invalid addresses")),
             Some(IpNet::V6(_)) => Err(NO_IPV6.to_owned()),
             Some(IpNet::V4(_)) => {
                 let full_cone = tree.at(action, &[PERSISTENT, "permit", "any-remote-host"]).is_some();
@@ -168,10 +169,10 @@ impl<'w, 'a> NatWriter<'w, 'a, '_, '_> {
         if let Some(number) = self.pool_of_uplink(zone, pools) {
             let Pool { name, nets, .. } = pools.get(number);
             let said = format!(
-                "pool {name} has the address of the interface, so `source-nat interface` uses that pool"
+                "pool {name} contains the interface address, so `source-nat interface` uses that pool"
             );
             if nets.iter().map(|net| size(*net)).sum::<usize>() > 1 {
-                self.differs(rule, rule.id, &format!("{said}, with all its addresses"));
+                self.differs(rule, rule.id, &format!("{said}, including its other addresses"));
             } else {
                 self.remark(format!("Source NAT: {said}"));
             }
@@ -180,23 +181,26 @@ impl<'w, 'a> NatWriter<'w, 'a, '_, '_> {
         let uplinks = self.uplinks(zone);
         if uplinks.iter().all(|(_, unit)| unit.addresses.is_empty()) {
             // It comes by DHCP: no group can have it.
-            let said = "Source NAT: where no interface of a zone has a fixed address, tables say `interface`. A cluster refuses that";
+            let said = "Source NAT: rules use `interface` for zones in which no interface has a static \
+                address. This works only on a standalone node; a cluster rejects it";
             self.remark(said.to_owned());
             return "interface".to_owned();
         }
         for (name, unit) in uplinks {
             let why = match unit.addresses.first() {
-                None => "has no fixed address",
+                None => "has no static address",
                 Some(address) => {
                     self.answers.shared(*address);
                     if pools.holding(Ipv4Net::from(*address).into()).is_none() {
                         continue;
                     }
-                    "has its address in a pool"
+                    "has an address that belongs to a NAT pool"
                 }
             };
-            let what =
-                format!("{name} {why}: flows that leave by it are dropped until the [[group]] has one there");
+            let what = format!(
+                "interface {name} {why}, so flows that leave through it are dropped until the [[group]] \
+                 has a virtual address on that interface"
+            );
             self.differs(rule, rule.id, &what);
         }
         "group".to_owned()
@@ -209,7 +213,7 @@ impl<'w, 'a> NatWriter<'w, 'a, '_, '_> {
             return;
         }
         if rule.flows.has_ipv6() && !self.out.books.ipv4_only {
-            self.differs(rule, rule.id, &format!("{NO_IPV6}: such flows leave with their own address"));
+            self.differs(rule, rule.id, &format!("{NO_IPV6}, so IPv6 flows are forwarded untranslated"));
         }
         let Some(persistent) = rule.action.as_ref().ok().and_then(|action| tree.at(*action, &[PERSISTENT]))
         else {
@@ -217,17 +221,25 @@ impl<'w, 'a> NatWriter<'w, 'a, '_, '_> {
         };
         let number = if let NewSource::Pool(pool) = source { pools.holding(pool.nets[0]) } else { None };
         if !number.is_some_and(|number| pools.get(number).full_cone) {
-            let what = "`persistent-nat`: hosts outside can no longer begin a flow. `full_cone` lets everybody, in a \
-                        pool that no other rule uses";
+            let what = "`persistent-nat` is not imported, so external hosts can no longer initiate flows; \
+                the alternative, `full_cone`, admits any remote host and needs a pool that no other rule \
+                uses";
             return self.differs(rule, persistent, what);
         }
         for setting in tree.said(persistent, &[]) {
             match tree.word(setting) {
                 "permit" => {}
                 "inactivity-timeout" => {
-                    self.out.judged.push((setting, "here a host has its port while it uses it".to_owned()));
+                    self.out.judged.push((
+                        setting,
+                        "Tidegate keeps a host's port mapping for as long as the host uses it".to_owned(),
+                    ));
                 }
-                other => self.differs(rule, setting, &format!("`full_cone` has no `{other}`")),
+                other => self.differs(
+                    rule,
+                    setting,
+                    &format!("`persistent-nat` is imported as `full_cone`, which does not support `{other}`"),
+                ),
             }
         }
     }
@@ -240,8 +252,8 @@ impl<'w, 'a> NatWriter<'w, 'a, '_, '_> {
             let Some(said) = tree.at(self.nat, &["source", "pool", name, "host-address-base"]) else {
                 continue;
             };
-            let what = "`host-address-base`: a host gets any address of the pool, and hosts beyond it are denied. \
-                        [[static_nat]] gives each its own";
+            let what = "`host-address-base` is not supported: a host may get any address of the pool, and \
+                hosts outside the mapped range are denied; use [[static_nat]] for a one-to-one mapping";
             self.differs(rule, said, what);
             let count =
                 self.pool(name, action).map_or(0, |pool| pool.nets.iter().map(|net| size(*net)).sum());
@@ -249,8 +261,10 @@ impl<'w, 'a> NatWriter<'w, 'a, '_, '_> {
             spared.extend(others(&rule.flows.source.nets));
             let source = Addresses::of(&others(&spared));
             if !source.nets.is_empty() {
-                let like =
-                    DraftRule { widened: true, ..guard(rule.kind, "hosts that have no address in the pool") };
+                let like = DraftRule {
+                    widened: true,
+                    ..guard(rule.kind, "denies hosts outside the `host-address-base` range of the pool")
+                };
                 let name = format!("nat-{}", rule.name);
                 self.deny((&name, tree.line(said)), &Flows { source, ..rule.flows.clone() }, like)?;
             }

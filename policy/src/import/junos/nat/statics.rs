@@ -58,12 +58,19 @@ impl NatWriter<'_, '_, '_, '_> {
         let (mut names, mut left) = (NameBook::default(), NAT_ADDRESSES_MAX);
         for (place, one) in all.iter().enumerate() {
             let prefixes = one.outside.clone().and_then(|_| {
-                let (outside, inside) = one.plain().ok_or("with conditions")?;
+                let (outside, inside) = one.plain().ok_or_else(|| {
+                    format!(
+                        "a rule that matches on source, protocol or port is supported only for up to \
+                         {HOSTS_MAX} IPv4 addresses"
+                    )
+                })?;
                 has_room(if place < COMPARED_MAX { written.len() + 1 } else { place })?;
                 self.fits_a_table(one, (outside, inside), &all, (forwards, sources))?;
                 if let IpNet::V4(_) = outside {
                     let rest = left.checked_sub(size(outside));
-                    left = rest.ok_or(format!("a policy has at most {NAT_ADDRESSES_MAX} such addresses"))?;
+                    left = rest.ok_or(format!(
+                        "a policy can have at most {NAT_ADDRESSES_MAX} static NAT addresses"
+                    ))?;
                 }
                 Ok((outside, inside))
             });
@@ -84,17 +91,19 @@ impl NatWriter<'_, '_, '_, '_> {
         let outside = rule.exact_action().and_then(|action| {
             let (inside, tree) = (inside.clone()?, self.tree);
             let [outside] = rule.flows.destination.nets[..] else {
-                return Err("its destination is not one prefix".to_owned());
+                return Err("the rule's destination is not a single prefix".to_owned());
             };
             match (outside, inside, tree.word(action).starts_with("nptv6")) {
                 (IpNet::V4(_), IpNet::V4(_), false) if outside.prefix_len() == inside.prefix_len() => {}
                 (IpNet::V6(outside), IpNet::V6(inside), true)
                     if PrefixMap::new(inside, outside).is_some() => {}
-                (IpNet::V4(_), IpNet::V4(_), false) => return Err("prefixes of two lengths".to_owned()),
+                (IpNet::V4(_), IpNet::V4(_), false) => {
+                    return Err("the public and internal prefixes have different lengths".to_owned());
+                }
                 _ => {
-                    return Err(
-                        "of IPv6 only `nptv6-prefix` is translated, for one length up to /64".to_owned()
-                    );
+                    return Err("IPv6 is supported only with `nptv6-prefix` and prefixes of equal length, \
+                        up to /64"
+                        .to_owned());
                 }
             }
             let mapped =
@@ -103,7 +112,11 @@ impl NatWriter<'_, '_, '_, '_> {
             let port = match (values::ports(&mapped).as_deref(), &named.collect::<Vec<_>>()[..]) {
                 (Some([]), _) => ServerPort::Same,
                 (Some([(first @ 1.., last)]), [(a, b)]) if last - first == b - a => ServerPort::From(*first),
-                _ => return Err("`mapped-port` does not fit `destination-port`".to_owned()),
+                _ => {
+                    return Err(
+                        "`mapped-port` does not correspond to the `destination-port` range".to_owned()
+                    );
+                }
             };
             self.tell_instance(&rule, action);
             Ok((outside, port))
@@ -118,12 +131,12 @@ impl NatWriter<'_, '_, '_, '_> {
         let said: Vec<&str> =
             said.filter(|word| !["mapped-port", "routing-instance"].contains(word)).collect();
         match (tree.word(action), &said[..]) {
-            ("prefix" | "nptv6-prefix", [text]) => parse(text).ok_or(format!("{text} is no prefix")),
+            ("prefix" | "nptv6-prefix", [text]) => parse(text).ok_or(format!("{text} is not a valid prefix")),
             ("prefix-name" | "nptv6-prefix-name", [name]) => match self.out.books.prefixes(name)?[..] {
                 [one] => Ok(one),
-                _ => Err(format!("address {name} is not one prefix")),
+                _ => Err(format!("address {name} is not a single prefix")),
             },
-            (other, _) => Err(format!("`static-nat {other}` is not here")),
+            (other, _) => Err(format!("`static-nat {other}` is not supported")),
         }
     }
 
@@ -152,7 +165,7 @@ impl NatWriter<'_, '_, '_, '_> {
         if is_v6 && one.has_inside(outside)
             || others.any(|other| other.has_outside(outside) || clashes(other))
         {
-            return Err("its addresses overlap with others of static NAT".to_owned());
+            return Err("the rule's addresses overlap with other static NAT addresses".to_owned());
         }
         if is_v6 {
             return Ok(());
@@ -164,7 +177,7 @@ impl NatWriter<'_, '_, '_, '_> {
                 && !rule.flows.from.iter().all(|zone| has_zone(zones, zone))
         };
         if forwards.iter().any(is_in_the_way) {
-            return Err("destination NAT of another zone has its addresses too".to_owned());
+            return Err("a destination NAT rule for another zone uses the same addresses".to_owned());
         }
         let is_given_out = |(rule, source): &Leaving| match source {
             Ok(NewSource::Pool(pool)) => overlap(&pool.nets, &[outside]),
@@ -177,10 +190,10 @@ impl NatWriter<'_, '_, '_, '_> {
             _ => false,
         };
         if sources.iter().any(is_given_out) {
-            return Err("source NAT gives its addresses to other hosts too".to_owned());
+            return Err("source NAT uses the same public addresses for other hosts".to_owned());
         }
         match zones.len() > 1 && !self.is_every_zone(zones) && size(outside) <= HOSTS_MAX {
-            true => Err("for several zones".to_owned()),
+            true => Err("the rule applies to several zones".to_owned()),
             false => Ok(()),
         }
     }
@@ -199,7 +212,7 @@ impl NatWriter<'_, '_, '_, '_> {
                 self.differs(
                     rule,
                     rule.id,
-                    &format!("its hosts have their outside address only in flows into {zone}"),
+                    &format!("outbound flows are translated to the public address only towards zone {zone}"),
                 );
                 zone
             }
@@ -240,7 +253,8 @@ impl NatWriter<'_, '_, '_, '_> {
             }
         };
         if has_ports {
-            let what = "flows that a host begins from its mapped port leave as its other flows do";
+            let what = "outbound flows from a host's mapped port are not reverse-mapped; they get the \
+                same source NAT as the host's other flows";
             self.differs(rule, rule.id, what);
         }
         for (seen, own) in hosts(outside).zip(hosts(inside)) {
@@ -272,15 +286,21 @@ impl NatWriter<'_, '_, '_, '_> {
                 destination: Addresses::of(&hosts),
                 services: Vec::new(),
             };
-            let like = DraftRule { translated: true, ..guard(NatKind::Static, "it is not for this zone") };
+            let like = DraftRule {
+                translated: true,
+                ..guard(
+                    NatKind::Static,
+                    "denies translated traffic from a zone that the Junos rule set does not cover",
+                )
+            };
             if self.deny(("static-nat", self.tree.line(first.id)), &flows, like)? {
                 closed.push(zone);
             }
         }
         if !closed.is_empty() {
             self.remark(format!(
-                "[[static_nat]] acts from every zone. A rule `static-nat` denies its outside addresses to zones that the \
-                 source does not translate: {}",
+                "[[static_nat]] applies to every zone, so `static-nat` rules deny its public addresses to \
+                 zones outside the Junos rule sets: {}",
                 closed.join(", ")
             ));
         }

@@ -27,7 +27,7 @@ fn wan(imported: &Imported) -> Vec<String> {
 fn no_allowaccess_opens_nothing() {
     let imported = with("", &[]);
     assert_eq!(wan(&imported), [""; 0]);
-    assert_in_summary(&imported, "No zone lets SSH in");
+    assert_in_summary(&imported, "No zone allows SSH");
 }
 
 #[test]
@@ -119,7 +119,7 @@ fn summary_always_names_closed_services() {
     rest.push(table("firewall local-in-policy", &["7; intf wan; service ALL"]));
     let imported = with("set allowaccess ssh", &rest);
     assert_in_summary(&imported, "entry 7 of `config firewall local-in-policy`");
-    assert_in_summary(&imported, "left out: ssh over IPv4 (zone wan)");
+    assert_in_summary(&imported, "skipped: ssh over IPv4 (zone wan)");
 }
 
 #[test]

@@ -67,16 +67,16 @@ fn commands_are_followed() {
 #[test]
 fn a_broken_text_gets_its_place_and_the_remedy() {
     for (old, new, at, said) in [
-        ("set service \"SSH\"", "set service \"SSH", "set service \"SSH", "quote is not closed"),
-        ("set service \"SSH\"", "set service \"FTP\"\n\"SSH\"", "\"SSH\"", "no command"),
+        ("set service \"SSH\"", "set service \"SSH", "set service \"SSH", "missing closing quote"),
+        ("set service \"SSH\"", "set service \"FTP\"\n\"SSH\"", "\"SSH\"", "unsupported command"),
         ("set service \"SSH\"", "set service", "set service", "no value"),
-        ("set service \"SSH\"", "next\nset service SSH", "set service SSH", "in no `edit`"),
-        ("set service \"SSH\"", "set status of", "set status of", "not possible"),
-        ("next\n    edit 2", "\nedit 2", "edit 2", "no `next`"),
-        ("    edit 2", "end\nedit 2", "edit 2", "in no `config`"),
-        ("end\nconfig firewall policy", "config firewall policy", "config firewall policy", "stands within"),
-        ("lines\"\n    next\nend\n", "lines\"\nset logtraffic all\n", "set logtraffic all", "ends within"),
-        ("member staff server", "member staff both", "edit both", "within itself"),
+        ("set service \"SSH\"", "next\nset service SSH", "set service SSH", "outside an `edit` block"),
+        ("set service \"SSH\"", "set status of", "set status of", "invalid value"),
+        ("next\n    edit 2", "\nedit 2", "edit 2", "missing `next`"),
+        ("    edit 2", "end\nedit 2", "edit 2", "outside a `config` block"),
+        ("end\nconfig firewall policy", "config firewall policy", "config firewall policy", "nested inside"),
+        ("lines\"\n    next\nend\n", "lines\"\nset logtraffic all\n", "set logtraffic all", "ends inside"),
+        ("member staff server", "member staff both", "edit both", "contains itself"),
     ] {
         assert!(office().contains(old), "{old}");
         let text = office().replace(old, new);

@@ -86,8 +86,8 @@ fn the_block_is_found_where_it_stands() {
 #[test]
 fn the_vendors_default_is_written_and_said() {
     for (text, said) in [
-        ("config system global\nset hostname fw\nend", "no such block"),
-        ("config system session-ttl\nset default 0\nend", "Line 2: default 0"),
+        ("config system global\nset hostname fw\nend", "FortiOS default of 3600 s"),
+        ("config system session-ttl\nset default 0\nend", "Line 2: `set default 0`"),
     ] {
         let imported = fortios(text);
         assert_eq!(checked(&imported).session_ttl.default, Some(Ttl::Seconds(3600)));

@@ -106,15 +106,15 @@ fn what_is_not_known_narrows_a_permit_and_widens_a_deny() {
         ("lan wan all site ALL", "type fqdn"),
         ("lan wan all site ALL; dstaddr-negate enable", "type fqdn"),
         ("lan wan all most ALL", "type fqdn"),
-        ("lan wan all nowhere ALL", "no address or group nowhere"),
-        ("lan wan all all nothing", "no service or group nothing"),
+        ("lan wan all nowhere ALL", "address group nowhere is not defined"),
+        ("lan wan all all nothing", "service group nothing is not defined"),
         (
             "lan wan all - -; internet-service enable; internet-service-name Some-Cloud",
             "set internet-service",
         ),
         ("lan wan all all ALL; groups sales", "set groups"),
         ("lan wan all all ALL; some-new-filter disable", "set some-new-filter"),
-        ("lan wan - all ALL", "without `set srcaddr`"),
+        ("lan wan - all ALL", "has no `set srcaddr`"),
     ] {
         let permit = Firewall::of(&[group.clone(), policies(&[&format!("{policy}; accept")])]);
         permit.assert(&[], &["lan wan host client 80"]);
@@ -132,7 +132,10 @@ fn conditions_outside_of_a_policy_count() {
     for (text, reason) in [
         (open.replace("\"always\"", "\"office\""), "schedule office"),
         (open.clone() + &table("firewall schedule recurring", &["always; day monday"]), "schedule always"),
-        (open.clone() + &table("system interface", &["lan; security-mode captive-portal"]), "must log in"),
+        (
+            open.clone() + &table("system interface", &["lan; security-mode captive-portal"]),
+            "must authenticate",
+        ),
         (open.clone() + "config system settings\nset ngfw-mode policy-based\nend\n", "ngfw-mode"),
     ] {
         let it = Firewall::new(&text, &Options::default());
@@ -156,7 +159,8 @@ fn inspection_is_dropped_only_when_asked() {
     let it = Firewall::new(&text, &Options { without_inspection: true, ..Options::default() });
     it.assert(&["lan wan host client 80", "dmz wan 10.0.2.9 client 80"], &[]);
     it.names(Effect::Missing, "inspection");
-    let said = "2 policies passes without inspection. Lost: antivirus (1), intrusion prevention (2)";
+    let said = "2 policies is now permitted without inspection. Security profiles not imported: antivirus \
+        (1), intrusion prevention (2)";
     assert!(it.imported.remarks[0].ends_with(said), "{:?}", it.imported.remarks);
     let vpn = device(&[policies(&["lan wan staff all ALL; action ipsec; vpntunnel branch", REST])]);
     let it = Firewall::new(&vpn, &Options { without_inspection: true, ..Options::default() });

@@ -171,7 +171,7 @@ fn translation_by_service_is_named() {
         "lan wan all all ALL; accept; nat enable",
     ])]);
     assert_eq!(it.leaves("lan wan host client 80"), "group");
-    it.names(Effect::Missing, "source NAT by service");
+    it.names(Effect::Missing, "source NAT cannot depend on the service");
 }
 
 /// Red when a full cone lets nobody in, or opens a VIP.
@@ -212,7 +212,7 @@ fn the_bounds_of_tables_are_kept() {
         policies(&many.iter().map(String::as_str).collect::<Vec<_>>()),
     ]);
     it.assert(&["wan dmz client 192.0.2.10 2255"], &["wan dmz client 192.0.2.10 2256"]);
-    it.names(Effect::LeftOut, "more than 256 tables");
+    it.names(Effect::LeftOut, "more than 256 destination NAT rules");
     assert_eq!((it.imported.findings.len(), it.imported.findings[0].rules.len()), (1, 44));
     assert_eq!(it.leaves("vlan99 wan host client 80"), "group");
 }
