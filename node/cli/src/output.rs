@@ -1,7 +1,8 @@
 //! Printing: tables, JSON, and a reader that went away.
 
+pub(super) mod layout;
+
 use super::OutputFormat;
-use comfy_table::{Table, presets};
 use serde::Serialize;
 use std::io::{self, Write};
 use tidegate_api::exit::{Exit, VerbFailure};
@@ -44,24 +45,18 @@ pub(super) fn print_table(
     print(&table(header, rows))
 }
 
-/// The same as text.
+/// Formats a table with a header, fitted to the terminal.
 pub(super) fn table(header: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
-    let mut table = Table::new();
-    table.load_preset(presets::NOTHING).set_header(header.to_vec());
-    for row in rows {
-        table.add_row(row);
-    }
-    for column in table.column_iter_mut() {
-        column.set_padding((0, 2));
-    }
-    table.trim_fmt() + "\n"
+    layout::render(header, rows.into_iter().collect(), layout::terminal_width())
 }
 
 /// Prints "name: value" lines, aligned.
-pub(super) fn print_facts(facts: &[(&str, String)]) -> Result<(), VerbFailure> {
-    let width = facts.iter().map(|(k, _)| k.len()).max().unwrap_or(0) + 1;
-    let text: String =
-        facts.iter().map(|(k, v)| format!("{:width$} {v}\n", format!("{k}:"), width = width)).collect();
+pub(super) fn print_facts(facts: &[(impl AsRef<str>, String)]) -> Result<(), VerbFailure> {
+    let width = facts.iter().map(|(k, _)| k.as_ref().len()).max().unwrap_or(0) + 1;
+    let text: String = facts
+        .iter()
+        .map(|(k, v)| format!("{:width$} {v}\n", format!("{}:", k.as_ref()), width = width))
+        .collect();
     print(&text)
 }
 
@@ -84,7 +79,10 @@ pub(super) fn duration(s: Option<f64>) -> String {
 
 /// What is to be done about a policy that falls back after so many seconds.
 pub(super) fn on_trial(left_s: f64) -> String {
-    format!("on trial: `tidegate policy confirm` within {} keeps it\n", duration(Some(left_s)))
+    format!(
+        "awaiting confirmation: run `tidegate policy confirm` within {}, or the policy is rolled back\n",
+        duration(Some(left_s))
+    )
 }
 
 /// Bytes for people.
@@ -106,7 +104,7 @@ pub(super) fn note_unanswered(workers: &[u16]) -> Exit {
     }
     let list: Vec<String> = workers.iter().map(u16::to_string).collect();
     eprintln!(
-        "tidegate: worker {} did not answer in time; what it holds is missing or old above (see `tidegate status`)",
+        "tidegate: no reply in time from worker {}, so the output is incomplete or out of date; see `tidegate status`",
         list.join(", ")
     );
     Exit::Degraded

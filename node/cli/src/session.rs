@@ -3,7 +3,7 @@
 use super::OutputFormat;
 use super::ask::{is_yes, terminal};
 use super::output::{
-    bytes, duration, note_unanswered, or_dash, print_facts, print_json, print_table, print_value,
+    bytes, duration, layout, note_unanswered, or_dash, print_facts, print_json, print_table, print_value,
     write_failure,
 };
 use ipnet::IpNet;
@@ -73,12 +73,14 @@ struct SessionPrinter {
     count: u64,
     sample: Vec<Vec<String>>,
     widths: Option<Vec<usize>>,
+    /// The terminal's width, if the table is too wide for it and rows are printed as `HEADING: value` pairs.
+    labelled_width: Option<usize>,
 }
 
 impl SessionPrinter {
     fn new(output: OutputFormat) -> Self {
         let out = BufWriter::with_capacity(64 * 1024, io::stdout());
-        SessionPrinter { out, output, count: 0, sample: Vec::new(), widths: None }
+        SessionPrinter { out, output, count: 0, sample: Vec::new(), widths: None, labelled_width: None }
     }
 
     fn begin(&mut self) -> io::Result<()> {
@@ -115,12 +117,19 @@ impl SessionPrinter {
         let sample = std::mem::take(&mut self.sample);
         let columns = sample.first().map_or(0, Vec::len);
         let width = |c: usize| sample.iter().map(|r| r[c].chars().count()).max().unwrap_or(0);
-        self.widths = Some((0..columns).map(width).collect());
-        sample.iter().try_for_each(|row| self.write_row(row))
+        let widths: Vec<usize> = (0..columns).map(width).collect();
+        self.labelled_width =
+            layout::terminal_width().filter(|&max| max < layout::total_width(&widths) && sample.len() > 1);
+        self.widths = Some(widths);
+        // Labelled rows need no header line.
+        sample.iter().skip(usize::from(self.labelled_width.is_some())).try_for_each(|row| self.write_row(row))
     }
 
     fn write_row(&mut self, row: &[String]) -> io::Result<()> {
         let widths = self.widths.as_deref().unwrap_or_default();
+        if let Some(max_width) = self.labelled_width {
+            return self.out.write_all(layout::labelled_row(header(self.output), row, max_width).as_bytes());
+        }
         let cells: Vec<String> =
             row.iter().zip(widths).map(|(cell, width)| format!("{cell:width$}", width = *width)).collect();
         writeln!(self.out, "{}", cells.join("  ").trim_end())

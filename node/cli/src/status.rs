@@ -1,91 +1,26 @@
 //! `status`, `port list`, `drops`.
 
+mod summary;
+
 use super::OutputFormat;
 use super::output::{
-    bytes, duration, note_unanswered, or_dash, print_facts, print_json, print_table, print_value, table,
+    bytes, note_unanswered, or_dash, print_facts, print_json, print_table, print_value, table,
 };
-use tidegate_api::MemberRole;
 use tidegate_api::client::ControlClient;
 use tidegate_api::exit::{Exit, VerbResult};
 use tidegate_api::question;
-use tidegate_api::{Drops, ExpressUse, PortList, PortShow, Status};
+use tidegate_api::{Drops, PortList, PortShow, Status};
 
 /// `status`; degraded is exit code 5.
 pub(super) async fn status(client: &ControlClient, output: OutputFormat) -> VerbResult {
     let s: Status = client.get(question::Status).await?;
     let exit = if s.degraded.is_empty() { Exit::Ok } else { Exit::Degraded };
-    if output == OutputFormat::Json {
-        print_json(&s)?;
-        return Ok(exit);
+    match output {
+        OutputFormat::Json => print_json(&s)?,
+        OutputFormat::Table => print_facts(&summary::lines(&s, false))?,
+        OutputFormat::Wide => print_facts(&summary::lines(&s, true))?,
     }
-    let walls = match (s.walls.kernel_forwarding_off, s.walls.xdp_program_attached) {
-        (true, true) => "kernel forwarding off, XDP program attached".to_owned(),
-        (forwarding_off, attached) => {
-            let a = if forwarding_off { "" } else { "KERNEL FORWARDING IS ON" };
-            let b = if attached { "" } else { "XDP PROGRAM MISSING" };
-            format!("{a}{}{b}", if forwarding_off || attached { "" } else { ", " })
-        }
-    };
-    let policy = s.policy_revision.map_or("none loaded".to_owned(), |r| format!("revision {r}"));
-    let table =
-        format!("{} of {} sessions ({:.1} %)", s.table.in_use, s.table.capacity, s.table.occupancy_percent);
-    let f = &s.fragments;
-    let fragments = format!(
-        "{} of {} incomplete datagrams, {} given up for want of room",
-        f.in_use, f.capacity, f.evicted
-    );
-    let state = if s.degraded.is_empty() { "ok" } else { "degraded" };
-    let role = if s.role == MemberRole::Node { String::new() } else { format!(", {}", s.role) };
-    let mut facts = vec![
-        ("state", state.to_owned()),
-        ("node", format!("{} (id {}{role})", s.node, s.node_id)),
-        ("version", s.version.clone()),
-        ("up", format!("{} (pid {})", duration(Some(s.uptime_s)), s.pid)),
-    ];
-    facts.extend(s.cluster.iter().flat_map(super::cluster::facts));
-    facts.extend(s.sync.iter().flat_map(super::sync::facts));
-    facts.extend(s.failover.iter().map(|it| {
-        let says = if it.ok { "yes".to_owned() } else { format!("no: {}", it.problems.join("; ")) };
-        ("any one node may fail", says)
-    }));
-    let dataplane = [
-        ("policy", policy),
-        ("ports", format!("{} of {} up", s.ports_up, s.ports_configured)),
-        ("workers", format!("{} of {} alive", s.workers_alive, s.workers_started)),
-        ("table", table),
-        ("fragments", fragments),
-        ("express lane", express_lane(&s.express, output == OutputFormat::Wide)),
-        ("walls", walls),
-        (
-            "routes",
-            format!(
-                "{} routes, {} neighbours (generation {})",
-                s.routes.routes, s.routes.neighbours, s.routes.generation
-            ),
-        ),
-    ];
-    let forwards = s.role == MemberRole::Node;
-    if forwards {
-        facts.extend(dataplane);
-    }
-    if forwards && output == OutputFormat::Wide {
-        facts.push(("settings repaired", s.walls.settings_repaired.to_string()));
-        facts.push(("route resyncs", s.routes.resyncs.to_string()));
-    }
-    facts.extend(s.degraded.iter().map(|reason| ("degraded", reason.clone())));
-    facts.extend(s.notes.iter().map(|note| ("note", note.clone())));
-    print_facts(&facts)?;
     Ok(exit)
-}
-
-/// The lane is a matter of speed alone: why a port is not in it is told to those who ask for more.
-fn express_lane(express: &ExpressUse, is_wide: bool) -> String {
-    let with = match express.ports.is_empty() {
-        true => "off (optional, faster)".to_owned(),
-        false => format!("{} sessions, between {}", express.sessions, express.ports.join(", ")),
-    };
-    let without = express.without.iter().map(|(port, why)| format!("not {port}: {why}"));
-    std::iter::once(with).chain(without.filter(|_| is_wide)).collect::<Vec<_>>().join("; ")
 }
 
 /// `port list`.
@@ -137,8 +72,8 @@ pub(super) async fn ports(client: &ControlClient, output: OutputFormat) -> VerbR
                 "QUEUES",
                 "XDP",
                 "SOCKETS",
-                "PARTIAL",
-                "EXPRESS",
+                "CSUM-OFFLOAD",
+                "FAST-PATH",
                 "ADDRESSES",
                 "RX PACKETS",
                 "RX",
@@ -191,7 +126,7 @@ pub(super) async fn drops(client: &ControlClient, output: OutputFormat, nonzero:
     }
     print_value(output, &drops, |drops| {
         table(
-            &["REASON", "PACKETS", "WHY"],
+            &["REASON", "PACKETS", "DESCRIPTION"],
             drops
                 .reasons
                 .iter()
