@@ -28,7 +28,12 @@ pub(super) fn notify(root: &Section<'_>, r: &mut Reporter<'_>) -> Option<NotifyC
     let (_, words) = notify.list("command", r)?;
     let program = words.first().map(|(_, program)| Path::new(program));
     let is_list = value.get_ref().as_array().is_some();
-    if !is_list || words.len() > WORDS_MAX || program.is_none_or(|program| !program.is_absolute()) {
+    if words.len() > WORDS_MAX {
+        let message = format!("`command` in [group.notify] has more than {WORDS_MAX} entries");
+        r.error(at(value), message, "move the arguments into a script, and run that script".to_owned());
+        return None;
+    }
+    if !is_list || program.is_none_or(|program| !program.is_absolute()) {
         r.error(at(value), "`command` in [group.notify] is not a valid command", HOW.to_owned());
         return None;
     }

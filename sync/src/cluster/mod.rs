@@ -7,6 +7,7 @@
 mod answers;
 mod apply;
 mod command;
+mod display_text;
 mod history;
 mod ids;
 pub mod lists;
@@ -21,6 +22,7 @@ mod token;
 mod trial;
 
 pub use command::{Command, Lease, Proposal};
+pub use display_text::display_text;
 pub use history::History;
 pub use ids::{ClusterId, NodeId, RequestId, StoreId, TokenId};
 pub use member::{Member, Role};

@@ -3,7 +3,6 @@
 use super::ids::{NodeId, TokenId};
 use super::lists::ListsFull;
 use serde::{Deserialize, Serialize};
-use tidegate_rules::LONG_HELP;
 
 /// The answer to a proposal that was applied. The same on every node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -27,6 +26,8 @@ pub enum Outcome {
 }
 
 /// Why a proposal changed nothing.
+///
+/// These texts are stored in the replicated audit log and must not change; see [`super::display_text`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
 pub enum ProposalRefusal {
     /// No such token, or it was revoked.
@@ -106,7 +107,9 @@ pub enum ProposalRefusal {
         now: u64,
     },
     /// The policy is too long.
-    #[error("the policy has {bytes} bytes; a cluster takes at most {limit}\n  help: {LONG_HELP}")]
+    #[error(
+        "the policy has {bytes} bytes; a cluster takes at most {limit}\n  help: leave comments and descriptions out, and write addresses that stand in several rules as an [[address_set]]"
+    )]
     TooLong {
         /// Its length.
         bytes: usize,

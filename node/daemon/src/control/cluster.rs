@@ -310,8 +310,8 @@ pub(super) async fn history(node: Arc<Node>, HistoryQuery { last }: HistoryQuery
         at: rfc3339_ms(e.at_unix_ms),
         by: e.by.clone(),
         via: name_of(&state, e.via),
-        what: e.what.clone(),
-        outcome: e.outcome.clone(),
+        what: tidegate_sync::cluster::display_text(&e.what),
+        outcome: tidegate_sync::cluster::display_text(&e.outcome),
     });
     let older = last.map_or(0, |last| state.ageing_turns.len().saturating_sub(last));
     let ageing = state.ageing_turns.iter().skip(older).map(|turn| AgeingEpoch {

@@ -126,7 +126,7 @@ impl From<ReadError> for ApiError {
 
 impl From<ProposalRefusal> for ApiError {
     fn from(refusal: ProposalRefusal) -> Self {
-        ApiError::conflict(refusal.to_string())
+        ApiError::conflict(tidegate_sync::cluster::display_text(&refusal.to_string()))
     }
 }
 

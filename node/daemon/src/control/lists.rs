@@ -29,7 +29,7 @@ const CONNECTIONS_MAX: Duration = Duration::from_millis(300);
 impl From<ListError> for ApiError {
     fn from(error: ListError) -> ApiError {
         match error {
-            ListError::Full(_) => ApiError::usage(error.to_string()),
+            ListError::Full(_) => ApiError::usage(tidegate_sync::cluster::display_text(&error.to_string())),
             ListError::NoQuorum(why) => ApiError::unreachable(why),
             ListError::Refused(why) => ApiError::conflict(why),
         }

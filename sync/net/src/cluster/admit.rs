@@ -98,7 +98,7 @@ async fn answer(
     };
     let why = match &answer {
         JoinAnswer::Admitted(_) | JoinAnswer::Elsewhere(_) => return answer,
-        JoinAnswer::Refused(refusal) => refusal.to_string(),
+        JoinAnswer::Refused(refusal) => tidegate_sync::cluster::display_text(&refusal.to_string()),
         JoinAnswer::Version(why) | JoinAnswer::Invalid(why) | JoinAnswer::Again(why) => why.clone(),
     };
     count(&shared.counting.joins_refused);

@@ -244,7 +244,7 @@ impl Cluster {
         let secret_sha256 = made.secret_sha256();
         let command = Command::CreateToken { token, secret_sha256, role, expires_unix_ms };
         if let Outcome::Refused(refusal) = self.propose(command, by, timeout).await? {
-            return Err(ProposeError::Invalid(refusal.to_string()));
+            return Err(ProposeError::Invalid(tidegate_sync::cluster::display_text(&refusal.to_string())));
         }
         made.addresses = shared.join_addresses();
         Ok(made)

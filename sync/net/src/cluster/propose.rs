@@ -188,7 +188,9 @@ async fn at_peer(
     match answer {
         Ok(RpcAnswer::Outcome(outcome)) => Attempt::Answered(outcome),
         Ok(RpcAnswer::NotLeader(_)) => Attempt::NotTaken("the Raft leader changed".to_owned()),
-        Ok(RpcAnswer::Busy) => Attempt::NotTaken("the Raft leader is busy with another change".to_owned()),
+        Ok(RpcAnswer::Busy) => Attempt::NotTaken(
+            "the Raft leader is busy with another change, or this change would leave no quorum".to_owned(),
+        ),
         Ok(RpcAnswer::Invalid(why)) => Attempt::Never(why),
         Ok(_) => Attempt::Unknown("the Raft leader changed before the change was committed".to_owned()),
         Err(error) => {

@@ -99,7 +99,7 @@ async fn renew_now(shared: &Arc<MemberShared>, by: &str, within: Duration) -> Re
     let end = Instant::now() + within;
     let standing = shared.standing();
     if standing != MembershipState::Member {
-        return Err(RotateError::NotRecorded(ProposeError::Standing(standing)));
+        return Err(RotateError::NotAMember(ProposeError::Standing(standing)));
     }
     let (key, csr) = new_key(&shared.name).map_err(|e| identity(&e))?;
     let certificate = match shared.role {

@@ -53,7 +53,7 @@ pub enum MemberOpenError {
     #[error(transparent)]
     Token(#[from] TokenError),
     /// The cluster refused the node.
-    #[error("{0}")]
+    #[error("{}", tidegate_sync::cluster::display_text(&.0.to_string()))]
     Refused(ProposalRefusal),
     /// The member that was asked refused before anything was committed.
     #[error("{address} refused the join request: {message}")]
@@ -137,6 +137,9 @@ pub enum RotateError {
     /// The certificate could not be written.
     #[error("{0}")]
     Identity(String),
+    /// This node can no longer make changes, for example because it was removed.
+    #[error("the certificate was not renewed: {0}")]
+    NotAMember(ProposeError),
     /// It is in use here, but the cluster did not take note of it.
     #[error("the new certificate is in use, but was not recorded in the cluster state: {0}")]
     NotRecorded(ProposeError),

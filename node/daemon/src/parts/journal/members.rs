@@ -7,7 +7,7 @@ use crate::parts::membership::ClusterMembership;
 use crate::parts::view::name_of;
 use std::sync::Arc;
 use tidegate_api::moment::unix_ms;
-use tidegate_sync::cluster::{AuditEntry, ClusterState};
+use tidegate_sync::cluster::{AuditEntry, ClusterState, display_text};
 use tidegate_sync_net::cluster::Cluster;
 
 /// What a node learns later than this is no news: it was away. The others noted it.
@@ -76,5 +76,5 @@ fn change(entry: &AuditEntry, since_ms: u64) -> Option<&'static str> {
 
 fn happening(state: &ClusterState, entry: &AuditEntry, what: &'static str) -> Happening {
     let cause = format!("{} at {}", entry.by, name_of(state, entry.via));
-    Happening::Members { what, text: entry.what.clone(), cause, index: entry.index }
+    Happening::Members { what, text: display_text(&entry.what), cause, index: entry.index }
 }

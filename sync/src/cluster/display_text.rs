@@ -1,0 +1,82 @@
+//! Rewords audit entries and refusals for operators.
+//!
+//! The stored text is part of the replicated state, which must be byte-identical on members of different releases. It therefore
+//! cannot change, and unclear phrases are replaced only when they are displayed.
+
+/// Each stored phrase, and its replacement. Every stored phrase contains a space, so that it cannot match a node name.
+const PHRASES: [(&str, &str); 22] = [
+    ("found cluster ", "create cluster "),
+    ("let nodes ", "allow nodes "),
+    ("new addresses of ", "change the addresses of "),
+    ("new certificate of ", "renew the certificate of "),
+    ("and end all join tokens", "and revoke all join tokens"),
+    ("are done with the old CA", "no longer use the old CA"),
+    ("give ports of ", "reassign the NAT ports of "),
+    (" to who has joined", " to nodes that have joined since"),
+    ("every member speaks it", "all members support it"),
+    ("copy the token whole", "copy the complete token"),
+    ("no member is called or numbered ", "no member has the name or ID "),
+    (
+        "is the last that may vote; a cluster ends by stopping it, not by removing it",
+        "is the last voter and cannot be removed; to shut the cluster down, stop its daemon",
+    ),
+    (
+        "only members can vote, and at least one must",
+        "voters must be members, and there must be at least one",
+    ),
+    ("the policy's revision moved from ", "someone else changed the policy from revision "),
+    (" meanwhile: look at ", " in the meantime: review "),
+    ("there is no text of revision ", "the policy history does not contain revision "),
+    ("does not wait for a confirmation", "is not awaiting confirmation"),
+    (
+        "is the last that forwards and can admit others;",
+        "is the last firewall node, and a witness cannot admit new members;",
+    ),
+    ("which is the most:", "which is the maximum:"),
+    ("join neighbouring ones", "aggregate adjacent prefixes"),
+    ("end some, or put many addresses into", "remove some, or move the addresses to"),
+    (
+        "leave comments and descriptions out, and write addresses that stand in several rules as an [[address_set]]",
+        tidegate_rules::LONG_HELP,
+    ),
+];
+
+/// Returns an audit entry's text, or the text of a refusal, as operators should see it.
+pub fn display_text(stored: &str) -> String {
+    let text = PHRASES.iter().fold(stored.to_owned(), |text, (old, new)| text.replace(old, new));
+    match text.strip_suffix(" vote") {
+        Some(voters) if text.starts_with("allow nodes ") => format!("{voters} to vote"),
+        _ => text,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::ProposalRefusal;
+    use super::*;
+
+    /// Fails if someone rewords a stored text, or if a phrase above has a typo.
+    #[test]
+    fn stored_phrases_are_unchanged() {
+        let sources = [
+            include_str!("apply.rs"),
+            include_str!("lists.rs"),
+            include_str!("outcome.rs"),
+            include_str!("state.rs"),
+        ];
+        for (stored, _) in PHRASES {
+            assert!(sources.iter().any(|source| source.contains(stored)), "{stored}");
+        }
+    }
+
+    #[test]
+    fn unclear_phrases_are_replaced() {
+        assert_eq!(display_text("let nodes 1, 2 vote"), "allow nodes 1, 2 to vote");
+        assert_eq!(
+            display_text(&ProposalRefusal::RevisionMoved { base: 3, now: 4 }.to_string()),
+            "someone else changed the policy from revision 3 to 4 in the meantime: review `tidegate policy diff`, then \
+             apply again"
+        );
+        assert_eq!(display_text("apply policy"), "apply policy");
+    }
+}
