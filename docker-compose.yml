@@ -1,14 +1,15 @@
-# A cluster of two firewall nodes and a witness, with a client and a server on either side of it:
+# A demo cluster of two firewall nodes and a witness, with a client on the outside and a server on the inside:
 #
 #   client 198.18.1.100 -- outside -- 198.18.1.1 [fw-a | fw-b] 198.18.2.1 -- inside -- server 198.18.2.100
 #
-# `make compose` starts it; docs/operating/compose.md says what to try. The nodes' own files are in deploy/compose/.
+# Start the cluster with `make compose`, and see docs/operating/compose.md for a tour. The configuration files and the
+# policy are in deploy/compose/.
 
 x-member: &member
   image: ${TIDEGATE_IMAGE:-tidegate-compose}
   pull_policy: never
   init: true
-  # What `docker kill` ended stays down.
+  # Docker restarts a daemon that exits, but a container that you stop with `docker kill` stays down.
   restart: unless-stopped
   cap_drop: [ALL]
   healthcheck:
@@ -20,8 +21,9 @@ x-member: &member
 x-node: &node
   <<: *member
   cap_add: [NET_ADMIN, NET_RAW, IPC_LOCK, SYS_ADMIN]
-  # The node's first wall (docs/operating/fail-closed.md): /proc/sys is read-only in a container. Interfaces take over what
-  # `default` says, from engine 27 on; for older ones deploy/compose/before-27.yml names them.
+  # Fail-closed kernel settings (docs/operating/fail-closed.md). The daemon cannot set them itself, because /proc/sys is
+  # read-only in a container. With Docker Engine 27 or later, interfaces inherit the `default` values. For older
+  # versions, deploy/compose/before-27.yml configures each interface.
   sysctls:
     net.ipv4.ip_forward: 0
     net.ipv4.conf.all.accept_redirects: 0
@@ -47,7 +49,7 @@ x-host: &host
   init: true
   restart: unless-stopped
   cap_drop: [ALL]
-  # For its route, and for ping.
+  # NET_ADMIN is needed to set the default route, and NET_RAW to run ping.
   cap_add: [NET_ADMIN, NET_RAW]
 
 services:
@@ -56,7 +58,7 @@ services:
     build:
       context: .
       dockerfile: deploy/Dockerfile
-      # `binary` takes target/release/tidegate instead of compiling.
+      # Set TIDEGATE_BUILD=binary to use target/release/tidegate instead of compiling in the image.
       target: ${TIDEGATE_BUILD:-source}
     hostname: fw-a
     entrypoint: [/etc/tidegate/member.sh, node, 198.18.0.11]
@@ -82,7 +84,7 @@ services:
       - fw-b:/var/lib/tidegate
       - fw-a-control:/run/fw-a
 
-  # docker compose --profile third up -d
+  # Optional third node. Start it with: docker compose --profile third up -d
   fw-c:
     <<: *node
     profiles: [third]
@@ -108,7 +110,7 @@ services:
       - witness:/var/lib/tidegate
       - fw-a-control:/run/fw-a
 
-  # Its page, and what the probe talks to.
+  # Runs a web server and the probe server.
   server:
     <<: *host
     hostname: server
@@ -118,7 +120,8 @@ services:
     volumes:
       - ./deploy/compose:/etc/tidegate:ro
 
-  # Waits for the server itself. Not for healthy nodes: one that starts again counts as unhealthy, and Compose would give up.
+  # The probe client retries until it reaches the server. It has no `depends_on` for the nodes, because a restarting node
+  # counts as unhealthy, which would make Compose abort the startup.
   client:
     <<: *host
     hostname: client
@@ -129,7 +132,7 @@ services:
     volumes:
       - ./deploy/compose:/etc/tidegate:ro
 
-  # docker compose --profile prometheus up -d, then http://localhost:9090
+  # Optional. Start it with `docker compose --profile prometheus up -d`, then open http://localhost:9090.
   prometheus:
     image: prom/prometheus:latest
     profiles: [prometheus]
@@ -144,11 +147,12 @@ services:
 networks:
   cluster:
     ipam: { config: [{ subnet: 198.18.0.0/24 }] }
-  # The engine's own address, and so its way out, is 254; 1 is the pair's.
+  # On the outside and inside networks, Docker's own gateway uses .254, which leaves .1 for the virtual address.
   outside:
     driver_opts: &transit
       com.docker.network.bridge.enable_ip_masquerade: "false"
-      # Engines from 28 on drop what comes to a container from another network. Engine 27 knows only `nat`, older ones neither.
+      # Without `nat-unprotected`, Docker Engine 28 and later drop packets that reach a container from another network.
+      # Version 27 does not support that mode and needs `nat`. Older versions support neither mode.
       com.docker.network.bridge.gateway_mode_ipv4: ${TIDEGATE_GATEWAY_MODE:-nat-unprotected}
     ipam: { config: [{ subnet: 198.18.1.0/24, gateway: 198.18.1.254, aux_addresses: { pair: 198.18.1.1 } }] }
   inside:

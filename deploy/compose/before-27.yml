@@ -1,5 +1,6 @@
-# Engines before 27 give a container its interfaces before they write `sysctls`: what `default` says comes too late for them,
-# and each has to be named. Later engines refuse these names. `make compose` adds this file where it is needed.
+# Override for Docker Engine versions before 27, which `make compose` adds when it is needed. These versions create a
+# container's interfaces before they apply `sysctls`, so the interfaces do not inherit the `conf.default` values and must
+# be configured individually. Later versions reject these per-interface settings.
 
 x-settings: &settings
   sysctls:

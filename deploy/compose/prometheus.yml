@@ -1,4 +1,4 @@
-# Prometheus beside the compose cluster: docker-compose.yml at the top.
+# Configuration of the optional Prometheus service in docker-compose.yml.
 
 global:
   scrape_interval: 5s
@@ -11,7 +11,7 @@ scrape_configs:
       - { targets: ["198.18.0.11:9477"], labels: { node: fw-a } }
       - { targets: ["198.18.0.12:9477"], labels: { node: fw-b } }
       - { targets: ["198.18.0.19:9477"], labels: { node: witness } }
-  # Not always there: a name of its own keeps alerts silent.
+  # The third node is optional. It has a separate job name so that no alert fires while it is not running.
   - job_name: third-node
     static_configs:
       - { targets: ["198.18.0.13:9477"], labels: { node: fw-c } }
