@@ -1,6 +1,6 @@
 //! What can go wrong, and what to do about it.
 
-use crate::area::{AreaError, HEADROOM};
+use crate::area::AreaError;
 use std::io;
 
 /// A port could not be found or opened.
@@ -70,7 +70,7 @@ pub enum PortError {
     #[error(
         "{name} has an MTU of {mtu}, but packets larger than {fits} bytes do not fit in a packet buffer and \
          are dropped; run `ip link set dev {name} mtu {fits}`{advice}",
-        advice = frames_advice(*mtu, *frame_bytes)
+        advice = frames_advice(*mtu, *frame_bytes, *fits)
     )]
     MtuTooLarge {
         /// Interface.
@@ -227,8 +227,9 @@ pub enum WorkerError {
 }
 
 /// What larger frames would do for an MTU.
-fn frames_advice(mtu: u32, frame_bytes: u32) -> String {
-    let most = 4096 - HEADROOM as u32 - 14;
+fn frames_advice(mtu: u32, frame_bytes: u32, fits: u32) -> String {
+    // `fits` already allows for the headroom, the Ethernet header and a VLAN tag.
+    let most = fits + 4096_u32.saturating_sub(frame_bytes);
     if frame_bytes >= 4096 || mtu > most {
         return String::new();
     }

@@ -129,3 +129,11 @@ pub struct OwnEvents {
     #[serde(default)]
     pub latest_unix_ms: u64,
 }
+
+impl EventShow {
+    /// Returns the cause as text for people. Role changes carry a machine-readable cause, all other events free text.
+    pub fn cause_text(&self) -> Option<&str> {
+        let is_role_change = self.kind == EventKind::Group && matches!(&*self.what, "taken" | "let_go");
+        self.cause.as_deref().map(|cause| if is_role_change { crate::cause_text(cause) } else { cause })
+    }
+}

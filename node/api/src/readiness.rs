@@ -227,7 +227,7 @@ impl fmt::Display for Lack {
             }
             Lack::NoNatPorts => f.write_str("no NAT port blocks have been allocated to the node yet"),
             Lack::NoGateway => f.write_str(
-                "the tunnel gateway is not running (`tidegate status` on the affected node shows why)",
+                "the VPN gateway is not running (`tidegate status` on the affected node shows why)",
             ),
             Lack::NoSessions => f.write_str("sessions from other nodes have not been replicated"),
             Lack::OldPolicy => f.write_str("the cluster's current policy is not active on the node"),

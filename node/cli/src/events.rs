@@ -6,7 +6,7 @@ use super::session::note_nodes;
 use tidegate_api::client::ControlClient;
 use tidegate_api::exit::{Exit, VerbResult};
 use tidegate_api::question;
-use tidegate_api::{EventKind, EventLine, EventList, EventQuery, EventShow, cause_text};
+use tidegate_api::{EventLine, EventList, EventQuery, EventShow};
 
 /// From here on a duration is shown in seconds.
 const SECONDS_FROM_MS: u64 = 10_000;
@@ -29,7 +29,7 @@ pub(super) async fn list(client: &ControlClient, output: OutputFormat, query: &E
                     event.text.clone(),
                     or_dash(event.took_ms.map(took)),
                     or_dash(event.sessions),
-                    or_dash(cause(event)),
+                    or_dash(event.cause_text()),
                 ];
                 if wide {
                     row.extend([event.kind.to_string(), event.noted_by.join(" ")]);
@@ -68,21 +68,16 @@ fn text(line: &EventLine) -> String {
 
 fn row(event: &EventShow) -> String {
     let mut text = format!("{}  {}  {}", event.time, event.node, event.text);
-    let figures = [event.took_ms.map(took), event.sessions.map(|count| format!("{count} sessions"))];
+    let figures =
+        [event.took_ms.map(took), event.sessions.map(|count| tidegate_api::counted(count, "session"))];
     let figures: Vec<String> = figures.into_iter().flatten().collect();
     if !figures.is_empty() {
         text.push_str(&format!(" ({})", figures.join(", ")));
     }
-    if let Some(cause) = cause(event) {
+    if let Some(cause) = event.cause_text() {
         text.push_str(&format!(": {cause}"));
     }
     text
-}
-
-/// Returns the cause of an event as text. Role changes carry a machine-readable cause, all other events free text.
-fn cause(event: &EventShow) -> Option<&str> {
-    let is_role_change: bool = event.kind == EventKind::Group && matches!(&*event.what, "taken" | "let_go");
-    event.cause.as_deref().map(|cause| if is_role_change { cause_text(cause) } else { cause })
 }
 
 fn took(ms: u64) -> String {
@@ -92,6 +87,7 @@ fn took(ms: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use tidegate_api::EventKind;
 
     #[test]
     fn only_role_change_causes_are_reworded() {
@@ -101,9 +97,9 @@ mod tests {
             cause: Some("drained".into()),
             ..EventShow::default()
         };
-        assert_eq!(cause(&event(EventKind::Group, "taken")), Some("drained or stopped"));
-        assert_eq!(cause(&event(EventKind::Group, "let_go")), Some("drained or stopped"));
-        assert_eq!(cause(&event(EventKind::Block, "blocked")), Some("drained"));
+        assert_eq!(event(EventKind::Group, "taken").cause_text(), Some("drained or stopped"));
+        assert_eq!(event(EventKind::Group, "let_go").cause_text(), Some("drained or stopped"));
+        assert_eq!(event(EventKind::Block, "blocked").cause_text(), Some("drained"));
     }
 
     #[test]

@@ -10,6 +10,7 @@ use std::time::Duration;
 use tidegate_api::PolicyQuery;
 use tidegate_api::PolicyTextQuery;
 use tidegate_api::client::ControlClient;
+use tidegate_api::counted;
 use tidegate_api::exit::{Exit, VerbFailure, VerbResult};
 use tidegate_api::files::read_utf8;
 use tidegate_api::question;
@@ -41,7 +42,8 @@ pub(super) fn check(file: &Path, output: OutputFormat) -> VerbResult {
     } else {
         let mut all = render(&found, Some(&text));
         let verdict = if ok { "ok" } else { "invalid" };
-        all.push_str(&format!("{name}: {verdict} ({errors} errors, {warnings} warnings)\n"));
+        let (errors, warnings) = (counted(errors as u64, "error"), counted(warnings as u64, "warning"));
+        all.push_str(&format!("{name}: {verdict} ({errors}, {warnings})\n"));
         let open = checked.iter().flat_map(|file| &file.zones).filter(|zone| zone.services.is_none());
         let open: Vec<&str> = open.map(|zone| &*zone.name).collect();
         if !open.is_empty() {

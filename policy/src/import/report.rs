@@ -169,7 +169,7 @@ impl fmt::Display for ImportSummary<'_> {
             "Features that affect traffic and are not imported, or behave differently:",
             &missing,
         )?;
-        write!(f, "Imported {contents} from {lines_taken} lines")?;
+        write!(f, "Imported {contents} from {lines_taken} line{}", if *lines_taken == 1 { "" } else { "s" })?;
         match not_taken.len() + notes.len() {
             0 => writeln!(f),
             n if self.everything => writeln!(f, "; {n} changed or not imported"),

@@ -143,7 +143,11 @@ fn dataplane(status: &Status, is_wide: bool) -> Vec<Line> {
 fn fast_path(express: &ExpressUse) -> String {
     match express.ports.is_empty() {
         true => "not in use".to_owned(),
-        false => format!("{} sessions offloaded to XDP, on {}", express.sessions, express.ports.join(", ")),
+        false => format!(
+            "{} offloaded to XDP, on {}",
+            tidegate_api::counted(express.sessions, "session"),
+            express.ports.join(", ")
+        ),
     }
 }
 

@@ -60,7 +60,8 @@ fn checked(name: &str, text: &str) -> Result<(Vec<Diagnostic>, PolicyFile), ApiE
     let (findings, file) = beside(|| check(name, text));
     let Some(file) = file else {
         let errors = findings.iter().filter(|d| d.severity == Severity::Error).count();
-        let message = format!("{name}: {errors} errors; nothing was changed");
+        let message =
+            format!("{name}: {}; nothing was changed", tidegate_api::counted(errors as u64, "error"));
         return Err(ApiError::usage(message).with(findings));
     };
     if file.shares_interfaces() {

@@ -123,7 +123,7 @@ pub(crate) const DECLARED: &[Declared] = &[
         Gauge,
         "Claim number of the redundancy group; increases by one with each change of active node",
     ),
-    ("gateway_serves", Gauge, "1 while the tunnel gateway is active on this node"),
+    ("gateway_serves", Gauge, "1 while the VPN gateway is active on this node"),
     (
         "gateway_certificate_expiry_timestamp_seconds",
         Gauge,

@@ -156,7 +156,7 @@ fn wireguard(settings: &WireGuardSettings, table: Option<&toml::Value>) -> Vec<S
         ("endpoint", endpoint.as_ref().map_or("the group's virtual address".to_owned(), ToString::to_string)),
         ("routes", if routes.is_empty() { "all traffic".to_owned() } else { words(routes) }),
         ("dns", words(dns)),
-        ("peer", format!("{} peers", peers.len())),
+        ("peer", tidegate_api::counted(peers.len() as u64, "peer")),
     ];
     let setting = |(key, value): (&str, String)| {
         let from = if table.is_some_and(|table| table.get(key).is_some()) { "file" } else { "default" };

@@ -264,8 +264,9 @@ impl<'t> Addresses<'t> {
         if self.work <= WORK_MAX {
             return Ok(());
         }
-        let said =
-            format!("with this object, the addresses and groups expand to more than {PREFIXES_MAX} prefixes");
+        let said = format!(
+            "with this object, the addresses and groups expand to more than {WORK_MAX} prefixes in total"
+        );
         Err(ImportRefusal::new(line, said)
             .help("use large groups directly in policies instead of nesting them in other groups"))
     }

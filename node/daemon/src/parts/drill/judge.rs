@@ -5,6 +5,7 @@ use super::plan::{AddressHolder, Promise};
 use super::scene::Scene;
 use std::collections::BTreeMap;
 use tidegate_api::EventKind;
+use tidegate_api::counted;
 use tidegate_api::{
     DrillCheck, DrillFlow, DrillReport, DrillSessions, DrillStep, DrillVerdict, EventShow, Gaps, ProbeFlow,
     ProbeReport,
@@ -130,11 +131,6 @@ fn error(message: &str) -> String {
 /// Joins the lines of a message, such as an error and its `help:` hint. Reports escape line breaks.
 pub(crate) fn one_line(message: &str) -> String {
     message.replace("\n  help:", "; help:").split_whitespace().collect::<Vec<&str>>().join(" ")
-}
-
-/// Formats a count with a noun that has a regular plural: `1 byte`, `2 bytes`.
-fn counted(count: u64, noun: &str) -> String {
-    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
 fn whole(it: &Measured) -> DrillCheck {
@@ -357,7 +353,7 @@ pub(crate) fn steps(events: &[EventShow], began_unix_ms: u64, hurts: &[String]) 
         at_ms: event.at_unix_ms as i64 - began_unix_ms as i64,
         what: what(event).to_owned(),
         node: Some(event.node.clone()),
-        text: match &event.cause {
+        text: match event.cause_text() {
             Some(cause) => format!("{} ({cause})", event.text),
             None => event.text.clone(),
         },

@@ -225,7 +225,7 @@ async fn exchange(
 
 fn judge(settings: &GatewaySettings, server: &RadiusServer, answer: Answer) -> Verdict {
     let why = match answer {
-        Answer::Rejected => "rejected the login (Access-Reject)".to_owned(),
+        Answer::Rejected => "rejected the login, or the credentials are too long for RADIUS".to_owned(),
         Answer::Challenge => "sent an Access-Challenge, which is not supported".to_owned(),
         Answer::OtherService(number) => {
             format!(

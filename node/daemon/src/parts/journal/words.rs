@@ -7,6 +7,7 @@ use super::Happening;
 use super::happening::PolicyTurn;
 use crate::parts::view::hex;
 use tidegate_api::EventKind;
+use tidegate_api::counted;
 use tidegate_api::{EventShow, NodeFault};
 
 /// Longest cause that is kept, in characters: an error may quote a whole policy.
@@ -102,21 +103,21 @@ impl From<Happening> for EventShow {
             Happening::Fault { fault, lasts_ms, cause: why } => because(why, begun(&fault, lasts_ms)),
             Happening::GatewayServes { federations } => {
                 let text = format!(
-                    "the tunnel gateway is active on this node; {} can reconnect",
+                    "the VPN gateway is active on this node; {} can reconnect",
                     counted(federations, "client")
                 );
                 event(EventKind::Gateway, "serves", text)
             }
             Happening::GatewayFailed { cause: why } => because(
                 why,
-                event(EventKind::Gateway, "failed", "the tunnel gateway is not running on this node"),
+                event(EventKind::Gateway, "failed", "the VPN gateway is not running on this node"),
             ),
             Happening::Blocked { prefix, is_blocked, cause: why } => {
                 let what = if is_blocked { "blocked" } else { "unblocked" };
                 because(why, event(EventKind::Block, what, format!("{prefix} was {what}")))
             }
             Happening::GatewayCleared { federations, cause: why } => {
-                let text = format!("cleared {}", counted(federations, "tunnel gateway session"));
+                let text = format!("cleared {}", counted(federations, "VPN session"));
                 because(why, event(EventKind::Gateway, "cleared", text))
             }
             Happening::SessionsCleared { sessions, cause: why } => {
@@ -139,11 +140,6 @@ impl From<Happening> for EventShow {
             ),
         }
     }
-}
-
-/// Returns the count followed by the noun, in the plural unless the count is 1.
-fn counted(count: u64, noun: &str) -> String {
-    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
 fn move_asked(group: Option<u8>, is_whom_named: bool, is_forced: bool) -> EventShow {

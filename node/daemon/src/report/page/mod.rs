@@ -22,9 +22,7 @@ use data_encoding::BASE64;
 use sha2::{Digest, Sha256};
 use tidegate_api::markup::escaped;
 use tidegate_api::moment::{rfc3339_s, unix_ms};
-use tidegate_api::{
-    ClusterOccupancy, EventKind, EventList, EventShow, GroupList, LoadSpan, Status, cause_text,
-};
+use tidegate_api::{ClusterOccupancy, EventKind, EventList, EventShow, GroupList, LoadSpan, Status};
 
 const STYLE: &str = include_str!("page.css");
 /// Events of each member among which moves of addresses are looked for.
@@ -173,8 +171,7 @@ fn events(list: &EventList) -> String {
 fn told(event: &EventShow) -> String {
     let took = event.took_ms.map_or(String::new(), |ms| format!(", {ms}&nbsp;ms"));
     // Only a role change has a machine-readable cause. Other causes are free text.
-    let is_role_change = event.kind == EventKind::Group && matches!(event.what.as_str(), "taken" | "let_go");
-    let why = event.cause.as_deref().map(|why| if is_role_change { cause_text(why) } else { why });
+    let why = event.cause_text();
     let why = why.map(|why| format!(" <span class=\"muted\">({})</span>", escaped(why)));
     format!("{}{took}{}", escaped(&event.text), why.unwrap_or_default())
 }
