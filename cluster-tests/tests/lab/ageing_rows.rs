@@ -77,7 +77,7 @@ fn j21_j22_sessions_go_by_their_cutoffs_and_never_stays() {
     assert_eq!((&ended["reaped"]["early_ageout"], &ended["reaped"]["early"]), (&1.into(), &1.into()));
     assert_eq!(watching.interrupt(), Some(0));
     let log = lab.at(1).log().unwrap();
-    for turn in ["sessions age aggressively", "sessions age normally again"] {
+    for turn in ["aggressive ageing started", "aggressive ageing stopped"] {
         assert_eq!(log.matches(turn).count(), 1, "{turn}");
     }
 }

@@ -166,7 +166,7 @@ fn a_capture_of_a_download_outlives_the_node_that_forwards_it() {
         has_many_of(dies);
         dies.kill().unwrap();
         has_many_of(asked);
-        until("the node is said to be lost", || capture.said().contains("nothing is heard of"));
+        until("the node is said to be lost", || capture.said().contains(" is unreachable: "));
         interrupt(&capture.child);
         let ended = capture.ended();
         // It goes by the lane again.

@@ -88,7 +88,7 @@ fn every_wrong_token_is_told_what_is_wrong_with_it() {
     let mut damaged = good.clone();
     damaged.pop();
     let damaged = refused(late, &damaged);
-    assert!(damaged.contains("damaged"), "{damaged}");
+    assert!(damaged.contains("incomplete or corrupt"), "{damaged}");
 
     // Of another cluster, but with this one's address: the fingerprint must be looked at before the secret is shown.
     foreign.found_cluster("foreign").unwrap();
@@ -96,7 +96,7 @@ fn every_wrong_token_is_told_what_is_wrong_with_it() {
     let ours = JoinToken::parse(&first.create_token(late).unwrap()).unwrap();
     strange.addresses.clone_from(&ours.addresses);
     let other_ca = refused(late, &strange.to_string());
-    assert!(other_ca.contains("another cluster") || other_ca.contains("fingerprint"), "{other_ca}");
+    assert!(other_ca.contains("different cluster") || other_ca.contains("fingerprint"), "{other_ca}");
     // The right cluster, and a token that it never made.
     strange.ca_sha256 = ours.ca_sha256;
     let unknown = refused(late, &strange.to_string());
@@ -170,7 +170,7 @@ fn a_join_that_the_leaders_death_interrupts_is_completed_by_the_same_token() {
     if joined.is_err() {
         until("the same token completes it", || {
             let again = lab.at(4).join_cluster(&token).map_err(|error| error.to_string());
-            again.is_ok() || again.is_err_and(|error| error.contains("member already"))
+            again.is_ok() || again.is_err_and(|error| error.contains("already holds a member identity"))
         });
     }
     wait_whole(&lab);

@@ -140,7 +140,10 @@ fn policy_verbs_answer_for_the_cluster_on_any_node() {
     let (won, lost): (Vec<_>, Vec<_>) = racing.iter().partition(|result| result.is_ok());
     assert_eq!((won.len(), lost.len()), (1, 1), "{racing:?}");
     let lost = lost[0].as_ref().unwrap_err();
-    assert!(lost.said.contains("moved") && lost.said.contains(&second.to_string()), "{lost:?}");
+    assert!(
+        lost.said.contains("someone else changed the policy") && lost.said.contains(&second.to_string()),
+        "{lost:?}"
+    );
 
     let exported = lab.at(2).must(&["policy", "export"]).unwrap();
     let number = exported.lines().find(|line| line.starts_with("# number")).unwrap();

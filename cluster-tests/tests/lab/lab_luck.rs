@@ -39,7 +39,7 @@ fn luck_tells_of_a_death_that_it_did_not_cause() {
     assert!(violation.contains("turn 1,") && violation.contains("node2"), "{violation}");
     assert!(lines.any(|line| line.contains("--seed 13 --first 1")), "how to have it again");
     let kept = std::fs::read_to_string(folder.join("target/luck/seed-13-turn-1/node2.log")).unwrap();
-    assert!(kept.contains("runs node=\"node2\""), "{kept}");
+    assert!(kept.contains("started node=\"node2\""), "{kept}");
     interrupt(&luck);
     // What it still says has to go somewhere.
     lines.for_each(drop);

@@ -48,7 +48,7 @@ fn a_block_holds_on_all_nodes_also_without_a_quorum() {
     let operator = connect(&client, ssh, PATIENCE).unwrap();
     assert_eq!(one.tidegate(&["--yes", "block", "10.90.0.0/24"]).unwrap().code, Some(2), "members are there");
     let refused = two.tidegate(&["block", &address]).unwrap();
-    assert!(refused.code == Some(4) && refused.stderr.contains("port 22 of node2"), "{refused:?}");
+    assert!(refused.code == Some(4) && refused.stderr.contains("port 22 on node2"), "{refused:?}");
     drop(operator);
 
     one.json(&["--yes", "block", &address, "--why", "scans us"]).unwrap();
@@ -66,7 +66,7 @@ fn a_block_holds_on_all_nodes_also_without_a_quorum() {
     one.kill().unwrap();
     one.spawn().unwrap();
     until("it has kept the block", || blocks(one).first().is_some_and(|it| it["agreed"] == false));
-    until("and goes by it", || explained(&lab, one).contains("is blocked"));
+    until("and goes by it", || explained(&lab, one).contains("was blocked at"));
     [two, witness].iter().for_each(|member| member.spawn().unwrap());
     until("all agree", || {
         [one, two].iter().all(|it| matches!(&blocks(*it)[..], [block] if block["agreed"] == true))
@@ -127,7 +127,7 @@ fn lists_follow_names_and_many_changes() {
         until("the name has its address", || shown(two).to_string().contains("192.0.2.1"));
         one.kill().unwrap();
         *named.lock().unwrap() = lab.plan().client.ipv4.parse::<std::net::Ipv4Addr>().unwrap().octets();
-        until("the next node follows it", || explained(&lab, two).contains("is pc.example of list bad"));
+        until("the next node follows it", || explained(&lab, two).contains("matches pc.example in list bad"));
         ended.store(true, Ordering::Relaxed);
     });
     assert!(shown(two).to_string().contains("192.0.2.1"), "the old address stays");
@@ -177,7 +177,7 @@ fn a_list_from_the_web_outlives_failed_downloads_and_restarts() {
     };
     let list = format!("; of today\r\n{}/32 ; SBL1\r\n", lab.plan().client.ipv4);
     assert_eq!(fetch(Some(&list)).stdout, "list bad has 1 entry now\n");
-    assert_eq!(fetch(Some(&list)).stdout, "list bad has 1 entry as before\n");
+    assert_eq!(fetch(Some(&list)).stdout, "list bad has 1 entry (unchanged)\n");
     for failed in [Some("<html>Too many requests"), Some(""), None] {
         assert!(!fetch(failed).success, "{failed:?}");
     }
@@ -188,7 +188,7 @@ fn a_list_from_the_web_outlives_failed_downloads_and_restarts() {
     node.json(&["cluster", "init", "--name", "edge", "--address", "127.0.0.1"]).unwrap();
     let own = node.plan().cluster_dir.join("lists.json");
     until("the cluster has the list", || !std::fs::read_to_string(&own).unwrap().contains("bad"));
-    assert!(explained(&lab, node).contains("of list bad"), "{}", explained(&lab, node));
+    assert!(explained(&lab, node).contains("in list bad"), "{}", explained(&lab, node));
     node.json(&["--yes", "list", "replace", "bad"]).unwrap();
     connect(&lab.client(), lab.server_v4(7100), PATIENCE).unwrap();
 }
