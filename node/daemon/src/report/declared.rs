@@ -318,7 +318,7 @@ mod tests {
     // Red when a metric is missing in the manual, or described there and gone.
     #[test]
     fn the_manual_names_every_metric() {
-        let manual = include_str!("../../../../docs/operating/logs-and-metrics.md");
+        let manual = include_str!("../../../../docs/reference/metrics.md");
         let rows = manual.lines().filter_map(|line| line.strip_prefix("| `tidegate_")?.split('`').next());
         let rows: BTreeSet<&str> = rows.collect();
         assert_eq!(rows, DECLARED.iter().map(|(name, ..)| *name).collect());
