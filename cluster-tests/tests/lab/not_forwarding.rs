@@ -64,7 +64,12 @@ fn bypassed_xdp_program_causes_failover() {
         run(&node.netns(), &["ip link set detour up", &inject]);
         run(switch, &[&redirect(node.name(), "egress", "egress redirect dev detour")]);
     };
-    fails_over("bypass", "packets there that the XDP program never saw", fault, "ip link del detour");
+    fails_over(
+        "bypass",
+        "packets are reaching the kernel without passing through the XDP program",
+        fault,
+        "ip link del detour",
+    );
 }
 
 // On veth a transmission completes when the receiver frees the frame. The switch keeps the node's frames in a queue behind a

@@ -34,7 +34,7 @@ fn one_page_shows_all_nodes_and_their_curves_outlive_a_restart() {
     });
     let shown =
         eventually("node 2 shows node 1's traffic", || Some(page(second)).filter(|it| shows_traffic(it)));
-    assert!(shown.contains("is drained no more") && !shown.contains(&operator), "{shown}");
+    assert!(shown.contains("is no longer drained") && !shown.contains(&operator), "{shown}");
     assert_eq!(http_get(&second.netns(), "/?span=week").unwrap().0, 400);
 
     drop(traffic);

@@ -26,13 +26,13 @@ const CASES: [Case; 5] = [
     },
     Case {
         what: "the default route",
-        says: "no route 0.0.0.0/0 leads into zone outside",
+        says: "no usable route 0.0.0.0/0 via zone outside",
         take: |lab| ip(lab.at(2), "route del default"),
         give_back: |lab| default_route(lab, 2),
     },
     Case {
         what: "the length of packets",
-        says: "port inside carries packets of 1300 bytes",
+        says: "port inside has MTU 1300,",
         take: |lab| ip(lab.at(2), "link set inside mtu 1300"),
         give_back: |lab| ip(lab.at(2), "link set inside mtu 1500"),
     },
@@ -135,6 +135,6 @@ fn nobody_is_moved_to_a_node_that_lacks_something() {
     assert_eq!(code(first, &["node", "accept", "way:outside"]), Some(0));
     until("nobody minds", is_whole);
     let notes = second.json(&["status"]).unwrap()["notes"].to_string();
-    assert!(notes.contains("no route 0.0.0.0/0 leads into zone outside"), "{notes}");
+    assert!(notes.contains("no usable route 0.0.0.0/0 via zone outside"), "{notes}");
     assert_eq!(code(first, &["cluster", "switchover", "--to", "node2"]), Some(0));
 }

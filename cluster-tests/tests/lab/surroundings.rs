@@ -53,12 +53,12 @@ fn a_node_forwards_without_log_metrics_address_and_syslog_server() {
     let reader = File::options().read(true).custom_flags(nix::libc::O_NONBLOCK).open(log).unwrap();
     let taken = lab.node().run(|| TcpListener::bind(METRICS_LISTEN)).unwrap().unwrap();
     node.spawn().unwrap();
-    until("it says that its metrics address is taken", || lacks(node, "no metrics"));
+    until("it says that its metrics address is taken", || lacks(node, "metrics are unavailable"));
     // What the pipe and the daemon's queue hold, and more.
     let mut ports = (20_000..).step_by(FLOWS.into());
     until("it says that nobody reads its log", || {
         all_pass(&lab, ports.next().unwrap());
-        lacks(node, "the log cannot be written")
+        lacks(node, "cannot write the log")
     });
     drop(reader);
     all_pass(&lab, 60_000);
@@ -67,7 +67,7 @@ fn a_node_forwards_without_log_metrics_address_and_syslog_server() {
     until("metrics are served once their address is free", || {
         http_get(&lab.node(), "/metrics").is_ok_and(|(status, _)| status == 200)
     });
-    assert!(!lacks(node, "no metrics"));
+    assert!(!lacks(node, "metrics are unavailable"));
 }
 
 /// Red when a member without its address ends or forwards nothing, is not heard once the address is there, or does not tell
@@ -85,7 +85,10 @@ fn a_member_forwards_without_its_address_and_is_found_at_another_one() {
     member.terminate().unwrap();
     member.spawn().unwrap();
     until("it forwards from its start on", || forwards(&lab, 2));
-    assert!(lacks(member, &format!("does not have the address {old}")));
+    assert!(lacks(
+        member,
+        &format!("cluster address {old}:7400, which other members use to reach this member, is not assigned")
+    ));
     address("add", &old);
     wait_whole(&lab);
 

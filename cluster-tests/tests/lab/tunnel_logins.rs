@@ -72,7 +72,7 @@ fn the_manual_leads_from_a_ca_to_a_revoked_client() {
 
     follow();
     apply(&both[..1]);
-    until("the missing list is named", || warnings().contains("no revocation list of `CN=laptops`"));
+    until("the missing list is named", || warnings().contains("no revocation list for `CN=laptops`"));
     apply(&both);
     until("an empty list is one", || warnings() == "[]");
     let by_certificate = ["--app", "laptop", "--cert", &file("own/ann.pem"), "--key", &file("own/ann.key")];
@@ -81,7 +81,7 @@ fn the_manual_leads_from_a_ca_to_a_revoked_client() {
     follow();
     apply(&both);
     assert_eq!(ann.client.end(), Some(1));
-    gateway.wait_refused("ann", "it is revoked");
+    gateway.wait_refused("ann", "the client certificate is revoked");
 }
 
 /// Red when a server's answer is not taken as it is meant: its group, address and time, its refusal, its silence, and an

@@ -180,7 +180,7 @@ fn hosts_of_two_sites_reach_each_other_before_and_after_a_takeover() {
     it.lab.route_via(VIRTUAL).unwrap();
     // A network of a port, whose virtual address is not in it.
     let refused = it.edit(|policy| policy.replace("10.20.0.0/16", "10.81.2.0/25")).unwrap_err();
-    assert!(refused.contains("behind port `inside`"), "{refused}");
+    assert!(refused.contains("on port `inside`"), "{refused}");
 
     it.lab.at(holder).kill().unwrap();
     go_on();
@@ -207,7 +207,7 @@ fn a_node_with_another_key_says_so() {
         it.lab.at(node).tidegate(verb).unwrap().stdout.contains(part).then_some(())
     };
     eventually("it names both keys", || said(2, &["status"], &format!("its public key is {}", by_wg.trim())));
-    eventually("the holder knows", || said(1, &["cluster", "impact"], "the tunnel gateway does not run"));
+    eventually("the holder knows", || said(1, &["cluster", "impact"], "the VPN gateway is not running"));
     std::fs::copy(it.kit.file("wireguard.key"), &file).unwrap();
     until("the mended file is read", || standby.tidegate(&["status"]).unwrap().success);
 }

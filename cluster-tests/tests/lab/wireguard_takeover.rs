@@ -36,7 +36,7 @@ fn set_back(it: &WireGuardLab, node: u32) {
     std::fs::set_permissions(&file, PermissionsExt::from_mode(0o700)).unwrap();
     let boot = || {
         let log = node.log().unwrap();
-        let (_, rest) = log.rsplit_once("sessions are replicated").unwrap();
+        let (_, rest) = log.rsplit_once("session replication started").unwrap();
         rest.split_once("boot=").unwrap().1.split_whitespace().next().unwrap().parse::<u32>().unwrap()
     };
     let first = boot();
