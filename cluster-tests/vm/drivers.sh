@@ -15,7 +15,7 @@ for mode in "$@"; do
   expect "$mode XDP and copy mode" has_modes $a "$mode" copy
   check_traffic
   if [ "$mode" = generic ]; then
-    expect "status says why" status_says "$a works in the slower generic XDP mode, because .*"
+    expect "status says why" status_says "$a uses the slower generic XDP mode because .*"
   else
     expect "the fast path is used" sh -c 'tidegate status -o json | grep -qE "\"packets\": *[1-9]"'
   fi
@@ -26,7 +26,7 @@ for mode in "$@"; do
   ip -n node link set $a up
   expect "forwarding after a link flap" soon pings
   expect "all queues after a link flap" udp_echo 10.0.1.10 10.0.1.10
-  expect "no repair was needed after the one at link-up" has_no bypassed cat /run/node.log
+  expect "no repair was needed after the one at link-up" has_no bypassing cat /run/node.log
   expect "the interfaces are stable" soon is_stable
   check_logs
 

@@ -64,12 +64,12 @@ if [ "$(uname -r | awk -F. '{ print ($1 * 100 + $2 < 603) }')" = 1 ]; then
   by_the_lane
   by_the_lane
   is_true $((lane == 0 && bits > usual / 4)) "TCP goes on, without the lane"
-  says "has refused redirected frames" tidegate port list -o json
+  says "rejected XDP-redirected frames" tidegate port list -o json
   stop
 
   echo "== veth pairs without that word"
   start 2 < <(port left vleft; port right vright)
-  says "before 6.3 does not say" tidegate port list -o json
+  says "before 6.3 does not report" tidegate port list -o json
   stop
 fi
 exit $failed

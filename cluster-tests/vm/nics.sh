@@ -127,7 +127,7 @@ is_stable() {
 }
 # Fails the test if the node ever raised a forwarding alarm, or the kernel logged a driver fault.
 check_logs() {
-  expect "no false alarm" has_no 'is not forwarding|has no packet buffers' cat /run/node*.log
+  expect "no false alarm" has_no 'is not forwarding:|has no packet buffers' cat /run/node*.log
   # The kernel warns in generic_xdp_install when it cannot switch off a virtio offload that the host has fixed.
   expect "no kernel warning" has_no 'WARNING: (CPU|.* at )|BUG:|transmit queue .* timed out|TX timeout|Unit Hang' sh -c 'dmesg | grep -v generic_xdp_install'
 }

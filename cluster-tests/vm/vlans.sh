@@ -88,7 +88,7 @@ else
   says "cannot both be ports" tidegate port list -o json
   stop
   start 2 < <(port grey trunk; port green hub1a)
-  says "cannot be told" tidegate status
+  says "VLAN tags are not visible" tidegate status
 fi
 stop
 exit $failed

@@ -30,7 +30,7 @@ $node tidegate port release >/dev/null
 ip -n node link set $a mtu 3800
 start_node "$no_fast_path$zero_copy"
 expect "generic XDP implies copy mode" has_modes $a generic copy
-expect "status says why" status_says "$a works in copy mode, because zero-copy needs native XDP"
+expect "status says why" status_says "$a uses AF_XDP copy mode because zero-copy needs native XDP"
 expect "UDP in both directions" udp_echo 10.0.1.10 10.0.1.10
 ip -n node link set $a mtu 1500
 expect "zero-copy returns with the MTU" soon has_modes $a native zero-copy
@@ -57,13 +57,13 @@ expect "e1000e does not" has_modes $b generic copy
 check_traffic
 ip -n node link set $a mtu 3200
 expect "virtio falls back to copy mode" soon has_modes $a native copy
-expect "status says why" status_says "$a works in copy mode, because the NIC could split frames.*"
+expect "status says why" status_says "$a uses AF_XDP copy mode because the NIC could split frames.*"
 expect "UDP in both directions" udp_echo 10.0.1.10 10.0.1.10
 ip -n node link set $a mtu 1500
 expect "zero-copy returns with the MTU" soon has_modes $a native zero-copy
 expect "UDP in both directions" udp_echo 10.0.1.10 10.0.1.10
 expect "the interfaces are stable" soon is_stable
 check_logs
-expect "no packet buffer was lost" has_no 'packet memory|has not released' cat /run/node.log
+expect "no packet buffer was lost" has_no 'packet memory|packet buffers are unaccounted for|has not released' cat /run/node.log
 stop
 exit $failed

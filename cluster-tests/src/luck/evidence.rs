@@ -10,7 +10,7 @@ use crate::sys::write_file;
 const FOLDER: &str = "target/luck";
 /// What each member is asked: the first two are printed, too.
 const QUESTIONS: [&[&str]; 9] = [
-    &["status"],
+    &["status", "-o", "wide"],
     &["group", "list"],
     &["cluster", "members"],
     &["sync", "status", "-o", "wide"],

@@ -19,9 +19,9 @@ const CAPACITY: u32 = 20_000;
 /// What a daemon logs that must never happen.
 const ALARMS: [&str; 5] = [
     "panicked at",
-    "FAIL CLOSED IS NOT ASSURED",
-    "is not forwarding",
-    "bypassed the XDP program",
+    "FAIL-CLOSED PROTECTION IS NOT GUARANTEED",
+    "is not forwarding:",
+    "bypassing the XDP program",
     "has no packet buffers",
 ];
 

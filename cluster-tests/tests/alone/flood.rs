@@ -58,9 +58,9 @@ fn wait_all(lab: &TestLab, nodes: &[u32], aggressive: bool) -> u64 {
 fn epochs(member: LabMember<'_>) -> Vec<(u64, bool)> {
     let log = member.log().unwrap();
     let turn = |line: &str| {
-        let on = line.contains("sessions age aggressively");
+        let on = line.contains("aggressive ageing started");
         let epoch = line.split("epoch=").nth(1)?.split_whitespace().next()?.parse().ok()?;
-        (on || line.contains("sessions age normally again")).then_some((epoch, on))
+        (on || line.contains("aggressive ageing stopped")).then_some((epoch, on))
     };
     log.lines().filter_map(turn).collect()
 }

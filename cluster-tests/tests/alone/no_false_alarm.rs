@@ -36,7 +36,7 @@ fn flood_and_malformed_frames_raise_no_alarm() {
     assert!(port["kernel_counters"]["pass_link_control"].as_u64() > Some(1_000), "{port}");
     assert!(port["rx_packets"].as_u64() > Some(100_000), "{port}");
     let log = lab.at(1).log().unwrap();
-    for alarm in ["is not forwarding", "bypassed the XDP program", "has no packet buffers"] {
+    for alarm in ["is not forwarding:", "bypassing the XDP program", "has no packet buffers"] {
         assert!(!log.contains(alarm), "{log}");
     }
 }

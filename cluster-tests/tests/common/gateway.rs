@@ -79,7 +79,7 @@ impl GatewayLab {
 
     /// Until the log names a user who was refused, and that reason.
     pub fn wait_refused(&self, user: &str, why: &str) {
-        let names = |line: &str| ["a login is refused", user, why].iter().all(|part| line.contains(part));
+        let names = |line: &str| ["tunnel login refused", user, why].iter().all(|part| line.contains(part));
         until(why, || self.lab.at(self.holder()).log().unwrap().lines().any(names));
     }
 

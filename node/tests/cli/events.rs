@@ -31,7 +31,7 @@ fn events_are_there_after_a_restart_and_say_how_the_last_run_ended() {
     let list: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
     let events = list["events"].as_array().unwrap();
     let told: Vec<_> = events.iter().map(|event| event["cause"].as_str().unwrap()).collect();
-    let expected = ["first time", "not end in order", "SIGTERM", "ended in order"];
+    let expected = ["first start", "not shut down cleanly", "SIGTERM", "run shut down cleanly"];
     assert!(
         told.len() == expected.len() && told.iter().zip(expected).all(|(told, part)| told.contains(part)),
         "{told:?}"
@@ -49,7 +49,7 @@ fn whoever_follows_is_told_until_ctrl_c() {
     let mut following = super::TestProcess(command.stdout(Stdio::piped()).spawn().unwrap());
     let mut line = String::new();
     BufReader::new(following.0.stdout.take().unwrap()).read_line(&mut line).unwrap();
-    assert!(line.contains("wit  started: for the first time here"), "{line}");
+    assert!(line.contains("wit  started: first start on this machine"), "{line}");
     signal(&following.0, Signal::INT);
     assert_eq!(following.0.wait().unwrap().code(), Some(0));
     std::fs::remove_dir_all(dir).unwrap();

@@ -48,8 +48,8 @@ fn what_is_refused_writes_nothing_and_says_why_once() {
     // Print a part of a policy before the end of the file is read, and stdout is not empty.
     let path = file("import-2", "fw.conf", "security {\n    policies {\n        default-policy {\n");
     for (arguments, said) in [
-        (&["junos"][..], "fw.conf:3: the file ends within the block"),
-        (&["fortios"], "this is no configuration of FortiOS"),
+        (&["junos"][..], "fw.conf:3: the file ends inside the block"),
+        (&["fortios"], "the file is not a FortiOS configuration"),
     ] {
         let output = import(&path, arguments);
         assert_eq!(output.status.code(), Some(2));
@@ -88,7 +88,10 @@ fn an_import_of_iptables_takes_zones_and_a_second_file() {
     let output = import(&v6, &arguments);
     let (policy, said) = (text(&output.stdout), text(&output.stderr));
     assert_eq!(output.status.code(), Some(0), "{said}");
-    assert!(policy.contains("from = \"lan\"") && policy.contains("unused in the source"), "{policy}");
+    assert!(
+        policy.contains("from = \"lan\"") && policy.contains("no hits in the original ruleset"),
+        "{policy}"
+    );
     assert!(said.contains("policy check") && said.lines().last().unwrap().contains("--dry-run"), "{said}");
     std::fs::write(&v6, RULES.replace("COMMIT", "")).unwrap();
     assert!(text(&import(&v6, &arguments).stderr).contains("rules.v6:1: the file ends"));
@@ -100,10 +103,10 @@ fn a_flag_for_another_source_is_refused() {
     // Ignore it, and somebody believes that it had an effect.
     let path = file("import-flags", "fw.set", WEB);
     for (arguments, said) in [
-        (&["junos", "--zone", "lan=eth1"][..], "--zone is for"),
-        (&["fortios", "--address", "eth0=192.0.2.1"], "--address is for"),
-        (&["junos", "other.set"], "a second file is for"),
-        (&["nftables", "--context", "root"], "--context is for"),
+        (&["junos", "--zone", "lan=eth1"][..], "--zone applies only to"),
+        (&["fortios", "--address", "eth0=192.0.2.1"], "--address applies only to"),
+        (&["junos", "other.set"], "a second file applies only to"),
+        (&["nftables", "--context", "root"], "--context applies only to"),
         (&["nftables", "--zone", "lan"], "such as lan=eth1,eth2"),
     ] {
         let output = import(&path, arguments);

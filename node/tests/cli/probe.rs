@@ -46,7 +46,7 @@ fn a_client_tells_of_its_flows_and_ends_in_order_with_ctrl_c() {
         // Five seconds later there is a line that says how it goes.
         let lines = [(); 2].map(|()| line(&mut news));
         client.0.0.stderr = Some(news.into_inner());
-        assert!(lines[0].contains("2 TCP and 2 UDP flows begin"), "{lines:?}");
+        assert!(lines[0].contains("starting 2 TCP and 2 UDP flows"), "{lines:?}");
         let (code, said, errors) = interrupt(client);
         let report: serde_json::Value = serde_json::from_str(&said).unwrap();
         assert_eq!(code, Some(0), "{lines:?}{said}{errors}");
@@ -70,6 +70,6 @@ fn a_server_that_never_answers_is_said_once_and_again_at_the_end() {
     client.1.read_to_string(&mut said).unwrap();
     client.0.0.stderr.take().unwrap().read_to_string(&mut errors).unwrap();
     assert_eq!(client.0.0.wait().unwrap().code(), Some(3), "{said}{errors}");
-    assert_eq!(said.matches("does not answer").count(), 1, "{said}");
+    assert_eq!(said.matches("no answer from").count(), 1, "{said}");
     assert!(errors.contains("never answered") && errors.contains("help:"), "{errors}");
 }

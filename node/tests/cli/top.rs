@@ -194,7 +194,7 @@ fn a_batch_needs_no_terminal_and_says_what_is_missing_by_its_exit_code() {
     let shown = text(&output.stdout);
     assert_eq!(output.status.code(), Some(5), "{shown}{}", text(&output.stderr));
     assert_eq!(shown.matches("900 sessions, 90.0 % of 1000").count(), 2, "{shown}");
-    assert!(shown.contains("fw-2 does not answer") && !shown.contains('\x1b'), "{shown}");
+    assert!(shown.contains("fw-2 did not respond") && !shown.contains('\x1b'), "{shown}");
     std::fs::remove_dir_all(Path::new(socket).parent().unwrap()).unwrap();
 }
 
@@ -208,7 +208,7 @@ fn without_a_terminal_it_says_what_to_do() {
         "{said}"
     );
     for (arguments, says) in
-        [(&["--interval", "1ms"][..], "200ms"), (&["-o", "json", "--batch", "1"], "no JSON")]
+        [(&["--interval", "1ms"][..], "200ms"), (&["-o", "json", "--batch", "1"], "requires --by")]
     {
         let output = tidegate(&[&["top"], arguments].concat());
         let said = text(&output.stderr);
