@@ -94,7 +94,7 @@ drop_reasons! {
     /// The packet is for a virtual address that is active on another node, or for one that is active on this
     /// node but the packet is not a ping. Usually harmless.
     VirtualAddress = "virtual_address",
-    /// The packet is the first fragment of a datagram for the tunnel gateway, which does not accept
+    /// The packet is the first fragment of a datagram for the VPN gateway, which does not accept
     /// fragments.
     GatewayFragment = "gateway_fragment",
     /// The ingress interface has no zone, or its zone is not declared in the policy.

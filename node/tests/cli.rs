@@ -6,6 +6,8 @@
 mod events;
 #[path = "cli/import.rs"]
 mod import;
+#[path = "cli/manual.rs"]
+mod manual;
 #[path = "cli/probe.rs"]
 mod probe;
 #[path = "cli/service.rs"]
@@ -163,8 +165,8 @@ fn run_reports_every_mistake_in_the_configuration() {
         format!(
             "tidegate: {name}:1:1: error: unknown key `polcy` in the configuration\n  1 | polcy = \"p.toml\"\n    | ^\n  \
              help: did you mean `policy`?\n\
-             {name}:3:12: error: `capacity` in [table] is `10`, which is out of range: an integer from 1000 to 50000000\n  \
-             3 | capacity = 10\n    |            ^\n  help: the nearest that is allowed is 1000\n2 errors in {name}\n"
+             {name}:3:12: error: `capacity` in [table] is `10`, which is out of range: expected an integer from 1000 to 50000000\n  \
+             3 | capacity = 10\n    |            ^\n  help: the nearest allowed value is 1000\n2 errors in {name}\n"
         )
     );
 }
@@ -285,12 +287,12 @@ fn a_witness_runs_without_privileges_and_says_what_it_lacks() {
     assert_eq!(status["degraded"].as_array().unwrap().len(), 1, "{status}");
     assert!(status["degraded"][0].as_str().unwrap().contains("cluster join"), "{status}");
     for (verb, code, says) in [
-        (&["session", "list"][..], 1, "no sessions"),
+        (&["session", "list"][..], 1, "no forwarding interfaces or sessions"),
         (&["cluster", "members"], 1, "cluster join"),
-        (&["cluster", "init", "--name", "edge", "--address", "10.0.0.1"], 1, "cannot found"),
-        (&["cluster", "join", "tidegate-join-1-abc", "--address", "10.0.0.1"], 2, "damaged"),
+        (&["cluster", "init", "--name", "edge", "--address", "10.0.0.1"], 1, "cannot create a cluster"),
+        (&["cluster", "join", "tidegate-join-1-abc", "--address", "10.0.0.1"], 2, "incomplete or corrupt"),
         (&["cluster", "join", "hello", "--address", "10.0.0.1"], 2, "not a join token"),
-        (&["policy", "reload"], 2, "names no policy file"),
+        (&["policy", "reload"], 2, "specifies no policy file"),
     ] {
         let output = ask(verb);
         let said = text(&output.stderr);
@@ -300,6 +302,6 @@ fn a_witness_runs_without_privileges_and_says_what_it_lacks() {
     let config = dir.join("node.toml");
     let reissue = tidegate(&["cluster", "reissue", "--config", config.to_str().unwrap()]);
     assert_eq!(reissue.status.code(), Some(1));
-    assert!(text(&reissue.stderr).contains("in no cluster"), "{}", text(&reissue.stderr));
+    assert!(text(&reissue.stderr).contains("not a cluster member"), "{}", text(&reissue.stderr));
     std::fs::remove_dir_all(dir).unwrap();
 }

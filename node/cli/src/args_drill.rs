@@ -39,7 +39,7 @@ Examples:
   tidegate drill report kill-active-20260131T030000Z
   tidegate drill report kill-active-20260131T030000Z --html > report.html")]
     Report {
-        /// Report ID (default with --html, --markdown or --junit: the latest report).
+        /// Report ID (default: the latest report with --html or --markdown, all reports with --junit).
         id: Option<String>,
         /// As what.
         #[command(flatten)]

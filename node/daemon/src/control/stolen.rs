@@ -80,6 +80,8 @@ fn known_to_it(policy: Option<&PolicyFile>) -> Vec<String> {
         let users = gateway.users.len();
         let hashes = format!("the password hashes of {users} tunnel gateway users: set new passwords");
         known.extend((users > 0).then_some(hashes));
+        let secrets = "the RADIUS secrets: change them on the RADIUS servers and on the remaining nodes";
+        known.extend((!gateway.radius.is_empty()).then(|| secrets.to_owned()));
     }
     if let Some(wireguard) = policy.and_then(|file| file.wireguard.as_ref()) {
         let peers = wireguard.peers.len();
