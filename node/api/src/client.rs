@@ -128,8 +128,8 @@ impl ControlClient {
             Exit::Unreachable,
             format!(
                 "{why}\n  \
-                 help: check that the daemon is running, or specify its socket with --control \
-                 (`control.socket` in node.toml)"
+                 help: check that the daemon is running; if it uses another socket (`control.socket` in \
+                 node.toml), pass that path with --control"
             ),
         )
     }

@@ -201,15 +201,18 @@ impl fmt::Display for Lack {
                 )
             }
             Lack::OtherZone { port, zone, elsewhere } => {
-                write!(f, "port {port} is in zone {zone}, but in zone {elsewhere} on another node")
+                write!(
+                    f,
+                    "port {port} is in zone {zone}, but another node has the same port in zone {elsewhere}"
+                )
             }
             Lack::ShorterPackets { port, mtu, elsewhere } => {
-                write!(f, "port {port} has MTU {mtu}, but MTU {elsewhere} on another node")
+                write!(f, "port {port} has MTU {mtu}, but the same port on another node has MTU {elsewhere}")
             }
             Lack::OwnAddress { address } => write!(
                 f,
                 "virtual address {address} is also assigned to a local interface, so the kernel answers for \
-                 it even on a standby; remove it with `ip address del`"
+                 the address even on a standby; remove the address from the interface with `ip address del`"
             ),
             Lack::NoNeighbour { address } => write!(f, "monitored neighbour {address} is unreachable"),
             Lack::NoMonitoredRoute { prefix } => {
@@ -221,8 +224,8 @@ impl fmt::Display for Lack {
             Lack::NoWay { zone, sessions, host } => {
                 write!(
                     f,
-                    "there is no route via zone {zone} for {sessions} of the sessions replicated from other \
-                     nodes, for example to {host}"
+                    "a route via zone {zone} is missing (for example, to {host}), which affects {sessions} \
+                     of the sessions replicated from other nodes"
                 )
             }
             Lack::NoNatPorts => f.write_str("no NAT port blocks have been allocated to the node yet"),
@@ -234,7 +237,9 @@ impl fmt::Display for Lack {
             Lack::NoStore => f.write_str(
                 "the Raft store in `cluster.directory` has failed, so the node receives no policy updates",
             ),
-            Lack::FailedLately => f.write_str("a monitor failed within the last `hold_s` seconds"),
+            Lack::FailedLately => {
+                f.write_str("a monitor failed recently, and the hold time (`hold_s`) has not expired yet")
+            }
             Lack::Monitors { count: 1 } => f.write_str("a monitor is failing"),
             Lack::Monitors { count } => write!(f, "{count} monitors are failing"),
             Lack::Drained => f.write_str("the node is drained"),

@@ -149,15 +149,15 @@ pub struct SessionQuery {
     #[arg(long, value_name = "PORT[-PORT]")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub destination_port: Option<String>,
-    /// Ingress or egress interface of either direction: a port name or a network interface name.
+    /// Interface that the session enters or leaves by, in either direction. Give a port or interface name.
     #[arg(long, value_name = "PORT")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub interface: Option<String>,
-    /// Ingress zone of either direction.
+    /// Source or destination zone of the session.
     #[arg(long, value_name = "ZONE")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub zone: Option<String>,
-    /// Rule that permitted the session: name, or from-zone/to-zone/name.
+    /// Rule that permitted the session, given as NAME or FROM-ZONE/TO-ZONE/NAME.
     #[arg(long, value_name = "RULE")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub policy: Option<String>,
@@ -189,11 +189,11 @@ pub struct SessionQuery {
     #[arg(skip)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub view: Option<String>,
-    /// Minimum time since the first packet: seconds, or a duration such as 30s, 5m or 2h.
+    /// Minimum time since the session's first packet, in seconds or as a duration such as 5m or 2h.
     #[arg(long, value_name = "DURATION")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub min_duration: Option<String>,
-    /// Maximum time since the first packet: seconds, or a duration such as 30s, 5m or 2h.
+    /// Maximum time since the session's first packet, in seconds or as a duration such as 5m or 2h.
     #[arg(long, value_name = "DURATION")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_duration: Option<String>,
@@ -213,11 +213,11 @@ pub struct SessionQuery {
     #[arg(long, value_name = "COUNT")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_packets: Option<String>,
-    /// Minimum bytes, both directions combined: 1500, 10kB (powers of 1000) or 5MiB (powers of 1024).
+    /// Minimum total bytes in both directions, such as 1500, 10kB or 5MiB (kB is 1000, KiB is 1024).
     #[arg(long, value_name = "BYTES")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub min_bytes: Option<String>,
-    /// Maximum bytes, both directions combined: 1500, 10kB (powers of 1000) or 5MiB (powers of 1024).
+    /// Maximum total bytes in both directions, such as 1500, 10kB or 5MiB (kB is 1000, KiB is 1024).
     #[arg(long, value_name = "BYTES")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_bytes: Option<String>,

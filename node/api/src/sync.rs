@@ -67,20 +67,21 @@ impl SyncStatus {
                         format!("node {} is down: the remaining nodes have taken over its sessions", p.node)
                     }
                     None => format!(
-                        "node {} has been unreachable since this node started, so its sessions are unknown \
-                         to this node",
+                        "node {} has been unreachable since this node started, so this node has not \
+                         received any sessions from that peer",
                         p.node
                     ),
                 });
             } else if !p.connected {
                 why.push(format!(
-                    "node {} is sending heartbeats, but the session replication connection to it is down",
+                    "node {} is sending heartbeats, but the connection that replicates sessions to that \
+                     node is down",
                     p.node
                 ));
             } else if p.has_no_room {
                 why.push(format!(
-                    "node {} does not have the capacity to replicate all of this node's sessions (see its \
-                     table.capacity)",
+                    "node {} has too few free session slots to store replicas of all this node's sessions \
+                     (see `table.capacity` on that node)",
                     p.node
                 ));
             } else if !p.in_sync {
@@ -102,7 +103,8 @@ impl SyncStatus {
         } else if self.missing.is_empty() {
             let why = match self.waiting.as_deref() {
                 Some("paused") => {
-                    "this node stalled, and may not have received all the session updates that it missed"
+                    "this node stalled, and may still be missing session updates that were sent during the \
+                     stall"
                 }
                 Some("cut_off") => "this node was partitioned from the other nodes",
                 _ => "waiting for other members to become reachable",

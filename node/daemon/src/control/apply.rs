@@ -273,8 +273,8 @@ pub(super) async fn confirm(
             pending.ok_or_else(|| {
                 ApiError::conflict(
                     "no revision is awaiting confirmation\n  \
-                     help: see `tidegate policy history`; a revision that was not confirmed in time has \
-                     been rolled back and must be applied again",
+                     help: check `tidegate policy history`; if your revision was not confirmed in time, it \
+                     was rolled back, and you must apply it again",
                 )
             })?
         }

@@ -132,7 +132,7 @@ async fn replacing_unconfirmed_policy_warns() {
     let rig = founded("replace").await;
     let warns = async |request: ApplyRequest| {
         let applied = rig.apply(&request).await.unwrap();
-        applied.warnings.iter().any(|it| it.message.contains("awaits confirmation"))
+        applied.warnings.iter().any(|it| it.message.contains("is awaiting confirmation"))
     };
     let trial = |text: &str| ApplyRequest { confirm_within_ms: Some(600_000), ..apply(text) };
     assert!(!warns(trial(DENY)).await);

@@ -34,7 +34,7 @@ where
     let answer = member.ask(&node.core, question, request, WALK_MAX).await;
     let why = |why: NoMemberAnswer| {
         ApiError::unreachable(format!(
-            "{}, the active node for the VPN gateway, did not answer: {}",
+            "the VPN gateway is active on {}, but that node did not answer: {}",
             member.name,
             why.why()
         ))
@@ -80,7 +80,8 @@ pub(super) async fn clear(
     let names_some = wanted.id.is_some() || wanted.user.is_some();
     if [wanted.all, names_some, wanted.peer.is_some()].iter().filter(|is_given| **is_given).count() != 1 {
         return Err(ApiError::usage(
-            "select the VPN sessions to clear with --id or --user, with --peer, or with --all",
+            "select the VPN sessions to clear in exactly one way: by --id or --user, by --peer, or with \
+             --all",
         ));
     }
     let policy = node.core.policy.current();

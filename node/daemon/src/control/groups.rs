@@ -86,7 +86,12 @@ pub(super) async fn shift(node: Arc<Node>, Operator(by): Operator, request: Move
     if !request.forced {
         may_take(&node, to, &name, &elsewhere).await?;
     }
-    tracing::info!(by, to = name, forced = request.forced, "operator requested a move of redundancy groups");
+    tracing::info!(
+        by,
+        to = name,
+        forced = request.forced,
+        "operator requested that redundancy groups move to another node"
+    );
     for place in &elsewhere {
         let (group, from, cause) = (Some(place.group.0), place.holder, by.clone());
         let is_forced = request.forced;

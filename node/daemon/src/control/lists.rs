@@ -193,7 +193,7 @@ async fn spare_operators(node: &Node, prefix: IpNet) -> Result<(), ApiError> {
         Some((source, port, name)) => Err(ApiError::gate(format!(
             "the block would cut off {source}, which is connected to port {port} on {name}; nothing was \
              changed\n  \
-             help: pass --yes if this is not your own connection"
+             help: if this is not your own connection, pass --yes to add the block anyway"
         ))),
         None => Ok(()),
     }
@@ -239,7 +239,7 @@ async fn change(node: &Node, changes: Vec<ListChange>, by: &str) -> Answer<Block
         (cluster.state().borrow().format, Command::ChangeLists { changes: Vec::new() }.format());
     if format < needed {
         return Err(ApiError::gate(format!(
-            "blocks need cluster format {needed}, but the cluster uses format {format}\n  \
+            "blocking an address needs cluster format {needed}, but the cluster uses format {format}\n  \
              help: upgrade all members; until then, deny the address with a [[rule]]"
         )));
     }

@@ -22,7 +22,7 @@ pub(super) async fn accept(node: Arc<Node>, request: AcceptRequest) -> Answer<Ac
     };
     if let Some(name) = names.iter().find(|name| !is_one(name)) {
         return Err(ApiError::usage(format!(
-            "`{name}` is not a valid name for a difference between nodes\n  \
+            "`{name}` does not name a configuration difference that can be accepted\n  \
              help: use zone:PORT, mtu:PORT or way:ZONE, as shown by `tidegate status`"
         )));
     }
@@ -30,8 +30,8 @@ pub(super) async fn accept(node: Arc<Node>, request: AcceptRequest) -> Answer<Ac
         node.accepted.change(&names, !again).map_err(|error| {
             let directory = node.core.config.cluster.directory.display();
             ApiError::conflict(format!(
-                "cannot save the accepted differences in {directory} (`cluster.directory`, at most \
-                 {ACCEPTED_MAX} names): {error}"
+                "cannot save the list of accepted configuration differences (at most {ACCEPTED_MAX} \
+                 entries) in {directory} (`cluster.directory`): {error}"
             ))
         })?;
     }

@@ -46,8 +46,9 @@ pub(super) async fn clear(
 ) -> Answer<ClearReply> {
     if request.query.local {
         return Err(ApiError::usage(
-            "--local cannot be used to clear sessions, because only a session's owner can end it\n  \
-             help: use --node to clear the sessions that one node owns",
+            "--local cannot be used to clear sessions, because only the node that owns a session can clear \
+             it\n  \
+             help: use --node to clear only the sessions that a particular node owns",
         ));
     }
     if request.query.is_unfiltered() && !request.all {

@@ -110,8 +110,9 @@ pub(super) async fn remove(
     if state.format < needed {
         let older = older_members(&cluster, needed).join(", ");
         return Err(ApiError::gate(format!(
-            "replacing the cluster CA needs cluster format {needed}, but the cluster uses format {}; members \
-             that run an older or unknown release: {older}; nothing was changed\n  \
+            "replacing the cluster CA needs cluster format {needed}, but the cluster uses format {}; \
+             nothing was changed\n  \
+             these members run an older or unknown release: {older}\n  \
              help: upgrade or remove these members, then try again in a moment",
             state.format
         )));
@@ -127,8 +128,10 @@ pub(super) async fn remove(
         && let Some(other) = away.iter().find(|member| !expected.contains(&member.node_id))
     {
         return Err(ApiError::conflict(format!(
-            "{} has also become unreachable, and would have to rejoin the cluster; nothing was changed\n  \
-             help: wait until the member is reachable, or run the command again to remove it too",
+            "{} has also become unreachable, so it would miss the new CA and would have to rejoin the \
+             cluster; nothing was changed\n  \
+             help: wait until the member is reachable, or run the command again to remove that member as \
+             well",
             other.node
         )));
     }
@@ -150,8 +153,8 @@ pub(super) async fn remove(
             cluster.change_ca(&by).await.map_err(|why| {
                 let FormerMember { node: name, node_id } = &removal.node;
                 ApiError::conflict(format!(
-                    "{name} was removed, but its copy of the CA key can still issue member certificates: \
-                     {why}\n  \
+                    "{name} was removed, but anyone who has its copy of the CA key can still issue member \
+                     certificates: {why}\n  \
                      help: run `tidegate cluster remove --stolen {node_id}` again"
                 ))
             })?;

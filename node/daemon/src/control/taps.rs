@@ -56,7 +56,7 @@ impl NodeTaps {
                 Ok(true) => taps.takes.push((worker, room())),
                 Ok(false) => {
                     return Err(ApiError::degraded(format!(
-                        "{TAPS_MAX} commands are already inspecting packets on {}, which is the limit\n  \
+                        "too many commands are inspecting packets on {} (the limit is {TAPS_MAX})\n  \
                          help: stop a running `session capture`, `drops --follow` or `top --by`",
                         node.name()
                     )));

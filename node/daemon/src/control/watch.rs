@@ -57,7 +57,7 @@ pub(super) async fn watch_own(node: Arc<Node>, query: SessionQuery) -> StreamAns
 
 pub(super) fn too_many() -> ApiError {
     let message = format!(
-        "{WATCHERS_MAX} commands are already watching sessions, which is the limit\n  \
+        "too many commands are watching sessions (the limit is {WATCHERS_MAX})\n  \
          help: stop one of these commands first"
     );
     ApiError::degraded(message)

@@ -25,13 +25,17 @@ pub(crate) const DECLARED: &[Declared] = &[
     ),
     ("policy_revision", Gauge, "Revision of the active policy; 0 if there is none"),
     ("cluster_member", Gauge, "1 if this node is a current member of a cluster"),
-    ("cluster_generation", Gauge, "Cluster generation; increases by one with each forced recovery"),
+    (
+        "cluster_generation",
+        Gauge,
+        "Cluster generation, which increases by one with each forced recovery from a loss of quorum",
+    ),
     ("cluster_members", Gauge, "Number of cluster members (nodes and witnesses)"),
     ("cluster_voters", Gauge, "Number of voting cluster members"),
     (
         "cluster_quorum",
         Gauge,
-        "1 if this node can reach a Raft leader that has quorum, so changes can be committed",
+        "1 if changes can be committed, because this node can reach a Raft leader that has quorum",
     ),
     (
         "cluster_occupancy_percent",
@@ -41,13 +45,29 @@ pub(crate) const DECLARED: &[Declared] = &[
     ("cluster_sessions", Gauge, "Sessions in the cluster, each counted once"),
     ("cluster_peer_connected", Gauge, "1 if this node is connected to the member"),
     ("cluster_peer_rtt_seconds", Gauge, "Round-trip time to the member"),
-    ("sync_in_sync", Gauge, "1 if this node has all the sessions that it needs to take over"),
+    (
+        "sync_in_sync",
+        Gauge,
+        "1 if this node has replicas of all the sessions that it would need after a failover",
+    ),
     ("sync_view_nodes", Gauge, "Nodes that this node considers alive, by sync state"),
     ("sync_detection_seconds", Gauge, "Time needed to detect a failed node"),
     ("sync_pauses_total", Counter, "Times this process stalled for longer than the failure detection time"),
-    ("sync_asking_sessions", Gauge, "Idle sessions waiting for peers to confirm that they can expire"),
-    ("sync_parked_packets", Gauge, "Packets waiting for their session to be replicated from a peer"),
-    ("sync_held_packets", Gauge, "Packets of new sessions waiting for peers to acknowledge the session"),
+    (
+        "sync_asking_sessions",
+        Gauge,
+        "Idle sessions that cannot expire until the peers confirm that they have seen no traffic either",
+    ),
+    (
+        "sync_parked_packets",
+        Gauge,
+        "Packets that are queued until their session has been replicated from a peer",
+    ),
+    (
+        "sync_held_packets",
+        Gauge,
+        "Packets that are queued until the peers acknowledge the new session that the packets belong to",
+    ),
     ("sync_engine_total", Counter, "Internal replication counters, by event"),
     ("sync_peer_connected", Gauge, "1 if the replication connection to the peer is up"),
     ("sync_peer_alive", Gauge, "1 if this node considers the peer alive"),
@@ -79,27 +99,27 @@ pub(crate) const DECLARED: &[Declared] = &[
     (
         "cluster_policy_pending_seconds",
         Gauge,
-        "Time until the policy awaiting confirmation is rolled back; 0 if there is none",
+        "Time until the unconfirmed policy is rolled back; 0 if no policy is awaiting confirmation",
     ),
     ("cluster_handshakes_refused_total", Counter, "Failed TLS handshakes between members"),
     (
         "cluster_hellos_refused_total",
         Counter,
-        "Peers rejected because of their version, membership, generation or store",
+        "Peers that were rejected because of their version, membership, cluster generation or Raft store",
     ),
     ("cluster_joins_refused_total", Counter, "Rejected join requests"),
     ("cluster_messages_refused_total", Counter, "Malformed or oversized messages received from peers"),
     ("cluster_messages_dropped_total", Counter, "Raft messages dropped because a queue was full"),
     ("raft_leader", Gauge, "1 if this node is the Raft leader"),
     ("raft_term", Gauge, "Raft term"),
-    ("raft_commit_index", Gauge, "Index of the last Raft log entry that this node knows to be committed"),
+    ("raft_commit_index", Gauge, "Index of the last committed Raft log entry, as seen by this node"),
     ("raft_applied_index", Gauge, "Index of the last Raft log entry that this node applied"),
     ("raft_proposals_total", Counter, "Cluster changes proposed through this node"),
     ("raft_elections_total", Counter, "Raft term changes seen by this node"),
     (
         "drill_last_passed_timestamp_seconds",
         Gauge,
-        "Start of the last passed drill run from this node, as Unix time; 0 if there is none",
+        "Unix time at which the last successful drill from this node started; 0 if there is none",
     ),
     ("certificate_expiry_timestamp_seconds", Gauge, "Expiry of the node's certificate, as Unix time"),
     ("table_capacity_sessions", Gauge, "Capacity of the session table"),
@@ -114,14 +134,18 @@ pub(crate) const DECLARED: &[Declared] = &[
     (
         "sessions_reaped_total",
         Counter,
-        "Sessions removed before their timeout, by aggressive ageing or the limit on half-open sessions",
+        "Sessions that were removed early, either by aggressive ageing or to limit half-open sessions",
     ),
-    ("ageing_epoch", Gauge, "Ageing epoch; increases by one whenever aggressive ageing starts or stops"),
+    (
+        "ageing_epoch",
+        Gauge,
+        "Sequence number that increases by one whenever aggressive ageing starts or stops",
+    ),
     ("group_held", Gauge, "1 while this node is the active node of the redundancy group"),
     (
         "group_claim",
         Gauge,
-        "Claim number of the redundancy group; increases by one with each change of active node",
+        "Sequence number that increases by one whenever the redundancy group's active node changes",
     ),
     ("gateway_serves", Gauge, "1 while the VPN gateway is active on this node"),
     (
@@ -132,13 +156,19 @@ pub(crate) const DECLARED: &[Declared] = &[
     (
         "gateway_crl_expiry_timestamp_seconds",
         Gauge,
-        "Earliest expiry of the auth group's revocation lists, as Unix time; 0 if a list is missing",
+        "Unix time at which the first of the auth group's CRLs expires; 0 if a CRL is missing",
     ),
-    ("gateway_tunnels", Gauge, "Current short-lived tunnels and cached or dormant federations, by state"),
+    (
+        "gateway_tunnels",
+        Gauge,
+        "Current number of tunnels in setup (short_lived), active client logins (cached) and idle client \
+         logins (dormant)",
+    ),
     (
         "gateway_tunnels_total",
         Counter,
-        "Cumulative short-lived tunnels and cached or dormant federations, by state",
+        "Cumulative number of tunnels in setup (short_lived), active client logins (cached) and idle client \
+         logins (dormant)",
     ),
     ("gateway_authentications_total", Counter, "Client authentication attempts, by method and result"),
     ("gateway_tokens_refused_total", Counter, "Rejected reconnect tokens, by reason"),
@@ -149,7 +179,8 @@ pub(crate) const DECLARED: &[Declared] = &[
     (
         "wireguard_handshakes_total",
         Counter,
-        "WireGuard handshake initiations sent (call, call_answered) and replies to peers (response, cookie)",
+        "WireGuard handshakes, by kind: call (initiation sent), call_answered (peer responded), response \
+         (response sent), cookie (cookie reply sent)",
     ),
     ("gateway_dropped_packets_total", Counter, "Tunnel packets dropped by the gateway, by reason"),
     ("ageing_aggressive", Gauge, "1 while aggressive ageing is active"),
@@ -157,7 +188,8 @@ pub(crate) const DECLARED: &[Declared] = &[
     (
         "sessions_never_capped_total",
         Counter,
-        "Sessions given the maximum timeout instead of `never` because the cap was reached",
+        "Sessions that got the maximum timeout instead of `never`, because too many sessions already had no \
+         timeout",
     ),
     ("forwarded_packets_total", Counter, "Packets forwarded"),
     ("forwarded_bytes_total", Counter, "IP bytes forwarded"),
@@ -176,13 +208,14 @@ pub(crate) const DECLARED: &[Declared] = &[
     (
         "waiting_packets_total",
         Counter,
-        "Packets that waited for a peer's session (park*) or acknowledgement (setup*), by result",
+        "Packets that were queued until a peer sent their session (result park*) or acknowledged their new \
+         session (result setup*)",
     ),
     ("helper_gates_total", Counter, "Pinholes for FTP data connections, by result: opened, used, unused"),
     (
         "helper_refused_total",
         Counter,
-        "Announced FTP data connections that were refused a pinhole, by reason",
+        "FTP data connections for which the FTP helper refused to open a pinhole, by reason",
     ),
     (
         "tcp_ignored_segments_total",
@@ -192,23 +225,32 @@ pub(crate) const DECLARED: &[Declared] = &[
     (
         "tcp_relearned_segments_total",
         Counter,
-        "TCP segments forwarded while a window bound was being learned or relearned instead of enforced",
+        "TCP segments that were forwarded without a full window check, because the firewall was learning or \
+         relearning the window",
     ),
     ("icmp_errors_sent_total", Counter, "ICMP errors sent by this node"),
     ("icmp_errors_limited_total", Counter, "ICMP errors and TCP resets suppressed by the rate limit"),
-    ("tcp_resets_sent_total", Counter, "TCP resets sent for `reject` and `tcp_rst`"),
+    (
+        "tcp_resets_sent_total",
+        Counter,
+        "TCP resets that were sent because of a `reject` rule or the `tcp_rst` setting",
+    ),
     (
         "virtual_answers_total",
         Counter,
-        "Replies sent for virtual addresses: ARP, neighbour and router discovery, ping",
+        "Replies sent on behalf of virtual addresses (ARP, neighbour discovery, router discovery and ping)",
     ),
     (
         "virtual_announcements_total",
         Counter,
         "Unsolicited announcements of virtual addresses, such as gratuitous ARP",
     ),
-    ("fragmented_packets_total", Counter, "IPv4 packets fragmented for a smaller MTU"),
-    ("fragments_capacity_datagrams", Gauge, "Incomplete datagrams that the fragment cache can hold"),
+    ("fragmented_packets_total", Counter, "IPv4 packets that were fragmented to fit the egress MTU"),
+    (
+        "fragments_capacity_datagrams",
+        Gauge,
+        "Maximum number of incomplete datagrams that the fragment cache can hold",
+    ),
     ("fragments_in_use_datagrams", Gauge, "Incomplete datagrams in the fragment cache"),
     (
         "fragments_datagrams_total",
@@ -218,7 +260,7 @@ pub(crate) const DECLARED: &[Declared] = &[
     ("nat_draws_total", Counter, "NAT port allocations attempted"),
     ("nat_tries_total", Counter, "Candidate ports tried during NAT port allocation"),
     ("handovers_total", Counter, "Packets handed over to the worker that owns their session"),
-    ("sweep_passes_total", Counter, "Full passes of the ageing sweep"),
+    ("sweep_passes_total", Counter, "Completed scans of the session table for expired sessions"),
     ("events_left_out_total", Counter, "Dataplane events discarded because the worker's event list was full"),
     (
         "log_records_total",
@@ -239,7 +281,7 @@ pub(crate) const DECLARED: &[Declared] = &[
     (
         "worker_outbox_dropped_total",
         Counter,
-        "Locally generated packets dropped because no packet buffer or queue space was free",
+        "Locally generated packets that were dropped because no packet buffer or queue space was free",
     ),
     (
         "worker_events_left_out_total",
@@ -249,11 +291,11 @@ pub(crate) const DECLARED: &[Declared] = &[
     (
         "worker_transmit_for_others_total",
         Counter,
-        "Frames sent on behalf of workers that have no queue on the interface",
+        "Frames that this worker sent for other workers that have no transmit queue on the interface",
     ),
     ("handovers_received_total", Counter, "Packets received from another worker"),
     ("handovers_refused_total", Counter, "Packets dropped because the queue to another worker was full"),
-    ("frames", Gauge, "Packet buffers, by location; the sum is constant"),
+    ("frames", Gauge, "Packet buffers, by where they are currently held; the total is constant"),
     ("port_up", Gauge, "1 if the interface is up and able to carry traffic"),
     ("port_opened_total", Counter, "Times the interface was opened"),
     ("port_receive_packets_total", Counter, "Packets received by the dataplane"),
@@ -266,16 +308,24 @@ pub(crate) const DECLARED: &[Declared] = &[
         "Events that the kernel and the XDP program counted on the interface, by cause",
     ),
     ("wall_kernel_forwarding_off", Gauge, "1 if kernel forwarding is disabled on all interfaces"),
-    ("wall_settings_wrong", Gauge, "Fail-closed kernel settings that are wrong and cannot be corrected"),
+    (
+        "wall_settings_wrong",
+        Gauge,
+        "Kernel settings for fail-closed protection that have a wrong value which the daemon cannot correct",
+    ),
     (
         "wall_settings_repaired_total",
         Counter,
-        "Fail-closed kernel settings that were found wrong and corrected",
+        "Times the daemon corrected a kernel setting that fail-closed protection depends on",
     ),
     ("wall_xdp_program_attached", Gauge, "1 if the XDP program is attached to every open interface"),
-    ("route_generation", Gauge, "Generation of the active route snapshot"),
-    ("routes", Gauge, "Routes in the active route snapshot"),
-    ("neighbours", Gauge, "Resolved neighbours in the active route snapshot"),
+    (
+        "route_generation",
+        Gauge,
+        "Version number of the dataplane's copy of the kernel's routes and neighbours",
+    ),
+    ("routes", Gauge, "Routes in the dataplane's copy of the kernel's routing tables"),
+    ("neighbours", Gauge, "Resolved neighbours in the dataplane's copy of the kernel's neighbour table"),
     ("route_resyncs_total", Counter, "Times all kernel tables were reread because netlink events were lost"),
     (
         "route_audit_finds_total",

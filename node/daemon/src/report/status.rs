@@ -137,8 +137,8 @@ impl Node {
             self.core.membership.cluster().map(|cluster| cluster.absent_addresses()).unwrap_or_default();
         degraded.extend(absent.iter().map(|address| {
             format!(
-                "cluster address {address}, which other members use to reach this member, is not assigned \
-                 to this machine; if the address has changed, update `cluster.listen` and restart the daemon"
+                "other members connect to this member at {address}, but that address is not assigned to \
+                 this machine; if the address has changed, update `cluster.listen` and restart the daemon"
             )
         }));
         match &cluster {
@@ -382,7 +382,8 @@ fn no_room(numbers: &Numbers) -> Option<String> {
         (false, false) => return None,
     };
     Some(format!(
-        "{whose} is full: new sessions are refused unless they match a critical rule (see `table.capacity`)"
+        "{whose} is full: new sessions are refused unless they match a rule with \
+         `critical = true`; see `table.capacity`"
     ))
 }
 

@@ -25,8 +25,8 @@ fn revealed(in_force: Option<&str>, file: &str, text: Arc<str>) -> Result<Arc<st
         Ok(Cow::Owned(whole)) => Ok(whole.into()),
         Err(findings) => {
             let message = format!(
-                "{file}: {} hidden password hashes cannot be restored from the active policy; nothing was \
-                 changed",
+                "{file}: the active policy has no matching password hash or key for {} of the \"hidden:\" \
+                 placeholders in this file; nothing was changed",
                 findings.len()
             );
             Err(ApiError::usage(message).with(findings))
@@ -66,7 +66,8 @@ pub(super) fn ends_trial(state: &ClusterState, file: &str, text: &str) -> Option
     let (pending, _): (&Revision, Lease) = state.policy.pending()?;
     let fallback: u32 = state.policy.fallback()?.number;
     let message: String = format!(
-        "this file replaces revision {}, which awaits confirmation, and cancels its automatic rollback",
+        "revision {} is awaiting confirmation; this file replaces that revision and cancels the automatic \
+         rollback",
         pending.number
     );
     let help: String =
@@ -108,8 +109,9 @@ fn outdated(state: &ClusterState, file: &str, origin: &Origin<'_>, now: &Revisio
     let kept = state.policy.get(from).is_some_and(|it| it.text.is_some());
     let see = if kept { format!("policy diff {from} {number}") } else { "policy history".to_owned() };
     format!(
-        "{file} is based on revision {from}, according to its first line, and would undo later changes: the \
-         active policy is revision {number}, applied by {} on {} at {}; nothing was changed\n  \
+        "{file} is based on revision {from} (see its first line) and would undo later changes; nothing was \
+         changed\n  \
+         the active policy is revision {number}, applied by {} on {} at {}\n  \
          help: `tidegate {see}` shows the later changes; merge them into the file, or pass --base {number} \
          to discard them",
         now.by,

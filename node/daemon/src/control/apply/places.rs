@@ -111,7 +111,8 @@ fn compare(
     if let (Some(first), false) = (uses.first(), silent.is_empty()) {
         let whys = silent.iter().filter_map(|it| Some(format!("{} ({})", it.node, it.ports.as_ref().err()?)));
         let names = whys.collect::<Vec<_>>().join(", ");
-        let message = format!("cannot check the ports of the redundancy groups on {names}");
+        let message =
+            format!("cannot check whether the ports that the redundancy groups use exist on {names}");
         found.push(warning(file, first.place, message));
     }
     let mut named: Vec<&str> = Vec::new();
@@ -222,7 +223,8 @@ mod tests {
         assert_eq!(
             said(&slip, &silent),
             [
-                "p:4:10: warning: cannot check the ports of the redundancy groups on b (no answer)",
+                "p:4:10: warning: cannot check whether the ports that the redundancy groups use exist on \
+                 b (no answer)",
                 "p:4:10: warning: there is no port `outsde` on a; did you mean `outside`?"
             ]
         );

@@ -206,7 +206,7 @@ async fn policy(node: &Arc<Node>, author: &Author, traces: &mut Traces) -> Resul
     let state = cluster.read(AGREE_MAX).await.map_err(|e| e.to_string())?;
     if let Some((pending, _)) = state.policy.pending() {
         return Err(format!(
-            "policy revision {} is awaiting confirmation, and the drill would make it permanent",
+            "policy revision {} is awaiting confirmation, and the drill would make that revision permanent",
             pending.number
         ));
     }

@@ -50,7 +50,7 @@ fn known(name: &str) -> Result<&'static Drill, ApiError> {
         let names = DRILLS.iter().map(|drill| drill.name);
         let help = match nearest(name, names.clone()) {
             Some(name) => format!("did you mean {name}?"),
-            None => format!("the drills are {}", names.collect::<Vec<_>>().join(", ")),
+            None => format!("available drills: {}", names.collect::<Vec<_>>().join(", ")),
         };
         ApiError::usage(format!("unknown drill {name}\n  help: {help}"))
     })
@@ -113,8 +113,10 @@ pub(super) async fn run(
 pub(super) async fn run_for_member(node: Arc<Node>, request: DrillRequest) -> Answer<DrillReport> {
     let plan = ready(&node, &request).await?;
     if plan.shown.conductor != node.name() {
-        let message =
-            format!("the drill's coordinator has changed to {}; run the command again", plan.shown.conductor);
+        let message = format!(
+            "a different member, {}, now coordinates the drill; run the command again",
+            plan.shown.conductor
+        );
         return Err(ApiError::conflict(message));
     }
     begin(&node, plan, request).await
@@ -173,7 +175,8 @@ async fn begin(node: &Arc<Node>, plan: ReadyDrill, request: DrillRequest) -> Res
             let mut report = running.report();
             (report.verdict, report.summary) = (
                 DrillVerdict::Inconclusive,
-                "internal error on the coordinator; see its daemon log".to_owned(),
+                "internal error on the member that coordinates the drill; see that member's daemon log"
+                    .to_owned(),
             );
         }
         let report = running.report().clone();

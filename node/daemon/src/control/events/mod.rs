@@ -30,7 +30,8 @@ fn asked(query: &EventQuery) -> Result<OwnEventQuery, ApiError> {
     let since = since(text, SystemTime::now()).ok_or_else(|| {
         ApiError::usage(format!(
             "--since {text}: invalid time\n  \
-             help: give how long ago, such as 10m or 2h, or a timestamp such as 2026-01-31T03:00:00Z"
+             help: give a time relative to now, such as 10m (10 minutes ago), or a timestamp such as \
+             2026-01-31T03:00:00Z"
         ))
     })?;
     Ok(OwnEventQuery { since_unix_ms: Some(since), ..OwnEventQuery::default() })

@@ -85,7 +85,7 @@ fn whereabouts(node: &Node, host: Addr) -> Vec<ExplainStep> {
     if host.is_multicast() {
         return vec![step(
             "route",
-            "a multicast group: its sessions show where packets are forwarded".to_owned(),
+            "a multicast group; the sessions for this group show where its packets are forwarded".to_owned(),
             false,
         )];
     }
@@ -111,8 +111,8 @@ fn whereabouts(node: &Node, host: Addr) -> Vec<ExplainStep> {
         Some(egress) => format!("{next_hop} is at {}", egress.dst_mac),
         None => {
             format!(
-                "the MAC address of {next_hop} is unknown: either no traffic was sent to it recently, or \
-                 it does not answer ARP or NDP"
+                "the MAC address of {next_hop} is unknown: either no traffic was sent to that neighbour \
+                 recently, or the neighbour does not answer ARP or NDP"
             )
         }
     };

@@ -21,7 +21,8 @@ pub(super) async fn explain(node: &Node, flow: &AskedFlow, at: &str) -> Result<E
     let at_ms = since(at, SystemTime::now()).ok_or_else(|| {
         ApiError::usage(format!(
             "--at {at}: invalid time\n  \
-             help: give how long ago, such as 10m or 2h, or a timestamp such as 2026-01-31T03:00:00Z"
+             help: give a time relative to now, such as 10m (10 minutes ago), or a timestamp such as \
+             2026-01-31T03:00:00Z"
         ))
     })?;
     let (state, _) = look(&member(node)?).await;
@@ -78,7 +79,8 @@ fn expired_at(state: &ClusterState, revision: u32) -> u64 {
 
 fn who(state: &ClusterState, revision: &Revision) -> String {
     let mut says = format!(
-        "revision {}, applied by {} at {} on {}; evaluated with the current zones and routes",
+        "revision {}, applied by {} at {} on {}; the result uses the current zones and routes, not those of \
+         that time",
         revision.number,
         revision.by,
         rfc3339_ms(revision.at_unix_ms),

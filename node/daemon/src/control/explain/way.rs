@@ -129,8 +129,8 @@ impl Way<'_> {
         };
         steps.add("zones", format!("{} -> {}", self.names_zone(from), self.names_zone(to)));
         if self.is_behind {
-            let says = "this node does not enforce the cluster's latest policy yet, and leaves new flows \
-                to other nodes";
+            let says = "this node has not activated the cluster's latest policy yet, so only other nodes \
+                accept new flows";
             return Err(steps.drop("policy", says, DropReason::PolicyBehind));
         }
         let judgement = self.judge((&real, real != *tuple), [from, to], steps)?;
@@ -150,7 +150,7 @@ impl Way<'_> {
         }
         if self.is_full && !judgement.critical {
             let says = "the session table is full, so new sessions are refused; `tidegate top` shows which \
-                hosts fill it";
+                hosts have the most sessions";
             return Err(steps.drop("table", says, DropReason::TableReserved));
         }
         let most = self.policy.limits().sessions_per_source;
@@ -194,7 +194,8 @@ impl Way<'_> {
             }
             (None, _) => steps.add(
                 "comes_in",
-                "an interface that is not a configured [[port]], so no `services` list applies",
+                "an interface that is not configured as a [[port]], so no zone's `services` list restricts \
+                 the traffic",
             ),
         }
         steps.add("route", format!("{} is a local address of this node", tuple.dst));
@@ -206,9 +207,10 @@ impl Way<'_> {
                 Entry::Unlimited => {
                     steps.add("services", format!("access to this node from zone {zone} is not restricted"))
                 }
-                Entry::Always => {
-                    steps.add("services", "cluster traffic from members and DHCP replies are always allowed")
-                }
+                Entry::Always => steps.add(
+                    "services",
+                    "DHCP replies and cluster traffic from other members are always allowed",
+                ),
                 Entry::By(service) => {
                     steps.add("services", format!("allowed by `{service}` in the `services` of zone {zone}"));
                 }
@@ -258,8 +260,10 @@ impl Way<'_> {
             return steps.is_for_node(says("the active node answers pings"));
         }
         if !is_ping && self.policy.nat().is_some_and(|nat| nat.gives_out(dst)) {
-            let says =
-                says("no port forward matches (late replies to expired NAT sessions are dropped here too)");
+            let says = says(
+                "no port forwarding rule matches the packet (a late reply to an expired NAT session is \
+                 dropped for the same reason)",
+            );
             return steps.drop("translation", says, DropReason::NatMismatch);
         }
         let says = match is_ping {
@@ -344,13 +348,16 @@ impl Way<'_> {
             return Err(self.ends_at(group, &real, from, steps));
         }
         if nat.is_some_and(|nat| nat.gives_out(real.dst)) {
-            let says = format!("{} is a public NAT address, and no port forward matches", real.dst);
+            let says = format!(
+                "{} is a public NAT address, and no port forwarding rule matches the packet",
+                real.dst
+            );
             return Err(steps.drop("translation", says, DropReason::NatMismatch));
         }
         if is_own && real == *tuple {
             let says = format!(
                 "{} is a local address of this node, but no process is listening on port {} and no port \
-                 forward matches",
+                 forwarding rule matches the packet",
                 real.dst, real.dst_port
             );
             return Err(steps.drop("translation", says, DropReason::NatMismatch));
