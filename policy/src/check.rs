@@ -118,8 +118,9 @@ fn find_all(text: &str, file_name: &str, is_agreed: bool, now_unix_s: Option<i64
             let mut r = Reporter::new(text, file_name);
             (r.is_agreed, r.now_unix_s) = (is_agreed, now_unix_s);
             if origin::split(text).1.trim().is_empty() {
-                let help =
-                    "add rules, or add a comment to confirm that all traffic should be denied".to_string();
+                let help = "add rules; if you intend to deny all traffic, add a comment line so that the \
+                            file is not empty"
+                    .to_string();
                 r.error_if_new(0, "the file is empty: all traffic would be denied", help);
             }
             if text.len() > CLUSTER_BYTES_MAX {

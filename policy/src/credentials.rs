@@ -40,8 +40,8 @@ pub(super) fn certificates(section: &Section<'_>, key: &str, r: &mut Reporter<'_
     }
     if text.contains("PRIVATE KEY-----") {
         // At the table: the line of the value may hold the key, and whoever prints findings prints their lines.
-        let help = "treat the key as exposed to anyone who has seen this file: generate a new key, and put \
-                    only the certificate in the policy";
+        let help = "anyone who has seen this file may have copied the private key: generate a new key, \
+                    and put only the certificate in the policy";
         return refuse(section.at, "contains a private key", help);
     }
     let form = "paste the whole PEM file between triple quotes (\"\"\"), from -----BEGIN CERTIFICATE----- \
@@ -108,8 +108,9 @@ pub(super) fn warn_of_hidden(places: &[usize], r: &mut Reporter<'_>) {
         "this file has \"hidden:\" placeholders instead of password hashes ({} in total)",
         places.len()
     );
-    let help = "applying or reloading this file keeps the hashes of the active policy; a node that starts \
-                from this file does not have the hashes, so these users cannot log in with a password";
+    let help = "if you apply or reload this file, Tidegate takes the real hashes from the active policy; \
+                if a node starts from this file instead, the hashes are missing and the affected users \
+                cannot log in with a password";
     r.warn(*first, message, help.to_string());
 }
 
@@ -127,10 +128,11 @@ pub(super) fn password(
     }
     if hidden::is_sealed(text) {
         let message = format!(
-            "`password` of {} is sealed (encrypted): only the cluster that sealed it can read it",
+            "`password` of {} is encrypted, and only the cluster that it came from can decrypt it",
             section.label
         );
-        let help = "run `tidegate policy export` on that cluster to get a file that can be applied again";
+        let help = "run `tidegate policy export` on the cluster that this file came from, and apply the \
+                    exported file instead";
         match r.is_agreed {
             // A witness reads it so.
             true => return Some(text.into()),

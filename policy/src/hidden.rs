@@ -43,8 +43,8 @@ const KINDS: [Kind; 2] = [
         tables: &["wireguard", "peer"],
         key: "preshared_key",
         what: "preshared key for peer",
-        help: "replace the placeholder with the key that is configured on the peer; a hidden key is not \
-               carried over when a peer is renamed",
+        help: "replace the placeholder with the key that is configured on the peer; after you rename a \
+               peer, you must enter its real key again",
     },
 ];
 

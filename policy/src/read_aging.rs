@@ -49,15 +49,19 @@ pub(super) fn aging(root: &Section<'_>, applications: &IndexByName, r: &mut Repo
     watermarks(&section, &s, r);
     let entries = section.tables("early", "aging.early", r);
     if let Some((at, _)) = entries.get(EARLY_MAX) {
-        let help = "use one entry for a protocol instead of one for each of its applications";
-        r.error(*at, format!("more than {EARLY_MAX} entries in `early` of [aging]"), help.to_string());
+        let help = "replace several `application` entries with a single `protocol` entry";
+        r.error(
+            *at,
+            format!("the `early` list in [aging] has more than {EARLY_MAX} entries"),
+            help.to_string(),
+        );
     }
     for (at, table) in entries.into_iter().take(EARLY_MAX) {
         let Some(entry) = early(at, table, applications, r) else { continue };
         if s.early.iter().any(|earlier| earlier.scope == entry.scope) {
             r.error(
                 at,
-                "`early` of [aging] has two cutoffs for the same sessions",
+                "two entries of the `early` list in [aging] apply to the same sessions",
                 "remove one of the two entries".to_string(),
             );
         }
@@ -102,8 +106,8 @@ fn early(start: usize, table: &DeTable<'_>, own: &IndexByName, r: &mut Reporter<
     let section = Section::open(table, start, "`early` of [aging]".into(), EARLY, r);
     let scopes = ["application", "protocol", "defaults"];
     if scopes.iter().filter(|key| section.get(key).is_some()).count() != 1 {
-        let message = "an entry of `early` in [aging] must have exactly one of `application`, `protocol` \
-                       and `defaults`";
+        let message = "each entry of the `early` list in [aging] must have exactly one of the keys \
+                       `application`, `protocol` and `defaults`";
         r.error(start, message, "write { application = \"http\", cutoff = \"40%\" }".to_string());
         return None;
     }
@@ -138,7 +142,11 @@ fn application(name: &str, at: usize, own: &IndexByName, r: &mut Reporter<'_>) -
 }
 
 fn cutoff(section: &Section<'_>, r: &mut Reporter<'_>) -> Option<Cutoff> {
-    section.require("cutoff", "add cutoff = \"30s\", or \"40%\" of the timeout", r)?;
+    section.require(
+        "cutoff",
+        "add cutoff = \"30s\" or cutoff = \"40%\", the amount by which the idle timeout is shortened",
+        r,
+    )?;
     let (at, text) = section.string("cutoff", r)?;
     let number = |unit: &str| text.strip_suffix(unit).and_then(|n| n.trim().parse::<u32>().ok());
     let seconds = number("s").filter(|s| (1..=EARLY_AGEOUT_S_MAX).contains(s)).map(Cutoff::Seconds);
@@ -171,7 +179,11 @@ pub(super) fn critical(section: &Section<'_>, action: Option<Action>, r: &mut Re
         (critical, action, section.get("critical"))
     {
         let message = format!("`critical` in {} is only valid with action = \"permit\"", section.label);
-        r.error(at(value), message, "remove it; the rule creates no sessions".to_string());
+        r.error(
+            at(value),
+            message,
+            "remove the key: a rule that denies or rejects traffic creates no sessions".to_string(),
+        );
     }
     critical
 }
@@ -185,9 +197,13 @@ pub(super) fn check(root: &Section<'_>, file: &PolicyFile, r: &mut Reporter<'_>)
     };
     let s = &file.aging;
     if are_too_many(file) {
-        let message = "`early` of [aging] has too many entries for the number of different timeouts in the \
-                       policy";
-        r.error(place("early"), message, "use fewer entries, or fewer timeouts".to_string());
+        let message = "the `early` list in [aging] has too many entries for a policy of this size";
+        r.error(
+            place("early"),
+            message,
+            "shorten the `early` list, or use fewer rules, applications or [[session_ttl.port]] entries"
+                .to_string(),
+        );
     }
     if s.is_never() {
         return;
@@ -203,14 +219,18 @@ pub(super) fn check(root: &Section<'_>, file: &PolicyFile, r: &mut Reporter<'_>)
     }
     if let Some((seconds, what)) = shortest(file).filter(|(seconds, _)| *seconds <= s.early_ageout_s) {
         let message = format!(
-            "`early_ageout` is {} s, but the shortest idle timeout is only {seconds} s ({what}): during \
-             aggressive ageing, sessions with that timeout expire after 3 s without a packet",
+            "`early_ageout` shortens idle timeouts by {} s, but the shortest idle timeout is only \
+             {seconds} s ({what}); during aggressive ageing, sessions with that timeout get the minimum \
+             timeout of 3 s",
             s.early_ageout_s
         );
         r.warn(
             place("early_ageout"),
             message,
-            format!("set `early_ageout` or a cutoff below {seconds} s to keep these sessions longer"),
+            format!(
+                "to keep these sessions longer, set `early_ageout` to less than {seconds} s, or add an \
+                 `early` entry for them with a smaller `cutoff`"
+            ),
         );
     }
 }

@@ -100,8 +100,8 @@ pub(super) fn members(
         }
         if let Some(other) = groups.iter().find(|other| group.ca.is_some() && other.ca == group.ca) {
             let message = format!("{} has the same `ca` as auth_group `{}`", section.label, other.name);
-            let help = "the CA of a client certificate selects the auth group: give each auth group its own \
-                        CA";
+            let help = "give each auth group its own CA: the gateway chooses a client's auth group by the \
+                        CA that issued the client's certificate";
             r.error(section.get("ca").map_or(section.at, at), message, help.to_string());
         }
         groups.push(group);
@@ -205,8 +205,8 @@ impl AuthReader<'_, '_> {
                  `full_tunnel`",
                 section.label
             );
-            let help = "add targets = [\"192.0.2.0/24\"], or full_tunnel = true to allow every destination \
-                        that the rules permit";
+            let help = "add targets = [\"192.0.2.0/24\"], or set full_tunnel = true to let clients reach \
+                        every destination that the rules permit";
             r.missing(section.at, message, help.to_string());
         }
         for key in ["crl", "dns", "search"] {
@@ -217,7 +217,8 @@ impl AuthReader<'_, '_> {
             r.error(
                 at(crl),
                 message,
-                "add the `ca` that issued the revoked certificates, or remove `crl`".to_string(),
+                "set `ca` to the certificate of the CA that issued the revocation list, or remove `crl`"
+                    .to_string(),
             );
         }
         let mut number = |key, range, default| section.integer(key, range, r).unwrap_or(default);
@@ -285,7 +286,7 @@ impl AuthReader<'_, '_> {
             ));
         }
         if let Some(address) = self.virtual_addresses.iter().find(|address| pool.contains(*address)) {
-            let help = "use a pool that does not contain any address of a [[group]]";
+            let help = "use a pool that does not contain any virtual address of a [[group]]";
             return Some((format!("{pool} contains the virtual address {address}"), help.into()));
         }
         let (at, other) = self.pools.iter().find(|(_, other)| overlap(pool, *other))?;
@@ -396,8 +397,8 @@ fn user_name<'t>(
         && is_printable;
     if !is_name {
         let help = format!(
-            "use 1 to {NAME_BYTES_MAX} bytes of printable characters, without `:` and without leading or \
-             trailing spaces; an email address is allowed"
+            "use 1 to {NAME_BYTES_MAX} bytes of printable text, such as an email address; the name must \
+             not contain `:`, or start or end with a space"
         );
         r.error(at, format!("{} is not a valid user name", quote(name)), help);
         return None;

@@ -45,7 +45,7 @@ pub(super) fn static_nat(
     {
         section.description(r);
         let zone = objects.zone(&section, "zone", r).map(|(_, zone)| zone);
-        let outside = required(&section, "outside", "the public address that hosts in `zone` see", r);
+        let outside = required(&section, "outside", "the host's public address, as seen from `zone`", r);
         let inside = required(&section, "inside", "the host's real address", r);
         let (Some(name), Some(zone), Some(outside), Some(inside)) = (name, zone, outside, inside) else {
             continue;
@@ -106,8 +106,8 @@ impl Statics<'_> {
         let overlaps = |pool: &&NatPool| pool.addresses.iter().any(|other| overlap(*other, outside));
         if let Some(pool) = self.pools.iter().find(overlaps) {
             let message = format!("{outside} overlaps NAT pool `{}`", pool.name);
-            let help = "a public address cannot be used for both static NAT and a pool: remove it from the \
-                        pool";
+            let help = "remove the address from the pool: static NAT and a pool cannot share a public \
+                        address";
             return r.error(place, message, help.to_string());
         }
         let is_taken = |other: &&StaticNat| overlap(other.outside, outside) || overlap(other.inside, inside);
@@ -218,11 +218,15 @@ pub(super) fn destination_nat(
         }
         if let Some((earlier, _)) = found.iter().find(|(earlier, named)| covers(earlier, named, &nat)) {
             let message = format!(
-                "{} never matches: {} comes first and matches all of its traffic",
+                "{} never matches: {} comes earlier and already matches the same traffic",
                 section.label,
                 quote(&earlier.name)
             );
-            r.warn(section.at, message, "move it above the earlier entry, or remove it".to_string());
+            r.warn(
+                section.at,
+                message,
+                "move this entry above the earlier one, or remove this entry".to_string(),
+            );
         }
         let named = DisjointNets::of(nat.destination.iter().copied());
         found.push((nat, named));
@@ -310,7 +314,8 @@ fn ports(section: &Section<'_>, r: &mut Reporter<'_>) -> (Vec<u8>, Vec<PortRange
         (_, [ports], Some(port)) if port.checked_add(ports.last - ports.first).is_none() => {
             let count = u32::from(ports.last - ports.first) + 1;
             let message = format!(
-                "{} forwards {count} ports, but a range of that size starting at {port} would go past 65535",
+                "{} maps {count} ports to a range that starts at port {port}, so the range would end \
+                 above port 65535",
                 section.label
             );
             r.error(
@@ -328,7 +333,7 @@ fn ports(section: &Section<'_>, r: &mut Reporter<'_>) -> (Vec<u8>, Vec<PortRange
             r.error(
                 at(value),
                 message,
-                "write a separate [[destination_nat]] for each port or range that is translated".to_string(),
+                "write a separate [[destination_nat]] for each port or port range".to_string(),
             );
         }
         _ => {}
@@ -359,8 +364,8 @@ fn check_gateway(
         r.warn(
             section.at,
             message,
-            "packets to this port go to the VPN gateway; only the remaining traffic is forwarded to the \
-             server"
+            "packets to this port go to the VPN gateway instead of the server; other traffic that matches \
+             this entry is still forwarded"
                 .to_string(),
         );
     }
@@ -394,8 +399,8 @@ fn only_v4(prefix: IpNet, place: usize, r: &mut Reporter<'_>) -> Option<Ipv4Net>
         IpNet::V4(prefix) => Some(prefix),
         IpNet::V6(prefix) => {
             let message = format!("{prefix} is not IPv4: [[destination_nat]] supports only IPv4");
-            let help = "give an IPv6 server a public address, directly or with [[static_nat]], and permit \
-                        the traffic in a rule";
+            let help = "for an IPv6 server, assign a public address to the server or map one with \
+                        [[static_nat]]; then permit the traffic in a rule";
             r.error(place, message, help.to_string());
             None
         }

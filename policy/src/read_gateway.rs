@@ -91,7 +91,7 @@ pub(super) fn require_zone(section: &Section<'_>, objects: &PolicyObjects<'_>, r
         r.missing(
             section.at,
             message,
-            format!("add [[zone]] name = \"{TUNNEL_ZONE}\", and rules for traffic from that zone"),
+            format!("add [[zone]] name = \"{TUNNEL_ZONE}\", and then add rules for traffic from that zone"),
         );
     }
 }
@@ -108,7 +108,10 @@ pub(super) fn group<'g>(
     if found.is_none() {
         let known: Vec<_> = groups.iter().map(|group| group.id.0.to_string()).collect();
         let help = match known.is_empty() {
-            true => format!("add a [[group]] with id = {id}: clients reach the gateway at its addresses"),
+            true => format!(
+                "add a [[group]] with id = {id}: clients connect to the virtual addresses of that \
+                 redundancy group"
+            ),
             false => format!("defined groups: {}", known.join(", ")),
         };
         r.missing(at(value), format!("there is no [[group]] with the id {id}"), help);
@@ -123,11 +126,12 @@ pub(super) fn inside(section: &Section<'_>, group: &Group, r: &mut Reporter<'_>)
     if section.get("inside").is_none() {
         if ports.len() > 1 {
             let message = format!(
-                "{} has no `inside`, but group {} has virtual addresses on several ports",
+                "{} needs the key `inside`, because group {} has virtual addresses on several ports",
                 section.label, group.id.0
             );
             let help = format!(
-                "set `inside` to the port through which the other nodes reach the VPN gateway: {}",
+                "set `inside` to the port that the other nodes use to reach the VPN gateway; choose from: \
+                 {}",
                 names()
             );
             r.missing(section.at, message, help);
@@ -162,7 +166,7 @@ pub(super) fn check_families(
         let Some(owner) = owner(is_v6).filter(|_| !has(is_v6)) else { continue };
         let message = format!(
             "{owner} has an {family} {what}, but group {} has no {family} virtual address on port \
-             `{inside}` to use as the next hop",
+             `{inside}`; the other nodes need that address as their next hop to the {what}",
             group.id.0
         );
         let help = format!(

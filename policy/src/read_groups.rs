@@ -166,8 +166,9 @@ fn monitors(section: &Section<'_>, own: &[(Arc<str>, IpAddr)], r: &mut Reporter<
     for (start, table) in tables.into_iter().take(MONITORS_MAX) {
         let section = Section::open(table, start, label.clone(), MONITOR, r);
         if table.len() != 1 {
-            let message =
-                format!("an entry of {label} must have exactly one of `port`, `neighbour` and `route`");
+            let message = format!(
+                "an entry of {label} must have exactly one of the keys `port`, `neighbour` and `route`"
+            );
             r.error(start, message, "write { port = \"uplink\" }".to_string());
             continue;
         }
@@ -187,10 +188,12 @@ fn monitors(section: &Section<'_>, own: &[(Arc<str>, IpAddr)], r: &mut Reporter<
 /// A neighbour that can be asked for: behind which port is told by the address.
 fn neighbour(text: &str, place: usize, own: &[(Arc<str>, IpAddr)], r: &mut Reporter<'_>) -> Option<IpAddr> {
     let address = host(text, place, r)?;
-    let help = "use a permanent address of the neighbour that is not link-local";
+    let help = "use one of the neighbour's own permanent addresses, but not a link-local address";
     if is_link_local(address) {
-        let message =
-            format!("{address} is a link-local address: it does not identify the interface to monitor");
+        let message = format!(
+            "{address} is a link-local address, so Tidegate cannot tell which interface the neighbour is \
+             on"
+        );
         r.error(place, message, help.to_string());
         return None;
     }

@@ -88,8 +88,8 @@ pub(super) fn check_sources(file: &PolicyFile, places: &[usize], r: &mut Reporte
             );
         } else if nat.address == NatAddress::Group && !has_free {
             let message = format!(
-                "traffic that matches source_nat `{}` is dropped: every IPv4 virtual address is already \
-                 used by a NAT pool or [[static_nat]]",
+                "traffic that matches source_nat `{}` is dropped because no public address is available: \
+                 NAT pools or [[static_nat]] entries already use every IPv4 virtual address",
                 nat.name
             );
             r.warn(
@@ -119,7 +119,11 @@ fn pools(
         section.description(r);
         section.came_with(6, "full_cone", r);
         let full_cone = section.boolean("full_cone", r).unwrap_or(false);
-        section.require("addresses", "add addresses = \"192.0.2.10/31\", or a list", r);
+        section.require(
+            "addresses",
+            "add addresses = \"192.0.2.10/31\", or a list of addresses and prefixes",
+            r,
+        );
         let mut addresses = Vec::new();
         for (place, text) in section.strings("addresses", r).unwrap_or_default() {
             let pool = match prefix(text, place, r) {
@@ -220,7 +224,8 @@ fn address(
         Some(guess) => format!("did you mean \"{guess}\"?"),
         None if text.parse::<IpAddr>().is_ok() || text.parse::<IpNet>().is_ok() => {
             format!(
-                "declare it: [[nat_pool]] name = \"outside\" and addresses = {text:?}, then write its name here"
+                "define a [[nat_pool]] with name = \"outside\" and addresses = {text:?}, and write the \
+                 pool's name here"
             )
         }
         None => forms.to_string(),
@@ -245,8 +250,10 @@ pub(super) fn check_answered(
         0 => format!("{first} of {what} is"),
         more => format!("{} addresses of {what}, such as {first}, are", more + 1),
     };
-    let message = format!("{which} not in any [[group]]: ARP requests will go unanswered");
-    let help = "add each address to a redundancy group as a virtual address on the outside port, unless the \
-                upstream routers route it to the firewall";
+    let message = format!(
+        "{which} not among the virtual addresses of any [[group]], so ARP requests will go unanswered"
+    );
+    let help = "add each address to a [[group]] as a virtual address on the outside port; this is not \
+                needed if the upstream routers already route the address to the firewall";
     r.warn(place, message, help.to_string());
 }

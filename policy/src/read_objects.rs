@@ -57,9 +57,12 @@ fn fewer(key: &str) -> &'static str {
     match key {
         "zone" => "merge zones that have the same rules",
         "address_set" => "merge sets that are used together, or write single prefixes directly in the rules",
-        "application" => "merge applications that are used together into one application with several terms",
-        "wireguard.peer" => "connect devices at the same site through one tunnel on their router",
-        _ => "merge entries that differ only in their addresses, using larger prefixes",
+        "application" => {
+            "combine related applications into one [[application]] with several [[application.term]] \
+             entries"
+        }
+        "wireguard.peer" => "use one tunnel for each site's router instead of one tunnel for each device",
+        _ => "use larger prefixes to merge entries that differ only in their addresses",
     }
 }
 
@@ -139,8 +142,10 @@ pub(super) fn address_sets(
     for (section, name) in named(root, ("address_set", ADDRESS_SET, ADDRESS_SETS_MAX), index, r) {
         section.description(r);
         if name.as_deref().is_some_and(looks_like_address) {
-            let message =
-                format!("the name of {} is ambiguous: rules would read it as an IP address", section.label);
+            let message = format!(
+                "the name of {} is ambiguous: in a rule, the name would be mistaken for an IP address",
+                section.label
+            );
             r.error(section.at, message, "choose a name that starts with a letter".to_string());
         }
         section.require("prefixes", "add prefixes = [\"192.0.2.0/24\"]", r);
@@ -230,7 +235,11 @@ fn terms(section: &Section<'_>, r: &mut Reporter<'_>) -> Vec<Term> {
         r.error(section.at, message, format!("move `{key}` into an [[application.term]]"));
     }
     if tables.is_empty() {
-        r.error(section.at, format!("{} has no term: it would match nothing", section.label), None);
+        r.error(
+            section.at,
+            format!("{} has an empty `term` list, so it would match no traffic", section.label),
+            None,
+        );
     }
     if let Some((at, _)) = tables.get(TERMS_MAX) {
         let help = "merge adjacent ports into ranges, or split the application";
@@ -245,7 +254,8 @@ fn terms(section: &Section<'_>, r: &mut Reporter<'_>) -> Vec<Term> {
 }
 
 fn term(section: &Section<'_>, r: &mut Reporter<'_>) -> Option<Term> {
-    let value = section.require("protocol", "add protocol = \"tcp\", or a number", r)?;
+    let value =
+        section.require("protocol", "add a protocol name or number, such as protocol = \"tcp\"", r)?;
     let protocol = protocol(value, 1, &section.label, r);
     let mut range = |key| match section.get(key) {
         None => Some(PortRange::ALL),

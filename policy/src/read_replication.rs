@@ -98,7 +98,12 @@ fn protocols(value: PlacedValue<'_>, r: &mut Reporter<'_>) -> Option<Protocols> 
     };
     if items.is_empty() {
         let message = "`protocols` in [replication] is empty: no session would be replicated";
-        r.error(at(value), message, "list protocols, or set sync = false in rules".to_string());
+        r.error(
+            at(value),
+            message,
+            "list at least one protocol; to turn off replication for a rule, set sync = false in that rule"
+                .to_string(),
+        );
         return None;
     }
     let mut found = Protocols::NONE;
@@ -129,19 +134,21 @@ fn inequalities(section: &Section<'_>, s: &ReplicationSettings, r: &mut Reporter
     match s.park_ms {
         Some(ms @ 1..=FLUSH_MS) => {
             let message = format!(
-                "`park_ms` is {ms}: a parked packet would be dropped before its session arrives from the \
-                 peer, because replication takes up to {FLUSH_MS} ms plus a round trip"
+                "`park_ms` is {ms}: packets that wait for a session from a peer would be dropped too \
+                 early, because replicating a session takes up to {FLUSH_MS} ms plus a round trip"
             );
-            let help = "use 20 or more, and more than the round-trip time between the nodes; use 0 to \
-                        disable parking, or remove `park_ms` to derive it from the measured round-trip time";
+            let help = "remove `park_ms` to have it set automatically, or use a value that is at least 20 \
+                        and exceeds the round-trip time between the nodes; 0 disables this queueing";
             r.error(place(section, &["park_ms"]), message, help.to_string());
         }
         Some(ms @ 1..20) => {
             let message = format!(
-                "`park_ms` is {ms}, which may be too short: it must exceed the round-trip time between the \
-                 nodes plus up to {GATHER_MANY_MS} ms of replication batching delay"
+                "`park_ms` is {ms}, which may be too short: a queued packet must wait for its session to \
+                 be replicated, which takes one round trip between the nodes plus up to {GATHER_MANY_MS} \
+                 ms"
             );
-            let help = "remove `park_ms` to derive it from the measured round-trip time (20 to 200 ms)";
+            let help = "remove `park_ms`; Tidegate then chooses a value from 20 to 200 ms, based on the \
+                        measured round-trip time";
             r.warn(place(section, &["park_ms"]), message, help.to_string());
         }
         _ => {}
@@ -170,7 +177,9 @@ pub(super) fn check(root: &Section<'_>, file: &PolicyFile, r: &mut Reporter<'_>)
         r.error(
             heartbeat,
             message,
-            "reduce heartbeat_interval_ms x heartbeat_misses to less than that timeout".to_string(),
+            "reduce `heartbeat_interval_ms` or `heartbeat_misses`, so that a failed node is detected \
+             before the shortest idle timeout expires"
+                .to_string(),
         );
     }
     let holds = |ack: SetupAck| ack != SetupAck::None;
@@ -197,17 +206,20 @@ fn held(written: &dyn Fn(&str) -> Option<usize>, s: &ReplicationSettings, r: &mu
     let place = place.unwrap_or(0);
     if timeout_ms >= TCP_FIRST_RTO_MS {
         let message = format!(
-            "`setup_ack_timeout_ms` is {timeout_ms}: clients retransmit a SYN after only {TCP_FIRST_RTO_MS} \
-             ms"
+            "`setup_ack_timeout_ms` is {timeout_ms}, but clients retransmit a SYN after only \
+             {TCP_FIRST_RTO_MS} ms, so a client may retransmit while its first SYN is still held"
         );
         r.warn(place, message, None);
     }
     if s.setup_ack_on_timeout == OnTimeout::Drop && timeout_ms <= detection_ms {
         let message = format!(
-            "`setup_ack_timeout_ms` is {timeout_ms}, but detecting a failed peer takes {detection_ms} ms: \
-             during that time, new flows that wait for the peer's acknowledgement are dropped"
+            "`setup_ack_timeout_ms` is {timeout_ms}, but detecting a failed peer takes {detection_ms} ms; \
+             until a failure is detected, new flows that need the failed peer's acknowledgement will time \
+             out and be dropped"
         );
-        let help = format!("set it above {detection_ms}, or set setup_ack_on_timeout = \"release\"");
+        let help = format!(
+            "set `setup_ack_timeout_ms` above {detection_ms}, or set setup_ack_on_timeout = \"release\""
+        );
         r.warn(place, message, help);
     }
 }
@@ -251,7 +263,11 @@ pub(super) fn of_rule(
     for key in ["sync", "setup_ack"] {
         if let (Some(Action::Deny | Action::Reject), Some(value)) = (action, section.get(key)) {
             let message = format!("`{key}` in {} is only valid with action = \"permit\"", section.label);
-            r.error(at(value), message, "remove it; the rule creates no sessions".to_string());
+            r.error(
+                at(value),
+                message,
+                "remove the key: a rule that denies or rejects traffic creates no sessions".to_string(),
+            );
         }
     }
     if let (Some(false), Some(SetupAck::One | SetupAck::All), Some(value)) =

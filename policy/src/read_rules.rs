@@ -75,7 +75,10 @@ pub(super) fn rules(root: &Section<'_>, objects: &mut PolicyObjects<'_>, r: &mut
         let Some(rule) = rule(at, table, objects, &mut names, r) else { continue };
         let terms: usize = rule.application.iter().map(|a| objects.term_count(*a)).sum();
         if terms > terms_left {
-            let message = format!("the rules have more than {RULE_TERMS_MAX} application terms in total");
+            let message = format!(
+                "the applications in all rules add up to more than {RULE_TERMS_MAX} terms (protocol and \
+                 port combinations)"
+            );
             r.error(at, message, "use fewer terms, for example by merging port ranges".to_string());
             break;
         }
@@ -163,8 +166,8 @@ fn tcp_rst(section: &Section<'_>, action: Option<Action>, r: &mut Reporter<'_>) 
         r.error(
             at(value),
             message,
-            "remove it; action = \"reject\" already sends a TCP reset or an ICMP error, and \"deny\" never \
-             replies"
+            "remove `tcp_rst`: action = \"reject\" already sends a TCP reset or an ICMP error, and \
+             \"deny\" never replies"
                 .to_string(),
         );
     }
@@ -330,7 +333,11 @@ impl PolicyObjects<'_> {
         let count = texts.len();
         if let Some((at, _)) = texts.get(RULE_APPLICATIONS_MAX) {
             let message = format!("{} has more than {RULE_APPLICATIONS_MAX} applications", section.label);
-            r.error(*at, message, "use an [[application]] with several terms".to_string());
+            r.error(
+                *at,
+                message,
+                "combine them into one [[application]] with several [[application.term]] entries".to_string(),
+            );
             return None;
         }
         let mut found = Vec::with_capacity(count);

@@ -29,7 +29,11 @@ pub(super) fn services(
     };
     if let Some(item) = items.get(SERVICES_MAX) {
         let message = format!("{} has more than {SERVICES_MAX} services", zone.label);
-        r.error(at(item), message, "use an [[application]] with several terms".to_string());
+        r.error(
+            at(item),
+            message,
+            "combine them into one [[application]] with several [[application.term]] entries".to_string(),
+        );
     }
     let mut found: Vec<Service> = Vec::new();
     for item in items.iter().take(SERVICES_MAX) {
@@ -59,7 +63,7 @@ pub(super) fn services(
         };
         let Some(service) = service else { continue };
         if found.contains(&service) {
-            r.warn(at(item), format!("a service of {} is listed twice", zone.label), None);
+            r.warn(at(item), format!("{} lists the same service twice", zone.label), None);
             continue;
         }
         found.push(service);
@@ -83,8 +87,10 @@ pub(super) fn check(file: &PolicyFile, r: &mut Reporter<'_>) {
         let sources = zone.services.iter().flatten().flat_map(|service| &service.source);
         let prefixes: usize = sources.map(|address| file.prefixes(address).map_or(0, <[_]>::len)).sum();
         let Some(rest) = left.checked_sub(prefixes) else {
-            let message =
-                format!("the `services` of all zones have more than {PREFIXES_MAX} source prefixes in total");
+            let message = format!(
+                "the `source` lists in the zones' `services` contain more than {PREFIXES_MAX} prefixes in \
+                 total"
+            );
             return r.error(zone.at, message, "use fewer, larger prefixes".to_string());
         };
         left = rest;

@@ -58,8 +58,8 @@ fn close(section: &Section<'_>, t: &mut TcpSettings, r: &mut Reporter<'_>) {
     if let Some(setting) = time_wait(section, r) {
         t.time_wait = setting;
         if t.fin_invalidate && !t.half_close_time_wait {
-            let message =
-                "`time_wait` has no effect: `fin_invalidate` ends a session when its close completes";
+            let message = "`time_wait` has no effect: with `fin_invalidate`, a session is removed as soon \
+                           as both FINs are acknowledged";
             r.warn(place("time_wait"), message, None);
         }
     }

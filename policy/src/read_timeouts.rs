@@ -119,11 +119,13 @@ fn ports(section: &Section<'_>, protocol: Option<u8>, r: &mut Reporter<'_>) -> O
         }
     };
     if let Some(protocol) = protocol.filter(|p| *p != 0 && !PORT_PROTOCOLS.contains(p)) {
-        let message = format!("{} has ports, but protocol {protocol} has none", section.label);
+        let message =
+            format!("{} sets a port range, but protocol {protocol} does not use ports", section.label);
         r.error(
             place,
             message,
-            "remove `start_port` and `end_port`: they are only valid with protocol 6, 17, 132 or 0 (any)"
+            "remove `start_port` and `end_port`: they are only valid with protocol 6 (TCP), 17 (UDP), 132 \
+             (SCTP) or 0 (any)"
                 .to_string(),
         );
         return None;

@@ -205,7 +205,7 @@ impl PeerReader<'_, '_> {
         r: &mut Reporter<'_>,
     ) -> Option<Arc<WireGuardPeer>> {
         section.description(r);
-        let public_key = public_key(section, "`wg pubkey` on the peer prints the public key", r);
+        let public_key = public_key(section, "run `wg pubkey` on the peer to get its public key", r);
         let key_at = section.get("public_key").map_or(section.at, at);
         if let Some(first) = public_key.and_then(|key| self.keys.insert(key, key_at)) {
             let message = format!(
@@ -213,7 +213,7 @@ impl PeerReader<'_, '_> {
                 section.label,
                 r.lines.position(first).0
             );
-            r.error(key_at, message, "the gateway and each peer need different keys".to_string());
+            r.error(key_at, message, "give the gateway and every peer a key pair of their own".to_string());
         }
         section.require(
             "allowed",
@@ -268,8 +268,10 @@ impl PeerReader<'_, '_> {
             Err(_) if hidden::is_hidden(text) => self.hidden_at.push(at(value)),
             Err(_) if hidden::is_sealed(text) && is_agreed => {}
             Err(_) if hidden::is_sealed(text) => refuse(
-                "is sealed (encrypted): only the cluster that sealed it can read it",
-                "run `tidegate policy export` on that cluster to get a file that can be applied again".into(),
+                "is encrypted, and only the cluster that it came from can decrypt it",
+                "run `tidegate policy export` on the cluster that this file came from, and apply the \
+                 exported file instead"
+                    .into(),
             ),
             Err(why) => refuse("is not a valid key", format!("{why}; generate a key with `wg genpsk`")),
         }
@@ -308,7 +310,12 @@ impl PeerReader<'_, '_> {
         let it = self.routed((at, text), r)?;
         if let Some((other, first)) = self.overlapping(it) {
             let message = format!("{it} overlaps {other} on line {}", r.lines.position(first).0);
-            r.error(at, message, "list each address only once, in `allowed` of one peer".to_string());
+            r.error(
+                at,
+                message,
+                "list each address only once: an address can be in the `allowed` list of only one peer"
+                    .to_string(),
+            );
             return None;
         }
         if self.allowed.len() == ALLOWED_MAX {
@@ -355,8 +362,9 @@ impl PeerReader<'_, '_> {
                 "this file has \"hidden:\" placeholders instead of preshared keys ({} in total)",
                 self.hidden_at.len()
             );
-            let help = "applying or reloading this file keeps the keys of the active policy; a node that \
-                        starts from this file does not have the keys, so these peers cannot connect";
+            let help = "if you apply or reload this file, Tidegate takes the real keys from the active \
+                        policy; if a node starts from this file instead, the keys are missing and the \
+                        affected peers cannot connect";
             r.warn(*first, message, help.to_string());
         }
     }

@@ -88,7 +88,8 @@ impl<'t> Section<'t> {
             }
             if table.get(name).is_some_and(|value| (r.is_of_root)(name, value.get_ref())) {
                 let message = format!("{} is a top-level key, but appears inside a table", quote(name));
-                let help = "move it above the first [section]: a key belongs to the [section] above it";
+                let help = "move the key above the first [section] header: in TOML, every key after a \
+                            header belongs to that section";
                 r.error(key.span().start, message, help.to_string());
                 r.misplaced.push(name.to_owned());
                 continue;
@@ -151,8 +152,8 @@ impl<'t> Section<'t> {
             if text == "never" {
                 let message =
                     format!("the timeout in {} is `never`: idle sessions will not expire", self.label);
-                let help = "such sessions can fill at most 10% of the session table, and further sessions \
-                            get a timeout of 2764800 s; a long timeout is safer";
+                let help = "a long timeout is safer than `never`; once sessions without a timeout fill \
+                            10% of the session table, additional ones get a timeout of 2764800 s (32 days)";
                 r.warn(at(value), message, help.to_string());
                 return Some(Ttl::Never);
             }

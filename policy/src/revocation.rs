@@ -33,18 +33,22 @@ pub fn list_warning(issuer: &Issuer, now_unix_s: Option<i64>) -> Option<(String,
         let help = "add the CA's revocation list to `crl`, even if the list is empty; generate it with \
                     `openssl ca -gencrl`";
         return Some((
-            format!("has no revocation list for {name}: no certificate from that CA is treated as revoked"),
+            format!(
+                "has no revocation list for {name}: revoked certificates from that CA are still accepted"
+            ),
             help,
         ));
     };
     if now_unix_s.is_some_and(|now| until < now) {
         let what = format!(
-            "has an expired revocation list for {name}: certificates revoked after the list was issued are \
-             still accepted"
+            "has an expired revocation list for {name}: any certificate that was revoked after this list \
+             was issued is still accepted"
         );
         return Some((what, "put the CA's latest revocation list in `crl`"));
     }
-    let what = format!("has a revocation list for {name}, which is not in `ca`: the list may have no effect");
+    let what = format!(
+        "has a revocation list for {name}, but that CA is not in `ca`, so the list may have no effect"
+    );
     let help = "if this is an intermediate CA that issues your client certificates, add its certificate to \
                 `ca`; otherwise use the revocation list of the correct CA";
     (!issuer.is_in_ca).then_some((what, help))

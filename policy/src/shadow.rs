@@ -31,7 +31,8 @@ pub(super) fn find(file: &PolicyFile, matcher: &Matcher, r: &mut Reporter<'_>) -
         if finder.given_up() {
             r.warn(
                 rule.at,
-                "the policy is too large: this rule and later rules were not checked for shadowing",
+                "the policy is too large to check completely: shadowed rules are not reported from this \
+                 rule onwards",
                 None,
             );
             break;
@@ -39,7 +40,8 @@ pub(super) fn find(file: &PolicyFile, matcher: &Matcher, r: &mut Reporter<'_>) -
         if finder.family(rule).is_none() {
             found.insert(i as u32, None);
             let message = format!(
-                "rule `{}` never matches: its source and destination have no address family in common",
+                "rule `{}` never matches: its source is IPv4-only and its destination is IPv6-only, or \
+                 the reverse",
                 rule.name
             );
             r.warn(rule.at, message, "use IPv4 on both sides, or IPv6 on both sides".to_string());

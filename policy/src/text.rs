@@ -26,7 +26,7 @@ pub enum TextError {
     Packed(&'static str),
     /// A byte that is no UTF-8.
     #[error(
-        "byte 0x{byte:02x} is not valid UTF-8; in Windows-1252 it is `{}`",
+        "byte 0x{byte:02x} is not valid UTF-8; the file may be in Windows-1252, where this byte means `{}`",
         windows_1252(*byte).escape_debug()
     )]
     NotUtf8 {
@@ -240,7 +240,8 @@ mod tests {
         for plain in [utf16_of("[tcp]\n", u16::to_le_bytes), utf16_of("[tcp]\n", u16::to_be_bytes)] {
             assert_eq!(refused(&plain), "1:1 the file is UTF-16 | save it as UTF-8");
         }
-        let place = "2:4 byte 0xfc is not valid UTF-8; in Windows-1252 it is `ü` | save it as UTF-8";
+        let place = "2:4 byte 0xfc is not valid UTF-8; the file may be in Windows-1252, where this byte \
+                     means `ü` | save it as UTF-8";
         assert_eq!(refused(b"\xef\xbb\xbfx\n\xc3\xa4 f\xfcr"), place);
         assert_eq!(
             refused(b"ab\nc\0"),

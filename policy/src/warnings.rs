@@ -39,14 +39,11 @@ fn port_overlaps(entries: &[PortTtl], r: &mut Reporter<'_>) {
                 "the lower id takes precedence"
             };
             let message = format!(
-                "session_ttl.port {} and {} overlap; in the overlap, entry {} is used: {why}",
+                "[[session_ttl.port]] entries {} and {} overlap; where both match, entry {} is used \
+                 because {why}",
                 earlier.id, later.id, winner.id
             );
-            r.warn(
-                later.at,
-                message,
-                "use ranges that do not overlap to make the choice explicit".to_string(),
-            );
+            r.warn(later.at, message, "change the port ranges so that they do not overlap".to_string());
         }
     }
 }
@@ -74,8 +71,8 @@ fn forwards(file: &PolicyFile, r: &mut Reporter<'_>) {
         file.rules.iter().find(|rule| rule.translated).filter(|_| has_none && !file.has_full_cone())
     {
         let message = format!(
-            "rule `{}` never matches: it has translated = true, but the policy has no destination NAT, \
-             static NAT or full-cone pool",
+            "rule `{}` never matches: translated = true matches only traffic that NAT has redirected, but \
+             the policy has no destination NAT, static NAT or full-cone pool",
             rule.name
         );
         r.warn(rule.at, message, "remove `translated`, or add a [[destination_nat]]".to_string());

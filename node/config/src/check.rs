@@ -158,7 +158,11 @@ fn cpus(value: PlacedValue<'_>, count: u16, r: &mut Reporter<'_>) -> Option<Vec<
             "`cpus` in [workers] must list one CPU per worker (CPUs: {}, workers: {count})",
             cpus.len()
         );
-        r.error(at(value), message, format!("change `count`, or make the length of the list {count}"));
+        r.error(
+            at(value),
+            message,
+            format!("change `count`, or change the number of CPUs in `cpus` to {count}"),
+        );
         return None;
     }
     Some(cpus)
@@ -224,8 +228,8 @@ fn listen(metrics: &Section<'_>, r: &mut Reporter<'_>) -> Option<SocketAddr> {
 }
 
 fn policy(root: &Section<'_>, path: &Path, is_needed: bool, r: &mut Reporter<'_>) -> Option<PathBuf> {
-    const HOW: &str = "add policy = \"policy.toml\" above the first [section], or [cluster] if this node gets its policy \
-                       from a cluster";
+    const HOW: &str = "add policy = \"policy.toml\" above the first [section]; if this node gets its \
+                       policy from a cluster, add a [cluster] section instead";
     if is_needed {
         root.require("policy", HOW, r)?;
     }

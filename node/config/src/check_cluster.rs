@@ -10,10 +10,11 @@ const CLUSTER: TableKeys = TableKeys::new(&["directory", "listen"]);
 
 /// A witness has none of what makes a dataplane. Read and ignored would be worse than refused.
 pub(super) fn refuse_for_witness(root: &Section<'_>, r: &mut Reporter<'_>) {
-    const HELP: &str = "remove it: a witness only votes (or remove role = \"witness\")";
+    const HELP: &str = "remove this setting, because a witness only votes and forwards no traffic; to \
+                        make this member a firewall node, remove role = \"witness\" instead";
     for list in ["port", "multicast"] {
         for (at, _) in root.tables(list, list, r) {
-            r.error(at, "a witness has no ports", HELP.to_owned());
+            r.error(at, "a witness cannot have [[port]] or [[multicast]] entries", HELP.to_owned());
         }
     }
     for key in ["workers", "table", "frames", "fragments", "group", "gateway", "express", "ready"] {
@@ -23,7 +24,7 @@ pub(super) fn refuse_for_witness(root: &Section<'_>, r: &mut Reporter<'_>) {
         }
     }
     if let Some(value) = root.get("policy") {
-        r.error(at(value), "a witness has no policy of its own", HELP.to_owned());
+        r.error(at(value), "`policy` does not apply to a witness", HELP.to_owned());
     }
 }
 

@@ -12,8 +12,8 @@ pub(super) fn gateway(root: &Section<'_>, r: &mut Reporter<'_>) -> GatewayFiles 
                        key = \"/etc/tidegate/gateway.key\"";
     const SECRET: &str = "write the absolute path of a file that contains only the shared secret: \
                           radius_secret = \"/etc/tidegate/radius.secret\"";
-    const WIREGUARD: &str = "write the absolute path of a key file created by `tidegate gateway make-key`: \
-                             wireguard_key = \"/etc/tidegate/wireguard.key\"";
+    const WIREGUARD: &str = "write the absolute path of a key file that was created by `tidegate gateway \
+                             make-key`: wireguard_key = \"/etc/tidegate/wireguard.key\"";
     let Some(section) = root.section("gateway", "gateway", GATEWAY, r) else {
         return GatewayFiles::default();
     };

@@ -82,7 +82,7 @@ fn collector(section: &Section<'_>, before: &[IpfixConfig], r: &mut Reporter<'_>
     if before.iter().any(|other| other.collector == collector) {
         r.error(
             at,
-            format!("collector {collector} is listed twice and would count each flow twice"),
+            format!("collector {collector} is listed twice, so it would receive each flow record twice"),
             "remove the duplicate".to_owned(),
         );
     }

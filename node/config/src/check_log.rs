@@ -161,7 +161,8 @@ fn tls(section: &Section<'_>, server: Option<SocketAddr>, r: &mut Reporter<'_>) 
         Some((at, text)) => {
             let message =
                 format!("`server_name` in [[log.syslog]] is {}, not a valid host name", quote(text));
-            let help = "write the name in the server's certificate, such as \"logs.example.net\"";
+            let help = "use the host name that appears in the server's certificate, such as \
+                        \"logs.example.net\"";
             ServerName::try_from(text.to_owned()).map_err(|_| r.error(at, message, help.to_owned())).ok()?
         }
     };

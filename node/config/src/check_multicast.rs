@@ -38,8 +38,16 @@ pub(super) fn multicast(root: &Section<'_>, r: &mut Reporter<'_>) -> Vec<Multica
 
 fn entry(section: &Section<'_>, ports: &[String], r: &mut Reporter<'_>) -> Option<MulticastConfig> {
     section.require("group", "add group = \"239.1.2.3\"", r);
-    section.require("in", "add in = \"...\", the port on which the group's packets arrive", r);
-    section.require("out", "add out = [\"...\"], the ports to which the group's packets are forwarded", r);
+    section.require(
+        "in",
+        "add in = \"...\", the name of the [[port]] that receives the multicast traffic",
+        r,
+    );
+    section.require(
+        "out",
+        "add out = [\"...\"], the names of the outgoing ports for the multicast traffic",
+        r,
+    );
     let group = group(section, r);
     let source = match section.get("source") {
         Some(_) => Some(source(section, group, r)?),
@@ -84,7 +92,7 @@ fn outputs(
 ) -> Option<PortSet> {
     let (at, names) = section.list("out", r)?;
     if names.is_empty() {
-        let help = "list the ports to which the group's packets are forwarded";
+        let help = "list the names of the outgoing ports for the multicast traffic";
         r.error(at, "`out` in [[multicast]] is empty", help.to_owned());
         return None;
     }
@@ -96,13 +104,14 @@ fn outputs(
             r.error(
                 at,
                 message,
-                "remove it from `out`: packets would be sent back out of the ingress port".to_owned(),
+                "remove the port from `out`: packets must not leave through the port on which they arrived"
+                    .to_owned(),
             );
             return None;
         }
         if outputs.contains(port) {
             let message = format!("`out` in [[multicast]] lists port \"{name}\" twice");
-            r.error(at, message, "remove one of them".to_owned());
+            r.error(at, message, "remove the duplicate".to_owned());
             return None;
         }
         outputs.insert(port);
@@ -205,10 +214,18 @@ mod tests {
             (
                 "group = \"239.1.1.1\"\nin = \"up\"\nout = [\"left\", \"up\"]",
                 "is listed in both `in` and `out`",
-                "remove it",
+                "remove the port from `out`",
             ),
-            ("group = \"239.1.1.1\"\nin = \"up\"\nout = [\"left\", \"left\"]", "twice", "remove one"),
-            ("group = \"239.1.1.1\"\nin = \"up\"\nout = []", "is empty", "list the ports"),
+            (
+                "group = \"239.1.1.1\"\nin = \"up\"\nout = [\"left\", \"left\"]",
+                "twice",
+                "remove the duplicate",
+            ),
+            (
+                "group = \"239.1.1.1\"\nin = \"up\"\nout = []",
+                "is empty",
+                "list the names of the outgoing ports",
+            ),
             ("group = \"239.1.1.1\"\nout = [\"left\"]", "has no `in`", "add in"),
             ("group = \"239.1.1.1\"\nin = \"up\"", "has no `out`", "add out"),
             ("in = \"up\"\nout = [\"left\"]", "has no `group`", "add group"),
@@ -238,6 +255,6 @@ mod tests {
     fn a_witness_has_none() {
         let text = "[node]\nrole = \"witness\"\n".to_owned() + &entry("group = \"239.1.1.1\"");
         let refused = parse(Path::new("/x/node.toml"), text).unwrap_err().to_string();
-        assert!(refused.contains("a witness has no ports"), "{refused}");
+        assert!(refused.contains("a witness cannot have [[port]] or [[multicast]] entries"), "{refused}");
     }
 }

@@ -14,12 +14,13 @@ const GROUP: TableKeys = TableKeys::new(&["notify"]);
 const NOTIFY: TableKeys = TableKeys::new(&["command", "timeout_s"]);
 
 pub(super) fn notify(root: &Section<'_>, r: &mut Reporter<'_>) -> Option<NotifyConfig> {
-    const HOW: &str = "write a list with the absolute path of the program followed by its arguments, such \
-                       as command = [\"/usr/local/sbin/move-address\", \"eth0\"]";
+    const HOW: &str = "list the program's absolute path first and then its arguments, such as command = \
+                       [\"/usr/local/sbin/move-address\", \"eth0\"]";
     let group = root.section("group", "group", GROUP, r)?;
     group.require(
         "notify",
-        "add [group.notify], or remove [group]: redundancy groups are defined in the policy",
+        "add [group.notify], which is the only valid use of [group] in this file; to define a redundancy \
+         group, move this section to the policy as [[group]]",
         r,
     )?;
     let notify = group.section("notify", "group.notify", NOTIFY, r)?;

@@ -51,18 +51,22 @@ fn port(section: &Section<'_>, r: &mut Reporter<'_>) -> Option<PortConfig> {
 }
 
 fn select(section: &Section<'_>, r: &mut Reporter<'_>) -> Option<Select> {
-    const HOW: &str =
-        "write exactly one of interface = \"eth0\", address = \"10.1.0.1\", prefix = \"10.1.0.0/24\"";
+    const HOW: &str = "select the interface with exactly one key: interface = \"eth0\", address = \
+                       \"10.1.0.1\" or prefix = \"10.1.0.0/24\"";
     const KEYS: [&str; 3] = ["interface", "address", "prefix"];
     let given: Vec<_> = KEYS.iter().filter_map(|key| section.get(key)).collect();
     if given.len() > 1 {
-        r.error(at(given[1]), "the port selects its interface in more than one way", HOW.to_owned());
+        r.error(
+            at(given[1]),
+            "this [[port]] has more than one of the keys `interface`, `address` and `prefix`",
+            HOW.to_owned(),
+        );
         return None;
     }
     if let Some((at, text)) = section.string("interface", r) {
         let ok = !text.is_empty() && text.len() <= IFNAME_LEN_MAX && !text.contains(['/', ' ', ':']);
         if !ok {
-            let help = "use a name that `ip link` prints, at most 15 characters";
+            let help = "use an interface name as shown by `ip link` (at most 15 characters)";
             r.error(at, format!("{} is not a valid interface name", quote(text)), help.to_owned());
             return None;
         }

@@ -99,7 +99,8 @@ impl Socket {
                 nat.name
             ),
             suggestion: Some(
-                "bind the process to an inside address only, or forward a different port".to_owned(),
+                "make that process listen only on an internal address, or forward a different port"
+                    .to_owned(),
             ),
         }
     }

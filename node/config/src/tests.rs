@@ -157,14 +157,17 @@ name = "c"
     assert_eq!(
         findings(text),
         [
-            "1:1 the configuration has no `policy` | add policy = \"policy.toml\" above the first [section], or [cluster] if this node gets its policy from a cluster",
-            "6:11 the port selects its interface in more than one way | write exactly one of interface = \"eth0\", address = \"10.1.0.1\", prefix = \"10.1.0.0/24\"",
+            "1:1 the configuration has no `policy` | add policy = \"policy.toml\" above the first \
+             [section]; if this node gets its policy from a cluster, add a [cluster] section instead",
+            "6:11 this [[port]] has more than one of the keys `interface`, `address` and `prefix` | \
+             select the interface with exactly one key: interface = \"eth0\", address = \"10.1.0.1\" or \
+             prefix = \"10.1.0.0/24\"",
             "12:8 two ports are named \"b\" | give each port a unique name",
             "12:8 ports \"b\" and \"b\" select the same interface | an interface can belong to only one \
              [[port]]",
             "15:1 [[port]] has no `zone` | add zone = \"...\", a zone that is defined in the policy",
-            "15:1 [[port]] does not select an interface | write exactly one of interface = \"eth0\", \
-             address = \"10.1.0.1\", prefix = \"10.1.0.0/24\"",
+            "15:1 [[port]] does not select an interface | select the interface with exactly one key: \
+             interface = \"eth0\", address = \"10.1.0.1\" or prefix = \"10.1.0.0/24\"",
         ]
     );
 }
@@ -366,7 +369,9 @@ fn a_witness_has_nothing_of_a_dataplane() {
                 interface = \"eth0\"\n[workers]\ncount = 1\n[table]\ncapacity = 5000\n";
     let found = findings(text);
     assert_eq!(found.len(), 4, "{found:?}");
-    for (line, what) in [(1, "no policy"), (4, "no ports"), (8, "[workers]"), (10, "[table]")] {
+    for (line, what) in
+        [(1, "`policy` does not apply"), (4, "cannot have [[port]]"), (8, "[workers]"), (10, "[table]")]
+    {
         assert!(
             found.iter().any(|f| f.starts_with(&format!("{line}:")) && f.contains(what)),
             "{what}: {found:?}"

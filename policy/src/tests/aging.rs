@@ -39,15 +39,21 @@ fn j20_j22_what_cannot_work_is_refused() {
         ("high_watermark = 101", "2:18 `high_watermark` in [aging] is `101`, which is out of range"),
         ("early_ageout = 0", "2:16 `early_ageout` in [aging] is `0`, which is out of range"),
         ("dwell = 61", "2:9 `dwell` in [aging] is `61`, which is out of range"),
-        ("early = [{ cutoff = \"30s\" }]", "2:10 an entry of `early` in [aging] must have exactly one of"),
-        ("early = [{ protocol = 6, defaults = true, cutoff = \"30s\" }]", "2:10 an entry of `early`"),
+        (
+            "early = [{ cutoff = \"30s\" }]",
+            "2:10 each entry of the `early` list in [aging] must have exactly one of",
+        ),
+        (
+            "early = [{ protocol = 6, defaults = true, cutoff = \"30s\" }]",
+            "2:10 each entry of the `early` list",
+        ),
         ("early = [{ protocol = 6 }]", "2:10 `early` of [aging] has no `cutoff`"),
         ("early = [{ protocol = 6, cutoff = \"30\" }]", "2:35 `30` is not a valid cutoff"),
         ("early = [{ protocol = 6, cutoff = \"101%\" }]", "2:35 `101%` is not a valid cutoff"),
         ("early = [{ application = \"htp\", cutoff = \"5%\" }]", "2:26 there is no application `htp`"),
         (
             "early = [{ protocol = 6, cutoff = \"5%\" }, { protocol = \"tcp\", cutoff = \"6%\" }]",
-            "2:43 `early` of [aging] has two cutoffs for the same sessions",
+            "2:43 two entries of the `early` list in [aging] apply to the same sessions",
         ),
         (
             "[limits]\nreserve_percent = 51",

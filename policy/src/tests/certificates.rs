@@ -121,7 +121,7 @@ fn lists_that_are_missing_old_or_of_another_ca_are_named() {
         (
             Some(FOREIGN),
             in_2030,
-            &["no revocation list for `CN=machines`", "`CN=printers`, which is not in `ca`"],
+            &["no revocation list for `CN=machines`", "`CN=printers`, but that CA is not in `ca`"],
         ),
     ] {
         let report = crate::check_at(&with_list(crl), "p", now);

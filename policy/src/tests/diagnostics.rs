@@ -167,7 +167,7 @@ fn j1_j3_names_are_checked() {
     let app = "[[application]]\nname = \"http\"\nprotocol = \"tcp\"\n";
     assert_eq!(errors(app), ["1:1 `http` is a predefined application"]);
     let set = "[[address_set]]\nname = \"10.0.0.1\"\nprefixes = [\"10.0.0.1\"]\n";
-    assert!(errors(set)[0].contains("would read it as an IP address"));
+    assert!(errors(set)[0].contains("would be mistaken for an IP address"));
     let twice = format!("{PAIR}{ALL}{ALL}");
     assert_eq!(errors(&twice), ["14:8 rule `all` from `a` to `b` is already defined on line 6"]);
     let elsewhere = format!("{PAIR}{ALL}{}", ALL.replace("to = \"b\"", "to = \"a\""));
@@ -254,7 +254,7 @@ fn f4_overlaps_are_warned_about_with_their_winner() {
         let list = warnings(&format!("{PAIR}{ALL}{a}{b}"));
         assert!(list.len() <= 1, "{list:?}");
         list.first().map(|w| {
-            let at = w.find("overlap, entry ").unwrap() + "overlap, entry ".len();
+            let at = w.find("both match, entry ").unwrap() + "both match, entry ".len();
             w[at..].split(' ').next().unwrap().parse::<u16>().unwrap()
         })
     };
@@ -317,7 +317,10 @@ fn shadowed_rules_are_named_with_the_rule_that_covers_them() {
     assert_eq!(warnings(&off), [""; 0]);
     let mixed = rule("mixed", "\"10.0.0.0/8\"", "\"any\"", "")
         .replace("destination = \"any\"", "destination = \"2001:db8::/32\"");
-    assert!(warnings(&format!("{PAIR}{mixed}"))[0].contains("no address family in common"));
+    assert!(
+        warnings(&format!("{PAIR}{mixed}"))[0]
+            .contains("its source is IPv4-only and its destination is IPv6-only, or the reverse")
+    );
 }
 
 /// Goes red when pieces of one rule are not added up, or a gap of one address or port is overlooked.

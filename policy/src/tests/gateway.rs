@@ -98,7 +98,12 @@ fn b8_a_gateway_needs_the_rest_of_the_policy() {
     for (from, to, says) in [
         ("name = \"tunnel\"", "name = \"other\"", "[gateway] needs the zone `tunnel`"),
         ("group = 1\n", "group = 2\n", "there is no [[group]] with the id 2 | defined groups: 1"),
-        (INSIDE, "", "the port through which the other nodes reach the VPN gateway: \"inside\", \"outside\""),
+        (
+            INSIDE,
+            "",
+            "the port that the other nodes use to reach the VPN gateway; choose from: \"inside\", \
+             \"outside\"",
+        ),
         (
             INSIDE,
             "inside = \"dmz\"",

@@ -135,14 +135,14 @@ fn contradictions_are_refused() {
         ),
         (
             format!("{ok}monitors = [{{ port = \"a\", route = \"::/0\" }}]"),
-            "2 an entry of `monitors` of group `1` must have exactly one of `port`, `neighbour` and \
-             `route`: write { port = \"uplink\" }"
+            "2 an entry of `monitors` of group `1` must have exactly one of the keys `port`, `neighbour` \
+             and `route`: write { port = \"uplink\" }"
                 .into(),
         ),
         (
             format!("{ok}monitors = [{{ neighbour = \"10.0.2.1\" }}]"),
-            "2 10.0.2.1 is a virtual address of this group: the active node would monitor itself: use a \
-             permanent address of the neighbour that is not link-local"
+            "2 10.0.2.1 is a virtual address of this group: the active node would monitor itself: use one \
+             of the neighbour's own permanent addresses, but not a link-local address"
                 .into(),
         ),
         (

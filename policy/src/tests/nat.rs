@@ -55,7 +55,8 @@ fn mistakes_are_named_with_their_remedy() {
         (
             "[[source_nat]]\nname = \"x\"\naddress = \"192.0.2.1\"",
             "there is no pool `192.0.2.1`",
-            "declare it: [[nat_pool]] name = \"outside\" and addresses = \"192.0.2.1\", then write its name here",
+            "define a [[nat_pool]] with name = \"outside\" and addresses = \"192.0.2.1\", and write the \
+             pool's name here",
         ),
         (
             "[[source_nat]]\nname = \"x\"\naddress = \"group\"",
@@ -102,7 +103,7 @@ fn mistakes_are_named_with_their_remedy() {
             "[[nat_pool]]\nname = \"p\"\naddresses = \"192.0.2.20/30\"\n\
              [[static_nat]]\nname = \"y\"\nzone = \"b\"\noutside = \"192.0.2.21\"\ninside = \"10.0.0.2\"",
             "192.0.2.21/32 overlaps NAT pool `p`",
-            "a public address cannot be used for both static NAT and a pool",
+            "static NAT and a pool cannot share a public address",
         ),
         (
             "[[destination_nat]]\nname = \"web\"\ndestination = \"192.0.2.1\"\ndestination_port = 443\naddress = \"10.0.0.2\"",
@@ -117,8 +118,8 @@ fn mistakes_are_named_with_their_remedy() {
         (
             "[[destination_nat]]\nname = \"web\"\ndestination = \"192.0.2.1\"\nprotocol = \"udp\"\n\
              destination_port = \"10000-20000\"\nport = 60000\naddress = \"10.0.0.2\"",
-            "destination_nat `web` forwards 10001 ports, but a range of that size starting at 60000 would \
-             go past 65535",
+            "destination_nat `web` maps 10001 ports to a range that starts at port 60000, so the range \
+             would end above port 65535",
             "choose a lower `port`, or remove `port` to leave the destination ports unchanged",
         ),
         (
@@ -139,7 +140,10 @@ fn mistakes_are_named_with_their_remedy() {
 fn a_pool_that_nobody_answers_for_is_warned_of() {
     let text = format!("{ZONES}{TABLES}").replace("\"192.0.2.11\"", "\"192.0.2.12\"");
     let said = print(&check(&text, "p"));
-    assert!(said.contains("192.0.2.11 of the pool `pool` is not in any [[group]]"), "{said}");
+    assert!(
+        said.contains("192.0.2.11 of the pool `pool` is not among the virtual addresses of any [[group]]"),
+        "{said}"
+    );
 }
 
 const FORWARDS: &str = r#"
@@ -209,11 +213,16 @@ fn forwards_that_lead_nowhere_are_warned_of() {
             "[\"192.0.2.1\", \"10.0.0.5\"",
             "rule `in` has the destination 192.0.2.1, which NAT translates to 10.0.0.5",
         ),
-        ("\"192.0.2.20\", ", "", "192.0.2.20 of static_nat `mail` is not in any [[group]]"),
+        (
+            "\"192.0.2.20\", ",
+            "",
+            "192.0.2.20 of static_nat `mail` is not among the virtual addresses of any [[group]]",
+        ),
         (
             "name = \"calls\"",
             "name = \"all\"\ndestination = \"192.0.2.0/24\"\naddress = \"10.0.0.5\"\n[[destination_nat]]\nname = \"calls\"",
-            "destination_nat `calls` never matches: `all` comes first and matches all of its traffic",
+            "destination_nat `calls` never matches: `all` comes earlier and already matches the same \
+             traffic",
         ),
     ] {
         let changed = text.replacen(old, new, 1);
@@ -285,7 +294,7 @@ fn a_rule_for_translated_flows_covers_no_others() {
     };
     let text = format!("{ZONES}{}{}", rule("led", "translated = true"), rule("all", ""));
     let said = print(&check(&text, "p"));
-    assert!(said.contains("rule `led` never matches: it has translated = true"), "{said}");
+    assert!(said.contains("rule `led` never matches: translated = true matches only"), "{said}");
     assert!(!said.contains("`all` never matches"), "{said}");
     let it = Fixture::new(&text);
     let flow = tuple("198.51.100.1", "10.0.0.5", proto::TCP, 4000, 443);

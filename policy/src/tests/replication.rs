@@ -67,8 +67,8 @@ fn inequalities_are_checked() {
         ),
         (
             "park_ms = 1",
-            "1 `park_ms` is 1: a parked packet would be dropped before its session arrives from the peer, \
-             because replication takes up to 1 ms plus a round trip",
+            "1 `park_ms` is 1: packets that wait for a session from a peer would be dropped too early, \
+             because replicating a session takes up to 1 ms plus a round trip",
         ),
     ] {
         assert_eq!(findings(settings), [message], "{settings}");
@@ -93,7 +93,11 @@ fn waiting_that_harms_or_does_nothing_is_warned_about() {
         ("setup_ack_timeout_ms = 80".into(), 1, "has no effect"),
         ("setup_ack_on_timeout = \"drop\"".into(), 1, "has no effect"),
         (format!("{wait}setup_ack_timeout_ms = 1000"), 2, "clients retransmit a SYN"),
-        (format!("{wait}setup_ack_timeout_ms = 100\nsetup_ack_on_timeout = \"drop\""), 2, "are dropped"),
+        (
+            format!("{wait}setup_ack_timeout_ms = 100\nsetup_ack_on_timeout = \"drop\""),
+            2,
+            "time out and be dropped",
+        ),
     ] {
         let found = findings(&settings);
         assert_eq!(found.len(), 1, "{settings}: {found:?}");

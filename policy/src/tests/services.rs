@@ -20,7 +20,7 @@ fn mistakes_are_named_with_their_remedy() {
         ("[{ service = \"ssh\" }]", "has no `source`"),
         ("[{ source = \"any\" }]", "has no `service`"),
         ("[{ service = \"ssh\", source = \"nobody\" }]", "there is no address set `nobody`"),
-        ("[\"ssh\", \"ssh\"]", "is listed twice"),
+        ("[\"ssh\", \"ssh\"]", "lists the same service twice"),
     ] {
         let said = print(&check(&zone(services), "p"));
         assert!(said.contains(message), "{services}: {said}");

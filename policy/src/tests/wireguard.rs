@@ -106,7 +106,7 @@ fn a_preshared_key_is_hidden_and_sealed() {
         (whole.as_str().into(), whole.as_str().into())
     );
     assert!(reveal(&shown.replace("p2", "p3"), "p", Some(&whole)).is_err());
-    assert!(errors(&sealed)[0].contains("is sealed"));
+    assert!(errors(&sealed)[0].contains("is encrypted"));
     for text in [&shown, &sealed] {
         let file = check_agreed(text, "p").file.unwrap();
         assert!(

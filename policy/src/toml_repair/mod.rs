@@ -262,7 +262,7 @@ fn stray(content: &str) -> Option<(&'static str, &'static str)> {
     if starts(&["//", "/*", "*/", ";", "--", "!"]) {
         Some(("invalid comment syntax", "start the comment with `#`"))
     } else if starts(&["```", "~~~"]) {
-        Some(("Markdown code fence, probably copied with the text", "remove this line"))
+        Some(("this line is a Markdown code fence, which was probably pasted by mistake", "remove this line"))
     } else if starts(&["<<<<<<<", "=======", ">>>>>>>"]) {
         Some(("unresolved merge conflict marker", "keep one of the versions, and remove the markers"))
     } else {

@@ -112,7 +112,7 @@ impl ValueWriter<'_> {
                 '#' => self.copy(line().len()),
                 ',' => self.comma(&rest[1..]),
                 ';' if !self.open.is_empty() => {
-                    self.slip("values are separated by `;`", "use a comma");
+                    self.slip("values cannot be separated by `;`", "use a comma");
                     (self.ended, self.at) = (false, self.at + 1);
                     self.out.push(',');
                 }

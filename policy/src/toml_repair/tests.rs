@@ -69,7 +69,7 @@ const REMEDIES: [(&str, &str, &str); 35] = [
     ),
     ("s = \"a\", \"b\"", "s = [\"a\", \"b\"]", "1:8 several values without brackets | write s = [..., ...]"),
     ("s = [\"a\" \"b\"]", "s = [\"a\" ,\"b\"]", "1:10 a comma is missing | add a comma between the values"),
-    ("s = [\"a\"; \"b\"]", "s = [\"a\", \"b\"]", "1:9 values are separated by `;` | use a comma"),
+    ("s = [\"a\"; \"b\"]", "s = [\"a\", \"b\"]", "1:9 values cannot be separated by `;` | use a comma"),
     ("s = [\"a\", \"b\" # c", "s = [\"a\", \"b\"] # c", "1:5 this list is not closed | add the closing `]`"),
     ("s = [\"a\",", "s = [\"a\",]", "1:5 this list is not closed | add the closing `]`"),
     ("tcp: 5", "tcp = 5", "1:4 expected `=` after the key, found `:` | write tcp = ..."),
@@ -144,7 +144,8 @@ fn one_mistake_does_not_hide_the_next() {
             "14:6 key with no value, expected `=` | write `key = value`; a comment begins with `#`",
             "16:1 `[[a b]]` is not a valid table header | write [name] or [[name]], with no spaces in the \
              name",
-            "18:1 Markdown code fence, probably copied with the text | remove this line",
+            "18:1 this line is a Markdown code fence, which was probably pasted by mistake | remove this \
+             line",
             "19:1 `[zone]` needs double brackets, because it is an array of tables | write each entry as \
              [[zone]]",
             "20:5 this list is not closed | add the closing `]`",
