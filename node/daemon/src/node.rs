@@ -144,9 +144,9 @@ impl Node {
             Ok(in_force) => {
                 self.enforce(&in_force, false).await;
                 let why = format!(
-                    "policy revision {revision} was not confirmed in time and was rolled back; the previous \
-                     policy stays active until `tidegate policy reload` or a restart reads the policy file \
-                     again"
+                    "policy revision {revision} was not confirmed in time and was rolled back; the \
+                     previous policy stays active until you run `tidegate policy reload` or restart the \
+                     daemon"
                 );
                 self.troubles.note(UNCONFIRMED, why);
             }

@@ -146,7 +146,9 @@ pub(super) fn tls(config: &ClientConfig) -> Result<Arc<QuicClientConfig>, BadCli
     }
     if roots.is_empty() {
         return Err(BadClientConfig::Cas(
-            "none were found; install ca-certificates, or specify a CA file with --ca".to_owned(),
+            "no CA certificates were found; install the ca-certificates package, or specify a CA file with \
+             --ca"
+                .to_owned(),
         ));
     }
     let builder =

@@ -95,7 +95,8 @@ impl Dialler {
             }
             Credentials::Certificate { .. } => None,
             Credentials::Federation => {
-                let why = "no app in the federation is logged in; log in with one of its apps";
+                let why = "no app in the federation (the group of apps that share one login) is logged in; \
+                           log in with one of those apps";
                 return Err(Failure::Later { why: why.to_owned(), at_least: LOGIN_EVERY });
             }
         };
@@ -124,9 +125,8 @@ impl Dialler {
                 else => {}
             }
             if attempts.is_empty() && next.len() == 0 {
-                return Err(failure.unwrap_or_else(|| {
-                    Failure::later("the gateway has no address to connect to".to_owned())
-                }));
+                return Err(failure
+                    .unwrap_or_else(|| Failure::later("no IP address is known for the gateway".to_owned())));
             }
         }
     }

@@ -90,10 +90,7 @@ impl KeptSeed {
         if config.is_state_shared {
             let users =
                 File::create(path.with_extension("users")).and_then(|it| it.lock_shared().map(|()| it));
-            kept.users = Some(
-                users
-                    .map_err(|e| bad(format!("cannot lock the state file for sharing between apps: {e}")))?,
-            );
+            kept.users = Some(users.map_err(|e| bad(format!("cannot lock the shared state file: {e}")))?);
         }
         // Found out now, not when the gateway dies.
         kept.write().map_err(|e| bad(format!("cannot write the state file: {e}")))?;
@@ -151,7 +148,10 @@ impl KeptSeed {
 
     fn save(&self) {
         if let Err(e) = self.write() {
-            warn!("cannot save the reconnect seed, so the client will need credentials after a restart: {e}");
+            warn!(
+                "cannot save the secret that is used to reconnect, so the client will need credentials \
+                 after a restart: {e}"
+            );
         }
     }
 

@@ -129,7 +129,10 @@ fn check_target(fields: &Fields) -> Result<(), Denial> {
         "*/*/" => Ok(()),
         _ => Err(Denial::new(
             501,
-            format!("tunnels scoped to a target or IP protocol are not supported; request {PATH}*/*/"),
+            format!(
+                "this gateway does not support tunnels that are limited to a specific target or IP \
+                 protocol; request {PATH}*/*/"
+            ),
         )),
     }
 }

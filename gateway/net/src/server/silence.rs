@@ -76,7 +76,7 @@ impl Watched {
         }
         let is_silent = now - self.heard >= self.dpd;
         if is_silent {
-            self.connection.close(Code::None.into(), b"dead peer detection timed out waiting for the client");
+            self.connection.close(Code::None.into(), b"the client stopped responding (dead peer detection)");
         }
         !is_silent
     }

@@ -42,7 +42,10 @@ impl Accepted {
             false => next.retain(|name| !names.contains(name)),
         }
         if next.len() > ACCEPTED_MAX {
-            return Err(std::io::Error::other(format!("at most {ACCEPTED_MAX} differences can be accepted")));
+            return Err(std::io::Error::other(format!(
+                "`tidegate node accept` can record at most {ACCEPTED_MAX} differences between this node \
+                 and its peers"
+            )));
         }
         if let Some(directory) = self.file.parent() {
             std::fs::create_dir_all(directory)?;

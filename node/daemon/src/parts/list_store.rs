@@ -58,7 +58,8 @@ impl ListStore {
         };
         let own = own.map_err(|why| {
             let help =
-                "restore the file from a backup, or remove it to start without its address lists and blocks";
+                "restore the file from a backup, or remove the file and lose the address lists and blocked \
+                 addresses stored in it";
             format!("cannot read {}: {why}\n  help: {help}", file.display())
         })?;
         let known = Mutex::new(Known { own, ..Known::default() });
@@ -150,7 +151,11 @@ impl ListStore {
             tracing::info!(number, by = block.by, why = block.why, "{} is blocked", block.prefix);
         }
         for (number, block) in before.blocks.iter().filter(|(number, _)| !next.blocks.contains_key(number)) {
-            tracing::info!(number = format!("{number:016x}"), "a block of {} has ended", block.prefix);
+            tracing::info!(
+                number = format!("{number:016x}"),
+                "a block on traffic to and from {} has ended",
+                block.prefix
+            );
         }
         known.in_force = next;
         if listed != *addresses {

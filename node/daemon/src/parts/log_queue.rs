@@ -123,8 +123,8 @@ pub(crate) fn lines_lost() -> u64 {
 pub(crate) fn trouble() -> Option<String> {
     LOG.get().filter(|log| log.state.fails.load(Ordering::Relaxed)).map(|_| {
         format!(
-            "cannot write the log: the process that reads it has stopped, or the disk is full (lines lost \
-             so far: {})",
+            "cannot write the log: either the disk is full, or the process that reads the daemon's output \
+             has stopped (lines lost so far: {})",
             lines_lost()
         )
     })

@@ -65,7 +65,7 @@ impl PolicyInForce {
         let empty: Vec<&str> = zones.filter(|zone| !ports.iter().any(|port| port.zone == *zone)).collect();
         let says = || {
             format!(
-                "no port is in {}, so the corresponding rules match no traffic on this node",
+                "this node has no interface in {}, so the corresponding rules match no traffic on this node",
                 zone_list(&empty)
             )
         };
@@ -79,7 +79,7 @@ impl PolicyInForce {
         let open: Vec<&str> = zones.map(|zone| &*zone.name).collect();
         let says = || {
             format!(
-                "every service that listens on this node is reachable from {}; to restrict access, set the \
+                "all network services on this node are reachable from {}; to restrict access, set the \
                  zone's `services` in the policy",
                 zone_list(&open)
             )
@@ -361,7 +361,7 @@ mod tests {
         };
         let in_force = PolicyStore::new(None).put(1, [0; 32], POLICY, "test").unwrap();
         let said = in_force.zones_without_port(&ports(&["b"])).unwrap();
-        assert!(said.starts_with("no port is in zones a, c, so"), "{said}");
+        assert!(said.starts_with("this node has no interface in zones a, c, so"), "{said}");
         assert_eq!(in_force.zones_without_port(&ports(&["a", "b", "c"])), None);
         assert_eq!(in_force.zones_without_port(&[]), None);
     }

@@ -165,10 +165,10 @@ impl PortKeeper {
                 let is_new: bool =
                     before.problem.is_none() || (is_not_forwarding && !before.is_not_forwarding);
                 if let Some(problem) = trouble.as_ref().filter(|_| is_new) {
-                    tracing::error!(port = id.0, %problem, "a port is not forwarding all traffic");
+                    tracing::error!(port = id.0, %problem, "some or all traffic on a port is not forwarded");
                 }
                 if before.is_not_forwarding && !is_not_forwarding {
-                    tracing::info!(port = id.0, "the interface no longer shows a forwarding fault");
+                    tracing::info!(port = id.0, "the forwarding fault on the interface has cleared");
                 }
                 let (open, problem) = (before.open, trouble);
                 self.note(
@@ -225,7 +225,7 @@ impl PortKeeper {
         let coming = ports.iter().filter(opens).map(|_| self.blocking(|ports| ports.prepare()));
         for prepared in futures::future::join_all(coming).await {
             if let Err(error) = prepared {
-                tracing::debug!(%error, "cannot prepare a port in advance; retrying when it is opened");
+                tracing::debug!(%error, "cannot prepare a port in advance; will retry when opening it");
             }
         }
     }
@@ -241,8 +241,8 @@ impl PortKeeper {
             beyond => self.troubles.note(
                 ADDRESSES,
                 format!(
-                    "this machine exceeds the limit of {LOCAL_ADDRESSES_MAX} local addresses per address \
-                     family by {beyond}: packets to the excess addresses are dropped"
+                    "this machine has too many local addresses ({beyond} over the limit of \
+                     {LOCAL_ADDRESSES_MAX} per address family); packets to the excess addresses are dropped"
                 ),
             ),
         }
@@ -295,7 +295,7 @@ impl PortKeeper {
                 continue;
             }
             if let Err(error) = self.blocking(move |ports| ports.receive_groups(id, receive)).await {
-                tracing::error!(port = id.0, %error, "cannot change multicast reception on a port");
+                tracing::error!(port = id.0, %error, "cannot change the multicast settings of an interface");
                 settled = false;
             } else if receive {
                 self.groups.insert((id, link));

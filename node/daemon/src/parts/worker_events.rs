@@ -58,7 +58,7 @@ impl WorkerEvents {
         let (bound, why) = match reason {
             DropReason::TableReserved => (
                 &self.no_room[1],
-                "only the reserved slots of a session table are still free: new sessions are refused (see \
+                "a session table is full except for its reserved slots: new sessions are refused (see \
                  `limits.reserve_percent`)",
             ),
             DropReason::SourceLimit => (

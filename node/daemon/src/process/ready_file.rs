@@ -102,9 +102,9 @@ fn write(file: &Path, uptime_s: Option<u64>) -> io::Result<()> {
         read.is_ok() && begins == WORD.as_bytes()
     };
     match (std::fs::symlink_metadata(file), uptime_s) {
-        (Ok(found), _) if !found.is_file() || found.len() > 0 && !is_ours() => {
-            Err(io::Error::other("the path exists and is not a Tidegate ready file; choose a different path"))
-        }
+        (Ok(found), _) if !found.is_file() || found.len() > 0 && !is_ours() => Err(io::Error::other(
+            "the path already exists, and Tidegate did not create it; choose a different path",
+        )),
         (Err(error), None) if error.kind() == ErrorKind::NotFound => Ok(()),
         (_, None) => std::fs::remove_file(file),
         (_, Some(uptime_s)) => {

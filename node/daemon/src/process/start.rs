@@ -146,8 +146,8 @@ async fn member_or_policy(
     {
         if cluster.role() != config.role {
             return Err(VerbFailure::usage(format!(
-                "{} holds the identity of a {}, but the configuration has role = \"{}\"\n  help: set `role` \
-                 under [node] to \"{0}\", or use a different `cluster.directory`",
+                "the directory {} belongs to a {}, but the configuration has role = \"{}\"\n  help: set \
+                 `role` under [node] to \"{0}\", or use a different `cluster.directory`",
                 directory.display(),
                 cluster.role().name(),
                 config.role.name()
@@ -313,7 +313,9 @@ fn keep_awake(node: &Node) -> Option<KeepAwake> {
         return None;
     }
     KeepAwake::start()
-        .inspect_err(|error| tracing::warn!(%error, "cannot keep the CPUs awake (`workers.keep_awake`)"))
+        .inspect_err(
+            |error| tracing::warn!(%error, "cannot keep the CPUs out of sleep states (`workers.keep_awake`)"),
+        )
         .ok()
 }
 

@@ -190,8 +190,12 @@ async fn propose(core: Arc<NodeCore>, change: EpochChange) {
     match cluster.propose(command, "the cluster", PROPOSE_MAX).await {
         // Refused: another node was first. Its word has come by now, or comes.
         Ok(Outcome::Done | Outcome::Refused(_)) => {}
-        Ok(other) => tracing::debug!(?other, "unexpected reply to the proposal of an ageing epoch"),
-        Err(error) => tracing::warn!(epoch, "the cluster could not commit the next ageing epoch: {error}"),
+        Ok(other) => {
+            tracing::debug!(?other, "unexpected reply to a request to start or stop aggressive ageing")
+        }
+        Err(error) => {
+            tracing::warn!(epoch, "the cluster could not agree to start or stop aggressive ageing: {error}")
+        }
     }
 }
 

@@ -141,8 +141,8 @@ impl<'a> ClusterFollower<'a> {
         let Ok(number) = u16::try_from(self.cluster.id().0) else {
             tracing::error!(
                 node = self.cluster.id().0,
-                "a node id above 65535 does not fit in a session id; sessions will carry the configured \
-                 node id instead"
+                "this node's id in the cluster is above 65535, which is too large for session ids; session \
+                 ids will use the node id from the configuration instead"
             );
             return tasks;
         };
@@ -202,7 +202,7 @@ impl<'a> ClusterFollower<'a> {
         if tokio::time::timeout(ANSWER_MAX, self.core.delivery.zones(&bindings)).await.is_err() {
             tracing::warn!(
                 revision = wanted.revision,
-                "the workers have not received all zone assignments yet"
+                "the workers have not yet been told the zone of every interface"
             );
         }
         if let Some(from) = wanted.fell_back_from {

@@ -26,8 +26,9 @@ pub(crate) struct Forming {
 }
 
 /// Why a cluster takes no such policy.
-pub(crate) const NOT_IN_A_CLUSTER: &str = "NAT to an interface address works only on a standalone node, \
-     because no other node could take over its sessions";
+pub(crate) const NOT_IN_A_CLUSTER: &str = "NAT to an interface address works only on a standalone node: \
+                                           the address belongs to one node, so the NAT sessions could not \
+                                           fail over";
 
 /// Why the node did not become a member, or its cluster was not recovered.
 #[derive(Debug, thiserror::Error)]
@@ -59,8 +60,8 @@ pub(crate) enum FormError {
     WitnessFounds,
     /// The policy in force has what clusters do not.
     #[error(
-        "{NOT_IN_A_CLUSTER}\n  help: make the address a virtual address of a [[group]], and replace \
-         \"interface\" with \"group\" in the NAT settings"
+        "{NOT_IN_A_CLUSTER}\n  help: configure the address as a virtual address in a [[group]], then \
+         replace \"interface\" with \"group\" in the NAT settings"
     )]
     SharesInterfaces,
     /// The token is for another role.

@@ -102,8 +102,8 @@ fn no_leader(health: &Health, state: &ClusterState, found: usize) -> String {
     let silent = health.peers.iter().filter(|p| p.connected && !p.connected_from);
     let silent: Vec<_> = silent.filter(|p| state.voters().contains(&p.id)).map(|p| p.name.as_str()).collect();
     let cause = match silent.is_empty() {
-        true => "an election takes about a second; if this persists, some voters cannot reach each other, \
-             so compare `tidegate cluster status` on all voters"
+        true => "an election may be in progress, which takes about a second. If this persists, some voters \
+                 cannot reach each other; compare the output of `tidegate cluster status` on all voters"
             .to_owned(),
         false => format!(
             "no inbound connection from {} yet; if this persists, run `tidegate cluster status` on {0} to \
@@ -244,8 +244,8 @@ pub(crate) fn degraded(s: &ClusterStatus) -> Vec<String> {
                 (false, _) => "see `tidegate cluster rotate`",
                 (true, false) => "stop the daemon, run `tidegate cluster reissue`, and start it again",
                 (true, true) =>
-                    "a witness cannot reissue its own certificate, so run `tidegate cluster remove` for this \
-                     witness on a forwarding node, then join again",
+                    "a witness cannot reissue its own certificate. On a forwarding node, remove this \
+                     witness with `tidegate cluster remove`, then join the witness to the cluster again",
             },
         ));
     } else if let Some(error) = &s.certificate_renewal_error {

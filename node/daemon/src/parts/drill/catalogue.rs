@@ -74,7 +74,7 @@ pub(crate) const DRILLS: [Drill; 15] = [
         name: "freeze-active",
         summary: "pauses the active node's daemon for 5 s",
         does: "pauses the daemon on {node} for 5 s",
-        expects: "another node takes over, and {node} no longer uses the virtual addresses when it resumes",
+        expects: "another node takes over, and {node} gives up the virtual addresses when its daemon resumes",
         needs: &["freeze"],
         hurts: Hurts::Holder,
     },
@@ -90,7 +90,7 @@ pub(crate) const DRILLS: [Drill; 15] = [
     Drill {
         name: "one-way-cut",
         summary: "drops cluster traffic from a standby for 8 s",
-        does: "drops all cluster traffic sent by {node} for 8 s, while {node} still receives cluster traffic",
+        does: "drops all outgoing cluster traffic on {node} for 8 s; incoming cluster traffic is unaffected",
         expects: "no sessions are lost, and there is no split brain",
         needs: &["cut"],
         hurts: Hurts::Standby,
@@ -99,7 +99,7 @@ pub(crate) const DRILLS: [Drill; 15] = [
         name: "partition",
         summary: "isolates the active node for 8 s",
         does: "isolates {node} from all other members for 8 s",
-        expects: "the other side of the partition serves the virtual addresses, and all nodes have the same \
+        expects: "a node that is not isolated takes over the virtual addresses, and all nodes have the same \
                   sessions afterwards",
         needs: &["cut"],
         hurts: Hurts::Holder,
@@ -124,7 +124,7 @@ pub(crate) const DRILLS: [Drill; 15] = [
     Drill {
         name: "rolling-restart",
         summary: "kills the other nodes' daemons one at a time",
-        does: "kills the daemon on {node}, one node at a time, and waits for each node to recover",
+        does: "kills the daemon on each target node ({node}) in turn, and waits for that node to recover",
         expects: "no sessions are lost",
         needs: &["exit"],
         hurts: Hurts::EachInTurn,
@@ -132,7 +132,8 @@ pub(crate) const DRILLS: [Drill; 15] = [
     Drill {
         name: "restart-storm",
         summary: "kills a standby's daemon three times in a row",
-        does: "kills the daemon on {node} three times, each time as soon as it has restarted",
+        does: "kills the daemon on {node} three times in a row, waiting only for the daemon to restart in \
+               between",
         expects: "no sessions are lost, and {node} does not take over virtual addresses while it is unstable",
         needs: &["exit"],
         hurts: Hurts::Standby,
@@ -157,8 +158,8 @@ pub(crate) const DRILLS: [Drill; 15] = [
         name: "table-flood",
         summary: "floods the active node's session table",
         does: "fills up to 90 % of the session table on {node} with idle dummy sessions",
-        expects: "all nodes enter and leave aggressive ageing together, ageing brings the table below the \
-                  low watermark, and active connections survive",
+        expects: "aggressive ageing starts and stops on all nodes together; the session table falls \
+                  below the low watermark; active connections survive",
         needs: &["fill"],
         hurts: Hurts::Holder,
     },
@@ -175,8 +176,8 @@ pub(crate) const DRILLS: [Drill; 15] = [
     Drill {
         name: "policy-under-failure",
         summary: "changes the policy while a standby is isolated",
-        does: "isolates {node} from all other members for 8 s; meanwhile, applies the active policy with a \
-               comment added, and rolls it back",
+        does: "isolates {node} from all other members for 8 s; during that time, makes a harmless policy \
+               change (adds a comment) and rolls the change back",
         expects: "the other members commit the change and enforce it immediately, and {node} catches up \
                   when it reconnects",
         needs: &["cut"],

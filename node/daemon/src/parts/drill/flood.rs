@@ -6,9 +6,8 @@ use tidegate_api::{DrillAgeing, NodeLook};
 /// How full the drills make a session table, in percent.
 pub(super) const FILLED_PERCENT: u8 = 90;
 /// Shown before the operator confirms a flood drill.
-pub(super) const WARNING: &str = "real sessions may end early too if they have been idle for nearly their \
-                                  whole timeout, because aggressive ageing applies to all sessions on all \
-                                  nodes";
+pub(super) const WARNING: &str = "this drill triggers aggressive ageing on all nodes, so real sessions \
+                                  that are close to their idle timeout may also end early";
 /// The time to start an epoch and to sweep a small table, with a margin.
 const REACTION_MS: u64 = 3_000;
 /// How many slots of a worker's table are filled and aged out per millisecond, with a margin.
@@ -39,8 +38,9 @@ pub(super) fn check_preconditions(scene: &Scene) -> Result<(), String> {
     for node in scene.forwarding().map(|node| &node.status) {
         if node.ageing.aggressive || node.table.occupancy_percent >= f64::from(scene.low_watermark) {
             return Err(format!(
-                "the session table on {} is {:.0} % full, but the drill needs normal ageing and a table \
-                 below the low watermark of {} %\n  help: run the drill when the load is lower",
+                "the session table on {} is {:.0} % full, but the drill can start only when the table is \
+                 below the low watermark of {} % and aggressive ageing is not in progress\n  help: run the \
+                 drill when the load is lower",
                 node.node, node.table.occupancy_percent, scene.low_watermark
             ));
         }
@@ -48,10 +48,10 @@ pub(super) fn check_preconditions(scene: &Scene) -> Result<(), String> {
             REACTION_MS + node.table.capacity / u64::from(node.workers_started).max(1) / SLOTS_PER_MS;
         if scene.dummy_ageing_window_ms < needed_ms {
             return Err(format!(
-                "the policy cannot age out the drill's dummy sessions (UDP port 9): aggressive ageing \
-                 shortens their timeout by {} s, but the session table on {} needs {} s\n  help: raise \
-                 `early_ageout` under [aging], and set a UDP timeout that is longer than `early_ageout` but \
-                 not `never`",
+                "with this policy, the drill's dummy sessions (UDP port 9) would not age out early enough. \
+                 Aggressive ageing shortens their timeout by {} s, but the drill on {} needs a reduction \
+                 of at least {} s\n  help: raise `early_ageout` under [aging], and make the UDP timeout \
+                 longer than `early_ageout` (do not use `never`)",
                 scene.dummy_ageing_window_ms.div_ceil(1_000),
                 node.node,
                 needed_ms.div_ceil(1_000)
@@ -91,7 +91,7 @@ pub(super) fn evaluate(before: &Scene, result: &FloodResult) -> Result<String, S
         }
         if node.status.table.occupancy_percent >= f64::from(before.low_watermark) {
             return Err(format!(
-                "the session table on {name} still {:.0} % full",
+                "a session table on {name} that was still {:.0} % full",
                 node.status.table.occupancy_percent
             ));
         }
@@ -104,12 +104,12 @@ pub(super) fn evaluate(before: &Scene, result: &FloodResult) -> Result<String, S
     match aged_out {
         Some(count) if count < least => Err(format!("only {count} sessions aged out")),
         Some(count) => Ok(format!(
-            "{count} sessions aged out in epoch {epoch}, and the flooded table below the low watermark \
+            "{count} sessions aged out in epoch {epoch}; the flooded table fell below the low watermark \
              after {took_ms} ms"
         )),
         None => Ok(format!(
-            "the flooded table below the low watermark after {took_ms} ms in epoch {epoch} (a node runs an \
-             older release that does not count aged-out sessions)"
+            "a flooded table that fell below the low watermark after {took_ms} ms in epoch {epoch} (the \
+             number of aged-out sessions is unknown, because a node runs an older release)"
         )),
     }
 }
@@ -164,9 +164,9 @@ mod tests {
         let refusals: [(&str, Change); 5] = [
             ("high watermark is 100", |scene| scene.members[0].high_watermark = 100),
             ("60 % full", |scene| scene.members[1].status.table.occupancy_percent = 60.0),
-            ("normal ageing", |scene| scene.members[1].status.ageing.aggressive = true),
-            ("cannot age out", |scene| scene.dummy_ageing_window_ms = 0),
-            ("needs 43 s", |scene| scene.members[0].status.table.capacity = 10_000_000),
+            ("ageing is not in progress", |scene| scene.members[1].status.ageing.aggressive = true),
+            ("would not age out", |scene| scene.dummy_ageing_window_ms = 0),
+            ("at least 43 s", |scene| scene.members[0].status.table.capacity = 10_000_000),
         ];
         for (expected, change) in refusals {
             let mut scene = cluster();

@@ -265,9 +265,9 @@ fn ageing(promise: &Promise, it: &Measured) -> Option<DrillCheck> {
     }
     let found: Result<String, String> = match &it.flood {
         Some(result) => flood::evaluate(&it.before, result),
-        None => Err("no complete epoch of aggressive ageing within the time limit".to_owned()),
+        None => Err("no complete period of aggressive ageing within the time limit".to_owned()),
     };
-    let expected: &str = "all session tables below the low watermark after one epoch of aggressive ageing";
+    let expected: &str = "all session tables below the low watermark after one period of aggressive ageing";
     Some(check("ageing", found.is_ok(), expected, found.unwrap_or_else(|why| why)))
 }
 

@@ -167,8 +167,8 @@ fn may(drill: &Drill, scene: &Scene, hurt: &[&NodeLook]) -> Result<(), String> {
     let is_split = drill.needs.contains(&"cut") || drill.hurts == Hurts::Leader;
     if is_split && scene.members.len() < 3 {
         return Err(
-            "at least three members are required, because two members lose quorum when one fails or is \
-             isolated\n  help: add a witness"
+            "at least three members are required, because a two-member cluster loses quorum when one \
+             member fails or is isolated\n  help: add a witness"
                 .to_owned(),
         );
     }
@@ -224,7 +224,9 @@ fn conductor<'a>(scene: &'a Scene, asked: &str, dying: &[&str]) -> Result<&'a No
     // Members answer no witness: it could take the whole cluster down.
     let left = scene.forwarding().filter(stays);
     let conductor = left.min_by_key(|it| it.status.node != asked);
-    conductor.ok_or_else(|| "no unaffected node is available to coordinate the drill".to_owned())
+    conductor.ok_or_else(|| {
+        "the drill would disrupt every forwarding node, so no node is left to coordinate it".to_owned()
+    })
 }
 
 fn acts(drill: &Drill, scene: &Scene, hurt: &[&NodeLook]) -> Result<Vec<Act>, String> {

@@ -61,7 +61,7 @@ impl CertificateGroups {
             roots.add(certificate.clone()).map_err(|e| e.to_string())?;
         }
         if roots.is_empty() {
-            return Err("the CA certificate is revoked by `crl`".to_owned());
+            return Err("the CA certificate is listed as revoked in `crl`".to_owned());
         }
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build();
@@ -225,7 +225,7 @@ mod tests {
 
         let list = Arc::new(identify(&root_der).into_iter().collect());
         let why = CertificateGroups::default().add(&"staff".into(), &root_pem, &list).unwrap_err();
-        assert!(why.contains("revoked by `crl`"), "{why}");
+        assert!(why.contains("listed as revoked in `crl`"), "{why}");
         let stranger = CertificateGroups::default().find(&chain).unwrap_err();
         assert!(stranger.why.contains("no [[auth_group]]"), "{stranger:?}");
     }

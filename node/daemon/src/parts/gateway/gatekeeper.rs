@@ -240,8 +240,8 @@ impl Gateway {
             tracing::warn!(
                 user = identity.user,
                 group = identity.group,
-                "a client was not assigned its RADIUS Framed-IP-Address {granted}: the address is in use or \
-                 outside the authentication group's pool"
+                "cannot give a client the address {granted} that RADIUS returned (Framed-IP-Address): the \
+                 address is in use or is outside the authentication group's pool"
             );
         }
         tracing::info!(

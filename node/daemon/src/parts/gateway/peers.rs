@@ -69,7 +69,8 @@ fn read_key(file: Option<&Path>, wanted: &PublicKey) -> Result<SecretKey, String
     match public_key(&key) {
         own if own == *wanted => Ok(key),
         own => Err(unusable(format!(
-            "its public key is {own}, but the policy specifies {wanted}; all nodes need the same private key"
+            "the key in this file has the public key {own}, but the policy specifies {wanted}; all nodes \
+             need the same private key"
         ))),
     }
 }

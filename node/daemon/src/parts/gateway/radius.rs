@@ -239,8 +239,8 @@ fn judge(settings: &GatewaySettings, server: &RadiusServer, answer: Answer) -> V
             match named.or_else(own) {
                 Some(group) => return Verdict::Accepted(group.name.to_string(), grant),
                 None => format!(
-                    "returned no Class or Filter-Id that names an [[auth_group]] in the policy (received \
-                     {names:?}); set `group` in the server's [[radius]] section"
+                    "did not name a known [[auth_group]] in its Class or Filter-Id attributes (received \
+                     {names:?}); to use a default group, set `group` in the server's [[radius]] section"
                 ),
             }
         }

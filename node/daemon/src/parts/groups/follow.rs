@@ -107,7 +107,7 @@ async fn tell(core: &NodeCore, addresses: &Arc<VirtualAddresses>) -> bool {
     let set = tokio::task::spawn_blocking(move || ports.set_virtual(by_port)).await;
     let set = set.unwrap_or_else(|e| Err(e.to_string()));
     if let Err(error) = &set {
-        tracing::error!(%error, "cannot configure the virtual addresses on a port; retrying");
+        tracing::error!(%error, "cannot configure the virtual addresses on an interface; retrying");
     }
     core.delivery.address(addresses.clone());
     set.is_ok()

@@ -99,8 +99,8 @@ pub(crate) fn single_way(core: &NodeCore, it: &Redundancy) -> Option<String> {
     let state = cluster.state().borrow().clone();
     let ways = state.members.get(&cluster.id())?.addresses.len();
     (ways == 1 && state.members.len() > 1 && !it.own().terms.is_empty()).then(|| {
-        "other members reach this node at only one address; add the address of a forwarding interface to \
-         `cluster.listen`, so that a single switch failure cannot partition the cluster"
+        "other members reach this node at only one address, so a single switch failure could partition the \
+         cluster; add the address of a forwarding interface to `cluster.listen`"
             .to_owned()
     })
 }
@@ -122,8 +122,8 @@ pub(crate) fn degraded(core: &NodeCore, it: &Redundancy) -> Vec<String> {
             missing.join(", ")
         )),
         Right::No if shown.holds_unheard() => why.push(format!(
-            "this node receives no heartbeats from {} and has no majority; it remains active because no \
-             other node answers for the virtual addresses on their network segments",
+            "this node receives no heartbeats from {} and has no majority; it remains active because it \
+             has detected no other node using the virtual addresses",
             missing.join(", ")
         )),
         Right::No if !missing.is_empty() => why.push(format!(
@@ -142,8 +142,8 @@ pub(crate) fn degraded(core: &NodeCore, it: &Redundancy) -> Vec<String> {
     for rival in it.rivals.now() {
         let port = core.config.ports.get(usize::from(rival.port.0)).map_or("?", |port| &port.name);
         why.push(format!(
-            "address conflict on port {port}: virtual address {} is also used by {}, which is either a \
-             second active node or a host with the same address",
+            "address conflict on port {port}: virtual address {} is also used by {}; either a second node \
+             is active, or a host is configured with the same address",
             rival.address, rival.mac
         ));
     }

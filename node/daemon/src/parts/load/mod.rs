@@ -39,7 +39,7 @@ impl LoadBook {
         let steps = read_utf8(&file, FILE_BYTES_MAX).ok().map(|text| {
             serde_json::from_str(&text).unwrap_or_else(|error| {
                 tracing::warn!(
-                    "cannot parse {}, so the status page charts start empty: {error}",
+                    "cannot parse {}, so the charts on the status page will start empty: {error}",
                     file.display()
                 );
                 Steps::default()
@@ -87,7 +87,9 @@ pub(crate) async fn keep(core: Arc<NodeCore>, services: Arc<Services>, book: Arc
             let written = book.write().await;
             if let (Err(error), true) = (&written, was_written) {
                 let directory = core.config.cluster.directory.display();
-                tracing::warn!("cannot save the status page chart history in {directory}: {error}");
+                tracing::warn!(
+                    "cannot save the history for the charts on the status page in {directory}: {error}"
+                );
             }
             was_written = written.is_ok();
         }

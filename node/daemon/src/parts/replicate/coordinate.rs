@@ -121,7 +121,7 @@ impl CoordinatorThread {
                 tracing::warn!(
                     worker = shard,
                     ms,
-                    "a worker stalled; session ageing is suspended until the missed updates have arrived \
+                    "a worker stalled; session ageing is suspended until the worker catches up on updates \
                      from peers"
                 );
                 c.worker_paused(now);

@@ -235,7 +235,7 @@ impl Replication {
     pub(crate) async fn leave(&self) {
         let has_peers = self.view().is_some_and(|view| view.alive().len() > 1);
         if has_peers && tokio::time::timeout(FAREWELL_MAX, self.send_unsent()).await.is_err() {
-            tracing::warn!("packet counts of some sessions did not reach the other nodes in time");
+            tracing::warn!("timed out sending the latest packet counts of some sessions to the other nodes");
         }
         self.stop().await;
     }

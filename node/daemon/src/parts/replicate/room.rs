@@ -29,9 +29,14 @@ impl Replication {
             Err(_) => Err("a worker is not accepting replication updates from peers".to_owned()),
         };
         match made {
-            Ok(()) => tracing::info!("freed the unused names and timeouts of earlier policies"),
+            Ok(()) => {
+                tracing::info!("freed the internal ids of names and timeouts that only earlier policies used")
+            }
             Err(why) => {
-                tracing::warn!("cannot free the unused names and timeouts of earlier policies: {why}")
+                tracing::warn!(
+                    "cannot free the internal ids of names and timeouts that only earlier policies used: \
+                     {why}"
+                )
             }
         }
     }

@@ -63,8 +63,8 @@ impl Services {
         let tables = lock(&self.firewalls).join("`, `");
         (!tables.is_empty()).then(|| {
             format!(
-                "another firewall (nftables: `{tables}`) may block traffic that `services` permits; permit \
-                 the traffic in that firewall too, or disable that firewall"
+                "another firewall (nftables: `{tables}`) may block traffic that the policy's `services` \
+                 setting permits; allow the traffic in the other firewall too, or disable that firewall"
             )
         })
     }
@@ -86,8 +86,8 @@ impl Services {
         (
             "service",
             packets,
-            "The packet was addressed to the node itself and matched none of its zone's `services`, or it \
-             was between the node and a blocked address.",
+            "The packet was addressed to the node itself, but the zone's `services` do not permit it. \
+             Packets between the node and a blocked address are also counted here.",
         )
     }
 }
@@ -157,8 +157,8 @@ impl Keeper {
 
     fn load_again(&mut self) {
         tracing::warn!(
-            "an nftables table that enforces `services` was removed or changed by another program; \
-             reloading it"
+            "another program removed or changed an nftables table that enforces the policy's `services`; \
+             reloading the table"
         );
         self.loaded = None;
     }
@@ -195,8 +195,8 @@ impl Keeper {
             Err(_) if rules.is_none() && !is_there => {}
             Err(why) => {
                 let why = format!(
-                    "the policy's `services` are not enforced, so hosts can reach services on this node \
-                     that the policy does not permit: {why}"
+                    "the policy's `services` are not enforced, so access to this node's own services is \
+                     not restricted as configured: {why}"
                 );
                 self.services.note(Some(why));
                 self.retry_at = Some(Instant::now() + COUNT_INTERVAL);
@@ -231,8 +231,8 @@ impl Keeper {
         match OwnedTable::load(rules).await {
             Ok(owned) => self.owned = Some(owned),
             Err(why) => tracing::warn!(
-                "cannot create the daemon-owned nftables table, so flushing the ruleset would expose all \
-                 services on this node for a few seconds: {why}"
+                "cannot create an nftables table that is protected from other programs: {why}. If a \
+                 program flushes the ruleset, all services on this node will be exposed for a few seconds"
             ),
         }
     }
