@@ -27,8 +27,8 @@ macro_rules! drop_reasons {
 drop_reasons! {
     /// The frame is shorter than its Ethernet header.
     EthernetTruncated = "ethernet_truncated",
-    /// The destination MAC address belongs to another host, or is a broadcast address or a multicast group
-    /// with no forwarding entry.
+    /// The destination MAC address is not this node's. The frame is for another host, for the broadcast
+    /// address, or for a multicast group that has no forwarding entry.
     NotForUs = "not_for_us",
     /// The EtherType is not IPv4, IPv6 or a VLAN tag.
     UnknownEtherType = "unknown_ethertype",
@@ -46,9 +46,11 @@ drop_reasons! {
     Ipv4SourceRoute = "ipv4_source_route",
     /// The IPv6 header is truncated, has inconsistent lengths or has the wrong version.
     Ipv6Malformed = "ipv6_malformed",
-    /// An IPv6 extension header is malformed or out of order, or the packet has more than eight.
+    /// An IPv6 extension header is malformed or out of order, or the packet has more than eight extension
+    /// headers.
     Ipv6Extensions = "ipv6_extensions",
-    /// The packet has an IPv6 routing header of type 0 (RFC 5095), or one with segments left.
+    /// The packet has an IPv6 routing header that is of type 0 (RFC 5095) or has a non-zero Segments Left
+    /// field.
     Ipv6RoutingHeader = "ipv6_routing_header",
     /// The source or destination address is not valid in a transit packet (RFC 1812, RFC 6890).
     Martian = "martian",
@@ -56,26 +58,28 @@ drop_reasons! {
     FragmentMalformed = "fragment_malformed",
     /// The first fragment does not contain the complete upper-layer header.
     FragmentTiny = "fragment_tiny",
-    /// Fragments of the datagram overlap (RFC 5722). All its later fragments are dropped too.
+    /// Fragments of the datagram overlap (RFC 5722). All later fragments of the datagram are dropped too.
     FragmentOverlap = "fragment_overlap",
-    /// Fragments of the datagram conflict (two last fragments, data past the end, or different protocols).
-    /// All its later fragments are dropped too.
+    /// Fragments of the datagram contradict each other: two are marked as the last fragment, one extends past
+    /// the end of the datagram, or their protocols differ. All later fragments of the datagram are dropped
+    /// too.
     FragmentInconsistent = "fragment_inconsistent",
     /// The fragment is an exact duplicate of an earlier one.
     FragmentDuplicate = "fragment_duplicate",
-    /// Too many fragments, of this datagram or in total, are already waiting for a first fragment.
+    /// Too many fragments are already waiting for the first fragment of their datagram. There is a limit per
+    /// datagram and a total limit.
     FragmentQueueFull = "fragment_queue_full",
     /// The first fragment of the datagram did not arrive in time (`fragments.timeout_ms`).
     FragmentTimeout = "fragment_timeout",
-    /// The fragment was queued, and its datagram was evicted from the full fragment cache
-    /// (`fragments.datagrams`).
+    /// The fragment cache was full (`fragments.datagrams`), so a datagram was evicted and its queued
+    /// fragments were dropped.
     FragmentEvicted = "fragment_evicted",
-    /// The first fragment of the datagram was not forwarded.
+    /// The fragment belongs to a datagram whose first fragment was not forwarded.
     FragmentUntracked = "fragment_untracked",
     /// The TCP header is truncated or has an invalid data offset.
     TcpMalformed = "tcp_malformed",
-    /// The combination of TCP flags is invalid (SYN with FIN or RST, FIN with RST, or none of SYN, RST and
-    /// ACK).
+    /// The combination of TCP flags is invalid. SYN is set with FIN or RST, FIN is set with RST, or the
+    /// segment has no SYN, RST or ACK flag.
     TcpFlags = "tcp_flags",
     /// The UDP header is truncated or has an invalid length.
     UdpMalformed = "udp_malformed",
@@ -89,10 +93,10 @@ drop_reasons! {
     L4Checksum = "l4_checksum",
     /// The source address and port are the same as the destination address and port (LAND attack).
     Land = "land",
-    /// The packet is for one of this node's own addresses, which the kernel handles.
+    /// The packet is for one of this node's own addresses, but reached the dataplane instead of the kernel.
     ForThisNode = "for_this_node",
-    /// The packet is for a virtual address that is active on another node, or for one that is active on this
-    /// node but the packet is not a ping. Usually harmless.
+    /// The packet is for a virtual address, but either the address is active on another node or the packet is
+    /// not a ping. These drops are usually harmless.
     VirtualAddress = "virtual_address",
     /// The packet is the first fragment of a datagram for the VPN gateway, which does not accept
     /// fragments.
@@ -103,16 +107,18 @@ drop_reasons! {
     ZoneMismatch = "zone_mismatch",
     /// There is no route to the destination.
     NoRoute = "no_route",
-    /// The route is a blackhole, unreachable or prohibit route, or is not supported by the dataplane.
+    /// The route is of type `blackhole`, `unreachable` or `prohibit`, or the dataplane does not support the
+    /// route.
     RouteRefused = "route_refused",
     /// The egress interface is down.
     PortDown = "port_down",
-    /// The multicast packet did not arrive on the interface that its `[[multicast]]` entry specifies (`in`).
+    /// The multicast packet arrived on the wrong interface. The `in` key of the `[[multicast]]` entry
+    /// specifies the expected interface.
     MulticastWrongPort = "multicast_wrong_port",
     /// Another node in the cluster forwards this multicast stream.
     MulticastOtherNode = "multicast_other_node",
-    /// The multicast packet could not be copied to one egress interface: too many copies at once, or no free
-    /// packet buffer.
+    /// One egress interface did not get its copy of a multicast packet. Either too many copies were needed at
+    /// once, or no packet buffer was free.
     MulticastCopyLost = "multicast_copy_lost",
     /// The next hop did not reply to ARP or neighbour discovery in time.
     NeighbourUnresolved = "neighbour_unresolved",
@@ -144,17 +150,18 @@ drop_reasons! {
     IcmpReplyUnmatched = "icmp_reply_unmatched",
     /// The session table is full.
     TableFull = "table_full",
-    /// Only reserved slots are left in the session table of this node, or of a peer that must store a replica
-    /// (`limits.reserve_percent`).
+    /// The session table is full except for its reserved slots (`limits.reserve_percent`). The full table is
+    /// either on this node or on a peer that must store a copy of the session.
     TableReserved = "table_reserved",
     /// The source address has reached its session limit (`limits.sessions_per_source`).
     SourceLimit = "source_limit",
-    /// No peer acknowledged the new session in time and the policy says to drop (`replication.setup_ack`), or
-    /// the session ended while its packets were waiting.
+    /// The packet was waiting for a peer to acknowledge its new session (`replication.setup_ack`). Either the
+    /// wait timed out and the policy drops such packets, or the session ended first.
     SetupUnacknowledged = "setup_unacknowledged",
     /// Too many packets are already waiting for peers to acknowledge new sessions (`replication.setup_ack`).
     SetupQueueFull = "setup_queue_full",
-    /// The queue to the worker that owns the flow is full.
+    /// The packet had to be passed to the worker thread that handles its flow, but that worker's queue was
+    /// full.
     HandoverFull = "handover_full",
     /// The transmit ring of the egress interface is full, or the interface has no transmit queue.
     TransmitFull = "transmit_full",
@@ -164,19 +171,21 @@ drop_reasons! {
     /// This node cannot allocate NAT ports yet: it has just started or joined the cluster, and is not in
     /// sync.
     NatNotReady = "nat_not_ready",
-    /// The flow needs source NAT, but no usable virtual or interface address exists on the egress interface.
+    /// The flow needs source NAT, but the egress interface has no virtual address or interface address that
+    /// NAT can use.
     NatNoAddress = "nat_no_address",
     /// The flow needs NAT, but its protocol has no ports and cannot share a public address.
     NatNoPorts = "nat_no_ports",
-    /// The packet is for a public NAT address but matches no session, or it bypassed its session's NAT
-    /// mapping.
+    /// The packet is for a public NAT address but matches no session, or the packet belongs to a session but
+    /// does not match that session's NAT mapping.
     NatMismatch = "nat_mismatch",
     /// No policy is loaded.
     NoPolicy = "no_policy",
-    /// This node stalled, and has not yet confirmed that its policy is still the cluster's active policy.
+    /// This node stalled and may have missed a policy change. The node has not yet confirmed that its policy
+    /// is up to date.
     PolicyDoubtful = "policy_doubtful",
-    /// New flows are dropped because this node does not enforce the cluster's latest policy, and another node
-    /// does.
+    /// This node drops new flows because its policy is out of date and another node already enforces the
+    /// cluster's latest policy.
     PolicyBehind = "policy_behind",
     /// The source or destination address is blocked; `tidegate block` lists the blocks.
     Blocked = "blocked",

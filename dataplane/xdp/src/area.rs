@@ -274,7 +274,8 @@ pub enum AreaError {
     FrameBytes(u32),
     /// None, or absurdly many.
     #[error(
-        "the total number of packet buffers (workers times `frames.per_worker`) must be between 1 and 4194304"
+        "the total number of packet buffers must be between 1 and 4194304; the total is \
+         `frames.per_worker` multiplied by the number of workers"
     )]
     Frames,
     /// No memory.

@@ -42,7 +42,8 @@ impl Cutter {
     pub(crate) fn new(device: &CandidatePort) -> Result<(Cutter, Map), PortError> {
         let cannot = |source| PortError::Kernel {
             what: format!(
-                "cannot set up GSO segmentation on {}, so large GRO and TSO packets will be dropped",
+                "large GRO and TSO packets on {} will be dropped, because Tidegate cannot set up GSO \
+                 segmentation",
                 device.name
             ),
             source,

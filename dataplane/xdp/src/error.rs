@@ -43,8 +43,8 @@ pub enum PortError {
     },
     /// More addresses than the XDP program has places for.
     #[error(
-        "this node has {count} {kind} addresses in one address family, but the XDP program supports at most \
-         {most}"
+        "this node has {count} {kind} addresses in one address family (IPv4 or IPv6), but the XDP program \
+         supports at most {most} per family"
     )]
     Addresses {
         /// How many.
@@ -68,8 +68,8 @@ pub enum PortError {
     },
     /// Its MTU does not fit into a frame.
     #[error(
-        "{name} has an MTU of {mtu}, but packets larger than {fits} bytes do not fit in a packet buffer and \
-         are dropped; run `ip link set dev {name} mtu {fits}`{advice}",
+        "{name} has an MTU of {mtu}, but packets larger than {fits} bytes are dropped because they do not \
+         fit in a packet buffer. Run `ip link set dev {name} mtu {fits}`{advice}",
         advice = frames_advice(*mtu, *frame_bytes, *fits)
     )]
     MtuTooLarge {
@@ -84,9 +84,9 @@ pub enum PortError {
     },
     /// Packets were larger than a frame, though its MTU fits.
     #[error(
-        "{name} has dropped packets larger than its MTU ({count} so far). On the sending host, run \
-         `ip link set dev DEVICE mtu {mtu}`, or `ethtool -K DEVICE tso off gso off` if the sender already \
-         has that MTU"
+        "{name} has dropped packets larger than its MTU ({count} so far). On the sending host, run `ip \
+         link set dev DEVICE mtu {mtu}`. If the sender's MTU is already {mtu}, run `ethtool -K DEVICE tso \
+         off gso off` there instead"
     )]
     TooLarge {
         /// Interface.
@@ -98,9 +98,9 @@ pub enum PortError {
     },
     /// Somebody else's XDP program is there.
     #[error(
-        "{name} already has the XDP program {program:?} (id {id}), which does not belong to Tidegate; remove \
-         the program with `ip link set dev {name} xdp off` or, if it is attached through a bpf_link, stop \
-         the process that owns the link"
+        "{name} already has the XDP program {program:?} (id {id}), which does not belong to Tidegate. \
+         Remove the program with `ip link set dev {name} xdp off`. If the program is attached through a \
+         bpf_link, stop the process that owns the bpf_link instead"
     )]
     ForeignProgram {
         /// Interface.
@@ -174,7 +174,7 @@ pub enum PortError {
     /// Another port's frames would pass for its own.
     #[error(
         "{name} and its VLAN {vlan} cannot both be ports: the XDP program cannot see VLAN tags on {name}. \
-         Configure a port for each VLAN interface, and none for {name} itself"
+         Configure each VLAN interface as a port, and do not configure {name} itself as a port"
     )]
     VlansHidden {
         /// Interface.
@@ -233,7 +233,7 @@ fn frames_advice(mtu: u32, frame_bytes: u32, fits: u32) -> String {
     if frame_bytes >= 4096 || mtu > most {
         return String::new();
     }
-    format!(", or set `frames.size_bytes = 4096` in node.toml, which allows an MTU of up to {most}")
+    format!(", or set `frames.size_bytes = 4096` in node.toml to allow an MTU of up to {most}")
 }
 
 /// In Linux 6.1, virtio_net applies its MTU limit for XDP also when a program is removed.
@@ -268,8 +268,8 @@ fn capability_advice(permission: bool) -> &'static str {
 fn memlock_advice(e: &io::Error) -> &'static str {
     match e.raw_os_error() {
         Some(libc::ENOBUFS | libc::ENOMEM) => {
-            "\nThe limit on locked memory is too low: raise it (`ulimit -l unlimited`, systemd: \
-             LimitMEMLOCK=infinity) or grant the IPC_LOCK capability"
+            "\nThe limit on locked memory is too low: raise it with `ulimit -l unlimited` \
+             (LimitMEMLOCK=infinity under systemd), or grant the IPC_LOCK capability"
         }
         Some(libc::EAFNOSUPPORT) => "\nThis kernel does not support AF_XDP (CONFIG_XDP_SOCKETS)",
         _ => capability_advice(is_permission(e)),

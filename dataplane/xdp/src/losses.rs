@@ -22,7 +22,7 @@ impl LaneLosses {
     /// Has the kernel count from now on, in the network namespace of the calling thread.
     pub(crate) fn count() -> Result<LaneLosses, PortError> {
         let cannot = |source| PortError::Kernel {
-            what: "cannot count transmit drops on the XDP fast path".into(),
+            what: "cannot count the frames that the XDP fast path fails to transmit".into(),
             source,
         };
         let namespace = std::fs::metadata("/proc/thread-self/ns/net").map_err(cannot)?.ino() as u32;
@@ -49,7 +49,7 @@ impl LaneLosses {
             tracing::error!(
                 port = port.0,
                 %error,
-                "cannot count XDP fast path transmit drops for this interface"
+                "cannot count the frames that the XDP fast path fails to transmit on this interface"
             );
         }
     }

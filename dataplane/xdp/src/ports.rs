@@ -110,7 +110,9 @@ impl<P: Pipeline> OpenPorts<P> {
         let count = |_| {
             let counting = LaneLosses::count();
             counting
-                .inspect_err(|error| tracing::warn!(%error, "interface drop counters may be too low"))
+                .inspect_err(
+                    |error| tracing::warn!(%error, "the interface counters may miss some dropped packets"),
+                )
                 .ok()
         };
         let losses = express.as_ref().ok().and_then(count).map(Mutex::new);

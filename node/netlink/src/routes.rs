@@ -53,7 +53,7 @@ pub(super) fn routes(kernel: &Kernel, by_link: &BTreeMap<u32, PortId>) -> Kernel
         let more = notes.len() - NAMED;
         notes.truncate(NAMED);
         notes.push(format!(
-            "additional routes that the dataplane cannot use: {more}; matching packets are dropped"
+            "the dataplane also cannot use other routes ({more} more); matching packets are dropped"
         ));
     }
     let main = tables.remove(&MAIN).unwrap_or_default();
@@ -155,7 +155,7 @@ fn forwarding(
         RouteKind::Unreachable => Ok(Route::Unreachable),
         RouteKind::Prohibit => Ok(Route::Prohibit),
         RouteKind::Throw => Ok(Route::Throw),
-        RouteKind::Local => Err("local routes are supported only for single addresses in the local table"),
+        RouteKind::Local => Err("a local route must be for a single address and must be in the local table"),
         RouteKind::NotFollowed(why) => Err(why),
         RouteKind::Unicast => {
             let hops = match route.next_hop.filter(|_| route.hops.is_empty()) {

@@ -146,7 +146,7 @@ fn what_cannot_be_followed_is_refused_and_named() {
     k.routes.extend(more);
     let notes = derived(&k).0.notes;
     assert_eq!(notes.len(), NAMED + 1);
-    assert!(notes[NAMED].starts_with("additional routes that the dataplane cannot use: 16;"), "{notes:?}");
+    assert!(notes[NAMED].starts_with("the dataplane also cannot use other routes (16 more);"), "{notes:?}");
     // One way of several that encapsulates leaves the others.
     let mut two = route("10.1.0.0/16", RouteKind::Unicast, &[2, 3]);
     two.hops[0].encapsulated = true;

@@ -79,12 +79,14 @@ pub const LOST_BELOW: [(&str, &str, &str); 6] = [
     (
         "port_too_large",
         "drop_too_large",
-        "The packet was larger than a packet buffer: the sender's MTU is larger than the interface's.",
+        "The packet did not fit in a packet buffer, because the sender's MTU is larger than this \
+         interface's MTU.",
     ),
     (
         "port_other_device",
         "drop_other_device",
-        "The interface received the packet through another device, whose queues have no AF_XDP sockets.",
+        "The interface received the packet through another network device, and Tidegate has no AF_XDP \
+         sockets on that device.",
     ),
     (
         "port_transmit_full",

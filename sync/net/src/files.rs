@@ -20,8 +20,8 @@ pub enum FileError {
     },
     /// Others than its owner may read or write it.
     #[error(
-        "{} has mode {mode:03o}, which gives other users access: run `chmod {} {}`; if another user may have \
-         read the contents, remove this node from the cluster and join it again",
+        "{} has mode {mode:03o}, which gives other users access: run `chmod {} {}`. If another user may \
+         have read the contents, remove this node from the cluster and join it again",
         .path.display(), if *.directory { "700" } else { "600" }, .path.display()
     )]
     Mode {

@@ -42,9 +42,9 @@ pub enum StepError {
     Absurd(&'static str),
     /// The leader remembers that this node held more.
     #[error(
-        "this node acknowledged entries up to {counted} to the Raft leader, but its Raft store ends at entry \
-         {last}, so data was lost: remove this node from the cluster and join it again with an empty cluster \
-         directory"
+        "this node's Raft store has lost data: the store ends at entry {last}, but the node had \
+         acknowledged entries up to {counted}. Remove this node from the cluster and join it again with an \
+         empty cluster directory"
     )]
     Lost {
         /// What was acknowledged once.

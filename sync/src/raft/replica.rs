@@ -91,8 +91,8 @@ pub enum NotProposed {
     Busy,
     /// Of the voters that a removal leaves, too few answer now: nothing could be agreed on any more.
     #[error(
-        "removing this member would leave too few reachable voters for a quorum: first remove the members \
-         that are permanently down, or bring them back online"
+        "removing this member would leave too few reachable voters for a quorum. First bring the \
+         unreachable members back online, or remove the members that are permanently down"
     )]
     LeavesNoQuorum,
     /// The proposal does not fit into an entry.

@@ -125,13 +125,13 @@ pub struct HeardNode {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum HeartbeatError {
     /// Too short, too long, or not as long as its list says.
-    #[error("{0} bytes: not as long as it should be")]
+    #[error("the heartbeat has an invalid length of {0} bytes")]
     Length(usize),
     /// Another layout.
-    #[error("version {0} is not known")]
+    #[error("the heartbeat has unknown version {0}")]
     Version(u8),
     /// A value that cannot be.
-    #[error("{0} cannot be")]
+    #[error("the heartbeat reports {0}")]
     Absurd(&'static str),
 }
 
@@ -210,7 +210,7 @@ impl Heartbeat {
             return Err(length);
         }
         if usize::from(bytes[1]) >= PATHS_MAX {
-            return Err(HeartbeatError::Absurd("such a path"));
+            return Err(HeartbeatError::Absurd("an invalid path number"));
         }
         let mut it = Bytes(&bytes[2..]);
         let node = it.u16();
@@ -242,7 +242,7 @@ impl Heartbeat {
             let (age_ms, flags) = (it.u16(), it.u8());
             let repeated = heard.iter().any(|h: &HeardNode| h.it.node == node.node);
             if repeated || node.node == 0 {
-                return Err(HeartbeatError::Absurd("such a list of nodes"));
+                return Err(HeartbeatError::Absurd("an invalid list of nodes"));
             }
             let one =
                 HeardNode { it: node, age_ms, in_sync: flags & IN_SYNC != 0, mutual: flags & MUTUAL != 0 };
@@ -280,7 +280,7 @@ impl Heartbeat {
 }
 
 fn read_groups(it: &mut Bytes<'_>) -> Result<ArrayVec<GroupAdvert, GROUPS_MAX>, HeartbeatError> {
-    let absurd = HeartbeatError::Absurd("such a list of groups");
+    let absurd = HeartbeatError::Absurd("an invalid list of groups");
     let mut groups = ArrayVec::<GroupAdvert, GROUPS_MAX>::new();
     for _ in 0..it.u8() {
         let advert = GroupAdvert::read(it.take()).ok_or(absurd)?;
@@ -438,13 +438,13 @@ mod tests {
             Heartbeat::read(&changed[..length])
         };
         assert_eq!(changed(0, 0), Err(HeartbeatError::Version(0)));
-        assert_eq!(changed(1, 64), Err(HeartbeatError::Absurd("such a path")));
+        assert_eq!(changed(1, 64), Err(HeartbeatError::Absurd("an invalid path number")));
         // A count that the length does not bear, also one whose product would be huge.
         assert_eq!(changed(25, 255), Err(HeartbeatError::Length(length)));
         // owned > used; a node twice; node 0.
         assert_eq!(changed(26, 9), Err(HeartbeatError::Absurd("more sessions than slots")));
-        assert_eq!(changed(HEAD, 2), Err(HeartbeatError::Absurd("such a list of nodes")));
-        assert_eq!(changed(HEAD, 0), Err(HeartbeatError::Absurd("such a list of nodes")));
+        assert_eq!(changed(HEAD, 2), Err(HeartbeatError::Absurd("an invalid list of nodes")));
+        assert_eq!(changed(HEAD, 0), Err(HeartbeatError::Absurd("an invalid list of nodes")));
     }
 
     #[test]

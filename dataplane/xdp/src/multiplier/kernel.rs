@@ -69,7 +69,7 @@ impl Kernel {
 }
 
 fn missing() -> io::Error {
-    io::Error::other("a program or map is missing from the BPF object for XDP batch transmit")
+    io::Error::other("a BPF program or map that is needed for batched XDP transmission is missing")
 }
 
 fn program<'a>(programs: &'a mut Ebpf, name: &str) -> io::Result<&'a mut Xdp> {

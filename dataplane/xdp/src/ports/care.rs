@@ -93,7 +93,7 @@ impl<P: Pipeline> OpenPorts<P> {
         device.program.put_again(now)?;
         table.record_attach(now.ifindex);
         self.counted().entry(port).or_default().put_back += 1;
-        Ok(Some(format!("the XDP program had been removed from {} and was reattached", now.name)))
+        Ok(Some(format!("the XDP program had been removed from {}, so Tidegate reattached it", now.name)))
     }
 
     /// Samples the health of an interface, and replaces its program if the driver may have lost it: after a link-up, and when
@@ -115,7 +115,10 @@ impl<P: Pipeline> OpenPorts<P> {
         self.sample_health(table.devices.get_mut(&now.ifindex)?, now);
         match replaced {
             Ok(()) => is_bypassed.then(|| {
-                format!("frames were bypassing the XDP program on {}, so the program was replaced", now.name)
+                format!(
+                    "frames were bypassing the XDP program on {}, so Tidegate replaced the program",
+                    now.name
+                )
             }),
             Err(error) => Some(error.to_string()),
         }
@@ -160,8 +163,8 @@ impl<P: Pipeline> OpenPorts<P> {
         match device.health.queues_without_buffers() {
             0 => lately.then(|| PortError::TooLarge { name, mtu, count }.to_string()),
             starved => Some(format!(
-                "{name} has no packet buffers for {starved} of its receive queues, so all transit traffic on \
-                 those queues is dropped; raise `frames.per_worker` in node.toml, or use fewer queues \
+                "{name} has no packet buffers for {starved} of its receive queues, so all transit traffic \
+                 on those queues is dropped. Raise `frames.per_worker` in node.toml, or use fewer queues \
                  (`ethtool -L`)"
             )),
         }
@@ -197,13 +200,13 @@ impl<P: Pipeline> OpenPorts<P> {
             // The GSO segmenter depends on the MAC address.
             let is_intact: bool =
                 now.mac == before.mac && device.cutter.as_ref().is_none_or(Cutter::is_sound);
-            let cause: &str =
-                "its MAC address changed, or the veth pair used for GSO segmentation was deleted";
+            let cause: &str = "its MAC address changed, or the veth pair that Tidegate uses for GSO \
+                 segmentation was deleted";
             return (!is_intact).then(|| Reopen { cause: cause.to_owned(), generic: generic.cloned() });
         }
         if device.program.stats().drop_other_device > 0 {
-            let reason: &str =
-                "the interface receives packets through another device, whose queues have no AF_XDP sockets";
+            let reason: &str = "the interface receives its packets through another network device, and \
+                 Tidegate has no AF_XDP sockets on that device";
             let cause: String = format!("{reason}; switched to generic XDP mode");
             return Some(Reopen { cause, generic: Some(GenericReason::permanent(reason)) });
         }
@@ -224,10 +227,10 @@ fn describe_symptom(device: &Device) -> Option<String> {
         Symptom::Bypass => {
             "packets are reaching the kernel without passing through the XDP program".to_owned()
         }
-        Symptom::TransmitStall { queue } => format!("transmissions on queue {queue} never complete"),
+        Symptom::TransmitStall { queue } => format!("transmit queue {queue} is stuck"),
     };
     Some(format!(
-        "{name} is not forwarding: {symptom}. Check `dmesg` for driver errors, then set the link down and up, or restart the \
-         daemon"
+        "{name} is not forwarding: {symptom}. Check `dmesg` for driver errors. To recover, either set the \
+         link down and up again or restart the daemon"
     ))
 }

@@ -68,8 +68,9 @@ impl PortTable {
                 || self.recovery.entry(info.ifindex).or_default().native_retries.try_acquire(Instant::now());
             (!is_allowed).then(|| {
                 GenericReason::temporary(
-                    "native XDP has been tried too often. Native mode is retried when the daemon restarts, \
-                     or when the MTU or offload features change after a minute without changes",
+                    "Tidegate has reached its retry limit for native XDP. To try again, restart the \
+                     daemon. Alternatively, leave the interface unchanged for one minute, and then change \
+                     its MTU or offload features",
                 )
             })
         })
@@ -193,7 +194,11 @@ impl<P: Pipeline> OpenPorts<P> {
         if !cutter::is_end(&info.name)
             && let Err(error) = program.count_stack_frames(info)
         {
-            tracing::warn!(device = info.name, %error, "frames that bypass the XDP program will not be detected");
+            tracing::warn!(
+                device = info.name,
+                %error,
+                "Tidegate will not be able to detect frames that bypass the XDP program"
+            );
         }
         let device: Device = Device {
             info: info.clone(),
@@ -213,7 +218,8 @@ impl<P: Pipeline> OpenPorts<P> {
                 tracing::error!(
                     device = info.name,
                     %error,
-                    "GSO segmentation is unavailable; TCP from senders on this machine may be slow"
+                    "GSO segmentation is unavailable, so TCP traffic from senders on this machine may be \
+                     slow"
                 );
             }
         }

@@ -92,16 +92,16 @@ impl<P: Pipeline> OpenPorts<P> {
     fn refuses(&self, table: &mut PortTable, port: PortId, now: &CandidatePort) -> Option<String> {
         let Some(losses) = self.losses() else {
             return Some(
-                "this kernel reports neither whether the interface can transmit XDP-redirected frames nor \
-                 how many are dropped"
+                "this kernel does not report whether the interface can transmit XDP-redirected frames, \
+                 and Tidegate cannot detect dropped frames on this kernel either"
                     .to_owned(),
             );
         };
         let presumed = table.express.presumed.entry(port).or_default();
         presumed.look(losses.refusals(port), now.link.carrier_changes.into());
         presumed.refuses.then(|| {
-            "the driver or the veth peer rejected XDP-redirected frames; the XDP fast path is disabled on \
-             this interface until the daemon restarts"
+            "the driver or the veth peer rejected frames that XDP redirected to this interface, so the \
+             XDP fast path is disabled on this interface until the daemon restarts"
                 .to_owned()
         })
     }

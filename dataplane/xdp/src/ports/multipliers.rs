@@ -31,8 +31,8 @@ impl<P: Pipeline> OpenPorts<P> {
                     return tracing::warn!(
                         interface = device.name,
                         %error,
-                        "cannot set up XDP batch transmit; small frames are sent through AF_XDP, \
-                         which is slower"
+                        "cannot set up batched XDP transmission, so small frames are sent through AF_XDP \
+                         instead, which is slower"
                     );
                 }
             }

@@ -39,7 +39,11 @@ impl fmt::Display for CopyReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             CopyReason::GenericXdp => f.write_str("zero-copy needs native XDP"),
-            CopyReason::MtuAbove(mtu) => write!(f, "the NIC could split frames at an MTU above {mtu}"),
+            CopyReason::MtuAbove(mtu) => write!(
+                f,
+                "the MTU is above {mtu}, so in zero-copy mode the NIC might split a frame across several \
+                 buffers"
+            ),
             CopyReason::Refused(error) => write!(f, "its driver rejected zero-copy mode: {error}"),
         }
     }

@@ -105,7 +105,7 @@ impl<K: KnownAddress> Addresses<K> {
         }
         .map_err(|source| PortError::Kernel {
             what: format!(
-                "cannot update the XDP program's map for {} address {}",
+                "cannot update the {} address {} in the XDP program's address map",
                 self.kind,
                 address.address()
             ),

@@ -103,12 +103,12 @@ pub(crate) fn place(
         Ok(Some(false)) => no("the driver cannot transmit XDP-redirected frames"),
         Ok(None) if cards::sends_redirected(&driver) || is_veth && trusts_veth => LanePlace::Presumably,
         Ok(None) if is_veth => {
-            no("Linux before 6.3 does not report whether the veth peer accepts XDP-redirected frames; if \
-             you have run `ethtool -K INTERFACE gro on` on the peer, set `express.mode = \"on\"`")
+            no("Linux before 6.3 does not report whether the veth peer accepts XDP-redirected frames. \
+                 Run `ethtool -K INTERFACE gro on` on the peer, and then set `express.mode = \"on\"`")
         }
         Ok(None) => LanePlace::No(format!(
-            "the {driver} driver is not known to transmit XDP-redirected frames, and Linux before 6.3 does \
-             not report this capability"
+            "Tidegate cannot tell whether the {driver} driver can transmit XDP-redirected frames. Linux \
+             reports this capability only in version 6.3 and later"
         )),
         Err(error) => LanePlace::No(format!(
             "cannot query whether the interface can transmit XDP-redirected frames: {error}"

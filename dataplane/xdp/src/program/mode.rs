@@ -41,8 +41,9 @@ pub(crate) fn native_obstacle(device: &CandidatePort) -> Option<GenericReason> {
             let driver: String = ethtool::driver(&device.name);
             cards::splits_oversized_frames(&driver, device.mtu).then(|| {
                 GenericReason::temporary(format!(
-                    "at an MTU above 1500 the {driver} driver would pass the tail of an oversized frame to a native program \
-                     as a separate frame"
+                    "native XDP is unsafe with the {driver} driver when the MTU is above 1500. The driver \
+                     would split an oversized frame, and the XDP program would treat each part as a \
+                     separate frame"
                 ))
             })
         }

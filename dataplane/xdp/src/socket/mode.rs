@@ -40,7 +40,11 @@ pub(super) fn wait_for_release(ifindex: u32, queue: u32) {
     let started: Instant = Instant::now();
     while is_queue_taken(ifindex, queue).unwrap_or(true) {
         if started.elapsed() >= RELEASE_TIMEOUT {
-            return tracing::error!(ifindex, queue, "the driver has not released a closed zero-copy socket");
+            return tracing::error!(
+                ifindex,
+                queue,
+                "a zero-copy socket was closed, but the driver did not release the socket's buffers in time"
+            );
         }
         std::thread::sleep(RELEASE_POLL);
     }

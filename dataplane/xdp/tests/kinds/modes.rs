@@ -15,7 +15,7 @@ fn zero_copy_falls_back_with_a_note() {
     let ports = lab.start_with(Setup { settings, frame_bytes: 4096, ..Setup::default() });
     ip(&format!("-n {} link set p1 mtu 3400", lab.node));
     [OUTSIDE, INSIDE].into_iter().for_each(|port| lab.open(&ports, port));
-    for (port, reason) in [(OUTSIDE, "its driver rejected zero-copy mode"), (INSIDE, "at an MTU above 3046")]
+    for (port, reason) in [(OUTSIDE, "its driver rejected zero-copy mode"), (INSIDE, "the MTU is above 3046")]
     {
         assert_eq!(ports.modes(port), Some((XdpMode::Driver, SocketMode::Copy)));
         let notes = ports.mode_notes(port).concat();
@@ -50,7 +50,7 @@ fn native_retries_are_limited() {
     let is_given_up = [1400, 1410, 1420, 1430].map(|mtu| {
         ip(&format!("-n {} link set p0 mtu {mtu}", lab.node));
         look(&lab, &ports, OUTSIDE);
-        ports.mode_notes(OUTSIDE).concat().contains("tried too often")
+        ports.mode_notes(OUTSIDE).concat().contains("retry limit for native XDP")
     });
     assert_eq!(is_given_up, [false, false, false, true]);
 }

@@ -30,7 +30,9 @@ pub(super) fn settle(directory: &Directory, identity: &mut Identity, listen: &[S
         );
         identity.addresses = new;
         if let Err(error) = directory.write_identity(identity) {
-            tracing::warn!("cannot save the new cluster addresses, will retry at the next start: {error}");
+            tracing::warn!(
+                "cannot save the new cluster addresses (the daemon will retry at its next start): {error}"
+            );
         }
     }
 }
@@ -44,7 +46,8 @@ pub(super) fn are_own(directory: &Directory, identity: &Identity, listen: &[Sock
     let are_own = listen.is_empty() || identity.addresses.iter().all(endpoint::is_here);
     if are_own && let Err(error) = files::write(&mark, b"", 0o600) {
         tracing::debug!(
-            "cannot record that the cluster addresses are local, will retry at the next start: {error}"
+            "cannot record that the cluster addresses belong to this host (the daemon will retry at its \
+             next start): {error}"
         );
     }
     are_own
@@ -83,7 +86,8 @@ pub(super) async fn advertise(shared: Arc<MemberShared>) {
             Ok(_) => {}
             Err(error) => {
                 tracing::debug!(
-                    "cannot advertise this member's new addresses to the cluster, will retry: {error}"
+                    "cannot advertise this member's new addresses to the cluster (the daemon will retry): \
+                     {error}"
                 );
                 sleep(AGAIN).await;
             }

@@ -239,7 +239,11 @@ fn welcome(
 ) -> Result<Admitted, String> {
     let state = shared.state();
     let Some(member) = state.members.get(&node) else {
-        return Err("the join is committed, but the contacted node has not applied it yet".to_owned());
+        return Err(
+            "the cluster accepted the new member, but the node that handled the join request has not \
+             updated its member list yet"
+                .to_owned(),
+        );
     };
     let issued = certificate::issue(shared, &request.csr, node, &member.name)?;
     let task = shared.clone();

@@ -97,7 +97,7 @@ pub(crate) async fn wait_enforced(
     };
     match now {
         Some((number, digest)) if number == revision && digest != sha256 => {
-            Err(format!("the node enforces a different policy text as revision {revision}"))
+            Err(format!("the node reports revision {revision}, but enforces a different policy text"))
         }
         Some((number, _)) if number >= revision => Ok(()),
         Some((number, _)) => Err(format!("the node still enforces revision {number}")),

@@ -118,7 +118,7 @@ fn judge(shared: &MemberShared, asked: &[u8]) -> AntedateAnswer {
 fn behind(node: NodeId, here: NodeId, now_unix_s: u64) -> String {
     let now = date(now_unix_s);
     format!(
-        "the certificate is already valid by the clock of node {here} ({now}), so the clock of node {node} \
-         is behind"
+        "the clock of node {node} is behind: the certificate is already valid according to the clock of \
+         node {here} ({now})"
     )
 }

@@ -78,8 +78,8 @@ pub(crate) fn hold(shared: &MemberShared, offer: &CaOffer) -> Result<(), String>
     }
     if offer.keys.is_some() != (shared.role == Role::Node) {
         return Err(format!(
-            "the new CA does not match the role of a {}: a node needs the CA key, and a witness must not \
-             receive it",
+            "the new CA was sent in the wrong form for a {}: a firewall node must receive the CA key, and \
+             a witness must not",
             shared.role.name()
         ));
     }
@@ -118,7 +118,9 @@ pub(crate) async fn follow(shared: Arc<MemberShared>) {
 async fn settle(shared: &Arc<MemberShared>, change: &CaChange) -> Result<(), String> {
     let directory = &shared.directory;
     if !directory.take_ca(change.ca_sha256).map_err(|e| e.to_string())? {
-        return Err("this node missed the CA change: remove it from the cluster and join it again".to_owned());
+        return Err(
+            "this node missed the CA change: remove the node from the cluster and join it again".to_owned()
+        );
     }
     if shared.tls.load().ca_sha256 != change.ca_sha256 {
         certificate::reload(shared).map_err(|e| e.to_string())?;

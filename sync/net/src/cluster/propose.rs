@@ -234,7 +234,8 @@ pub(crate) async fn read(
         if now >= end || now - leader_seen >= shared.options.leader_patience {
             return Err(ReadError::NoQuorum(no_quorum(
                 shared,
-                "no Raft leader confirmed that this node's copy of the cluster state is current",
+                "this node could not confirm with a Raft leader that its copy of the cluster state is up \
+                 to date",
             )));
         }
         let (reply, state) = oneshot::channel();

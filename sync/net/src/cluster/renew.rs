@@ -169,7 +169,9 @@ pub(crate) fn sign(
     }
     if member.role == Role::Node {
         return Err(
-            "only a witness may request a signature: a firewall node signs its own certificate".to_owned()
+            "only a witness may ask another node to sign its certificate: a firewall node signs its own \
+             certificate"
+                .to_owned(),
         );
     }
     issue(shared, csr, from, &member.name).map(|issued| issued.der().to_vec())

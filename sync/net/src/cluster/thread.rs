@@ -30,8 +30,8 @@ struct ThreadEnd(Arc<MemberShared>);
 impl Drop for ThreadEnd {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            let message = "the Raft thread crashed (see the log); this node keeps forwarding with the last \
-                           agreed policy, but cannot vote or accept changes: restart the daemon and \
+            let message = "the Raft thread crashed (see the log). This node keeps forwarding with the last \
+                           agreed policy, but cannot vote or accept changes. Restart the daemon and \
                            report the bug";
             self.0.store_failed(message.to_owned());
         }
@@ -115,8 +115,8 @@ impl<S: Store + Send + 'static> RaftThread<S> {
                         // It may have voted, and acknowledged what is gone: it must not do so again.
                         self.lost = Some(StoreError::Corrupt(format!(
                             "its log ends at entry {last}, but the Raft leader (node {from}) reports that \
-                             this node acknowledged entries up to {counted}, so the store was replaced with \
-                             an older copy"
+                             this node acknowledged entries up to {counted}. This means that the store was \
+                             replaced with an older copy"
                         )));
                     }
                     if let Some(held) = self.shared.may_log(&format!("step from {from}")) {

@@ -14,8 +14,8 @@ pub(crate) fn check_name(name: &str) -> Result<(), String> {
     match begins && name.len() <= NAME_LONGEST && name.chars().all(fine) {
         true => Ok(()),
         false => Err(format!(
-            "invalid name {:?}: a name must start with a letter and consist of at most {NAME_LONGEST} \
-             letters, digits, `-`, `_` and `.`",
+            "invalid name {:?}: a name must start with a letter and have at most {NAME_LONGEST} \
+             characters. Only letters, digits, `-`, `_` and `.` are allowed",
             name.chars().take(NAME_LONGEST + 1).collect::<String>()
         )),
     }

@@ -181,10 +181,10 @@ fn check(shared: &Arc<MemberShared>, peer: NodeId, version: u16, it: &Hello) -> 
     }
     if it.generation > shared.generation {
         shared.learn_generation(peer, it.generation);
-        return wrong("belongs to a newer cluster generation");
+        return wrong("belongs to a newer cluster generation (a forced recovery starts a new generation)");
     }
     if it.generation < shared.generation {
-        return wrong("belongs to an older cluster generation and is fenced");
+        return wrong("is fenced (excluded), because the cluster was recovered without it");
     }
     match shared.known_members().get(&peer).is_some_and(|m| m.store == it.store) {
         true => Ok(()),

@@ -214,9 +214,9 @@ impl std::fmt::Display for MembershipState {
             ),
             MembershipState::Fenced { own, now } => write!(
                 f,
-                "this node is fenced: the cluster was recovered without it and is now at generation {now}, \
-                 while this node belongs to generation {own}; move its cluster directory aside and join \
-                 again with a new token"
+                "this node is fenced (excluded), because the cluster was recovered without it. The \
+                 cluster is now at generation {now}, and this node is at generation {own}. Move this \
+                 node's cluster directory aside and join again with a new token"
             ),
             MembershipState::StoreFailed { message } => write!(f, "Raft has stopped on this node: {message}"),
         }
@@ -233,8 +233,8 @@ pub enum RecoverError {
     Witness,
     /// This node is no member.
     #[error(
-        "cannot recover the cluster from this node: its own copy of the cluster state does not list it as a \
-         member"
+        "cannot recover the cluster from this node: the node is not listed as a member in its own copy of \
+         the cluster state"
     )]
     NotMember,
     /// The directory or the store cannot be used.

@@ -132,7 +132,7 @@ pub(crate) fn common_version(shared: &MemberShared, it: Versions) -> Result<u16,
     match own.common(it) {
         Some(_) if it.newest_format() < agreed => Err(format!(
             "the cluster uses format {agreed}, but the connecting node only supports formats up to {}: \
-             upgrade it to the release that node {} runs ({build})",
+             upgrade the connecting node to the release that node {} runs ({build})",
             it.newest_format(),
             shared.id
         )),
@@ -167,8 +167,8 @@ fn judge(shared: &Arc<MemberShared>, id: NodeId, hello: &Hello) -> Result<(), He
         let mut refusal = HelloRefusal::new(
             HelloCode::Fenced,
             format!(
-                "node {id} is fenced: it belongs to generation {}, but the cluster was recovered without it \
-                 and is now at generation {}",
+                "node {id} is fenced (excluded), because the cluster was recovered without it. The node \
+                 is at generation {}, and the cluster is now at generation {}",
                 hello.generation, shared.generation
             ),
         );
@@ -177,7 +177,11 @@ fn judge(shared: &Arc<MemberShared>, id: NodeId, hello: &Hello) -> Result<(), He
             true => Err(refusal),
             false => no(
                 HelloCode::Identity,
-                format!("the receiving node does not know cluster generation {}", hello.generation),
+                format!(
+                    "the connecting node is at cluster generation {}, which is newer than the generation \
+                     of the receiving node",
+                    hello.generation
+                ),
             ),
         };
     }
@@ -224,8 +228,8 @@ async fn only_one(shared: &Arc<MemberShared>, id: NodeId, hello: &Hello) -> Resu
             return Err(HelloRefusal::new(
                 HelloCode::Duplicate,
                 format!(
-                    "node {id} is already running at {at}, so two nodes share one identity (a copied cluster \
-                     directory): stop one of them and join it as a new node"
+                    "node {id} is already running at {at}, so two nodes share one identity (a cluster \
+                     directory was copied). Stop one of the two nodes and join it as a new node"
                 ),
             ));
         }

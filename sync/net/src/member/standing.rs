@@ -30,8 +30,8 @@ pub(crate) fn keep(directory: &Directory, standing: &MembershipState) {
     let written = written.and_then(|b| files::write(&path(directory), &b, 0o600).map_err(|e| e.to_string()));
     if let Err(error) = written {
         tracing::warn!(
-            "cannot record that this node is no longer a member; after a restart it will have to learn this \
-             from a peer again: {error}"
+            "cannot record on disk that this node is no longer a member: {error}. After a restart, the \
+             node will consider itself a member until a peer tells it otherwise"
         );
     }
 }

@@ -68,9 +68,9 @@ impl Membership {
 pub enum PeerError {
     /// The certificate has expired.
     #[error(
-        "the certificate of node {node} expired at {}, and the verifying node's clock says {}: if that \
-         clock is correct, run `tidegate cluster reissue` on node {node} (for a witness, remove it and \
-         join it again)",
+        "the certificate of node {node} expired at {}, and the verifying node's clock says {}. If that \
+         clock is correct, run `tidegate cluster reissue` on node {node}. If node {node} is a witness, \
+         remove it and join it again instead",
         date(*.not_after_unix_s), date(*.now_unix_s)
     )]
     Expired {
@@ -84,7 +84,7 @@ pub enum PeerError {
     /// The certificate is good from later on only.
     #[error(
         "the certificate of node {node} is not valid until {}, and the verifying node's clock says {}: \
-         correct the clock that is wrong; node {node} then reissues its certificate automatically if \
+         correct the clock that is wrong. Node {node} then reissues its certificate automatically if \
          necessary",
         date(*.not_before_unix_s), date(*.now_unix_s)
     )]

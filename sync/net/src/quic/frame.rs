@@ -101,8 +101,8 @@ pub(crate) enum MessageError {
     #[error("the message length of {bytes} bytes exceeds the limit of {limit}")]
     TooLong { bytes: usize, limit: usize },
     #[error(
-        "invalid number of replication streams ({0}): a node must have one per worker, within the worker \
-         limit, and a witness none"
+        "invalid number of replication streams ({0}): a firewall node must have one stream per worker, up \
+         to the maximum number of workers, and a witness must have no streams"
     )]
     Streams(u16),
     #[error("the list of heartbeat addresses is empty, too long or contains an unusable address")]

@@ -20,7 +20,8 @@ pub enum ExchangeError {
     Runs,
     /// Too many workers, or none; or a witness with workers.
     #[error(
-        "cannot replicate sessions with {0} workers: a node must have 1 to {STREAMS_MAX}, and a witness none"
+        "cannot replicate sessions with {0} workers: a firewall node must have 1 to {STREAMS_MAX} \
+         workers, and a witness must have none"
     )]
     Streams(u16),
     /// Node numbers are given out for ever; session ids have room for so many.

@@ -242,8 +242,9 @@ pub(super) fn bind(listening: &[SocketAddr]) -> std::io::Result<Vec<UdpSocket>> 
                 let (socket, bound) = endpoint::bind_early(SocketAddr::new(address.ip(), 0))?;
                 let port = bound.port();
                 tracing::warn!(
-                    "the UDP port after {address} is not available, so heartbeats use port {port} instead: \
-                     check that packet filters between the nodes allow this port"
+                    "heartbeats use UDP port {port}, because their usual port (one above the port of \
+                     {address}) is not available. Check that packet filters between the nodes allow port \
+                     {port}"
                 );
                 socket
             }

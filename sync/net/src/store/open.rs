@@ -113,8 +113,8 @@ fn check(
     }
     if state.seq < mark.seq {
         return corrupt(format!(
-            "it contains transactions up to {}, but transaction {} had been completed, so the latest \
-             transaction is corrupt or the file was replaced with an older copy",
+            "it contains transactions up to {}, but transaction {} had been completed. Either the latest \
+             transaction is corrupt, or the file was replaced with an older copy",
             state.seq, mark.seq
         ));
     }
@@ -130,8 +130,8 @@ fn check(
     if log.last() != state.last || commit > state.last.0 || commit < log.snapshot.index {
         let (index, term) = log.last();
         return corrupt(format!(
-            "its log ends at entry {index} (term {term}), but was written up to entry {} (term {}) and \
-             committed up to entry {commit}",
+            "its log ends at entry {index} (term {term}), but its state record says that entries up to {} \
+             (term {}) were written and entries up to {commit} were committed",
             state.last.0, state.last.1
         ));
     }
@@ -255,7 +255,10 @@ fn each(
     if seen == count && told == count {
         return Ok(());
     }
-    corrupt(format!("table {name} contains {seen} records and reports {told}, but {count} were written"))
+    corrupt(format!(
+        "table {name} should contain {count} records, but {seen} were found and the table's own count is \
+         {told}"
+    ))
 }
 
 fn corrupt<T>(text: impl Into<String>) -> Result<T, StoreError> {

@@ -236,7 +236,7 @@ fn recovery_starts_a_generation_that_fences_the_old_one() {
         });
         until("its policy to go", || nodes[n].cluster().policy().borrow().is_none());
     }
-    assert!(logged(&["was refused", "is fenced: it belongs to generation"]));
+    assert!(logged(&["was refused", "recovered without it. The node is at generation"]));
     // The survivor takes new members.
     let d = TestNode::join(home.path(), "d", &nodes[0].token(Role::Node));
     until("the new node to follow", || d.revision() == 3);

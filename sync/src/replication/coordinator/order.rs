@@ -81,8 +81,8 @@ impl fmt::Display for CoordinatorEvent {
             CoordinatorEvent::Down { it } => write!(f, "node {} (boot {}) is down", it.node, it.boot),
             CoordinatorEvent::InSync => f.write_str("this node is in sync"),
             CoordinatorEvent::CutOff => f.write_str(
-                "this node was on the minority side of a partition: it will be in sync again once its peers \
-                 have sent the session updates that it missed",
+                "this node was on the minority side of a partition and missed session updates. The node \
+                 will be in sync again when its peers have sent those updates",
             ),
             CoordinatorEvent::Paused { ms } => write!(
                 f,
