@@ -28,7 +28,9 @@ pub(super) fn flood_one_node(lab: &Lab, stream: &Streams, stop: &Stop, show: &Sh
     drop(flood);
     show.say("the flood stops");
     let tables: String = wait_for_epoch(lab, 2, stop, show)?;
-    show.passed(&format!("below {LOW_WATERMARK} %, both nodes return to normal ageing (epoch 2): {tables}"));
+    show.passed(&format!(
+        "below {LOW_WATERMARK} % occupancy, both nodes return to normal ageing (epoch 2): {tables}"
+    ));
     let aged_out: f64 = lab.at(1).metrics()?.sum("tidegate_sessions_reaped_total", &[]).unwrap_or(0.0);
     if aged_out == 0.0 {
         return Err(LabError::Check("no session was aged out early".into()));

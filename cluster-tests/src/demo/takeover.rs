@@ -95,7 +95,7 @@ fn kill_during_download(lab: &Lab, received: &AtomicU64, stop: &Stop, show: &Sho
     show.passed("both sessions are replicated to node2");
     lab.at(1).kill()?;
     show.say(&format!(
-        "killed node1 with kill -9, {} MiB into the download",
+        "killed node1 with kill -9 after {} MiB had been downloaded",
         received.load(Ordering::Relaxed) / MIB
     ));
     wait_until_active(lab, 2, stop)?;

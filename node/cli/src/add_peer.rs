@@ -88,8 +88,9 @@ async fn refuse_unconfirmed(client: &ControlClient, revision: u32) -> Result<(),
     let history: PolicyHistory = client.get(question::PolicyHistory).await?;
     if history.revisions.iter().any(|it| it.revision == revision && it.standing == "pending") {
         let message: String = format!(
-            "policy revision {revision} awaits confirmation, and adding a peer would make it permanent; nothing was \
-             changed\n  help: run `tidegate policy confirm` or wait for the automatic rollback, then add the peer"
+            "policy revision {revision} is awaiting confirmation, and adding a peer would also confirm \
+             that revision; nothing was changed\n  \
+             help: run `tidegate policy confirm` or wait for the automatic rollback, then add the peer"
         );
         return Err(VerbFailure::new(Exit::Refused, message));
     }
@@ -103,7 +104,7 @@ fn new_peer(
     wanted: &AddPeerArgs,
     [private, preshared]: [SecretKey; 2],
 ) -> Result<(NewPeer, String), VerbFailure> {
-    let file = checked(policy, "this release cannot read the active policy")?;
+    let file = checked(policy, "this version of tidegate cannot parse the active policy")?;
     let settings = file.wireguard.as_deref().ok_or_else(|| {
         VerbFailure::usage(
             "the policy has no [wireguard] section\n  help: see docs/operating/wireguard.md for the setup",
@@ -186,7 +187,8 @@ fn endpoint(file: &PolicyFile, settings: &WireGuardSettings) -> Result<Endpoint,
     let own = own.map(|(_, ip)| Endpoint::Address(SocketAddr::new(*ip, settings.port)));
     settings.endpoint.clone().or(own).ok_or_else(|| {
         VerbFailure::usage(
-            "the redundancy group of [wireguard] has no virtual address that a peer can connect to\n  \
+            "peers have no address to connect to: the redundancy group that [wireguard] uses has no \
+             suitable virtual address\n  \
              help: set `endpoint` in [wireguard]",
         )
     })

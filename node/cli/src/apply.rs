@@ -107,8 +107,8 @@ pub(super) fn say_who_is_late(a: &PolicyApplied) -> Exit {
         match n.connected {
             true => eprintln!("tidegate: {} is not enforcing revision {} yet: {why}", n.node, a.revision),
             false => eprintln!(
-                "tidegate: {} is not connected ({why}); if the node is running, it enforces its last known \
-                 policy, and loads revision {} when it reconnects",
+                "tidegate: {} is not connected ({why}); if that node is still running, it keeps enforcing \
+                 its previous policy. It will load revision {} when it reconnects",
                 n.node, a.revision
             ),
         }

@@ -70,7 +70,7 @@ pub struct Cli {
 pub struct FlowEnd {
     /// Its address.
     pub address: IpAddr,
-    /// Its port, if one is named.
+    /// The port, if one was given.
     pub port: Option<u16>,
 }
 
@@ -95,7 +95,7 @@ pub enum OutputFormat {
     Table,
     /// A table with all columns.
     Wide,
-    /// JSON for scripts. Keys are in snake_case and include their unit.
+    /// JSON for scripts. Keys are in snake_case, and the key of a measurement includes the unit.
     Json,
 }
 
@@ -107,8 +107,8 @@ pub enum Verb {
     /// The daemon first checks its configuration and capabilities, and explains how to fix any problem. It
     /// logs to stderr and runs until SIGTERM or SIGINT.
     ///
-    /// Requires CAP_NET_ADMIN, CAP_NET_RAW and CAP_SYS_ADMIN, and also CAP_IPC_LOCK if locked memory is
-    /// limited.
+    /// Requires CAP_NET_ADMIN, CAP_NET_RAW and CAP_SYS_ADMIN. If the amount of locked memory is limited, the
+    /// daemon also requires CAP_IPC_LOCK.
     #[command(after_help = "Example:\n  tidegate run --config /etc/tidegate/node.toml")]
     Run {
         /// Node configuration file (node.toml).
@@ -121,8 +121,9 @@ pub enum Verb {
     Status,
     /// Show a live view of nodes, top sessions and recent events.
     ///
-    /// Shows each node's session table occupancy against the watermarks, the top sessions and the latest
-    /// events. Press r, b, d or m to sort by rate, bytes, duration or remaining time, and q to quit.
+    /// Shows the top sessions, the latest events, and how full each node's session table is compared with the
+    /// ageing watermarks. Press r, b, d or m to sort by rate, bytes, duration or remaining time, and q to
+    /// quit.
     ///
     /// Only the changed parts of the screen are redrawn. On a slow connection, use a longer --interval. Set
     /// NO_COLOR to disable colours.
@@ -136,8 +137,9 @@ Examples:
     Top(Box<TopArgs>),
     /// Show the event log: failovers, policy and membership changes.
     ///
-    /// Merges the events of all nodes into one timeline, including aggressive ageing and nodes going up or
-    /// down. Shows the latest 50 events by default, and gives the same result on any node.
+    /// Merges the events of all nodes into one timeline. The timeline also shows when aggressive ageing
+    /// started or stopped, and when nodes went up or down. Shows the latest 50 events by default, and gives
+    /// the same result on any node.
     ///
     /// A cluster-wide event is shown once, with the time at which the first node recorded it. `-o wide` lists
     /// all nodes that recorded it. If a node does not respond, the output names that node and the exit code
@@ -153,7 +155,7 @@ Examples:
         /// Keep printing new events until Ctrl-C (with -o json, one object per line).
         #[arg(short, long)]
         follow: bool,
-        /// Show all events since this point: a duration such as 2h, or a time in UTC.
+        /// Show all events since this time. Give a UTC time, or a duration such as 2h for two hours ago.
         #[arg(long, value_name = "DURATION|TIME")]
         since: Option<String>,
     },
@@ -184,12 +186,13 @@ Examples:
     List(ListVerb),
     /// Block an address or prefix on all nodes, or list the blocks.
     ///
-    /// A block takes effect immediately, denies all traffic from and to the address, and ends its existing
-    /// sessions. Blocks are checked before all rules, and also apply to the nodes' own services and to the
-    /// VPN gateway.
+    /// A block takes effect immediately. It denies all traffic from and to the address, and ends the existing
+    /// sessions of that address. Blocks are checked before all rules, and also apply to the nodes' own
+    /// services and to the VPN gateway.
     ///
-    /// Blocking also works without a quorum, in which case the exit code is 5. If the block would cut off a
-    /// connection to a node itself, such as SSH, the command names that connection and requires --yes.
+    /// Blocking also works without a quorum, in which case the exit code is 5. A block can cut off a
+    /// connection to a firewall node, such as your SSH session. In that case, the command shows the
+    /// connection and requires --yes.
     #[command(after_help = "\
 Examples:
   tidegate block 198.51.100.7 --for 1h --why \"port scan\"
@@ -198,7 +201,8 @@ Examples:
     /// Remove the block on an address or prefix.
     #[command(after_help = "Example:\n  tidegate unblock 198.51.100.7")]
     Unblock {
-        /// Address or prefix exactly as it was blocked, or a block number from `tidegate block`.
+        /// Address or prefix to unblock, exactly as it was blocked. You can also give the block number that
+        /// `tidegate block` lists.
         #[arg(value_name = "ADDRESS|NUMBER", value_parser = block_named)]
         which: UnblockRequest,
     },
@@ -215,11 +219,11 @@ Examples:
     ///
     /// Shows how the first packet of the flow would be handled now: ingress interface, zones, route, matching
     /// rule with its line number, next hop and NAT. Then shows the existing sessions and recent drops between
-    /// the two hosts. Nodes that would handle the packet differently are shown too. The only packets sent are
-    /// ARP or NDP requests for the next hop.
+    /// the two hosts. If another node would handle the packet differently, the output shows the difference.
+    /// The command sends no packets, except ARP or NDP requests for the next hop.
     ///
-    /// Given a single address, shows where each node locates that host, along with the host's sessions and
-    /// its recently failed traffic.
+    /// If you give only one address, the command shows how each node reaches that host. It also shows the
+    /// host's sessions, and any of the host's recent flows that were dropped or got no reply.
     #[command(after_help = "\
 Examples:
   tidegate explain tcp 10.0.4.7 192.0.2.10:443
@@ -228,8 +232,8 @@ Examples:
   tidegate explain tcp [2001:db8::7]:40000 [2001:db8:1::1]:22 --interface dmz
   tidegate explain tcp 10.0.4.7 192.0.2.10:443 --at '2026-01-31 03:12'")]
     Explain {
-        /// Protocol (tcp, udp, icmp, icmpv6, sctp, gre, esp or a number), or a host address as the only
-        /// argument.
+        /// Protocol: tcp, udp, icmp, icmpv6, sctp, gre, esp or a number. To look up a host instead of a flow,
+        /// give only the host's address.
         #[arg(value_name = "PROTOCOL|ADDRESS")]
         protocol: String,
         /// Source address, optionally with a port.
@@ -237,11 +241,12 @@ Examples:
         source: Option<FlowEnd>,
         /// Destination address, with a port if the protocol has ports.
         destination: Option<FlowEnd>,
-        /// Ingress interface or `[[port]]` name (default: the interface on the route back to the source).
+        /// Interface or `[[port]]` on which the packet arrives (default: the interface that leads to the
+        /// source address).
         #[arg(long, value_name = "INTERFACE", requires = "source")]
         interface: Option<String>,
-        /// Use the policy that was active at this point: a duration ago, or a time in UTC. Requires a
-        /// cluster.
+        /// Use the policy that was active at this time. Give a UTC time, or a duration such as 2h for two
+        /// hours ago. Requires a cluster.
         ///
         /// The current zones and routes are still used.
         #[arg(long, value_name = "DURATION|TIME", requires = "source")]
@@ -249,7 +254,7 @@ Examples:
     },
     /// Show drop counters by reason, or follow dropped flows live.
     ///
-    /// The counters are for this node only. --follow covers all nodes.
+    /// The counters are for this node only. With --follow, the command shows drops on all nodes.
     #[command(after_help = "\
 Examples:
   tidegate drops --nonzero
@@ -281,7 +286,7 @@ Examples:
         /// Output directory, which is created if it does not exist.
         directory: PathBuf,
     },
-    /// Pause the parent daemon for a drill (internal).
+    /// Pause the daemon that started this command (used internally by drills).
     #[command(hide = true)]
     HoldParent {
         /// Length of the pause in milliseconds.
@@ -296,10 +301,11 @@ pub enum PortVerb {
     ///
     /// `-o wide` adds the MAC address, MTU and drops.
     List,
-    /// Release interfaces to the kernel after stopping the daemon permanently.
+    /// Return interfaces to the kernel after you have stopped the daemon permanently.
     ///
-    /// Detaches the XDP program, which drops transit traffic while the daemon is not running. The kernel
-    /// still forwards nothing until you enable IP forwarding. Requires root, and the daemon must be stopped.
+    /// When the daemon stops, Tidegate's XDP program stays attached and drops transit traffic. This command
+    /// detaches that program. The kernel does not forward traffic until you also enable IP forwarding.
+    /// Requires root, and the daemon must be stopped.
     #[command(after_help = "Examples:\n  tidegate port release\n  tidegate port release eth1 eth2")]
     Release {
         /// Interfaces to release (default: all that have Tidegate's XDP program).
@@ -313,9 +319,9 @@ pub enum PortVerb {
 pub enum SyncVerb {
     /// Show which peers are reachable and in sync, and their replication lag.
     ///
-    /// LAG counts changes that have not been sent to the peer yet. PENDING counts those that the peer has not
-    /// acknowledged. `-o wide` adds records by type, resyncs by reason, and rejected records. Exits with code
-    /// 5 if replication has a problem.
+    /// LAG counts changes that have not been sent to the peer yet. PENDING shows the data that the peer has
+    /// not acknowledged yet. `-o wide` adds counters for each record type, for each resync reason, and for
+    /// rejected records. Exits with code 5 if replication has a problem.
     #[command(after_help = "Examples:\n  tidegate sync status\n  tidegate sync status -o wide")]
     Status,
     /// Resynchronise all sessions with the peers.
@@ -334,9 +340,9 @@ pub enum SyncVerb {
 pub enum SessionVerb {
     /// List all sessions, or those that match the filters.
     ///
-    /// The output is streamed, so piping it to `head` is cheap. In a cluster, the list covers all nodes, and
-    /// each node reports the sessions that it owns. If a node does not respond, the output names that node
-    /// and the exit code is 5.
+    /// The output is streamed, so piping it to `head` is fast even with many sessions. In a cluster, the list
+    /// covers all nodes, and each node reports the sessions that it owns. If a node does not respond, the
+    /// output names that node and the exit code is 5.
     #[command(after_help = "\
 Examples:
   tidegate session list --protocol udp --destination-port 53
@@ -347,7 +353,7 @@ Examples:
   tidegate session list --local
   tidegate session list --policy trust/untrust/web -o json")]
     List {
-        /// Maximum number of sessions to list (with --sort: default 1000, at most 100000).
+        /// Maximum number of sessions to list (with --sort, the default is 1000 and the maximum is 100000).
         #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
         limit: Option<u64>,
         /// Sort by duration, idle, remaining, timeout, packets, bytes, protocol, state, source, destination,
@@ -373,7 +379,7 @@ Examples:
     /// Print sessions as they are created, change state and end.
     ///
     /// Runs until Ctrl-C. With -o json, prints one object per line. If events occur faster than the output is
-    /// read, some are skipped, and a line reports how many.
+    /// read, the command skips some events and prints how many it skipped.
     #[command(after_help = "\
 Examples:
   tidegate session watch --destination-port 443
@@ -391,8 +397,9 @@ Examples:
     /// Captures one session, or the traffic that matches the filters. Requires root. Use this command instead
     /// of tcpdump, which does not see forwarded traffic on the firewall's interfaces.
     ///
-    /// Each packet is recorded as received and as sent, with the verdict as a comment. Dropped packets are
-    /// included. Exits with code 5 if the capture is incomplete, for example because a node failed.
+    /// A forwarded packet is recorded twice: as it was received and as it was sent. A packet comment gives
+    /// the firewall's verdict. Dropped packets are included. Exits with code 5 if the capture is incomplete,
+    /// for example because a node failed.
     #[command(after_help = "\
 Examples:
   tidegate session capture 1-6b01a2c3-42 -w session.pcapng
@@ -417,9 +424,9 @@ Examples:
     },
     /// Check that all nodes have the same sessions.
     ///
-    /// Compares digests, then lists the sessions and fields that differ. Updates that are still in flight are
-    /// given a moment to arrive. Sessions whose protocol or rule is not replicated are ignored. Exits with
-    /// code 5 if sessions differ or a node does not respond.
+    /// Compares hashes of the session tables, then lists the sessions and fields that differ. The command
+    /// waits briefly for updates that are still in transit. It ignores sessions that the policy excludes from
+    /// replication by protocol or by rule. Exits with code 5 if sessions differ or a node does not respond.
     #[command(after_help = "Examples:\n  tidegate session verify\n  tidegate session verify -o json")]
     Verify,
     /// Delete sessions immediately.

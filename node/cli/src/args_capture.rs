@@ -9,7 +9,8 @@ use tidegate_api::{CAPTURE_MS_MAX, SessionQuery};
 /// `session capture`.
 #[derive(Args, Debug)]
 pub struct CaptureArgs {
-    /// Session to capture, as shown by `session list` (default: all traffic that matches the filters).
+    /// ID of the session to capture, as shown by `session list` (default: all traffic that matches the
+    /// filters).
     #[arg(value_name = "ID", conflicts_with = "id")]
     pub session: Option<String>,
     /// Output file, or - for stdout.

@@ -25,7 +25,7 @@ Examples:
         name: String,
         /// Name of this node in the cluster (default: the configured name).
         ///
-        /// Session logs use this name after the next restart.
+        /// The new name appears in session logs after the daemon's next restart.
         #[arg(long, value_name = "NAME")]
         node: Option<String>,
         /// Address at which other members reach this node (default port: UDP 7400).
@@ -36,9 +36,9 @@ Examples:
     },
     /// Join this node to a cluster, using a join token.
     ///
-    /// The node verifies the cluster against the fingerprint in the token before it sends the token's secret.
-    /// After joining, the node enforces the cluster's policy instead of its policy file. If the reply is
-    /// lost, you can safely run the same command again.
+    /// The token contains the cluster's fingerprint and a secret. The node sends the secret only after it has
+    /// verified that fingerprint. After joining, the node enforces the cluster's policy instead of its policy
+    /// file. If the cluster's reply is lost, you can safely run the same command again.
     #[command(override_usage = "tidegate cluster join [OPTIONS] <TOKEN> --address <IP[:PORT]>...")]
     #[command(after_help = "\
 Examples:
@@ -51,7 +51,7 @@ Examples:
         token: String,
         /// Name of this node in the cluster (default: the configured name).
         ///
-        /// Session logs use this name after the next restart.
+        /// The new name appears in session logs after the daemon's next restart.
         #[arg(long, value_name = "NAME")]
         node: Option<String>,
         /// Address at which other members reach this node (default port: UDP 7400).
@@ -69,9 +69,9 @@ Examples:
     Members,
     /// Show session table occupancy for each node and for the cluster.
     ///
-    /// OWNED counts the sessions that the node owns. USED also counts its replicas of other nodes' sessions.
-    /// The occupancy of the cluster is the number of distinct sessions relative to the capacity of the
-    /// smallest table.
+    /// OWNED counts the sessions that the node owns. USED also includes replicas of other nodes' sessions.
+    /// For the cluster's occupancy, each session is counted once, and the total is divided by the capacity of
+    /// the smallest session table.
     ///
     /// Also works on a standalone node. Exits with code 5 if the occupancy of a node is unknown.
     #[command(after_help = "\
@@ -89,17 +89,18 @@ Examples:
     },
     /// Show the changes committed through Raft, with time, user, node and outcome.
     History {
-        /// Show instead when aggressive ageing started and stopped, and why.
+        /// Show the history of aggressive ageing instead: when it started and stopped, and why.
         #[arg(long)]
         ageing: bool,
     },
     /// Gracefully move redundancy groups to another node, without packet loss.
     ///
-    /// Waits until the target node has all sessions, then makes it the active node for the virtual addresses.
-    /// If the target is not ready to take over, the command gives the reason and exits with code 4.
+    /// Waits until the target node has all sessions, then makes that node the active node for the virtual
+    /// addresses. If the target is not ready to take over, the command gives the reason and exits with code
+    /// 4.
     ///
-    /// The group stays on the target node until it is moved again, or until `group reset` restores selection
-    /// by priority.
+    /// The group then stays on the target node, regardless of node priorities, until the group is moved again
+    /// or you run `group reset`.
     #[command(after_help = "\
 Examples:
   tidegate cluster switchover --to fw-2
@@ -112,11 +113,11 @@ Examples:
         #[arg(long, value_name = "NODE")]
         to: String,
     },
-    /// Force an immediate failover, without waiting for session sync or monitors.
+    /// Force an immediate failover, without waiting for session sync or health monitors.
     ///
-    /// Use this command when `switchover` is refused. Connections whose sessions have not reached the target
-    /// node are cut. The failover is still refused if the target is drained, has priority 0 or cannot serve
-    /// the virtual addresses.
+    /// Use this command when `switchover` is refused. A connection breaks if its session has not been
+    /// replicated to the target node yet. The failover is still refused if the target is drained, has
+    /// priority 0 or cannot serve the virtual addresses.
     ///
     /// On a terminal, the command shows what may be lost and asks for confirmation. Without a terminal, it
     /// requires --yes and otherwise exits with code 4.
@@ -132,7 +133,7 @@ Examples:
     /// Permanently remove a member from the cluster.
     ///
     /// The removed node denies all traffic from then on, and its member number is never reused. To bring the
-    /// node back, move its cluster directory aside and join it again.
+    /// node back, rename its cluster directory, and then join the node to the cluster again.
     ///
     /// On a terminal, the command asks for confirmation. Without a terminal, it requires --yes and otherwise
     /// exits with code 4.
@@ -144,10 +145,12 @@ Examples:
     Remove {
         /// Member name or number.
         node: String,
-        /// Also replace the cluster's CA, because the machine, its disk or a backup is compromised.
+        /// Also replace the cluster's certificate authority (CA). Use this option if the member's machine,
+        /// disk or backup is compromised.
         ///
         /// The keys on that machine then no longer give access to the cluster. This option also works for a
-        /// node that has already been removed. Members that are unreachable at the time must join again.
+        /// node that has already been removed. Any member that is unreachable during the replacement must
+        /// join the cluster again.
         #[arg(long)]
         stolen: bool,
     },
@@ -157,22 +160,22 @@ Examples:
     Rotate,
     /// Recover the cluster from this node alone, after quorum is permanently lost.
     ///
-    /// Starts a new cluster generation from this node's copy of the policy and history. Any change that the
-    /// lost members committed without this node is lost. All other members are fenced: a member that comes
-    /// back denies all traffic until it joins again.
+    /// Rebuilds the cluster as a new generation, from this node's copy of the policy and history. Any change
+    /// that never reached this node is lost. All other members are removed. If one of them comes back, it
+    /// denies all traffic until you join it to the cluster again.
     ///
-    /// Refused with exit code 4 while the cluster has a quorum. On a terminal, the command asks for
-    /// confirmation. Without a terminal, it requires --yes.
+    /// If the cluster still has a quorum, the command refuses to run and exits with code 4. On a terminal,
+    /// the command asks for confirmation. Without a terminal, it requires --yes.
     #[command(after_help = "Example:\n  tidegate cluster recover --force")]
     Recover {
-        /// Acknowledge that recovery proceeds without a quorum.
+        /// Confirm that you want to recover the cluster without a quorum.
         #[arg(long, required = true)]
         force: bool,
     },
     /// Reissue this node's certificate offline, after all certificates have expired.
     ///
     /// Stop the daemon first, and start it again afterwards. The command works directly on the files in
-    /// `cluster.directory`. It needs the CA key, which every member except a witness has.
+    /// `cluster.directory`. It needs the CA key. Every firewall node has that key, but a witness does not.
     #[command(after_help = "Example:\n  tidegate cluster reissue --config /etc/tidegate/node.toml")]
     Reissue {
         /// Node configuration file (node.toml).

@@ -13,10 +13,11 @@ pub enum DrillVerb {
     /// Shows the plan first, then injects the failure, measures its effect and reports whether the drill
     /// passed. The cluster must be healthy.
     ///
-    /// A member that the drill does not affect coordinates the drill and stores the report, so the drill
-    /// continues if this command is killed. Ctrl-C aborts the drill and waits for the cluster to recover.
+    /// The drill is coordinated by a member that the failure does not affect, and that member stores the
+    /// report. The drill therefore continues even if this command is killed. Ctrl-C aborts the drill and
+    /// waits for the cluster to recover.
     ///
-    /// Exits with code 5 if the drill failed, and with code 1 if it was aborted or inconclusive.
+    /// Exits with code 5 if the drill failed. Exits with code 1 if the drill was aborted or inconclusive.
     #[command(after_help = "\
 Examples:
   tidegate drill run switchover
@@ -28,7 +29,8 @@ Examples:
         /// Node to inject the failure on (default: chosen by the drill).
         #[arg(long, value_name = "NODE")]
         node: Option<String>,
-        /// Report address of a running `tidegate probe client`, whose traffic gaps are then checked too.
+        /// Address at which a running `tidegate probe client` serves its report. The drill then also checks
+        /// for gaps in the probe's traffic.
         #[arg(long, value_name = "URL")]
         probe: Option<String>,
     },
@@ -39,7 +41,8 @@ Examples:
   tidegate drill report kill-active-20260131T030000Z
   tidegate drill report kill-active-20260131T030000Z --html > report.html")]
     Report {
-        /// Report ID (default: the latest report with --html or --markdown, all reports with --junit).
+        /// ID of the report to show. If you omit the ID, --html and --markdown print the latest report, and
+        /// --junit prints all reports.
         id: Option<String>,
         /// As what.
         #[command(flatten)]

@@ -9,7 +9,8 @@ pub struct DropsArgs {
     /// Hide drop reasons whose counter is zero.
     #[arg(long, conflicts_with = "follow")]
     pub nonzero: bool,
-    /// Print dropped flows from all nodes live, with reason and rule, until Ctrl-C. Accepts the filters.
+    /// Print flows as they are dropped on any node, with the reason and the rule, until Ctrl-C. Use the
+    /// filter options to select flows.
     #[arg(short, long)]
     pub follow: bool,
     /// With --follow, show only the drops on this node.

@@ -10,8 +10,9 @@ use tidegate_api::GatewayClear;
 pub enum GatewayVerb {
     /// List VPN client sessions and WireGuard peers.
     ///
-    /// Shows the number of client sessions in each state, then each federation (the apps on one device that
-    /// share a login) and each WireGuard peer. `-o wide` adds traffic counters and public keys.
+    /// Shows the number of client sessions in each state, then lists the federations and WireGuard peers. A
+    /// federation is a group of apps on one device that share a login. `-o wide` adds traffic counters and
+    /// public keys.
     #[command(after_help = "Examples:\n  tidegate gateway sessions\n  tidegate gateway sessions -o json")]
     Sessions,
     /// Show the status of the VPN gateway and the node on which it is active.
@@ -35,18 +36,19 @@ Examples:
     HashPassword,
     /// Generate the gateway's WireGuard private key and print the public key.
     ///
-    /// If the file already exists, it is left unchanged and its public key is printed. Does not need the
-    /// daemon.
+    /// If the file already exists, the command leaves the file unchanged and prints the matching public key.
+    /// Does not need the daemon.
     #[command(after_help = "Example:\n  tidegate gateway make-key /etc/tidegate/wireguard.key")]
     MakeKey {
-        /// Key file to set as `wireguard_key` in node.toml. All nodes need the same key.
+        /// Path of the private key file. Set `wireguard_key` in node.toml to this path. All nodes need the
+        /// same key.
         file: PathBuf,
     },
     /// Generate a WireGuard configuration for a new device or site.
     ///
-    /// Generates the peer's keys, picks a free address and prints the peer's configuration file to stdout.
-    /// The TOML table to add to the policy goes to stderr, as does a QR code for phones if stderr is a
-    /// terminal.
+    /// Generates the peer's keys, picks a free address and prints the peer's configuration file to stdout. On
+    /// stderr, the command prints the TOML table that you must add to the policy. If stderr is a terminal, it
+    /// also shows a QR code for phones.
     ///
     /// The peer's private key exists only in that configuration file, and is never sent to the cluster.
     #[command(after_help = "\
@@ -67,7 +69,7 @@ pub struct AddPeerArgs {
     /// Network behind the peer, for a site-to-site tunnel (repeatable).
     #[arg(long, value_name = "PREFIX")]
     pub network: Vec<IpNet>,
-    /// Prefix that the peer routes into the tunnel, overriding `routes` in `[wireguard]` (repeatable).
+    /// Prefix that the peer routes into the tunnel (repeatable). Overrides `routes` in `[wireguard]`.
     #[arg(long, value_name = "PREFIX")]
     pub route: Vec<IpNet>,
     /// Zone of the peer (default: tunnel).
@@ -82,7 +84,8 @@ pub struct AddPeerArgs {
 #[derive(Args, Debug)]
 #[group(required = true)]
 pub struct GatewayClearArgs {
-    /// Disconnect the federation with this ID, as shown by `gateway sessions`.
+    /// Disconnect one federation (a group of apps that share a login). Give the ID that `gateway sessions`
+    /// shows.
     #[arg(long, value_name = "ID")]
     id: Option<String>,
     /// Disconnect all sessions of this user.

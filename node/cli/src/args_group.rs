@@ -8,13 +8,13 @@ pub enum GroupVerb {
     /// List the redundancy groups with their virtual addresses, active node and standbys.
     #[command(after_help = "Examples:\n  tidegate group list\n  tidegate group list -o json")]
     List,
-    /// Show each node's role in a redundancy group, and why a node is not ready.
+    /// Show each node's role in a redundancy group, and the reason for any node that is not ready.
     #[command(after_help = "Example:\n  tidegate group show 1")]
     Show {
         /// Redundancy group number.
         id: u8,
     },
-    /// Restore selection by priority after a manual switchover or failover.
+    /// Let node priorities choose the active node again, after a manual switchover or failover.
     ///
     /// This command does not move the group by itself. If `preempt` is set, the group moves to the node with
     /// the highest priority after `hold_s` seconds.
@@ -30,11 +30,12 @@ pub enum GroupVerb {
 pub enum NodeVerb {
     /// Drain this node for maintenance, moving its redundancy groups to other nodes.
     ///
-    /// The node does not become active for any group until `node undrain`, even after a restart. Existing
-    /// sessions continue, and the node still forwards traffic that reaches it by other routes.
+    /// The node does not become active for any group until you run `node undrain`. A restart does not end the
+    /// drain. Existing sessions continue, and the node still forwards traffic that reaches it by other
+    /// routes.
     ///
-    /// If every other node is less healthy for a group, this node stays active for that group for now, and
-    /// the exit code is 5.
+    /// A group does not move while all other nodes are less healthy than this node. In that case, this node
+    /// stays active for the group, and the exit code is 5.
     #[command(after_help = "\
 Example:
   # Restart a node without interrupting traffic.
@@ -47,16 +48,17 @@ Example:
     Undrain,
     /// Accept an intended difference between nodes, such as a different uplink.
     ///
-    /// An accepted difference is still shown, but no longer counts as a problem. Accepting it on one node
-    /// applies to the whole cluster. `tidegate status` names the differences that count as problems.
+    /// An accepted difference is still shown, but no longer counts as a problem. You only need to run this
+    /// command on one node, because it applies to the whole cluster. `tidegate status` names the differences
+    /// that count as problems.
     ///
-    /// Without a name, lists the differences and shows which of them are accepted.
+    /// If you give no arguments, the command lists the differences and shows which of them are accepted.
     #[command(
         after_help = "Examples:\n  tidegate node accept way:wan\n  tidegate node accept --again way:wan"
     )]
     Accept {
-        /// Differences to accept: way:ZONE (the route to a zone), zone:PORT or mtu:PORT, where PORT is a
-        /// `[[port]]` name.
+        /// Differences to accept: way:ZONE (the route to a zone), zone:PORT (an interface's zone) or mtu:PORT
+        /// (an interface's MTU). PORT is the name of a `[[port]]`.
         names: Vec<String>,
         /// Undo the acceptance, so that the difference counts as a problem again.
         #[arg(long, requires = "names")]

@@ -27,7 +27,8 @@ pub enum ListVerb {
     Remove(ListEntries),
     /// Replace all entries of a list.
     ///
-    /// Nothing changes if the entries are the same. Emptying a list requires confirmation or --yes.
+    /// If the list already has exactly these entries, nothing changes. Emptying a list requires confirmation
+    /// or --yes.
     #[command(after_help = "Example:\n  tidegate list replace scanners --file scanners.txt")]
     Replace(ListEntries),
 }
@@ -55,7 +56,7 @@ pub struct BlockArgs {
     /// Remove the block automatically after this time, such as 10m or 1h.
     #[arg(long = "for", value_name = "DURATION", value_parser = duration, requires = "prefix")]
     pub lasts: Option<Duration>,
-    /// Reason, shown in the block list.
+    /// Reason for the block, which is shown in the list of blocks.
     #[arg(long, value_name = "TEXT", requires = "prefix")]
     pub why: Option<String>,
 }

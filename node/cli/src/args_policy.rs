@@ -11,7 +11,7 @@ pub enum PolicyVerb {
     /// Check a policy file for errors and warnings.
     ///
     /// Reports each finding with its file, line and column. Does not need the daemon. Exits with code 0 if
-    /// the policy can be applied, even with warnings, and with code 2 otherwise.
+    /// the policy can be applied, even if there are warnings. Otherwise the exit code is 2.
     #[command(after_help = "\
 Examples:
   tidegate policy check policy.toml
@@ -22,24 +22,28 @@ Examples:
     },
     /// Apply a policy to every node of the cluster.
     ///
-    /// Run this command on any node. It checks the file, commits it through Raft as the next revision, waits
-    /// until each node enforces it, and prints what changed. Every packet is evaluated against either the old
-    /// or the new policy, never a mix. Existing sessions are re-evaluated before their next packet. A node
-    /// that is unreachable is named in the output, and catches up automatically.
+    /// Run this command on any node. The command checks the file and commits it through Raft as the next
+    /// revision. It then waits until each node enforces the new policy, and prints what changed. Every packet
+    /// is evaluated against either the old or the new policy, never a mix. Each existing session is checked
+    /// against the new policy before its next packet is forwarded. The output names any unreachable node.
+    /// That node loads the new policy automatically when it reconnects.
     ///
     /// With --confirm-within (commit-confirm), you must run `policy confirm` in time. Otherwise every node
     /// rolls back to the last confirmed policy by itself, even if it can no longer reach the other members.
     ///
-    /// A file from `policy export` records its revision in the first line. An outdated export that would
-    /// revert newer changes is refused with exit code 4, unless you give --base.
+    /// A file from `policy export` records its revision in the first line. If the policy has changed since
+    /// the export, applying the file would undo those changes. The command then refuses the file with exit
+    /// code 4, unless you give --base.
     ///
-    /// If the new policy would lock out a current connection to a node itself, such as SSH, the command names
-    /// that connection and exits with code 4, unless you give --yes.
+    /// A new policy can cut off a connection to a firewall node, such as your SSH session. In that case, the
+    /// command shows the connection and exits with code 4. Add --yes to apply the policy anyway.
     ///
-    /// Applying the same text again changes nothing and exits with code 0. A file with errors changes nothing
-    /// and exits with code 2. Exit code 3 means either that there is no quorum and nothing changed, or that
-    /// the outcome is unknown; the message says which. Exit code 5 means that the policy was committed, but a
-    /// connected node does not enforce it yet.
+    /// If the same text is already active, nothing changes and the exit code is 0. If the file has errors,
+    /// nothing changes and the exit code is 2.
+    ///
+    /// Exit code 3 has two possible causes: there was no quorum and nothing changed, or the outcome is
+    /// unknown. The error message gives the cause. Exit code 5 means that the cluster accepted the policy,
+    /// but a connected node does not enforce it yet.
     #[command(after_help = "\
 Examples:
   tidegate policy apply policy.toml --dry-run
@@ -57,12 +61,12 @@ Examples:
         /// Check the policy and show what would change, without applying it.
         #[arg(long)]
         dry_run: bool,
-        /// With --dry-run, watch live traffic for this long, such as 1h, and report flows that the file would
-        /// deny.
+        /// With --dry-run, watch live traffic for this long, such as 1h, and report flows that the new policy
+        /// would deny.
         ///
-        /// New flows on all nodes are also evaluated against the file, without affecting traffic. For each
-        /// active rule, the command shows the first flow that the rule permits and the file would deny.
-        /// Totals are printed at the end, or after Ctrl-C.
+        /// Every node checks its new flows against the new policy as well as the active one. Traffic is not
+        /// affected. The command looks for flows that are permitted now but would be denied, and shows the
+        /// first such flow for each active rule. Totals are printed at the end, or after Ctrl-C.
         #[arg(long, value_name = "DURATION", value_parser = duration, requires = "dry_run")]
         watch: Option<Duration>,
         /// Roll back to the last confirmed policy unless `policy confirm` is run within this time, such as
@@ -91,21 +95,23 @@ Examples:
         /// Show this revision instead, without hit counts.
         #[arg(value_name = "REV")]
         revision: Option<u32>,
-        /// Also show the effective value of every flow setting, and where it is set.
+        /// Also show the effective value of every flow setting, and where that value comes from.
         #[arg(long)]
         effective: bool,
-        /// Show only rules with no sessions and no hits on any node for this long.
+        /// Show only unused rules: those that have no sessions, and had no hits on any node during this
+        /// period.
         ///
-        /// A rule is omitted if any node has been counting its hits for less than this time. Exits with code
-        /// 5 if a node does not respond.
+        /// A rule is listed only if all nodes have counted hits on that rule for the whole period. Exits with
+        /// code 5 if a node does not respond.
         #[arg(long, value_name = "DURATION", value_parser = duration, conflicts_with = "revision")]
         unused: Option<Duration>,
     },
     /// Compare a file or revision with the active policy, or compare two revisions.
     ///
     /// Prints a unified diff, or nothing if there is no difference. Lines marked `-` are from the active
-    /// policy, and lines marked `+` are from the file or revision. With two revisions, `-` is the first and
-    /// `+` is the second. A number means a revision, so write ./41 for a file named 41.
+    /// policy, and lines marked `+` are from the file or revision. If you compare two revisions, `-` marks
+    /// the first revision and `+` marks the second. A plain number is read as a revision, so write ./41 for a
+    /// file named 41.
     ///
     /// If the file has errors, the command prints them and exits with code 2. Otherwise it exits with code 0,
     /// whether or not the policies differ. In scripts, use -o json and read `changed`.
@@ -158,12 +164,12 @@ Examples:
     },
     /// Convert a Junos, FortiOS, nftables or iptables configuration to a policy file.
     ///
-    /// The result never permits traffic that the original denies. Where a construct cannot be converted
-    /// exactly, deny rules are widened and permit rules are narrowed. The policy goes to stdout, and a
-    /// summary of these differences to stderr. Does not need the daemon.
+    /// The result never permits traffic that the original denies. If a rule cannot be converted exactly, the
+    /// import makes a deny rule match more traffic, and a permit rule match less. The command prints the
+    /// policy to stdout, and a summary of these differences to stderr. Does not need the daemon.
     ///
-    /// Exits with code 0 if there are no differences, 5 if there are differences, 1 if the resulting policy
-    /// cannot be applied, and 2 if nothing was imported.
+    /// The exit code is 0 if the conversion is exact, and 5 if the policy differs from the original. The exit
+    /// code is 1 if the resulting policy cannot be applied, and 2 if nothing was imported.
     #[command(after_help = "\
 Examples:
   # The active nftables ruleset; run as root on the router.
@@ -182,20 +188,21 @@ Examples:
         /// Format of the configuration to import.
         #[arg(long, value_name = "VENDOR", value_enum)]
         from: ImportVendor,
-        /// Logical system, tenant or VDOM to import instead of the main one.
+        /// Logical system, tenant or VDOM to import (default: the main configuration).
         #[arg(long, value_name = "NAME")]
         context: Option<String>,
-        /// nftables and iptables: define a zone and its interfaces (default: one zone per interface).
+        /// For nftables and iptables, define a zone and its interfaces (default: one zone per interface).
         #[arg(long = "zone", value_name = "NAME=INTERFACE,...", value_parser = zone)]
         zones: Vec<(String, Vec<String>)>,
-        /// nftables and iptables: the router's own addresses on an interface. Specify either all of the
-        /// router's addresses or none.
+        /// For nftables and iptables, specify the router's own addresses on an interface. If you use this
+        /// option, you must list all of the router's addresses.
         #[arg(long = "address", value_name = "INTERFACE=ADDRESS,...", value_parser = addresses)]
         addresses: Vec<(String, Vec<IpAddr>)>,
-        /// FortiOS: import policies with inspection profiles as plain permit rules instead of deny rules.
+        /// For FortiOS, import policies that use inspection profiles as plain permit rules. By default, such
+        /// policies become deny rules.
         #[arg(long)]
         without_inspection: bool,
-        /// Explain for each line why it was skipped or how it was changed.
+        /// Explain every input line that the import skipped or changed.
         #[arg(long)]
         verbose: bool,
         /// Configuration file to import.
@@ -210,8 +217,8 @@ Examples:
     /// If the file has errors, the command prints them, changes nothing and exits with code 2. A cluster
     /// member refuses to reload; use `policy apply` instead.
     ///
-    /// If the new policy would lock out a current connection to the node itself, such as SSH, the command
-    /// names that connection and exits with code 4, unless you give --yes.
+    /// A new policy can cut off a connection to the firewall node, such as your SSH session. In that case,
+    /// the command shows the connection and exits with code 4. Add --yes to reload the policy anyway.
     ///
     /// With --confirm-within, the node rolls back to the previous policy unless you run `policy confirm` in
     /// time. Restarting the daemon cancels the pending rollback and loads the policy file.

@@ -10,7 +10,7 @@ use tidegate_probe::{FLOWS_MAX, PORT, RATE_MAX};
 /// `probe`.
 #[derive(Subcommand, Debug)]
 pub enum ProbeVerb {
-    /// Answer probe clients over TCP and UDP until Ctrl-C.
+    /// Reply to probe clients over TCP and UDP until you press Ctrl-C.
     #[command(after_help = "\
 Examples:
   tidegate probe server
@@ -30,13 +30,13 @@ Examples:
     },
     /// Send test traffic to a probe server and report gaps, loss, resets and corruption.
     ///
-    /// Waits until the server responds. On a terminal, the flows are shown live. Otherwise the client prints
-    /// a line every five seconds and a line for each event. With -o json, these lines go to stderr and the
-    /// final report goes to stdout.
+    /// Waits until the server responds. On a terminal, the client shows a live view of the flows. Without a
+    /// terminal, the client prints a line every five seconds and a line for each event. With -o json, these
+    /// lines go to stderr and the final report goes to stdout.
     ///
     /// Exits with code 0 if there was no failure, and with code 3 if the server never responded. Exits with
-    /// code 5 if a datagram was lost, a connection broke, data was corrupted, a flow is stalled, or traffic
-    /// reached a denied port.
+    /// code 5 after any of these failures: a lost datagram, a broken connection, corrupted data, a stalled
+    /// flow, or traffic that reached a denied port.
     #[command(after_help = "\
 Examples:
   tidegate probe client 10.1.0.10
@@ -59,16 +59,17 @@ pub struct ProbeClientArgs {
     /// Number of UDP flows.
     #[arg(long, value_name = "COUNT", default_value_t = 10, value_parser = clap::value_parser!(u16).range(..=i64::from(FLOWS_MAX)))]
     pub udp: u16,
-    /// Messages per second on each flow. This sets the resolution of gap measurements.
+    /// Messages per second on each flow. A higher rate measures gaps in the traffic more precisely.
     #[arg(long, value_name = "COUNT", default_value_t = 50, value_parser = clap::value_parser!(u16).range(1..=i64::from(RATE_MAX)))]
     pub rate: u16,
     /// Port that the policy should deny (repeatable). Give the server the same option.
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub denied: Vec<u16>,
-    /// Serve the report over unauthenticated HTTP at this address, or `none` to disable.
+    /// Serve the report over HTTP at this address, without authentication. Use `none` to turn this off.
     #[arg(long, value_name = "ADDRESS:PORT", default_value = "127.0.0.1:9478", value_parser = report)]
     pub report: ReportAt,
-    /// Stop after this time, such as 30s or 5m; a plain number means seconds (default: run until Ctrl-C).
+    /// Stop after this time, such as 30s or 5m. A plain number means seconds. By default, the client runs
+    /// until Ctrl-C.
     #[arg(long = "for", value_name = "DURATION", value_parser = duration)]
     pub lasts: Option<Duration>,
 }

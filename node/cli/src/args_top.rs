@@ -15,7 +15,7 @@ pub struct TopArgs {
     /// Initial sort order of the sessions.
     #[arg(long, value_name = "FIELD", value_enum, default_value_t = TopOrder::Rate)]
     pub sort: TopOrder,
-    /// Show top talkers instead of sessions, grouped by this field.
+    /// Group the sessions by this field, and show the top talkers.
     ///
     /// With -o json, prints one sample as JSON.
     #[arg(long, value_name = "FIELD", value_enum, conflicts_with = "sort")]
@@ -26,7 +26,7 @@ pub struct TopArgs {
     /// Refresh interval, such as 500ms or 10s; a plain number means seconds.
     #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = interval)]
     pub interval: Duration,
-    /// Print this many screens as plain text and exit. Does not need a terminal.
+    /// Print the display this many times as plain text, then exit. Does not need a terminal.
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     pub batch: Option<u32>,
     /// Maximum number of rows (default: as many as fit the terminal, or 20 with --batch).
@@ -43,7 +43,7 @@ pub struct TopArgs {
 /// What comes first.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub enum TopOrder {
-    /// Highest byte rate since the last refresh first.
+    /// Highest byte rate first, measured since the last refresh.
     Rate,
     /// Most bytes first.
     Bytes,

@@ -7,19 +7,19 @@ use tidegate_gateway_net::client::GatewayUrl;
 /// `tunnel`.
 #[derive(Subcommand, Debug)]
 pub enum TunnelVerb {
-    /// Connect this machine to a VPN gateway until Ctrl-C.
+    /// Connect this machine to a VPN gateway, and stay connected until Ctrl-C.
     ///
     /// Creates a tunnel interface with the addresses that the gateway assigns, and adds routes for the
     /// networks behind the tunnel. DNS settings are unchanged unless you give --dns. Requires root or
     /// CAP_NET_ADMIN.
     ///
-    /// If the tunnel goes down, the client keeps trying to reconnect, and needs no credentials as long as the
-    /// gateway still has its session. In the meantime, traffic for the tunnel is dropped and never takes
-    /// another route. With --full, this applies to both IPv4 and IPv6, even if the tunnel carries only one of
-    /// them.
+    /// If the tunnel goes down, the client keeps trying to reconnect. No credentials are needed as long as
+    /// the gateway still has the client's session. While the tunnel is down, traffic for the tunnel is
+    /// dropped and never takes another route. With --full, neither IPv4 nor IPv6 can take another route, even
+    /// if the tunnel carries only one of the two.
     ///
-    /// The password is read from --password-file, from TIDEGATE_PASSWORD or from a prompt. Each change of
-    /// state is printed as one line, or as one object with -o json.
+    /// The password is read from --password-file, from TIDEGATE_PASSWORD or from a prompt. The client prints
+    /// one line each time the tunnel's state changes (with -o json, one JSON object).
     #[command(after_help = "\
 Examples:
   tidegate tunnel connect https://vpn.example --app backup --user ann
@@ -43,17 +43,18 @@ pub struct TunnelConnectArgs {
     /// Name of the app that the tunnel is for.
     #[arg(long, value_name = "NAME")]
     pub app: String,
-    /// Share one login among the apps on this device that use this name. Only the first app needs the
-    /// password.
+    /// Name of a federation, which is a group of apps on this device that share one login. Only the first app
+    /// in the federation needs the password.
     #[arg(long, value_name = "NAME")]
     pub federation: Option<String>,
     /// Name of this device (default: the host name). Each of a user's machines needs a different name.
     #[arg(long, value_name = "NAME")]
     pub device: Option<String>,
-    /// Route all traffic through the tunnel, not only the `targets` of the user's auth group.
+    /// Route all traffic through the tunnel. By default, only the networks listed in `targets` for the user's
+    /// auth group use the tunnel.
     #[arg(long)]
     pub full: bool,
-    /// Use the DNS servers that the gateway provides while the tunnel is running. Requires systemd-resolved
+    /// While the tunnel is running, use the DNS servers that the gateway provides. Requires systemd-resolved
     /// or resolvconf.
     #[arg(long)]
     pub dns: bool,

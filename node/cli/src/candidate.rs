@@ -46,7 +46,8 @@ async fn follow(
             CandidateLine::Watching { nodes, unanswered_nodes } => {
                 let within = humantime::format_duration(within);
                 eprintln!(
-                    "checking new flows on {} against this policy for {within}; press Ctrl-C to stop early",
+                    "checking whether this policy would deny new flows on {}; the check runs for {within}, \
+                     or press Ctrl-C to stop early",
                     nodes.join(", ")
                 );
                 unanswered_nodes.iter().for_each(lost);
@@ -80,7 +81,10 @@ pub(super) fn in_words(seen: &WatchedFlows) -> String {
     let mut text = format!("this policy would have denied {} of {} new flows\n", seen.refused, seen.flows);
     text.push_str(&by_rule(&seen.by_rule));
     if seen.left_out > 0 {
-        text.push_str(&format!("{} events arrived too fast and were not checked\n", seen.left_out));
+        text.push_str(&format!(
+            "{} flow events were not checked because they arrived too fast\n",
+            seen.left_out
+        ));
     }
     text
 }

@@ -131,8 +131,8 @@ async fn list_tokens(client: &ControlClient, output: OutputFormat) -> VerbResult
 pub(super) fn note_old(current: bool) {
     if !current {
         eprintln!(
-            "tidegate: no quorum: this is the last state known to this node, and may be out of date \
-             (see `tidegate cluster status`)"
+            "tidegate: the cluster has no quorum, so this output shows the node's last known state and may \
+             be out of date (see `tidegate cluster status`)"
         );
     }
 }
@@ -192,7 +192,7 @@ fn format(s: &ClusterStatus) -> String {
     let older = s.members.iter().filter(|m| m.format.is_none_or(|format| format < newest));
     let older: Vec<_> = older.map(|m| m.node.as_str()).collect();
     match newest > s.format && !older.is_empty() {
-        true => format!("{}; moves to {newest} after the upgrade of {}", s.format, older.join(", ")),
+        true => format!("{}; will change to {newest} once you have upgraded {}", s.format, older.join(", ")),
         false => s.format.to_string(),
     }
 }
@@ -277,7 +277,10 @@ fn print_members(output: OutputFormat, members: &[MemberStatus]) -> Result<(), V
     });
     print_table(&header, rows)?;
     if members.iter().any(|member| member.leads) {
-        eprintln!("The Raft leader only coordinates changes; `tidegate group list` shows the active nodes.");
+        eprintln!(
+            "The Raft leader only coordinates changes, and need not be an active node; `tidegate group \
+             list` shows the active nodes."
+        );
     }
     Ok(())
 }
@@ -346,14 +349,17 @@ async fn remove_stolen(client: &ControlClient, output: OutputFormat, yes: bool, 
         let others = match away.is_empty() {
             true => String::new(),
             false => {
-                format!(" These unreachable members are also removed and must rejoin: {}.", away.join(", "))
+                format!(
+                    " These members are unreachable, so they will also be removed and must rejoin: {}.",
+                    away.join(", ")
+                )
             }
         };
         confirm(
             yes,
             &format!(
-                "Lock out {} (ID {}) and invalidate its cluster credentials? Unused join tokens are \
-                 revoked.{others}",
+                "Lock out {} (ID {}) and invalidate its cluster credentials? Unused join tokens will also \
+                 be revoked.{others}",
                 node.node, node.node_id
             ),
         )?;
@@ -373,8 +379,8 @@ async fn remove_stolen(client: &ControlClient, output: OutputFormat, yes: bool, 
         });
         silent.iter().for_each(|member| {
             text.push_str(&format!(
-                "{} has not answered since the CA was replaced; if it does not reconnect, remove it and join \
-                 it to the cluster again\n",
+                "{} has not answered since the CA was replaced; if that member does not reconnect, remove \
+                 it and then join it to the cluster again\n",
                 member.node
             ));
         });
@@ -411,8 +417,7 @@ async fn recover(client: &ControlClient, output: OutputFormat, yes: bool) -> Ver
     confirm(
         yes,
         &format!(
-            "Recover the cluster from {} alone, with {}? Members to be fenced \
-             (removed): {fenced}.",
+            "Recover the cluster from {} alone, with {}? These members will be removed: {fenced}.",
             preview.node,
             preview.policy_revision.map_or("no policy".to_owned(), |r| format!("policy revision {r}")),
         ),
@@ -420,8 +425,8 @@ async fn recover(client: &ControlClient, output: OutputFormat, yes: bool) -> Ver
     let done: Recovery = client.ask(question::RecoverCluster, &RecoverRequest { preview: false }).await?;
     print_value(output, &done, |Recovery { generation, node, .. }| {
         format!(
-            "cluster recovered as generation {generation}, with {node} as its only member; \
-             fenced members: {fenced}\n"
+            "cluster recovered as generation {generation}, with {node} as its only member; removed \
+             members: {fenced}\n"
         )
     })?;
     Ok(Exit::Ok)

@@ -38,7 +38,7 @@ pub(super) async fn list(client: &ControlClient, output: OutputFormat, query: &E
             }),
         )?,
     }
-    Ok(note_nodes(&list.unanswered_nodes, "events logged only by that node are not shown"))
+    Ok(note_nodes(&list.unanswered_nodes, "any events that only that node recorded are missing"))
 }
 
 /// Prints each event as it comes.

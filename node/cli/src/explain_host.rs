@@ -21,7 +21,7 @@ pub(super) async fn explain(client: &ControlClient, output: OutputFormat, asked:
     };
     let explained = client.ask(question::ExplainHost, &HostQuery { address }).await?;
     print_value(output, &explained, in_words)?;
-    Ok(note_nodes(&explained.unanswered_nodes, "its results are not shown"))
+    Ok(note_nodes(&explained.unanswered_nodes, "that node's results are not shown"))
 }
 
 fn in_words(it: &HostExplained) -> String {

@@ -161,7 +161,10 @@ pub(super) async fn clear(
     let cleared: GatewayCleared = client.ask(question::ClearGateway, &wanted).await?;
     match output {
         OutputFormat::Json => print_json(&cleared)?,
-        _ => print(&format!("closed {} federations and {} tunnels\n", cleared.federations, cleared.tunnels))?,
+        _ => print(&format!(
+            "closed {} federations (groups of apps that share a login) and {} tunnels\n",
+            cleared.federations, cleared.tunnels
+        ))?,
     }
     Ok(Exit::Ok)
 }

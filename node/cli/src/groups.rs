@@ -152,16 +152,18 @@ fn question(all: &GroupList, group: Option<u8>, to: Option<&str>) -> String {
     let mut nodes = groups().flat_map(|it| &it.nodes);
     let lost = match to.and_then(|to| nodes.find(|node| node.node == to)) {
         Some(node) if node.in_sync => {
-            "The target node is in sync, but sessions that changed in the last moment may break"
+            "The target node is in sync, but sessions that changed just before the failover may break"
         }
-        Some(_) => "The target node is NOT in sync: sessions that it does not have will break",
-        None => "Sessions that the target node does not have will break",
+        Some(_) => {
+            "The target node is NOT in sync: any session that has not been replicated to it will break"
+        }
+        None => "Any session that has not been replicated to the target node will break",
     };
     let unheard = groups().any(|it| it.nodes.iter().any(|node| node.role == GroupRole::Unheard));
     let both = match unheard {
         true => {
-            ". An unreachable node may still be running and be active too (split brain) until the nodes \
-             exchange heartbeats again"
+            ". An unreachable node may still be running. If so, two nodes may be active (split brain) \
+             until they exchange heartbeats again"
         }
         false => "",
     };
@@ -208,7 +210,7 @@ async fn accept(client: &ControlClient, output: OutputFormat, request: AcceptReq
     let open = it.open.iter().filter_map(|lack| Some(vec![lack.name()?, lack.to_string()]));
     let rows: Vec<_> = accepted.chain(open).collect();
     match rows.is_empty() {
-        true => print(&format!("{} has no differences from the other nodes to accept\n", it.node))?,
+        true => print(&format!("nothing to accept: {} does not differ from the other nodes\n", it.node))?,
         false => print_table(&["DIFFERENCE", "DETAILS"], rows)?,
     }
     Ok(Exit::Ok)
@@ -237,8 +239,8 @@ async fn drain(client: &ControlClient, output: OutputFormat, drained: bool) -> V
         };
         text = format!(
             "{} is drained, but is still the active node for group {}: {why}\n  \
-             help: the group moves as soon as this is fixed; to force the move, run `tidegate cluster \
-             failover --to NODE`\n",
+             help: the group will move as soon as you fix this problem; to force the move, run `tidegate \
+             cluster failover --to NODE`\n",
             it.node,
             held.join(", ")
         );

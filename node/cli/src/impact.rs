@@ -16,7 +16,7 @@ pub(super) async fn impact(client: &ControlClient, output: OutputFormat, node: O
         _ => print(&impact.members.iter().map(in_words).collect::<String>())?,
     }
     let suffers = impact.members.iter().any(|member| !member.problems.is_empty());
-    Ok(match note_nodes(&impact.unanswered_nodes, "its sessions are not counted") {
+    Ok(match note_nodes(&impact.unanswered_nodes, "that node's sessions are not counted") {
         Exit::Ok if suffers => Exit::Degraded,
         exit => exit,
     })
@@ -31,8 +31,11 @@ fn in_words(it: &MemberImpact) -> String {
     if let Some(sessions) = &it.sessions {
         text.push_str(&format!("  sessions   {} survive\n", sessions.go_on));
         for (count, why) in [
-            (sessions.kept_by_policy, "break: excluded from replication by the policy (`sync`)"),
-            (sessions.too_young, "break: too new to be replicated (`min_age_s`)"),
+            (
+                sessions.kept_by_policy,
+                "would break, because the policy excludes them from replication (`sync`)",
+            ),
+            (sessions.too_young, "would break, because they are too new to be replicated (`min_age_s`)"),
         ] {
             if count > 0 {
                 text.push_str(&format!("             {count} {why}\n"));

@@ -170,7 +170,7 @@ fn refuse_native_nft_rules() -> Result<(), VerbFailure> {
         Ok(Some(rule)) => Err(refusal(
             &rule,
             0,
-            "iptables-save may not show all of this rule",
+            "iptables-save may omit parts of this rule",
             Some("use --from nftables, which reads both nftables and iptables rules"),
         )),
         Err(error) => Err(refusal(&ruleset.name, error.line, &error.message, error.help.as_deref())),

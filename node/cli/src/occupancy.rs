@@ -22,7 +22,7 @@ pub(super) async fn occupancy(client: &ControlClient, output: OutputFormat) -> V
         print("\n")?;
         print_facts(&facts(&o, output))?;
     }
-    Ok(note_nodes(&o.unanswered_nodes, "the sessions that it owns are not counted"))
+    Ok(note_nodes(&o.unanswered_nodes, "that node's sessions are not counted"))
 }
 
 fn table(o: &ClusterOccupancy, output: OutputFormat) -> Result<(), VerbFailure> {

@@ -104,7 +104,8 @@ pub(super) fn note_unanswered(workers: &[u16]) -> Exit {
     }
     let list: Vec<String> = workers.iter().map(u16::to_string).collect();
     eprintln!(
-        "tidegate: no reply in time from worker {}, so the output is incomplete or out of date; see `tidegate status`",
+        "tidegate: worker {} did not reply in time, so the output is incomplete or out of date; see \
+         `tidegate status`",
         list.join(", ")
     );
     Exit::Degraded

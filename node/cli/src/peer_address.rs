@@ -45,8 +45,9 @@ pub(super) fn allocate(
         let first: IpNet = **pools.peek()?;
         let full = || {
             VerbFailure::usage(format!(
-                "the pool {first} has no free address: each one belongs to a peer, or is named by the policy, an address \
-                 list or a block\n  help: add another prefix to `pool`, or remove the references to former peers"
+                "the pool {first} has no free address. Every address is either assigned to a peer or still \
+                 referenced in the policy, an address list or a block\n  \
+                 help: add another prefix to `pool`, or remove the references to former peers"
             ))
         };
         Some(pools.find_map(free).ok_or_else(full))

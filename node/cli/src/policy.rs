@@ -48,8 +48,8 @@ pub(super) fn check(file: &Path, output: OutputFormat) -> VerbResult {
         let open: Vec<&str> = open.map(|zone| &*zone.name).collect();
         if !open.is_empty() {
             all.push_str(&format!(
-                "every service listening on the nodes is reachable from these zones: {}; set `services` in \
-                 a zone to restrict access\n",
+                "these zones can reach every service that runs on the firewall nodes: {}; to restrict \
+                 access, set `services` in each zone\n",
                 open.join(", ")
             ));
         }
@@ -69,7 +69,10 @@ pub(super) async fn unused(client: &ControlClient, output: OutputFormat, since: 
     let mut p: PolicyShow =
         client.ask(question::Policy, &PolicyQuery { usage: true, ..PolicyQuery::default() }).await?;
     let unanswered = note_unanswered(&p.unanswered_workers);
-    let exit = match note_nodes(&p.unanswered_nodes, "its rule usage is unknown, so no rules are listed") {
+    let exit = match note_nodes(
+        &p.unanswered_nodes,
+        "no rules are listed, because that node's hit counts are unknown",
+    ) {
         Exit::Ok => unanswered,
         exit => exit,
     };
@@ -92,8 +95,8 @@ pub(super) async fn unused(client: &ControlClient, output: OutputFormat, since: 
     print_table(&["FROM", "TO", "RULE", "ACTION", "LAST HIT"], rows)?;
     if young > 0 {
         eprintln!(
-            "omitted {young} of the rules: at least one node has not yet counted their hits for the \
-             whole period"
+            "omitted {young} of the rules, because their hit counters do not cover the whole period on \
+             every node"
         );
     }
     Ok(exit)

@@ -22,7 +22,7 @@ pub(super) fn reissue(config: &Path, output: OutputFormat) -> VerbResult {
             return Err(VerbFailure::error(format!(
                 "{} contains no node identity, so this node is not a cluster member\n  \
                  help: check `cluster.directory` in {}. If identity.json was lost, restore it, or remove \
-                 this node from the cluster and join it again",
+                 this node from the cluster and then rejoin",
                 path.display(),
                 config.file.display()
             )));

@@ -38,7 +38,9 @@ pub(super) fn release(control: &Path, interfaces: Vec<String>, output: OutputFor
         let table = ["delete", "table", "inet", "tidegate"];
         let _ = Command::new("nft").args(table).stderr(Stdio::null()).status();
         remove_unreachable_routes().map_err(|error| {
-            VerbFailure::error(format!("cannot remove the unreachable routes of tunnel prefixes: {error}"))
+            VerbFailure::error(format!(
+                "cannot remove the `unreachable` routes that were added for the tunnel prefixes: {error}"
+            ))
         })?;
     }
     let failed = |e: tidegate_xdp::error::PortError| VerbFailure::error(e.to_string());

@@ -294,7 +294,10 @@ pub(super) async fn show(client: &ControlClient, output: OutputFormat, id: &str,
     ]);
     if let Some(leaves) = &s.leaves {
         let plural = if leaves.len() == 1 { "leaf" } else { "leaves" };
-        facts.push(("multicast", format!("template with {} {plural}", leaves.len())));
+        facts.push((
+            "multicast",
+            format!("template session with {} {plural} (one leaf per outgoing interface)", leaves.len()),
+        ));
         facts.extend(leaves.iter().map(|leaf| ("leaf", leaf_text(leaf))));
     }
     if s.resource_manager {
@@ -351,7 +354,14 @@ pub(super) async fn summary(client: &ControlClient, output: OutputFormat, query:
         ("pending", s.pending.to_string()),
         ("invalidated", s.invalidated.to_string()),
         ("in drop", s.in_drop.to_string()),
-        ("no timeout", format!("{} ({} were refused `never` by the cap)", s.never, s.never_capped)),
+        (
+            "no timeout",
+            format!(
+                "{} (since startup, {} got a 32-day timeout instead of `never`, because too many sessions \
+                 already had no timeout)",
+                s.never, s.never_capped
+            ),
+        ),
         ("by protocol", list(&s.by_protocol)),
         ("by state", list(&s.by_state)),
         ("created", s.created.to_string()),
@@ -397,7 +407,7 @@ pub(super) async fn clear(
     if !yes || own_connection.is_some() {
         let preview = ClearRequest { query: query.clone(), all, preview: true, own_connection };
         let found: ClearReply = client.ask(question::ClearSessions, &preview).await?;
-        note_nodes(&found.unanswered_nodes, "the sessions that it owns are not counted");
+        note_nodes(&found.unanswered_nodes, "that node's sessions are not counted");
         if let Some(own) = &found.own_connection {
             eprintln!(
                 "tidegate: the sessions to clear include your own SSH connection: session {}, {} -> {}",
@@ -417,7 +427,7 @@ pub(super) async fn clear(
         rows.collect::<String>() + &format!("{} sessions cleared\n", reply.cleared)
     })?;
     let exit = note_unanswered(&reply.unanswered_workers);
-    Ok(exit.max(note_nodes(&reply.unanswered_nodes, "the sessions that it owns may not have been cleared")))
+    Ok(exit.max(note_nodes(&reply.unanswered_nodes, "that node's sessions may not have been cleared")))
 }
 
 /// Says on stderr which network a prefix with host bits is taken for: the host alone may be meant.
@@ -441,7 +451,7 @@ fn with_host_bits(prefix: &str) -> Option<IpNet> {
 
 /// Says on stderr who stayed silent, and makes the verb end as degraded.
 fn note_silent(workers: &[u16], nodes: &[UnansweredNode]) -> Exit {
-    note_unanswered(workers).max(note_nodes(nodes, "the sessions that it still owns are not included"))
+    note_unanswered(workers).max(note_nodes(nodes, "any sessions that the node still owns are not included"))
 }
 
 pub(super) fn note_nodes(nodes: &[UnansweredNode], what: &str) -> Exit {

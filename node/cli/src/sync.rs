@@ -22,7 +22,10 @@ pub(super) async fn status(client: &ControlClient, output: OutputFormat) -> Verb
     if output == OutputFormat::Wide {
         facts.push((
             "idle queries",
-            format!("{} sessions await a reply from peers before expiring", s.asking),
+            format!(
+                "{} idle sessions will not expire until peers report whether they have seen traffic",
+                s.asking
+            ),
         ));
         facts.push(("daemon stalls", s.pauses.to_string()));
         facts.push(("counters", counts(&s.counters)));
@@ -159,7 +162,7 @@ pub(super) async fn verify(client: &ControlClient, output: OutputFormat) -> Verb
     }
     if !v.agree {
         text.push_str(&format!(
-            "{} sessions differ, in {} of 1024 buckets\n  \
+            "{} sessions differ between the nodes (in {} of 1024 hash buckets)\n  \
              help: run `tidegate sync resync` to replicate all sessions again\n",
             v.differing.len(),
             v.differing_buckets

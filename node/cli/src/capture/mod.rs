@@ -41,7 +41,8 @@ pub(super) async fn capture(
     let to_stdout = write == Path::new("-");
     if to_stdout && (io::stdout().is_terminal() || output == OutputFormat::Json) {
         return Err(VerbFailure::usage(
-            "cannot write packets to stdout (-w -) if stdout is a terminal or -o json is set\n  \
+            "`-w -` writes packets to stdout, so it cannot be used with -o json or when stdout is a \
+             terminal\n  \
              help: specify a file, or add `| tshark -r -`",
         ));
     }

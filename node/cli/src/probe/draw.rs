@@ -110,7 +110,7 @@ pub(super) fn text(report: &ProbeReport, output: OutputFormat, lines: usize) -> 
     let rows = flows.iter().take(room).map(|flow| shown.iter().map(|(_, cell)| cell(flow)).collect());
     let mut text = head.join("\n") + "\n" + &table(&header, rows);
     if let Some(more) = flows.len().checked_sub(room).filter(|more| *more > 0) {
-        text += &format!("and {more} more with shorter gaps\n");
+        text += &format!("and {more} more flows with shorter gaps\n");
     }
     text
 }

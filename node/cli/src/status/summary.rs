@@ -86,7 +86,9 @@ fn cluster(cluster: &ClusterStatus) -> Vec<Line> {
     ];
     if let Some(pending) = &cluster.policy.pending {
         let (revision, left) = (pending.revision, duration(Some(pending.remaining_s)));
-        let text = format!("revision {revision} is rolled back in {left} without `tidegate policy confirm`");
+        let text = format!(
+            "revision {revision} will be rolled back in {left} unless you run `tidegate policy confirm`"
+        );
         lines.push(line("unconfirmed", text));
     }
     if let Some(revision) = cluster.policy.fell_back_from {

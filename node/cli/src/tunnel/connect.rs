@@ -49,7 +49,10 @@ pub(super) async fn connect(
         eprintln!("tidegate: cannot restore the DNS settings, which still point to the tunnel: {e}");
     }
     if let Err(e) = session.network.remove().await {
-        eprintln!("tidegate: cannot remove the route to the gateway, which stays until the next start: {e}");
+        eprintln!(
+            "tidegate: cannot remove the route to the gateway: {e}; the route remains until the client \
+             next starts"
+        );
     }
     result
 }

@@ -79,15 +79,15 @@ impl Resolver {
         let set = match Manager::of_machine() {
             Some(Manager::Resolved) => self.tell_resolved(servers, search).map(|()| None),
             Some(Manager::Resolvconf { by_domain }) => {
-                let all = "resolv.conf does not support split DNS, so the DNS servers behind the tunnel \
-                           receive every query from this host";
+                let all = "resolv.conf does not support split DNS, so this host sends all of its DNS \
+                           queries through the tunnel";
                 let note = (!by_domain && !search.is_empty()).then_some(all);
                 self.tell_resolvconf(&servers, search, by_domain).map(|()| note)
             }
             None => Err(io::Error::other(format!(
-                "/etc/resolv.conf is not managed by systemd-resolved or resolvconf, and does not support \
-                 split DNS by itself. Install systemd-resolved, or add `nameserver {}` to that file to use \
-                 the tunnel for all queries",
+                "split DNS needs systemd-resolved or resolvconf, but /etc/resolv.conf is not managed by \
+                 either. Install systemd-resolved. Alternatively, add `nameserver {}` to /etc/resolv.conf, \
+                 which sends all queries through the tunnel",
                 servers[0]
             ))),
         };

@@ -48,7 +48,13 @@ pub(super) fn picture(report: &DrillReport) -> String {
     // Bars that leave the first picture are whole in the second one.
     let long_flows = if gap_max <= near.end { &[][..] } else { &flows };
     figure("The start of the drill, enlarged", &near, &takeover, &flows, None)
-        + &figure("The whole drill, with the enlarged part shaded", &whole, &marks, long_flows, Some(&near))
+        + &figure(
+            "The whole drill; shading marks the part that is enlarged",
+            &whole,
+            &marks,
+            long_flows,
+            Some(&near),
+        )
 }
 
 /// When the last of these happened.

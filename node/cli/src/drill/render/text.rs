@@ -147,7 +147,9 @@ pub(super) fn sessions(report: &DrillReport) -> String {
         (0, _) if report.verdict == DrillVerdict::Running => return "not known yet".to_owned(),
         (0, _) => return "none were tracked".to_owned(),
         // If they had all ended, there would be reasons.
-        (_, 0) if lost.is_empty() => return format!("{before} before the drill, not counted afterwards"),
+        (_, 0) if lost.is_empty() => {
+            return format!("{before} were open before the drill; no count was taken afterwards");
+        }
         _ => {}
     }
     let ended: Vec<&LostSessions> = lost.iter().filter(|entry| entry.cause != UNKNOWN_CAUSE).collect();
