@@ -91,7 +91,8 @@ impl ImportReport {
         if let Some(first) = lost.first() {
             let more = if lost.len() > 1 { format!(" and {} more", lost.len() - 1) } else { String::new() };
             let said = format!(
-                "Deny rules that were widened during import shadow these later permit rules: {first}{more}"
+                "Some deny rules were made broader during import, and now shadow these later permit rules: \
+                 {first}{more}"
             );
             self.remarks.push(said);
         }
@@ -161,12 +162,12 @@ impl fmt::Display for ImportSummary<'_> {
             findings.iter().partition(|finding| finding.effect == Effect::Missing);
         self.section(
             f,
-            "Rules that were changed or skipped, so that traffic that was denied stays denied:",
+            "These rules were changed or skipped so that previously denied traffic stays denied:",
             &changed,
         )?;
         self.section(
             f,
-            "Features that affect traffic and are not imported, or behave differently:",
+            "These features affect traffic, but are not imported or behave differently in Tidegate:",
             &missing,
         )?;
         write!(f, "Imported {contents} from {lines_taken} line{}", if *lines_taken == 1 { "" } else { "s" })?;

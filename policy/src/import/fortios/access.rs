@@ -75,8 +75,9 @@ pub(super) fn write<'t>(
     }
     let ssh: &str = if has_ssh { "" } else { ". No zone allows SSH" };
     out.report.remarks.push(format!(
-        "Access to the nodes is limited to what `allowaccess` (IPv4), `ip6-allowaccess` (IPv6) and \
-         trusted hosts permit; add routing protocols, DNS and similar services to `services`{ssh}"
+        "The nodes themselves accept only the traffic that `allowaccess` (IPv4), `ip6-allowaccess` (IPv6) \
+         and the trusted hosts permit. To allow routing protocols, DNS or similar services, add them to \
+         `services`{ssh}"
     ));
 }
 
@@ -118,8 +119,8 @@ impl<'t> Restrictions<'t> {
         let label: String = format!("{} over {} (zone {})", service.name, self.family.name(), zone.name);
         let obstacle: Option<Doubt> = if allowing.len() < lists.len() {
             let reason: String = format!(
-                "`set {key}` differs between the interfaces or secondary IPs of zone {}, so services that \
-                 only some of them allow are closed",
+                "the interfaces or secondary IPs of zone {} have different `set {key}` lists; a service is \
+                 closed unless it is in every list",
                 zone.name
             );
             Some(Doubt::new(first.line_of(key), reason))
@@ -160,8 +161,8 @@ impl<'t> Restrictions<'t> {
         let key: &str = service.port_key?;
         let port: &str = global.word(key).filter(|port| port.parse() != Ok(service.port))?;
         let reason: String = format!(
-            "`set {key} {port}` changes the port, so the service is closed; add the port that the nodes \
-             use to `services`"
+            "`set {key} {port}` moves this service to a non-default port, so the service stays closed; to \
+             open it, list its port on the nodes in `services`"
         );
         Some(Doubt::new(global.line_of(key), reason))
     }
@@ -184,8 +185,8 @@ impl<'t> Restrictions<'t> {
             is_for_zone && denied.iter().flat_map(|one| &one.terms).any(|one| one.common(term).is_some())
         })?;
         let reason: String = format!(
-            "entry {} of `config {}` may deny access to the firewall, so the services are closed; add \
-             them to `services` with the permitted sources",
+            "entry {} of `config {}` may deny access to the firewall itself, so the affected services stay \
+             closed; to open them, list them in `services` with their permitted source addresses",
             deny.entry.name, deny.table
         );
         Some(Doubt::new(deny.entry.line, reason))

@@ -196,7 +196,7 @@ impl<'t> Addresses<'t> {
                 let said =
                     format!("address group {name} contains itself or is nested more than {DEPTH_MAX} deep");
                 return Err(ImportRefusal::new(entry.line, said)
-                    .help("remove the group from the member group that contains it"));
+                    .help("check the group's members, and remove the member that leads back to this group"));
             }
             (_, Some(entry)) => self.group(family, entry, depth)?,
             _ if name == "all" => Address::exact(name, vec![family.all()]),
@@ -265,7 +265,8 @@ impl<'t> Addresses<'t> {
             return Ok(());
         }
         let said = format!(
-            "with this object, the addresses and groups expand to more than {WORK_MAX} prefixes in total"
+            "the addresses and address groups expand to more than {WORK_MAX} prefixes in total; the limit \
+             was reached at this object"
         );
         Err(ImportRefusal::new(line, said)
             .help("use large groups directly in policies instead of nesting them in other groups"))

@@ -41,9 +41,10 @@ use session_ttl::TtlBlocks;
 use std::collections::BTreeSet;
 use tables::{Tables, Vdom};
 
-const ONLY_TTL: &str = "without firewall policies, the import covers only `config system session-ttl`";
-const OTHER: &str =
-    "the import covers only the policies, the objects they use and `config system session-ttl` of one VDOM";
+const ONLY_TTL: &str =
+    "the file has no firewall policies, so the import covers only `config system session-ttl`";
+const OTHER: &str = "the import covers one VDOM, and only its policies, the objects that they use, and \
+     `config system session-ttl`";
 /// Groups within groups, at most.
 const DEPTH_MAX: usize = 32;
 

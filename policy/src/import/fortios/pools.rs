@@ -71,8 +71,10 @@ impl WrittenPools {
         let Pool { entry, range } = pool;
         if let Some((other, name)) = self.overlapping(range) {
             if other != range {
-                let said =
-                    format!("{} overlaps with pool {name}, so its flows use that pool instead", entry.name);
+                let said = format!(
+                    "pool {0} overlaps with pool {name}, so flows use pool {name} instead of pool {0}",
+                    entry.name
+                );
                 out.lacks(&Doubt::new(entry.line, said));
             }
             return Some(name);
@@ -80,8 +82,8 @@ impl WrittenPools {
         let used: usize = self.all.iter().map(|(range, _)| range.span() as usize + 1).sum();
         if self.all.len() == NAT_TABLES_MAX || used + range.span() as usize >= NAT_ADDRESSES_MAX {
             let said = format!(
-                "pool {} exceeds the limit of {NAT_TABLES_MAX} pools or {NAT_ADDRESSES_MAX} addresses in \
-                 total; its flows use the interface address instead",
+                "pool {} is not imported, so its flows use the interface address instead; a policy can have \
+                 at most {NAT_TABLES_MAX} pools, with {NAT_ADDRESSES_MAX} addresses in total",
                 entry.name
             );
             out.lacks(&Doubt::new(entry.line, said));

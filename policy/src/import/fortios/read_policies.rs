@@ -89,12 +89,12 @@ impl<'t, 'o> PolicyReader<'t, 'o> {
             let policies = if count == 1 { "1 policy".to_owned() } else { format!("{count} policies") };
             let said = match self.without_inspection {
                 true => format!(
-                    "Traffic of {policies} is now permitted without inspection. Security profiles not \
-                     imported: {kinds}"
+                    "Traffic that matches {policies} is now permitted without inspection. These security \
+                     profiles were not imported: {kinds}"
                 ),
                 false => format!(
-                    "Traffic of {policies} with security profiles is denied. Use --without-inspection to \
-                     permit it without: {kinds}"
+                    "Security profiles are not supported, so traffic that matches {policies} is now denied. \
+                     Use --without-inspection to permit this traffic without these profiles: {kinds}"
                 ),
             };
             out.report.remarks.insert(0, said);

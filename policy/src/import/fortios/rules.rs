@@ -137,8 +137,9 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
         let before = self.out.draft.rule.len();
         let mut doubts = Vec::new();
         if policy.match_vip == MatchVip::Perhaps {
-            let said = "whether a deny policy matches VIPs depends on the FortiOS release, and the file \
-                has no `#config-version` line or `set match-vip`";
+            let said = "cannot tell whether this deny policy applies to VIPs: the policy has no `set \
+                 match-vip`, and the default depends on the FortiOS release, which is unknown because the \
+                 file has no `#config-version` line";
             doubts.push(Doubt::new(policy.entry.line, said));
         }
         let is_widened = policy.is_widened || !doubts.is_empty();
@@ -194,8 +195,8 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
         if !live.is_empty() {
             let servers = live.iter().flat_map(|(_, target)| target.servers.nets()).collect();
             let destination = self.out.addresses(&[Prefixes::new("vip-servers", servers)]);
-            let said = "Internal hosts can reach a VIP (hairpin NAT) only if its `extintf` is `any` and a \
-                policy from their zone uses the VIP";
+            let said = "Internal hosts can reach a VIP (hairpin NAT) only if the VIP has `extintf` set to \
+                 `any`, and a policy from the hosts' zone uses the VIP";
             self.out.report.remarks.push(said.to_owned());
             let said = "denies all VIP traffic that the rules above do not permit";
             self.push(DraftRule {
@@ -219,7 +220,7 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
                     &vip.entry.name,
                     (from, ANY),
                     "deny",
-                    "denies traffic to this VIP that no destination NAT rule translates",
+                    "denies traffic to this VIP unless a destination NAT rule translates the traffic",
                 );
                 rule.destination = self.out.addresses(&[Prefixes::new("", range.nets())]);
                 rule.application = self.out.applications(std::slice::from_ref(&service));
@@ -273,8 +274,8 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
         let entry = policy.entry;
         if self.out.draft.rule.len() + part.from.len() * policy.to.len() > RULES_MAX {
             let said = format!(
-                "this policy exceeds the limit of {RULES_MAX} rules (each pair of interfaces needs its \
-                 own rule)"
+                "importing this policy would bring the total to more than {RULES_MAX} rules, which is the \
+                 limit (each pair of interfaces needs its own rule)"
             );
             return Err(ImportRefusal::new(entry.line, said)
                 .help("group interfaces into zones with `config system zone`"));

@@ -51,8 +51,9 @@ pub(super) fn write<'t>(
     if let Some(first) = tables.get(NAT_TABLES_MAX) {
         let Table { from, to, line, .. } = first;
         let said = format!(
-            "source NAT needs more than {NAT_TABLES_MAX} rules; flows from {from} to {to} and between the \
-             remaining zone pairs are forwarded untranslated"
+            "source NAT needs more than the limit of {NAT_TABLES_MAX} rules, so the rest are skipped, \
+             starting with a rule from {from} to {to}; flows that match the skipped rules are forwarded \
+             untranslated"
         );
         out.lacks(&Doubt::new(*line, said));
         tables.truncate(NAT_TABLES_MAX);
@@ -147,8 +148,8 @@ fn of_pair<'t>(
         };
         if !rivals.is_empty() {
             let said = format!(
-                "source NAT cannot depend on the service, so flows of {} may get the source NAT setting \
-                 of {}",
+                "Tidegate's source NAT rules cannot match on the service, so flows that match {} may be \
+                 translated as if they matched {}",
                 loser.name, winner.name
             );
             out.report.finding(loser.line, &said, Effect::Missing, Some(&loser.name));
@@ -165,8 +166,8 @@ fn of_pair<'t>(
     }
     if let Some((table, _)) = own[..own.len() - alike].get(COMPARED_MAX) {
         let said = format!(
-            "too many policies from {from} to {to} differ in source NAT; {} and later policies get the \
-             source NAT setting of the last policy",
+            "too many policies from {from} to {to} have different source NAT settings; from {} onwards, \
+             they all use the setting of the last of these policies",
             table.name
         );
         out.lacks(&Doubt::new(table.line, said));
@@ -252,7 +253,7 @@ fn of_interface(table: &Table<'_>, zones: &Zones<'_>, pools: &WrittenPools, out:
     };
     if range.span() > 0 || fixed.len() > 1 {
         let said = format!(
-            "an interface address of zone {} belongs to pool {pool}, so flows use that pool instead of \
+            "pool {pool} contains an interface address of zone {}, so source NAT uses the pool instead of \
              the interface address",
             table.to
         );

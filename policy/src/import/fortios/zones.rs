@@ -112,8 +112,8 @@ impl<'t> Zones<'t> {
         }
         if zones.all.len() > ZONES_MAX {
             let said = format!(
-                "the configuration needs {} zones, counting one for each interface outside a zone, but \
-                 the limit is {ZONES_MAX}",
+                "the configuration needs {} zones, but the limit is {ZONES_MAX}; each interface that is not \
+                 in a zone counts as one zone",
                 zones.all.len()
             );
             return Err(
@@ -215,8 +215,8 @@ impl<'t> Zones<'t> {
         }
         if !addresses.is_empty() {
             let said = "Public addresses were imported as virtual addresses of a [[group]], not as \
-                interface addresses. The port names in the group are FortiOS interface names: replace \
-                them with your [[port]] names";
+                 interface addresses. The group still uses the FortiOS interface names: replace them with \
+                 your [[port]] names";
             out.report.remarks.push(said.to_owned());
             out.draft.group.push(DraftGroup { id: 1, addresses });
         }

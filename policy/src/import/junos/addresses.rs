@@ -318,7 +318,8 @@ impl<'a, 't> Books<'a, 't> {
                 format!("that expands to more than {WILDCARD_PREFIXES_MAX} prefixes")
             }
             None => format!(
-                "that exceeds the limit of {ALL_WILDCARD_PREFIXES_MAX} prefixes for all wildcards together"
+                "that does not fit: together, all wildcards may expand to at most \
+                 {ALL_WILDCARD_PREFIXES_MAX} prefixes"
             ),
             Some(left) => {
                 self.wildcard_prefixes_left = left;

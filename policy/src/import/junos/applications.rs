@@ -247,8 +247,8 @@ impl<'a, 't> JunosApplications<'a, 't> {
             maybe.into_iter().partition(|term| term.destination_port.is_some());
         if !icmp.is_empty() {
             let why = format!(
-                "application {name} may match all ICMP types: deny rules match all types, permit rules \
-                 only echo requests"
+                "application {name} may match all ICMP types: imported deny rules match all types, but \
+                 imported permit rules match only echo requests"
             );
             app.doubts.push(UnknownPart { is_minor: true, ..UnknownPart::new(0, why) });
             app.possibly.insert(Wider::Terms(format!("{name}-all"), icmp));
@@ -265,16 +265,17 @@ impl<'a, 't> JunosApplications<'a, 't> {
         }
         if !releases.is_empty() {
             let why = format!(
-                "application {name} has additional ports in some Junos releases: deny rules include those \
-                 ports, permit rules do not"
+                "application {name} has additional ports in some Junos releases: imported deny rules \
+                 include the additional ports, but imported permit rules do not"
             );
             app.doubts.push(UnknownPart { is_minor: true, ..UnknownPart::new(0, why) });
             app.possibly.insert(Wider::Terms(format!("{name}-other-releases"), releases));
         }
         if !rpc.is_empty() {
             let why = format!(
-                "application {name} uses dynamic RPC ports: deny rules match the whole protocol, permit \
-                 rules omit those ports; remove the application from the policy, or list the ports"
+                "application {name} uses dynamic RPC ports. Imported deny rules block the whole protocol, \
+                 and imported permit rules do not open the dynamic ports. Remove the application from the \
+                 policy, or list its ports"
             );
             app.doubts.push(UnknownPart::new(0, why));
             app.possibly.extend(rpc.into_iter().map(|term| Wider::Protocol(term.protocol)));

@@ -123,8 +123,10 @@ impl<'t> BracesReader<'t> {
                 // Who writes filters by a program marks them so; the file holds the whole part.
                 "protect:" | "replace:" => {}
                 "delete:" | "rename:" | "insert:" => {
-                    let said =
-                        format!("`{tag}` modifies an existing configuration, which is not in the file");
+                    let said = format!(
+                        "`{tag}` describes a change to an existing configuration, but the file does not \
+                         contain that configuration"
+                    );
                     return Err(ImportRefusal::new(self.line, said)
                         .help("apply the change on the device, then export with `show configuration`"));
                 }

@@ -117,7 +117,7 @@ pub(super) fn read(text: &str) -> Result<(WordTree<'_>, ReadCommands), ImportRef
     }
     for (line, path) in std::mem::take(&mut session.early) {
         if follow(&mut session.tree, START, &path, Touch::Find)?.is_some() {
-            let said = "this line deactivates a statement that is only set on a later line";
+            let said = "this line deactivates a statement that is not set until a later line";
             return Err(ImportRefusal::new(line, said).help("move this line after the `set` command"));
         }
         session.read.idle.push(line);

@@ -75,8 +75,8 @@ pub(super) fn write(
             let lost: BTreeSet<&str> = its.difference(&common).map(|(service, _)| *service).collect();
             let lost: String = Vec::from_iter(lost).join(", ");
             let said = format!(
-                "`services` applies to a whole zone, so these services, which {} allows but other \
-                 interfaces of zone {} do not, are denied: {lost}",
+                "interface {} allows some services that other interfaces of zone {} do not. Tidegate's \
+                 `services` list applies to a whole zone, so these services are denied: {lost}",
                 tree.word(interface),
                 tree.word(zone)
             );
@@ -119,8 +119,9 @@ fn unfiltered(
             continue;
         };
         let reason: String = format!(
-            "{} is not evaluated and may deny access to the firewall, so the services are closed; add \
-             them to `services` with the permitted sources",
+            "{} may deny access to the firewall itself, and the import does not evaluate it. The affected \
+             services stay closed; to open them, list them in `services` with their permitted source \
+             addresses",
             filter.description
         );
         let label: String = format!("{service} over {version} (zone {zone})");

@@ -61,8 +61,8 @@ const INNER: [&str; 13] = [
 ];
 const EXPORT: &str =
     "export the configuration with `show configuration | display set` or `show configuration`";
-const OTHER: &str =
-    "the import covers only security flow, zones, address books, policies, NAT and applications";
+const OTHER: &str = "the import covers only `security flow` settings, zones, address books, policies, NAT \
+     and applications";
 const INACTIVE: &str = "the statement is deactivated";
 
 /// Which reading of something that is not wholly known a rule takes.

@@ -9,12 +9,12 @@ use super::terms;
 use super::tree::{Id, ROOT, WordTree};
 
 const NO_IPSEC: &str = "the setting applies to GRE and IPsec tunnels, which Tidegate does not terminate";
-const ONE_HELPER: &str = "Tidegate has only an FTP ALG, which has no such setting";
+const ONE_HELPER: &str = "Tidegate's only ALG is the FTP ALG, and it does not have this setting";
 /// Values of `application-protocol` that let no further flow pass.
 const LABELS: [&str; 9] = ["none", "http", "https", "imap", "imaps", "pop3", "smtp", "ssh", "telnet"];
-pub(super) const FTP_OFF: &str = "the FTP ALG is disabled in Junos, but Tidegate applies it to rules for \
-    application `any` or `tcp-any`; to disable it, add an earlier rule whose application matches TCP port \
-    21 and has `alg = \"ignore\"`";
+pub(super) const FTP_OFF: &str = "the FTP ALG is disabled in Junos, but Tidegate uses the ALG in rules for \
+     application `any` or `tcp-any`. To disable the ALG, define an application for TCP port 21 with `alg = \
+     \"ignore\"`, and use that application in an earlier rule";
 
 /// Whether the source forwards no IPv6: it says so, or says nothing of IPv6 at all.
 pub(super) fn is_ipv4_only(tree: &WordTree<'_>, top: Id) -> bool {
@@ -153,8 +153,8 @@ pub(super) fn tell_missing(tree: &WordTree<'_>, top: Id, report: &mut ImportRepo
     }
     let mut policies = tree.below(top, &["security", "policies", "from-zone"]);
     if let Some(own) = policies.find_map(|from| tree.at(from, &["to-zone", HOST])) {
-        let said = "policies for traffic to the firewall itself (`junos-host`) are not imported; the \
-            `services` of each zone control that traffic";
+        let said = "policies for traffic to the firewall itself (`junos-host`) are not imported; in \
+             Tidegate, each zone's `services` list controls that traffic";
         report.finding(tree.line(own), said, Effect::Missing, None);
     }
     let applications = tree.said(top, &["applications", "application"]);

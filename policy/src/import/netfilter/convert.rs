@@ -106,8 +106,8 @@ fn filter(
         let further = pass(walker, packets, hooks)?;
         for place in closing(&list, &further, view.work)? {
             let why = format!(
-                "the ruleset drops the {what} of some flows, so Tidegate denies those flows from the \
-                 first packet"
+                "for some flows, the ruleset accepts the first packet but drops the {what}; Tidegate denies \
+                 these flows entirely"
             );
             walker.report.finding(place, &why, Effect::DeniesMore, Some(walker.ruleset.name(place)));
         }
@@ -161,14 +161,14 @@ fn open_families(walker: &mut Walker<'_>, hook: Hook, known: &[IpFamily]) -> Ran
             && !is_filtered(family)
             && (hook == Hook::Forward || is_filtered(IpFamily::V4))
         {
-            "the ruleset does not filter IPv6, and this unrestricted access is not imported; add rules if \
-             you use IPv6"
+            "the ruleset does not filter IPv6, but the imported policy denies this traffic; add permit \
+             rules if you use IPv6"
                 .to_owned()
         } else {
             if !is_filtered(family) && hook == Hook::Forward {
                 let said = format!(
-                    "The ruleset does not filter forwarded {name} traffic, so the imported policy also \
-                     permits it"
+                    "The ruleset does not filter forwarded {name} traffic, so the imported policy permits \
+                     all such traffic too"
                 );
                 walker.report.remarks.push(said);
             }

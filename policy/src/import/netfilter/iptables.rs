@@ -24,8 +24,8 @@ pub(super) fn read(text: &str, file: usize, ruleset: &mut Ruleset) -> Result<Vec
                     .any(|table| !table.is_saved && comment.contains(&format!("`{}'", table.name)))
             {
                 let said = "this table was modified with nft, and iptables-save cannot show it";
-                let help: &str = "save the output of `nft -j list ruleset`, and import with --from \
-                    nftables, giving that file before this one";
+                let help: &str = "save the output of `nft -j list ruleset` to a file. Then import both \
+                     files with --from nftables, and list the nft file first";
                 return Err(ImportRefusal::new(number, said).help(help));
             }
             if comment.contains("iptables-legacy tables present")

@@ -167,7 +167,7 @@ impl View<'_> {
             {
                 vec![(
                     self.all.clone(),
-                    Some("the rule matches on connection state in a chain that runs before conntrack".into()),
+                    Some("the rule matches on connection state, but its chain runs before conntrack".into()),
                 )]
             }
             Test::State { new, established } => {

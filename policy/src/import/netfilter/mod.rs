@@ -64,13 +64,13 @@ pub(super) fn import(vendor: Vendor, text: &str, options: &Options<'_>) -> Resul
         let said = format!("the ruleset needs more {}", too_large.of);
         let help = match too_large.of {
             rules::SERVICES => {
-                "import the ruleset without the chain or table that bans addresses at the `input` hook; \
-                 that table can stay on the node"
+                "if a chain or table bans addresses at the `input` hook, leave it out of the import; you \
+                 can keep using that table on the node"
             }
             _ => {
-                "the size grows with several base chains on one hook, `return` rules, and zones whose \
-                 interfaces have different rules; merge the chains, put addresses and ports into sets, or \
-                 give each interface its own zone"
+                "merge the chains, put addresses and ports into sets, or give each interface its own zone. \
+                 Three things make the import larger: several base chains on one hook, `return` rules, and \
+                 zones whose interfaces have different rules"
             }
         };
         ruleset.refusal(too_large.at, &said).help(help)
@@ -105,19 +105,19 @@ fn advise(draft: &Draft, zones: &Zones, options: &Options<'_>, report: &mut Impo
         }
     }
     if !draft.nat_pool.is_empty() && zones.own().is_none() {
-        let said = "If a [[nat_pool]] contains an interface address, import again with --address: the \
-            node also needs ports on that address for its own connections";
+        let said = "If a [[nat_pool]] contains an interface address, import again and specify that address \
+             with --address. The node needs some ports on that address for its own connections";
         report.remarks.push(said.to_owned());
     }
     if nat::says_interface(draft) {
-        let said = "NAT rules use \"interface\", which works only on a standalone node. In a cluster, use \
-            a virtual address of a [[group]] instead";
+        let said = "The imported NAT rules use \"interface\" (the interface's own address), which works \
+             only on a standalone node. In a cluster, use a virtual address of a [[group]] instead";
         report.remarks.push(said.to_owned());
     }
     if !draft.destination_nat.is_empty() {
         report.remarks.push(
-            "A local process that listens on a forwarded port takes precedence: it receives the \
-             connections instead of the server"
+            "If a process on the node listens on a forwarded port, connections go to that process and are \
+             not forwarded to the server"
                 .to_owned(),
         );
     }

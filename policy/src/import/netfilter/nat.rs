@@ -111,8 +111,8 @@ impl NatWriter<'_> {
             let flows = if hides && !is_v6 { wider } else { decision.flows.clone() };
             let is_wider = flows != decision.flows;
             let why = decision.doubt.as_deref().or(lost).or(is_wider.then_some(
-                "this drop precedes a port forward and was widened, because destination NAT can match \
-                 only on zone, addresses, protocol and destination port",
+                "this drop rule now blocks more traffic. It comes before a port forward, and Tidegate's \
+                 destination NAT can match only on zone, addresses, protocol and destination port",
             ));
             self.name_denial(decision, why, report);
             for flows in reaching(list, i, flows, self.work)? {
@@ -345,7 +345,7 @@ impl NatWriter<'_> {
         if self.pools.iter().any(|((a, b), _)| *a <= last && first <= *b)
             || taken + last - first >= NAT_ADDRESSES_MAX as u128
         {
-            return Err("NAT pools cannot overlap or contain more than 65536 addresses in total");
+            return Err("NAT pools must not overlap, and together they can contain at most 65536 addresses");
         }
         let name = self.names.name(&format!("pool-{}", numbers::to_address(first)), |_| true);
         let pool =

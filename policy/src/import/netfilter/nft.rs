@@ -74,8 +74,8 @@ pub(super) fn documents(source: &str) -> Result<Vec<Value>, ImportRefusal> {
                 let line = source[..at].matches('\n').count() + error.line();
                 let refusal = match error.is_eof() {
                     true => ImportRefusal::new(line as u32, "the JSON is truncated").help(format!(
-                        "{EXPORT}. Old versions of nft stop printing at a dormant table; delete that \
-                         table first"
+                        "{EXPORT}. Old versions of nft cut off the output when they reach a dormant \
+                         (disabled) table; if you have such a table, delete it first"
                     )),
                     false => {
                         ImportRefusal::new(line as u32, format!("invalid JSON at column {}", error.column()))

@@ -147,7 +147,8 @@ impl<'j> NamedObjects<'j> {
         let flags = set["flags"].to_string();
         if self.filled.contains(name) || flags.contains("timeout") || flags.contains("dynamic") {
             missing.push(format!(
-                "set {name} is dynamic and is imported as a snapshot; later changes are not tracked"
+                "set {name} is dynamic, but the import is a one-time copy; later changes to the set do not \
+                 reach the policy"
             ));
         }
         Ok((set.get("elem").map_or(&[][..], list), Some(name)))

@@ -19,7 +19,8 @@ const SERVICES_MAX: usize = 256;
 /// Sources of the services of all zones.
 const SERVICE_PREFIXES_MAX: usize = 100_000;
 /// What a ruleset needs too many of if its input chains have long lists of addresses.
-pub(super) const SERVICES: &str = "services or service source prefixes than a policy can hold";
+pub(super) const SERVICES: &str =
+    "entries in `services`, or more source prefixes for those entries, than a policy can hold";
 const DESCRIPTION_BYTES_MAX: usize = 255;
 const UNUSED: &str = "no hits in the original ruleset";
 const MIXED_ZONE: &str =
@@ -98,14 +99,16 @@ impl RuleWriter<'_> {
         }
         if !closed.is_empty() {
             self.report.remarks.push(format!(
-                "These widened rules now deny everything that reaches them: {}",
+                "These deny rules were made broader during import, and now deny all traffic that reaches \
+                 them: {}",
                 closed.join(", ")
             ));
         }
         if !unused.is_empty() {
             let count = unused.len();
             let said = format!(
-                "Rules with a packet counter of zero: {count}. Their descriptions begin with \"{UNUSED}\""
+                "Number of rules whose packet counter is zero: {count}. In the imported policy, their \
+                 descriptions begin with \"{UNUSED}\""
             );
             self.report.remarks.push(said);
             self.report
@@ -206,7 +209,7 @@ impl RuleWriter<'_> {
             return Ok(list);
         }
         let said = "The ruleset exceeds the policy limits, so adjacent rules with the same action were \
-            merged under the name of the first rule";
+             merged. Each merged rule has the name of its first original rule";
         self.report.remarks.push(said.to_owned());
         let is_unused =
             |decision: &Decision| self.ruleset.place(decision.place).is_some_and(|p| p.packets == Some(0));

@@ -10,11 +10,11 @@ use super::ruleset::{Chain, Rule, Ruleset, Table, Target};
 use serde_json::Value;
 use std::collections::BTreeSet;
 
-const MISMATCH: &str = "the JSON does not fully show rules created by iptables, and the iptables-save \
-    output does not match this chain";
+const MISMATCH: &str = "this chain differs between the nftables JSON and the iptables-save output; the \
+     import needs both, because the JSON does not fully show rules that iptables created";
 const MISMATCH_HELP: &str = "save the output of `nft -j list ruleset`, `iptables-nft-save -c` and \
-    `ip6tables-nft-save -c` while the rules are not changing. If the error persists, move the rules \
-    created by nft to a table with a different name";
+     `ip6tables-nft-save -c` while the rules are not changing. If the error persists, move the rules that \
+     were created with nft into a table with a different name";
 
 /// Replaces each rule that JSON hides with the rule at the same position in `iptables-save`, and discards the rest of
 /// that copy of the table. Tables of iptables-legacy filter independently, so they stay.

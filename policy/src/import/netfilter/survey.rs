@@ -51,7 +51,8 @@ pub(super) fn survey(ruleset: &Ruleset, report: &mut ImportReport) -> Result<(),
     {
         if chains().any(|name| name.starts_with(start)) {
             let said = format!(
-                "The {program} chains were imported as a snapshot; later changes by {program} are not applied"
+                "The {program} chains were imported as a one-time copy; if {program} changes them later, \
+                 the policy is not updated"
             );
             report.remarks.push(said);
         }
@@ -80,9 +81,10 @@ fn follow<'t>(
     for rule in &chain.rules {
         match &rule.target {
             Target::Hidden(_) => {
-                let help = "save the output of `iptables-save -c` and `ip6tables-save -c`, and give those \
-                    files after this one. If they report the table as incompatible, first move the rules \
-                    created by nft to a table with a different name";
+                let help = "save the output of `iptables-save -c` and `ip6tables-save -c`, and list those \
+                     files after this one on the command line. If either command reports the table as \
+                     incompatible, first move the rules that were created with nft into a table with a \
+                     different name";
                 return Err(ruleset
                     .refusal(
                         rule.place,

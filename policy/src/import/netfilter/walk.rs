@@ -61,8 +61,9 @@ impl Walker<'_> {
                     let inside =
                         self.base_chain(table, (chain, base), View { priority: 0, ..view }, flows)?;
                     if !are_alike(&its, &inside) {
-                        let why = "this chain has the same priority as NAT, so a flow is permitted only \
-                            if the chain accepts it both before and after translation";
+                        let why = "this chain has the same priority as NAT, so it could run before or after \
+                             NAT. The imported policy permits a flow only if the chain accepts it both \
+                             before and after translation";
                         self.report.finding(
                             chain.place,
                             why,
@@ -237,8 +238,8 @@ impl Walker<'_> {
                     .to_owned()
             }
             None => format!(
-                "the path MTU is unknown, so all TCP connections are clamped to mss.all_tcp = \
-                 {MSS_OF_PPPOE}, which suits PPPoE"
+                "the path MTU is unknown, so the MSS of all TCP connections is clamped to a value that \
+                 suits PPPoE (mss.all_tcp = {MSS_OF_PPPOE})"
             ),
         };
         self.report.finding(rule.place, &said, Effect::Missing, None);

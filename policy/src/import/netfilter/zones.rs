@@ -44,8 +44,8 @@ impl Zones {
         let (mut zones, mut names) = (Zones::default(), NameBook::default());
         for (name, interfaces) in asked {
             if names.name(name, |_| true) != *name {
-                let help = "use each zone name once, with only letters, digits, `_`, `-` and `.` (`any` \
-                    is reserved): --zone lan=eth1,eth2";
+                let help = "use each zone name only once. A name may contain letters, digits, `_`, `-` and \
+                     `.`, and must not be `any`. Example: --zone lan=eth1,eth2";
                 return Err(
                     ImportRefusal::new(0, format!("invalid or duplicate zone name `{name}`")).help(help)
                 );

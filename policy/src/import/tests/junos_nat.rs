@@ -297,7 +297,7 @@ fn the_group_answers_where_the_source_does() {
     assert_eq!(group(&whole), ["b 192.0.2.16", "b 192.0.2.17"]);
     assert_says(
         &whole,
-        &["line 14: `proxy-arp` is not imported for addresses that no imported NAT rule uses"],
+        &["line 14: these `proxy-arp` addresses are skipped because no imported NAT rule uses them"],
     );
     let second = |family: &str| {
         site(&format!(

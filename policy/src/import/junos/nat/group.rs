@@ -115,8 +115,8 @@ impl Answers {
         used.sort_by_key(|(_, answer)| answer.usage);
         if let Some((first, _)) = used.get(ADDRESSES_MAX) {
             let said = format!(
-                "redundancy groups can have at most {ADDRESSES_MAX} virtual addresses, so no node answers \
-                 ARP for the remaining {}, starting at {first}; route those addresses to the nodes",
+                "redundancy groups can have at most {ADDRESSES_MAX} virtual addresses. No node answers ARP \
+                 for the remaining {} (starting at {first}), so route those addresses to the nodes",
                 used.len() - ADDRESSES_MAX
             );
             out.report.finding(self.line, &said, Effect::Missing, None);
@@ -141,8 +141,8 @@ impl Answers {
             return;
         }
         let said = "Public addresses were imported as virtual addresses of a [[group]], not as interface \
-            addresses. The port names in the group are Junos zone or interface names: replace them with \
-            your [[port]] names";
+             addresses. The group still uses the Junos zone or interface names: replace them with your \
+             [[port]] names";
         out.report.remarks.push(said.to_owned());
         out.draft.group.push(DraftGroup { id: 1, addresses });
     }
@@ -154,15 +154,16 @@ impl Answers {
         for (said, addresses) in &self.proxies {
             let (line, unused) = (out.tree.line(*said), addresses.iter().filter(is_unused).count());
             if unused == addresses.len() {
-                let what = "`proxy-arp` is not imported for addresses that no imported NAT rule uses; no \
-                    node answers ARP for them";
+                let what = "these `proxy-arp` addresses are skipped because no imported NAT rule uses them; \
+                     no node answers ARP for them";
                 out.report.finding(line, what, Effect::Missing, None);
                 out.judged.push((*said, what.to_owned()));
             } else if unused > 0 {
                 out.report.notes.push((
                     line,
                     format!(
-                        "no imported NAT rule uses {unused} of these addresses; no node answers ARP for them"
+                        "the import skips {unused} of these addresses, and no node answers ARP for a \
+                         skipped address; only addresses that an imported NAT rule uses are kept"
                     ),
                 ));
             }

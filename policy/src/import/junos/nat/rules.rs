@@ -333,5 +333,5 @@ fn or_all<T: Default>(read: Result<T, Unsaid>, doubts: &mut Vec<Unsaid>) -> T {
 }
 
 fn no_match(field: &str) -> Unsaid {
-    format!("Tidegate cannot match on {field} in this type of NAT")
+    format!("in this type of NAT rule, Tidegate cannot match on {field}")
 }

@@ -181,8 +181,9 @@ impl<'w, 'a> NatWriter<'w, 'a, '_, '_> {
         let uplinks = self.uplinks(zone);
         if uplinks.iter().all(|(_, unit)| unit.addresses.is_empty()) {
             // It comes by DHCP: no group can have it.
-            let said = "Source NAT: rules use `interface` for zones in which no interface has a static \
-                address. This works only on a standalone node; a cluster rejects it";
+            let said = "Source NAT: if a zone has no static address, the imported rules translate to \
+                 `interface` (the outgoing interface's address). This works only on a standalone node; a \
+                 cluster rejects such rules";
             self.remark(said.to_owned());
             return "interface".to_owned();
         }
@@ -198,8 +199,8 @@ impl<'w, 'a> NatWriter<'w, 'a, '_, '_> {
                 }
             };
             let what = format!(
-                "interface {name} {why}, so flows that leave through it are dropped until the [[group]] \
-                 has a virtual address on that interface"
+                "interface {name} {why}. Flows that leave through {name} are dropped until you give the \
+                 [[group]] a virtual address on that interface"
             );
             self.differs(rule, rule.id, &what);
         }
@@ -221,9 +222,9 @@ impl<'w, 'a> NatWriter<'w, 'a, '_, '_> {
         };
         let number = if let NewSource::Pool(pool) = source { pools.holding(pool.nets[0]) } else { None };
         if !number.is_some_and(|number| pools.get(number).full_cone) {
-            let what = "`persistent-nat` is not imported, so external hosts can no longer initiate flows; \
-                the alternative, `full_cone`, admits any remote host and needs a pool that no other rule \
-                uses";
+            let what = "`persistent-nat` is not imported, so external hosts can no longer initiate flows. \
+                 You can use `full_cone` instead, but it admits any remote host and needs a pool that no \
+                 other rule uses";
             return self.differs(rule, persistent, what);
         }
         for setting in tree.said(persistent, &[]) {
@@ -232,7 +233,9 @@ impl<'w, 'a> NatWriter<'w, 'a, '_, '_> {
                 "inactivity-timeout" => {
                     self.out.judged.push((
                         setting,
-                        "Tidegate keeps a host's port mapping for as long as the host uses it".to_owned(),
+                        "this timeout is ignored: Tidegate keeps a port mapping for as long as the host \
+                         uses the mapping"
+                            .to_owned(),
                     ));
                 }
                 other => self.differs(
@@ -252,8 +255,9 @@ impl<'w, 'a> NatWriter<'w, 'a, '_, '_> {
             let Some(said) = tree.at(self.nat, &["source", "pool", name, "host-address-base"]) else {
                 continue;
             };
-            let what = "`host-address-base` is not supported: a host may get any address of the pool, and \
-                hosts outside the mapped range are denied; use [[static_nat]] for a one-to-one mapping";
+            let what = "`host-address-base` is not supported. A host in the mapped range may get any \
+                 address of the pool, and hosts outside the range are denied. For a one-to-one mapping, use \
+                 [[static_nat]]";
             self.differs(rule, said, what);
             let count =
                 self.pool(name, action).map_or(0, |pool| pool.nets.iter().map(|net| size(*net)).sum());

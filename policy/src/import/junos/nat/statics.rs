@@ -60,8 +60,8 @@ impl NatWriter<'_, '_, '_, '_> {
             let prefixes = one.outside.clone().and_then(|_| {
                 let (outside, inside) = one.plain().ok_or_else(|| {
                     format!(
-                        "a rule that matches on source, protocol or port is supported only for up to \
-                         {HOSTS_MAX} IPv4 addresses"
+                        "if a static NAT rule matches on source, protocol or port, it must be an IPv4 rule \
+                         that maps at most {HOSTS_MAX} addresses"
                     )
                 })?;
                 has_room(if place < COMPARED_MAX { written.len() + 1 } else { place })?;
@@ -101,8 +101,8 @@ impl NatWriter<'_, '_, '_, '_> {
                     return Err("the public and internal prefixes have different lengths".to_owned());
                 }
                 _ => {
-                    return Err("IPv6 is supported only with `nptv6-prefix` and prefixes of equal length, \
-                        up to /64"
+                    return Err("static NAT for IPv6 requires `nptv6-prefix`, and both prefixes must have \
+                         the same length (/64 or shorter)"
                         .to_owned());
                 }
             }
@@ -212,7 +212,9 @@ impl NatWriter<'_, '_, '_, '_> {
                 self.differs(
                     rule,
                     rule.id,
-                    &format!("outbound flows are translated to the public address only towards zone {zone}"),
+                    &format!(
+                        "outbound flows are translated to the public address only if they go to zone {zone}"
+                    ),
                 );
                 zone
             }
@@ -253,8 +255,8 @@ impl NatWriter<'_, '_, '_, '_> {
             }
         };
         if has_ports {
-            let what = "outbound flows from a host's mapped port are not reverse-mapped; they get the \
-                same source NAT as the host's other flows";
+            let what = "the port mapping applies only to inbound flows; outbound flows from the mapped port \
+                 get the same source NAT as the host's other flows";
             self.differs(rule, rule.id, what);
         }
         for (seen, own) in hosts(outside).zip(hosts(inside)) {
@@ -299,8 +301,9 @@ impl NatWriter<'_, '_, '_, '_> {
         }
         if !closed.is_empty() {
             self.remark(format!(
-                "[[static_nat]] applies to every zone, so `static-nat` rules deny its public addresses to \
-                 zones outside the Junos rule sets: {}",
+                "In Tidegate, [[static_nat]] applies to traffic from every zone. The Junos rule sets cover \
+                 fewer zones, so deny rules named `static-nat` were added. They block access to the public \
+                 addresses from these zones: {}",
                 closed.join(", ")
             ));
         }

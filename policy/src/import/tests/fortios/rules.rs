@@ -159,8 +159,8 @@ fn inspection_is_dropped_only_when_asked() {
     let it = Firewall::new(&text, &Options { without_inspection: true, ..Options::default() });
     it.assert(&["lan wan host client 80", "dmz wan 10.0.2.9 client 80"], &[]);
     it.names(Effect::Missing, "inspection");
-    let said = "2 policies is now permitted without inspection. Security profiles not imported: antivirus \
-        (1), intrusion prevention (2)";
+    let said = "2 policies is now permitted without inspection. These security profiles were not \
+        imported: antivirus (1), intrusion prevention (2)";
     assert!(it.imported.remarks[0].ends_with(said), "{:?}", it.imported.remarks);
     let vpn = device(&[policies(&["lan wan staff all ALL; action ipsec; vpntunnel branch", REST])]);
     let it = Firewall::new(&vpn, &Options { without_inspection: true, ..Options::default() });

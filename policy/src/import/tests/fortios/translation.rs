@@ -171,7 +171,7 @@ fn translation_by_service_is_named() {
         "lan wan all all ALL; accept; nat enable",
     ])]);
     assert_eq!(it.leaves("lan wan host client 80"), "group");
-    it.names(Effect::Missing, "source NAT cannot depend on the service");
+    it.names(Effect::Missing, "source NAT rules cannot match on the service");
 }
 
 /// Red when a full cone lets nobody in, or opens a VIP.
