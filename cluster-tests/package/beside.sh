@@ -84,7 +84,7 @@ await "a saved table overrides the policy" from_inside
 ok "saved tables load, and an outdated Tidegate table is replaced"
 
 warnings=$(journalctl --no-pager -u "$unit" -p warning)
-grep -q "was removed or changed by another program" <<<"$warnings" || fail "the journal has no warning"
+grep -q "another program removed or changed" <<<"$warnings" || fail "the journal has no warning"
 if grep -q " INFO " <<<"$warnings"; then fail "INFO messages are logged as warnings"; fi
 ok "the journal distinguishes warnings from INFO messages"
 

@@ -64,7 +64,7 @@ if [ "$(uname -r | awk -F. '{ print ($1 * 100 + $2 < 603) }')" = 1 ]; then
   by_the_lane
   by_the_lane
   is_true $((lane == 0 && bits > usual / 4)) "TCP goes on, without the lane"
-  says "rejected XDP-redirected frames" tidegate port list -o json
+  says "rejected frames that XDP redirected" tidegate port list -o json
   stop
 
   echo "== veth pairs without that word"

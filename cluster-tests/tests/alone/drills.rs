@@ -54,7 +54,7 @@ fn flood_drills_age_sessions_out() {
         let probe = DrillTraffic::start(&lab)?;
         let unconfirmed = lab.at(1).tidegate(&["drill", "run", "table-flood"])?;
         assert!(
-            unconfirmed.code == Some(4) && unconfirmed.stderr.contains("may end early"),
+            unconfirmed.code == Some(4) && unconfirmed.stderr.contains("may also end early"),
             "{unconfirmed:?}"
         );
         for (name, epoch) in [("table-flood", 1), ("flood-and-kill", 3)] {
@@ -72,7 +72,7 @@ fn flood_drills_age_sessions_out() {
         let file = lab.at(1).file("short.toml", &policy)?;
         assert!(lab.at(1).tidegate(&["policy", "apply", file.to_str().unwrap()])?.success);
         let refused = lab.at(1).tidegate(&["drill", "run", "table-flood", "--yes"])?;
-        assert!(refused.code == Some(4) && refused.stderr.contains("cannot age out"), "{refused:?}");
+        assert!(refused.code == Some(4) && refused.stderr.contains("would not age out"), "{refused:?}");
         Ok(())
     })
     .unwrap();

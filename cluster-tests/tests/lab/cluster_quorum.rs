@@ -23,7 +23,7 @@ fn refuses_changes(member: LabMember<'_>) -> RefusedVerb {
     assert!(refused.said.contains("quorum"), "{refused:?}");
     let status = member.tidegate(&["status"]).unwrap();
     assert_eq!(status.code, Some(5), "without a quorum a node is not whole: {}", status.stdout);
-    assert!(status.stdout.contains("quorum"), "{}", status.stdout);
+    assert!(status.stdout.contains("no quorum"), "{}", status.stdout);
     refused
 }
 

@@ -86,5 +86,5 @@ fn stalled_transmit_queue_causes_failover() {
         run(switch, &queue);
         run(switch, &[&redirect(node.name(), "ingress", "egress redirect dev stall")]);
     };
-    fails_over("txstall", "never complete", fault, "ip link del stall");
+    fails_over("txstall", "is stuck", fault, "ip link del stall");
 }

@@ -87,7 +87,7 @@ fn a_member_forwards_without_its_address_and_is_found_at_another_one() {
     until("it forwards from its start on", || forwards(&lab, 2));
     assert!(lacks(
         member,
-        &format!("cluster address {old}:7400, which other members use to reach this member, is not assigned")
+        &format!("other members connect to this member at {old}:7400, but that address is not assigned")
     ));
     address("add", &old);
     wait_whole(&lab);

@@ -206,7 +206,9 @@ fn a_node_with_another_key_says_so() {
     let said = |node: u32, verb: &[&str], part: &str| {
         it.lab.at(node).tidegate(verb).unwrap().stdout.contains(part).then_some(())
     };
-    eventually("it names both keys", || said(2, &["status"], &format!("its public key is {}", by_wg.trim())));
+    eventually("it names both keys", || {
+        said(2, &["status"], &format!("has the public key {}", by_wg.trim()))
+    });
     eventually("the holder knows", || said(1, &["cluster", "impact"], "the VPN gateway is not running"));
     std::fs::copy(it.kit.file("wireguard.key"), &file).unwrap();
     until("the mended file is read", || standby.tidegate(&["status"]).unwrap().success);

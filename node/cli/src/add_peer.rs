@@ -240,7 +240,7 @@ dns = "10.0.2.53""#;
             assert!(ann.file.contains(part), "{}", ann.file);
         }
         assert!(policy.contains(&ann.public_key) && !policy.contains(&SecretKey([16; 32]).reveal()));
-        assert!(add(&policy, "ann", 32).err().unwrap().contains("exists already"));
+        assert!(add(&policy, "ann", 32).err().unwrap().contains("is already defined"));
         assert!(add(&policy, "a\"\nb", 32).err().unwrap().contains("is not a name"));
         let (bob, policy) = add(&policy, "bob", 32).unwrap();
         assert!(bob.file.contains("Address = 10.98.0.2/32, fd98::2/128\n"), "{}", bob.file);

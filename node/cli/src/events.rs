@@ -1,7 +1,7 @@
 //! `events`: what happened, on all nodes.
 
 use super::OutputFormat;
-use super::output::{duration, or_dash, print_json, print_table};
+use super::output::{duration, layout, or_dash, print, print_json, print_table};
 use super::session::note_nodes;
 use tidegate_api::client::ControlClient;
 use tidegate_api::exit::{Exit, VerbResult};
@@ -10,6 +10,8 @@ use tidegate_api::{EventLine, EventList, EventQuery, EventShow};
 
 /// From here on a duration is shown in seconds.
 const SECONDS_FROM_MS: u64 = 10_000;
+/// On a narrower terminal, events are printed as sentences, as with `--follow`.
+const TABLE_MIN_WIDTH: usize = 110;
 
 pub(super) async fn list(client: &ControlClient, output: OutputFormat, query: &EventQuery) -> VerbResult {
     let list: EventList = client.ask(question::Events, query).await?;
@@ -20,6 +22,9 @@ pub(super) async fn list(client: &ControlClient, output: OutputFormat, query: &E
     }
     match output {
         OutputFormat::Json => print_json(&list)?,
+        OutputFormat::Table if layout::terminal_width().is_some_and(|width| width < TABLE_MIN_WIDTH) => {
+            print(&list.events.iter().map(|event| row(event) + "\n").collect::<String>())?;
+        }
         _ => print_table(
             &header,
             list.events.iter().map(|event| {

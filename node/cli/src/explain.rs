@@ -3,6 +3,7 @@
 use super::OutputFormat;
 use super::output::{duration, print, print_json};
 use tidegate_api::client::ControlClient;
+use tidegate_api::counted;
 use tidegate_api::exit::{Exit, VerbResult};
 use tidegate_api::question;
 use tidegate_api::{
@@ -100,8 +101,12 @@ pub(super) fn step(step: &ExplainStep) -> String {
 
 pub(super) fn no_answer(flow: &UnansweredFlowShow) -> String {
     format!(
-        "  {:<12} {} -> {}: {} packets sent, 0 replies; the session aged out {}s ago\n",
-        "no reply", flow.source, flow.destination, flow.packets, flow.ago_s
+        "  {:<12} {} -> {}: {} sent, 0 received; the session aged out {}s ago\n",
+        "no reply",
+        flow.source,
+        flow.destination,
+        counted(flow.packets, "packet"),
+        flow.ago_s
     )
 }
 
@@ -110,10 +115,10 @@ pub(super) fn dropped(drop: &RecentDropShow) -> String {
     let why = drop.rule.as_ref().map_or(drop.description.clone(), |rule| format!("rule {rule}"));
     let flow = format!("{} {} -> {}", drop.protocol, drop.source, drop.destination);
     format!(
-        "  {:<12} {}{port}: {} packets, the last one {}s ago: {} ({why})\n",
+        "  {:<12} {}{port}: {}, most recently {}s ago: {} ({why})\n",
         "dropped",
         flow.trim_start(),
-        drop.packets,
+        counted(drop.packets, "packet"),
         drop.ago_s,
         drop.reason
     )
@@ -126,13 +131,13 @@ fn is_same(a: &Explanation, b: &Explanation) -> bool {
 fn session(it: &SessionShow) -> String {
     let from = it.forward.source_port.map_or(String::new(), |port| format!(" from port {port}"));
     format!(
-        "  {:<12} {}{from}, {}, owner {}, age {}: {} packets sent, {} replies\n",
+        "  {:<12} {}{from}, {}, owner {}, age {}: {} sent, {} received\n",
         "session",
         it.id,
         it.state,
         it.owner,
         duration(Some(it.age_s)),
-        it.forward.packets,
+        counted(it.forward.packets, "packet"),
         it.reply.packets
     )
 }
@@ -212,7 +217,7 @@ mod tests {
         };
         let asked = told(Some(85));
         assert!(
-            asked.starts_with("fw-1: forwarded\n") && asked.contains("2 packets sent, 0 replies"),
+            asked.starts_with("fw-1: forwarded\n") && asked.contains("2 packets sent, 0 received"),
             "{asked}"
         );
         assert!(asked.contains("192.0.2.5:85") && !asked.contains("192.0.2.5:80"), "{asked}");

@@ -45,7 +45,7 @@ fn in_words(it: &HostExplained) -> String {
 fn session(it: &SessionShow) -> String {
     let first = &it.forward;
     format!(
-        "  {:<12} {} {} -> {}, {}, {}, age {}: {} packets sent, {} replies\n",
+        "  {:<12} {} {} -> {}, {}, {}, age {}: packets: {} sent, {} received\n",
         "session",
         it.protocol,
         end(&first.source, first.source_port),

@@ -41,8 +41,8 @@ pub(crate) fn total_width(widths: &[usize]) -> usize {
     widths.iter().sum::<usize>() + GAP * widths.len().saturating_sub(1)
 }
 
-/// Formats one row as `HEADING: value` pairs, on as many lines as it takes. Continuation lines are indented, and empty cells
-/// are left out. Only a single word that is longer than a line exceeds `max_width`.
+/// Formats one row as `HEADING: value` pairs, on as many lines as it takes. Continuation lines are indented, and cells that are
+/// empty or `-` are left out. Only a single word that is longer than a line exceeds `max_width`.
 pub(crate) fn labelled_row(header: &[&str], row: &[String], max_width: usize) -> String {
     const INDENT: &str = "    ";
     let mut lines: Vec<String> = Vec::new();
@@ -53,13 +53,15 @@ pub(crate) fn labelled_row(header: &[&str], row: &[String], max_width: usize) ->
         Some(_) => lines.push(format!("{INDENT}{text}")),
         None => lines.push(text.to_owned()),
     };
-    for (heading, cell) in header.iter().zip(row).filter(|(_, cell)| !cell.is_empty()) {
+    for (heading, cell) in header.iter().zip(row).filter(|(_, cell)| !["", "-"].contains(&cell.as_str())) {
         let pair = format!("{heading}: {}", cell.replace('\n', " "));
         if INDENT.len() + width(&pair) <= max_width {
             append("  ", &pair);
         } else {
+            // A separator as wide as the line starts a new line.
+            let line_break = " ".repeat(max_width);
             for (index, word) in pair.split_whitespace().enumerate() {
-                append(if index == 0 { "  " } else { " " }, word);
+                append(if index == 0 { &line_break } else { " " }, word);
             }
         }
     }
@@ -93,7 +95,7 @@ mod tests {
 
     fn rows() -> Vec<Vec<String>> {
         let problem = "not ready for group 1: port outside has no carrier, and the default route is missing";
-        [["fw-1", "2001:db8:1234:5678:9abc:def0:1:2", problem], ["fw-2", "192.0.2.1", ""]]
+        [["fw-1", "2001:db8:1234:5678:9abc:def0:1:2", problem], ["fw-2", "192.0.2.1", "-"]]
             .iter()
             .map(|row| row.map(str::to_owned).to_vec())
             .collect()
@@ -124,7 +126,9 @@ mod tests {
         for max_width in 36..140 {
             let text = render(&HEADER, rows(), Some(max_width));
             assert!(text.lines().all(|line| width(line) <= max_width), "{max_width}:\n{text}");
-            for word in rows().concat().iter().flat_map(|cell| cell.split_whitespace()) {
+            for word in
+                rows().concat().iter().flat_map(|cell| cell.split_whitespace()).filter(|&word| word != "-")
+            {
                 assert!(
                     text.split_whitespace().any(|printed| printed == word),
                     "{word} at {max_width}:\n{text}"

@@ -124,7 +124,7 @@ async fn who_saw_another_revision_is_told_that_it_moved() {
     rig.apply(&apply(DENY)).await.unwrap();
     let late = ApplyRequest { base: Some(1), ..apply(&format!("# late\n{DENY}")) };
     let refused = rig.apply(&late).await.unwrap_err();
-    assert!(refused.exit == Exit::Error && refused.message.contains("moved from 1 to 2"), "{refused}");
+    assert!(refused.exit == Exit::Error && refused.message.contains("from revision 1 to 2"), "{refused}");
 }
 
 #[tokio::test]
@@ -261,7 +261,7 @@ async fn a_member_is_removed_by_name_or_number_after_a_look_at_it() {
     let again = rig.client.ask(question::RemoveMember, &ask("n2", false)).await.unwrap_err();
     assert!(again.message.contains("cluster members"), "{again}");
     let last = rig.client.ask(question::RemoveMember, &ask("n1", false)).await.unwrap_err();
-    assert!(last.message.contains("last that may vote"), "{last}");
+    assert!(last.message.contains("is the last voter"), "{last}");
     let members: Members = rig.client.get(question::ClusterMembers).await.unwrap();
     assert_eq!(members.removed, [FormerMember { node_id: 2, node: "n2".into() }]);
 }
@@ -342,7 +342,7 @@ async fn verbs_of_a_cluster_are_refused_outside_one_and_the_files_on_a_member() 
     let refused = rig.client.ask(question::ReloadPolicy, &ReloadRequest::default()).await.unwrap_err();
     assert!(refused.exit == Exit::Error && refused.message.contains("policy apply"), "{refused}");
     let twice = rig.client.ask(question::InitCluster, &init).await.unwrap_err();
-    assert!(twice.message.contains("member of cluster edge already"), "{twice}");
+    assert!(twice.message.contains("already a member of cluster edge"), "{twice}");
     fake::leads(&rig.member()).await;
     let recover = RecoverRequest { preview: false };
     let gate = rig.client.ask(question::RecoverCluster, &recover).await.unwrap_err();

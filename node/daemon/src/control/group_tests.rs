@@ -49,9 +49,13 @@ async fn a_node_in_no_cluster_holds_what_it_can() {
     assert_eq!(holders, [Some("n1"), None, None]);
     let role = |at: usize| list.groups[at].nodes[0].role.clone();
     assert_eq!([role(0), role(1), role(2)], [GroupRole::Holder, GroupRole::Unfit, GroupRole::Unfit]);
-    assert!(list.groups[2].nodes[0].problems[0].contains("no port elsewhere"), "{list:?}");
+    assert!(
+        list.groups[2].nodes[0].problems[0]
+            .contains("port elsewhere, which the group requires, is not configured"),
+        "{list:?}"
+    );
     let status: Status = rig.client.get(question::Status).await.unwrap();
-    assert!(status.degraded.iter().any(|why| why.contains("no node answers") && why.contains("group 3")));
+    assert!(status.degraded.iter().any(|why| why.contains("has no active node") && why.contains("group 3")));
 }
 
 #[tokio::test]

@@ -408,7 +408,8 @@ fn source_tables_that_cannot_work_get_a_warning() {
         check(&text, "policy.toml").warnings.iter().any(|warning| warning.to_string().contains(said))
     };
     assert!(
-        warns("source = \"::/0\"", "IPv6 only") && !warns("source = [\"::/0\", \"10.0.0.0/8\"]", "IPv6 only")
+        warns("source = \"::/0\"", "has only IPv6 addresses")
+            && !warns("source = [\"::/0\", \"10.0.0.0/8\"]", "has only IPv6 addresses")
     );
     let pool = |address: &str| format!("[[nat_pool]]\nname = \"p\"\naddresses = \"{address}\"");
     assert!(warns(&pool("192.0.2.1"), "are dropped") && !warns(&pool("192.0.2.2"), "are dropped"));

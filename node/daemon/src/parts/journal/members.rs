@@ -75,6 +75,6 @@ fn change(entry: &AuditEntry, since_ms: u64) -> Option<&'static str> {
 }
 
 fn happening(state: &ClusterState, entry: &AuditEntry, what: &'static str) -> Happening {
-    let cause = format!("{} at {}", entry.by, name_of(state, entry.via));
+    let cause = format!("requested by {} on {}", entry.by, name_of(state, entry.via));
     Happening::Members { what, text: display_text(&entry.what), cause, index: entry.index }
 }
