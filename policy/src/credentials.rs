@@ -152,7 +152,8 @@ fn check_hash(text: &str) -> Result<(), String> {
     if !text.starts_with('$') {
         return Err("is not a hash: plaintext passwords are not allowed in a policy".into());
     }
-    let hash = PasswordHash::new(text).map_err(|_| "is not a hash in PHC format; it may be truncated")?;
+    let hash = PasswordHash::new(text)
+        .map_err(|_| "is not a hash in PHC format (`$argon2id$...`); it may be truncated")?;
     if hash.algorithm.as_str() != "argon2id" || hash.version != Some(ARGON2_VERSION) {
         return Err(format!("is not an argon2id hash of version {ARGON2_VERSION}"));
     }
@@ -165,7 +166,9 @@ fn check_hash(text: &str) -> Result<(), String> {
     let (Some(memory), Some(passes), Some(lanes), 3) =
         (cost("m"), cost("t"), cost("p"), hash.params.iter().count())
     else {
-        return Err("must have exactly the parameters m, t and p".into());
+        return Err(
+            "is a hash with missing or extra parameters; it must have exactly `m`, `t` and `p`".into()
+        );
     };
     for (name, value, range) in [
         ("p", lanes, 1..=HASH_LANES_MAX),
@@ -175,7 +178,7 @@ fn check_hash(text: &str) -> Result<(), String> {
         if !range.contains(&value) {
             let (min, max) = range.into_inner();
             return Err(format!(
-                "has the parameter {name}={value}, which is outside the range {min} to {max}"
+                "has the hash parameter {name}={value}, which is outside the range {min} to {max}"
             ));
         }
     }

@@ -37,7 +37,8 @@ fn change(path: &Path, to: u64, from: impl FnOnce(u64) -> bool) {
     if text.trim().parse::<u64>().is_ok_and(from)
         && let Err(error) = std::fs::write(path, to.to_string())
     {
-        tracing::debug!(path = %path.display(), %error, "cannot tune the kernel's neighbour probing");
+        tracing::debug!(path = %path.display(), %error, "cannot tune the kernel's neighbour probing; a \
+            neighbour's new MAC address may take longer to detect");
     }
 }
 

@@ -194,7 +194,9 @@ fn request_for(update: &Update, port: PortId, address: Addr, wish: Wish) -> Opti
 
 fn connect() -> Option<(Handle, tokio::task::JoinSet<()>)> {
     let (connection, handle, _) = rtnetlink::new_connection()
-        .inspect_err(|error| tracing::error!(%error, "cannot open a netlink socket for neighbour requests"))
+        .inspect_err(
+            |error| tracing::error!(%error, "cannot open a netlink socket to request ARP and NDP resolution"),
+        )
         .ok()?;
     let mut tasks = tokio::task::JoinSet::new();
     tasks.spawn(connection);

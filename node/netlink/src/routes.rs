@@ -274,8 +274,8 @@ fn vrf_rules(kernel: &Kernel, by_link: &BTreeMap<u32, PortId>, notes: &mut Vec<S
     let mut rules = Vec::new();
     for (link, port) in inside.filter(|(link, _)| link.in_vrf) {
         notes.push(format!(
-            "{} belongs to a VRF, which the dataplane does not support; packets received on this interface \
-             are dropped",
+            "interface {} belongs to a VRF, which the dataplane does not support; packets received on this \
+             interface are dropped",
             link.name
         ));
         rules.extend([Ipv4Net::default().into(), Ipv6Net::default().into()].map(|any| RoutingRule {

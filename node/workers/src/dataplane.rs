@@ -248,7 +248,9 @@ impl Ports for XdpPorts {
         if info.ifindex != ifindex {
             // Made again while we looked: the mirror will tell the new index.
             self.close(port)?;
-            return Err(format!("{interface} was recreated while the port was being opened"));
+            return Err(format!(
+                "interface {interface} was deleted and recreated while Tidegate was attaching to it"
+            ));
         }
         Ok(info.rx_queues as u16)
     }

@@ -166,8 +166,8 @@ impl Node {
             policy.iter().flat_map(|p| in_the_way("policy", &p.file)).map(|found| found.message);
         let of_walls = walls.no_router.iter().map(|setting| {
             format!(
-                "IPv6 hosts may drop a default route that they learned from a router advertisement; run \
-                 `sysctl -w {setting}=1`"
+                "IPv6 hosts may drop a default route that they learned from a router advertisement, because \
+                 the kernel does not identify itself as a router; run `sysctl -w {setting}=1`"
             )
         });
         let notes = of_ports
@@ -284,7 +284,7 @@ impl Node {
     fn late_workers(&self) -> Vec<String> {
         let ports = (0..self.core.config.ports.len()).map(|i| PortId(i as u8));
         let late = self.core.delivery.workers_without(ports);
-        late.iter().map(|w| format!("worker {w} is not forwarding to all ports yet")).collect()
+        late.iter().map(|w| format!("worker {w} cannot forward to every interface yet")).collect()
     }
 
     /// What is known here of what nodes lack.
@@ -363,7 +363,9 @@ impl Node {
         why.extend(walls.wrong_settings.iter().map(|s| format!("kernel setting {s}")));
         if !walls.xdp_program_attached {
             why.push(
-                "the XDP program is missing on an open port: transit traffic may reach the kernel".to_owned(),
+                "the XDP program is missing on an interface that Tidegate uses: transit traffic may reach \
+                 the kernel"
+                    .to_owned(),
             );
         }
         why.extend(

@@ -30,7 +30,7 @@ pub(super) async fn listen(
 ) -> Result<impl Future<Output = ()> + use<>, VerbFailure> {
     let listener = TcpListener::bind(address).await.map_err(|e| {
         VerbFailure::error(format!(
-            "cannot serve the report on {address}: {e}\n  help: set --report to another address, or to `none`"
+            "cannot serve the report on {address}: {e}\n  help: set `--report` to another address, or to `none`"
         ))
     })?;
     let router = Router::new()

@@ -55,7 +55,7 @@ impl Server {
         if denied.contains(&listen.port()) {
             return Err(VerbFailure::usage(format!(
                 "port {} cannot be both the listening port and a denied port\n  \
-                 help: use another port for --denied",
+                 help: use another port for `--denied`",
                 listen.port()
             )));
         }
@@ -146,9 +146,11 @@ fn cannot(protocol: &str, address: SocketAddr, error: &io::Error) -> VerbFailure
         io::ErrorKind::AddrInUse => {
             "another program is using this port; stop that program, or use another port"
         }
-        io::ErrorKind::AddrNotAvailable => "set --listen to an address of this host, or to 0.0.0.0 for all",
+        io::ErrorKind::AddrNotAvailable => {
+            "set `--listen` to an address of this host, or to 0.0.0.0 for all addresses"
+        }
         io::ErrorKind::PermissionDenied => "ports below 1024 require root or CAP_NET_BIND_SERVICE",
-        _ => "set --listen to another address",
+        _ => "set `--listen` to another address",
     };
     VerbFailure::error(format!("cannot listen on {protocol} {address}: {error}\n  help: {help}"))
 }

@@ -138,8 +138,8 @@ impl<'t> Restrictions<'t> {
         };
         clients.invalid.iter().for_each(|invalid| out.omit_service(invalid, &label));
         if clients.nets.is_empty() && clients.invalid.is_empty() {
-            let reason: &str = "the file has no administrator or SNMP host that may use this service, so \
-                the service is closed";
+            let reason: &str = "this service stays closed, because the file defines no administrator or \
+                SNMP host that is allowed to use it";
             out.omit_service(&Doubt::new(first.line_of(key), reason), &label);
         }
         Prefixes::new("", clients.nets.clone()).nets.clone()
@@ -162,7 +162,7 @@ impl<'t> Restrictions<'t> {
         let port: &str = global.word(key).filter(|port| port.parse() != Ok(service.port))?;
         let reason: String = format!(
             "`set {key} {port}` moves this service to a non-default port, so the service stays closed; to \
-             open it, list its port on the nodes in `services`"
+             open it, add the port that the nodes listen on to `services`"
         );
         Some(Doubt::new(global.line_of(key), reason))
     }

@@ -285,7 +285,14 @@ fn single_address(family: Family, entry: &Entry) -> Address {
             (key, subnet(entry.list(key)).map(|net| vec![net.trunc()]))
         }
         "ipmask" | "ipprefix" if FILLED_BY_DEVICE.contains(&entry.name.as_str()) => {
-            return unknown("type", format!("address {} is filled in dynamically by FortiOS", entry.name));
+            return unknown(
+                "type",
+                format!(
+                    "address {} is filled in dynamically by FortiOS, so the import \
+                     cannot tell what it matches",
+                    entry.name
+                ),
+            );
         }
         "ipmask" | "ipprefix" => (key, entry.word("wildcard").is_none().then(|| vec![family.all()])),
         "iprange" => {

@@ -127,8 +127,10 @@ pub(super) fn write(
 fn tell(vip: &Vip<'_>, forward: &Forward, zones: &Zones<'_>, out: &mut Output<'_>) {
     match forward {
         Forward::Unused => {
-            return out
-                .pass_over(&Doubt::new(vip.entry.line, "the VIP is disabled, or no enabled policy uses it"));
+            return out.pass_over(&Doubt::new(
+                vip.entry.line,
+                "the VIP is skipped because it is disabled or no enabled policy uses it",
+            ));
         }
         Forward::Lost(_) => return,
         _ => {}

@@ -43,8 +43,8 @@ use tables::{Tables, Vdom};
 
 const ONLY_TTL: &str =
     "the file has no firewall policies, so the import covers only `config system session-ttl`";
-const OTHER: &str = "the import covers one VDOM, and only its policies, the objects that they use, and \
-     `config system session-ttl`";
+const OTHER: &str = "the import covers only the policies of one VDOM, the objects that they use, and \
+    `config system session-ttl`";
 /// Groups within groups, at most.
 const DEPTH_MAX: usize = 32;
 
@@ -82,7 +82,7 @@ pub(super) fn read(text: &str, options: &Options, report: &mut ImportReport) -> 
     });
     if !outline.has_config {
         let help = match text.contains("security") {
-            true => "for a Junos configuration, use --from junos",
+            true => "for a Junos configuration, use `--from junos`",
             false => "create an unencrypted backup, or export the configuration with `show`",
         };
         return Err(ImportRefusal::new(0, "the file is not a FortiOS configuration").help(help));
@@ -103,7 +103,7 @@ pub(super) fn read(text: &str, options: &Options, report: &mut ImportReport) -> 
         let what = if has_rules { "policies" } else { "timeouts" };
         let names = outline.vdoms.join(", ");
         report.remarks.push(format!(
-            "The {what} of VDOM {name} were imported. Use --context NAME to select a VDOM: {names}"
+            "The {what} of VDOM {name} were imported. Use `--context NAME` to select a VDOM: {names}"
         ));
     }
     let session_ttl = Some(ttl.write(&name, !has_rules, report));

@@ -94,7 +94,7 @@ impl<'t, 'o> PolicyReader<'t, 'o> {
                 ),
                 false => format!(
                     "Security profiles are not supported, so traffic that matches {policies} is now denied. \
-                     Use --without-inspection to permit this traffic without these profiles: {kinds}"
+                     Use `--without-inspection` to permit this traffic without these profiles: {kinds}"
                 ),
             };
             out.report.remarks.insert(0, said);
@@ -197,7 +197,11 @@ impl<'t, 'o> PolicyReader<'t, 'o> {
         for (zone, is_all) in meant {
             let before = found.doubts.len();
             if !is_all {
-                let reason = format!("the policy applies to only some interfaces of zone {}", zone.name);
+                let reason = format!(
+                    "the policy applies to only some interfaces of zone {}, but Tidegate \
+                     rules match whole zones",
+                    zone.name
+                );
                 found.doubts.push(Doubt::new(entry.line_of(key), reason));
             }
             found.doubts.extend(zone.conditions.iter().filter(|_| is_limited).cloned());
@@ -247,8 +251,9 @@ impl<'t, 'o> PolicyReader<'t, 'o> {
             if names.is_empty() || !entry.is_on(&negate) && !is_unclear {
                 all.append(&mut members);
             } else if is_unclear {
-                let reason =
-                    format!("whether `set {key}-negate` also applies to IPv6 depends on the FortiOS release");
+                let reason = format!(
+                    "`set {key}-negate` is ambiguous: only some FortiOS releases also apply it to IPv6"
+                );
                 all.push(unknown(Some(Doubt::new(line, reason))));
             } else if members.len() < names.len() {
                 found.conditions.push(Doubt::new(line, "negated VIPs are not supported"));

@@ -137,9 +137,9 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
         let before = self.out.draft.rule.len();
         let mut doubts = Vec::new();
         if policy.match_vip == MatchVip::Perhaps {
-            let said = "cannot tell whether this deny policy applies to VIPs: the policy has no `set \
-                 match-vip`, and the default depends on the FortiOS release, which is unknown because the \
-                 file has no `#config-version` line";
+            let said = "this deny policy may also apply to VIPs: it has no `set match-vip`, whose default \
+                depends on the FortiOS release. The release is unknown because the file has no \
+                `#config-version` line";
             doubts.push(Doubt::new(policy.entry.line, said));
         }
         let is_widened = policy.is_widened || !doubts.is_empty();
@@ -151,8 +151,8 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
             for (vip, target) in live {
                 let Some(is_exact) = policy.reaches(vip, *target) else { continue };
                 if !is_exact {
-                    let said =
-                        "the deny policy covers only some of the external and mapped addresses of a VIP";
+                    let said = "this deny policy matches only some of the external and mapped addresses of a VIP; \
+                         the imported rule applies to the whole VIP";
                     doubts.push(Doubt::new(policy.entry.line_of("dstaddr"), said));
                 }
                 self.vip(policy, (vip, *target), is_widened || !is_exact)?;

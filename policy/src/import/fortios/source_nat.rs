@@ -166,8 +166,8 @@ fn of_pair<'t>(
     }
     if let Some((table, _)) = own[..own.len() - alike].get(COMPARED_MAX) {
         let said = format!(
-            "too many policies from {from} to {to} have different source NAT settings; from {} onwards, \
-             they all use the setting of the last of these policies",
+            "too many policies from {from} to {to} have different source NAT settings; policy {} and all \
+             later ones use the setting of the last policy between these zones",
             table.name
         );
         out.lacks(&Doubt::new(table.line, said));

@@ -315,11 +315,10 @@ impl<'a, 't> Books<'a, 't> {
         let count = all.iter().fold(0, |sum: usize, one| sum.saturating_add(one.count()));
         let why = match self.wildcard_prefixes_left.checked_sub(count) {
             _ if count > WILDCARD_PREFIXES_MAX => {
-                format!("that expands to more than {WILDCARD_PREFIXES_MAX} prefixes")
+                format!("the wildcard expands to more than {WILDCARD_PREFIXES_MAX} prefixes")
             }
             None => format!(
-                "that does not fit: together, all wildcards may expand to at most \
-                 {ALL_WILDCARD_PREFIXES_MAX} prefixes"
+                "all wildcards together would expand to more than {ALL_WILDCARD_PREFIXES_MAX} prefixes"
             ),
             Some(left) => {
                 self.wildcard_prefixes_left = left;
@@ -329,7 +328,7 @@ impl<'a, 't> Books<'a, 't> {
                 };
             }
         };
-        let why = format!("address {} is a wildcard {why}", self.tree.word(id));
+        let why = format!("wildcard address {} is too large: {why}", self.tree.word(id));
         Object {
             possibly: Possibly::Prefixes(all.iter().map(|one| one.around()).collect()),
             doubts: vec![UnknownPart::new(self.tree.line(id), why)],

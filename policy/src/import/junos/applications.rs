@@ -334,8 +334,9 @@ impl<'a, 't> JunosApplications<'a, 't> {
         }
         if PREDEFINED.iter().any(|(theirs, _)| *theirs == name) {
             // The vendor adds its own terms to these.
-            let why =
-                format!("application {name} changes the match conditions of a predefined Junos application");
+            let why = format!(
+                "application {name} redefines a predefined Junos application, so its match conditions are unknown"
+            );
             let doubts = vec![UnknownPart::new(tree.line(id), why)];
             return App { possibly: [Wider::Any].into(), doubts, ..App::default() };
         }

@@ -347,8 +347,10 @@ fn values<'t>(
         return Ok(None);
     }
     if ends.len() < token.words().len() {
-        let said =
-            format!("a later command refers to values that `{}` does not contain", tree.word(inner.node));
+        let said = format!(
+            "a later command in the file refers to values that this `{}` statement does not contain",
+            tree.word(inner.node)
+        );
         return Err(ImportRefusal::new(tree.line(inner.node), said)
             .help("remove those values from the later command"));
     }

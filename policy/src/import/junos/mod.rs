@@ -204,7 +204,7 @@ fn choose(
         None if all.is_empty() => Ok(ROOT),
         None => {
             report.remarks.push(format!(
-                "Only the main configuration was imported. Use --context NAME to import a logical system \
+                "Only the main configuration was imported. Use `--context NAME` to import a logical system \
                  or tenant: {names}"
             ));
             Ok(ROOT)

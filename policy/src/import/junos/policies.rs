@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The zone that stands for the firewall itself.
 pub(super) const HOST: &str = "junos-host";
 pub(super) const OF_THE_HOST: &str =
-    "the statement applies only to traffic to or from the firewall itself (`junos-host`)";
+    "the statement is skipped: it applies only to traffic to or from the firewall itself (`junos-host`)";
 /// A permit can be for flows that destination NAT has not led elsewhere, or for those that it has.
 const DROPS: [&str; 2] = ["drop-translated", "drop-untranslated"];
 /// What stands among policies and decides nothing.
@@ -96,7 +96,8 @@ pub(super) fn write<'a, 't, 'd>(
         }
     }
     if let Some(all) = tree.at(top, &["security", "policies", "default-policy", "permit-all"]) {
-        let said = "imported as a final rule that permits all traffic between the declared zones";
+        let said =
+            "`permit-all` is imported as a final rule that permits all traffic between the declared zones";
         writer.report.notes.push((tree.line(all), said.to_owned()));
         let source = writer.books.any(Reading::Surely);
         let rule = rule("permit", source, RuleSide::Any, RuleSide::Any);

@@ -66,7 +66,7 @@ pub(super) fn curves(nodes: &[NodeLoad], window: &Window) -> String {
     let silent = nodes.iter().filter(|node| node.is_silent);
     let silent = silent.map(|node| {
         format!(
-            "<p class=\"no\">{} did not respond, so its charts are not up to date.</p>\n",
+            "<p class=\"no\">Node {} did not respond, so its charts are not up to date.</p>\n",
             escaped(&node.name)
         )
     });

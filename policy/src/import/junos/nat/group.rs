@@ -162,8 +162,8 @@ impl Answers {
                 out.report.notes.push((
                     line,
                     format!(
-                        "the import skips {unused} of these addresses, and no node answers ARP for a \
-                         skipped address; only addresses that an imported NAT rule uses are kept"
+                        "the import skips {unused} of these `proxy-arp` addresses (not used by any imported \
+                         NAT rule); no node answers ARP for a skipped address"
                     ),
                 ));
             }

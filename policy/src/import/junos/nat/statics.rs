@@ -193,7 +193,7 @@ impl NatWriter<'_, '_, '_, '_> {
             return Err("source NAT uses the same public addresses for other hosts".to_owned());
         }
         match zones.len() > 1 && !self.is_every_zone(zones) && size(outside) <= HOSTS_MAX {
-            true => Err("the rule applies to several zones".to_owned()),
+            true => Err("the static NAT rule applies to several zones, but not to all".to_owned()),
             false => Ok(()),
         }
     }
