@@ -114,12 +114,15 @@ fn signature(packet: &[u8], secret: &[u8]) -> [u8; 16] {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Doubtful {
     /// It is none, answers something else, or comes from somebody with another secret.
-    #[error("invalid reply; check that `radius_secret` matches the server's shared secret")]
+    #[error(
+        "the RADIUS server sent an invalid reply; check that `radius_secret` matches the server's \
+         shared secret"
+    )]
     Foreign,
     /// Whoever is on the way could have changed it (RFC 2869 section 5.14).
     #[error(
-        "the reply has no Message-Authenticator; configure the server to include this attribute in its \
-         replies"
+        "the RADIUS reply has no Message-Authenticator; configure the server to include this attribute in \
+         its replies"
     )]
     Unsigned,
 }

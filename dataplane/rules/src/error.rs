@@ -9,6 +9,9 @@ pub enum CompileError {
     #[error(transparent)]
     Names(#[from] NamesFull),
     /// The rules overlap in too many different ways to be held in memory.
-    #[error("the rules need more than 256 MiB when compiled")]
+    #[error(
+        "the rules need more than 256 MiB when compiled, which exceeds the limit; use fewer \
+         overlapping rules"
+    )]
     TooComplex,
 }

@@ -97,9 +97,9 @@ impl<T: Ord + Clone> Numbered<T> {
 /// More names of one kind than a process can number.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
-    "too many distinct names and timeouts are still in use by sessions that were created under earlier \
-     policies\n  help: end those sessions with `tidegate session clear`, or apply a policy with fewer \
-     names and timeouts first"
+    "the policy cannot be loaded: too many distinct names and timeouts are in use, including those of \
+     earlier policies that existing sessions still refer to\n  help: end those sessions with `tidegate \
+     session clear`, or apply a policy with fewer names and timeouts first"
 )]
 pub struct NamesFull;
 

@@ -90,7 +90,8 @@ pub enum EngineError {
     Table(#[from] TableError),
     /// The fragment cache.
     #[error(
-        "cannot allocate the fragment cache for {datagrams} datagrams ({source}): lower fragments.datagrams"
+        "cannot allocate the fragment cache for {datagrams} datagrams ({source}): lower \
+         `fragments.datagrams`"
     )]
     Fragments {
         /// Datagrams that it was to hold.

@@ -64,7 +64,9 @@ impl Cutter {
         }
         let made = || {
             if !ethtool::send_vlan_tags(sends) {
-                return Err(cannot(io::Error::other("segmented packets would lose their VLAN tags")));
+                return Err(cannot(io::Error::other(
+                    "the veth pair used for segmentation cannot be configured to keep VLAN tags",
+                )));
             }
             let to = CandidatePort::find(&PortSelector::Name(sends.clone()))?.ifindex;
             let loaded = load(device, to).map_err(|error| cannot(io::Error::other(error)))?;

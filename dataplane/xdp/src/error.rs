@@ -7,7 +7,7 @@ use std::io;
 #[derive(Debug, thiserror::Error)]
 pub enum PortError {
     /// No interface answers the selector.
-    #[error("no interface {selector} in this network namespace (see `ip address`)")]
+    #[error("there is no interface {selector} in this network namespace (see `ip address`)")]
     NotFound {
         /// Name, address or prefix as configured.
         selector: String,
@@ -21,7 +21,7 @@ pub enum PortError {
         names: String,
     },
     /// It is a kind of interface that cannot be a port.
-    #[error("{name} is {what} and cannot be used as a port")]
+    #[error("{name} is {what} and cannot be used as a firewall port")]
     Unsuitable {
         /// Interface.
         name: String,
@@ -166,15 +166,16 @@ pub enum PortError {
     #[error("the port is closed")]
     Closed,
     /// The port is open already.
-    #[error("interface {name} is already open as a port")]
+    #[error("Tidegate is already attached to interface {name}")]
     AlreadyOpen {
         /// Interface.
         name: String,
     },
     /// Another port's frames would pass for its own.
     #[error(
-        "{name} and its VLAN {vlan} cannot both be ports: the XDP program cannot see VLAN tags on {name}. \
-         Configure each VLAN interface as a port, and do not configure {name} itself as a port"
+        "{name} and its VLAN {vlan} cannot both be ports of the firewall, because the XDP program cannot \
+         see VLAN tags on {name}. Configure a `[[port]]` for each VLAN interface, and none for {name} \
+         itself"
     )]
     VlansHidden {
         /// Interface.

@@ -110,9 +110,10 @@ impl<P: Pipeline> OpenPorts<P> {
         let count = |_| {
             let counting = LaneLosses::count();
             counting
-                .inspect_err(
-                    |error| tracing::warn!(%error, "the interface counters may miss some dropped packets"),
-                )
+                .inspect_err(|error| {
+                    tracing::warn!(%error, "cannot monitor drops in the XDP fast path, so the \
+                         interface counters may miss some dropped packets")
+                })
                 .ok()
         };
         let losses = express.as_ref().ok().and_then(count).map(Mutex::new);
@@ -163,7 +164,8 @@ impl<P: Pipeline> OpenPorts<P> {
             tracing::error!(
                 port = info.name,
                 %error,
-                "IPv6 neighbour discovery for virtual addresses may fail"
+                "cannot join the solicited-node multicast groups, so IPv6 neighbour discovery for virtual \
+                 addresses may fail"
             );
             None
         });
@@ -201,7 +203,10 @@ impl<P: Pipeline> OpenPorts<P> {
         let moving = self.workers.frames_moving.lock().unwrap_or_else(PoisonError::into_inner);
         let audit = self.workers.audit_now()?;
         drop(moving);
-        assert_eq!(audit.duplicates, 0, "a frame of the packet memory exists twice: {audit:?}");
+        assert_eq!(
+            audit.duplicates, 0,
+            "internal error: the same packet buffer is in use in two places: {audit:?}"
+        );
         if audit.is_whole() { Ok(true) } else { Err(WorkerError::Audit(audit)) }
     }
 

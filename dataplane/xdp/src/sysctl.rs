@@ -32,15 +32,15 @@ pub struct Fixed {
 
 impl fmt::Display for Fixed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} was {} and has been set to {}", self.name, self.was, self.now)
+        write!(f, "sysctl {} was {} and has been set to {}", self.name, self.was, self.now)
     }
 }
 
 /// A setting that is wrong and could not be put right: the kernel may forward past this node.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "{name} is {is} and must be {wanted}, but Tidegate cannot change the setting ({source}); run `sysctl \
-     -w {name}={wanted}`"
+    "sysctl {name} is {is} and must be {wanted}, but Tidegate cannot change the setting ({source}); run \
+     `sysctl -w {name}={wanted}`"
 )]
 pub struct Unfixable {
     /// Its name.

@@ -127,9 +127,8 @@ impl ControlClient {
         VerbFailure::new(
             Exit::Unreachable,
             format!(
-                "{why}\n  \
-                 help: check that the daemon is running; if it uses another socket (`control.socket` in \
-                 node.toml), pass that path with --control"
+                "{why}\n  help: check that the daemon is running; if it uses another socket \
+                 (`control.socket` in node.toml), pass that path with `--control`"
             ),
         )
     }

@@ -36,8 +36,8 @@ impl FromStr for ListEntry {
         match has_domain && name.len() <= 253 && name.split('.').all(is_label) {
             true => Ok(ListEntry::Host(name.to_ascii_lowercase())),
             false => {
-                Err("write an address, a prefix such as 192.0.2.0/24, or a fully qualified host name such \
-                    as deb.example.org")
+                Err("expected an IP address, a prefix such as 192.0.2.0/24, or a fully qualified host name \
+                     such as deb.example.org")
             }
         }
     }

@@ -190,7 +190,9 @@ impl Lack {
 impl fmt::Display for Lack {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Lack::NoPort { port } => write!(f, "port {port}, which the group requires, is not configured"),
+            Lack::NoPort { port } => {
+                write!(f, "port {port}, which the group requires, is not configured in node.toml")
+            }
             Lack::NoCarrier { port, cause } => write!(f, "port {port} {}", cause.predicate()),
             Lack::NotForwarding { port } => write!(f, "port {port} is not forwarding"),
             Lack::NothingHeard { port } => {
@@ -224,15 +226,17 @@ impl fmt::Display for Lack {
             Lack::NoWay { zone, sessions, host } => {
                 write!(
                     f,
-                    "a route via zone {zone} is missing (for example, to {host}), which affects {sessions} \
-                     of the sessions replicated from other nodes"
+                    "a route via zone {zone} is missing, so the node could not forward {sessions} of the \
+                     sessions replicated from other nodes (for example, traffic to {host})"
                 )
             }
             Lack::NoNatPorts => f.write_str("no NAT port blocks have been allocated to the node yet"),
             Lack::NoGateway => f.write_str(
                 "the VPN gateway is not running (`tidegate status` on the affected node shows why)",
             ),
-            Lack::NoSessions => f.write_str("sessions from other nodes have not been replicated"),
+            Lack::NoSessions => {
+                f.write_str("firewall sessions from other nodes have not been replicated to the node yet")
+            }
             Lack::OldPolicy => f.write_str("the cluster's current policy is not active on the node"),
             Lack::NoStore => f.write_str(
                 "the Raft store in `cluster.directory` has failed, so the node receives no policy updates",

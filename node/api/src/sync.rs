@@ -67,8 +67,8 @@ impl SyncStatus {
                         format!("node {} is down: the remaining nodes have taken over its sessions", p.node)
                     }
                     None => format!(
-                        "node {} has been unreachable since this node started, so this node has not \
-                         received any sessions from that peer",
+                        "node {} has been unreachable since this node started, so none of its sessions \
+                         have been replicated here",
                         p.node
                     ),
                 });
@@ -98,7 +98,7 @@ impl SyncStatus {
         }
         Some(if self.no_room {
             "not in sync: the session table has no free slots for replicas from other nodes (see \
-             table.capacity)"
+             `table.capacity`)"
                 .to_owned()
         } else if self.missing.is_empty() {
             let why = match self.waiting.as_deref() {

@@ -114,7 +114,8 @@ fn new_peer(
         peer_address::allocate(settings, &[&file.referenced_prefixes(), listed].concat())?;
     if addresses.is_empty() && wanted.network.is_empty() {
         return Err(VerbFailure::usage(
-            "[wireguard] has no `pool` to allocate an address from\n  help: add pool = [\"10.98.0.0/16\"]",
+            "[wireguard] has no `pool` to allocate an address from\n  help: add `pool = \
+             [\"10.98.0.0/16\"]` to that section",
         ));
     }
     let own: Vec<IpNet> = addresses.iter().map(|address| IpNet::from(*address)).collect();
@@ -187,9 +188,8 @@ fn endpoint(file: &PolicyFile, settings: &WireGuardSettings) -> Result<Endpoint,
     let own = own.map(|(_, ip)| Endpoint::Address(SocketAddr::new(*ip, settings.port)));
     settings.endpoint.clone().or(own).ok_or_else(|| {
         VerbFailure::usage(
-            "peers have no address to connect to: the redundancy group that [wireguard] uses has no \
-             suitable virtual address\n  \
-             help: set `endpoint` in [wireguard]",
+            "WireGuard peers have no address to connect to: [wireguard] has no `endpoint`, and its \
+             redundancy group has no suitable virtual address\n  help: set `endpoint` in [wireguard]",
         )
     })
 }

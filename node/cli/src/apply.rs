@@ -105,10 +105,12 @@ pub(super) fn say_who_is_late(a: &PolicyApplied) -> Exit {
     for n in a.nodes.iter().filter(|n| !n.enforced) {
         let why = n.problem.as_deref().unwrap_or("no answer");
         match n.connected {
-            true => eprintln!("tidegate: {} is not enforcing revision {} yet: {why}", n.node, a.revision),
+            true => {
+                eprintln!("tidegate: node {} is not enforcing revision {} yet: {why}", n.node, a.revision)
+            }
             false => eprintln!(
-                "tidegate: {} is not connected ({why}); if that node is still running, it keeps enforcing \
-                 its previous policy. It will load revision {} when it reconnects",
+                "tidegate: node {} is not connected ({why}); if that node is still running, it keeps \
+                 enforcing its previous policy. It will load revision {} when it reconnects",
                 n.node, a.revision
             ),
         }

@@ -46,8 +46,8 @@ async fn follow(
             CandidateLine::Watching { nodes, unanswered_nodes } => {
                 let within = humantime::format_duration(within);
                 eprintln!(
-                    "checking whether this policy would deny new flows on {}; the check runs for {within}, \
-                     or press Ctrl-C to stop early",
+                    "checking whether this policy would deny new flows on {}. The check runs for {within}; \
+                     press Ctrl-C to stop early",
                     nodes.join(", ")
                 );
                 unanswered_nodes.iter().for_each(lost);

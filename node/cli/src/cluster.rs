@@ -99,7 +99,7 @@ async fn create_token(client: &ControlClient, output: OutputFormat, ttl: Duratio
         _ => {
             print(&format!("{}\n", created.token))?;
             eprintln!(
-                "single-use token for a {}, valid until {} (ID {})",
+                "this is a single-use token for a {} to join the cluster, valid until {} (ID {})",
                 created.role, created.expires_at, created.id
             );
         }
@@ -192,7 +192,11 @@ fn format(s: &ClusterStatus) -> String {
     let older = s.members.iter().filter(|m| m.format.is_none_or(|format| format < newest));
     let older: Vec<_> = older.map(|m| m.node.as_str()).collect();
     match newest > s.format && !older.is_empty() {
-        true => format!("{}; will change to {newest} once you have upgraded {}", s.format, older.join(", ")),
+        true => format!(
+            "{}; the cluster will switch to version {newest} once you have upgraded {}",
+            s.format,
+            older.join(", ")
+        ),
         false => s.format.to_string(),
     }
 }
@@ -417,7 +421,8 @@ async fn recover(client: &ControlClient, output: OutputFormat, yes: bool) -> Ver
     confirm(
         yes,
         &format!(
-            "Recover the cluster from {} alone, with {}? These members will be removed: {fenced}.",
+            "Recover the cluster with {} as its only member, using {}? These members will be removed: \
+             {fenced}.",
             preview.node,
             preview.policy_revision.map_or("no policy".to_owned(), |r| format!("policy revision {r}")),
         ),

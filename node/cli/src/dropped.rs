@@ -16,7 +16,8 @@ pub(super) async fn drops(client: &ControlClient, output: OutputFormat, args: Dr
             status::drops(client, output, nonzero).await
         }
         _ => Err(VerbFailure::usage(
-            "drop counters cover all flows and cannot be filtered\n  help: add --follow to use a filter",
+            "drop counters cover all flows and cannot be filtered\n  help: add `--follow` to watch \
+             individual drops, which can be filtered",
         )),
     }
 }

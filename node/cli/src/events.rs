@@ -43,7 +43,7 @@ pub(super) async fn list(client: &ControlClient, output: OutputFormat, query: &E
             }),
         )?,
     }
-    Ok(note_nodes(&list.unanswered_nodes, "any events that only that node recorded are missing"))
+    Ok(note_nodes(&list.unanswered_nodes, "the list may be missing events from that node"))
 }
 
 /// Prints each event as it comes.

@@ -210,7 +210,10 @@ async fn accept(client: &ControlClient, output: OutputFormat, request: AcceptReq
     let open = it.open.iter().filter_map(|lack| Some(vec![lack.name()?, lack.to_string()]));
     let rows: Vec<_> = accepted.chain(open).collect();
     match rows.is_empty() {
-        true => print(&format!("nothing to accept: {} does not differ from the other nodes\n", it.node))?,
+        true => print(&format!(
+            "nothing to accept: node {} has no zone, MTU or route differences from the other nodes\n",
+            it.node
+        ))?,
         false => print_table(&["DIFFERENCE", "DETAILS"], rows)?,
     }
     Ok(Exit::Ok)

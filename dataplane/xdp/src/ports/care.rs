@@ -67,7 +67,7 @@ impl<P: Pipeline> OpenPorts<P> {
             };
             if let Some(Reopen { cause, generic }) = reopen {
                 self.renew(&mut table, index, generic)?;
-                care.mended = Some(format!("reopened {}: {cause}", now.name));
+                care.mended = Some(format!("reattached to interface {} because {cause}", now.name));
             } else if care.trouble.is_none() {
                 care.mended = self.check_program_runs(&mut table, &now).or(care.mended);
                 care.trouble = table.devices.get(&index).and_then(describe_symptom);
@@ -182,12 +182,13 @@ impl<P: Pipeline> OpenPorts<P> {
             && now.rx_queues <= QUEUES_MAX
         {
             return reopen(format!(
-                "its receive/transmit queue counts changed from {}/{} to {}/{}",
+                "the interface's receive/transmit queue counts changed from {}/{} to {}/{}",
                 before.rx_queues, before.tx_queues, now.rx_queues, now.tx_queues
             ));
         }
         if device.health.has_surplus_buffers() {
-            let cause: String = "its idle queues held packet buffers that other interfaces need".to_owned();
+            let cause: String =
+                "the interface's idle queues held packet buffers that other interfaces need".to_owned();
             return Some(Reopen { cause, generic: generic.cloned() });
         }
         if let Some(reason) = generic {
@@ -200,8 +201,8 @@ impl<P: Pipeline> OpenPorts<P> {
             // The GSO segmenter depends on the MAC address.
             let is_intact: bool =
                 now.mac == before.mac && device.cutter.as_ref().is_none_or(Cutter::is_sound);
-            let cause: &str = "its MAC address changed, or the veth pair that Tidegate uses for GSO \
-                 segmentation was deleted";
+            let cause: &str = "the interface's MAC address changed, or the veth pair that Tidegate uses \
+                 for GSO segmentation was deleted";
             return (!is_intact).then(|| Reopen { cause: cause.to_owned(), generic: generic.cloned() });
         }
         if device.program.stats().drop_other_device > 0 {

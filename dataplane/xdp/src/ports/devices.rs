@@ -69,8 +69,8 @@ impl PortTable {
             (!is_allowed).then(|| {
                 GenericReason::temporary(
                     "Tidegate has reached its retry limit for native XDP. To try again, restart the \
-                     daemon. Alternatively, leave the interface unchanged for one minute, and then change \
-                     its MTU or offload features",
+                     daemon. Tidegate also retries if you change the interface's MTU or offload features \
+                     after a minute without changes",
                 )
             })
         })

@@ -92,8 +92,8 @@ impl<P: Pipeline> OpenPorts<P> {
     fn refuses(&self, table: &mut PortTable, port: PortId, now: &CandidatePort) -> Option<String> {
         let Some(losses) = self.losses() else {
             return Some(
-                "this kernel does not report whether the interface can transmit XDP-redirected frames, \
-                 and Tidegate cannot detect dropped frames on this kernel either"
+                "frames could be lost unnoticed: this kernel does not report whether the interface can \
+                 transmit XDP-redirected frames, and Tidegate cannot count failed transmissions"
                     .to_owned(),
             );
         };

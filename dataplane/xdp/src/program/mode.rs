@@ -66,8 +66,8 @@ pub(super) fn explain_refusal(device: &CandidatePort, refused: &KernelRefusal) -
             device.mtu
         )),
         (Some(libc::ENOSPC), _) if is_veth => GenericReason::temporary(format!(
-            "its veth peer has more transmit queues than {name} has receive queues; run \
-             `ethtool -L {name} rx NUMBER`"
+            "the veth peer has more transmit queues than {name} has receive queues; add receive queues \
+             with `ethtool -L {name} rx NUMBER`"
         )),
         (_, Some(message)) if message.contains(NO_NATIVE_XDP) => {
             GenericReason::permanent("its driver does not support native XDP")

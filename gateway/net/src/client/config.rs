@@ -147,7 +147,7 @@ pub(super) fn tls(config: &ClientConfig) -> Result<Arc<QuicClientConfig>, BadCli
     if roots.is_empty() {
         return Err(BadClientConfig::Cas(
             "no CA certificates were found; install the ca-certificates package, or specify a CA file with \
-             --ca"
+             `--ca`"
                 .to_owned(),
         ));
     }

@@ -95,8 +95,8 @@ impl Dialler {
             }
             Credentials::Certificate { .. } => None,
             Credentials::Federation => {
-                let why = "no app in the federation (the group of apps that share one login) is logged in; \
-                           log in with one of those apps";
+                let why = "this app relies on a login shared with other apps (a federation), but none of \
+                     them is logged in; log in with one of those apps";
                 return Err(Failure::Later { why: why.to_owned(), at_least: LOGIN_EVERY });
             }
         };

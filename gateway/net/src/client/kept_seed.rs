@@ -75,14 +75,15 @@ impl KeptSeed {
         let bad = |why: String| BadClientConfig::State { file: path.to_owned(), why };
         let content = match read(path) {
             Ok(text) => serde_json::from_str::<Content>(&text).map_err(|e| {
-                bad(format!("not a tunnel state file ({e}); remove the file or specify another"))
+                bad(format!("this is not a tunnel state file ({e}); remove the file or specify another"))
             })?,
             Err(e) if e.kind() == io::ErrorKind::NotFound => new,
             Err(e) => return Err(bad(format!("cannot read the state file: {e}"))),
         };
         if (&content.gateway, &content.app) != (&gateway, &owner) {
             return Err(bad(format!(
-                "the state file belongs to '{}' at {}; specify another file",
+                "the state file belongs to '{}' at {}, which is a different client or gateway; specify \
+                 another file",
                 content.app, content.gateway
             )));
         }

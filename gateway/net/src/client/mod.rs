@@ -107,7 +107,7 @@ pub enum Denied {
     /// Somebody else has it now.
     #[error(
         "another client with the same user, device and app has taken over the tunnel; give this client a \
-         different device name (--device), or stop the other client"
+         different device name (`--device`), or stop the other client"
     )]
     Replaced,
     /// Its certificate is not trusted, or it does not trust ours.

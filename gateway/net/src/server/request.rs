@@ -86,7 +86,7 @@ pub(super) fn read(fields: &Fields, chain: Option<Vec<CertificateDer<'static>>>)
         None => None,
         Some("app") => Some(TunnelKind::App),
         Some("full") => Some(TunnelKind::Full),
-        Some(_) => return Err(Denial::new(400, "the tidegate-tunnel header must be `app` or `full`")),
+        Some(_) => return Err(Denial::new(400, "the `tidegate-tunnel` header must be `app` or `full`")),
     };
     let name = |field: &str| match fields.get(field) {
         Some(name) if !is_name(name) => Err(Denial::new(
@@ -114,7 +114,10 @@ fn check_target(fields: &Fields) -> Result<(), Denial> {
     let scope = fields.get(":path").unwrap_or_default().strip_prefix(PATH);
     if fields.get(":method") != Some("CONNECT") {
         return Err(match scope {
-            None => Denial::new(404, format!("this server only provides tunnels, at {PATH}*/*/")),
+            None => Denial::new(
+                404,
+                format!("this server only provides tunnels; send a CONNECT request for `{PATH}*/*/`"),
+            ),
             Some(_) => {
                 Denial::new(405, "tunnel requests must use the CONNECT method").with("allow", "CONNECT")
             }
@@ -131,7 +134,7 @@ fn check_target(fields: &Fields) -> Result<(), Denial> {
             501,
             format!(
                 "this gateway does not support tunnels that are limited to a specific target or IP \
-                 protocol; request {PATH}*/*/"
+                 protocol; request the path `{PATH}*/*/` instead"
             ),
         )),
     }

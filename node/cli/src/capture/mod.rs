@@ -41,9 +41,8 @@ pub(super) async fn capture(
     let to_stdout = write == Path::new("-");
     if to_stdout && (io::stdout().is_terminal() || output == OutputFormat::Json) {
         return Err(VerbFailure::usage(
-            "`-w -` writes packets to stdout, so it cannot be used with -o json or when stdout is a \
-             terminal\n  \
-             help: specify a file, or add `| tshark -r -`",
+            "`-w -` writes packets to stdout, so it cannot be used with `-o json` or when stdout is a \
+             terminal\n  help: specify a file, or add `| tshark -r -`",
         ));
     }
     let query = SessionQuery { id: session.or(filter.id.clone()), local, ..filter };
@@ -88,7 +87,8 @@ fn create(path: &Path, may_replace: bool) -> Result<std::fs::File, VerbFailure> 
     let name = path.display();
     if path.symlink_metadata().is_ok_and(|it| !it.is_file()) {
         return Err(VerbFailure::usage(format!(
-            "{name} exists and is not a regular file\n  help: specify a new file, or - for a pipe"
+            "{name} exists and is not a regular file\n  help: specify a new file, or use `-w -` to write \
+             to stdout"
         )));
     }
     if may_replace {
@@ -99,7 +99,7 @@ fn create(path: &Path, may_replace: bool) -> Result<std::fs::File, VerbFailure> 
         io::ErrorKind::AlreadyExists if !may_replace => VerbFailure::new(
             Exit::Refused,
             format!(
-                "{name} already exists\n  help: specify another file, or add --yes to overwrite this one"
+                "{name} already exists\n  help: specify another file, or add `--yes` to overwrite this one"
             ),
         ),
         _ => VerbFailure::error(format!("cannot create {name}: {e}")),

@@ -41,8 +41,10 @@ impl NodeReport {
 
     /// What of it is not in the file, a sentence each.
     fn gaps(&self) -> Vec<String> {
-        let unheard =
-            self.unheard.as_ref().map(|why| format!("did not respond during part of the capture: {why}"));
+        let unheard = self
+            .unheard
+            .as_ref()
+            .map(|why| format!("the node did not respond during part of the capture: {why}"));
         let left_out = (self.left_out > 0).then(|| {
             format!("{} frames omitted because they arrived too fast; narrow the filter", self.left_out)
         });
@@ -60,7 +62,8 @@ impl NodeReport {
         parts.extend(self.gaps());
         if self.dropped_unseen > 0 {
             parts.push(format!(
-                "{} packets (of any flow) were dropped before reaching a worker",
+                "{} packets (of any flow) were dropped before reaching a worker thread, so they could not \
+                 be captured",
                 self.dropped_unseen
             ));
         }

@@ -124,7 +124,10 @@ pub enum Change {
 
 /// The reader's cursor is older than the log: it needs a resync.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("the change log no longer contains the changes that the peer needs")]
+#[error(
+    "the peer needs a resync: it has fallen behind, and the session change log no longer contains the \
+     changes that it missed"
+)]
 pub struct FellOut;
 
 /// What became of something that a peer has sent.

@@ -136,7 +136,7 @@ pub(super) fn gaps(report: &DrillReport) -> String {
     match report.gaps_ms {
         Some(g) => format!("p50 {}, p99 {}, max {}", span(g.p50), span(g.p99), span(g.max)),
         None if report.verdict == DrillVerdict::Running => "not known yet".to_owned(),
-        None => "not measured, because no probe was used (drill run --probe URL)".to_owned(),
+        None => "not measured, because no probe was used (see `tidegate drill run --probe URL`)".to_owned(),
     }
 }
 
