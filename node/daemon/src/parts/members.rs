@@ -219,7 +219,7 @@ impl AnswerLines {
                 return Ok(Some(self.buffer.split_to(end + 1).freeze()));
             }
             if self.buffer.len() > LINE_MAX {
-                return Err("the member's reply contains a line that is too long".to_owned());
+                return Err("the cluster member's reply contains a line that is too long".to_owned());
             }
             let part = match &mut self.from {
                 AnswerFrom::Here(receiver) => receiver.recv().await.map(|Ok(bytes)| bytes),

@@ -165,7 +165,7 @@ impl PortKeeper {
                 let is_new: bool =
                     before.problem.is_none() || (is_not_forwarding && !before.is_not_forwarding);
                 if let Some(problem) = trouble.as_ref().filter(|_| is_new) {
-                    tracing::error!(port = id.0, %problem, "some or all traffic on a port is not forwarded");
+                    tracing::error!(port = id.0, %problem, "some or all traffic on an interface is not forwarded");
                 }
                 if before.is_not_forwarding && !is_not_forwarding {
                     tracing::info!(port = id.0, "the forwarding fault on the interface has cleared");
@@ -225,7 +225,11 @@ impl PortKeeper {
         let coming = ports.iter().filter(opens).map(|_| self.blocking(|ports| ports.prepare()));
         for prepared in futures::future::join_all(coming).await {
             if let Err(error) = prepared {
-                tracing::debug!(%error, "cannot prepare a port in advance; will retry when opening it");
+                tracing::debug!(
+                    %error,
+                    "cannot preload the XDP program for an interface; Tidegate will retry when it attaches \
+                     to the interface"
+                );
             }
         }
     }
@@ -316,7 +320,11 @@ impl PortKeeper {
             if let Err(error) = self.blocking(move |ports| ports.close(id)).await {
                 tracing::error!(port = id.0, %error, "cannot close a port");
             }
-            tracing::info!(port = id.0, ifindex = before.open, "port closed: its interface is gone");
+            tracing::info!(
+                port = id.0,
+                ifindex = before.open,
+                "port closed: its interface is gone, so Tidegate no longer forwards on it"
+            );
             self.note(id, PortRuntime::default());
         }
         let Some(link) = &state.link else {

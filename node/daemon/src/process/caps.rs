@@ -28,8 +28,8 @@ pub(crate) fn check() -> Result<(), Missing> {
     let effective = effective(&status);
     if effective >> IPC_LOCK & 1 == 0 && memlock_bytes(&limits) < MEMLOCK_BYTES_MIN {
         tracing::warn!(
-            "locked memory is limited and CAP_IPC_LOCK is missing: opening ports may fail; \
-             set LimitMEMLOCK=infinity or grant CAP_IPC_LOCK"
+            "locked memory is limited and CAP_IPC_LOCK is missing: attaching to interfaces may fail; set \
+             `LimitMEMLOCK=infinity` in the systemd unit, or grant CAP_IPC_LOCK"
         );
     }
     let missing = missing(effective);

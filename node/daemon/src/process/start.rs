@@ -146,8 +146,8 @@ async fn member_or_policy(
     {
         if cluster.role() != config.role {
             return Err(VerbFailure::usage(format!(
-                "the directory {} belongs to a {}, but the configuration has role = \"{}\"\n  help: set \
-                 `role` under [node] to \"{0}\", or use a different `cluster.directory`",
+                "the cluster directory {0} belongs to a {1}, but the configuration has role = \
+                 \"{2}\"\n  help: set `role` under [node] to \"{1}\", or use a different `cluster.directory`",
                 directory.display(),
                 cluster.role().name(),
                 config.role.name()

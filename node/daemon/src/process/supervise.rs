@@ -28,7 +28,11 @@ pub(crate) async fn workers(node: Arc<Node>) {
                 let lived = node.alive[usize::from(worker)].swap(lives, Ordering::Relaxed);
                 match (lived, lives) {
                     (true, false) => {
-                        tracing::error!(worker, "a worker is not responding; its sessions are stalled")
+                        tracing::error!(
+                            worker,
+                            "a worker is not responding; traffic of the firewall sessions that it handles \
+                             is not being processed"
+                        )
                     }
                     (false, true) => tracing::info!(worker, "the worker is responding again"),
                     _ => {}
@@ -55,8 +59,8 @@ pub(crate) async fn walls(node: Arc<Node>) {
         }
         if before.xdp_program_attached && !looked.xdp_program_attached {
             tracing::error!(
-                "FAIL-CLOSED PROTECTION IS NOT GUARANTEED: the XDP program is no longer attached to an open \
-                 port"
+                "FAIL-CLOSED PROTECTION IS NOT GUARANTEED: the XDP program is no longer attached to one of \
+                 the forwarding interfaces"
             );
         }
         *lock(&node.walls) = looked;

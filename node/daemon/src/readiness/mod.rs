@@ -225,7 +225,7 @@ pub(crate) fn objection(node: &Node) -> Option<String> {
     }
     if is_early(node) {
         return Some(
-            "this node has not yet compared its ports and routes with those of its peers".to_owned(),
+            "this node has not yet compared its interfaces and routes with those of its peers".to_owned(),
         );
     }
     let (compared, others) = (node.redundancy.compared(), node.others());

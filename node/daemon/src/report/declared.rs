@@ -17,11 +17,11 @@ pub(crate) type Declared = (&'static str, MetricKind, &'static str);
 pub(crate) const DECLARED: &[Declared] = &[
     ("info", Gauge, "Always 1; the labels give the version and node name"),
     ("uptime_seconds", Gauge, "Time since the daemon started"),
-    ("degraded", Gauge, "Number of problems on this node (see tidegate status)"),
+    ("degraded", Gauge, "Number of problems on this node (see `tidegate status`)"),
     (
         "failover_ready",
         Gauge,
-        "1 if the cluster is redundant: it survives the loss of any one member (see tidegate status)",
+        "1 if the cluster is redundant: it survives the loss of any one member (see `tidegate status`)",
     ),
     ("policy_revision", Gauge, "Revision of the active policy; 0 if there is none"),
     ("cluster_member", Gauge, "1 if this node is a current member of a cluster"),
@@ -40,7 +40,7 @@ pub(crate) const DECLARED: &[Declared] = &[
     (
         "cluster_occupancy_percent",
         Gauge,
-        "Sessions in the cluster as a percentage of the smallest node's table capacity",
+        "Sessions in the cluster as a percentage of the capacity of the smallest session table",
     ),
     ("cluster_sessions", Gauge, "Sessions in the cluster, each counted once"),
     ("cluster_peer_connected", Gauge, "1 if this node is connected to the member"),
@@ -105,7 +105,8 @@ pub(crate) const DECLARED: &[Declared] = &[
     (
         "cluster_hellos_refused_total",
         Counter,
-        "Peers that were rejected because of their version, membership, cluster generation or Raft store",
+        "Peer connections rejected because of a mismatch in version, membership, cluster generation or \
+         Raft store",
     ),
     ("cluster_joins_refused_total", Counter, "Rejected join requests"),
     ("cluster_messages_refused_total", Counter, "Malformed or oversized messages received from peers"),
@@ -156,19 +157,19 @@ pub(crate) const DECLARED: &[Declared] = &[
     (
         "gateway_crl_expiry_timestamp_seconds",
         Gauge,
-        "Unix time at which the first of the auth group's CRLs expires; 0 if a CRL is missing",
+        "Earliest expiry among the authentication group's CRLs, as Unix time; 0 if a CRL is missing",
     ),
     (
         "gateway_tunnels",
         Gauge,
-        "Current number of tunnels in setup (short_lived), active client logins (cached) and idle client \
-         logins (dormant)",
+        "Current VPN tunnels and logins. Label values: short_lived = tunnels being set up, cached = active \
+         client logins, dormant = idle client logins",
     ),
     (
         "gateway_tunnels_total",
         Counter,
-        "Cumulative number of tunnels in setup (short_lived), active client logins (cached) and idle client \
-         logins (dormant)",
+        "Cumulative VPN tunnels and logins. Label values: short_lived = tunnels being set up, cached = \
+         active client logins, dormant = idle client logins",
     ),
     ("gateway_authentications_total", Counter, "Client authentication attempts, by method and result"),
     ("gateway_tokens_refused_total", Counter, "Rejected reconnect tokens, by reason"),
@@ -188,8 +189,8 @@ pub(crate) const DECLARED: &[Declared] = &[
     (
         "sessions_never_capped_total",
         Counter,
-        "Sessions that got the maximum timeout instead of `never`, because too many sessions already had no \
-         timeout",
+        "Sessions that were configured never to time out but got the maximum timeout, because the limit on \
+         sessions without a timeout was reached",
     ),
     ("forwarded_packets_total", Counter, "Packets forwarded"),
     ("forwarded_bytes_total", Counter, "IP bytes forwarded"),
@@ -208,8 +209,8 @@ pub(crate) const DECLARED: &[Declared] = &[
     (
         "waiting_packets_total",
         Counter,
-        "Packets that were queued until a peer sent their session (result park*) or acknowledged their new \
-         session (result setup*)",
+        "Packets queued for session replication, by result: park* = waited for a peer to send the session, \
+         setup* = waited for peers to acknowledge a new session",
     ),
     ("helper_gates_total", Counter, "Pinholes for FTP data connections, by result: opened, used, unused"),
     (
@@ -267,7 +268,11 @@ pub(crate) const DECLARED: &[Declared] = &[
         Counter,
         "Session log records, by target and result: sent, left_out (rate limit or full queue), failed",
     ),
-    ("watch_events_left_out_total", Counter, "Events discarded because `session watch` could not keep up"),
+    (
+        "watch_events_left_out_total",
+        Counter,
+        "Events discarded because `tidegate session watch` could not keep up",
+    ),
     ("log_lines_left_out_total", Counter, "Log lines suppressed by the rate limit"),
     ("log_lines_lost_total", Counter, "Log lines that could not be written in time"),
     ("worker_alive", Gauge, "1 if the worker responded to the last health check"),
@@ -291,13 +296,14 @@ pub(crate) const DECLARED: &[Declared] = &[
     (
         "worker_transmit_for_others_total",
         Counter,
-        "Frames that this worker sent for other workers that have no transmit queue on the interface",
+        "Frames that this worker transmitted on behalf of workers without their own transmit queue on the \
+         interface",
     ),
     ("handovers_received_total", Counter, "Packets received from another worker"),
     ("handovers_refused_total", Counter, "Packets dropped because the queue to another worker was full"),
     ("frames", Gauge, "Packet buffers, by where they are currently held; the total is constant"),
     ("port_up", Gauge, "1 if the interface is up and able to carry traffic"),
-    ("port_opened_total", Counter, "Times the interface was opened"),
+    ("port_opened_total", Counter, "Times Tidegate attached to the interface"),
     ("port_receive_packets_total", Counter, "Packets received by the dataplane"),
     ("port_receive_bytes_total", Counter, "Bytes received by the dataplane"),
     ("port_transmit_packets_total", Counter, "Packets sent by the dataplane"),
@@ -311,14 +317,19 @@ pub(crate) const DECLARED: &[Declared] = &[
     (
         "wall_settings_wrong",
         Gauge,
-        "Kernel settings for fail-closed protection that have a wrong value which the daemon cannot correct",
+        "Number of kernel settings that the daemon cannot set to the value required for fail-closed \
+         protection",
     ),
     (
         "wall_settings_repaired_total",
         Counter,
         "Times the daemon corrected a kernel setting that fail-closed protection depends on",
     ),
-    ("wall_xdp_program_attached", Gauge, "1 if the XDP program is attached to every open interface"),
+    (
+        "wall_xdp_program_attached",
+        Gauge,
+        "1 if the XDP program is attached to every interface that the dataplane uses",
+    ),
     (
         "route_generation",
         Gauge,

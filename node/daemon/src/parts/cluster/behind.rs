@@ -35,8 +35,8 @@ pub(super) async fn follow_after(core: &NodeCore, redundancy: &Redundancy, patie
             continue;
         }
         tracing::error!(
-            "this node is not enforcing the cluster's current policy; another node will take over \
-             the traffic if that node enforces the policy"
+            "this node is not enforcing the cluster's current policy; a node that does enforce it will \
+             take over the traffic, if there is one"
         );
         redundancy.set_behind(true);
         loop {

@@ -141,8 +141,8 @@ impl<'a> ClusterFollower<'a> {
         let Ok(number) = u16::try_from(self.cluster.id().0) else {
             tracing::error!(
                 node = self.cluster.id().0,
-                "this node's id in the cluster is above 65535, which is too large for session ids; session \
-                 ids will use the node id from the configuration instead"
+                "this node's cluster node ID is above 65535 and does not fit into firewall session IDs; \
+                 they will contain the node ID from the configuration instead"
             );
             return tasks;
         };
@@ -202,7 +202,8 @@ impl<'a> ClusterFollower<'a> {
         if tokio::time::timeout(ANSWER_MAX, self.core.delivery.zones(&bindings)).await.is_err() {
             tracing::warn!(
                 revision = wanted.revision,
-                "the workers have not yet been told the zone of every interface"
+                "timed out sending the interface-to-zone mapping to the workers; packets from interfaces \
+                 in a new zone are dropped until the workers receive it"
             );
         }
         if let Some(from) = wanted.fell_back_from {

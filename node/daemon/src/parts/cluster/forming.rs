@@ -36,7 +36,7 @@ pub(crate) enum FormError {
     /// The node is a member already.
     #[error(
         "this node is already a member of cluster {cluster}, as node {node}\n  help: to leave the cluster, \
-         run `tidegate cluster remove {node}`, stop the daemon and move {directory} away"
+         run `tidegate cluster remove {node}`, stop the daemon, and rename the directory {directory}"
     )]
     Member {
         /// The cluster.
@@ -83,9 +83,9 @@ pub(crate) enum FormError {
     Open(#[from] MemberOpenError),
     /// Changes can still be agreed on.
     #[error(
-        "the cluster still has a quorum, and recovery would remove all other members ({0})\n  help: remove \
-         individual members with `tidegate cluster remove`; use recovery only when the other members are \
-         permanently lost"
+        "recovery was refused because the cluster still has a quorum; it would remove all other members \
+         ({0})\n  help: remove individual members with `tidegate cluster remove`; use recovery only when \
+         the other members are permanently lost"
     )]
     HasQuorum(String),
     /// The recovery did not work.

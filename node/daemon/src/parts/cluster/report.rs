@@ -106,8 +106,8 @@ fn no_leader(health: &Health, state: &ClusterState, found: usize) -> String {
                  cannot reach each other; compare the output of `tidegate cluster status` on all voters"
             .to_owned(),
         false => format!(
-            "no inbound connection from {} yet; if this persists, run `tidegate cluster status` on {0} to \
-             see why",
+            "this node can connect to {}, but has no inbound connection from {0} yet; if this persists, \
+             run `tidegate cluster status` there to see why",
             silent.join(" and ")
         ),
     };
@@ -264,7 +264,7 @@ fn behind(s: &ClusterStatus) -> impl Iterator<Item = String> {
         is_behind.then(|| match enforced > agreed {
             true => format!(
                 "{} enforces policy revision {enforced}, but the latest revision known to this member is \
-                 {agreed}",
+                 {agreed}; this member may be behind",
                 member.node
             ),
             false => format!(

@@ -55,7 +55,7 @@ impl Hurts {
 pub(crate) const DRILLS: [Drill; 15] = [
     Drill {
         name: "switchover",
-        summary: "moves the virtual addresses away and back",
+        summary: "switches over to a standby and back",
         does: "moves the virtual addresses from {node} to another node, and back",
         expects: "no packets are lost",
         needs: &["switchover"],
@@ -132,8 +132,8 @@ pub(crate) const DRILLS: [Drill; 15] = [
     Drill {
         name: "restart-storm",
         summary: "kills a standby's daemon three times in a row",
-        does: "kills the daemon on {node} three times in a row, waiting only for the daemon to restart in \
-               between",
+        does: "kills the daemon on {node} three times in a row, each time as soon as the daemon has \
+               restarted",
         expects: "no sessions are lost, and {node} does not take over virtual addresses while it is unstable",
         needs: &["exit"],
         hurts: Hurts::Standby,
@@ -168,8 +168,8 @@ pub(crate) const DRILLS: [Drill; 15] = [
         summary: "floods a standby, then kills the active node",
         does: "fills up to 90 % of a standby's session table with idle dummy sessions, and kills the daemon \
                of the active node",
-        expects: "the standby takes over, ageing brings its table below the low watermark, and active \
-                  connections survive",
+        expects: "the standby takes over, aggressive ageing brings its session table below the low \
+                  watermark, and active connections survive",
         needs: &["fill", "exit"],
         hurts: Hurts::All,
     },

@@ -104,12 +104,12 @@ pub(super) fn evaluate(before: &Scene, result: &FloodResult) -> Result<String, S
     match aged_out {
         Some(count) if count < least => Err(format!("only {count} sessions aged out")),
         Some(count) => Ok(format!(
-            "{count} sessions aged out in epoch {epoch}; the flooded table fell below the low watermark \
-             after {took_ms} ms"
+            "{count} sessions aged out in epoch {epoch} of aggressive ageing; the flooded session table \
+             fell below the low watermark after {took_ms} ms"
         )),
         None => Ok(format!(
-            "a flooded table that fell below the low watermark after {took_ms} ms in epoch {epoch} (the \
-             number of aged-out sessions is unknown, because a node runs an older release)"
+            "the flooded session table below the low watermark after {took_ms} ms, in ageing epoch {epoch} \
+             (the number of aged-out sessions is unknown, because a node runs an older release)"
         )),
     }
 }

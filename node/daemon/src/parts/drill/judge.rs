@@ -79,7 +79,8 @@ pub(crate) fn judge(report: &mut DrillReport, promise: &Promise, it: &Measured) 
         };
         for check in checks.iter_mut().filter(is_excused) {
             check.verdict = DrillVerdict::Inconclusive;
-            check.found += &format!(" (a host stalled for {late_ms} ms during the drill)");
+            check.found +=
+                &format!(" (inconclusive, because a host stalled for {late_ms} ms during the drill)");
         }
     }
     report.sessions = it.sessions.clone();

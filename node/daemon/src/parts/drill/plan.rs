@@ -134,7 +134,10 @@ fn hurt<'a>(
             .member(name)
             .ok_or_else(|| format!("unknown member {name}; the members are {}", known()))?;
         if it.status.role != MemberRole::Node && drill.hurts != Hurts::Leader {
-            return Err(format!("{name} is a witness, but `{}` must target a forwarding node", drill.name));
+            return Err(format!(
+                "{name} is a witness, but the drill `{}` must target a forwarding node",
+                drill.name
+            ));
         }
         return Ok(vec![it]);
     }
@@ -162,7 +165,7 @@ fn hurt<'a>(
 /// Whether the cluster has what it takes, and the nodes allow it.
 fn may(drill: &Drill, scene: &Scene, hurt: &[&NodeLook]) -> Result<(), String> {
     if scene.forwarding().count() < 2 {
-        return Err("at least two forwarding nodes are required, so that one can take over".to_owned());
+        return Err("the drill needs at least two forwarding nodes, so that one can take over".to_owned());
     }
     let is_split = drill.needs.contains(&"cut") || drill.hurts == Hurts::Leader;
     if is_split && scene.members.len() < 3 {
@@ -198,8 +201,8 @@ fn may(drill: &Drill, scene: &Scene, hurt: &[&NodeLook]) -> Result<(), String> {
         let all: Vec<String> =
             allowed.iter().map(|it| &**it).chain([*missing]).map(|word| format!("\"{word}\"")).collect();
         return Err(format!(
-            "{} does not allow the fault `{missing}`\n  help: add this line under [drill] in that node's \
-             node.toml, then restart its daemon:\n    allow = [{}]",
+            "node {} does not allow the fault `{missing}`\n  help: add this line under [drill] in that \
+             node's node.toml, then restart its daemon:\n    allow = [{}]",
             it.status.node,
             all.join(", ")
         ));

@@ -15,8 +15,8 @@ pub(super) fn freeze(lasts: Duration) -> Result<(), FaultRefused> {
         && lasts >= watchdog / 2
     {
         return Err(FaultRefused::Invalid(format!(
-            "the watchdog timeout is {} s, and a freeze must last less than half that time; otherwise the \
-             supervisor may kill the daemon",
+            "the freeze is too long: it must last less than half of the watchdog timeout of {} s, or the \
+             service manager may kill the daemon",
             watchdog.as_secs()
         )));
     }

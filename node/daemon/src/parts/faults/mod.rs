@@ -177,7 +177,8 @@ impl Faults {
                     && !cluster.step_down().await
                 {
                     return impossible(format!(
-                        "{} did not step down: it is not the Raft leader, or no other member could take over",
+                        "{} did not step down: either it is not the Raft leader, or no \
+                         other member could take over",
                         core.name()
                     ));
                 }
@@ -236,7 +237,9 @@ fn lasts(fault: &NodeFault, lasts_ms: u64) -> Result<Duration, FaultRefused> {
             return invalid(format!("the packet loss must be between 1 and 100 %, not {percent} %"));
         }
         NodeFault::Fill { percent } if !(1..=95).contains(percent) => {
-            return invalid(format!("the fill level must be between 1 and 95 %, not {percent} %"));
+            return invalid(format!(
+                "the session table's fill level must be between 1 and 95 %, not {percent} %"
+            ));
         }
         NodeFault::Delay { delay_ms, .. } if !(1..=DELAY_MS_MAX).contains(delay_ms) => {
             return invalid(format!("the delay must be between 1 and {DELAY_MS_MAX} ms, not {delay_ms} ms"));

@@ -82,8 +82,9 @@ impl Connection {
     /// Fails if the server has closed its side. Servers say nothing; what one says is passed over. Asks the kernel, and not what
     /// was heard of it so far.
     pub(super) fn check(&mut self) -> io::Result<()> {
-        let closed =
-            || io::Error::new(io::ErrorKind::ConnectionAborted, "the server has closed the connection");
+        let closed = || {
+            io::Error::new(io::ErrorKind::ConnectionAborted, "the syslog server has closed the connection")
+        };
         let mut said = [0; 4_096];
         loop {
             let mut said = match rustix::net::recv(&self.stream, &mut said[..], RecvFlags::DONTWAIT) {

@@ -130,7 +130,8 @@ impl Gateway {
 
     fn learn(&self, record: FederationRecord) {
         let ended = lock(&self.federations).learn(record, self.started.reading());
-        self.tunnels.close(ended, "the session has ended, or its address was assigned to another client");
+        self.tunnels
+            .close(ended, "the VPN session has ended, or its tunnel address was assigned to another client");
         self.tell_others();
     }
 

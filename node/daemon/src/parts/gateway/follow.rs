@@ -199,7 +199,8 @@ impl Gateway {
         } else {
             lock(&self.federations).let_go();
             let all = self.tunnels.all();
-            self.tunnels.close(all.iter().map(|tunnel| tunnel.id), "the gateway node is no longer active");
+            self.tunnels
+                .close(all.iter().map(|tunnel| tunnel.id), "this node is no longer the active VPN gateway");
         }
         self.tell_others();
     }

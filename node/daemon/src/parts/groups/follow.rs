@@ -154,12 +154,18 @@ fn say_problems(core: &NodeCore, before: &Own, now: &Own, out: DrainedWhy) {
     for (id, lacks) in &now.lacks {
         if before.lacks.get(id) != Some(lacks) {
             let (group, cause) = (id.0, not_ready_reasons(lacks, out));
-            tracing::warn!(group, "this node is not ready for the redundancy group: {cause}");
+            tracing::warn!(
+                group,
+                "this node is not ready to be the active node of the redundancy group: {cause}"
+            );
             core.journal.note(Happening::MonitorFailed { group, cause });
         }
     }
     for id in before.lacks.keys().filter(|id| !now.lacks.contains_key(id)) {
-        tracing::info!(group = id.0, "this node is ready for the redundancy group again");
+        tracing::info!(
+            group = id.0,
+            "this node is again ready to be the active node of the redundancy group"
+        );
         core.journal.note(Happening::MonitorWell { group: id.0 });
     }
 }

@@ -142,8 +142,8 @@ pub(crate) fn degraded(core: &NodeCore, it: &Redundancy) -> Vec<String> {
     for rival in it.rivals.now() {
         let port = core.config.ports.get(usize::from(rival.port.0)).map_or("?", |port| &port.name);
         why.push(format!(
-            "address conflict on port {port}: virtual address {} is also used by {}; either a second node \
-             is active, or a host is configured with the same address",
+            "address conflict on interface {port}: virtual address {} is also used by {}; either a second \
+             node is active, or a host is configured with the same address",
             rival.address, rival.mac
         ));
     }

@@ -42,7 +42,7 @@ impl JournalWriter {
         });
         if damaged > 0 {
             tracing::warn!(
-                "skipped corrupt lines in the event journal in {}: {damaged}",
+                "skipped corrupt lines in the event journal in {} (lines skipped: {damaged})",
                 directory.display()
             );
         }

@@ -41,7 +41,8 @@ impl ListEditor {
         let (answer, answered) = oneshot::channel();
         let busy = |_| {
             ListError::Refused(format!(
-                "{WAITING_MAX} list changes are already queued; combine several entries into one change"
+                "cannot queue the change: {WAITING_MAX} address list changes are already queued; combine \
+                 several entries into one change"
             ))
         };
         self.0.try_send((change, answer)).map_err(busy)?;

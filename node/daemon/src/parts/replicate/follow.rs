@@ -235,7 +235,10 @@ impl Replication {
     pub(crate) async fn leave(&self) {
         let has_peers = self.view().is_some_and(|view| view.alive().len() > 1);
         if has_peers && tokio::time::timeout(FAREWELL_MAX, self.send_unsent()).await.is_err() {
-            tracing::warn!("timed out sending the latest packet counts of some sessions to the other nodes");
+            tracing::warn!(
+                "timed out sending the final session counters to the other nodes; their packet counts for \
+                 some firewall sessions may be too low"
+            );
         }
         self.stop().await;
     }

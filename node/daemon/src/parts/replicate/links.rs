@@ -33,7 +33,8 @@ impl LinkObserver for LinkHandler {
             tracing::error!(
                 senders = senders.len(),
                 workers,
-                "the number of streams on a replication link does not match the number of workers"
+                "cannot replicate sessions to a peer: the replication connection does not have exactly one \
+                 stream per worker"
             );
             return None;
         }
@@ -89,12 +90,13 @@ impl LinkObserver for LinkHandler {
 fn body(frame: &[u8], wanted: FrameKind) -> Result<&[u8], String> {
     let (head, body) = frame
         .split_first_chunk::<ENVELOPE_BYTES>()
-        .ok_or("received a frame that is too short for its header")?;
+        .ok_or("the peer sent a replication frame that is shorter than a frame header")?;
     let (kind, length) = read_envelope(head).map_err(|e| e.to_string())?;
     match kind == wanted && length == body.len() {
         true => Ok(body),
         false => Err(format!(
-            "expected a complete {wanted:?} frame, but received a {kind:?} frame of {length} bytes"
+            "the peer sent a replication frame of the wrong type or length: expected type {wanted:?}, but \
+             the header gives type {kind:?} and {length} bytes"
         )),
     }
 }
@@ -165,8 +167,12 @@ impl Intake for AckHandler {
             match Back::read(body(&batch, FrameKind::Back)?).map_err(|e| e.to_string())? {
                 Back::Ack { stream, number } => {
                     let inbox = replication.inboxes().get(usize::from(stream));
-                    let inbox = inbox
-                        .ok_or_else(|| format!("received an acknowledgement for unknown stream {stream}"))?;
+                    let inbox = inbox.ok_or_else(|| {
+                        format!(
+                            "the peer sent an acknowledgement for replication stream {stream}, which does \
+                             not exist"
+                        )
+                    })?;
                     let at = replication.now();
                     inbox.items(ToShard::Acked { peer, link, number, at }, false).await;
                 }

@@ -30,12 +30,14 @@ impl Replication {
         };
         match made {
             Ok(()) => {
-                tracing::info!("freed the internal ids of names and timeouts that only earlier policies used")
+                tracing::info!(
+                    "freed internal table entries for policy names and timeouts that are no longer in use"
+                )
             }
             Err(why) => {
                 tracing::warn!(
-                    "cannot free the internal ids of names and timeouts that only earlier policies used: \
-                     {why}"
+                    "cannot free internal table entries for policy names and timeouts that are no longer \
+                     in use, so there may be no space for the next policy: {why}"
                 )
             }
         }
