@@ -95,7 +95,8 @@ fn watermarks(section: &Section<'_>, s: &AgingSettings, r: &mut Reporter<'_>) {
         r.warn(
             place("high_watermark"),
             message,
-            "set it below 100, or set both watermarks to 100 to disable aggressive ageing explicitly"
+            "set `high_watermark` below 100, or set both watermarks to 100 to disable aggressive ageing \
+             explicitly"
                 .to_string(),
         );
     }
@@ -212,7 +213,7 @@ pub(super) fn check(root: &Section<'_>, file: &PolicyFile, r: &mut Reporter<'_>)
     if s.high_watermark >= full {
         let message = format!(
             "`high_watermark` is {}, but new sessions are refused once the session table is {full}% full \
-             (limits.reserve_percent): aggressive ageing might never start",
+             (`limits.reserve_percent`), so aggressive ageing might never start",
             s.high_watermark
         );
         r.warn(place("high_watermark"), message, format!("set it below {full}"));
@@ -220,7 +221,7 @@ pub(super) fn check(root: &Section<'_>, file: &PolicyFile, r: &mut Reporter<'_>)
     if let Some((seconds, what)) = shortest(file).filter(|(seconds, _)| *seconds <= s.early_ageout_s) {
         let message = format!(
             "`early_ageout` shortens idle timeouts by {} s, but the shortest idle timeout is only \
-             {seconds} s ({what}); during aggressive ageing, sessions with that timeout get the minimum \
+             {seconds} s ({what}). During aggressive ageing, those sessions expire after the minimum \
              timeout of 3 s",
             s.early_ageout_s
         );

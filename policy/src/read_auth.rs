@@ -124,7 +124,7 @@ fn check_addresses(
     let Some(group) = groups.get(usize::from(user.group)) else { return };
     for (at, address) in places {
         if !group.pool.iter().any(|pool| pool.contains(address)) {
-            let message = format!("{address} is not in any pool of auth_group `{}`", group.name);
+            let message = format!("address {address} is not in any pool of auth_group `{}`", group.name);
             r.error(*at, message, "use an address from the auth group's `pool`".to_string());
         }
     }
@@ -276,7 +276,10 @@ impl AuthReader<'_, '_> {
         if !lengths.contains(&pool.prefix_len()) {
             let (min, max) = lengths.into_inner();
             let help = format!("an {family} pool must have a prefix length from /{min} to /{max}");
-            return Some((format!("{pool} is too small or too large for a pool"), help));
+            return Some((
+                format!("prefix {pool} is too small or too large for a pool of VPN client addresses"),
+                help,
+            ));
         }
         if let Some(other) = NO_HOSTS.iter().find(|other| overlap(pool, **other)) {
             let help = "use a unicast prefix, such as 100.64.0.0/16 or fd00:0:0:1::/64";

@@ -45,7 +45,8 @@ pub(super) fn static_nat(
     {
         section.description(r);
         let zone = objects.zone(&section, "zone", r).map(|(_, zone)| zone);
-        let outside = required(&section, "outside", "the host's public address, as seen from `zone`", r);
+        let outside =
+            required(&section, "outside", "the host's public address, as seen from this entry's `zone`", r);
         let inside = required(&section, "inside", "the host's real address", r);
         let (Some(name), Some(zone), Some(outside), Some(inside)) = (name, zone, outside, inside) else {
             continue;
@@ -308,7 +309,8 @@ fn ports(section: &Section<'_>, r: &mut Reporter<'_>) -> (Vec<u8>, Vec<PortRange
             r.error(
                 at(value),
                 message,
-                "add destination_port = 8443, the port that clients connect to".to_string(),
+                "add destination_port = 8443 (for example), where 8443 is the port that clients connect to"
+                    .to_string(),
             );
         }
         (_, [ports], Some(port)) if port.checked_add(ports.last - ports.first).is_none() => {

@@ -126,12 +126,12 @@ pub(super) fn inside(section: &Section<'_>, group: &Group, r: &mut Reporter<'_>)
     if section.get("inside").is_none() {
         if ports.len() > 1 {
             let message = format!(
-                "{} needs the key `inside`, because group {} has virtual addresses on several ports",
+                "{} needs the key `inside`, because group {} has virtual addresses on several interfaces",
                 section.label, group.id.0
             );
             let help = format!(
-                "set `inside` to the port that the other nodes use to reach the VPN gateway; choose from: \
-                 {}",
+                "set `inside` to the name of the [[port]] that the other nodes use to reach the VPN \
+                 gateway; choose from: {}",
                 names()
             );
             r.missing(section.at, message, help);
@@ -142,8 +142,9 @@ pub(super) fn inside(section: &Section<'_>, group: &Group, r: &mut Reporter<'_>)
     let (at, name) = section.string("inside", r)?;
     let found = ports.iter().find(|port| ****port == *name).map(|port| Arc::clone(port));
     if found.is_none() {
-        let message = format!("group {} has no virtual address on port {}", group.id.0, quote(name));
-        r.missing(at, message, format!("the group has virtual addresses on these ports: {}", names()));
+        let message =
+            format!("redundancy group {} has no virtual address on interface {}", group.id.0, quote(name));
+        r.missing(at, message, format!("the group has virtual addresses on these interfaces: {}", names()));
     }
     found
 }
@@ -165,8 +166,8 @@ pub(super) fn check_families(
     for (is_v6, family) in [(false, "IPv4"), (true, "IPv6")] {
         let Some(owner) = owner(is_v6).filter(|_| !has(is_v6)) else { continue };
         let message = format!(
-            "{owner} has an {family} {what}, but group {} has no {family} virtual address on port \
-             `{inside}`; the other nodes need that address as their next hop to the {what}",
+            "{owner} has an {family} {what}, but group {} has no {family} virtual address on \
+             interface `{inside}`. The other nodes need such an address as their next hop to the {what}",
             group.id.0
         );
         let help = format!(

@@ -119,7 +119,11 @@ fn addresses(section: &Section<'_>, taken: &mut Taken, r: &mut Reporter<'_>) -> 
             && matches!(value.get_ref(), DeValue::Array(items) if items.is_empty())
         {
             let message = format!("`{port}` in {} has no address", ports.label);
-            r.error(at(value), message, "add an address, or remove the port".to_string());
+            r.error(
+                at(value),
+                message,
+                "add a virtual address, or remove this interface from `addresses`".to_string(),
+            );
             continue;
         }
         for (place, text) in ports.strings(port, r).unwrap_or_default() {
@@ -225,8 +229,8 @@ fn check_gateways(section: &Section<'_>, group: &Group, r: &mut Reporter<'_>) {
     }
     for port in missing {
         let message = format!(
-            "`advertise` in {} needs a link-local address on port `{port}`: hosts use that address as their \
-             default gateway",
+            "`advertise` in {} needs a link-local address on interface `{port}`: hosts use that address as \
+             their default gateway",
             section.label
         );
         r.error(place, message, format!("add \"fe80::1\" to the addresses of `{port}`"));

@@ -44,7 +44,11 @@ fn servers(section: &Section<'_>, r: &mut Reporter<'_>) -> Vec<SocketAddr> {
     let texts = section.strings("dns", r).unwrap_or_default();
     if let Some((at, _)) = texts.get(SERVERS_MAX) {
         let message = format!("`dns` in {} has more than {SERVERS_MAX} servers", section.label);
-        r.error(*at, message, "list only the DNS servers that your hosts prefer".to_string());
+        r.error(
+            *at,
+            message,
+            "shorten the list: keep the DNS servers that your hosts query first".to_string(),
+        );
     }
     let server = |(at, text): (usize, &str)| {
         let server = text.parse().or_else(|_| text.parse::<IpAddr>().map(|ip| (ip, DNS_PORT).into())).ok();

@@ -224,8 +224,8 @@ fn address(
         Some(guess) => format!("did you mean \"{guess}\"?"),
         None if text.parse::<IpAddr>().is_ok() || text.parse::<IpNet>().is_ok() => {
             format!(
-                "define a [[nat_pool]] with name = \"outside\" and addresses = {text:?}, and write the \
-                 pool's name here"
+                "`address` takes a pool name, not an IP address: define a [[nat_pool]] with name = \
+                 \"outside\" and addresses = {text:?}, and write the pool's name here"
             )
         }
         None => forms.to_string(),
@@ -253,7 +253,7 @@ pub(super) fn check_answered(
     let message = format!(
         "{which} not among the virtual addresses of any [[group]], so ARP requests will go unanswered"
     );
-    let help = "add each address to a [[group]] as a virtual address on the outside port; this is not \
-                needed if the upstream routers already route the address to the firewall";
+    let help = "add each address to a [[group]] as a virtual address on the outside interface; this is not \
+        needed if the upstream routers already route the address to the firewall";
     r.warn(place, message, help.to_string());
 }

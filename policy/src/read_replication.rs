@@ -101,7 +101,8 @@ fn protocols(value: PlacedValue<'_>, r: &mut Reporter<'_>) -> Option<Protocols> 
         r.error(
             at(value),
             message,
-            "list at least one protocol; to turn off replication for a rule, set sync = false in that rule"
+            "list at least one protocol; to turn off replication for a rule, set `sync = false` in that \
+             rule"
                 .to_string(),
         );
         return None;
@@ -138,7 +139,8 @@ fn inequalities(section: &Section<'_>, s: &ReplicationSettings, r: &mut Reporter
                  early, because replicating a session takes up to {FLUSH_MS} ms plus a round trip"
             );
             let help = "remove `park_ms` to have it set automatically, or use a value that is at least 20 \
-                        and exceeds the round-trip time between the nodes; 0 disables this queueing";
+                and exceeds the round-trip time between the nodes. To disable packet queueing, set \
+                `park_ms = 0`";
             r.error(place(section, &["park_ms"]), message, help.to_string());
         }
         Some(ms @ 1..20) => {
@@ -213,8 +215,8 @@ fn held(written: &dyn Fn(&str) -> Option<usize>, s: &ReplicationSettings, r: &mu
     }
     if s.setup_ack_on_timeout == OnTimeout::Drop && timeout_ms <= detection_ms {
         let message = format!(
-            "`setup_ack_timeout_ms` is {timeout_ms}, but detecting a failed peer takes {detection_ms} ms; \
-             until a failure is detected, new flows that need the failed peer's acknowledgement will time \
+            "`setup_ack_timeout_ms` is {timeout_ms}, but detecting a failed peer takes {detection_ms} ms. \
+             Until a failure is detected, new flows that need the failed peer's acknowledgement will time \
              out and be dropped"
         );
         let help = format!(

@@ -317,7 +317,7 @@ impl PolicyObjects<'_> {
         let known = self.address_sets.keys().chain(self.address_lists.keys()).map(|k| &**k).chain(["any"]);
         let help = match nearest_within(text, known, &mut r.comparisons_left) {
             Some(guess) => format!("did you mean \"{guess}\"?"),
-            None => "declare it as [[address_set]], or write a prefix".to_string(),
+            None => "define an [[address_set]] with this name, or write a prefix".to_string(),
         };
         r.missing(at, format!("there is no address set {}", quote(text)), help);
         None
@@ -336,7 +336,9 @@ impl PolicyObjects<'_> {
             r.error(
                 *at,
                 message,
-                "combine them into one [[application]] with several [[application.term]] entries".to_string(),
+                "combine the applications into one [[application]] with several [[application.term]] \
+                 entries"
+                    .to_string(),
             );
             return None;
         }
@@ -349,8 +351,11 @@ impl PolicyObjects<'_> {
                     format!("{} is listed twice in `application` of {}", quote(text), section.label);
                 r.warn(at, message, None);
             } else if found.contains(&ApplicationRef::Any) {
-                let message =
-                    format!("{} comes after `any` in {}, so it never matches", quote(text), section.label);
+                let message = format!(
+                    "application {} comes after `any` in {}, so it never matches",
+                    quote(text),
+                    section.label
+                );
                 r.warn(at, message, "move it before `any`".to_string());
             }
             found.push(application);

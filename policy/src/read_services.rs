@@ -32,7 +32,8 @@ pub(super) fn services(
         r.error(
             at(item),
             message,
-            "combine them into one [[application]] with several [[application.term]] entries".to_string(),
+            "combine the services into one [[application]] with several [[application.term]] entries"
+                .to_string(),
         );
     }
     let mut found: Vec<Service> = Vec::new();
@@ -52,7 +53,7 @@ pub(super) fn services(
             }
             _ => {
                 let message =
-                    format!("a service of {} is {}, not a string or a table", zone.label, kind(item));
+                    format!("a service of {} is {}, but must be a string or a table", zone.label, kind(item));
                 r.error(
                     at(item),
                     message,

@@ -62,7 +62,7 @@ pub(super) fn wireguard(
     let section = root.section("wireguard", "wireguard", WIREGUARD, r)?;
     require_zone(&section, objects, r);
     let port = section.integer("port", 1..=65_535, r).map_or(PORT_DEFAULT, |port| port as u16);
-    let public_key = public_key(&section, "`tidegate gateway make-key` prints the public key", r);
+    let public_key = public_key(&section, "use the public key that `tidegate gateway make-key` prints", r);
     let mtu = mtu(&section, TUNNEL_MTU, r);
     let mut reader = PeerReader {
         objects,
@@ -173,7 +173,8 @@ fn endpoint(section: &Section<'_>, port: u16, r: &mut Reporter<'_>) -> Option<(u
         r.error(
             at,
             format!(
-                "`endpoint` in {} is {}, not a valid host name or host address with an optional port",
+                "`endpoint` in {} is {}, which is not a valid host name or host address (with an optional \
+                 port)",
                 section.label,
                 quote(text)
             ),
@@ -283,7 +284,7 @@ impl PeerReader<'_, '_> {
         let it = prefix(text, at, r)?;
         let (message, help) = if it.prefix_len() == 0 {
             (
-                format!("{it} would route all traffic into a tunnel"),
+                format!("prefix {it} would route all traffic into a tunnel"),
                 "list only the networks at the remote end of the tunnel",
             )
         } else if let Some(other) = NO_HOSTS.iter().find(|other| overlap(it, **other)) {
@@ -363,8 +364,8 @@ impl PeerReader<'_, '_> {
                 self.hidden_at.len()
             );
             let help = "if you apply or reload this file, Tidegate takes the real keys from the active \
-                        policy; if a node starts from this file instead, the keys are missing and the \
-                        affected peers cannot connect";
+                policy. If a node starts from this file instead, the keys are missing and the affected \
+                peers cannot connect";
             r.warn(*first, message, help.to_string());
         }
     }

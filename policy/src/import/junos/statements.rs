@@ -46,7 +46,8 @@ static NAT: Statements = &[
     (
         "proxy-ndp",
         Missing(
-            "`proxy-ndp` is not imported; add these addresses to a [[group]], or route them to the nodes",
+            "`proxy-ndp` is not imported; add its addresses to a redundancy group ([[group]]), or route \
+             them to the nodes",
         ),
     ),
     ("natv6v4", Missing("`natv6v4` is not supported: Tidegate does not translate IPv6 to IPv4")),
@@ -73,7 +74,10 @@ static SOURCE_POOL: Statements = &[
     ),
     (
         "limit-ports-per-host",
-        Missing("source NAT: `limit-ports-per-host` is not imported; consider `sessions_per_source` instead"),
+        Missing(
+            "source NAT: `limit-ports-per-host` is not imported; to limit each host, set \
+            `sessions_per_source`",
+        ),
     ),
     (
         "routing-instance",
@@ -106,8 +110,8 @@ static ZONES: Statements = &[
     (
         "functional-zone",
         Noted(
-            "functional zones are not imported: a management interface is not a [[port]], so the policy \
-             does not protect it",
+            "functional zones are not imported: the policy protects only interfaces configured as a \
+             [[port]], not the management interface",
         ),
     ),
 ];

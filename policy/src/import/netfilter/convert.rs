@@ -156,13 +156,13 @@ fn open_families(walker: &mut Walker<'_>, hook: Hook, known: &[IpFamily]) -> Ran
     let mut open = Ranges::default();
     for (family, name, program) in [(IpFamily::V4, "IPv4", "iptables"), (IpFamily::V6, "IPv6", "ip6tables")] {
         let why = if !known.contains(&family) {
-            format!("no file contains {name} rules; add the output of {program}-save as another file")
+            format!("no input file contains {name} rules; add the output of `{program}-save` as another file")
         } else if family == IpFamily::V6
             && !is_filtered(family)
             && (hook == Hook::Forward || is_filtered(IpFamily::V4))
         {
-            "the ruleset does not filter IPv6, but the imported policy denies this traffic; add permit \
-             rules if you use IPv6"
+            "the ruleset does not filter IPv6, but the imported policy denies this IPv6 traffic; add \
+             permit rules if you use IPv6"
                 .to_owned()
         } else {
             if !is_filtered(family) && hook == Hook::Forward {

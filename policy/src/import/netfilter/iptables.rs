@@ -25,13 +25,14 @@ pub(super) fn read(text: &str, file: usize, ruleset: &mut Ruleset) -> Result<Vec
             {
                 let said = "this table was modified with nft, and iptables-save cannot show it";
                 let help: &str = "save the output of `nft -j list ruleset` to a file. Then import both \
-                     files with --from nftables, and list the nft file first";
+                    files with `--from nftables`, and list the nft file first";
                 return Err(ImportRefusal::new(number, said).help(help));
             }
             if comment.contains("iptables-legacy tables present")
                 || comment.contains("ip6tables-legacy tables present")
             {
-                let help = "add the output of iptables-legacy-save as another file, and delete this line";
+                let help = "add the output of `iptables-legacy-save` as another input file, and delete \
+                    this warning line from the current file";
                 return Err(ImportRefusal::new(
                     number,
                     "the kernel also has iptables-legacy rules, which this file does not contain",

@@ -12,9 +12,9 @@ use super::zones::Zones;
 use std::rc::Rc;
 
 pub(super) const OWN_UNKNOWN: &str =
-    "the rule depends on the router's own addresses; specify them with --address";
-const EVERY_ADDRESS: &str = "`services` cannot match on individual addresses of a node; specify the \
-    router's addresses with --address";
+    "the rule depends on the router's own addresses; specify them with `--address`";
+const EVERY_ADDRESS: &str = "a zone's `services` list applies to all of a node's addresses, not to \
+    individual ones; specify the router's addresses with `--address`";
 const BEFORE_DNAT: &str =
     "Tidegate rules match the destination after DNAT, not the original address and port";
 

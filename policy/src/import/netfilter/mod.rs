@@ -64,8 +64,8 @@ pub(super) fn import(vendor: Vendor, text: &str, options: &Options<'_>) -> Resul
         let said = format!("the ruleset needs more {}", too_large.of);
         let help = match too_large.of {
             rules::SERVICES => {
-                "if a chain or table bans addresses at the `input` hook, leave it out of the import; you \
-                 can keep using that table on the node"
+                "if a chain or table holds a blocklist at the `input` hook, leave it out of the import; \
+                 you can keep that blocklist loaded on the node, alongside Tidegate"
             }
             _ => {
                 "merge the chains, put addresses and ports into sets, or give each interface its own zone. \
@@ -92,7 +92,7 @@ fn advise(draft: &Draft, zones: &Zones, options: &Options<'_>, report: &mut Impo
             report.finding(
                 *place,
                 &format!(
-                    "no known interface matches the wildcard {wildcard}; add the interfaces with --zone"
+                    "no known interface matches the wildcard {wildcard}; add the interfaces with `--zone`"
                 ),
                 Effect::Missing,
                 None,
@@ -106,7 +106,8 @@ fn advise(draft: &Draft, zones: &Zones, options: &Options<'_>, report: &mut Impo
     }
     if !draft.nat_pool.is_empty() && zones.own().is_none() {
         let said = "If a [[nat_pool]] contains an interface address, import again and specify that address \
-             with --address. The node needs some ports on that address for its own connections";
+            with `--address`. Otherwise, NAT may use source ports that the node needs for its own \
+            connections";
         report.remarks.push(said.to_owned());
     }
     if nat::says_interface(draft) {

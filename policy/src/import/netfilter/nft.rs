@@ -45,7 +45,7 @@ pub(super) fn read(
     tables.retain(|((family, name), _)| *family != "inet" || !OWN_TABLES.contains(name));
     if tables.is_empty() {
         let help = "if the router uses iptables-legacy, import the output of `iptables-legacy-save -c` \
-            with --from iptables";
+            with `--from iptables`";
         return Err(ImportRefusal::new(0, "the ruleset is empty").help(help));
     }
     for (key, listed) in &tables {
@@ -116,7 +116,10 @@ fn is_dormant((family, name): (&str, &str), listed: &Listed<'_>) -> Result<bool,
     };
     // Release 1.0.6 prints freed memory in place of a single flag.
     if !flags.iter().all(|flag| matches!(*flag, "dormant" | "owner" | "persist")) {
-        let said = format!("table {family} {name} may be dormant: the JSON does not show its flags");
+        let said = format!(
+            "table {family} {name} cannot be imported: it may be dormant (disabled), and \
+            the JSON does not show its flags"
+        );
         return Err(ImportRefusal::new(0, said).help(OTHER_TABLES));
     }
     Ok(flags.contains(&"dormant"))

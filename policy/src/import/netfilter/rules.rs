@@ -188,8 +188,8 @@ impl RuleWriter<'_> {
     ) -> Result<Vec<Flows>, TooLarge> {
         for forward in forwarded {
             if permitted.iter().any(|flows| flows.overlaps(&forward.flows)) {
-                let why = "the forwarded ports are removed from `services`, so that local processes \
-                    cannot receive traffic meant for the server";
+                let why = "the ports that this rule forwards are removed from `services`, so that local \
+                    processes cannot receive traffic meant for the server";
                 self.report.finding(
                     forward.place,
                     why,

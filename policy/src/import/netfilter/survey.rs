@@ -73,7 +73,7 @@ fn follow<'t>(
         let said = format!("chain jumps form a loop or are nested more than {DEPTH_MAX} deep");
         return Err(ruleset
             .refusal(chain.place, &said)
-            .help("export the ruleset that is loaded in the kernel"));
+            .help("export the ruleset that is loaded in the kernel, and import that output unedited"));
     }
     if depth > 0 {
         return Ok(depth);

@@ -221,7 +221,7 @@ impl Walker<'_> {
             self.report.finding(rule.place, &format!("{name}: {what}"), Effect::Missing, None);
         }
         if view.path == Path::ToRouter && view.hook == Hook::Input && rule.target == Target::Accept {
-            let why = "`services` cannot match on multicast or broadcast destinations";
+            let why = "a zone's `services` list cannot match on multicast or broadcast destinations";
             if rule.tests.iter().any(is_for_multicast) {
                 self.report.finding(rule.place, why, Effect::LeftOut, Some(name));
             }
