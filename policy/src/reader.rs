@@ -152,8 +152,8 @@ impl<'t> Section<'t> {
             if text == "never" {
                 let message =
                     format!("the timeout in {} is `never`: idle sessions will not expire", self.label);
-                let help = "a long timeout is safer than `never`; once sessions without a timeout fill \
-                            10% of the session table, additional ones get a timeout of 2764800 s (32 days)";
+                let help = "a long timeout is safer than `never`. Once sessions without a timeout fill 10% \
+                    of the session table, each further such session gets a timeout of 2764800 s (32 days)";
                 r.warn(at(value), message, help.to_string());
                 return Some(Ttl::Never);
             }

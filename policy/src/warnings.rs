@@ -71,7 +71,7 @@ fn forwards(file: &PolicyFile, r: &mut Reporter<'_>) {
         file.rules.iter().find(|rule| rule.translated).filter(|_| has_none && !file.has_full_cone())
     {
         let message = format!(
-            "rule `{}` never matches: translated = true matches only traffic that NAT has redirected, but \
+            "rule `{}` never matches: `translated = true` matches only traffic that NAT has redirected, but \
              the policy has no destination NAT, static NAT or full-cone pool",
             rule.name
         );

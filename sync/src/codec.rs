@@ -13,7 +13,7 @@ pub enum CodecError {
     #[error("not a valid message: {0}")]
     Decode(#[from] bincode::error::DecodeError),
     /// Bytes were left after the value.
-    #[error("{0} unexpected bytes after the end of the message")]
+    #[error("found {0} unexpected bytes after the end of the message")]
     Left(usize),
 }
 

@@ -213,8 +213,9 @@ impl<S: Store> RaftMember<S> {
 
     fn state_mut(&mut self) -> Result<&mut ClusterState, StoreError> {
         let state = self.node.mut_store().state.as_mut();
-        let state = state
-            .ok_or_else(|| StoreError::Corrupt("the log has entries but no initial snapshot".to_owned()))?;
+        let state = state.ok_or_else(|| {
+            StoreError::Corrupt("the Raft log has entries but no initial snapshot".to_owned())
+        })?;
         Ok(Arc::make_mut(state))
     }
 

@@ -21,7 +21,7 @@ pub enum StepError {
     #[error("not a Raft message")]
     Decode,
     /// It names another sender than the connection's.
-    #[error("node {from} sent a message with the sender ID {named}")]
+    #[error("sender mismatch: the message came from node {from}, but names node {named} as its sender")]
     Sender {
         /// The node whose connection it came by.
         from: NodeId,
@@ -29,7 +29,7 @@ pub enum StepError {
         named: u64,
     },
     /// The message is for another node.
-    #[error("the message is addressed to node {0}")]
+    #[error("the message is addressed to node {0}, not to this node")]
     Addressee(u64),
     /// The sender is no member any more.
     #[error("node {0} was removed from the cluster")]
@@ -42,7 +42,7 @@ pub enum StepError {
     Absurd(&'static str),
     /// The leader remembers that this node held more.
     #[error(
-        "this node's Raft store has lost data: the store ends at entry {last}, but the node had \
+        "this node's Raft store has lost data: its Raft log ends at entry {last}, but the node had \
          acknowledged entries up to {counted}. Remove this node from the cluster and join it again with an \
          empty cluster directory"
     )]
@@ -53,13 +53,13 @@ pub enum StepError {
         last: u64,
     },
     /// An entry that this release cannot apply.
-    #[error("log entry {0} is {1}; this node needs an upgrade")]
+    #[error("Raft log entry {0} is {1}; this node needs an upgrade")]
     NotUnderstood(u64, EntryError),
     /// A snapshot that cannot be used.
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
     /// A snapshot of another cluster, or of another generation of this one.
-    #[error("the snapshot belongs to a different cluster or cluster generation")]
+    #[error("the Raft snapshot belongs to a different cluster or cluster generation")]
     Foreign,
     /// Something must be written first; the message counts as lost.
     #[error("this node is still writing its Raft log")]
@@ -125,7 +125,7 @@ fn check<S: Store>(replica: &RaftMember<S>, bytes: &[u8], from: NodeId) -> Resul
     if !matches!(kind, MessageType::MsgAppend | MessageType::MsgReadIndex | MessageType::MsgReadIndexResp)
         && !message.entries.is_empty()
     {
-        return Err(StepError::Absurd("log entries are not allowed in this message type"));
+        return Err(StepError::Absurd("Raft log entries are not allowed in this message type"));
     }
     Ok(message)
 }
@@ -133,13 +133,13 @@ fn check<S: Store>(replica: &RaftMember<S>, bytes: &[u8], from: NodeId) -> Resul
 fn numbers<S: Store>(replica: &RaftMember<S>, m: &Message, kind: MessageType) -> Result<(), StepError> {
     let all = [m.index, m.commit, m.log_term, m.commit_term, m.reject_hint, m.term];
     if all.iter().any(|n| *n > CEILING) || m.term > replica.node.raft.term.saturating_add(TERMS_AHEAD) {
-        return Err(StepError::Absurd("an index or term is out of range"));
+        return Err(StepError::Absurd("a Raft log index or term is out of range"));
     }
     // To raft-rs a message of term 0 is one of its own.
     match (kind, m.term) {
         (MessageType::MsgReadIndex, 0) => Ok(()),
         (MessageType::MsgReadIndex, _) | (_, 0) => {
-            Err(StepError::Absurd("the term is not valid for this message type"))
+            Err(StepError::Absurd("the Raft term is not valid for this message type"))
         }
         _ if m.request_snapshot != 0 => Err(StepError::Absurd("snapshot requests are not supported")),
         _ => Ok(()),
@@ -150,12 +150,12 @@ fn numbers<S: Store>(replica: &RaftMember<S>, m: &Message, kind: MessageType) ->
 /// snapshot.
 fn append(m: &Message) -> Result<(), StepError> {
     if m.index == 0 || m.log_term == 0 || m.log_term > m.term {
-        return Err(StepError::Absurd("the index or term of the preceding entry is not valid"));
+        return Err(StepError::Absurd("the index or term of the preceding Raft log entry is not valid"));
     }
     let (mut index, mut term) = (m.index, m.log_term);
     for e in &m.entries {
         if e.index != index + 1 || e.term < term || e.term > m.term {
-            return Err(StepError::Absurd("the log entries are out of order"));
+            return Err(StepError::Absurd("the Raft log entries are out of order"));
         }
         entry::read(e).map_err(|why| StepError::NotUnderstood(e.index, why))?;
         (index, term) = (e.index, e.term);
@@ -176,7 +176,7 @@ fn snapshot<S: Store>(replica: &RaftMember<S>, m: &Message) -> Result<(), StepEr
     let snapshot = m.snapshot.as_ref().ok_or(StepError::Absurd("the snapshot is missing"))?;
     let meta = snapshot.get_metadata();
     if meta.term > m.term || meta.index > CEILING {
-        return Err(StepError::Absurd("the snapshot's term or index is too high"));
+        return Err(StepError::Absurd("the Raft snapshot's term or index is too high"));
     }
     let theirs = state_of(snapshot)?;
     let ours = replica.state();
@@ -197,7 +197,7 @@ fn append_response<S: Store>(replica: &RaftMember<S>, m: &Message) -> Result<(),
     let last = raft.raft_log.last_index();
     let ours = raft.state == StateRole::Leader && m.term == raft.term;
     match ours && ((!m.reject && m.index > last) || m.commit > last || m.reject_hint > last) {
-        true => Err(StepError::Absurd("the response refers to an index beyond the end of the log")),
+        true => Err(StepError::Absurd("the response refers to an index beyond the end of the Raft log")),
         false => Ok(()),
     }
 }
@@ -205,10 +205,10 @@ fn append_response<S: Store>(replica: &RaftMember<S>, m: &Message) -> Result<(),
 /// A question names its sender's read, an answer one of this node's present run.
 fn read<S: Store>(replica: &RaftMember<S>, m: &Message, kind: MessageType) -> Result<(), StepError> {
     let [entry] = m.entries.as_slice() else {
-        return Err(StepError::Absurd("a read message must contain exactly one entry"));
+        return Err(StepError::Absurd("a Raft read-index message must contain exactly one entry"));
     };
     let Some((node, run, _)) = entry::parse_context(&entry.data) else {
-        return Err(StepError::Absurd("the read ID is malformed"));
+        return Err(StepError::Absurd("the ID of the Raft read request is malformed"));
     };
     let right = match kind {
         MessageType::MsgReadIndex => node.0 == m.from,
@@ -217,6 +217,9 @@ fn read<S: Store>(replica: &RaftMember<S>, m: &Message, kind: MessageType) -> Re
     if right {
         Ok(())
     } else {
-        Err(StepError::Absurd("the read ID belongs to a different node or an earlier run"))
+        Err(StepError::Absurd(
+            "the ID of the Raft read request belongs to a different node, or dates from \
+            before this daemon restarted",
+        ))
     }
 }

@@ -44,7 +44,7 @@ impl LogMirror {
         planted::forget_vote(&mut hard_state);
         let (base, state) = match snapshot.get_metadata().index {
             0 if !entries.is_empty() => {
-                return wrong("the log has entries but no initial snapshot".to_owned());
+                return wrong("the Raft log has entries but no initial snapshot".to_owned());
             }
             0 => ((0, 0), None),
             index => {
@@ -56,14 +56,17 @@ impl LogMirror {
         for entry in &entries {
             if entry.index != last.0 + 1 || entry.term < last.1 {
                 return wrong(format!(
-                    "log entry {} has an index or term that cannot follow entry {}",
+                    "Raft log entry {} has an index or term that cannot follow entry {}",
                     entry.index, last.0
                 ));
             }
             match entry::read(entry) {
                 Err(EntryError::Newer(newer)) => return Err(ReplicaOpenError::Newer(newer)),
                 Err(why) => {
-                    return wrong(format!("log entry {} (after entry {}) is {why}", entry.index, last.0));
+                    return wrong(format!(
+                        "Raft log entry {} (after entry {}) is {why}",
+                        entry.index, last.0
+                    ));
                 }
                 Ok(_) => {}
             }
@@ -74,13 +77,13 @@ impl LogMirror {
         hard_state.commit = hard_state.commit.max(base.0);
         if hard_state.commit > last.0 {
             return wrong(format!(
-                "entry {} was committed, but the log ends at entry {}",
+                "entry {} was committed, but the Raft log ends at entry {}",
                 hard_state.commit, last.0
             ));
         }
         if hard_state.term < last.1 {
             return wrong(format!(
-                "the last log entry has term {}, but the stored term is {}",
+                "the last Raft log entry has term {}, which is higher than the stored current term {}",
                 last.1, hard_state.term
             ));
         }

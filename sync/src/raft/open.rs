@@ -44,14 +44,14 @@ pub(super) fn read_all<S: Store>(
     };
     if entries.len() as u64 != (last + 1).saturating_sub(first) {
         return Err(ReplicaOpenError::Inconsistent(format!(
-            "some log entries between {first} and {last} are missing"
+            "some Raft log entries between {first} and {last} are missing"
         )));
     }
     let snapshot = store.snapshot(0, 0).map_err(read)?;
     if snapshot.get_metadata().index + 1 != first {
         let index = snapshot.get_metadata().index;
         return Err(ReplicaOpenError::Inconsistent(format!(
-            "the log starts at entry {first}, but the snapshot ends at entry {index}"
+            "the Raft log starts at entry {first}, which does not directly follow the snapshot's last entry {index}"
         )));
     }
     Ok((store.initial_state().map_err(read)?, snapshot, entries))

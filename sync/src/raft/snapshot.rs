@@ -22,7 +22,7 @@ pub enum SnapshotError {
     #[error("the snapshot was {0}")]
     Newer(NewerFormat),
     /// Nonsense.
-    #[error("the snapshot does not contain a valid cluster state")]
+    #[error("the Raft snapshot does not contain a valid cluster state")]
     State,
     /// Its parts contradict each other.
     #[error("the snapshot is inconsistent: {0}")]
@@ -72,7 +72,7 @@ pub fn state_of(snapshot: &Snapshot) -> Result<ClusterState, SnapshotError> {
     }
     if state.applied != meta.index {
         return Err(SnapshotError::Contradiction(
-            "its cluster state and its metadata have different indexes",
+            "the cluster state and the snapshot metadata have different Raft log indexes",
         ));
     }
     check_membership(meta.get_conf_state(), &state)?;
@@ -104,20 +104,23 @@ fn check_membership(conf: &ConfState, state: &ClusterState) -> Result<(), Snapsh
     let (voters, learners) = (set(&conf.voters), set(&conf.learners));
     let (outgoing, next) = (set(&conf.voters_outgoing), set(&conf.learners_next));
     if voters.is_empty() || [&voters, &learners, &outgoing].iter().any(|ids| ids.contains(&0)) {
-        return wrong("it has no voters, or a member with ID 0");
+        return wrong("the member list has no voters, or contains a member with ID 0");
     }
     let lengths = [&conf.voters, &conf.learners, &conf.voters_outgoing, &conf.learners_next].map(Vec::len);
     if lengths != [voters.len(), learners.len(), outgoing.len(), next.len()] {
         return wrong("a member is listed twice");
     }
     if !learners.is_disjoint(&voters) || !learners.is_disjoint(&outgoing) {
-        return wrong("a member is both a learner and a voter");
+        return wrong("a member is both a learner (non-voter) and a voter");
     }
     if !next.is_subset(&outgoing) || !next.is_disjoint(&voters) {
-        return wrong("a member that is being demoted to learner is not an outgoing voter");
+        return wrong(
+            "a member is marked for demotion to learner (non-voter), but is not among the voters \
+            that are being removed",
+        );
     }
     if outgoing.is_empty() && conf.auto_leave {
-        return wrong("auto-leave is set outside a joint membership change");
+        return wrong("the Raft auto-leave flag is set, but no membership change is in progress");
     }
     let members = |votes| state.members.iter().filter(move |(_, m)| m.voter == votes).map(|(id, _)| id.0);
     if !members(true).eq(voters) || !members(false).eq(learners.union(&next).copied()) {

@@ -44,7 +44,7 @@ pub enum FrameError {
     #[error("invalid replication record: {0}")]
     Decode(#[from] DecodeError),
     /// Bytes were left after the value.
-    #[error("{0} unexpected bytes after the end of the message")]
+    #[error("found {0} unexpected bytes after the end of the replication message")]
     Left(usize),
 }
 

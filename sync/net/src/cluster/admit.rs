@@ -240,8 +240,8 @@ fn welcome(
     let state = shared.state();
     let Some(member) = state.members.get(&node) else {
         return Err(
-            "the cluster accepted the new member, but the node that handled the join request has not \
-             updated its member list yet"
+            "the cluster accepted the new member, but the node that handled the join request has not added \
+             it to its own member list yet"
                 .to_owned(),
         );
     };

@@ -62,7 +62,9 @@ fn may_propose(from: NodeId, member: &Member, proposal: &Proposal) -> Result<(),
         return Err(format!("node {from} may not propose a change on behalf of node {}", proposal.via));
     }
     if proposal.by.len() > 2 * propose::BY_LONGEST || printable(&proposal.by, usize::MAX) != proposal.by {
-        return Err("the requester's name is too long or contains unprintable characters".to_owned());
+        return Err("the name of the user who requested the change is too long or contains unprintable \
+            characters"
+            .to_owned());
     }
     match &proposal.command {
         Command::SetVoters { .. }
@@ -96,9 +98,9 @@ pub(crate) async fn wait_enforced(
         _ => *shared.enforced.borrow(),
     };
     match now {
-        Some((number, digest)) if number == revision && digest != sha256 => {
-            Err(format!("the node reports revision {revision}, but enforces a different policy text"))
-        }
+        Some((number, digest)) if number == revision && digest != sha256 => Err(format!(
+            "policy mismatch: the node reports revision {revision}, but enforces a different policy text"
+        )),
         Some((number, _)) if number >= revision => Ok(()),
         Some((number, _)) => Err(format!("the node still enforces revision {number}")),
         None => Err("the node does not enforce any cluster policy yet".to_owned()),

@@ -40,7 +40,7 @@ pub(crate) async fn antedate(shared: &Arc<MemberShared>) -> Result<(), RotateErr
         ))
     })?;
     certificate::take(shared, &issued, &key)?;
-    tracing::info!("{times}: the certificate was reissued and is now valid");
+    tracing::info!("{times}. The certificate was reissued with an earlier start time and is now valid");
     Ok(())
 }
 
@@ -118,7 +118,7 @@ fn judge(shared: &MemberShared, asked: &[u8]) -> AntedateAnswer {
 fn behind(node: NodeId, here: NodeId, now_unix_s: u64) -> String {
     let now = date(now_unix_s);
     format!(
-        "the clock of node {node} is behind: the certificate is already valid according to the clock of \
-         node {here} ({now})"
+        "the clock of node {node} is behind and must be corrected: its certificate is already valid \
+         according to the clock of node {here} ({now})"
     )
 }

@@ -30,7 +30,9 @@ pub(crate) fn usable(
     let certificate = NodeCertificate::from_der(der).map_err(|e| e.to_string())?;
     let named = (certificate.cluster(), certificate.node(), certificate.key_sha256());
     if named != (shared.cluster, shared.id, key_sha256) {
-        return Err("the certificate received does not match the request".to_owned());
+        return Err("the certificate received does not match the request: it is for a different cluster, \
+            node or key"
+            .to_owned());
     }
     let ca = shared.directory.ca_certificate().map_err(|e| e.to_string())?;
     if !pki::is_issued_by(&certificate, &ca) {

@@ -134,7 +134,7 @@ impl IdentityFile {
     fn read(self) -> Result<Identity, String> {
         if self.format != FORMAT {
             return Err(format!(
-                "the file has format {}, but this release only reads format {FORMAT}: run the newer release",
+                "the file has format version {}, but this release only reads version {FORMAT}: run the newer release",
                 self.format
             ));
         }

@@ -37,7 +37,7 @@ pub(crate) enum DialError {
     Refused(HelloRefusal),
     #[error("the hello exchange failed: {0}")]
     Hello(#[from] MessageError),
-    #[error("no answer to the hello message within {} s", HELLO.as_secs())]
+    #[error("the peer did not answer the cluster hello message within {} s", HELLO.as_secs())]
     Late,
 }
 
@@ -174,14 +174,14 @@ fn learn(shared: &Arc<MemberShared>, peer: NodeId, refusal: &HelloRefusal) {
 fn check(shared: &Arc<MemberShared>, peer: NodeId, version: u16, it: &Hello) -> Result<(), DialError> {
     let wrong = |what: &str| Err(DialError::Failed(format!("node {peer} {what}")));
     if version < shared.versions.min || version > shared.versions.max {
-        return wrong("chose a protocol version that this build did not offer");
+        return wrong("chose a protocol version that this node did not offer");
     }
     if (it.cluster, it.node) != (shared.cluster, peer) {
         return wrong("identified itself as a different node");
     }
     if it.generation > shared.generation {
         shared.learn_generation(peer, it.generation);
-        return wrong("belongs to a newer cluster generation (a forced recovery starts a new generation)");
+        return wrong("belongs to a newer cluster generation: the cluster was recovered without this node");
     }
     if it.generation < shared.generation {
         return wrong("is fenced (excluded), because the cluster was recovered without it");

@@ -129,7 +129,7 @@ pub enum ReadError {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum RotateError {
     /// No full member signed it.
-    #[error("no node with the CA key signed the certificate request: {0}")]
+    #[error("the certificate was not renewed, because no node with the CA key signed the request: {0}")]
     NotSigned(String),
     /// It is good from later on, and nobody changed that.
     #[error("{0}")]

@@ -65,7 +65,8 @@ pub(crate) async fn in_time<T>(
 ) -> Result<T, CallerError> {
     tokio::select! {
         greeted = timeout(HANDSHAKE + OLD_ALIVE, greeting) => {
-            greeted.unwrap_or(Err(CallerError::Other("timed out waiting for the hello message")))
+            greeted.unwrap_or(Err(CallerError::Other("timed out waiting for the hello message from the \
+                connecting node")))
         }
         () = place.taken() => Err(CallerError::Other(CROWDED)),
     }
@@ -131,8 +132,8 @@ pub(crate) fn common_version(shared: &MemberShared, it: Versions) -> Result<u16,
     let (own, build, agreed) = (shared.versions, &shared.options.build, shared.state.borrow().format);
     match own.common(it) {
         Some(_) if it.newest_format() < agreed => Err(format!(
-            "the cluster uses format {agreed}, but the connecting node only supports formats up to {}: \
-             upgrade the connecting node to the release that node {} runs ({build})",
+            "cluster format version mismatch: the cluster uses format {agreed}, but the connecting node only \
+             supports formats up to {}. Upgrade the connecting node to the release that node {} runs ({build})",
             it.newest_format(),
             shared.id
         )),
@@ -152,8 +153,8 @@ fn judge(shared: &Arc<MemberShared>, id: NodeId, hello: &Hello) -> Result<(), He
         return no(
             HelloCode::Identity,
             format!(
-                "the hello message is from node {} of cluster {}, but the certificate is for node {id} of \
-                 cluster {}",
+                "identity mismatch: the hello message is from node {} of cluster {}, but the certificate is \
+                 for node {id} of cluster {}",
                 hello.node, hello.cluster, shared.cluster
             ),
         );
@@ -178,8 +179,8 @@ fn judge(shared: &Arc<MemberShared>, id: NodeId, hello: &Hello) -> Result<(), He
             false => no(
                 HelloCode::Identity,
                 format!(
-                    "the connecting node is at cluster generation {}, which is newer than the generation \
-                     of the receiving node",
+                    "the connecting node is at cluster generation {}, which is newer than the generation of \
+                     the receiving node: the cluster was recovered without the receiving node",
                     hello.generation
                 ),
             ),

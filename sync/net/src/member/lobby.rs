@@ -16,7 +16,8 @@ const PLACES: usize = 64;
 /// How long a handshake may take, and the first message after it.
 pub(crate) const HANDSHAKE: Duration = Duration::from_secs(5);
 /// Why a caller lost its place.
-pub(crate) const CROWDED: &str = "too many handshakes are pending, so the oldest was dropped";
+pub(crate) const CROWDED: &str =
+    "too many handshakes are pending, so the oldest pending connection was dropped";
 
 /// The places.
 #[derive(Default)]

@@ -184,7 +184,10 @@ impl MemberShared {
             tracing::error!("{standing}");
             super::standing::keep(&self.directory, &standing);
             self.halt.store(true, Ordering::Release);
-            self.peers.close_all(crate::quic::endpoint::Close::Shutdown, "no longer a member of the cluster");
+            self.peers.close_all(
+                crate::quic::endpoint::Close::Shutdown,
+                "the node is no longer a member of the cluster",
+            );
         }
     }
 

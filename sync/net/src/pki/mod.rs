@@ -72,8 +72,8 @@ pub enum PkiError {
     Refused(#[from] PeerError),
     /// There is no CA key here.
     #[error(
-        "this node has no CA key (a witness never has one): remove this witness with `tidegate cluster \
-         remove` on a firewall node, then join it again"
+        "this node cannot sign certificates, because it has no CA key (a witness never has one): remove \
+         this witness with `tidegate cluster remove` on a firewall node, then join it again"
     )]
     NoCaKey,
     /// The crypto library refused.

@@ -101,13 +101,13 @@ pub(crate) enum MessageError {
     #[error("the message length of {bytes} bytes exceeds the limit of {limit}")]
     TooLong { bytes: usize, limit: usize },
     #[error(
-        "invalid number of replication streams ({0}): a firewall node must have one stream per worker, up \
-         to the maximum number of workers, and a witness must have no streams"
+        "invalid number of replication streams ({0}): a firewall node must have one stream per worker \
+        (within the limit on workers), and a witness must have no streams"
     )]
     Streams(u16),
     #[error("the list of heartbeat addresses is empty, too long or contains an unusable address")]
     Addresses,
-    #[error("the stream ended in the middle of a message")]
+    #[error("the peer's QUIC stream ended in the middle of a message")]
     Short,
     #[error("{0}")]
     Read(#[from] ReadError),

@@ -224,7 +224,7 @@ async fn link(
         status.heartbeats.clone_from(&theirs.greeting.heartbeats);
     }
     count(&peer.counters.links);
-    tracing::info!("the replication link to node {} (boot {}) is up", it.node, it.boot);
+    tracing::info!("the replication link to node {} (boot number {}) is up", it.node, it.boot);
     let mut tasks = JoinSet::new();
     let (out, inbound, counters) = (&own.connection, &theirs.connection, &peer.counters);
     tasks.spawn(stream::read_records(inbound.clone(), intakes.streams, counters.clone()));

@@ -161,7 +161,7 @@ pub(super) async fn read_records(
                 let number = usize::from(records_head(&mut stream).await?);
                 let Some(intake) = intakes.get_mut(number).and_then(Option::take) else {
                     return Err(StreamEnd::Violation(format!(
-                        "replication stream {number} is a duplicate or out of range"
+                        "the peer opened replication stream {number}, but that number is a duplicate or out of range"
                     )));
                 };
                 readers.spawn(read(stream, Use::Records(0), intake, Meter::batches_in(&counters)));
@@ -227,7 +227,7 @@ async fn read(
         if length == 0 || length > what.longest() {
             let limit = what.longest();
             return Err(StreamEnd::Violation(format!(
-                "invalid message length of {length} bytes: expected 1 to {limit}"
+                "invalid replication message length of {length} bytes: expected 1 to {limit}"
             )));
         }
         let message = read_into(&mut room, &mut stream, length).await?;

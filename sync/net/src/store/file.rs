@@ -25,7 +25,8 @@ pub enum StoreOpenError {
     #[error(transparent)]
     Mode(#[from] files::FileError),
     /// Another process has it open.
-    #[error("{}: another process has this store open: stop the daemon that uses this directory", .0.display())]
+    #[error("{}: the Raft store is locked, because another process has this store open: \
+        stop the daemon that uses this directory", .0.display())]
     Locked(PathBuf),
     /// What is in it.
     #[error("{}: {error}: {}", .path.display(), remedy(.error))]

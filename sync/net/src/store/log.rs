@@ -74,7 +74,7 @@ impl StoredLog {
             let state = snapshot_state(snapshot);
             if state.index <= self.snapshot.index || state.index < self.hard.commit {
                 return Err(nonsense(format!(
-                    "a snapshot at index {} would move the log backwards",
+                    "a snapshot at index {} would move the Raft log backwards",
                     state.index
                 )));
             }
@@ -92,12 +92,15 @@ impl StoredLog {
             let (index, term) = change.last;
             if entry.index != index + 1 || entry.term < term || entry.term > change.hard.term {
                 return Err(nonsense(format!(
-                    "entry {} of term {} cannot follow entry {index} of term {term}",
+                    "Raft log entry {} of term {} cannot follow entry {index} of term {term}",
                     entry.index, entry.term
                 )));
             }
             if entry.index <= self.hard.commit && self.term(entry.index).ok() != Some(entry.term) {
-                return Err(nonsense(format!("entry {} is committed and cannot change", entry.index)));
+                return Err(nonsense(format!(
+                    "Raft log entry {} is committed and cannot change",
+                    entry.index
+                )));
             }
             change.last = (entry.index, entry.term);
         }
@@ -105,7 +108,7 @@ impl StoredLog {
         if hard.term < was.term || hard.commit < was.commit || hard.commit > change.last.0 {
             let (term, commit, last) = (hard.term, hard.commit, change.last.0);
             return Err(nonsense(format!(
-                "term {term} and commit index {commit} conflict with the stored state (the log ends at index \
+                "term {term} and commit index {commit} conflict with the stored state (the Raft log ends at index \
                  {last})"
             )));
         }
@@ -121,7 +124,7 @@ impl StoredLog {
         }
         if change.snapshot.is_some() || index < self.first() || index > last + 1 {
             return Err(nonsense(format!(
-                "entries starting at index {index} cannot be appended to a log that ends at index {last}"
+                "entries starting at index {index} cannot be appended to a Raft log that ends at index {last}"
             )));
         }
         change.remove = Some(index..=last);
@@ -141,7 +144,7 @@ impl StoredLog {
         if state.index > self.hard.commit || self.term(state.index).ok() != Some(state.term) {
             let (index, commit) = (state.index, self.hard.commit);
             return Err(nonsense(format!(
-                "a snapshot at index {index} does not match the log, which is committed up to index {commit}"
+                "a snapshot at index {index} does not match the Raft log, which is committed up to index {commit}"
             )));
         }
         Ok(Some(CheckedChange {

@@ -33,8 +33,10 @@ impl RaftStore {
             let below = below.clone();
             move |e: std::io::Error| below.fail(storage::classify(what, &e))
         };
-        if below.whole_len().map_err(io("get the size of the store"))? != 0 {
-            return Err(StoreError::Io("cannot create a new store in a file that is not empty".to_owned()));
+        if below.whole_len().map_err(io("get the size of the Raft store"))? != 0 {
+            return Err(StoreError::Io(
+                "cannot create a new Raft store in a file that is not empty".to_owned(),
+            ));
         }
         below.found(id).map_err(io("create the store"))?;
         let db = open_redb(&below, CACHE, false)?;
@@ -86,10 +88,10 @@ fn open_checked(
     cache: usize,
 ) -> Result<(Database, StoreId, StoredLog, Mark), StoreError> {
     let (id, mark) = below.read_header()?;
-    let len = below.whole_len().map_err(|e| storage::classify("get the size of the store", &e))?;
+    let len = below.whole_len().map_err(|e| storage::classify("get the size of the Raft store", &e))?;
     if len <= HEADER {
         // redb would begin a new store here.
-        return Err(StoreError::Corrupt("the file ends after its header".to_owned()));
+        return Err(StoreError::Corrupt("the file is truncated: it ends after its header".to_owned()));
     }
     let db = open_redb(below, cache, true)?;
     // Before redb is dropped after a failure: then it is not to write.
@@ -109,18 +111,19 @@ fn check(
     check_tables(below, &transaction)?;
     let state = read_state(below, &transaction)?;
     if state.store != Some(id) {
-        return corrupt("its header and its data belong to different stores");
+        return corrupt("the file's header and data belong to different Raft stores");
     }
     if state.seq < mark.seq {
         return corrupt(format!(
-            "it contains transactions up to {}, but transaction {} had been completed. Either the latest \
+            "the file contains transactions up to {}, but transaction {} had been completed. Either the latest \
              transaction is corrupt, or the file was replaced with an older copy",
             state.seq, mark.seq
         ));
     }
     let commit = state.commit.max(mark.commit);
-    let conf_state = ConfState::decode(&state.snapshot.conf_state[..])
-        .map_err(|e| StoreError::Corrupt(format!("the member list in its snapshot cannot be read: {e}")))?;
+    let conf_state = ConfState::decode(&state.snapshot.conf_state[..]).map_err(|e| {
+        StoreError::Corrupt(format!("the member list in the Raft snapshot cannot be read: {e}"))
+    })?;
     let log = StoredLog {
         hard: HardState { term: state.term, vote: state.vote, commit },
         terms: read_terms(below, &transaction, &state)?,
@@ -130,8 +133,8 @@ fn check(
     if log.last() != state.last || commit > state.last.0 || commit < log.snapshot.index {
         let (index, term) = log.last();
         return corrupt(format!(
-            "its log ends at entry {index} (term {term}), but its state record says that entries up to {} \
-             (term {}) were written and entries up to {commit} were committed",
+            "the Raft log ends at entry {index} (term {term}), which contradicts the saved Raft state: last \
+             entry written {} (term {}), last entry committed {commit}",
             state.last.0, state.last.1
         ));
     }
@@ -143,7 +146,11 @@ fn check_tables(below: &GuardedStorage, transaction: &ReadTransaction) -> Result
     let tables = transaction.list_tables().map_err(|e| redb_error(below, e))?;
     let found: BTreeSet<String> = tables.map(|t| t.name().to_owned()).collect();
     let wanted = [STATE, ENTRIES, PIECES].map(|t| t.name().to_owned());
-    if found == BTreeSet::from(wanted) { Ok(()) } else { corrupt("its tables are not those of a Raft store") }
+    if found == BTreeSet::from(wanted) {
+        Ok(())
+    } else {
+        corrupt("the file's database tables are not those of a Raft store")
+    }
 }
 
 fn read_state(below: &GuardedStorage, transaction: &ReadTransaction) -> Result<StoreState, StoreError> {
@@ -151,11 +158,12 @@ fn read_state(below: &GuardedStorage, transaction: &ReadTransaction) -> Result<S
     each(below, transaction, STATE, 1, |key, sealed| {
         let bytes = record::unseal(RecordPlace::State, key, sealed)?;
         let state = codec::decode::<StoreState, STATE_LIMIT>(bytes);
-        found =
-            Some(state.map_err(|e| StoreError::Corrupt(format!("its state record cannot be read: {e}")))?);
+        found = Some(
+            state.map_err(|e| StoreError::Corrupt(format!("the saved Raft state cannot be read: {e}")))?,
+        );
         Ok(())
     })?;
-    found.ok_or_else(|| StoreError::Corrupt("its state record is missing".to_owned()))
+    found.ok_or_else(|| StoreError::Corrupt("the saved Raft state is missing".to_owned()))
 }
 
 fn read_terms(
@@ -164,14 +172,14 @@ fn read_terms(
     state: &StoreState,
 ) -> Result<VecDeque<u64>, StoreError> {
     let Some(count) = state.last.0.checked_sub(state.snapshot.index) else {
-        return corrupt("its log ends before its snapshot");
+        return corrupt("the Raft log ends at an earlier entry than the Raft snapshot");
     };
     let mut terms = VecDeque::new();
     let (mut index, mut term) = (state.snapshot.index, state.snapshot.term);
     each(below, transaction, ENTRIES, count, |key, sealed| {
         let entry = entry(key, sealed)?;
         if key != index + 1 || entry.term < term || entry.term > state.term {
-            return corrupt(format!("log entry {key} does not follow entry {index}"));
+            return corrupt(format!("Raft log entry {key} does not follow entry {index}"));
         }
         (index, term) = (entry.index, entry.term);
         terms.push_back(term);
@@ -191,7 +199,7 @@ pub(super) fn entries(
     let mut entries = Vec::new();
     for index in indexes {
         let Some(sealed) = table.get(index).map_err(|e| redb_error(below, e))? else {
-            return corrupt(format!("log entry {index} is missing"));
+            return corrupt(format!("Raft log entry {index} is missing"));
         };
         let entry = entry(index, sealed.value())?;
         if !more(&entry) {
@@ -205,9 +213,9 @@ pub(super) fn entries(
 fn entry(key: u64, sealed: &[u8]) -> Result<Entry, StoreError> {
     let bytes = record::unseal(RecordPlace::Entry, key, sealed)?;
     let entry = Entry::decode(bytes);
-    match entry.map_err(|e| StoreError::Corrupt(format!("log entry {key} cannot be read: {e}")))? {
+    match entry.map_err(|e| StoreError::Corrupt(format!("Raft log entry {key} cannot be read: {e}")))? {
         entry if entry.index == key => Ok(entry),
-        entry => corrupt(format!("log entry {key} contains the wrong index {}", entry.index)),
+        entry => corrupt(format!("Raft log entry {key} contains the wrong index {}", entry.index)),
     }
 }
 
@@ -222,7 +230,7 @@ pub(super) fn snapshot_data(
         let piece = record::unseal(RecordPlace::Piece, key, sealed)?;
         let left = snapshot.bytes.saturating_sub(key.saturating_mul(PIECE as u64));
         if key != next || piece.len() as u64 != left.min(PIECE as u64) {
-            return corrupt(format!("snapshot chunk {key} is out of order or has the wrong size"));
+            return corrupt(format!("Raft snapshot chunk {key} is out of order or has the wrong size"));
         }
         next += 1;
         data.extend_from_slice(piece);
@@ -256,8 +264,8 @@ fn each(
         return Ok(());
     }
     corrupt(format!(
-        "table {name} should contain {count} records, but {seen} were found and the table's own count is \
-         {told}"
+        "database table {name} has the wrong number of records: expected {count}, found {seen} (the table \
+         itself reports {told})"
     ))
 }
 

@@ -79,7 +79,7 @@ impl GuardedStorage {
 
     /// Length of the whole storage, our header included.
     pub(super) fn whole_len(&self) -> Result<u64, Error> {
-        self.at("get the size of the store", |s| s.len())
+        self.at("get the size of the Raft store", |s| s.len())
     }
 
     /// Writes the header of a new store.

@@ -109,7 +109,9 @@ pub enum BatchReadError {
     #[error(transparent)]
     Frame(#[from] FrameError),
     /// A batch is missing, or came twice.
-    #[error("received batch {came} on stream {stream}, but expected batch {expected}")]
+    #[error(
+        "replication is out of sequence: received batch {came} on stream {stream}, but expected batch {expected}"
+    )]
     Number {
         /// The stream.
         stream: u16,
@@ -119,13 +121,13 @@ pub enum BatchReadError {
         expected: u64,
     },
     /// An answer for a shard that this node does not have.
-    #[error("received a reply for shard {0}, which does not exist")]
+    #[error("received a reply for session table shard {0}, which does not exist on this node")]
     Shard(u16),
     /// More questions at once than any node asks.
-    #[error("received {0} idle queries in one request; the limit is {QUESTIONS_MAX}")]
+    #[error("received {0} session idle-time queries in one request; the limit is {QUESTIONS_MAX}")]
     Questions(usize),
     /// A name's kind or number is beyond what any node has.
-    #[error("received a name record with an invalid type ({kind}) or number ({number})")]
+    #[error("received a replicated policy object name with an invalid type ({kind}) or number ({number})")]
     Name {
         /// Kind of the name.
         kind: u8,
