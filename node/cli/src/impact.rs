@@ -35,7 +35,10 @@ fn in_words(it: &MemberImpact) -> String {
                 sessions.kept_by_policy,
                 "would break, because the policy excludes them from replication (`sync`)",
             ),
-            (sessions.too_young, "would break, because they are too new to be replicated (`min_age_s`)"),
+            (
+                sessions.too_young,
+                "would break, because they are too new to be replicated (`replication.min_age_s`)",
+            ),
         ] {
             if count > 0 {
                 text.push_str(&format!("             {count} {why}\n"));

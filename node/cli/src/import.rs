@@ -154,8 +154,8 @@ fn refuse_tables_of_nft() -> Result<(), VerbFailure> {
         Some(table) => Err(refusal(
             table,
             0,
-            "iptables-save does not show this table",
-            Some("use --from nftables, which reads both nftables and iptables rules"),
+            "iptables-save does not show this table, so its rules would be missing from the import",
+            Some("use `--from nftables`, which reads both nftables and iptables rules"),
         )),
         None => refuse_native_nft_rules(),
     }
@@ -170,8 +170,8 @@ fn refuse_native_nft_rules() -> Result<(), VerbFailure> {
         Ok(Some(rule)) => Err(refusal(
             &rule,
             0,
-            "iptables-save may omit parts of this rule",
-            Some("use --from nftables, which reads both nftables and iptables rules"),
+            "iptables-save may omit parts of this rule, because the rule was added with `nft`",
+            Some("use `--from nftables`, which reads both nftables and iptables rules"),
         )),
         Err(error) => Err(refusal(&ruleset.name, error.line, &error.message, error.help.as_deref())),
     }

@@ -55,7 +55,7 @@ pub(super) fn check(file: &Path, output: OutputFormat) -> VerbResult {
         }
         if checked.is_some_and(|file| file.limits.half_open_percent == 0) {
             all.push_str(
-                "half-open TCP sessions are not limited; set limits.half_open_percent to protect against \
+                "half-open TCP sessions are not limited; set `limits.half_open_percent` to protect against \
                  SYN floods\n",
             );
         }
@@ -95,8 +95,8 @@ pub(super) async fn unused(client: &ControlClient, output: OutputFormat, since: 
     print_table(&["FROM", "TO", "RULE", "ACTION", "LAST HIT"], rows)?;
     if young > 0 {
         eprintln!(
-            "omitted {young} of the rules, because their hit counters do not cover the whole period on \
-             every node"
+            "omitted {young} of the rules, because at least one node has not counted their hits for the \
+             whole period"
         );
     }
     Ok(exit)

@@ -296,7 +296,10 @@ pub(super) async fn show(client: &ControlClient, output: OutputFormat, id: &str,
         let plural = if leaves.len() == 1 { "leaf" } else { "leaves" };
         facts.push((
             "multicast",
-            format!("template session with {} {plural} (one leaf per outgoing interface)", leaves.len()),
+            format!(
+                "template session with {} {plural} (a leaf is the copy for one outgoing interface)",
+                leaves.len()
+            ),
         ));
         facts.extend(leaves.iter().map(|leaf| ("leaf", leaf_text(leaf))));
     }
@@ -357,8 +360,8 @@ pub(super) async fn summary(client: &ControlClient, output: OutputFormat, query:
         (
             "no timeout",
             format!(
-                "{} (since startup, {} got a 32-day timeout instead of `never`, because too many sessions \
-                 already had no timeout)",
+                "{} (since startup, {} sessions got a 32-day timeout instead of `never`, because the limit \
+                 on sessions without a timeout was reached)",
                 s.never, s.never_capped
             ),
         ),
@@ -390,8 +393,9 @@ pub(super) async fn clear(
 ) -> VerbResult {
     if query.is_unfiltered() && !all {
         return Err(VerbFailure::usage(
-            "session clear requires a filter\n  \
-             help: add a filter such as --protocol tcp, or --all (see `tidegate session clear --help`)",
+            "`session clear` requires a filter\n  \
+             help: add a filter such as `--protocol tcp`, or pass `--all` \
+             (see `tidegate session clear --help`)",
         ));
     }
     note_host_bits(&query);
@@ -400,7 +404,7 @@ pub(super) async fn clear(
     if !yes && !terminal {
         return Err(VerbFailure::new(
             Exit::Refused,
-            "session clear closes sessions immediately, and there is no terminal to ask for confirmation; \
+            "`session clear` needs confirmation, but there is no terminal to prompt on; \
              nothing was cleared\n  help: add --yes to proceed without confirmation",
         ));
     }
@@ -451,7 +455,7 @@ fn with_host_bits(prefix: &str) -> Option<IpNet> {
 
 /// Says on stderr who stayed silent, and makes the verb end as degraded.
 fn note_silent(workers: &[u16], nodes: &[UnansweredNode]) -> Exit {
-    note_unanswered(workers).max(note_nodes(nodes, "any sessions that the node still owns are not included"))
+    note_unanswered(workers).max(note_nodes(nodes, "sessions owned by that node are not included"))
 }
 
 pub(super) fn note_nodes(nodes: &[UnansweredNode], what: &str) -> Exit {

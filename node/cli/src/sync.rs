@@ -23,7 +23,8 @@ pub(super) async fn status(client: &ControlClient, output: OutputFormat) -> Verb
         facts.push((
             "idle queries",
             format!(
-                "{} idle sessions will not expire until peers report whether they have seen traffic",
+                "{} sessions are idle on this node; they are kept until the peers report whether they have \
+                 seen traffic for them",
                 s.asking
             ),
         ));

@@ -11,7 +11,7 @@ const CLUSTER: TableKeys = TableKeys::new(&["directory", "listen"]);
 /// A witness has none of what makes a dataplane. Read and ignored would be worse than refused.
 pub(super) fn refuse_for_witness(root: &Section<'_>, r: &mut Reporter<'_>) {
     const HELP: &str = "remove this setting, because a witness only votes and forwards no traffic; to \
-                        make this member a firewall node, remove role = \"witness\" instead";
+                        make this member a firewall node, remove `role = \"witness\"` instead";
     for list in ["port", "multicast"] {
         for (at, _) in root.tables(list, list, r) {
             r.error(at, "a witness cannot have [[port]] or [[multicast]] entries", HELP.to_owned());

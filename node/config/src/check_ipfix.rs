@@ -45,7 +45,11 @@ pub enum ExportedSessions {
 pub(super) fn collectors(log: &Section<'_>, forwards: bool, r: &mut Reporter<'_>) -> Vec<IpfixConfig> {
     let tables = log.tables("ipfix", "log.ipfix", r);
     if let Some((at, _)) = tables.first().filter(|_| !forwards) {
-        r.error(*at, "a witness has no flows to export", "remove [[log.ipfix]]".to_owned());
+        r.error(
+            *at,
+            "a witness has no flows to export, so [[log.ipfix]] does not apply",
+            "remove [[log.ipfix]]".to_owned(),
+        );
     }
     if let Some((at, _)) = tables.get(COLLECTORS_MAX) {
         r.error(

@@ -29,7 +29,7 @@ pub(super) fn multicast(root: &Section<'_>, r: &mut Reporter<'_>) -> Vec<Multica
         if all.iter().any(|other| (other.source, other.group) == (found.source, found.group)) {
             let source = found.source.map_or("any source".to_owned(), |source| source.to_string());
             let message = format!("duplicate [[multicast]] entry for group {} from {source}", found.group);
-            r.error(at, message, "merge the entries: `out` accepts several ports".to_owned());
+            r.error(at, message, "merge the entries into one: `out` accepts several ports".to_owned());
         }
         all.push(found);
     }

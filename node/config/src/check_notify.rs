@@ -19,8 +19,8 @@ pub(super) fn notify(root: &Section<'_>, r: &mut Reporter<'_>) -> Option<NotifyC
     let group = root.section("group", "group", GROUP, r)?;
     group.require(
         "notify",
-        "add [group.notify], which is the only valid use of [group] in this file; to define a redundancy \
-         group, move this section to the policy as [[group]]",
+        "in this file, [group] can contain only [group.notify]; to define a redundancy group, move this \
+         section to the policy as [[group]]",
         r,
     )?;
     let notify = group.section("notify", "group.notify", NOTIFY, r)?;

@@ -93,12 +93,16 @@ pub(super) fn text(report: &ProbeReport, output: OutputFormat, lines: usize) -> 
         ),
     ];
     if report.paused_max_ms >= PAUSE_MS {
-        head.push(format!("this host itself stalled for up to {}", gap(report.paused_max_ms)));
+        head.push(format!(
+            "this host itself stalled for up to {}, which may explain some gaps",
+            gap(report.paused_max_ms)
+        ));
     }
     if !report.denied_unwatched.is_empty() {
         let ports: Vec<_> = report.denied_unwatched.iter().map(u16::to_string).collect();
         head.push(format!(
-            "the server is not watching port {}; start the server with the same --denied ports",
+            "the probe server is not watching port {} for leaks; start the server with the same `--denied` \
+             ports",
             ports.join(", ")
         ));
     }

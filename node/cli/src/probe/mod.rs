@@ -50,7 +50,7 @@ fn ports(mut denied: Vec<u16>) -> Result<Vec<u16>, VerbFailure> {
     match denied.len() {
         0..=DENIED_MAX => Ok(denied),
         count => Err(VerbFailure::usage(format!(
-            "{count} denied ports given; at most {DENIED_MAX} can be watched"
+            "`--denied` lists {count} ports, but at most {DENIED_MAX} can be watched"
         ))),
     }
 }
@@ -168,8 +168,8 @@ fn judge(report: &ProbeReport, server: &str) -> VerbResult {
         return Err(VerbFailure::new(
             Exit::Unreachable,
             format!(
-                "{server} never answered\n  help: start `tidegate probe server` on that host, and permit \
-                 its port over TCP and UDP in the policy"
+                "the probe server at {server} never answered\n  help: start `tidegate probe server` on \
+                 that host, and permit its port over TCP and UDP in the policy"
             ),
         ));
     }

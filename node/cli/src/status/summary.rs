@@ -75,7 +75,7 @@ fn cluster(cluster: &ClusterStatus) -> Vec<Line> {
     let quorum = match (&cluster.leader, cluster.quorum) {
         (Some(leader), true) => format!("yes (Raft leader: {leader})"),
         (None, true) => "yes".to_owned(),
-        (_, false) => "NO, policy and membership changes are refused".to_owned(),
+        (_, false) => "NO (the policy and the membership cannot be changed)".to_owned(),
     };
     let mut lines = vec![
         line(

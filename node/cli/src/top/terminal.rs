@@ -29,10 +29,10 @@ pub(super) enum KeyInput {
 pub(super) fn check() -> Result<(), VerbFailure> {
     let help = "help: `tidegate top --batch 1` prints one snapshot as plain text";
     if !io::stdout().is_terminal() || !io::stdin().is_terminal() {
-        return Err(VerbFailure::usage(format!("top requires a terminal on stdin and stdout\n  {help}")));
+        return Err(VerbFailure::usage(format!("`top` requires a terminal on stdin and stdout\n  {help}")));
     }
     if std::env::var("TERM").is_ok_and(|term| term == "dumb") {
-        return Err(VerbFailure::usage(format!("top cannot run on a dumb terminal (TERM=dumb)\n  {help}")));
+        return Err(VerbFailure::usage(format!("`top` cannot run on a dumb terminal (TERM=dumb)\n  {help}")));
     }
     // Serial lines do not say theirs.
     match size() {

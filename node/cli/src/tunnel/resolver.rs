@@ -86,7 +86,7 @@ impl Resolver {
             }
             None => Err(io::Error::other(format!(
                 "split DNS needs systemd-resolved or resolvconf, but /etc/resolv.conf is not managed by \
-                 either. Install systemd-resolved. Alternatively, add `nameserver {}` to /etc/resolv.conf, \
+                 either; install systemd-resolved, or add `nameserver {}` to /etc/resolv.conf, \
                  which sends all queries through the tunnel",
                 servers[0]
             ))),

@@ -90,7 +90,7 @@ fn known_to_all(cluster: &Cluster, newest: Option<&NewerKey>) -> Result<(), ApiE
     let older = older_members(cluster, Format(key.format));
     let (who, help) = match older.is_empty() {
         true => (
-            "the cluster has not switched to the new format yet".to_owned(),
+            "all members support the new version, but the cluster has not switched to it yet".to_owned(),
             "apply the policy again in a moment",
         ),
         false => (
@@ -99,8 +99,8 @@ fn known_to_all(cluster: &Cluster, newest: Option<&NewerKey>) -> Result<(), ApiE
         ),
     };
     Err(ApiError::gate(format!(
-        "line {}: {} needs cluster format {}, but the cluster uses format {agreed}; {who}; nothing was \
-         changed\n  \
+        "line {}: {} needs cluster format {}, but the cluster format version is \
+         still {agreed}; {who}; nothing was changed\n  \
          help: {help}",
         key.line, key.name, key.format
     )))
@@ -288,8 +288,8 @@ fn confirm_here(node: &Node, revision: Option<u32>) -> Answer<PolicyApplied> {
     let kept = node.trial.end(revision).and_then(|_| node.core.policy.current());
     let kept = kept.ok_or_else(|| {
         ApiError::conflict(
-            "no matching revision is awaiting confirmation\n  \
-             help: `tidegate policy reload` loads the policy file again",
+            "no matching revision is awaiting confirmation\n  help: if your revision was already rolled \
+             back, `tidegate policy reload` loads the policy file again",
         )
     })?;
     node.core.delivery.confirm();

@@ -148,10 +148,12 @@ pub(super) async fn block(node: Arc<Node>, Operator(by): Operator, request: Bloc
         )));
     }
     if why.chars().count() > WHY_MAX || why.chars().any(char::is_control) {
-        return Err(ApiError::usage(format!("--why must be a single line of at most {WHY_MAX} characters")));
+        return Err(ApiError::usage(format!(
+            "`--why` must be a single line of at most {WHY_MAX} characters"
+        )));
     }
     if for_s == Some(0) {
-        return Err(ApiError::usage("--for must be at least one second"));
+        return Err(ApiError::usage("`--for` must be at least one second"));
     }
     spare_members(&node, prefix)?;
     if !yes {
@@ -191,7 +193,7 @@ async fn spare_operators(node: &Node, prefix: IpNet) -> Result<(), ApiError> {
     let here = connections::served().into_iter().map(|it| (it.remote.ip(), it.local.port(), node.name()));
     match here.chain(there).find(|(source, ..)| prefix.contains(source) && !source.is_loopback()) {
         Some((source, port, name)) => Err(ApiError::gate(format!(
-            "the block would cut off {source}, which is connected to port {port} on {name}; nothing was \
+            "the block would cut off {source}, which is connected to port {port} on node {name}; nothing was \
              changed\n  \
              help: if this is not your own connection, pass --yes to add the block anyway"
         ))),
@@ -212,7 +214,8 @@ pub(super) async fn unblock(
     });
     let Some(prefix) = meant.first().map(|(_, block)| block.prefix) else {
         return Err(ApiError::not_found(
-            "there is no such block\n  help: give a prefix or number exactly as `tidegate block` lists it",
+            "there is no such block\n  help: give the block's prefix or number exactly as `tidegate block` \
+             lists it",
         ));
     };
     let answer =
@@ -239,7 +242,8 @@ async fn change(node: &Node, changes: Vec<ListChange>, by: &str) -> Answer<Block
         (cluster.state().borrow().format, Command::ChangeLists { changes: Vec::new() }.format());
     if format < needed {
         return Err(ApiError::gate(format!(
-            "blocking an address needs cluster format {needed}, but the cluster uses format {format}\n  \
+            "blocking an address needs cluster format {needed}, but the cluster format version is \
+             still {format}\n  \
              help: upgrade all members; until then, deny the address with a [[rule]]"
         )));
     }

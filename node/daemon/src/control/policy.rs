@@ -124,7 +124,8 @@ async fn show_revision(node: &Node, number: u32, effective: bool) -> Result<Poli
     let (state, text) = revision(node, number).await?;
     let (findings, file) = beside(|| check_agreed(&format!("revision {number}"), &text));
     let file = file.ok_or_else(|| {
-        ApiError::usage(format!("revision {number} is not a valid policy in this release")).with(findings)
+        ApiError::usage(format!("revision {number} is not a valid policy in this release of Tidegate"))
+            .with(findings)
     })?;
     let sha256 = state.policy.get(number).map_or(String::new(), |r| hex(&r.sha256));
     Ok(PolicyShow {

@@ -23,7 +23,8 @@ pub(super) async fn accept(node: Arc<Node>, request: AcceptRequest) -> Answer<Ac
     if let Some(name) = names.iter().find(|name| !is_one(name)) {
         return Err(ApiError::usage(format!(
             "`{name}` does not name a configuration difference that can be accepted\n  \
-             help: use zone:PORT, mtu:PORT or way:ZONE, as shown by `tidegate status`"
+             help: use the name that `tidegate status` shows: `zone:PORT`, `mtu:PORT`, or `way:ZONE` \
+             (different routes to a zone)"
         )));
     }
     if !names.is_empty() {

@@ -110,8 +110,8 @@ pub(super) async fn remove(
     if state.format < needed {
         let older = older_members(&cluster, needed).join(", ");
         return Err(ApiError::gate(format!(
-            "replacing the cluster CA needs cluster format {needed}, but the cluster uses format {}; \
-             nothing was changed\n  \
+            "replacing the cluster CA needs cluster format {needed}, but the cluster format version is \
+             still {}; nothing was changed\n  \
              these members run an older or unknown release: {older}\n  \
              help: upgrade or remove these members, then try again in a moment",
             state.format
@@ -128,8 +128,8 @@ pub(super) async fn remove(
         && let Some(other) = away.iter().find(|member| !expected.contains(&member.node_id))
     {
         return Err(ApiError::conflict(format!(
-            "{} has also become unreachable, so it would miss the new CA and would have to rejoin the \
-             cluster; nothing was changed\n  \
+            "member {} has also become unreachable, so it would not receive the new cluster CA and would \
+             have to rejoin the cluster; nothing was changed\n  \
              help: wait until the member is reachable, or run the command again to remove that member as \
              well",
             other.node

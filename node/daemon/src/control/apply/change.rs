@@ -25,8 +25,8 @@ fn revealed(in_force: Option<&str>, file: &str, text: Arc<str>) -> Result<Arc<st
         Ok(Cow::Owned(whole)) => Ok(whole.into()),
         Err(findings) => {
             let message = format!(
-                "{file}: the active policy has no matching password hash or key for {} of the \"hidden:\" \
-                 placeholders in this file; nothing was changed",
+                "{file}: cannot fill in {} of the \"hidden:\" placeholders in this file, because the \
+                 active policy has no matching password hash or key; nothing was changed",
                 findings.len()
             );
             Err(ApiError::usage(message).with(findings))
@@ -112,8 +112,8 @@ fn outdated(state: &ClusterState, file: &str, origin: &Origin<'_>, now: &Revisio
         "{file} is based on revision {from} (see its first line) and would undo later changes; nothing was \
          changed\n  \
          the active policy is revision {number}, applied by {} on {} at {}\n  \
-         help: `tidegate {see}` shows the later changes; merge them into the file, or pass --base {number} \
-         to discard them",
+         help: `tidegate {see}` shows the later changes; merge them into the file, or pass \
+         `--base {number}` to discard them",
         now.by,
         name_of(state, now.via),
         rfc3339_ms(now.at_unix_ms)

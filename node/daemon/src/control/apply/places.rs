@@ -61,7 +61,7 @@ pub(super) async fn checked_there(
     match found.iter().any(|it| it.severity == Severity::Error) {
         false => Ok(found),
         true => Err(ApiError::gate(format!(
-            "{file}: a redundancy group uses a port that no node has; nothing was changed\n  \
+            "{file}: a redundancy group uses a port that no node has as a [[port]]; nothing was changed\n  \
              help: correct the port name, or pass --yes if the port will be added later"
         ))
         .with(found)),
@@ -111,8 +111,7 @@ fn compare(
     if let (Some(first), false) = (uses.first(), silent.is_empty()) {
         let whys = silent.iter().filter_map(|it| Some(format!("{} ({})", it.node, it.ports.as_ref().err()?)));
         let names = whys.collect::<Vec<_>>().join(", ");
-        let message =
-            format!("cannot check whether the ports that the redundancy groups use exist on {names}");
+        let message = format!("cannot check that the redundancy groups' ports exist on these nodes: {names}");
         found.push(warning(file, first.place, message));
     }
     let mut named: Vec<&str> = Vec::new();

@@ -99,7 +99,7 @@ pub(super) async fn clock(node: Arc<Node>) -> Answer<i64> {
 fn checked(request: &CaptureRequest) -> Result<Duration, ApiError> {
     if !(1..=CAPTURE_MS_MAX).contains(&request.lasts_ms) {
         return Err(ApiError::usage(
-            "--for is out of range\n  help: give a duration above zero and of at most one hour",
+            "`--for` is out of range\n  help: give a duration greater than zero, up to one hour",
         ));
     }
     if request.snap_bytes.is_some_and(|snap| snap < SNAP_MIN) {

@@ -211,8 +211,13 @@ async fn policy(node: &Arc<Node>, author: &Author, traces: &mut Traces) -> Resul
         ));
     }
     let in_force = state.policy.in_force().ok_or("the cluster has no active policy")?;
-    let (base, text) =
-        (in_force.number, in_force.text.clone().ok_or("the text of the active policy is not stored")?);
+    let (base, text) = (
+        in_force.number,
+        in_force
+            .text
+            .clone()
+            .ok_or("the drill cannot reapply the active policy, because the policy text is not stored")?,
+    );
     let marked = format!("{}{}", text.trim_end(), policy_marker(author));
     let began = Instant::now();
     let apply = Command::ApplyPolicy { base, text: marked.into(), lease: None };

@@ -33,7 +33,7 @@ impl FloodProgress {
     pub(super) async fn started(&self, node: &Node) -> Result<(), String> {
         let scene: Option<Scene> = all_reach(node, self.epoch, self.began + AGED_OUT_MAX).await;
         scene.map(drop).ok_or_else(|| {
-            format!("aggressive ageing did not start on all nodes within {} s", AGED_OUT_MAX.as_secs())
+            format!("at least one node did not start aggressive ageing within {} s", AGED_OUT_MAX.as_secs())
         })
     }
 
@@ -59,8 +59,9 @@ impl FloodProgress {
     pub(super) async fn ended(&mut self, node: &Node) -> Result<(), String> {
         let scene: Option<Scene> =
             all_reach(node, self.epoch + 1, Instant::now() + Duration::from_secs(BACK_S_MAX)).await;
-        let after: Scene = scene
-            .ok_or_else(|| format!("aggressive ageing did not end on all nodes within {BACK_S_MAX} s"))?;
+        let after: Scene = scene.ok_or_else(|| {
+            format!("at least one node did not stop aggressive ageing within {BACK_S_MAX} s")
+        })?;
         self.result = Some(FloodResult { took_ms: self.took_ms, after });
         Ok(())
     }

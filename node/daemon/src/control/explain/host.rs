@@ -85,7 +85,7 @@ fn whereabouts(node: &Node, host: Addr) -> Vec<ExplainStep> {
     if host.is_multicast() {
         return vec![step(
             "route",
-            "a multicast group; the sessions for this group show where its packets are forwarded".to_owned(),
+            "this is a multicast group; `tidegate session list` shows where its packets go".to_owned(),
             false,
         )];
     }

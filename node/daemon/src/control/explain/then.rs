@@ -43,8 +43,12 @@ pub(super) async fn explain(node: &Node, flow: &AskedFlow, at: &str) -> Result<E
             rfc3339_ms(at_ms)
         ))
     })?;
-    let invalid =
-        || ApiError::conflict(format!("revision {} is not a valid policy in this release", revision.number));
+    let invalid = || {
+        ApiError::conflict(format!(
+            "revision {} is not a valid policy in this release of Tidegate",
+            revision.number
+        ))
+    };
     let checked = beside(|| check_agreed(&format!("revision {}", revision.number), text));
     let file = checked.1.ok_or_else(invalid)?;
     // Of its own: the daemon's names are those of sessions and of the policy in force.

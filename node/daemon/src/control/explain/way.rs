@@ -194,8 +194,8 @@ impl Way<'_> {
             }
             (None, _) => steps.add(
                 "comes_in",
-                "an interface that is not configured as a [[port]], so no zone's `services` list restricts \
-                 the traffic",
+                "the ingress interface is not configured as a [[port]], so no zone's `services` list \
+                 restricts the traffic",
             ),
         }
         steps.add("route", format!("{} is a local address of this node", tuple.dst));
@@ -212,11 +212,14 @@ impl Way<'_> {
                     "DHCP replies and cluster traffic from other members are always allowed",
                 ),
                 Entry::By(service) => {
-                    steps.add("services", format!("allowed by `{service}` in the `services` of zone {zone}"));
+                    steps.add(
+                        "services",
+                        format!("allowed by `{service}` in the `services` list of zone {zone}"),
+                    );
                 }
                 Entry::Refused => {
                     let says = format!(
-                        "no entry in the `services` of zone {zone} allows this traffic from {}",
+                        "no entry in the `services` list of zone {zone} allows this traffic from {}",
                         tuple.src
                     );
                     steps.fail("services", says);
@@ -268,7 +271,7 @@ impl Way<'_> {
         }
         let says = match is_ping {
             true => says(&format!(
-                "the `services` of zone {} do not allow ping from {src}",
+                "the `services` list of zone {} does not allow ping from {src}",
                 self.names_zone(from)
             )),
             false => says("the active node accepts only ping and VPN traffic on this address"),
@@ -303,7 +306,11 @@ impl Way<'_> {
             Resolution::No(reason) => return Err(Self::nothing_leads_back(tuple, reason, steps)),
         };
         let Some(info) = self.routes.port(port) else {
-            return Err(steps.drop("comes_in", "the ingress interface is not open", DropReason::PortDown));
+            return Err(steps.drop(
+                "comes_in",
+                "Tidegate has not attached to the ingress interface yet",
+                DropReason::PortDown,
+            ));
         };
         if !info.up {
             return Err(steps.drop("comes_in", format!("port {} is down", info.name), DropReason::PortDown));
