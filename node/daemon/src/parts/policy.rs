@@ -105,7 +105,7 @@ pub(crate) enum LoadError {
     Agreed(String),
     /// Who is connected to the node itself could not come again.
     #[error(
-        "the new policy would prevent these clients from reconnecting to this node: {0}; the active policy \
+        "the new policy would prevent these clients from reconnecting: {0}; the active policy \
          is unchanged\n  help: add the service to the zone's `services`, or pass `--yes` if this is \
          intended"
     )]
