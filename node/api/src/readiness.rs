@@ -134,7 +134,7 @@ impl PortDownCause {
             PortDownCause::AdminDown => "is administratively down",
             PortDownCause::OpenFailed => "could not be opened",
             PortDownCause::NoCarrier => "has no carrier",
-            PortDownCause::NotOpenedYet => "has not been opened yet",
+            PortDownCause::NotOpenedYet => "is still being initialised",
             PortDownCause::Unknown => "is down",
         }
     }
@@ -384,7 +384,7 @@ mod tests {
             NoCarrier { port: String },
         }
         let starting = Lack::NoCarrier { port: "a".to_owned(), cause: PortDownCause::NotOpenedYet };
-        assert_eq!(starting.to_string(), "port a has not been opened yet");
+        assert_eq!(starting.to_string(), "port a is still being initialised");
         let sent: String = serde_json::to_string(&starting).unwrap();
         assert_eq!(
             serde_json::from_str::<Released>(&sent).unwrap(),

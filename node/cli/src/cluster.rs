@@ -154,7 +154,10 @@ pub(super) fn facts(s: &ClusterStatus) -> Vec<(&'static str, String)> {
         ("cluster", format!("{} (generation {})", s.cluster, s.generation)),
         ("member", format!("{} ({}, ID {}){}", s.node, s.role, s.node_id, standing_suffix(&s.standing))),
         ("Raft leader", format!("{leader} (term {}; this member's Raft role: {})", s.term, s.raft_role)),
-        ("quorum", if s.quorum { "yes" } else { "NO: configuration changes are refused" }.to_owned()),
+        (
+            "quorum",
+            if s.quorum { "yes" } else { "NO (the policy and the membership cannot be changed)" }.to_owned(),
+        ),
         ("members", format!("{connected} of {} connected", s.members.len())),
         ("cluster policy", policy),
     ];

@@ -101,19 +101,19 @@ fn b8_a_gateway_needs_the_rest_of_the_policy() {
         (
             INSIDE,
             "",
-            "the port that the other nodes use to reach the VPN gateway; choose from: \"inside\", \
+            "the [[port]] that the other nodes use to reach the VPN gateway; choose from: \"inside\", \
              \"outside\"",
         ),
         (
             INSIDE,
             "inside = \"dmz\"",
-            "group 1 has no virtual address on port `dmz` | the group has virtual addresses on these ports: \
+            "group 1 has no virtual address on interface `dmz` | the group has virtual addresses on these interfaces: \
              \"inside\", \"outside\"",
         ),
         (
             "[\"10.0.2.1\", \"fd00:2::1\"]",
             "[\"fe80::1\", \"fd00:2::1\"]",
-            "has an IPv4 pool, but group 1 has no IPv4 virtual address on port `inside`",
+            "has an IPv4 pool, but group 1 has no IPv4 virtual address on interface `inside`",
         ),
         ("targets = \"servers\"", "", "auth_group `staff` cannot reach any destination"),
         ("\"servers\"\n[[user]]", "\"server\"\n[[user]]", "did you mean \"servers\"?"),

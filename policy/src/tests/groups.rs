@@ -110,7 +110,7 @@ fn contradictions_are_refused() {
         ),
         (
             "addresses = { inside = [] }".into(),
-            "1 `inside` in `addresses` of group `1` has no address: add an address, or remove the port"
+            "1 `inside` in `addresses` of group `1` has no address: add a virtual address, or remove this interface from `addresses`"
                 .into(),
         ),
         (
@@ -147,7 +147,7 @@ fn contradictions_are_refused() {
         ),
         (
             "addresses.inside = [\"fd00::1\", \"fd00::2\"]\nadvertise = true".into(),
-            "2 `advertise` in group `1` needs a link-local address on port `inside`: hosts use that address \
+            "2 `advertise` in group `1` needs a link-local address on interface `inside`: hosts use that address \
              as their default gateway: add \"fe80::1\" to the addresses of `inside`"
                 .into(),
         ),

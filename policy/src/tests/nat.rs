@@ -55,7 +55,7 @@ fn mistakes_are_named_with_their_remedy() {
         (
             "[[source_nat]]\nname = \"x\"\naddress = \"192.0.2.1\"",
             "there is no pool `192.0.2.1`",
-            "define a [[nat_pool]] with name = \"outside\" and addresses = \"192.0.2.1\", and write the \
+            "`address` takes a pool name, not an IP address: define a [[nat_pool]] with name = \"outside\" and addresses = \"192.0.2.1\", and write the \
              pool's name here",
         ),
         (
@@ -294,7 +294,7 @@ fn a_rule_for_translated_flows_covers_no_others() {
     };
     let text = format!("{ZONES}{}{}", rule("led", "translated = true"), rule("all", ""));
     let said = print(&check(&text, "p"));
-    assert!(said.contains("rule `led` never matches: translated = true matches only"), "{said}");
+    assert!(said.contains("rule `led` never matches: `translated = true` matches only"), "{said}");
     assert!(!said.contains("`all` never matches"), "{said}");
     let it = Fixture::new(&text);
     let flow = tuple("198.51.100.1", "10.0.0.5", proto::TCP, 4000, 443);

@@ -4,7 +4,7 @@
 //! cannot change, and unclear phrases are replaced only when they are displayed.
 
 /// Each stored phrase, and its replacement. Every stored phrase contains a space, so that it cannot match a node name.
-const PHRASES: [(&str, &str); 22] = [
+const PHRASES: [(&str, &str); 23] = [
     ("found cluster ", "create cluster "),
     ("let nodes ", "allow nodes "),
     ("new addresses of ", "change the addresses of "),
@@ -32,6 +32,7 @@ const PHRASES: [(&str, &str); 22] = [
         "is the last that forwards and can admit others;",
         "is the last firewall node, and a witness cannot admit new members;",
     ),
+    (" blocks, which is the most:", " blocked addresses, which is the maximum:"),
     ("which is the most:", "which is the maximum:"),
     ("join neighbouring ones", "aggregate adjacent prefixes"),
     ("end some, or put many addresses into", "remove some, or move the addresses to"),

@@ -70,7 +70,7 @@ impl<P: Pipeline> OpenPorts<P> {
         let place = match table.devices.get(&index) {
             _ if is_vlan => LanePlace::No("VLAN interfaces cannot use the XDP fast path".to_owned()),
             Some(device) => lane::place(now, &device.program, device.socket_mode, trusts_veth),
-            None => LanePlace::No("the interface is not open".to_owned()),
+            None => LanePlace::No("Tidegate is not attached to the interface".to_owned()),
         };
         let obstacle = match place {
             LanePlace::No(why) => Some(why),

@@ -371,7 +371,7 @@ impl PortKeeper {
             }
             Err(problem) => {
                 if before.problem.as_ref() != Some(&problem) {
-                    tracing::error!(port = id.0, interface = link.name, %problem, "cannot open a port");
+                    tracing::error!(port = id.0, interface = link.name, %problem, "cannot attach to an interface");
                 }
                 self.note(
                     id,

@@ -125,7 +125,10 @@ mod tests {
         systemd.tell(&node);
         let first = heard(&socket);
         assert_eq!(first[..2], ["WATCHDOG=1", "READY=1"]);
-        assert!(first[2].starts_with("STATUS=not ready: port outside has not been opened yet"), "{first:?}");
+        assert!(
+            first[2].starts_with("STATUS=not ready: port outside is still being initialised"),
+            "{first:?}"
+        );
         systemd.tell(&node);
         assert_eq!(heard(&socket), ["WATCHDOG=1"]);
         node.alive[0].store(false, Ordering::Relaxed);

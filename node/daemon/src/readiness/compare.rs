@@ -135,7 +135,7 @@ mod tests {
         let mut starting: NodeReadiness = node(&[("lan", "lan", false)], &[]);
         starting.ports[0].down_cause = PortDownCause::NotOpenedYet;
         let issues: Vec<Lack> = lacks(&starting, &BTreeMap::from([(2, peer)]));
-        assert_eq!(tidegate_api::lacks_in_words(&issues), "port lan has not been opened yet");
+        assert_eq!(tidegate_api::lacks_in_words(&issues), "port lan is still being initialised");
     }
 
     #[test]

@@ -105,7 +105,7 @@ pub(crate) const DECLARED: &[Declared] = &[
     (
         "cluster_hellos_refused_total",
         Counter,
-        "Peer connections rejected because of a mismatch in version, membership, cluster generation or \
+        "Peer connections rejected, for example for a mismatch in version, membership, cluster generation or \
          Raft store",
     ),
     ("cluster_joins_refused_total", Counter, "Rejected join requests"),

@@ -274,7 +274,7 @@ impl Node {
         }
         if problems.is_empty() && readiness::is_early(self) {
             problems.push(
-                "this node has not yet compared its ports and routes with those of its peers".to_owned(),
+                "this node has not yet compared its interfaces and routes with those of its peers".to_owned(),
             );
         }
         api::HealthProbe { ok: problems.is_empty(), problems }
@@ -391,11 +391,13 @@ fn no_room(numbers: &Numbers) -> Option<String> {
 
 fn port_problems(ports: &api::PortList, of: fn(&api::PortShow) -> bool) -> impl Iterator<Item = String> + '_ {
     ports.ports.iter().filter(move |p| of(p)).map(|p| {
-        let Some(problem) = &p.problem else { return format!("port {} has not been opened yet", p.name) };
+        let Some(problem) = &p.problem else { return format!("port {} is still being initialised", p.name) };
         match &p.state {
             PortState::Up => format!("port {}: {problem}", p.name),
             // `absent` also covers an interface that exists and is not open.
-            PortState::Absent if p.interface.is_some() => format!("port {} is not open: {problem}", p.name),
+            PortState::Absent if p.interface.is_some() => {
+                format!("Tidegate cannot attach to port {}: {problem}", p.name)
+            }
             state => format!("port {} is {state}: {problem}", p.name),
         }
     })

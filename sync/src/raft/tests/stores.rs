@@ -101,10 +101,10 @@ fn a_store_that_raft_would_panic_on_is_refused() {
     };
     let mut store = founded_store();
     persist(&mut store, &[], Some((1, 2)));
-    refused(store, "entry 2 was committed, but the log ends at entry 1");
+    refused(store, "entry 2 was committed, but the Raft log ends at entry 1");
     let mut store = founded_store();
     persist(&mut store, &[entry(2, 2)], Some((1, 1)));
-    refused(store, "the last log entry has term 2, but the stored term is 1");
+    refused(store, "the last Raft log entry has term 2, which is higher than the stored current term 1");
     let mut store = founded_store();
     persist(&mut store, &[Entry { data: vec![255; 9], ..entry(2, 1) }], None);
     refused(store, "entry 2 (after entry 1) is not a valid Tidegate entry");

@@ -222,7 +222,7 @@ mod tests {
         assert_eq!(
             said(&slip, &silent),
             [
-                "p:4:10: warning: cannot check whether the ports that the redundancy groups use exist on \
+                "p:4:10: warning: cannot check that the redundancy groups' ports exist on these nodes: \
                  b (no answer)",
                 "p:4:10: warning: there is no port `outsde` on a; did you mean `outside`?"
             ]
