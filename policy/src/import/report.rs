@@ -173,8 +173,8 @@ impl fmt::Display for ImportSummary<'_> {
         write!(f, "Imported {contents} from {lines_taken} line{}", if *lines_taken == 1 { "" } else { "s" })?;
         match not_taken.len() + notes.len() {
             0 => writeln!(f),
-            n if self.everything => writeln!(f, "; {n} changed or not imported"),
-            n => writeln!(f, "; {n} changed or not imported (--verbose lists them)"),
+            n if self.everything => writeln!(f, "; lines changed or not imported: {n}"),
+            n => writeln!(f, "; lines changed or not imported: {n} (`--verbose` lists them)"),
         }
     }
 }

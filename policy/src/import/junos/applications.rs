@@ -247,8 +247,9 @@ impl<'a, 't> JunosApplications<'a, 't> {
             maybe.into_iter().partition(|term| term.destination_port.is_some());
         if !icmp.is_empty() {
             let why = format!(
-                "application {name} may match all ICMP types: imported deny rules match all types, but \
-                 imported permit rules match only echo requests"
+                "it is not known whether Junos application {name} matches all ICMP types or only echo \
+                 requests. To be safe, imported deny rules match all types, and imported permit rules match \
+                 only echo requests"
             );
             app.doubts.push(UnknownPart { is_minor: true, ..UnknownPart::new(0, why) });
             app.possibly.insert(Wider::Terms(format!("{name}-all"), icmp));

@@ -117,7 +117,7 @@ pub(super) fn read(text: &str) -> Result<(WordTree<'_>, ReadCommands), ImportRef
     }
     for (line, path) in std::mem::take(&mut session.early) {
         if follow(&mut session.tree, START, &path, Touch::Find)?.is_some() {
-            let said = "this line deactivates a statement that is not set until a later line";
+            let said = "this `deactivate` command comes before the `set` command that creates the statement";
             return Err(ImportRefusal::new(line, said).help("move this line after the `set` command"));
         }
         session.read.idle.push(line);
@@ -245,7 +245,9 @@ impl<'t> CommandSession<'t> {
             return wrong("`insert` requires a single name after `before` or `after`");
         };
         let Some(step) = follow(&mut self.tree, START, moved, Touch::Find)? else {
-            return wrong("`insert` moves a statement that no earlier line sets");
+            return wrong(
+                "`insert` cannot find the statement to move: it is not defined earlier in the file",
+            );
         };
         let id = step.ends[0];
         let beside =
@@ -255,7 +257,9 @@ impl<'t> CommandSession<'t> {
                 self.tree.move_to(id, sibling, is(&path[at], "before"));
                 Ok(())
             }
-            None => wrong("the `before` or `after` target of `insert` is not set by any earlier line"),
+            None => wrong(
+                "`insert` cannot find its `before` or `after` target: it is not defined earlier in the file",
+            ),
         }
     }
 }

@@ -264,7 +264,10 @@ pub(super) fn statement<'t>(
         if let (Some(whole), Touch::Make(line)) =
             (known.iter().find(|s| s.word.starts_with(word.as_ref())), touch)
         {
-            let said = format!("`{word}` may be short for `{}`", whole.word);
+            let said = format!(
+                "abbreviated keywords are not supported, and `{word}` may be short for `{}`",
+                whole.word
+            );
             return Err(ImportRefusal::new(line, said)
                 .help("write the keyword in full, or export with `show configuration`"));
         }
@@ -348,11 +351,12 @@ fn values<'t>(
     }
     if ends.len() < token.words().len() {
         let said = format!(
-            "a later command in the file refers to values that this `{}` statement does not contain",
+            "a later command refers to several values of this `{}` statement, but the statement contains \
+             only some of them",
             tree.word(inner.node)
         );
         return Err(ImportRefusal::new(tree.line(inner.node), said)
-            .help("remove those values from the later command"));
+            .help("remove the nonexistent values from the later command"));
     }
     if one_of != 0 {
         // The one value is the statement.

@@ -75,8 +75,9 @@ pub(super) fn write(
             let lost: BTreeSet<&str> = its.difference(&common).map(|(service, _)| *service).collect();
             let lost: String = Vec::from_iter(lost).join(", ");
             let said = format!(
-                "interface {} allows some services that other interfaces of zone {} do not. Tidegate's \
-                 `services` list applies to a whole zone, so these services are denied: {lost}",
+                "interface {} allows some services that other interfaces of zone {} do not. Tidegate cannot \
+                 allow a service on only part of a zone, so these services are denied in the whole zone: \
+                 {lost}",
                 tree.word(interface),
                 tree.word(zone)
             );
@@ -119,9 +120,9 @@ fn unfiltered(
             continue;
         };
         let reason: String = format!(
-            "{} may deny access to the firewall itself, and the import does not evaluate it. The affected \
-             services stay closed; to open them, list them in `services` with their permitted source \
-             addresses",
+            "the import does not evaluate {}, which may restrict access to the firewall itself. To be safe, \
+             the affected services stay closed. To open them, list them in `services` with their permitted \
+             source addresses",
             filter.description
         );
         let label: String = format!("{service} over {version} (zone {zone})");

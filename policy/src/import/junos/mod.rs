@@ -244,9 +244,8 @@ fn tell_lines(tree: &WordTree<'_>, read: &commands::ReadCommands, report: &mut I
         }
     }
     let strays = read.strays.iter().map(|line| (*line, "the line is not a configuration command".to_owned()));
-    let idle = read
-        .idle
-        .iter()
-        .map(|line| (*line, "the command refers to a statement that no earlier line sets".to_owned()));
+    let idle = read.idle.iter().map(|line| {
+        (*line, "the command has no effect: its target is not defined earlier in the file".to_owned())
+    });
     report.not_taken.extend(strays.chain(idle));
 }

@@ -153,7 +153,7 @@ static APPLICATIONS: Statements = &[
 const FIELDS: &str = "protocol source-port destination-port icmp-type icmp-code icmp6-type icmp6-code \
                       inactivity-timeout alg application-protocol description";
 const NO_FIELD: Fate =
-    Noted("Tidegate applications have no equivalent setting; the summary lists the affected rules");
+    Noted("Tidegate does not support this application setting; the import summary lists the affected rules");
 static APPLICATION: Statements =
     &[(FIELDS, Read), ("term", Named(&[(FIELDS, Read), ("*", NO_FIELD)])), ("*", NO_FIELD)];
 

@@ -106,8 +106,8 @@ fn filter(
         let further = pass(walker, packets, hooks)?;
         for place in closing(&list, &further, view.work)? {
             let why = format!(
-                "for some flows, the ruleset accepts the first packet but drops the {what}; Tidegate denies \
-                 these flows entirely"
+                "the ruleset accepts the first packet of some flows but drops their {what}. Tidegate \
+                 permits or denies a flow as a whole, so it denies these flows"
             );
             walker.report.finding(place, &why, Effect::DeniesMore, Some(walker.ruleset.name(place)));
         }
@@ -161,8 +161,8 @@ fn open_families(walker: &mut Walker<'_>, hook: Hook, known: &[IpFamily]) -> Ran
             && !is_filtered(family)
             && (hook == Hook::Forward || is_filtered(IpFamily::V4))
         {
-            "the ruleset does not filter IPv6, but the imported policy denies this IPv6 traffic; add \
-             permit rules if you use IPv6"
+            "the ruleset lets IPv6 pass unfiltered, but the imported policy denies it; add permit rules if \
+             you use IPv6"
                 .to_owned()
         } else {
             if !is_filtered(family) && hook == Hook::Forward {

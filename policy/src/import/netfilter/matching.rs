@@ -13,8 +13,9 @@ use std::rc::Rc;
 
 pub(super) const OWN_UNKNOWN: &str =
     "the rule depends on the router's own addresses; specify them with `--address`";
-const EVERY_ADDRESS: &str = "a zone's `services` list applies to all of a node's addresses, not to \
-    individual ones; specify the router's addresses with `--address`";
+const EVERY_ADDRESS: &str = "the rule may match only some of the router's addresses, but a zone's \
+    `services` list applies to all of them. Specify the router's addresses with `--address`, so that the \
+    import can check this";
 const BEFORE_DNAT: &str =
     "Tidegate rules match the destination after DNAT, not the original address and port";
 

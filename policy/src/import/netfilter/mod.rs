@@ -64,13 +64,14 @@ pub(super) fn import(vendor: Vendor, text: &str, options: &Options<'_>) -> Resul
         let said = format!("the ruleset needs more {}", too_large.of);
         let help = match too_large.of {
             rules::SERVICES => {
-                "if a chain or table holds a blocklist at the `input` hook, leave it out of the import; \
-                 you can keep that blocklist loaded on the node, alongside Tidegate"
+                "if the ruleset has a blocklist at the `input` hook, import the ruleset without the \
+                 blocklist's chain or table. You can keep the blocklist loaded on the node, alongside \
+                 Tidegate"
             }
             _ => {
-                "merge the chains, put addresses and ports into sets, or give each interface its own zone. \
-                 Three things make the import larger: several base chains on one hook, `return` rules, and \
-                 zones whose interfaces have different rules"
+                "common causes are several base chains on one hook, `return` rules, and zones whose \
+                 interfaces have different rules. To simplify the ruleset, merge the chains, put addresses \
+                 and ports into sets, or give each interface its own zone"
             }
         };
         ruleset.refusal(too_large.at, &said).help(help)
@@ -105,9 +106,9 @@ fn advise(draft: &Draft, zones: &Zones, options: &Options<'_>, report: &mut Impo
         }
     }
     if !draft.nat_pool.is_empty() && zones.own().is_none() {
-        let said = "If a [[nat_pool]] contains an interface address, import again and specify that address \
-            with `--address`. Otherwise, NAT may use source ports that the node needs for its own \
-            connections";
+        let said = "If a [[nat_pool]] contains one of the router's own addresses, import again and specify \
+            that address with `--address`. Otherwise, NAT may use source ports that the node needs for its \
+            own connections";
         report.remarks.push(said.to_owned());
     }
     if nat::says_interface(draft) {

@@ -111,8 +111,8 @@ impl NatWriter<'_> {
             let flows = if hides && !is_v6 { wider } else { decision.flows.clone() };
             let is_wider = flows != decision.flows;
             let why = decision.doubt.as_deref().or(lost).or(is_wider.then_some(
-                "this drop rule blocks more traffic after the import, because it precedes a port forward \
-                 and Tidegate's destination NAT can match only on zone, addresses, protocol and \
+                "this drop rule blocks more traffic after the import. It makes an exception to a later port \
+                 forward, and Tidegate can match such an exception only on zone, addresses, protocol and \
                  destination port",
             ));
             self.name_denial(decision, why, report);

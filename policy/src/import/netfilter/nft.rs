@@ -50,7 +50,7 @@ pub(super) fn read(
     }
     for (key, listed) in &tables {
         if is_dormant(*key, listed)? {
-            report.remarks.push(format!("Table {} {} is dormant and was skipped", key.0, key.1));
+            report.remarks.push(format!("Table {} {} is dormant (disabled) and was skipped", key.0, key.1));
             continue;
         }
         let table = table(*key, listed, ruleset, report)?;
@@ -117,8 +117,8 @@ fn is_dormant((family, name): (&str, &str), listed: &Listed<'_>) -> Result<bool,
     // Release 1.0.6 prints freed memory in place of a single flag.
     if !flags.iter().all(|flag| matches!(*flag, "dormant" | "owner" | "persist")) {
         let said = format!(
-            "table {family} {name} cannot be imported: it may be dormant (disabled), and \
-            the JSON does not show its flags"
+            "cannot tell whether table {family} {name} is active or dormant (disabled): its flags in the \
+             JSON are unreadable"
         );
         return Err(ImportRefusal::new(0, said).help(OTHER_TABLES));
     }

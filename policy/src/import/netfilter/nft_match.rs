@@ -163,7 +163,12 @@ impl<'j> NamedObjects<'j> {
             return one_of(left, &lasting);
         }
         let doubt = Test::Unknown(
-            format!("elements of set {} are dynamic or can expire", set.unwrap_or_default()).into(),
+            format!(
+                "set {} has elements that are dynamic or can expire, so the import cannot tell which \
+                traffic the set matches",
+                set.unwrap_or_default()
+            )
+            .into(),
         );
         Test::any([one_of(left, &lasting), Test::All(vec![one_of(left, &passing), doubt])])
     }

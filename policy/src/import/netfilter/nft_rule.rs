@@ -136,8 +136,8 @@ fn verdict(verdict: &Value) -> Target {
         ("goto", to) => Target::Goto(text(&to["target"]).to_owned()),
         ("tproxy", _) => Target::redirect(),
         ("", _) => Target::Unknown(
-            "the JSON does not show the rule's action, such as an anonymous chain (`jump { ... }`); use a \
-             named chain"
+            "the JSON does not show the rule's action. If the rule jumps to an anonymous chain (`jump { ... \
+             }`), use a named chain instead"
                 .into(),
         ),
         (name, _) => Target::unknown(name),
@@ -174,7 +174,11 @@ fn nat(name: &str, body: &Value, to: &Value) -> Target {
         ("dnat", Some(to)) => Target::Dnat(to),
         (_, Some(to)) => Target::Snat(to),
         (_, None) => Target::Unknown(
-            format!("`{name}` to a prefix or to a computed address or port is not supported").into(),
+            format!(
+                "a `{name}` statement cannot be imported if it translates to a prefix, or to a computed \
+                address or port"
+            )
+            .into(),
         ),
     }
 }

@@ -20,7 +20,7 @@ const SERVICES_MAX: usize = 256;
 const SERVICE_PREFIXES_MAX: usize = 100_000;
 /// What a ruleset needs too many of if its input chains have long lists of addresses.
 pub(super) const SERVICES: &str =
-    "entries in `services`, or more source prefixes for those entries, than a policy can hold";
+    "`services` entries or source prefixes in `services` than a policy can hold";
 const DESCRIPTION_BYTES_MAX: usize = 255;
 const UNUSED: &str = "no hits in the original ruleset";
 const MIXED_ZONE: &str =
@@ -99,7 +99,7 @@ impl RuleWriter<'_> {
         }
         if !closed.is_empty() {
             self.report.remarks.push(format!(
-                "These deny rules were made broader during import, and now deny all traffic that reaches \
+                "These deny rules could not be imported exactly, and now deny all traffic that reaches \
                  them: {}",
                 closed.join(", ")
             ));
@@ -188,8 +188,9 @@ impl RuleWriter<'_> {
     ) -> Result<Vec<Flows>, TooLarge> {
         for forward in forwarded {
             if permitted.iter().any(|flows| flows.overlaps(&forward.flows)) {
-                let why = "the ports that this rule forwards are removed from `services`, so that local \
-                    processes cannot receive traffic meant for the server";
+                let why = "this rule forwards ports that are also open on the router itself. The import \
+                    leaves these ports out of `services`, so that local processes cannot receive traffic \
+                    meant for the server";
                 self.report.finding(
                     forward.place,
                     why,

@@ -11,8 +11,8 @@ use serde_json::Value;
 use std::collections::BTreeSet;
 
 const MISMATCH: &str = "this chain differs between the nftables JSON and the iptables-save output, so the \
-    two cannot be merged. The import needs both, because the JSON does not fully show rules that iptables \
-    created";
+    import cannot merge them. Both files are needed: the JSON does not fully show rules created with \
+    iptables";
 const MISMATCH_HELP: &str = "save the output of `nft -j list ruleset`, `iptables-nft-save -c` and \
      `ip6tables-nft-save -c` while the rules are not changing. If the error persists, move the rules that \
      were created with nft into a table with a different name";

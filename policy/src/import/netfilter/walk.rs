@@ -238,8 +238,8 @@ impl Walker<'_> {
                     .to_owned()
             }
             None => format!(
-                "the path MTU is unknown, so the MSS of all TCP connections is clamped to a value that \
-                 suits PPPoE (mss.all_tcp = {MSS_OF_PPPOE})"
+                "Tidegate cannot clamp the MSS to the path MTU. Instead, the imported policy clamps all TCP \
+                 connections to a fixed value that suits PPPoE (`mss.all_tcp = {MSS_OF_PPPOE}`)"
             ),
         };
         self.report.finding(rule.place, &said, Effect::Missing, None);

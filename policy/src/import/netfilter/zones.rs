@@ -101,7 +101,10 @@ impl Zones {
             return wrong(format!("zone {name} has no interfaces"));
         }
         if self.interfaces.len() > ZONES_MAX {
-            let said = format!("there are more than {ZONES_MAX} interfaces");
+            let said = format!(
+                "there are more than {ZONES_MAX} interfaces, which is the limit for an \
+                import"
+            );
             return Err(ImportRefusal::new(0, said)
                 .help("import the ruleset without the tables for containers and virtual machines"));
         }

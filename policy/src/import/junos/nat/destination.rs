@@ -131,7 +131,7 @@ impl NatWriter<'_, '_, '_, '_> {
         let is_own = rule.flows.destination.nets.iter().all(|net| self.answers.is_own(*net));
         let like = DraftRule {
             widened: true,
-            ..guard(rule.kind, "denies traffic that matches a NAT rule that could not be imported")
+            ..guard(rule.kind, "the original rule could not be imported, so this rule denies its traffic")
         };
         let name = format!("nat-{}", rule.name);
         let is_denied = !is_own && self.deny((&name, self.tree.line(rule.id)), &rule.flows, like)?;

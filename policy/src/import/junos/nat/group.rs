@@ -115,8 +115,9 @@ impl Answers {
         used.sort_by_key(|(_, answer)| answer.usage);
         if let Some((first, _)) = used.get(ADDRESSES_MAX) {
             let said = format!(
-                "redundancy groups can have at most {ADDRESSES_MAX} virtual addresses. No node answers ARP \
-                 for the remaining {} (starting at {first}), so route those addresses to the nodes",
+                "redundancy groups can have at most {ADDRESSES_MAX} virtual addresses, so the import skips \
+                 {} of the addresses (starting at {first}). No node answers ARP for a skipped address. \
+                 Route those addresses to the nodes",
                 used.len() - ADDRESSES_MAX
             );
             out.report.finding(self.line, &said, Effect::Missing, None);
@@ -162,8 +163,8 @@ impl Answers {
                 out.report.notes.push((
                     line,
                     format!(
-                        "the import skips {unused} of these `proxy-arp` addresses (not used by any imported \
-                         NAT rule); no node answers ARP for a skipped address"
+                        "the import skips {unused} of these `proxy-arp` addresses because no imported NAT \
+                         rule uses them. No node answers ARP for a skipped address"
                     ),
                 ));
             }

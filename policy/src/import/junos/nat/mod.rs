@@ -129,8 +129,8 @@ impl NatWriter<'_, '_, '_, '_> {
         has_room(tables + new.map(|(lost, _)| count(lost)).sum::<usize>())?;
         for (lost, _) in before.iter().filter(|(lost, _)| lost.wider.is_some()) {
             let what = format!(
-                "rule {} was skipped; flows that could have matched it stay untranslated, even if they \
-                 match a later rule",
+                "this rule overlaps with the earlier rule {}, which was skipped. Flows that could match \
+                 both rules stay untranslated",
                 lost.name
             );
             self.differs(rule, rule.id, &what);

@@ -154,8 +154,8 @@ impl RuleReader<'_, '_, '_, '_> {
             zones.iter().find(|zone| self.units.of_zone(zone).any(|(name, _)| !named.contains(name)));
         let wider = shared.map(|zone| {
             format!(
-                "the rule set matches by interface, but Tidegate matches by zone, and zone {zone} has \
-                 other interfaces"
+                "the rule set covers only some interfaces of zone {zone}, but Tidegate NAT rules can match \
+                 only whole zones"
             )
         });
         Ok((zones.into_iter().map(str::to_owned).collect(), wider))

@@ -169,7 +169,8 @@ impl<'w, 'a> NatWriter<'w, 'a, '_, '_> {
         if let Some(number) = self.pool_of_uplink(zone, pools) {
             let Pool { name, nets, .. } = pools.get(number);
             let said = format!(
-                "pool {name} contains the interface address, so `source-nat interface` uses that pool"
+                "the outgoing interface's address is also in pool {name}. The imported `source-nat \
+                 interface` rule translates to that pool"
             );
             if nets.iter().map(|net| size(*net)).sum::<usize>() > 1 {
                 self.differs(rule, rule.id, &format!("{said}, including its other addresses"));
@@ -195,12 +196,13 @@ impl<'w, 'a> NatWriter<'w, 'a, '_, '_> {
                     if pools.holding(Ipv4Net::from(*address).into()).is_none() {
                         continue;
                     }
-                    "has an address that belongs to a NAT pool"
+                    "has its address reserved for a NAT pool"
                 }
             };
             let what = format!(
-                "interface {name} {why}. Flows that leave through {name} are dropped until you give the \
-                 [[group]] a virtual address on that interface"
+                "interface {name} {why}, so the import found no address to translate to. Flows that leave \
+                 through {name} are dropped until you give the [[group]] a virtual address on that \
+                 interface"
             );
             self.differs(rule, rule.id, &what);
         }
@@ -233,8 +235,8 @@ impl<'w, 'a> NatWriter<'w, 'a, '_, '_> {
                 "inactivity-timeout" => {
                     self.out.judged.push((
                         setting,
-                        "this timeout is ignored: Tidegate keeps a port mapping for as long as the host \
-                         uses the mapping"
+                        "the `inactivity-timeout` of `persistent-nat` is ignored: Tidegate keeps a port \
+                         mapping for as long as the host uses it"
                             .to_owned(),
                     ));
                 }
@@ -267,7 +269,10 @@ impl<'w, 'a> NatWriter<'w, 'a, '_, '_> {
             if !source.nets.is_empty() {
                 let like = DraftRule {
                     widened: true,
-                    ..guard(rule.kind, "denies hosts outside the `host-address-base` range of the pool")
+                    ..guard(
+                        rule.kind,
+                        "this rule denies hosts outside the `host-address-base` range of the pool",
+                    )
                 };
                 let name = format!("nat-{}", rule.name);
                 self.deny((&name, tree.line(said)), &Flows { source, ..rule.flows.clone() }, like)?;

@@ -114,7 +114,9 @@ impl NatWriter<'_, '_, '_, '_> {
                 (Some([(first @ 1.., last)]), [(a, b)]) if last - first == b - a => ServerPort::From(*first),
                 _ => {
                     return Err(
-                        "`mapped-port` does not correspond to the `destination-port` range".to_owned()
+                        "`mapped-port` and `destination-port` must each be one valid port range, and both \
+                         ranges must have the same size"
+                            .to_owned(),
                     );
                 }
             };
@@ -177,7 +179,11 @@ impl NatWriter<'_, '_, '_, '_> {
                 && !rule.flows.from.iter().all(|zone| has_zone(zones, zone))
         };
         if forwards.iter().any(is_in_the_way) {
-            return Err("a destination NAT rule for another zone uses the same addresses".to_owned());
+            return Err(
+                "the rule conflicts with a destination NAT rule for another zone: both use the same \
+                addresses"
+                    .to_owned(),
+            );
         }
         let is_given_out = |(rule, source): &Leaving| match source {
             Ok(NewSource::Pool(pool)) => overlap(&pool.nets, &[outside]),
@@ -190,10 +196,15 @@ impl NatWriter<'_, '_, '_, '_> {
             _ => false,
         };
         if sources.iter().any(is_given_out) {
-            return Err("source NAT uses the same public addresses for other hosts".to_owned());
+            return Err(
+                "the rule conflicts with source NAT, which uses the same public addresses for other hosts"
+                    .to_owned(),
+            );
         }
         match zones.len() > 1 && !self.is_every_zone(zones) && size(outside) <= HOSTS_MAX {
-            true => Err("the static NAT rule applies to several zones, but not to all".to_owned()),
+            true => Err("the rule applies to several zones, but [[static_nat]] supports only one zone or \
+                all zones"
+                .to_owned()),
             false => Ok(()),
         }
     }
@@ -213,7 +224,8 @@ impl NatWriter<'_, '_, '_, '_> {
                     rule,
                     rule.id,
                     &format!(
-                        "outbound flows are translated to the public address only if they go to zone {zone}"
+                        "the Junos rule covers several zones, but Tidegate translates outbound flows to the \
+                         public address only if they go to zone {zone}"
                     ),
                 );
                 zone
@@ -292,7 +304,8 @@ impl NatWriter<'_, '_, '_, '_> {
                 translated: true,
                 ..guard(
                     NatKind::Static,
-                    "denies translated traffic from a zone that the Junos rule set does not cover",
+                    "the Junos rule set does not cover this zone, so this rule denies its traffic to the \
+                     public addresses",
                 )
             };
             if self.deny(("static-nat", self.tree.line(first.id)), &flows, like)? {
