@@ -46,8 +46,8 @@ async fn follow(
             CandidateLine::Watching { nodes, unanswered_nodes } => {
                 let within = humantime::format_duration(within);
                 eprintln!(
-                    "checking whether this policy would deny new flows on {}. The check runs for {within}; \
-                     press Ctrl-C to stop early",
+                    "watching live traffic on {} for {within}, to find new flows that this policy would \
+                     deny; press Ctrl-C to stop early",
                     nodes.join(", ")
                 );
                 unanswered_nodes.iter().for_each(lost);
@@ -68,7 +68,7 @@ fn lost(node: &UnansweredNode) {
 fn refused(rule: &str, by: &str, flow: &FlowRecord) -> String {
     let by = if by == "default" { "no rule would permit it" } else { &format!("{by} would deny it") };
     format!(
-        "{}  {} {} -> {} is permitted by {rule}; in the new policy, {by}",
+        "{}  {} {} -> {} is currently permitted by {rule}, but in the new policy {by}",
         flow.time,
         flow.protocol,
         end(&flow.source, flow.source_port),

@@ -196,7 +196,7 @@ fn format(s: &ClusterStatus) -> String {
     let older: Vec<_> = older.map(|m| m.node.as_str()).collect();
     match newest > s.format && !older.is_empty() {
         true => format!(
-            "{}; the cluster will switch to version {newest} once you have upgraded {}",
+            "{}; the cluster will switch to cluster format version {newest} once you have upgraded {}",
             s.format,
             older.join(", ")
         ),
@@ -386,8 +386,8 @@ async fn remove_stolen(client: &ControlClient, output: OutputFormat, yes: bool, 
         });
         silent.iter().for_each(|member| {
             text.push_str(&format!(
-                "{} has not answered since the CA was replaced; if that member does not reconnect, remove \
-                 it and then join it to the cluster again\n",
+                "member {} has not answered since the cluster got its new CA. If the member does not \
+                 reconnect, remove it and join it to the cluster again\n",
                 member.node
             ));
         });
@@ -424,8 +424,8 @@ async fn recover(client: &ControlClient, output: OutputFormat, yes: bool) -> Ver
     confirm(
         yes,
         &format!(
-            "Recover the cluster with {} as its only member, using {}? These members will be removed: \
-             {fenced}.",
+            "Recover the cluster with node {} as its only member? The cluster will start with {}. These \
+             members will be removed: {fenced}.",
             preview.node,
             preview.policy_revision.map_or("no policy".to_owned(), |r| format!("policy revision {r}")),
         ),
@@ -433,8 +433,8 @@ async fn recover(client: &ControlClient, output: OutputFormat, yes: bool) -> Ver
     let done: Recovery = client.ask(question::RecoverCluster, &RecoverRequest { preview: false }).await?;
     print_value(output, &done, |Recovery { generation, node, .. }| {
         format!(
-            "cluster recovered as generation {generation}, with {node} as its only member; removed \
-             members: {fenced}\n"
+            "cluster recovered: node {node} is now the only member, and the cluster generation number is \
+             {generation}; removed members: {fenced}\n"
         )
     })?;
     Ok(Exit::Ok)

@@ -16,8 +16,8 @@ pub(super) async fn drops(client: &ControlClient, output: OutputFormat, args: Dr
             status::drops(client, output, nonzero).await
         }
         _ => Err(VerbFailure::usage(
-            "drop counters cover all flows and cannot be filtered\n  help: add `--follow` to watch \
-             individual drops, which can be filtered",
+            "a filter requires `--follow`; without it, this command shows only the total drop counters\n  \
+             help: add `--follow` to watch the drops that match the filter, or remove the filter",
         )),
     }
 }

@@ -101,7 +101,7 @@ pub(super) fn step(step: &ExplainStep) -> String {
 
 pub(super) fn no_answer(flow: &UnansweredFlowShow) -> String {
     format!(
-        "  {:<12} {} -> {}: {} sent, 0 received; the session aged out {}s ago\n",
+        "  {:<12} {} -> {}: {} sent, 0 received; the firewall session timed out {}s ago\n",
         "no reply",
         flow.source,
         flow.destination,

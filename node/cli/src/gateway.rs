@@ -162,7 +162,7 @@ pub(super) async fn clear(
     match output {
         OutputFormat::Json => print_json(&cleared)?,
         _ => print(&format!(
-            "closed {} federations (groups of apps that share a login) and {} tunnels\n",
+            "closed {} client logins (federations) and {} tunnels\n",
             cleared.federations, cleared.tunnels
         ))?,
     }

@@ -211,7 +211,8 @@ async fn accept(client: &ControlClient, output: OutputFormat, request: AcceptReq
     let rows: Vec<_> = accepted.chain(open).collect();
     match rows.is_empty() {
         true => print(&format!(
-            "nothing to accept: node {} has no zone, MTU or route differences from the other nodes\n",
+            "node {} has the same zones, MTUs and routes as the other nodes, so there are no differences to \
+             accept\n",
             it.node
         ))?,
         false => print_table(&["DIFFERENCE", "DETAILS"], rows)?,
@@ -241,9 +242,9 @@ async fn drain(client: &ControlClient, output: OutputFormat, drained: bool) -> V
             false => it.problems.join("; "),
         };
         text = format!(
-            "{} is drained, but is still the active node for group {}: {why}\n  \
-             help: the group will move as soon as you fix this problem; to force the move, run `tidegate \
-             cluster failover --to NODE`\n",
+            "node {} is marked as drained, but is still the active node for redundancy group {}: {why}\n  \
+             help: the group will move automatically once another node can take over. To force the move, run \
+             `tidegate cluster failover --to NODE`\n",
             it.node,
             held.join(", ")
         );

@@ -33,11 +33,11 @@ fn in_words(it: &MemberImpact) -> String {
         for (count, why) in [
             (
                 sessions.kept_by_policy,
-                "would break, because the policy excludes them from replication (`sync`)",
+                "sessions would break, because the policy excludes them from replication (`sync`)",
             ),
             (
                 sessions.too_young,
-                "would break, because they are too new to be replicated (`replication.min_age_s`)",
+                "sessions would break, because they are too new to be replicated (`replication.min_age_s`)",
             ),
         ] {
             if count > 0 {

@@ -64,8 +64,8 @@ pub(super) fn import(
 const NEXT: &str = "\
 Save the policy as policy.toml, then:
   1. set the zone of each [[port]] in the node configuration files
-  2. tidegate policy check policy.toml             warns about rules that never match
-  3. tidegate policy apply policy.toml --dry-run   on a node: shows changes and affected sessions
+  2. run `tidegate policy check policy.toml` to find rules that never match
+  3. on a node, run `tidegate policy apply policy.toml --dry-run` to see the changes and affected sessions
 ";
 
 /// A flag that says nothing about this source is a mistake.
@@ -81,7 +81,8 @@ fn check_flags(vendor: Vendor, options: &Options<'_>, files: &[PathBuf]) -> Resu
     ];
     match misplaced.into_iter().find(|(is_given, ..)| *is_given) {
         Some((_, what, sources)) => Err(VerbFailure::usage(format!(
-            "{what} applies only to {sources}; nothing was imported\n  help: remove that argument"
+            "{what} applies only to imports from {sources}; nothing was imported\n  \
+             help: remove that argument"
         ))),
         None => Ok(()),
     }
@@ -154,7 +155,8 @@ fn refuse_tables_of_nft() -> Result<(), VerbFailure> {
         Some(table) => Err(refusal(
             table,
             0,
-            "iptables-save does not show this table, so its rules would be missing from the import",
+            "this nftables table does not appear in the output of `iptables-save`, so its rules would be \
+             missing from the import",
             Some("use `--from nftables`, which reads both nftables and iptables rules"),
         )),
         None => refuse_native_nft_rules(),

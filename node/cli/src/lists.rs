@@ -162,7 +162,8 @@ fn report(output: OutputFormat, changed: &Blocks, does: &str) -> VerbResult {
         let remaining =
             remaining.iter().map(|it| format!("block {} of {} remains in effect\n", it.number, it.prefix));
         let waits = not_agreed.iter().map(|_| {
-            "the change is active on this node, and will be sent to the cluster once there is a quorum\n"
+            "the change is active on this node, but the cluster has not committed it yet. This node will \
+             submit the change once the cluster has a quorum\n"
                 .to_owned()
         });
         let silent = unanswered_nodes

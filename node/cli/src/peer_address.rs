@@ -45,9 +45,9 @@ pub(super) fn allocate(
         let first: IpNet = **pools.peek()?;
         let full = || {
             VerbFailure::usage(format!(
-                "the pool {first} has no free address. Every address is either assigned to a peer or still \
-                 referenced in the policy, an address list or a block\n  \
-                 help: add another prefix to `pool`, or remove the references to former peers"
+                "the pool {first} has no free address. An address is not free if a peer has it, if the \
+                 policy or an address list mentions it, or if it is blocked\n  help: add another prefix to \
+                 `pool`, or remove the references to former peers"
             ))
         };
         Some(pools.find_map(free).ok_or_else(full))

@@ -71,7 +71,7 @@ pub(super) async fn unused(client: &ControlClient, output: OutputFormat, since: 
     let unanswered = note_unanswered(&p.unanswered_workers);
     let exit = match note_nodes(
         &p.unanswered_nodes,
-        "no rules are listed, because that node's hit counts are unknown",
+        "unused rules cannot be identified without that node's hit counts, so no rules are listed",
     ) {
         Exit::Ok => unanswered,
         exit => exit,
@@ -95,8 +95,8 @@ pub(super) async fn unused(client: &ControlClient, output: OutputFormat, since: 
     print_table(&["FROM", "TO", "RULE", "ACTION", "LAST HIT"], rows)?;
     if young > 0 {
         eprintln!(
-            "omitted {young} of the rules, because at least one node has not counted their hits for the \
-             whole period"
+            "cannot tell yet whether {young} of the rules are unused: on at least one node, their hit \
+             counters do not cover the whole period that you specified. These rules are not listed"
         );
     }
     Ok(exit)

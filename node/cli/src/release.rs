@@ -39,7 +39,8 @@ pub(super) fn release(control: &Path, interfaces: Vec<String>, output: OutputFor
         let _ = Command::new("nft").args(table).stderr(Stdio::null()).status();
         remove_unreachable_routes().map_err(|error| {
             VerbFailure::error(format!(
-                "cannot remove the `unreachable` routes that were added for the tunnel prefixes: {error}"
+                "cannot remove the `unreachable` routes that Tidegate added for the networks behind its \
+                 VPN tunnels: {error}"
             ))
         })?;
     }
@@ -67,7 +68,7 @@ pub(super) fn release(control: &Path, interfaces: Vec<String>, output: OutputFor
         }
         all => {
             line("XDP program detached from", &all.released)
-                + &line("no tidegate XDP program was attached to", &all.untouched)
+                + &line("these interfaces had no tidegate XDP program to detach", &all.untouched)
         }
     })?;
     Ok(Exit::Ok)

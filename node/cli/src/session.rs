@@ -297,7 +297,8 @@ pub(super) async fn show(client: &ControlClient, output: OutputFormat, id: &str,
         facts.push((
             "multicast",
             format!(
-                "template session with {} {plural} (a leaf is the copy for one outgoing interface)",
+                "template session with {} {plural} (each outgoing interface has its own copy of the \
+                 session, called a leaf)",
                 leaves.len()
             ),
         ));
@@ -360,8 +361,8 @@ pub(super) async fn summary(client: &ControlClient, output: OutputFormat, query:
         (
             "no timeout",
             format!(
-                "{} (since startup, {} sessions got a 32-day timeout instead of `never`, because the limit \
-                 on sessions without a timeout was reached)",
+                "{} (the limit is 10% of the session table; since startup, {} sessions over this limit got a \
+                 32-day timeout instead of `never`)",
                 s.never, s.never_capped
             ),
         ),
@@ -442,8 +443,8 @@ pub(super) fn note_host_bits(query: &SessionQuery) {
         if let Some(net) = text.as_deref().and_then(with_host_bits) {
             let (host, network) = (net.addr(), net.trunc());
             eprintln!(
-                "tidegate: warning: --{flag} {net} matches all of {network}; to match only this host, use \
-                 --{flag} {host}"
+                "tidegate: warning: `--{flag} {net}` matches the whole network {network}; to match only one \
+                 host, use `--{flag} {host}`"
             );
         }
     }

@@ -23,8 +23,8 @@ pub(super) async fn status(client: &ControlClient, output: OutputFormat) -> Verb
         facts.push((
             "idle queries",
             format!(
-                "{} sessions are idle on this node; they are kept until the peers report whether they have \
-                 seen traffic for them",
+                "{} sessions are idle on this node; before expiring them, this node is asking its peers \
+                 whether the sessions still carry traffic",
                 s.asking
             ),
         ));

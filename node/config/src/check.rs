@@ -176,7 +176,7 @@ fn frames(section: Option<Section<'_>>, workers: u16, r: &mut Reporter<'_>) -> F
     let size_bytes =
         section.integer("size_bytes", 0..=u32::MAX, r).unwrap_or(if zero_copy { 4096 } else { 2048 });
     if let (true, 2048, Some(value)) = (zero_copy, size_bytes, section.get("size_bytes")) {
-        let message = "`size_bytes` in [frames] is 2048, but `zero_copy` needs 4096";
+        let message = "`size_bytes` in [frames] is 2048, but must be 4096 when `zero_copy` is true";
         r.error(at(value), message, "remove `size_bytes`, or write 4096".to_owned());
     }
     if let (false, Some(value)) = ([2048, 4096].contains(&size_bytes), section.get("size_bytes")) {

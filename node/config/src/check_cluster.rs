@@ -10,8 +10,8 @@ const CLUSTER: TableKeys = TableKeys::new(&["directory", "listen"]);
 
 /// A witness has none of what makes a dataplane. Read and ignored would be worse than refused.
 pub(super) fn refuse_for_witness(root: &Section<'_>, r: &mut Reporter<'_>) {
-    const HELP: &str = "remove this setting, because a witness only votes and forwards no traffic; to \
-                        make this member a firewall node, remove `role = \"witness\"` instead";
+    const HELP: &str = "remove this setting: a witness does not forward traffic. If this member should be a \
+                        firewall node, remove `role = \"witness\"` instead";
     for list in ["port", "multicast"] {
         for (at, _) in root.tables(list, list, r) {
             r.error(at, "a witness cannot have [[port]] or [[multicast]] entries", HELP.to_owned());
@@ -41,7 +41,7 @@ pub(super) fn cluster(root: &Section<'_>, r: &mut Reporter<'_>) -> ClusterConfig
     }
     let Some((at, all)) = section.list("listen", r) else { return cluster };
     if all.is_empty() || all.len() > CLUSTER_ADDRESSES_MAX {
-        let message = format!("`listen` in [cluster] has {} addresses", all.len());
+        let message = format!("`listen` in [cluster] has an invalid number of addresses ({})", all.len());
         r.error(at, message, format!("list 1 to {CLUSTER_ADDRESSES_MAX} addresses, or remove `listen`"));
     }
     for (at, text) in all {

@@ -131,8 +131,10 @@ fn transport(section: &Section<'_>, server: Option<SocketAddr>, r: &mut Reporter
         return tls(section, server, r).map(Transport::Tls);
     }
     for (key, value) in OF_TLS.into_iter().filter_map(|key| Some((key, section.get(key)?))) {
-        let message =
-            format!("`{key}` in [[log.syslog]] has no effect without TLS: records would be sent unencrypted");
+        let message = format!(
+            "`{key}` in [[log.syslog]] is a TLS setting, but TLS is not enabled. Log messages would be \
+             sent unencrypted"
+        );
         r.error(at(value), message, "add transport = \"tls\"".to_owned());
     }
     Some(if word == Some("tcp") { Transport::Tcp } else { Transport::Udp })

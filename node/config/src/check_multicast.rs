@@ -29,7 +29,7 @@ pub(super) fn multicast(root: &Section<'_>, r: &mut Reporter<'_>) -> Vec<Multica
         if all.iter().any(|other| (other.source, other.group) == (found.source, found.group)) {
             let source = found.source.map_or("any source".to_owned(), |source| source.to_string());
             let message = format!("duplicate [[multicast]] entry for group {} from {source}", found.group);
-            r.error(at, message, "merge the entries into one: `out` accepts several ports".to_owned());
+            r.error(at, message, "merge the entries into one: `out` accepts several interfaces".to_owned());
         }
         all.push(found);
     }
@@ -43,11 +43,7 @@ fn entry(section: &Section<'_>, ports: &[String], r: &mut Reporter<'_>) -> Optio
         "add in = \"...\", the name of the [[port]] that receives the multicast traffic",
         r,
     );
-    section.require(
-        "out",
-        "add out = [\"...\"], the names of the outgoing ports for the multicast traffic",
-        r,
-    );
+    section.require("out", "add out = [\"...\"], with the [[port]] names of the outgoing interfaces", r);
     let group = group(section, r);
     let source = match section.get("source") {
         Some(_) => Some(source(section, group, r)?),
@@ -92,7 +88,7 @@ fn outputs(
 ) -> Option<PortSet> {
     let (at, names) = section.list("out", r)?;
     if names.is_empty() {
-        let help = "list the names of the outgoing ports for the multicast traffic";
+        let help = "list the outgoing interfaces by their [[port]] names";
         r.error(at, "`out` in [[multicast]] is empty", help.to_owned());
         return None;
     }
@@ -100,17 +96,17 @@ fn outputs(
     for (at, name) in names {
         let port = port_named((at, name), "out", ports, r)?;
         if input == Some(port) {
-            let message = format!("port \"{name}\" is listed in both `in` and `out`");
+            let message = format!("interface \"{name}\" is listed in both `in` and `out`");
             r.error(
                 at,
                 message,
-                "remove the port from `out`: packets must not leave through the port on which they arrived"
+                "remove the interface from `out`: packets must not leave through their incoming interface"
                     .to_owned(),
             );
             return None;
         }
         if outputs.contains(port) {
-            let message = format!("`out` in [[multicast]] lists port \"{name}\" twice");
+            let message = format!("`out` in [[multicast]] lists interface \"{name}\" twice");
             r.error(at, message, "remove the duplicate".to_owned());
             return None;
         }
@@ -214,18 +210,14 @@ mod tests {
             (
                 "group = \"239.1.1.1\"\nin = \"up\"\nout = [\"left\", \"up\"]",
                 "is listed in both `in` and `out`",
-                "remove the port from `out`",
+                "remove the interface from `out`",
             ),
             (
                 "group = \"239.1.1.1\"\nin = \"up\"\nout = [\"left\", \"left\"]",
                 "twice",
                 "remove the duplicate",
             ),
-            (
-                "group = \"239.1.1.1\"\nin = \"up\"\nout = []",
-                "is empty",
-                "list the names of the outgoing ports",
-            ),
+            ("group = \"239.1.1.1\"\nin = \"up\"\nout = []", "is empty", "list the outgoing interfaces"),
             ("group = \"239.1.1.1\"\nout = [\"left\"]", "has no `in`", "add in"),
             ("group = \"239.1.1.1\"\nin = \"up\"", "has no `out`", "add out"),
             ("in = \"up\"\nout = [\"left\"]", "has no `group`", "add group"),

@@ -19,8 +19,8 @@ pub(super) fn notify(root: &Section<'_>, r: &mut Reporter<'_>) -> Option<NotifyC
     let group = root.section("group", "group", GROUP, r)?;
     group.require(
         "notify",
-        "in this file, [group] can contain only [group.notify]; to define a redundancy group, move this \
-         section to the policy as [[group]]",
+        "in the node configuration, [group] can contain only [group.notify]. Define redundancy groups in the \
+         policy file, as [[group]] entries",
         r,
     )?;
     let notify = group.section("notify", "group.notify", NOTIFY, r)?;
@@ -35,7 +35,11 @@ pub(super) fn notify(root: &Section<'_>, r: &mut Reporter<'_>) -> Option<NotifyC
         return None;
     }
     if !is_list || program.is_none_or(|program| !program.is_absolute()) {
-        r.error(at(value), "`command` in [group.notify] is not a valid command", HOW.to_owned());
+        r.error(
+            at(value),
+            "`command` in [group.notify] must be a list that starts with an absolute path",
+            HOW.to_owned(),
+        );
         return None;
     }
     Some(NotifyConfig { command: words.into_iter().map(|(_, word)| word.to_owned()).collect(), timeout_s })

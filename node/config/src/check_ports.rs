@@ -19,7 +19,7 @@ const PORT: TableKeys =
 pub(super) fn ports(root: &Section<'_>, r: &mut Reporter<'_>) -> Vec<PortConfig> {
     let tables = root.tables("port", "port", r);
     if let Some((at, _)) = tables.get(PORTS_MAX) {
-        r.error(*at, format!("more than {PORTS_MAX} ports"), "remove some [[port]] entries".to_owned());
+        r.error(*at, format!("more than {PORTS_MAX} [[port]] entries"), "remove some entries".to_owned());
     }
     let mut ports: Vec<PortConfig> = Vec::new();
     for (place, table) in tables {
@@ -27,11 +27,14 @@ pub(super) fn ports(root: &Section<'_>, r: &mut Reporter<'_>) -> Vec<PortConfig>
         let Some(port) = port(&section, r) else { continue };
         let place = section.get("name").map_or(place, at);
         if ports.iter().any(|other| other.name == port.name) {
-            let message = format!("two ports are named \"{}\"", port.name);
-            r.error(place, message, "give each port a unique name".to_owned());
+            let message = format!("two [[port]] entries are named \"{}\"", port.name);
+            r.error(place, message, "give each entry a unique name".to_owned());
         }
         if let Some(other) = ports.iter().find(|other| other.select == port.select) {
-            let message = format!("ports \"{}\" and \"{}\" select the same interface", other.name, port.name);
+            let message = format!(
+                "[[port]] entries \"{}\" and \"{}\" select the same interface",
+                other.name, port.name
+            );
             r.error(place, message, "an interface can belong to only one [[port]]".to_owned());
         }
         ports.push(port);

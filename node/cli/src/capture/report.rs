@@ -50,8 +50,9 @@ impl NodeReport {
         });
         let lanes = self.is_lane_limit_reached.then(|| {
             format!(
-                "sessions beyond the first {CAPTURE_SESSIONS_MAX} stayed on the XDP fast path and were not \
-                 captured; narrow the filter"
+                "the capture is incomplete: the filter matched more than the limit of {CAPTURE_SESSIONS_MAX} \
+                 sessions. The extra sessions stayed on the XDP fast path, where packets are not captured; \
+                 narrow the filter"
             )
         });
         [unheard, left_out, lanes].into_iter().flatten().collect()

@@ -101,8 +101,8 @@ pub(super) fn text(report: &ProbeReport, output: OutputFormat, lines: usize) -> 
     if !report.denied_unwatched.is_empty() {
         let ports: Vec<_> = report.denied_unwatched.iter().map(u16::to_string).collect();
         head.push(format!(
-            "the probe server is not watching port {} for leaks; start the server with the same `--denied` \
-             ports",
+            "cannot check that the firewall denies port {}: the probe server is not listening there; start \
+             the server with the same `--denied` ports",
             ports.join(", ")
         ));
     }

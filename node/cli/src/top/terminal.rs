@@ -38,7 +38,8 @@ pub(super) fn check() -> Result<(), VerbFailure> {
     match size() {
         Ok((width, height)) if width > 0 && height > 0 => Ok(()),
         _ => Err(VerbFailure::usage(
-            "cannot determine the terminal size\n  help: set it, for example with `stty cols 80 rows 24`",
+            "cannot determine the terminal size\n  \
+             help: set the size, for example with `stty cols 80 rows 24`",
         )),
     }
 }

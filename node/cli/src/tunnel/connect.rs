@@ -186,7 +186,8 @@ impl Session {
     fn show(&self) {
         if let Err(e) = self.shown.write() {
             eprintln!(
-                "tidegate: `tunnel status` will not show this tunnel: cannot write to {}: {e}",
+                "tidegate: cannot write the status file in {}: {e}; `tidegate tunnel status` will not show \
+                 this tunnel",
                 running::FOLDER
             );
         }

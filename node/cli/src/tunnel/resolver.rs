@@ -85,9 +85,9 @@ impl Resolver {
                 self.tell_resolvconf(&servers, search, by_domain).map(|()| note)
             }
             None => Err(io::Error::other(format!(
-                "split DNS needs systemd-resolved or resolvconf, but /etc/resolv.conf is not managed by \
-                 either; install systemd-resolved, or add `nameserver {}` to /etc/resolv.conf, \
-                 which sends all queries through the tunnel",
+                "neither systemd-resolved nor resolvconf manages /etc/resolv.conf. For split DNS, install \
+                 systemd-resolved. To send all DNS queries through the tunnel instead, add `nameserver {}` \
+                 to /etc/resolv.conf",
                 servers[0]
             ))),
         };

@@ -148,7 +148,9 @@ pub(super) fn sessions(report: &DrillReport) -> String {
         (0, _) => return "none were tracked".to_owned(),
         // If they had all ended, there would be reasons.
         (_, 0) if lost.is_empty() => {
-            return format!("{before} were open before the drill; no count was taken afterwards");
+            return format!(
+                "{before} sessions were open before the drill; they were not counted again afterwards"
+            );
         }
         _ => {}
     }
