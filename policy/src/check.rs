@@ -170,8 +170,8 @@ fn report(mut r: Reporter<'_>, file: Option<PolicyFile>) -> CheckReport {
         match Matcher::new(file) {
             Ok(matcher) => file.shadowed = warnings::find(file, &matcher, &mut r),
             Err(error @ (CompileError::TooComplex | CompileError::Names(_))) => {
-                let help = "merge rules that differ in only one address into a single rule with an \
-                            [[address_set]]";
+                let help = "if several rules are identical except for their addresses, put the addresses in \
+                    an [[address_set]] and use a single rule";
                 r.error(0, error.to_string(), help.to_string());
             }
         }

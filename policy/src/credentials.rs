@@ -108,9 +108,8 @@ pub(super) fn warn_of_hidden(places: &[usize], r: &mut Reporter<'_>) {
         "this file has \"hidden:\" placeholders instead of password hashes ({} in total)",
         places.len()
     );
-    let help = "if you apply or reload this file, Tidegate takes the real hashes from the active policy; \
-                if a node starts from this file instead, the hashes are missing and the affected users \
-                cannot log in with a password";
+    let help = "you can apply or reload this file: Tidegate takes the real hashes from the active policy. \
+        Do not start a node from this file: the affected users could not log in with a password";
     r.warn(*first, message, help.to_string());
 }
 
@@ -128,7 +127,7 @@ pub(super) fn password(
     }
     if hidden::is_sealed(text) {
         let message = format!(
-            "`password` of {} is encrypted, and only the cluster that it came from can decrypt it",
+            "`password` of {} is encrypted, and only the cluster that encrypted the value can decrypt it",
             section.label
         );
         let help = "run `tidegate policy export` on the cluster that this file came from, and apply the \

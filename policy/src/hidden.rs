@@ -219,7 +219,8 @@ pub fn reveal<'t>(
             Some(known) => pieces.push((span, in_force[known.span.clone()].to_owned())),
             None => {
                 let message = format!(
-                    "cannot resolve the \"hidden:\" placeholder: the active policy has no matching {} {}",
+                    "cannot resolve the \"hidden:\" placeholder: the {} {} is missing from the active \
+                     policy, or has changed since this file was exported",
                     kind.what,
                     quote(owner)
                 );

@@ -53,7 +53,8 @@ pub(super) fn routes(kernel: &Kernel, by_link: &BTreeMap<u32, PortId>) -> Kernel
         let more = notes.len() - NAMED;
         notes.truncate(NAMED);
         notes.push(format!(
-            "the dataplane also cannot use other routes ({more} more); matching packets are dropped"
+            "more routes that the dataplane cannot use are not listed here ({more} more); packets that \
+             match them are dropped"
         ));
     }
     let main = tables.remove(&MAIN).unwrap_or_default();
@@ -155,7 +156,8 @@ fn forwarding(
         RouteKind::Unreachable => Ok(Route::Unreachable),
         RouteKind::Prohibit => Ok(Route::Prohibit),
         RouteKind::Throw => Ok(Route::Throw),
-        RouteKind::Local => Err("a local route must be for a single address and must be in the local table"),
+        RouteKind::Local => Err("this local route covers more than one address, or is not in the `local` \
+            routing table"),
         RouteKind::NotFollowed(why) => Err(why),
         RouteKind::Unicast => {
             let hops = match route.next_hop.filter(|_| route.hops.is_empty()) {

@@ -85,8 +85,8 @@ pub const LOST_BELOW: [(&str, &str, &str); 6] = [
     (
         "port_other_device",
         "drop_other_device",
-        "The interface received the packet through another network device, and Tidegate has no AF_XDP \
-         sockets on that device.",
+        "The packet arrived on an underlying device, such as a bond member, where Tidegate has no AF_XDP \
+         socket to receive it.",
     ),
     (
         "port_transmit_full",
@@ -231,8 +231,8 @@ impl CommandSink for XdpSink {
     }
 }
 
-const VLANS_HIDDEN: &str = "VLAN tags are not visible on this interface, so frames from other VLANs are \
-    treated as this port's traffic (see docs/operating/vlans.md)";
+const VLANS_HIDDEN: &str = "VLAN tags are not visible on this interface, so Tidegate treats frames from \
+    every VLAN as untagged traffic (see docs/operating/vlans.md)";
 
 /// The AF_XDP ports.
 struct XdpPorts(OpenPorts<EngineWithSync>);

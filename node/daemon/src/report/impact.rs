@@ -48,8 +48,9 @@ fn of(lost: &MemberStatus, cluster: &ClusterStatus, groups: &GroupList, nodes: &
         // Without groups, others lead traffic to whoever is left: one of them must be able to forward it.
         let lacks = heirs_in_sync().map(|it| (it, nodes.lacks_beside(it.node_id, lost.node_id)));
         if let Some((heir, lacks)) = lacks.min_by_key(|(_, lacks)| lacks.len()) {
-            let problem =
-                |lack: &Lack| format!("{} would take over the traffic but is not ready: {lack}", heir.node);
+            let problem = |lack: &Lack| {
+                format!("node {} would take over the traffic but is not ready: {lack}", heir.node)
+            };
             problems.extend(lacks.iter().map(problem));
         }
     } else {
@@ -57,12 +58,17 @@ fn of(lost: &MemberStatus, cluster: &ClusterStatus, groups: &GroupList, nodes: &
             match heir {
                 None => problems.push(format!("no other node could take over group {}", group.id)),
                 Some(heir) if !heir.in_sync => {
-                    problems
-                        .push(format!("{} would take over group {} but is not in sync", heir.node, group.id));
+                    problems.push(format!(
+                        "node {} would take over group {} but is not in sync",
+                        heir.node, group.id
+                    ));
                 }
                 Some(heir) => {
                     problems.extend(beside_holder(group, heir).iter().map(|lack| {
-                        format!("{} would take over group {} but is not ready: {lack}", heir.node, group.id)
+                        format!(
+                            "node {} would take over group {} but is not ready: {lack}",
+                            heir.node, group.id
+                        )
                     }));
                 }
             }
@@ -215,7 +221,7 @@ mod tests {
         let drained = failover(&of_each(&cluster(whole()), &groups("unfit", true), &nodes(&[1, 2])));
         assert_eq!(drained.problems, ["if a failed, no other node could take over group 1"]);
         let behind = failover(&of_each(&cluster(whole()), &groups("standby", false), &nodes(&[1, 2])));
-        assert_eq!(behind.problems, ["if a failed, b would take over group 1 but is not in sync"]);
+        assert_eq!(behind.problems, ["if a failed, node b would take over group 1 but is not in sync"]);
 
         let late = failover(&of_each(&cluster(whole()), &GroupList::default(), &nodes(&[1])));
         assert_eq!(late.problems, ["if a failed, no other node is in sync"]);
@@ -253,8 +259,8 @@ mod tests {
         assert_eq!(
             says(&of_b),
             [
-                "if a failed, b would take over group 1 but is not ready: port inside has no carrier",
-                "if a failed, b would take over group 1 but is not ready: port guest has no carrier"
+                "if a failed, node b would take over group 1 but is not ready: port inside has no carrier",
+                "if a failed, node b would take over group 1 but is not ready: port guest has no carrier"
             ]
         );
         // What both lack is no loss, nor what has passed.
@@ -269,7 +275,7 @@ mod tests {
         let says = failover(&of_each(&pair, &GroupList::default(), &without)).problems;
         assert_eq!(
             says,
-            ["if a failed, b would take over the traffic but is not ready: port inside has no carrier"]
+            ["if a failed, node b would take over the traffic but is not ready: port inside has no carrier"]
         );
     }
 }

@@ -166,8 +166,8 @@ impl Node {
             policy.iter().flat_map(|p| in_the_way("policy", &p.file)).map(|found| found.message);
         let of_walls = walls.no_router.iter().map(|setting| {
             format!(
-                "IPv6 hosts may drop a default route that they learned from a router advertisement, because \
-                 the kernel does not identify itself as a router; run `sysctl -w {setting}=1`"
+                "IPv6 hosts may drop a default route that points to this node, because the kernel's \
+                 neighbour advertisements lack the Router flag; run `sysctl -w {setting}=1` to set the flag"
             )
         });
         let notes = of_ports
@@ -284,7 +284,9 @@ impl Node {
     fn late_workers(&self) -> Vec<String> {
         let ports = (0..self.core.config.ports.len()).map(|i| PortId(i as u8));
         let late = self.core.delivery.workers_without(ports);
-        late.iter().map(|w| format!("worker {w} cannot forward to every interface yet")).collect()
+        late.iter()
+            .map(|w| format!("worker thread {w} is not ready yet: it cannot send packets on some interfaces"))
+            .collect()
     }
 
     /// What is known here of what nodes lack.
@@ -363,8 +365,8 @@ impl Node {
         why.extend(walls.wrong_settings.iter().map(|s| format!("kernel setting {s}")));
         if !walls.xdp_program_attached {
             why.push(
-                "the XDP program is missing on an interface that Tidegate uses: transit traffic may reach \
-                 the kernel"
+                "the XDP program is missing on one of Tidegate's interfaces: transit traffic on that \
+                 interface may reach the kernel without being checked against the policy"
                     .to_owned(),
             );
         }

@@ -98,8 +98,9 @@ async fn greet_udp(ask: ProbeAsk, server: SocketAddr) -> io::Result<Local> {
 fn check(ask: ProbeAsk, answer: &Chunk) -> io::Result<()> {
     match ask.compare(answer) {
         Compared::Back { .. } => Ok(()),
-        Compared::Other => {
-            Err(io::Error::other("the reply is not from a compatible `tidegate probe server`"))
-        }
+        Compared::Other => Err(io::Error::other(
+            "unexpected reply; check that a compatible version of `tidegate probe \
+                server` is running at this address",
+        )),
     }
 }

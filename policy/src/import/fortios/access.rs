@@ -75,9 +75,9 @@ pub(super) fn write<'t>(
     }
     let ssh: &str = if has_ssh { "" } else { ". No zone allows SSH" };
     out.report.remarks.push(format!(
-        "The nodes themselves accept only the traffic that `allowaccess` (IPv4), `ip6-allowaccess` (IPv6) \
-         and the trusted hosts permit. To allow routing protocols, DNS or similar services, add them to \
-         `services`{ssh}"
+        "Management access to the nodes is limited to what `allowaccess` (IPv4), `ip6-allowaccess` (IPv6) \
+         and the trusted hosts permit. To allow routing protocols, DNS or similar traffic to the nodes, add \
+         it to the zone's `services`{ssh}"
     ));
 }
 
@@ -119,8 +119,8 @@ impl<'t> Restrictions<'t> {
         let label: String = format!("{} over {} (zone {})", service.name, self.family.name(), zone.name);
         let obstacle: Option<Doubt> = if allowing.len() < lists.len() {
             let reason: String = format!(
-                "the interfaces or secondary IPs of zone {} have different `set {key}` lists; a service is \
-                 closed unless it is in every list",
+                "only some interfaces or secondary IPs of zone {} list this service in `set {key}`; \
+                 Tidegate allows services per zone, so the service is blocked for the whole zone",
                 zone.name
             );
             Some(Doubt::new(first.line_of(key), reason))
@@ -138,8 +138,8 @@ impl<'t> Restrictions<'t> {
         };
         clients.invalid.iter().for_each(|invalid| out.omit_service(invalid, &label));
         if clients.nets.is_empty() && clients.invalid.is_empty() {
-            let reason: &str = "this service stays closed, because the file defines no administrator or \
-                SNMP host that is allowed to use it";
+            let reason: &str = "no client may use this management service: the file defines no \
+                administrator or SNMP host with a permitted source address";
             out.omit_service(&Doubt::new(first.line_of(key), reason), &label);
         }
         Prefixes::new("", clients.nets.clone()).nets.clone()
@@ -161,8 +161,9 @@ impl<'t> Restrictions<'t> {
         let key: &str = service.port_key?;
         let port: &str = global.word(key).filter(|port| port.parse() != Ok(service.port))?;
         let reason: String = format!(
-            "`set {key} {port}` moves this service to a non-default port, so the service stays closed; to \
-             open it, add the port that the nodes listen on to `services`"
+            "this management service is blocked, because the import does not convert custom ports (`set \
+             {key} {port}`); to allow the service, add the port that it uses on the nodes to the zone's \
+             `services`"
         );
         Some(Doubt::new(global.line_of(key), reason))
     }
@@ -185,8 +186,9 @@ impl<'t> Restrictions<'t> {
             is_for_zone && denied.iter().flat_map(|one| &one.terms).any(|one| one.common(term).is_some())
         })?;
         let reason: String = format!(
-            "entry {} of `config {}` may deny access to the firewall itself, so the affected services stay \
-             closed; to open them, list them in `services` with their permitted source addresses",
+            "entry {} of `config {}` may deny access to the firewall itself. To be safe, the import blocks \
+             every management service that the entry could match. To allow a service, add it to the zone's \
+             `services` with its permitted source addresses",
             deny.entry.name, deny.table
         );
         Some(Doubt::new(deny.entry.line, reason))

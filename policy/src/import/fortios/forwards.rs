@@ -70,7 +70,10 @@ pub(super) fn write(
         let no_room = || {
             Doubt::new(
                 vip.entry.line,
-                format!("the VIPs need more than {NAT_TABLES_MAX} destination NAT rules"),
+                format!(
+                    "this VIP is not imported: the VIPs need more than {NAT_TABLES_MAX} destination NAT \
+                     rules, which is the limit"
+                ),
             )
         };
         let mut forward = match vip.target.clone() {
@@ -107,7 +110,8 @@ pub(super) fn write(
             writer.write(vip, &all_of(vip), None, out);
             if forward.target().is_none() {
                 let said = format!(
-                    "flows that match both VIP {} and the earlier VIP {} are not translated",
+                    "VIP {} overlaps the earlier VIP {}, which takes precedence but is not imported; flows \
+                     that match both VIPs are not translated",
                     later.entry.name, vip.entry.name
                 );
                 let doubt = Doubt::new(vip.entry.line, said);
@@ -176,7 +180,8 @@ fn permitted(
     let shared: Vec<Term> = twins.iter().flat_map(|(twin, _)| twin.real_terms()).collect();
     let twin = twins.first().map_or("", |(twin, _)| twin.entry.name.as_str());
     let said = format!(
-        "VIPs {} and {twin} map to the same server and port, so Tidegate rules cannot distinguish them",
+        "VIPs {} and {twin} map to the same server and port, and Tidegate rules cannot tell them apart; the \
+         imported policy may deny some traffic that FortiOS permits",
         vip.entry.name
     );
     let doubt = Doubt::new(vip.entry.line, said);

@@ -99,7 +99,8 @@ pub(super) fn tell(vdom: Vdom<'_>, report: &mut ImportReport) {
             report.finding(entry.line_of(key), &said, Effect::Missing, None);
             report.not_taken.push((
                 entry.line_of(key),
-                "the setting affects traffic, but the import does not convert it".to_owned(),
+                "this setting is not imported, so Tidegate may handle some traffic differently from FortiOS"
+                    .to_owned(),
             ));
         }
     }

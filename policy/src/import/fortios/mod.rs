@@ -42,7 +42,7 @@ use std::collections::BTreeSet;
 use tables::{Tables, Vdom};
 
 const ONLY_TTL: &str =
-    "the file has no firewall policies, so the import covers only `config system session-ttl`";
+    "only `config system session-ttl` is imported from a file that has no firewall policies";
 const OTHER: &str = "the import covers only the policies of one VDOM, the objects that they use, and \
     `config system session-ttl`";
 /// Groups within groups, at most.
@@ -103,7 +103,8 @@ pub(super) fn read(text: &str, options: &Options, report: &mut ImportReport) -> 
         let what = if has_rules { "policies" } else { "timeouts" };
         let names = outline.vdoms.join(", ");
         report.remarks.push(format!(
-            "The {what} of VDOM {name} were imported. Use `--context NAME` to select a VDOM: {names}"
+            "The {what} of VDOM {name} were imported. To import another VDOM, use `--context NAME`. The \
+             file has these VDOMs: {names}"
         ));
     }
     let session_ttl = Some(ttl.write(&name, !has_rules, report));

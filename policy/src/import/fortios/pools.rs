@@ -72,7 +72,8 @@ impl WrittenPools {
         if let Some((other, name)) = self.overlapping(range) {
             if other != range {
                 let said = format!(
-                    "pool {0} overlaps with pool {name}, so flows use pool {name} instead of pool {0}",
+                    "IP pool {0} is not imported because it overlaps pool {name}; its flows use pool {name} \
+                     instead",
                     entry.name
                 );
                 out.lacks(&Doubt::new(entry.line, said));
@@ -82,8 +83,9 @@ impl WrittenPools {
         let used: usize = self.all.iter().map(|(range, _)| range.span() as usize + 1).sum();
         if self.all.len() == NAT_TABLES_MAX || used + range.span() as usize >= NAT_ADDRESSES_MAX {
             let said = format!(
-                "pool {} is not imported, so its flows use the interface address instead; a policy can have \
-                 at most {NAT_TABLES_MAX} pools, with {NAT_ADDRESSES_MAX} addresses in total",
+                "IP pool {} is not imported: Tidegate allows at most {NAT_TABLES_MAX} pools and \
+                 {NAT_ADDRESSES_MAX} pool addresses in total. The pool's flows are translated to the \
+                 interface address instead",
                 entry.name
             );
             out.lacks(&Doubt::new(entry.line, said));

@@ -252,7 +252,8 @@ impl<'t, 'o> PolicyReader<'t, 'o> {
                 all.append(&mut members);
             } else if is_unclear {
                 let reason = format!(
-                    "`set {key}-negate` is ambiguous: only some FortiOS releases also apply it to IPv6"
+                    "the import cannot tell whether `set {key}-negate` also negates this policy's IPv6 \
+                     addresses, because FortiOS releases differ on this"
                 );
                 all.push(unknown(Some(Doubt::new(line, reason))));
             } else if members.len() < names.len() {
@@ -328,8 +329,8 @@ impl<'t, 'o> PolicyReader<'t, 'o> {
         } else if entry.is_on("match-vip") && !self.vips.all.is_empty() && !policy.destination.is_empty() {
             found.doubts.push(at(
                 "match-vip",
-                "`set match-vip` in an accept policy is ignored; only the VIPs that the policy lists are \
-                 permitted",
+                "`set match-vip` in an accept policy is ignored; the imported rule permits traffic to a VIP \
+                 only if the policy names that VIP in `dstaddr`",
             ));
         }
         match entry.word("session-ttl").filter(|ttl| *ttl != "0").map(|ttl| time(ttl, 1)).transpose() {
@@ -379,7 +380,11 @@ impl Found {
             if counts { out.differs(doubt, Effect::Missing, &policy.name) } else { out.pass_over(doubt) }
         }
         if !policy.matches_flows() {
-            out.pass_over(&Doubt::new(policy.entry.line, "the policy matches no traffic after conversion"));
+            out.pass_over(&Doubt::new(
+                policy.entry.line,
+                "this policy is skipped: the parts of it that can \
+                be imported match no traffic",
+            ));
         }
     }
 }

@@ -137,9 +137,9 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
         let before = self.out.draft.rule.len();
         let mut doubts = Vec::new();
         if policy.match_vip == MatchVip::Perhaps {
-            let said = "this deny policy may also apply to VIPs: it has no `set match-vip`, whose default \
-                depends on the FortiOS release. The release is unknown because the file has no \
-                `#config-version` line";
+            let said = "this deny policy is assumed to apply to VIPs too. It has no `set match-vip`, and \
+                the default depends on the FortiOS release. The file has no `#config-version` line to \
+                identify the release";
             doubts.push(Doubt::new(policy.entry.line, said));
         }
         let is_widened = policy.is_widened || !doubts.is_empty();
@@ -151,8 +151,8 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
             for (vip, target) in live {
                 let Some(is_exact) = policy.reaches(vip, *target) else { continue };
                 if !is_exact {
-                    let said = "this deny policy matches only some of the external and mapped addresses of a VIP; \
-                         the imported rule applies to the whole VIP";
+                    let said = "this deny policy covers only some of a VIP's addresses (external or \
+                        mapped), but the imported rule denies traffic to the whole VIP";
                     doubts.push(Doubt::new(policy.entry.line_of("dstaddr"), said));
                 }
                 self.vip(policy, (vip, *target), is_widened || !is_exact)?;
@@ -195,10 +195,11 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
         if !live.is_empty() {
             let servers = live.iter().flat_map(|(_, target)| target.servers.nets()).collect();
             let destination = self.out.addresses(&[Prefixes::new("vip-servers", servers)]);
-            let said = "Internal hosts can reach a VIP (hairpin NAT) only if the VIP has `extintf` set to \
-                 `any`, and a policy from the hosts' zone uses the VIP";
+            let said = "Internal hosts can reach a VIP (hairpin NAT) only if both conditions are met in the \
+                FortiOS configuration: the VIP has `set extintf any`, and a policy from the hosts' zone \
+                names the VIP";
             self.out.report.remarks.push(said.to_owned());
-            let said = "denies all VIP traffic that the rules above do not permit";
+            let said = "this rule denies all VIP traffic that the rules above do not permit";
             self.push(DraftRule {
                 destination,
                 translated: true,
@@ -220,7 +221,8 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
                     &vip.entry.name,
                     (from, ANY),
                     "deny",
-                    "denies traffic to this VIP unless a destination NAT rule translates the traffic",
+                    "this VIP was not fully imported, so this rule denies untranslated traffic to its \
+                     external address",
                 );
                 rule.destination = self.out.addresses(&[Prefixes::new("", range.nets())]);
                 rule.application = self.out.applications(std::slice::from_ref(&service));

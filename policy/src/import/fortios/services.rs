@@ -85,7 +85,11 @@ impl ServiceList {
         };
         match (others(&self.possibly), others(&self.surely)) {
             (Some(surely), Some(possibly)) => ServiceList { surely, possibly, doubts: self.doubts },
-            _ => ServiceList::unknown(Doubt::new(line, "`set service-negate` produces too many port ranges")),
+            _ => ServiceList::unknown(Doubt::new(
+                line,
+                "`set service-negate` cannot be imported: listing all other ports would take too many \
+                 port ranges",
+            )),
         }
     }
 }

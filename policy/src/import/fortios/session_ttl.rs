@@ -141,7 +141,10 @@ impl VdomBlock {
                         if line == at {
                             why.clone()
                         } else {
-                            format!("the entry is skipped because of line {at}: {why}")
+                            format!(
+                                "this line is skipped because its entry has a problem on line {at}: \
+                                {why}"
+                            )
                         }
                     };
                     report.not_taken.extend(entry.lines.iter().map(|line| (*line, reason(*line))));

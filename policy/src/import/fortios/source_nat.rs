@@ -51,9 +51,9 @@ pub(super) fn write<'t>(
     if let Some(first) = tables.get(NAT_TABLES_MAX) {
         let Table { from, to, line, .. } = first;
         let said = format!(
-            "source NAT needs more than the limit of {NAT_TABLES_MAX} rules, so the rest are skipped, \
-             starting with a rule from {from} to {to}; flows that match the skipped rules are forwarded \
-             untranslated"
+            "source NAT needs more than {NAT_TABLES_MAX} rules, which is the limit. The excess rules are \
+             skipped, and their flows are forwarded untranslated. The first skipped rule is from zone \
+             {from} to zone {to}"
         );
         out.lacks(&Doubt::new(*line, said));
         tables.truncate(NAT_TABLES_MAX);
@@ -148,8 +148,8 @@ fn of_pair<'t>(
         };
         if !rivals.is_empty() {
             let said = format!(
-                "Tidegate's source NAT rules cannot match on the service, so flows that match {} may be \
-                 translated as if they matched {}",
+                "Tidegate's source NAT rules cannot match on the service, so some flows of policy {} may \
+                 get the source NAT setting of policy {}",
                 loser.name, winner.name
             );
             out.report.finding(loser.line, &said, Effect::Missing, Some(&loser.name));
@@ -166,8 +166,8 @@ fn of_pair<'t>(
     }
     if let Some((table, _)) = own[..own.len() - alike].get(COMPARED_MAX) {
         let said = format!(
-            "too many policies from {from} to {to} have different source NAT settings; policy {} and all \
-             later ones use the setting of the last policy between these zones",
+            "too many policies from zone {from} to zone {to} have different source NAT settings. From \
+             policy {} onwards, they all get the setting of the last policy for this zone pair",
             table.name
         );
         out.lacks(&Doubt::new(table.line, said));
@@ -200,8 +200,9 @@ fn with_vips<'t>(
                 for to in into.iter().filter(|_| addresses::hold(&table.source, &server)) {
                     if room == 0 {
                         let said = format!(
-                            "source NAT to VIP addresses needs more than {NAT_TABLES_MAX} rules; the \
-                             remaining servers use their policy's source NAT instead"
+                            "the limit of {NAT_TABLES_MAX} source NAT rules is reached, so some servers \
+                             behind this VIP do not use the VIP's address for outbound traffic; they use \
+                             the source NAT setting of the matching policy"
                         );
                         out.lacks(&Doubt::new(vip.entry.line, said));
                         continue;
@@ -253,8 +254,8 @@ fn of_interface(table: &Table<'_>, zones: &Zones<'_>, pools: &WrittenPools, out:
     };
     if range.span() > 0 || fixed.len() > 1 {
         let said = format!(
-            "pool {pool} contains an interface address of zone {}, so source NAT uses the pool instead of \
-             the interface address",
+            "flows to zone {} are translated to pool {pool} instead of the interface address: the pool \
+             includes that address, and the import merges overlapping NAT addresses",
             table.to
         );
         out.lacks(&Doubt::new(table.line, said));

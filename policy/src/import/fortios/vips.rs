@@ -184,8 +184,11 @@ impl<'t> Vip<'t> {
             let mut from = Vec::new();
             for (name, (zone, is_all)) in names.iter().filter_map(|name| Some((name, zones.find(name)?))) {
                 if !is_all {
-                    let reason =
-                        format!("VIPs on interface {name} now apply to all interfaces of zone {}", zone.name);
+                    let reason = format!(
+                        "the imported VIP applies to all interfaces of zone {}, not only to interface \
+                         {name}, because Tidegate matches whole zones",
+                        zone.name
+                    );
                     self.wider = Some(Doubt::new(self.entry.line_of(key), reason));
                 }
                 if !from.contains(&zone.name) {

@@ -207,16 +207,16 @@ impl<'t> Zones<'t> {
         if held.len() > ADDRESSES_MAX {
             let said = format!(
                 "NAT uses {} public addresses, but redundancy groups can have at most {ADDRESSES_MAX} \
-                 virtual addresses; no node answers ARP for the rest",
+                 virtual addresses; no node will answer ARP requests for the addresses beyond that limit",
                 held.len()
             );
             let first = self.all().flat_map(|zone| &zone.interfaces).find_map(|interface| interface.entry);
             out.report.finding(first.map_or(0, |entry| entry.line), &said, Effect::Missing, None);
         }
         if !addresses.is_empty() {
-            let said = "Public addresses were imported as virtual addresses of a [[group]], not as \
-                 interface addresses. The group still uses the FortiOS interface names: replace them with \
-                 your [[port]] names";
+            let said = "Public addresses were imported as virtual addresses of a redundancy group, not as \
+                interface addresses. In the [[group]] table, replace the FortiOS interface names with your \
+                [[port]] names";
             out.report.remarks.push(said.to_owned());
             out.draft.group.push(DraftGroup { id: 1, addresses });
         }

@@ -151,7 +151,8 @@ impl<'a, 't> Books<'a, 't> {
                 return match object.doubts.first() {
                     Some(doubt) => Err(doubt.reason.clone()),
                     None if object.surely.is_empty() => Err(format!(
-                        "address {name} is empty, or has only IPv6 prefixes while IPv6 is disabled"
+                        "address {name} has no usable prefixes: either it is empty, or it is IPv6-only and \
+                         IPv6 is disabled"
                     )),
                     None => Ok(object.surely.clone()),
                 };
@@ -268,10 +269,13 @@ impl<'a, 't> Books<'a, 't> {
         let object = if kind.is_some_and(|kind| tree.word(kind) == "address") {
             self.address(id).unwrap_or_else(|why| unknown(&why))
         } else if depth == 0 {
-            unknown("is an address set that is nested too deeply")
+            unknown("is an address set with too many levels of nested sets")
         } else {
             // A set within itself finds this.
-            self.objects.insert(id, Rc::new(unknown("is an address set that contains itself")));
+            self.objects.insert(
+                id,
+                Rc::new(unknown("is an address set that contains itself, directly or through another set")),
+            );
             self.members(id, kind.and_then(|kind| tree.parent(kind)), depth - 1)
         };
         let object = Rc::new(object);
@@ -289,7 +293,9 @@ impl<'a, 't> Books<'a, 't> {
         let surely = match tree.word(said) {
             "dns-name" => {
                 return Err(
-                    "is a host name (`dns-name`), and Tidegate rules match only on IP prefixes".into()
+                    "is a host name (`dns-name`), which is not supported: Tidegate rules match only on IP \
+                     prefixes"
+                        .into(),
                 );
             }
             "wildcard-address" | "range-address" if tree.said(said, &[]).next().is_none() => {

@@ -158,7 +158,10 @@ fn past(facts: &Facts<'_>) -> String {
 fn events(list: &EventList) -> String {
     let missing = list.unanswered_nodes.iter();
     let missing = missing.map(|it| {
-        format!("<p class=\"no\">{} did not respond, so its events are missing.</p>\n", escaped(&it.node))
+        format!(
+            "<p class=\"no\">Member {} did not respond, so its events are missing.</p>\n",
+            escaped(&it.node)
+        )
     });
     let row = |it: &EventShow| {
         format!("<li>{}<b>{}</b><span>{}</span></li>\n", when(&it.time), escaped(&it.node), told(it))
