@@ -15,8 +15,8 @@ use std::sync::Arc;
 /// Most bytes of a policy that a cluster agrees on.
 pub const CLUSTER_BYTES_MAX: usize = 8 << 20;
 /// How a policy gets shorter.
-pub const LONG_HELP: &str =
-    "remove comments and descriptions, and move addresses that several rules use into an [[address_set]]";
+pub const LONG_HELP: &str = "to shorten the policy, remove comments and descriptions, and move \
+     repeated addresses into an [[address_set]]";
 
 /// `[timeouts]`: idle timeouts by protocol, in seconds (J2).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -97,9 +97,9 @@ impl<T: Ord + Clone> Numbered<T> {
 /// More names of one kind than a process can number.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
-    "the policy cannot be loaded: too many distinct names and timeouts are in use, including those of \
-     earlier policies that existing sessions still refer to\n  help: end those sessions with `tidegate \
-     session clear`, or apply a policy with fewer names and timeouts first"
+    "cannot load the policy: the internal table of policy names and timeouts is full. Entries from earlier \
+     policies stay in the table while firewall sessions still use them\n  help: end the old sessions with \
+     `tidegate session clear`, or first apply a policy with fewer names and timeouts"
 )]
 pub struct NamesFull;
 

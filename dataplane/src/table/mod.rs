@@ -61,7 +61,10 @@ pub enum InsertError {
     Full,
     /// A slot is free, but the bounded search of the index found no place for the entry; counted in
     /// [`Table::probe_failures`].
-    #[error("the session table index has no free entry for this session")]
+    #[error(
+        "cannot add the session: the session table has free slots, but its hash index has too many \
+         collisions"
+    )]
     NoPlace,
 }
 

@@ -19,13 +19,13 @@ pub(crate) fn obstacle(
         // Zero-copy sockets share the XDP transmit ring with redirected frames, and the driver then completes packet buffers
         // that are still in flight. Copy-mode sockets use the ordinary transmit rings.
         "i40e" | "ice" if sockets == SocketMode::ZeroCopy => Some(format!(
-            "the {driver} driver cannot transmit frames from the XDP fast path in zero-copy mode; remove \
-             `frames.zero_copy` from node.toml"
+            "the XDP fast path does not work with the {driver} driver in zero-copy mode; to use the fast \
+             path, remove `frames.zero_copy` from node.toml"
         )),
         // Each CPU sends on the queue with its own number, and drops the frame if there is no such queue.
         "i40e" | "mlx5_core" if tx_queues < processors => Some(format!(
-            "the {driver} driver needs one queue per CPU, or it drops frames from the XDP fast path; run \
-             `ethtool -L {name} combined {processors}`"
+            "{name} has fewer transmit queues than this node has CPUs. The {driver} driver needs one queue \
+             per CPU for the XDP fast path; run `ethtool -L {name} combined {processors}`"
         )),
         _ => None,
     }

@@ -7,13 +7,19 @@ use std::io;
 #[derive(Debug, thiserror::Error)]
 pub enum PortError {
     /// No interface answers the selector.
-    #[error("there is no interface {selector} in this network namespace (see `ip address`)")]
+    #[error(
+        "cannot find an interface {selector} in this network namespace; `ip address` lists the \
+         interfaces"
+    )]
     NotFound {
         /// Name, address or prefix as configured.
         selector: String,
     },
     /// More than one does.
-    #[error("found several interfaces {selector} ({names}); select the interface by name")]
+    #[error(
+        "cannot tell which interface to use: there is more than one interface {selector}. Select one \
+         of them by name: {names}"
+    )]
     Ambiguous {
         /// Prefix as configured.
         selector: String,
@@ -43,8 +49,8 @@ pub enum PortError {
     },
     /// More addresses than the XDP program has places for.
     #[error(
-        "this node has {count} {kind} addresses in one address family (IPv4 or IPv6), but the XDP program \
-         supports at most {most} per family"
+        "too many {kind} addresses: the XDP program supports at most {most} per address family (IPv4 or \
+         IPv6), but this node has {count} in one family"
     )]
     Addresses {
         /// How many.
@@ -84,9 +90,9 @@ pub enum PortError {
     },
     /// Packets were larger than a frame, though its MTU fits.
     #[error(
-        "{name} has dropped packets larger than its MTU ({count} so far). On the sending host, run `ip \
-         link set dev DEVICE mtu {mtu}`. If the sender's MTU is already {mtu}, run `ethtool -K DEVICE tso \
-         off gso off` there instead"
+        "interface {name} has dropped packets larger than its MTU ({count} so far). Lower the MTU on the \
+         sending host with `ip link set dev DEVICE mtu {mtu}`. If that MTU is already {mtu}, disable \
+         segmentation offload on the sending host with `ethtool -K DEVICE tso off gso off`"
     )]
     TooLarge {
         /// Interface.
@@ -173,9 +179,9 @@ pub enum PortError {
     },
     /// Another port's frames would pass for its own.
     #[error(
-        "{name} and its VLAN {vlan} cannot both be ports of the firewall, because the XDP program cannot \
-         see VLAN tags on {name}. Configure a `[[port]]` for each VLAN interface, and none for {name} \
-         itself"
+        "interface {name} and its VLAN interface {vlan} cannot both be `[[port]]` entries. The XDP program \
+         cannot see VLAN tags on {name}, so it cannot tell their traffic apart. Configure a `[[port]]` for \
+         each VLAN interface, and none for {name} itself"
     )]
     VlansHidden {
         /// Interface.
@@ -217,7 +223,7 @@ pub enum WorkerError {
     #[error("cannot start {0} workers: the number of workers must be between 1 and 64")]
     Workers(u16),
     /// A command found its queue full.
-    #[error("the command queue of worker {0} is full")]
+    #[error("worker {0} is too busy to accept the command: its command queue is full")]
     Busy(u16),
     /// A command found its worker stopped.
     #[error("worker {0} has stopped")]

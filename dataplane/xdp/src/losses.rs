@@ -49,7 +49,8 @@ impl LaneLosses {
             tracing::error!(
                 port = port.0,
                 %error,
-                "cannot count the frames that the XDP fast path fails to transmit on this interface"
+                "cannot monitor XDP fast path transmit failures on this interface, so its counters may \
+                 miss some dropped packets"
             );
         }
     }

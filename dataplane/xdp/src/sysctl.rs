@@ -32,7 +32,11 @@ pub struct Fixed {
 
 impl fmt::Display for Fixed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "sysctl {} was {} and has been set to {}", self.name, self.was, self.now)
+        write!(
+            f,
+            "Tidegate changed sysctl {} from {} to the required value {}",
+            self.name, self.was, self.now
+        )
     }
 }
 

@@ -191,43 +191,47 @@ impl fmt::Display for Lack {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Lack::NoPort { port } => {
-                write!(f, "port {port}, which the group requires, is not configured in node.toml")
+                write!(f, "the group requires port {port}, but node.toml has no `[[port]]` with that name")
             }
             Lack::NoCarrier { port, cause } => write!(f, "port {port} {}", cause.predicate()),
             Lack::NotForwarding { port } => write!(f, "port {port} is not forwarding"),
             Lack::NothingHeard { port } => {
                 write!(
                     f,
-                    "port {port} has received no packets since link-up (the switch port may not be \
+                    "port {port} has received no packets since link-up (the connected switch may not be \
                      forwarding yet)"
                 )
             }
             Lack::OtherZone { port, zone, elsewhere } => {
                 write!(
                     f,
-                    "port {port} is in zone {zone}, but another node has the same port in zone {elsewhere}"
+                    "zone mismatch: port {port} is in zone {zone}, but in zone {elsewhere} on another node"
                 )
             }
             Lack::ShorterPackets { port, mtu, elsewhere } => {
-                write!(f, "port {port} has MTU {mtu}, but the same port on another node has MTU {elsewhere}")
+                write!(f, "MTU mismatch: port {port} has MTU {mtu}, but MTU {elsewhere} on another node")
             }
             Lack::OwnAddress { address } => write!(
                 f,
-                "virtual address {address} is also assigned to a local interface, so the kernel answers for \
-                 the address even on a standby; remove the address from the interface with `ip address del`"
+                "virtual address {address} is also assigned to a local interface. The kernel answers for \
+                 this address even when the node is a standby. Remove the address with `ip address del`"
             ),
             Lack::NoNeighbour { address } => write!(f, "monitored neighbour {address} is unreachable"),
             Lack::NoMonitoredRoute { prefix } => {
                 write!(f, "monitored route {prefix} is missing or has no usable next hop")
             }
             Lack::NoRoute { prefix, zone } => {
-                write!(f, "there is no usable route {prefix} via zone {zone}, although another node has one")
+                write!(
+                    f,
+                    "the node has no usable route to {prefix} via zone {zone}, but another node has \
+                     such a route"
+                )
             }
             Lack::NoWay { zone, sessions, host } => {
                 write!(
                     f,
-                    "a route via zone {zone} is missing, so the node could not forward {sessions} of the \
-                     sessions replicated from other nodes (for example, traffic to {host})"
+                    "a route via zone {zone} is missing (for example, to host {host}). After a failover, \
+                     the node could not forward {sessions} of the replicated firewall sessions"
                 )
             }
             Lack::NoNatPorts => f.write_str("no NAT port blocks have been allocated to the node yet"),
@@ -241,9 +245,10 @@ impl fmt::Display for Lack {
             Lack::NoStore => f.write_str(
                 "the Raft store in `cluster.directory` has failed, so the node receives no policy updates",
             ),
-            Lack::FailedLately => {
-                f.write_str("a monitor failed recently, and the hold time (`hold_s`) has not expired yet")
-            }
+            Lack::FailedLately => f.write_str(
+                "a monitor failed recently, and the node is waiting for the hold-down time \
+                 (`hold_s`) to expire",
+            ),
             Lack::Monitors { count: 1 } => f.write_str("a monitor is failing"),
             Lack::Monitors { count } => write!(f, "{count} monitors are failing"),
             Lack::Drained => f.write_str("the node is drained"),

@@ -67,8 +67,8 @@ impl SyncStatus {
                         format!("node {} is down: the remaining nodes have taken over its sessions", p.node)
                     }
                     None => format!(
-                        "node {} has been unreachable since this node started, so none of its sessions \
-                         have been replicated here",
+                        "node {} has been unreachable since this node started. This node has received no \
+                         firewall sessions from it",
                         p.node
                     ),
                 });
@@ -80,8 +80,8 @@ impl SyncStatus {
                 ));
             } else if p.has_no_room {
                 why.push(format!(
-                    "node {} has too few free session slots to store replicas of all this node's sessions \
-                     (see `table.capacity` on that node)",
+                    "node {} cannot store all the sessions that this node replicates to it: its session \
+                     table has too few free slots (see `table.capacity` on that node)",
                     p.node
                 ));
             } else if !p.in_sync {
@@ -103,11 +103,13 @@ impl SyncStatus {
         } else if self.missing.is_empty() {
             let why = match self.waiting.as_deref() {
                 Some("paused") => {
-                    "this node stalled, and may still be missing session updates that were sent during the \
-                     stall"
+                    "the daemon on this node stalled, and may have missed session updates from other nodes"
                 }
-                Some("cut_off") => "this node was partitioned from the other nodes",
-                _ => "waiting for other members to become reachable",
+                Some("cut_off") => {
+                    "this node was partitioned from the other nodes, and may have missed \
+                     their session updates"
+                }
+                _ => "this node is waiting for other cluster members to become reachable",
             };
             format!("not in sync: {why}")
         } else {

@@ -88,9 +88,9 @@ async fn refuse_unconfirmed(client: &ControlClient, revision: u32) -> Result<(),
     let history: PolicyHistory = client.get(question::PolicyHistory).await?;
     if history.revisions.iter().any(|it| it.revision == revision && it.standing == "pending") {
         let message: String = format!(
-            "policy revision {revision} is awaiting confirmation, and adding a peer would also confirm \
-             that revision; nothing was changed\n  \
-             help: run `tidegate policy confirm` or wait for the automatic rollback, then add the peer"
+            "cannot add the peer while policy revision {revision} is awaiting confirmation. Adding the \
+             peer would make that revision permanent. Nothing was changed\n  help: run `tidegate policy \
+             confirm` or wait for the automatic rollback, then add the peer"
         );
         return Err(VerbFailure::new(Exit::Refused, message));
     }
@@ -188,8 +188,9 @@ fn endpoint(file: &PolicyFile, settings: &WireGuardSettings) -> Result<Endpoint,
     let own = own.map(|(_, ip)| Endpoint::Address(SocketAddr::new(*ip, settings.port)));
     settings.endpoint.clone().or(own).ok_or_else(|| {
         VerbFailure::usage(
-            "WireGuard peers have no address to connect to: [wireguard] has no `endpoint`, and its \
-             redundancy group has no suitable virtual address\n  help: set `endpoint` in [wireguard]",
+            "WireGuard peers have no address to connect to: `endpoint` is not set in [wireguard], and the \
+             redundancy group has no virtual address to use instead (IPv6 link-local addresses do not \
+             count)\n  help: set `endpoint` in [wireguard]",
         )
     })
 }

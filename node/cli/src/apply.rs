@@ -109,8 +109,8 @@ pub(super) fn say_who_is_late(a: &PolicyApplied) -> Exit {
                 eprintln!("tidegate: node {} is not enforcing revision {} yet: {why}", n.node, a.revision)
             }
             false => eprintln!(
-                "tidegate: node {} is not connected ({why}); if that node is still running, it keeps \
-                 enforcing its previous policy. It will load revision {} when it reconnects",
+                "tidegate: node {} is not connected to the cluster ({why}). It will load revision {} when \
+                 it reconnects. If it is still running, it enforces its previous policy until then",
                 n.node, a.revision
             ),
         }

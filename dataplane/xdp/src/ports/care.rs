@@ -163,9 +163,9 @@ impl<P: Pipeline> OpenPorts<P> {
         match device.health.queues_without_buffers() {
             0 => lately.then(|| PortError::TooLarge { name, mtu, count }.to_string()),
             starved => Some(format!(
-                "{name} has no packet buffers for {starved} of its receive queues, so all transit traffic \
-                 on those queues is dropped. Raise `frames.per_worker` in node.toml, or use fewer queues \
-                 (`ethtool -L`)"
+                "interface {name} has no packet buffers for {starved} of its receive queues. All transit \
+                 traffic on those queues is dropped. Raise `frames.per_worker` in node.toml, or reduce the \
+                 number of queues with `ethtool -L`"
             )),
         }
     }
@@ -188,7 +188,7 @@ impl<P: Pipeline> OpenPorts<P> {
         }
         if device.health.has_surplus_buffers() {
             let cause: String =
-                "the interface's idle queues held packet buffers that other interfaces need".to_owned();
+                "its idle queues had to give up packet buffers that other interfaces needed".to_owned();
             return Some(Reopen { cause, generic: generic.cloned() });
         }
         if let Some(reason) = generic {
@@ -201,13 +201,13 @@ impl<P: Pipeline> OpenPorts<P> {
             // The GSO segmenter depends on the MAC address.
             let is_intact: bool =
                 now.mac == before.mac && device.cutter.as_ref().is_none_or(Cutter::is_sound);
-            let cause: &str = "the interface's MAC address changed, or the veth pair that Tidegate uses \
-                 for GSO segmentation was deleted";
+            let cause: &str = "GSO segmentation had to be set up again (either the interface's MAC address \
+                 changed, or Tidegate's helper veth pair was deleted)";
             return (!is_intact).then(|| Reopen { cause: cause.to_owned(), generic: generic.cloned() });
         }
         if device.program.stats().drop_other_device > 0 {
-            let reason: &str = "the interface receives its packets through another network device, and \
-                 Tidegate has no AF_XDP sockets on that device";
+            let reason: &str = "the interface's packets arrive on another network device (such as a bond \
+                 member), where Tidegate cannot receive them in native XDP mode";
             let cause: String = format!("{reason}; switched to generic XDP mode");
             return Some(Reopen { cause, generic: Some(GenericReason::permanent(reason)) });
         }

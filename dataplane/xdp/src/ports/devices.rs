@@ -69,8 +69,8 @@ impl PortTable {
             (!is_allowed).then(|| {
                 GenericReason::temporary(
                     "Tidegate has reached its retry limit for native XDP. To try again, restart the \
-                     daemon. Tidegate also retries if you change the interface's MTU or offload features \
-                     after a minute without changes",
+                     daemon. Alternatively, leave the interface unchanged for a minute, and then change \
+                     its MTU or an offload feature",
                 )
             })
         })

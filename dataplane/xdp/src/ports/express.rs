@@ -92,16 +92,17 @@ impl<P: Pipeline> OpenPorts<P> {
     fn refuses(&self, table: &mut PortTable, port: PortId, now: &CandidatePort) -> Option<String> {
         let Some(losses) = self.losses() else {
             return Some(
-                "frames could be lost unnoticed: this kernel does not report whether the interface can \
-                 transmit XDP-redirected frames, and Tidegate cannot count failed transmissions"
+                "the XDP fast path is disabled because it could lose frames unnoticed. This kernel does \
+                 not report whether the interface can transmit XDP-redirected frames. Tidegate cannot \
+                 count failed transmissions either"
                     .to_owned(),
             );
         };
         let presumed = table.express.presumed.entry(port).or_default();
         presumed.look(losses.refusals(port), now.link.carrier_changes.into());
         presumed.refuses.then(|| {
-            "the driver or the veth peer rejected frames that XDP redirected to this interface, so the \
-             XDP fast path is disabled on this interface until the daemon restarts"
+            "the interface's driver or veth peer rejected frames that XDP redirected to it. The interface \
+             will not use the XDP fast path until the daemon restarts"
                 .to_owned()
         })
     }

@@ -41,8 +41,8 @@ impl fmt::Display for CopyReason {
             CopyReason::GenericXdp => f.write_str("zero-copy needs native XDP"),
             CopyReason::MtuAbove(mtu) => write!(
                 f,
-                "the MTU is above {mtu}, so in zero-copy mode the NIC might split a frame across several \
-                 buffers"
+                "the MTU is above the zero-copy limit of {mtu} (with a larger MTU, the NIC might split a \
+                 frame across several buffers)"
             ),
             CopyReason::Refused(error) => write!(f, "its driver rejected zero-copy mode: {error}"),
         }

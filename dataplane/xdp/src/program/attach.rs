@@ -79,7 +79,8 @@ impl Program {
                         device = device.name,
                         ?build,
                         %error,
-                        "the kernel rejected a variant of the XDP program"
+                        "the kernel rejected the XDP program with optional features enabled; retrying with \
+                         fewer features"
                     );
                     if build.express {
                         self.without_express =

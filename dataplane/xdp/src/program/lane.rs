@@ -85,7 +85,7 @@ pub(crate) fn place(
 ) -> LanePlace {
     let no = |why: &str| LanePlace::No(why.to_owned());
     if program.mode() != XdpMode::Driver {
-        return no("the interface uses generic XDP mode");
+        return no("the interface uses generic XDP mode, but the XDP fast path needs native XDP");
     }
     if let Some(refused) = program.without_express() {
         return no(refused);
@@ -103,8 +103,9 @@ pub(crate) fn place(
         Ok(Some(false)) => no("the driver cannot transmit XDP-redirected frames"),
         Ok(None) if cards::sends_redirected(&driver) || is_veth && trusts_veth => LanePlace::Presumably,
         Ok(None) if is_veth => {
-            no("Linux before 6.3 does not report whether the veth peer accepts XDP-redirected frames. \
-                 Run `ethtool -K INTERFACE gro on` on the peer, and then set `express.mode = \"on\"`")
+            no("Linux before 6.3 does not report whether the veth peer accepts XDP-redirected frames. To \
+                 use the XDP fast path anyway, run `ethtool -K INTERFACE gro on` on the peer, and then set \
+                 `express.mode = \"on\"`")
         }
         Ok(None) => LanePlace::No(format!(
             "Tidegate cannot tell whether the {driver} driver can transmit XDP-redirected frames. Linux \

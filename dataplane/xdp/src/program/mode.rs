@@ -62,7 +62,7 @@ pub(super) fn explain_refusal(device: &CandidatePort, refused: &KernelRefusal) -
     let is_veth: bool = device.kind.as_deref() == Some("veth");
     match (refused.error.raw_os_error(), refused.said.as_deref()) {
         (Some(libc::ERANGE), _) if is_veth => GenericReason::temporary(format!(
-            "the MTU of its veth peer is too large for native XDP; set the peer's MTU to {}",
+            "the MTU of the interface's veth peer is too large for native XDP; lower the peer's MTU to {}",
             device.mtu
         )),
         (Some(libc::ENOSPC), _) if is_veth => GenericReason::temporary(format!(

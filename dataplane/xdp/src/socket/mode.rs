@@ -43,7 +43,8 @@ pub(super) fn wait_for_release(ifindex: u32, queue: u32) {
             return tracing::error!(
                 ifindex,
                 queue,
-                "a zero-copy socket was closed, but the driver did not release the socket's buffers in time"
+                "timed out waiting for the driver to release the buffers of a closed zero-copy socket; \
+                 binding a new AF_XDP socket to this queue may fail"
             );
         }
         std::thread::sleep(RELEASE_POLL);

@@ -95,8 +95,8 @@ impl Dialler {
             }
             Credentials::Certificate { .. } => None,
             Credentials::Federation => {
-                let why = "this app relies on a login shared with other apps (a federation), but none of \
-                     them is logged in; log in with one of those apps";
+                let why = "this app has no credentials of its own, and there is no shared login \
+                     (federation) for it to use; log in first with another app of the same federation";
                 return Err(Failure::Later { why: why.to_owned(), at_least: LOGIN_EVERY });
             }
         };

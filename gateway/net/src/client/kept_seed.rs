@@ -82,8 +82,8 @@ impl KeptSeed {
         };
         if (&content.gateway, &content.app) != (&gateway, &owner) {
             return Err(bad(format!(
-                "the state file belongs to '{}' at {}, which is a different client or gateway; specify \
-                 another file",
+                "the state file was written for a different client or gateway (client '{}', gateway {}); \
+                 specify another file",
                 content.app, content.gateway
             )));
         }
@@ -150,8 +150,8 @@ impl KeptSeed {
     fn save(&self) {
         if let Err(e) = self.write() {
             warn!(
-                "cannot save the secret that is used to reconnect, so the client will need credentials \
-                 after a restart: {e}"
+                "cannot save the reconnection secret to the state file ({e}); after a restart, the client \
+                 will need its credentials again"
             );
         }
     }
