@@ -198,7 +198,8 @@ pub(super) fn check(root: &Section<'_>, file: &PolicyFile, r: &mut Reporter<'_>)
     };
     let s = &file.aging;
     if are_too_many(file) {
-        let message = "the `early` list in [aging] has too many entries for a policy of this size";
+        let message = "the `early` list in [aging] has too many entries. The more rules, applications and \
+             [[session_ttl.port]] entries a policy has, the fewer `early` entries are allowed";
         r.error(
             place("early"),
             message,
@@ -212,25 +213,25 @@ pub(super) fn check(root: &Section<'_>, file: &PolicyFile, r: &mut Reporter<'_>)
     let full = 100 - file.limits.reserve(true);
     if s.high_watermark >= full {
         let message = format!(
-            "`high_watermark` is {}, but new sessions are refused once the session table is {full}% full \
-             (`limits.reserve_percent`), so aggressive ageing might never start",
+            "aggressive ageing might never start: session table usage may not reach `high_watermark` \
+             ({}%). Because of `limits.reserve_percent`, new sessions are already refused at {full}%",
             s.high_watermark
         );
-        r.warn(place("high_watermark"), message, format!("set it below {full}"));
+        r.warn(place("high_watermark"), message, format!("set `high_watermark` below {full}"));
     }
     if let Some((seconds, what)) = shortest(file).filter(|(seconds, _)| *seconds <= s.early_ageout_s) {
         let message = format!(
             "`early_ageout` shortens idle timeouts by {} s, but the shortest idle timeout is only \
-             {seconds} s ({what}). During aggressive ageing, those sessions expire after the minimum \
-             timeout of 3 s",
+             {seconds} s ({what}). During aggressive ageing, sessions with this timeout expire after only \
+             3 s of inactivity",
             s.early_ageout_s
         );
         r.warn(
             place("early_ageout"),
             message,
             format!(
-                "to keep these sessions longer, set `early_ageout` to less than {seconds} s, or add an \
-                 `early` entry for them with a smaller `cutoff`"
+                "set `early_ageout` to less than {seconds} s, or add an `early` entry for these sessions \
+                 with a smaller `cutoff` (the amount that is subtracted from their timeout)"
             ),
         );
     }

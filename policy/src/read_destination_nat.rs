@@ -46,7 +46,7 @@ pub(super) fn static_nat(
         section.description(r);
         let zone = objects.zone(&section, "zone", r).map(|(_, zone)| zone);
         let outside =
-            required(&section, "outside", "the host's public address, as seen from this entry's `zone`", r);
+            required(&section, "outside", "the public address at which clients in `zone` reach the host", r);
         let inside = required(&section, "inside", "the host's real address", r);
         let (Some(name), Some(zone), Some(outside), Some(inside)) = (name, zone, outside, inside) else {
             continue;
@@ -101,7 +101,11 @@ impl Statics<'_> {
         if count > self.left {
             let message =
                 format!("the [[static_nat]] entries have more than {NAT_ADDRESSES_MAX} addresses in total");
-            return r.error(place, message, "choose a longer prefix".to_string());
+            return r.error(
+                place,
+                message,
+                "map fewer addresses: remove entries, or choose a longer prefix".to_string(),
+            );
         }
         self.left -= count;
         let overlaps = |pool: &&NatPool| pool.addresses.iter().any(|other| overlap(*other, outside));
@@ -135,7 +139,10 @@ impl Statics<'_> {
         r: &mut Reporter<'_>,
     ) {
         let Some(map) = PrefixMap::new(inside, outside) else {
-            let message = format!("{inside} cannot be mapped to {outside}");
+            let message = format!(
+                "{inside} cannot be mapped to {outside}: the prefix lengths differ, or are longer than \
+                 /64"
+            );
             let help = "use two prefixes of the same length, /64 or shorter (RFC 6296)";
             return r.error(own_place, message, help.to_string());
         };
@@ -362,12 +369,16 @@ fn check_gateway(
         return;
     }
     for port in gateway.ports().filter(is_named) {
-        let message = format!("UDP port {port} in {} is used by the VPN gateway", section.label);
+        let message = format!(
+            "{} does not forward UDP port {port} to the server, because the VPN gateway listens on that \
+             port",
+            section.label
+        );
         r.warn(
             section.at,
             message,
-            "packets to this port go to the VPN gateway instead of the server; other traffic that matches \
-             this entry is still forwarded"
+            "if the server needs this UDP port, move the VPN gateway to another port. All other traffic \
+             that matches this entry is still forwarded"
                 .to_string(),
         );
     }

@@ -86,8 +86,11 @@ pub(super) fn gateway(
 /// The zone that tunnels are in is declared.
 pub(super) fn require_zone(section: &Section<'_>, objects: &PolicyObjects<'_>, r: &mut Reporter<'_>) {
     if !objects.zones.contains_key(TUNNEL_ZONE) {
-        let message =
-            format!("{} needs the zone `{TUNNEL_ZONE}`, the default zone for VPN clients", section.label);
+        let message = format!(
+            "{} needs the zone `{TUNNEL_ZONE}`, but the policy does not define it. VPN clients are in \
+             this zone by default",
+            section.label
+        );
         r.missing(
             section.at,
             message,
@@ -166,12 +169,14 @@ pub(super) fn check_families(
     for (is_v6, family) in [(false, "IPv4"), (true, "IPv6")] {
         let Some(owner) = owner(is_v6).filter(|_| !has(is_v6)) else { continue };
         let message = format!(
-            "{owner} has an {family} {what}, but group {} has no {family} virtual address on \
-             interface `{inside}`. The other nodes need such an address as their next hop to the {what}",
+            "{owner} has an {family} {what}, but group {} has no {family} virtual address on interface \
+             `{inside}`. Without that address, the other nodes cannot route {family} traffic to the VPN \
+             gateway",
             group.id.0
         );
         let help = format!(
-            "add an address (not link-local) to `addresses` of group {}, or remove the {what}",
+            "add an {family} address (not link-local) for interface `{inside}` to `addresses` of group \
+             {}, or remove the {family} {what}",
             group.id.0
         );
         r.missing(section.get("inside").map_or(section.at, at), message, help);

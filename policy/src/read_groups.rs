@@ -118,7 +118,7 @@ fn addresses(section: &Section<'_>, taken: &mut Taken, r: &mut Reporter<'_>) -> 
         if let Some(value) = ports.get(port)
             && matches!(value.get_ref(), DeValue::Array(items) if items.is_empty())
         {
-            let message = format!("`{port}` in {} has no address", ports.label);
+            let message = format!("interface `{port}` in {} has no address", ports.label);
             r.error(
                 at(value),
                 message,
@@ -192,7 +192,7 @@ fn monitors(section: &Section<'_>, own: &[(Arc<str>, IpAddr)], r: &mut Reporter<
 /// A neighbour that can be asked for: behind which port is told by the address.
 fn neighbour(text: &str, place: usize, own: &[(Arc<str>, IpAddr)], r: &mut Reporter<'_>) -> Option<IpAddr> {
     let address = host(text, place, r)?;
-    let help = "use one of the neighbour's own permanent addresses, but not a link-local address";
+    let help = "use a fixed IP address of the neighbouring device that is not link-local";
     if is_link_local(address) {
         let message = format!(
             "{address} is a link-local address, so Tidegate cannot tell which interface the neighbour is \
@@ -281,7 +281,11 @@ fn host(text: &str, place: usize, r: &mut Reporter<'_>) -> Option<IpAddr> {
         IpAddr::V6(v6) if v6.octets()[..12] == [0; 12] => "a reserved address",
         _ => return Some(address),
     };
-    r.error(place, format!("{address} is {wrong}"), "use a unicast host address".to_string());
+    r.error(
+        place,
+        format!("{address} is {wrong} and cannot be used here"),
+        "use a unicast host address".to_string(),
+    );
     None
 }
 

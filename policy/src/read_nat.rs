@@ -88,8 +88,8 @@ pub(super) fn check_sources(file: &PolicyFile, places: &[usize], r: &mut Reporte
             );
         } else if nat.address == NatAddress::Group && !has_free {
             let message = format!(
-                "traffic that matches source_nat `{}` is dropped because no public address is available: \
-                 NAT pools or [[static_nat]] entries already use every IPv4 virtual address",
+                "source_nat `{}` has no public address, so its traffic is dropped. Every IPv4 virtual \
+                 address is already taken by a NAT pool or a [[static_nat]] entry",
                 nat.name
             );
             r.warn(
@@ -149,7 +149,11 @@ fn pools(
             let count = 1_usize << (32 - pool.prefix_len());
             if count > left {
                 let message = format!("the NAT pools have more than {NAT_ADDRESSES_MAX} addresses in total");
-                r.error(place, message, "choose a longer prefix".to_string());
+                r.error(
+                    place,
+                    message,
+                    "make the pools smaller: remove addresses, or choose a longer prefix".to_string(),
+                );
                 continue;
             }
             left -= count;
@@ -208,7 +212,8 @@ fn address(
             let has_v4 = |group: &Group| group.addresses.iter().any(|(_, address)| address.is_ipv4());
             if !groups.iter().any(has_v4) {
                 let message = format!("{} needs a [[group]] with an IPv4 address", section.label);
-                let help = "add [[group]] id = 1 and addresses = { outside = \"192.0.2.1\" }";
+                let help = "add a [[group]], for example with `id = 1` and `addresses = { outside = \
+                     \"192.0.2.1\" }`";
                 r.missing(place, message, help.to_string());
             }
             return Some(NatAddress::Group);
@@ -250,9 +255,8 @@ pub(super) fn check_answered(
         0 => format!("{first} of {what} is"),
         more => format!("{} addresses of {what}, such as {first}, are", more + 1),
     };
-    let message = format!(
-        "{which} not among the virtual addresses of any [[group]], so ARP requests will go unanswered"
-    );
+    let message =
+        format!("ARP requests will go unanswered: {which} not among the virtual addresses of any [[group]]");
     let help = "add each address to a [[group]] as a virtual address on the outside interface; this is not \
         needed if the upstream routers already route the address to the firewall";
     r.warn(place, message, help.to_string());

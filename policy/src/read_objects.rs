@@ -292,8 +292,11 @@ fn icmp_query(section: &Section<'_>, protocol: Option<u8>, r: &mut Reporter<'_>)
     }
     if let Some(code) = section.integer("icmp_code", 0..=255, r).filter(|code| *code != 0) {
         let at = section.get("icmp_code").map_or(section.at, super::reader::at);
-        let message =
-            format!("`icmp_code` in {} is {code}, but ICMP queries always have code 0", section.label);
+        let message = format!(
+            "`icmp_code` in {} is {code} and can never match: ICMP queries (such as echo requests) \
+             always have code 0",
+            section.label
+        );
         r.error(at, message, fields::RULES_JUDGE_QUERIES.to_string());
     }
     let Some(value) = section.get("icmp_type") else {

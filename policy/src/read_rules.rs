@@ -352,7 +352,8 @@ impl PolicyObjects<'_> {
                 r.warn(at, message, None);
             } else if found.contains(&ApplicationRef::Any) {
                 let message = format!(
-                    "application {} comes after `any` in {}, so it never matches",
+                    "application {} comes after `any` in {} and has no effect: the first matching \
+                     application is used, and `any` matches everything",
                     quote(text),
                     section.label
                 );

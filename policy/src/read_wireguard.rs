@@ -262,19 +262,21 @@ impl PeerReader<'_, '_> {
         let Some(value) = section.get("preshared_key") else { return PresharedKey::None };
         let (text, is_agreed) = (value.get_ref().as_str().unwrap_or_default(), r.is_agreed);
         let mut refuse = |what: &str, help: String| {
-            r.error(at(value), format!("`preshared_key` of {} {what}", section.label), help)
+            r.error(at(value), format!("`preshared_key` of {} cannot be used: {what}", section.label), help)
         };
         match text.parse() {
             Ok(key) => return PresharedKey::Known(key),
             Err(_) if hidden::is_hidden(text) => self.hidden_at.push(at(value)),
             Err(_) if hidden::is_sealed(text) && is_agreed => {}
             Err(_) if hidden::is_sealed(text) => refuse(
-                "is encrypted, and only the cluster that it came from can decrypt it",
+                "the key is encrypted, and only the cluster that encrypted it can decrypt it",
                 "run `tidegate policy export` on the cluster that this file came from, and apply the \
                  exported file instead"
                     .into(),
             ),
-            Err(why) => refuse("is not a valid key", format!("{why}; generate a key with `wg genpsk`")),
+            Err(why) => {
+                refuse("the value is not a valid key", format!("{why}; generate a key with `wg genpsk`"))
+            }
         }
         PresharedKey::Hidden
     }
@@ -284,7 +286,7 @@ impl PeerReader<'_, '_> {
         let it = prefix(text, at, r)?;
         let (message, help) = if it.prefix_len() == 0 {
             (
-                format!("prefix {it} would route all traffic into a tunnel"),
+                format!("prefix {it} is not allowed: it would route all traffic into a WireGuard tunnel"),
                 "list only the networks at the remote end of the tunnel",
             )
         } else if let Some(other) = NO_HOSTS.iter().find(|other| overlap(it, **other)) {
@@ -343,7 +345,10 @@ impl PeerReader<'_, '_> {
             let of_family =
                 |group: &Group| group.addresses.iter().any(|(_, own)| own.is_ipv6() == address.is_ipv6());
             if let Some(prefix) = of_peer.or(pool.iter().copied().find(|pool| pool.contains(address))) {
-                let message = format!("the endpoint {address} is in {prefix}, which is routed into a tunnel");
+                let message = format!(
+                    "the peer's endpoint {address} must be reachable outside the tunnels, but it is in \
+                     prefix {prefix}, which is routed into a tunnel"
+                );
                 r.error(
                     *at,
                     message,

@@ -152,8 +152,9 @@ impl<'t> Section<'t> {
             if text == "never" {
                 let message =
                     format!("the timeout in {} is `never`: idle sessions will not expire", self.label);
-                let help = "a long timeout is safer than `never`. Once sessions without a timeout fill 10% \
-                    of the session table, each further such session gets a timeout of 2764800 s (32 days)";
+                let help = "a long timeout is safer than `never`. Sessions that never expire may fill \
+                     at most 10% of the session table. Above that limit, new ones get a timeout \
+                     of 2764800 s (32 days) instead";
                 r.warn(at(value), message, help.to_string());
                 return Some(Ttl::Never);
             }

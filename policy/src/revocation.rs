@@ -41,13 +41,14 @@ pub fn list_warning(issuer: &Issuer, now_unix_s: Option<i64>) -> Option<(String,
     };
     if now_unix_s.is_some_and(|now| until < now) {
         let what = format!(
-            "has an expired revocation list for {name}: any certificate that was revoked after this list \
-             was issued is still accepted"
+            "has an expired revocation list for {name}: certificates that this CA has revoked more \
+             recently are still accepted"
         );
         return Some((what, "put the CA's latest revocation list in `crl`"));
     }
     let what = format!(
-        "has a revocation list for {name}, but that CA is not in `ca`, so the list may have no effect"
+        "has a revocation list that may have no effect: the list was issued by {name}, but that CA is not \
+         in `ca`"
     );
     let help = "if this is an intermediate CA that issues your client certificates, add its certificate to \
                 `ca`; otherwise use the revocation list of the correct CA";
@@ -86,7 +87,7 @@ pub(super) fn read(
                 let help = "paste the whole PEM file between triple quotes (\"\"\"), from -----BEGIN X509 \
                             CRL----- to -----END X509 CRL-----; `openssl crl -inform DER -in FILE` converts \
                             a binary CRL to PEM";
-                r.error(at, format!("`crl` in {} {what}", section.label), help.to_string());
+                r.error(at, format!("`crl` in {} is invalid: {what}", section.label), help.to_string());
                 return Default::default();
             }
         }
@@ -112,15 +113,15 @@ impl Lists {
         let mut has_delta = None;
         for part in <(SectionKind, Vec<u8>)>::pem_slice_iter(text.as_bytes()) {
             let Ok((SectionKind::Crl, der)) = part else {
-                return Err("contains a PEM block that is not a valid revocation list");
+                return Err("one of the PEM blocks is not a valid revocation list");
             };
             let (_, list) = CertificateRevocationList::from_der(&der)
-                .map_err(|_| "contains a corrupt revocation list")?;
+                .map_err(|_| "the value contains a corrupt revocation list")?;
             let is_delta = list.extensions().iter().any(|it| it.oid == OID_X509_EXT_DELTA_CRL_INDICATOR);
             *has_delta.get_or_insert(false) |= is_delta;
             self.add(&list, is_delta);
         }
-        has_delta.ok_or("contains no revocation list in PEM format")
+        has_delta.ok_or("the value contains no revocation list in PEM format")
     }
 
     fn add(&mut self, list: &CertificateRevocationList<'_>, is_delta: bool) {

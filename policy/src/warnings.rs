@@ -88,7 +88,8 @@ fn forwards(file: &PolicyFile, r: &mut Reporter<'_>) {
             let AddressRef::Prefix(IpNet::V4(named)) = address else { continue };
             let Some(server) = tables.holder(*named) else { continue };
             let message = format!(
-                "rule `{}` has the destination {}, which NAT translates to {server}",
+                "rule `{}` has the destination {}, which NAT translates to {server}. Translated traffic \
+                 never matches the public address",
                 rule.name,
                 named.addr()
             );

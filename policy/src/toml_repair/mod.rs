@@ -264,7 +264,10 @@ fn stray(content: &str) -> Option<(&'static str, &'static str)> {
     } else if starts(&["```", "~~~"]) {
         Some(("this line is a Markdown code fence, which was probably pasted by mistake", "remove this line"))
     } else if starts(&["<<<<<<<", "=======", ">>>>>>>"]) {
-        Some(("unresolved merge conflict marker", "keep one of the versions, and remove the markers"))
+        Some((
+            "unresolved merge conflict marker",
+            "resolve the merge conflict, and remove the conflict markers",
+        ))
     } else {
         None
     }

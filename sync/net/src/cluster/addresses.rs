@@ -46,8 +46,8 @@ pub(super) fn are_own(directory: &Directory, identity: &Identity, listen: &[Sock
     let are_own = listen.is_empty() || identity.addresses.iter().all(endpoint::is_here);
     if are_own && let Err(error) = files::write(&mark, b"", 0o600) {
         tracing::debug!(
-            "cannot record on disk that the cluster addresses are local to this host, not behind NAT (the \
-             daemon will retry at its next start): {error}"
+            "cannot write the file that marks this member as not behind NAT (the daemon will retry at its \
+             next start): {error}"
         );
     }
     are_own

@@ -194,7 +194,8 @@ fn check(shared: &MemberShared, request: &Admission) -> Result<[u8; 32], JoinAns
     {
         let (token, node) = (token.role.name(), request.role.name());
         return invalid(format!(
-            "the join token is for a {token}, but the joining member is configured as a {node}"
+            "role mismatch: the join token is for a {token}, but the joining member is configured as a \
+             {node}"
         ));
     }
     tls::request_key(&request.csr).or_else(invalid)
@@ -240,9 +241,9 @@ fn welcome(
     let state = shared.state();
     let Some(member) = state.members.get(&node) else {
         return Err(
-            "the cluster accepted the new member, but the node that handled the join request has not added \
-             it to its own member list yet"
-                .to_owned(),
+            "the cluster accepted the new member, but the contacted node's member list is not up to date \
+             yet"
+            .to_owned(),
         );
     };
     let issued = certificate::issue(shared, &request.csr, node, &member.name)?;

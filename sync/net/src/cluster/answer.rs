@@ -71,9 +71,10 @@ fn may_propose(from: NodeId, member: &Member, proposal: &Proposal) -> Result<(),
         | Command::ExpirePolicy { .. }
         | Command::CountTrial { .. }
         | Command::RaiseFormat { .. } => Err("only the Raft leader may propose this change".to_owned()),
-        Command::LeaveOldCa { .. } if !proposal.command.is_about(from) => {
-            Err(format!("node {from} may not propose this change on behalf of other members"))
-        }
+        Command::LeaveOldCa { .. } if !proposal.command.is_about(from) => Err(format!(
+            "node {from} is not permitted to report that other members have switched to the new \
+             cluster CA"
+        )),
         command if !full && !command.is_about(from) => {
             Err(format!("node {from} is a witness: a witness only votes and cannot make changes"))
         }
@@ -99,7 +100,8 @@ pub(crate) async fn wait_enforced(
     };
     match now {
         Some((number, digest)) if number == revision && digest != sha256 => Err(format!(
-            "policy mismatch: the node reports revision {revision}, but enforces a different policy text"
+            "policy mismatch: the node enforces a different policy text under the same revision number \
+             ({revision})"
         )),
         Some((number, _)) if number >= revision => Ok(()),
         Some((number, _)) => Err(format!("the node still enforces revision {number}")),

@@ -36,7 +36,8 @@ pub(crate) async fn antedate(shared: &Arc<MemberShared>) -> Result<(), RotateErr
     };
     let issued = issued.map_err(|why| {
         RotateError::NotYetGood(format!(
-            "{times}: correct the clock if it is wrong. The certificate could not be reissued: {why}"
+            "{times}. If this node's clock is wrong, correct it. Tidegate could not reissue the \
+             certificate with an earlier start time: {why}"
         ))
     })?;
     certificate::take(shared, &issued, &key)?;
@@ -63,7 +64,7 @@ async fn ask(shared: &Arc<MemberShared>, certificate: &NodeCertificate) -> Resul
             Err(why) => errors.push(format!("node {id} at {address}: {why}")),
         }
     }
-    Err(format!("the request failed on every firewall node: {}", errors.join("; ")))
+    Err(format!("the certificate request failed on every firewall node: {}", errors.join("; ")))
 }
 
 async fn ask_at(
@@ -118,7 +119,7 @@ fn judge(shared: &MemberShared, asked: &[u8]) -> AntedateAnswer {
 fn behind(node: NodeId, here: NodeId, now_unix_s: u64) -> String {
     let now = date(now_unix_s);
     format!(
-        "the clock of node {node} is behind and must be corrected: its certificate is already valid \
-         according to the clock of node {here} ({now})"
+        "the clock of node {node} is behind and must be corrected. Its certificate does not need to be \
+         reissued: on node {here}, the time is {now} and the certificate is already valid"
     )
 }
