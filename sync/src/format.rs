@@ -33,7 +33,8 @@ const MARK: [u8; 8] = [0xd1, b't', b'g', b'f', b'o', b'r', b'm', 0x0a];
 /// Bytes of a format that this release does not know.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
-    "written in cluster format version {}, but this release only reads versions up to {}: run the newer release",
+    "the data uses cluster format version {}, but this release only reads versions up to {}: upgrade \
+     Tidegate on this node",
     .0.0, Format::NEWEST.0
 )]
 pub struct NewerFormat(pub Format);

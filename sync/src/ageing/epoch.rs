@@ -212,7 +212,7 @@ fn above(tables: &[TableUse], marks: &Watermarks) -> Option<String> {
 /// Why it should end.
 fn below(tables: &[TableUse], marks: &Watermarks) -> Option<String> {
     if marks.high >= 100 {
-        return Some("aggressive ageing is disabled in the policy".to_owned());
+        return Some("the policy no longer enables aggressive ageing".to_owned());
     }
     let fullest = tables.iter().map(TableUse::percent).fold(Occupancy::of(tables).percent(), f64::max);
     let low = marks.low;

@@ -12,7 +12,7 @@ const PHRASES: [(&str, &str); 23] = [
     ("and end all join tokens", "and revoke all join tokens"),
     ("are done with the old CA", "no longer use the old CA"),
     ("give ports of ", "reassign the NAT ports of "),
-    (" to who has joined", " to nodes that have joined since"),
+    (" to who has joined", " to newly joined nodes"),
     ("every member speaks it", "all members support it"),
     ("copy the token whole", "copy the complete token"),
     ("no member is called or numbered ", "no member has the name or ID "),

@@ -53,7 +53,7 @@ pub enum StepError {
         last: u64,
     },
     /// An entry that this release cannot apply.
-    #[error("Raft log entry {0} is {1}; this node needs an upgrade")]
+    #[error("cannot read Raft log entry {0}: {1}")]
     NotUnderstood(u64, EntryError),
     /// A snapshot that cannot be used.
     #[error(transparent)]
@@ -62,7 +62,7 @@ pub enum StepError {
     #[error("the Raft snapshot belongs to a different cluster or cluster generation")]
     Foreign,
     /// Something must be written first; the message counts as lost.
-    #[error("this node is still writing its Raft log")]
+    #[error("this node cannot take over as Raft leader until it has finished writing its Raft log")]
     Busy,
     /// The store failed before.
     #[error("Raft has stopped on this node: {0}")]

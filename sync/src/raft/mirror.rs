@@ -64,7 +64,7 @@ impl LogMirror {
                 Err(EntryError::Newer(newer)) => return Err(ReplicaOpenError::Newer(newer)),
                 Err(why) => {
                     return wrong(format!(
-                        "Raft log entry {} (after entry {}) is {why}",
+                        "cannot read Raft log entry {} (after entry {}): {why}",
                         entry.index, last.0
                     ));
                 }
@@ -77,7 +77,7 @@ impl LogMirror {
         hard_state.commit = hard_state.commit.max(base.0);
         if hard_state.commit > last.0 {
             return wrong(format!(
-                "entry {} was committed, but the Raft log ends at entry {}",
+                "Raft log entries are missing: entry {} was committed, but the Raft log ends at entry {}",
                 hard_state.commit, last.0
             ));
         }

@@ -12,7 +12,7 @@ pub enum ReplicaOpenError {
     #[error(transparent)]
     Store(#[from] StoreError),
     /// A later release wrote it.
-    #[error("the Raft store was {0}")]
+    #[error("cannot read the Raft store: {0}")]
     Newer(NewerFormat),
     /// What it holds cannot have been written by a replica.
     #[error(

@@ -19,7 +19,7 @@ pub enum SnapshotError {
     #[error("the snapshot's checksum is wrong")]
     Checksum,
     /// A later release made it.
-    #[error("the snapshot was {0}")]
+    #[error("cannot read the Raft snapshot: {0}")]
     Newer(NewerFormat),
     /// Nonsense.
     #[error("the Raft snapshot does not contain a valid cluster state")]
@@ -115,8 +115,8 @@ fn check_membership(conf: &ConfState, state: &ClusterState) -> Result<(), Snapsh
     }
     if !next.is_subset(&outgoing) || !next.is_disjoint(&voters) {
         return wrong(
-            "a member is marked for demotion to learner (non-voter), but is not among the voters \
-            that are being removed",
+            "a member is marked to become a learner (non-voter), but the membership change does not take a \
+             vote away from that member",
         );
     }
     if outgoing.is_empty() && conf.auto_leave {

@@ -130,7 +130,8 @@ pub(crate) async fn join(path: &Path, join: &Join, options: Options) -> Result<C
     if join.token.role != join.role {
         let (token, node) = (join.token.role.name(), join.role.name());
         return Err(MemberOpenError::Invalid(format!(
-            "the join token is for a {token}, but this member is configured as a {node}"
+            "role mismatch: the join token is for the role `{token}`, but this member has the role \
+             `{node}`. Create a token with `tidegate cluster token create --role {node}`"
         )));
     }
     let directory = fresh(path)?;

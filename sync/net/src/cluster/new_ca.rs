@@ -78,8 +78,8 @@ pub(crate) fn hold(shared: &MemberShared, offer: &CaOffer) -> Result<(), String>
     }
     if offer.keys.is_some() != (shared.role == Role::Node) {
         return Err(format!(
-            "the new CA was refused, because this member is a {}: a firewall node must receive the CA's \
-             private key, and a witness must not",
+            "the new CA was refused, because it was sent in the wrong form for this member's role (`{}`). A \
+             firewall node must receive the CA with its private key, and a witness without the key",
             shared.role.name()
         ));
     }

@@ -189,7 +189,9 @@ async fn at_peer(
         Ok(RpcAnswer::Outcome(outcome)) => Attempt::Answered(outcome),
         Ok(RpcAnswer::NotLeader(_)) => Attempt::NotTaken("the Raft leader changed".to_owned()),
         Ok(RpcAnswer::Busy) => Attempt::NotTaken(
-            "the Raft leader is busy with another change, or this change would leave no quorum".to_owned(),
+            "the Raft leader did not accept the change. Either another change is still in \
+             progress, or this change would leave too few reachable voters for a quorum"
+                .to_owned(),
         ),
         Ok(RpcAnswer::Invalid(why)) => Attempt::Never(why),
         Ok(_) => Attempt::Unknown("the Raft leader changed before the change was committed".to_owned()),

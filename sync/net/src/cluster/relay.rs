@@ -132,7 +132,7 @@ pub(super) async fn serve(
     let answer = match (handler, &place) {
         _ if !full => refusal(403, "only a firewall node may make this request, not a witness"),
         (None, _) => refusal(503, "the node is still starting"),
-        (_, Err(_)) => refusal(503, "the node is already handling too many requests from this peer"),
+        (_, Err(_)) => refusal(503, "the remote node is busy with too many forwarded requests: try again"),
         (Some(_), Ok(_)) if request.body.is_some() && !still_waits(send, receive).await? => return Ok(()),
         (Some(handler), Ok(_)) => handler(from, request).await,
     };

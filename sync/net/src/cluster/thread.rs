@@ -114,9 +114,9 @@ impl<S: Store + Send + 'static> RaftThread<S> {
                     if let StepError::Lost { counted, last } = error {
                         // It may have voted, and acknowledged what is gone: it must not do so again.
                         self.lost = Some(StoreError::Corrupt(format!(
-                            "the Raft log ends at entry {last}, but the Raft leader (node {from}) reports that \
-                             this node acknowledged entries up to {counted}. This means that the Raft store \
-                             was replaced with an older copy"
+                            "Raft log entries are missing, probably because the Raft store was replaced \
+                             with an older copy. The Raft log ends at entry {last}, but this node had \
+                             acknowledged entries up to {counted} to the Raft leader (node {from})"
                         )));
                     }
                     if let Some(held) = self.shared.may_log(&format!("step from {from}")) {

@@ -172,25 +172,31 @@ fn learn(shared: &Arc<MemberShared>, peer: NodeId, refusal: &HelloRefusal) {
 
 /// Whether the one who answered is the member that was dialled.
 fn check(shared: &Arc<MemberShared>, peer: NodeId, version: u16, it: &Hello) -> Result<(), DialError> {
-    let wrong = |what: &str| Err(DialError::Failed(format!("node {peer} {what}")));
+    let wrong = |what: &str| Err(DialError::Failed(what.to_owned()));
     if version < shared.versions.min || version > shared.versions.max {
-        return wrong("chose a protocol version that this node did not offer");
+        return wrong(&format!(
+            "protocol mismatch: node {peer} chose a protocol version that this node did not offer"
+        ));
     }
     if (it.cluster, it.node) != (shared.cluster, peer) {
-        return wrong("identified itself as a different node");
+        return wrong(&format!("identity mismatch: node {peer} identified itself as a different node"));
     }
     if it.generation > shared.generation {
         shared.learn_generation(peer, it.generation);
-        return wrong("belongs to a newer cluster generation: the cluster was recovered without this node");
+        return wrong(&format!(
+            "the cluster was recovered without this node: node {peer} reports a newer cluster generation"
+        ));
     }
     if it.generation < shared.generation {
-        return wrong("is fenced (excluded), because the cluster was recovered without it");
+        return wrong(&format!(
+            "node {peer} is fenced (excluded), because the cluster was recovered without it"
+        ));
     }
     match shared.known_members().get(&peer).is_some_and(|m| m.store == it.store) {
         true => Ok(()),
-        false => wrong(
-            "has a different Raft store from the one it joined with: remove that node from the cluster and \
-             join it again",
-        ),
+        false => wrong(&format!(
+            "node {peer} has a different Raft store from the one it joined with: remove node {peer} from \
+             the cluster and join it again"
+        )),
     }
 }

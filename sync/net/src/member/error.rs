@@ -141,7 +141,10 @@ pub enum RotateError {
     #[error("the certificate was not renewed: {0}")]
     NotAMember(ProposeError),
     /// It is in use here, but the cluster did not take note of it.
-    #[error("the new certificate is in use, but was not recorded in the cluster state: {0}")]
+    #[error(
+        "this node is using its new certificate, but the cluster state may still list the old one, \
+        because the update failed: {0}"
+    )]
     NotRecorded(ProposeError),
 }
 

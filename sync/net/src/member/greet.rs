@@ -179,9 +179,9 @@ fn judge(shared: &Arc<MemberShared>, id: NodeId, hello: &Hello) -> Result<(), He
             false => no(
                 HelloCode::Identity,
                 format!(
-                    "the connecting node is at cluster generation {}, which is newer than the generation of \
-                     the receiving node: the cluster was recovered without the receiving node",
-                    hello.generation
+                    "the cluster was recovered without node {}: node {id} is already at the newer cluster \
+                     generation {}",
+                    shared.id, hello.generation
                 ),
             ),
         };
@@ -229,8 +229,9 @@ async fn only_one(shared: &Arc<MemberShared>, id: NodeId, hello: &Hello) -> Resu
             return Err(HelloRefusal::new(
                 HelloCode::Duplicate,
                 format!(
-                    "node {id} is already running at {at}, so two nodes share one identity (a cluster \
-                     directory was copied). Stop one of the two nodes and join it as a new node"
+                    "two nodes share one identity: another node with ID {id} is already connected from \
+                     {at}. This happens when a cluster directory is copied. Stop one of the two nodes and \
+                     join it as a new node"
                 ),
             ));
         }

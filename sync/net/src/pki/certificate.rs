@@ -23,7 +23,7 @@ impl CaCertificate {
     /// # Errors
     /// It is none of a Tidegate cluster.
     pub fn from_der(der: &[u8]) -> Result<Self, PkiError> {
-        const FOREIGN: PkiError = PkiError::Foreign("it is not a cluster CA certificate");
+        const FOREIGN: PkiError = PkiError::Foreign("a cluster CA certificate was expected");
         let facts = facts(der)?;
         let cluster = facts.name.as_deref().and_then(name::parse_ca).ok_or(FOREIGN)?;
         Ok(CaCertificate {
@@ -90,7 +90,7 @@ impl NodeCertificate {
     /// # Errors
     /// It does not name a node of a Tidegate cluster.
     pub fn from_der(der: &[u8]) -> Result<Self, PkiError> {
-        const FOREIGN: PkiError = PkiError::Foreign("it does not name a cluster and a node");
+        const FOREIGN: PkiError = PkiError::Foreign("the cluster ID and node ID are missing");
         let facts = facts(der)?;
         let (cluster, node) = facts.name.as_deref().and_then(name::parse_node).ok_or(FOREIGN)?;
         Ok(NodeCertificate {

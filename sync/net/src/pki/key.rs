@@ -122,7 +122,7 @@ impl Csr {
         let written: [u8; 32] = Sha256::digest(key.subject_public_key_info()).into();
         match written == sha256 {
             true => Ok(Csr { key, sha256 }),
-            false => Err(malformed("its public key has a non-standard encoding".to_owned())),
+            false => Err(malformed("the public key has a non-standard encoding".to_owned())),
         }
     }
 

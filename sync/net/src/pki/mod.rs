@@ -72,8 +72,9 @@ pub enum PkiError {
     Refused(#[from] PeerError),
     /// There is no CA key here.
     #[error(
-        "this node cannot sign certificates, because it has no CA key (a witness never has one): remove \
-         this witness with `tidegate cluster remove` on a firewall node, then join it again"
+        "this node cannot sign certificates, because it has no CA key (a witness never has one). To get a \
+         new certificate, remove this node by running `tidegate cluster remove` on another firewall node. \
+         Then join this node again"
     )]
     NoCaKey,
     /// The crypto library refused.

@@ -135,7 +135,8 @@ pub enum PeerError {
     },
     /// Another node answered than was dialled.
     #[error(
-        "node {answered} answered at the address of node {dialled}: check the members' cluster addresses"
+        "the wrong node answered: node {answered} answered at the address of node {dialled}. Check the \
+         cluster addresses of both nodes"
     )]
     OtherNode {
         /// The one that was dialled.

@@ -40,7 +40,7 @@ impl Credentials {
     /// They do not belong together.
     pub fn new(certificate: NodeCertificate, key: NodeKey, ca: CaCertificate) -> Result<Self, PkiError> {
         if certificate.key_sha256() != key.sha256() {
-            let (key, certificate) = ("the key in node.pem", "the certificate in the same file");
+            let (key, certificate) = ("the key in node.pem", "the certificate in node.pem");
             return Err(PkiError::Mismatch { key, certificate });
         }
         match certificate.cluster() == ca.cluster() {
@@ -118,17 +118,18 @@ impl SeenCa {
     /// The certificate that was shown is good at another time than this node's clock says: both times, and what to do.
     pub fn clocks_differ(&self) -> Option<String> {
         let (good, now_unix_s) = match self.0.get()?.as_ref().err()? {
-            PeerError::NotYetValid { node, not_before_unix_s, now_unix_s } => {
-                (format!("node {node} is not valid until {}", date(*not_before_unix_s)), now_unix_s)
-            }
+            PeerError::NotYetValid { node, not_before_unix_s, now_unix_s } => (
+                format!("the certificate of node {node} is not valid until {}", date(*not_before_unix_s)),
+                now_unix_s,
+            ),
             PeerError::Expired { node, not_after_unix_s, now_unix_s } => {
-                (format!("node {node} expired at {}", date(*not_after_unix_s)), now_unix_s)
+                (format!("the certificate of node {node} expired at {}", date(*not_after_unix_s)), now_unix_s)
             }
             _ => return None,
         };
         let now = date(*now_unix_s);
         Some(format!(
-            "the certificate of {good}, and this node's clock says {now}: correct the clock that is wrong \
+            "the clocks disagree: this node's clock says {now}, and {good}. Correct the clock that is wrong \
              and join again"
         ))
     }

@@ -101,8 +101,8 @@ pub(crate) enum MessageError {
     #[error("the message length of {bytes} bytes exceeds the limit of {limit}")]
     TooLong { bytes: usize, limit: usize },
     #[error(
-        "invalid number of replication streams ({0}): a firewall node must have one stream per worker \
-        (within the limit on workers), and a witness must have no streams"
+        "the peer announced an invalid number of replication streams ({0}): a firewall node must have 1 to \
+         64 streams (one per worker), and a witness must have none"
     )]
     Streams(u16),
     #[error("the list of heartbeat addresses is empty, too long or contains an unusable address")]

@@ -242,9 +242,9 @@ pub(super) fn bind(listening: &[SocketAddr]) -> std::io::Result<Vec<UdpSocket>> 
                 let (socket, bound) = endpoint::bind_early(SocketAddr::new(address.ip(), 0))?;
                 let port = bound.port();
                 tracing::warn!(
-                    "heartbeats use UDP port {port}, because their usual port (one above the port of \
-                     {address}) is not available. Check that packet filters between the nodes allow port \
-                     {port}"
+                    "the usual heartbeat port (cluster port + 1) is not available for cluster address \
+                     {address}. Heartbeats use UDP port {port} instead: check that packet filters between \
+                     the nodes allow this port"
                 );
                 socket
             }

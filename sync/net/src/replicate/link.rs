@@ -124,7 +124,10 @@ impl LinkEnd {
             LinkEnd::Closed(why) => (Close::Done, why.clone()),
             LinkEnd::Violation(why) => (Close::Violation, why.clone()),
             LinkEnd::Replaced(_) => (Close::Replaced, "replaced by a newer connection".to_owned()),
-            LinkEnd::Unwanted => (Close::Refused, "no free slot for another replication peer".to_owned()),
+            LinkEnd::Unwanted => (
+                Close::Refused,
+                "replication was refused: a node has reached its limit of replication peers".to_owned(),
+            ),
             LinkEnd::Gone => (Close::Removed, "the node is no longer a member of the cluster".to_owned()),
         }
     }
@@ -224,7 +227,11 @@ async fn link(
         status.heartbeats.clone_from(&theirs.greeting.heartbeats);
     }
     count(&peer.counters.links);
-    tracing::info!("the replication link to node {} (boot number {}) is up", it.node, it.boot);
+    tracing::info!(
+        "the replication link to node {} is up (ID of the peer's daemon instance: {})",
+        it.node,
+        it.boot
+    );
     let mut tasks = JoinSet::new();
     let (out, inbound, counters) = (&own.connection, &theirs.connection, &peer.counters);
     tasks.spawn(stream::read_records(inbound.clone(), intakes.streams, counters.clone()));

@@ -73,7 +73,7 @@ async fn let_in(exchange: &ExchangeShared, id: NodeId, connection: &Connection) 
     let mut caller = greet::hear_hello(shared, id, connection).await?;
     let greeting = Greeting::read(&mut caller.receive, exchange.role(id)).await?;
     let peer = exchange.peer(id).ok_or(CallerError::Other(
-        "the connecting node is not a replication or heartbeat peer of the receiving node",
+        "the replication connection was refused, because it came from a node that is not a known peer",
     ))?;
     limit_sync(connection, greeting.streams);
     // Before the answer: the first heartbeat may come right after it.

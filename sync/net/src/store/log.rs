@@ -108,8 +108,8 @@ impl StoredLog {
         if hard.term < was.term || hard.commit < was.commit || hard.commit > change.last.0 {
             let (term, commit, last) = (hard.term, hard.commit, change.last.0);
             return Err(nonsense(format!(
-                "term {term} and commit index {commit} conflict with the stored state (the Raft log ends at index \
-                 {last})"
+                "cannot save Raft term {term} and commit index {commit}. Neither value may decrease, and \
+                 the commit index may not exceed the last Raft log index ({last})"
             )));
         }
         change.durable |= hard.term != was.term || hard.vote != was.vote;

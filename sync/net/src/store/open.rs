@@ -38,7 +38,7 @@ impl RaftStore {
                 "cannot create a new Raft store in a file that is not empty".to_owned(),
             ));
         }
-        below.found(id).map_err(io("create the store"))?;
+        below.found(id).map_err(io("create the Raft store"))?;
         let db = open_redb(&below, CACHE, false)?;
         let store = RaftStore { db: Some(db), id, log: StoredLog::default(), mark: Mark::default(), below };
         guarded(&store.below, || store.first_transaction().map_err(|e| redb_error(&store.below, e)))?;
@@ -115,8 +115,8 @@ fn check(
     }
     if state.seq < mark.seq {
         return corrupt(format!(
-            "the file contains transactions up to {}, but transaction {} had been completed. Either the latest \
-             transaction is corrupt, or the file was replaced with an older copy",
+            "data is missing: the file ends at transaction {}, although transaction {} had been completed. \
+             Either the latest transaction is corrupt, or the file was replaced with an older copy",
             state.seq, mark.seq
         ));
     }
@@ -133,8 +133,9 @@ fn check(
     if log.last() != state.last || commit > state.last.0 || commit < log.snapshot.index {
         let (index, term) = log.last();
         return corrupt(format!(
-            "the Raft log ends at entry {index} (term {term}), which contradicts the saved Raft state: last \
-             entry written {} (term {}), last entry committed {commit}",
+            "the Raft log does not match the saved Raft state. The Raft log ends at entry {index} (term \
+             {term}). According to the saved state, it ends at entry {} (term {}) and is committed up to \
+             entry {commit}",
             state.last.0, state.last.1
         ));
     }

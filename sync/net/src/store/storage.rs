@@ -89,15 +89,15 @@ impl GuardedStorage {
         header[16..32].copy_from_slice(&id.0);
         let sum = crc32c::crc32c(&header[..32]);
         header[32..36].copy_from_slice(&sum.to_le_bytes());
-        self.at("allocate space for the store", |s| s.set_len(HEADER))?;
-        self.at("write the store's header", |s| s.write(0, &header))
+        self.at("allocate space for the Raft store", |s| s.set_len(HEADER))?;
+        self.at("write the Raft store's header", |s| s.write(0, &header))
     }
 
     /// Reads the header.
     pub(super) fn read_header(&self) -> Result<(StoreId, Mark), StoreError> {
         let mut header = [0; HEADER as usize];
-        let read = self.at("read the store's header", |s| s.read(0, &mut header));
-        read.map_err(|e| self.fail(classify("read the store's header", &e)))?;
+        let read = self.at("read the Raft store's header", |s| s.read(0, &mut header));
+        read.map_err(|e| self.fail(classify("read the Raft store's header", &e)))?;
         let sum = crc32c::crc32c(&header[..32]).to_le_bytes();
         if header[..16] != *MAGIC || header[32..36] != sum {
             let text = "the file is not a Tidegate Raft store, or its header is damaged";
@@ -115,12 +115,12 @@ impl GuardedStorage {
     /// Writes a mark, in turn to one of two places.
     pub(super) fn write_mark(&self, id: StoreId, mark: &Mark) -> Result<(), Error> {
         let at = MARKS[(mark.count % 2) as usize];
-        self.at("write the store's commit marker", |s| s.write(at, &seal_mark(id, mark)))
+        self.at("write the Raft store's commit marker", |s| s.write(at, &seal_mark(id, mark)))
     }
 
     /// Everything written so far is on the medium.
     pub(super) fn sync(&self) -> Result<(), Error> {
-        self.at("sync the store", |s| s.sync_data())
+        self.at("sync the Raft store", |s| s.sync_data())
     }
 }
 
@@ -159,11 +159,11 @@ impl StorageBackend for GuardedStorage {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), Error> {
-        self.at("read the store", |s| s.read(beyond(offset)?, out))
+        self.at("read the Raft store", |s| s.read(beyond(offset)?, out))
     }
 
     fn set_len(&self, len: u64) -> Result<(), Error> {
-        self.at("resize the store", |s| s.set_len(beyond(len)?))
+        self.at("resize the Raft store", |s| s.set_len(beyond(len)?))
     }
 
     fn sync_data(&self) -> Result<(), Error> {
@@ -171,7 +171,7 @@ impl StorageBackend for GuardedStorage {
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> Result<(), Error> {
-        self.at("write the store", |s| s.write(beyond(offset)?, data))
+        self.at("write the Raft store", |s| s.write(beyond(offset)?, data))
     }
 
     fn close(&self) -> Result<(), Error> {

@@ -127,7 +127,10 @@ pub enum BatchReadError {
     #[error("received {0} session idle-time queries in one request; the limit is {QUESTIONS_MAX}")]
     Questions(usize),
     /// A name's kind or number is beyond what any node has.
-    #[error("received a replicated policy object name with an invalid type ({kind}) or number ({number})")]
+    #[error(
+        "the peer sent the name of a policy object, but the object's type ({kind}) or number \
+        ({number}) is out of range"
+    )]
     Name {
         /// Kind of the name.
         kind: u8,
