@@ -58,8 +58,8 @@ impl ListStore {
         };
         let own = own.map_err(|why| {
             let help =
-                "restore the file from a backup, or remove the file and lose the address lists and blocked \
-                 addresses stored in it";
+                "restore the file from a backup, or delete it. If you delete it, the address lists and \
+                 blocked addresses in it are lost";
             format!("cannot read {}: {why}\n  help: {help}", file.display())
         })?;
         let known = Mutex::new(Known { own, ..Known::default() });

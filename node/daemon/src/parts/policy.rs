@@ -65,7 +65,7 @@ impl PolicyInForce {
         let empty: Vec<&str> = zones.filter(|zone| !ports.iter().any(|port| port.zone == *zone)).collect();
         let says = || {
             format!(
-                "this node has no interface in {}, so the corresponding rules match no traffic on this node",
+                "this node has no interface in {0}, so rules for {0} match no traffic on this node",
                 zone_list(&empty)
             )
         };
@@ -105,9 +105,9 @@ pub(crate) enum LoadError {
     Agreed(String),
     /// Who is connected to the node itself could not come again.
     #[error(
-        "the new policy would prevent these clients from reconnecting: {0}; the active policy \
-         is unchanged\n  help: add the service to the zone's `services`, or pass `--yes` if this is \
-         intended"
+        "the new policy would lock out clients that are connected now: {0}. The active policy is \
+         unchanged\n  help: allow each listed port in its zone's `services`, or pass `--yes` if the lockout \
+         is intended"
     )]
     LocksOut(String),
     /// The file cannot be read.
@@ -119,7 +119,7 @@ pub(crate) enum LoadError {
         source: std::io::Error,
     },
     /// The file has errors.
-    #[error("the policy {from} has errors; the active policy is unchanged")]
+    #[error("the new policy ({from}) has errors; the active policy is unchanged")]
     Invalid {
         /// The file, or which revision.
         from: String,

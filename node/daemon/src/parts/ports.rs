@@ -245,8 +245,8 @@ impl PortKeeper {
             beyond => self.troubles.note(
                 ADDRESSES,
                 format!(
-                    "this machine has too many local addresses ({beyond} over the limit of \
-                     {LOCAL_ADDRESSES_MAX} per address family); packets to the excess addresses are dropped"
+                    "this machine has too many local IP addresses: the limit is {LOCAL_ADDRESSES_MAX} per \
+                     address family. Packets to the excess addresses ({beyond} in total) are dropped"
                 ),
             ),
         }
@@ -280,7 +280,10 @@ impl PortKeeper {
                 self.replies.set_ports_of_programs(udp_ports());
             }
             Err(error) => {
-                tracing::error!(%error, "cannot configure the XDP program for NAT to interface addresses");
+                tracing::error!(
+                    %error,
+                    "cannot update the XDP program for NAT rules that use an interface's own address"
+                );
             }
         }
         shares == self.shares_local
@@ -323,7 +326,7 @@ impl PortKeeper {
             tracing::info!(
                 port = id.0,
                 ifindex = before.open,
-                "port closed: its interface is gone, so Tidegate no longer forwards on it"
+                "an interface was removed or replaced; Tidegate has detached from it"
             );
             self.note(id, PortRuntime::default());
         }

@@ -13,9 +13,9 @@ const MEMLOCK_BYTES_MIN: u64 = 256 << 20;
 /// Capabilities are missing.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
-    "missing {}: the dataplane cannot open AF_XDP sockets\n  help: run as root, or give the service \
-     AmbientCapabilities=CAP_NET_ADMIN CAP_NET_RAW CAP_SYS_ADMIN CAP_IPC_LOCK (containers: cap_add \
-     NET_ADMIN, NET_RAW, SYS_ADMIN, IPC_LOCK)",
+    "cannot open AF_XDP sockets: the daemon is missing Linux capabilities ({})\n  help: run as root, or set \
+     `AmbientCapabilities=CAP_NET_ADMIN CAP_NET_RAW CAP_SYS_ADMIN CAP_IPC_LOCK` in the systemd unit. In a \
+     container, add NET_ADMIN, NET_RAW, SYS_ADMIN and IPC_LOCK to `cap_add`",
     .0.join(", ")
 )]
 pub(crate) struct Missing(pub Vec<String>);

@@ -120,7 +120,7 @@ fn policy_failure(error: LoadError) -> VerbFailure {
     if let LoadError::Invalid { from, text, findings } = &error {
         message = tidegate_policy::diagnostic::render(findings, Some(&hide_in_lines(text)));
         message.push_str(&format!(
-            "the policy {from} has errors, and no other policy is active: no traffic is forwarded"
+            "no traffic is forwarded: the policy ({from}) has errors, and no other policy is active"
         ));
     } else {
         message.push_str(&error.to_string());
@@ -146,8 +146,9 @@ async fn member_or_policy(
     {
         if cluster.role() != config.role {
             return Err(VerbFailure::usage(format!(
-                "the cluster directory {0} belongs to a {1}, but the configuration has role = \
-                 \"{2}\"\n  help: set `role` under [node] to \"{1}\", or use a different `cluster.directory`",
+                "role mismatch: the cluster directory {0} was created with the role \"{1}\", but the \
+                 configuration has role = \"{2}\"\n  help: set `role` under [node] to \"{1}\", or use a \
+                 different `cluster.directory`",
                 directory.display(),
                 cluster.role().name(),
                 config.role.name()

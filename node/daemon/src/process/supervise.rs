@@ -30,8 +30,7 @@ pub(crate) async fn workers(node: Arc<Node>) {
                     (true, false) => {
                         tracing::error!(
                             worker,
-                            "a worker is not responding; traffic of the firewall sessions that it handles \
-                             is not being processed"
+                            "a worker is not responding; its share of the traffic is not being processed"
                         )
                     }
                     (false, true) => tracing::info!(worker, "the worker is responding again"),

@@ -24,7 +24,7 @@ pub(crate) const DECLARED: &[Declared] = &[
         "1 if the cluster is redundant: it survives the loss of any one member (see `tidegate status`)",
     ),
     ("policy_revision", Gauge, "Revision of the active policy; 0 if there is none"),
-    ("cluster_member", Gauge, "1 if this node is a current member of a cluster"),
+    ("cluster_member", Gauge, "1 if this node is a cluster member, otherwise 0"),
     (
         "cluster_generation",
         Gauge,
@@ -56,18 +56,14 @@ pub(crate) const DECLARED: &[Declared] = &[
     (
         "sync_asking_sessions",
         Gauge,
-        "Idle sessions that cannot expire until the peers confirm that they have seen no traffic either",
+        "Idle sessions that will expire once the peers confirm that the sessions are idle there too",
     ),
     (
         "sync_parked_packets",
         Gauge,
         "Packets that are queued until their session has been replicated from a peer",
     ),
-    (
-        "sync_held_packets",
-        Gauge,
-        "Packets that are queued until the peers acknowledge the new session that the packets belong to",
-    ),
+    ("sync_held_packets", Gauge, "Packets of new sessions, queued until the peers acknowledge the session"),
     ("sync_engine_total", Counter, "Internal replication counters, by event"),
     ("sync_peer_connected", Gauge, "1 if the replication connection to the peer is up"),
     ("sync_peer_alive", Gauge, "1 if this node considers the peer alive"),
@@ -105,8 +101,8 @@ pub(crate) const DECLARED: &[Declared] = &[
     (
         "cluster_hellos_refused_total",
         Counter,
-        "Peer connections rejected, for example for a mismatch in version, membership, cluster generation or \
-         Raft store",
+        "Peer connections that this node rejected, for example because the peer runs an incompatible \
+         version or is not a cluster member",
     ),
     ("cluster_joins_refused_total", Counter, "Rejected join requests"),
     ("cluster_messages_refused_total", Counter, "Malformed or oversized messages received from peers"),
@@ -162,14 +158,14 @@ pub(crate) const DECLARED: &[Declared] = &[
     (
         "gateway_tunnels",
         Gauge,
-        "Current VPN tunnels and logins. Label values: short_lived = tunnels being set up, cached = active \
-         client logins, dormant = idle client logins",
+        "Current number of VPN tunnels being set up (state `short_lived`), active client logins (state \
+         `cached`) and idle client logins (state `dormant`)",
     ),
     (
         "gateway_tunnels_total",
         Counter,
-        "Cumulative VPN tunnels and logins. Label values: short_lived = tunnels being set up, cached = \
-         active client logins, dormant = idle client logins",
+        "Running total of VPN tunnel setups (state `short_lived`), active client logins (state `cached`) \
+         and idle client logins (state `dormant`)",
     ),
     ("gateway_authentications_total", Counter, "Client authentication attempts, by method and result"),
     ("gateway_tokens_refused_total", Counter, "Rejected reconnect tokens, by reason"),
@@ -189,8 +185,8 @@ pub(crate) const DECLARED: &[Declared] = &[
     (
         "sessions_never_capped_total",
         Counter,
-        "Sessions that were configured never to time out but got the maximum timeout, because the limit on \
-         sessions without a timeout was reached",
+        "Sessions that got a timeout of 32 days instead of the configured `never`, because too many \
+         sessions already had no timeout",
     ),
     ("forwarded_packets_total", Counter, "Packets forwarded"),
     ("forwarded_bytes_total", Counter, "IP bytes forwarded"),
@@ -209,8 +205,9 @@ pub(crate) const DECLARED: &[Declared] = &[
     (
         "waiting_packets_total",
         Counter,
-        "Packets queued for session replication, by result: park* = waited for a peer to send the session, \
-         setup* = waited for peers to acknowledge a new session",
+        "Packets that had to wait for session replication, by result. Results that start with `park`: the \
+         packet waited for its session to arrive from a peer. Results that start with `setup`: the packet \
+         waited for the peers to acknowledge a new session",
     ),
     ("helper_gates_total", Counter, "Pinholes for FTP data connections, by result: opened, used, unused"),
     (
@@ -221,7 +218,8 @@ pub(crate) const DECLARED: &[Declared] = &[
     (
         "tcp_ignored_segments_total",
         Counter,
-        "TCP segments forwarded without updating the state of their session",
+        "TCP segments that were forwarded but ignored by state tracking, such as a SYN on an established \
+         connection",
     ),
     (
         "tcp_relearned_segments_total",
@@ -296,8 +294,8 @@ pub(crate) const DECLARED: &[Declared] = &[
     (
         "worker_transmit_for_others_total",
         Counter,
-        "Frames that this worker transmitted on behalf of workers without their own transmit queue on the \
-         interface",
+        "Frames that this worker sent for other workers, because those workers have no transmit queue on \
+         the egress interface",
     ),
     ("handovers_received_total", Counter, "Packets received from another worker"),
     ("handovers_refused_total", Counter, "Packets dropped because the queue to another worker was full"),
@@ -311,14 +309,15 @@ pub(crate) const DECLARED: &[Declared] = &[
     (
         "port_kernel_events_total",
         Counter,
-        "Events that the kernel and the XDP program counted on the interface, by cause",
+        "Kernel and XDP counters of the interface, by cause: for example, packets passed to the kernel, or \
+         dropped because a ring was full",
     ),
     ("wall_kernel_forwarding_off", Gauge, "1 if kernel forwarding is disabled on all interfaces"),
     (
         "wall_settings_wrong",
         Gauge,
-        "Number of kernel settings that the daemon cannot set to the value required for fail-closed \
-         protection",
+        "Number of kernel settings that are wrong for fail-closed protection and that the daemon cannot \
+         correct",
     ),
     (
         "wall_settings_repaired_total",

@@ -48,9 +48,9 @@ pub(super) fn check_preconditions(scene: &Scene) -> Result<(), String> {
             REACTION_MS + node.table.capacity / u64::from(node.workers_started).max(1) / SLOTS_PER_MS;
         if scene.dummy_ageing_window_ms < needed_ms {
             return Err(format!(
-                "with this policy, the drill's dummy sessions (UDP port 9) would not age out early enough. \
-                 Aggressive ageing shortens their timeout by {} s, but the drill on {} needs a reduction \
-                 of at least {} s\n  help: raise `early_ageout` under [aging], and make the UDP timeout \
+                "aggressive ageing would not remove the drill's dummy sessions (UDP port 9) early enough. \
+                 With this policy, it removes them {} s before their normal timeout. On node {}, the drill \
+                 needs at least {} s\n  help: raise `early_ageout` under [aging], and make the UDP timeout \
                  longer than `early_ageout` (do not use `never`)",
                 scene.dummy_ageing_window_ms.div_ceil(1_000),
                 node.node,
@@ -91,7 +91,7 @@ pub(super) fn evaluate(before: &Scene, result: &FloodResult) -> Result<String, S
         }
         if node.status.table.occupancy_percent >= f64::from(before.low_watermark) {
             return Err(format!(
-                "a session table on {name} that was still {:.0} % full",
+                "the session table on node {name} was still {:.0} % full",
                 node.status.table.occupancy_percent
             ));
         }
@@ -104,12 +104,13 @@ pub(super) fn evaluate(before: &Scene, result: &FloodResult) -> Result<String, S
     match aged_out {
         Some(count) if count < least => Err(format!("only {count} sessions aged out")),
         Some(count) => Ok(format!(
-            "{count} sessions aged out in epoch {epoch} of aggressive ageing; the flooded session table \
-             fell below the low watermark after {took_ms} ms"
+            "{count} sessions aged out early, and the flooded session table fell below the low watermark \
+             after {took_ms} ms (ageing epoch {epoch})"
         )),
         None => Ok(format!(
-            "the flooded session table below the low watermark after {took_ms} ms, in ageing epoch {epoch} \
-             (the number of aged-out sessions is unknown, because a node runs an older release)"
+            "aggressive ageing brought the flooded session table below the low watermark in {took_ms} ms \
+             (ageing epoch {epoch}). The number of removed sessions is unknown, because a node runs an \
+             older release"
         )),
     }
 }

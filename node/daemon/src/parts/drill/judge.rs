@@ -195,8 +195,7 @@ fn holder(promise: &Promise, it: &Measured) -> Option<DrillCheck> {
         None => "no takeover".to_owned(),
         Some(last) => {
             let event = others.unwrap_or(last);
-            let took =
-                event.took_ms.map_or(String::new(), |ms| format!(" after {ms} ms without an active node"));
+            let took = event.took_ms.map_or(String::new(), |ms| format!(" (no node was active for {ms} ms)"));
             format!("a takeover by {}{took}", event.node)
         }
     };
@@ -266,9 +265,9 @@ fn ageing(promise: &Promise, it: &Measured) -> Option<DrillCheck> {
     }
     let found: Result<String, String> = match &it.flood {
         Some(result) => flood::evaluate(&it.before, result),
-        None => Err("no complete period of aggressive ageing within the time limit".to_owned()),
+        None => Err("aggressive ageing did not start and finish within the time limit".to_owned()),
     };
-    let expected: &str = "all session tables below the low watermark after one period of aggressive ageing";
+    let expected: &str = "one run of aggressive ageing to bring all session tables below the low watermark";
     Some(check("ageing", found.is_ok(), expected, found.unwrap_or_else(|why| why)))
 }
 

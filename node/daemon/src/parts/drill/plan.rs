@@ -185,8 +185,9 @@ fn may(drill: &Drill, scene: &Scene, hurt: &[&NodeLook]) -> Result<(), String> {
         && let Some(pending) = policies.find_map(|it| it.pending.as_ref())
     {
         return Err(format!(
-            "policy revision {} is awaiting confirmation, and the drill would make it permanent\n  help: \
-             run `tidegate policy confirm` or wait for the automatic rollback",
+            "policy revision {} is awaiting confirmation. This drill changes the policy, and that change \
+             would make the unconfirmed revision permanent\n  help: run `tidegate policy confirm` or wait \
+             for the automatic rollback",
             pending.revision
         ));
     }

@@ -47,7 +47,7 @@ pub fn hold_parent(ms: u64) -> Result<(), VerbFailure> {
     let failed = |e: rustix::io::Errno| VerbFailure::error(format!("cannot pause or resume the daemon: {e}"));
     let parent = getppid().filter(|pid| *pid != Pid::INIT);
     let parent =
-        parent.ok_or_else(|| VerbFailure::error("cannot pause the daemon: the parent process has exited"))?;
+        parent.ok_or_else(|| VerbFailure::error("cannot pause the daemon: the daemon has already exited"))?;
     // Its answer to who asked leaves first.
     std::thread::sleep(super::LAST_WORDS);
     kill_process(parent, Signal::STOP).map_err(failed)?;

@@ -61,7 +61,7 @@ impl CertificateGroups {
             roots.add(certificate.clone()).map_err(|e| e.to_string())?;
         }
         if roots.is_empty() {
-            return Err("the CA certificate is listed as revoked in `crl`".to_owned());
+            return Err("the authentication group's CA certificate is listed as revoked in `crl`".to_owned());
         }
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build();

@@ -130,8 +130,10 @@ impl Gateway {
 
     fn learn(&self, record: FederationRecord) {
         let ended = lock(&self.federations).learn(record, self.started.reading());
-        self.tunnels
-            .close(ended, "the VPN session has ended, or its tunnel address was assigned to another client");
+        self.tunnels.close(
+            ended,
+            "the VPN session has ended or another client now has its address; authenticate again",
+        );
         self.tell_others();
     }
 

@@ -229,7 +229,7 @@ impl Gateway {
             tracing::warn!(
                 user = identity.user,
                 group = identity.group,
-                "refused a tunnel to an authenticated client: {why}"
+                "a client authenticated successfully, but the gateway refused its tunnel: {why}"
             );
             match why {
                 NoEntry::Withdrawn => Refusal::Unauthorized,

@@ -225,12 +225,19 @@ async fn exchange(
 
 fn judge(settings: &GatewaySettings, server: &RadiusServer, answer: Answer) -> Verdict {
     let why = match answer {
-        Answer::Rejected => "rejected the login, or the credentials are too long for RADIUS".to_owned(),
-        Answer::Challenge => "sent an Access-Challenge, which is not supported".to_owned(),
+        Answer::Rejected => format!(
+            "the RADIUS server {} rejected the login, or the credentials are too long for RADIUS",
+            server.address
+        ),
+        Answer::Challenge => format!(
+            "the RADIUS server {} sent an Access-Challenge, but Tidegate does not support challenges",
+            server.address
+        ),
         Answer::OtherService(number) => {
             format!(
-                "returned Service-Type {number}, which does not permit a tunnel; configure the server to \
-                 return Framed-User or no Service-Type"
+                "the RADIUS server {} returned Service-Type {number}, which does not permit a tunnel; \
+                 configure the server to return Framed-User or no Service-Type",
+                server.address
             )
         }
         Answer::Accepted(names, grant) => {
@@ -239,13 +246,15 @@ fn judge(settings: &GatewaySettings, server: &RadiusServer, answer: Answer) -> V
             match named.or_else(own) {
                 Some(group) => return Verdict::Accepted(group.name.to_string(), grant),
                 None => format!(
-                    "did not name a known [[auth_group]] in its Class or Filter-Id attributes (received \
-                     {names:?}); to use a default group, set `group` in the server's [[radius]] section"
+                    "the RADIUS server {} accepted the login, but its Class and Filter-Id attributes name \
+                     no known [[auth_group]] (received {names:?}). To use a default group, set `group` in \
+                     the server's [[radius]] section",
+                    server.address
                 ),
             }
         }
     };
-    Verdict::Rejected(format!("the RADIUS server {} {why}", server.address))
+    Verdict::Rejected(why)
 }
 
 #[cfg(test)]

@@ -122,8 +122,8 @@ pub(crate) fn degraded(core: &NodeCore, it: &Redundancy) -> Vec<String> {
             missing.join(", ")
         )),
         Right::No if shown.holds_unheard() => why.push(format!(
-            "this node receives no heartbeats from {} and has no majority; it remains active because it \
-             has detected no other node using the virtual addresses",
+            "this node has no majority, because it receives no heartbeats from {}. It stays active, because \
+             it has detected no other node using the virtual addresses",
             missing.join(", ")
         )),
         Right::No if !missing.is_empty() => why.push(format!(

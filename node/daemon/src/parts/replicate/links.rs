@@ -33,8 +33,8 @@ impl LinkObserver for LinkHandler {
             tracing::error!(
                 senders = senders.len(),
                 workers,
-                "cannot replicate sessions to a peer: the replication connection does not have exactly one \
-                 stream per worker"
+                "cannot replicate sessions to a peer: the number of replication streams does not match the \
+                 number of workers on this node"
             );
             return None;
         }

@@ -31,13 +31,14 @@ impl Replication {
         match made {
             Ok(()) => {
                 tracing::info!(
-                    "freed internal table entries for policy names and timeouts that are no longer in use"
+                    "made space for the next policy by removing unused names and timeouts of earlier \
+                     policies"
                 )
             }
             Err(why) => {
                 tracing::warn!(
-                    "cannot free internal table entries for policy names and timeouts that are no longer \
-                     in use, so there may be no space for the next policy: {why}"
+                    "cannot remove the unused names and timeouts of earlier policies: {why}. The next \
+                     policy may fail to load for lack of space"
                 )
             }
         }

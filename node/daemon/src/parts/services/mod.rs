@@ -231,8 +231,9 @@ impl Keeper {
         match OwnedTable::load(rules).await {
             Ok(owned) => self.owned = Some(owned),
             Err(why) => tracing::warn!(
-                "cannot create an nftables table that is protected from other programs: {why}. If a \
-                 program flushes the ruleset, all services on this node will be exposed for a few seconds"
+                "cannot protect Tidegate's nftables table against changes by other programs: {why}. If \
+                 another program flushes the nftables ruleset, all services on this node are exposed for a \
+                 few seconds, until Tidegate reloads the table"
             ),
         }
     }
