@@ -144,9 +144,9 @@ impl Node {
             Ok(in_force) => {
                 self.enforce(&in_force, false).await;
                 let why = format!(
-                    "policy revision {revision} was not confirmed in time and was rolled back; the \
-                     previous policy stays active until you run `tidegate policy reload` or restart the \
-                     daemon"
+                    "policy revision {revision} was not confirmed in time and was rolled back. The policy \
+                     file was not rolled back: `tidegate policy reload` or a daemon restart will load it \
+                     again"
                 );
                 self.troubles.note(UNCONFIRMED, why);
             }

@@ -90,7 +90,7 @@ fn known_to_all(cluster: &Cluster, newest: Option<&NewerKey>) -> Result<(), ApiE
     let older = older_members(cluster, Format(key.format));
     let (who, help) = match older.is_empty() {
         true => (
-            "all members support the new version, but the cluster has not switched to it yet".to_owned(),
+            "all members support the required version, but the cluster has not switched to it yet".to_owned(),
             "apply the policy again in a moment",
         ),
         false => (
@@ -99,8 +99,9 @@ fn known_to_all(cluster: &Cluster, newest: Option<&NewerKey>) -> Result<(), ApiE
         ),
     };
     Err(ApiError::gate(format!(
-        "line {}: {} needs cluster format {}, but the cluster format version is \
-         still {agreed}; {who}; nothing was changed\n  \
+        "line {}: {} needs cluster format version {}, but the cluster still uses version {agreed}; nothing \
+         was changed\n  \
+         {who}\n  \
          help: {help}",
         key.line, key.name, key.format
     )))
@@ -288,8 +289,10 @@ fn confirm_here(node: &Node, revision: Option<u32>) -> Answer<PolicyApplied> {
     let kept = node.trial.end(revision).and_then(|_| node.core.policy.current());
     let kept = kept.ok_or_else(|| {
         ApiError::conflict(
-            "no matching revision is awaiting confirmation\n  help: if your revision was already rolled \
-             back, `tidegate policy reload` loads the policy file again",
+            "nothing to confirm: either no revision is awaiting confirmation, or you named a different \
+             revision\n  \
+             help: if your revision was already rolled back, `tidegate policy reload` loads the policy file \
+             again",
         )
     })?;
     node.core.delivery.confirm();

@@ -123,10 +123,10 @@ pub(super) async fn init(node: Arc<Node>, asker: Operator, request: InitRequest)
     let cluster = name("cluster", &cluster)?;
     if node.trial.note().is_some() {
         return Err(ApiError::gate(
-            "the active policy is awaiting confirmation, and creating a cluster would make that policy \
-             permanent; nothing was changed\n  \
-             help: run `tidegate policy confirm` or wait for the automatic rollback, then run `cluster \
-             init` again",
+            "cannot create a cluster while the active policy is awaiting confirmation; nothing was \
+             changed\n  \
+             help: run `tidegate policy confirm` or wait for the automatic rollback, then run `tidegate \
+             cluster init` again",
         ));
     }
     let forming = forming(&node, own.as_deref(), &addresses, asker)?;

@@ -80,8 +80,8 @@ pub(super) async fn clear(
     let names_some = wanted.id.is_some() || wanted.user.is_some();
     if [wanted.all, names_some, wanted.peer.is_some()].iter().filter(|is_given| **is_given).count() != 1 {
         return Err(ApiError::usage(
-            "select the VPN sessions to clear with exactly one of these: `--id` and/or `--user`; `--peer`; \
-             `--all`",
+            "select the VPN sessions to clear with `--id`, `--user`, `--peer` or `--all`\n  \
+             help: only `--id` and `--user` can be combined",
         ));
     }
     let policy = node.core.policy.current();

@@ -205,7 +205,7 @@ fn worse(node: &Node, name: &str, places: &[KnownHolder]) -> Option<(String, boo
 
 /// Waits until a planned move would lose nothing.
 async fn may_take(node: &Node, to: u16, name: &str, places: &[KnownHolder]) -> Result<(), ApiError> {
-    let force = "\n  help: `tidegate cluster failover` forces the move";
+    let force = "\n  help: to move the virtual addresses anyway, run `tidegate cluster failover`";
     let no = |why: String| Err(ApiError::gate(format!("nothing was moved: {why}{force}")));
     let shown = node.redundancy.shown().borrow().clone();
     for KnownHolder { group, holder } in places {
@@ -291,7 +291,7 @@ pub(super) async fn reset(node: Arc<Node>, request: ResetRequest) -> Answer<Grou
     for place in meant(&node, Some(group))? {
         let Some(holder) = place.holder else {
             return Err(ApiError::conflict(format!(
-                "group {group} has no active node, so there is nothing to reset"
+                "cannot reset redundancy group {group}: it has no active node"
             )));
         };
         pass_on(&node, holder, GroupWish::Reset { group }).await?;

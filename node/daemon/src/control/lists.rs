@@ -175,7 +175,7 @@ fn spare_members(node: &Node, prefix: IpNet) -> Result<(), ApiError> {
         state.members.values().flat_map(|member| member.addresses.iter().map(move |it| (member, it.ip())));
     match addresses.find(|(_, address)| prefix.contains(address)) {
         Some((member, address)) => Err(ApiError::usage(format!(
-            "{prefix} contains {address}, the cluster address of member {}\n  \
+            "cannot block {prefix}: it contains {address}, the cluster address of member {}\n  \
              help: block a narrower prefix, or remove the member with `tidegate cluster remove`",
             member.name
         ))),
@@ -193,9 +193,9 @@ async fn spare_operators(node: &Node, prefix: IpNet) -> Result<(), ApiError> {
     let here = connections::served().into_iter().map(|it| (it.remote.ip(), it.local.port(), node.name()));
     match here.chain(there).find(|(source, ..)| prefix.contains(source) && !source.is_loopback()) {
         Some((source, port, name)) => Err(ApiError::gate(format!(
-            "the block would cut off {source}, which is connected to port {port} on node {name}; nothing was \
-             changed\n  \
-             help: if this is not your own connection, pass --yes to add the block anyway"
+            "the block could lock you out: it covers {source}, which is connected to TCP port {port} on node \
+             {name}; nothing was changed\n  \
+             help: if this is not your own connection, pass `--yes` to add the block anyway"
         ))),
         None => Ok(()),
     }
@@ -242,8 +242,8 @@ async fn change(node: &Node, changes: Vec<ListChange>, by: &str) -> Answer<Block
         (cluster.state().borrow().format, Command::ChangeLists { changes: Vec::new() }.format());
     if format < needed {
         return Err(ApiError::gate(format!(
-            "blocking an address needs cluster format {needed}, but the cluster format version is \
-             still {format}\n  \
+            "blocking an address needs cluster format version {needed}, but the cluster still uses version \
+             {format}\n  \
              help: upgrade all members; until then, deny the address with a [[rule]]"
         )));
     }

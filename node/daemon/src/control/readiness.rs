@@ -22,9 +22,9 @@ pub(super) async fn accept(node: Arc<Node>, request: AcceptRequest) -> Answer<Ac
     };
     if let Some(name) = names.iter().find(|name| !is_one(name)) {
         return Err(ApiError::usage(format!(
-            "`{name}` does not name a configuration difference that can be accepted\n  \
-             help: use the name that `tidegate status` shows: `zone:PORT`, `mtu:PORT`, or `way:ZONE` \
-             (different routes to a zone)"
+            "`{name}` is not a valid name for a configuration difference between nodes\n  \
+             help: use the name that `tidegate status` shows: `zone:PORT` (an interface's zone), `mtu:PORT` \
+             (an interface's MTU) or `way:ZONE` (the route to a zone)"
         )));
     }
     if !names.is_empty() {

@@ -299,8 +299,8 @@ pub(super) async fn show_here(node: Arc<Node>, query: SessionQuery) -> Answer<Se
             Err(ApiError::not_found(format!("there is no session {id}; it may have ended")))
         }
         (None, silent) => Err(ApiError::degraded(format!(
-            "session {id} was not found, but workers {silent:?} did not answer, so the session may still \
-             exist"
+            "session {id} was not found, but it may still exist: some workers did not answer (worker IDs \
+             {silent:?})"
         ))),
     }
 }

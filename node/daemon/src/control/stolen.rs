@@ -76,18 +76,24 @@ async fn still_away(
 fn known_to_it(policy: Option<&PolicyFile>) -> Vec<String> {
     let mut known = Vec::new();
     if let Some(gateway) = policy.and_then(|file| file.gateway.as_ref()) {
-        known.push("the private key of the tunnel gateway: generate a new key and certificate".to_owned());
+        known.push(
+            "the private key of the tunnel gateway was on the stolen node; generate a new key and certificate"
+                .to_owned(),
+        );
         let users = gateway.users.len();
-        let hashes = format!("the password hashes of {users} tunnel gateway users: set new passwords");
+        let hashes = format!(
+            "the password hashes of {users} tunnel gateway users were on the stolen node; set new passwords"
+        );
         known.extend((users > 0).then_some(hashes));
-        let secrets = "the RADIUS secrets: change them on the RADIUS servers and on the remaining nodes";
+        let secrets = "the RADIUS secrets were on the stolen node; change them on the RADIUS servers and on \
+                       the remaining nodes";
         known.extend((!gateway.radius.is_empty()).then(|| secrets.to_owned()));
     }
     if let Some(wireguard) = policy.and_then(|file| file.wireguard.as_ref()) {
         let peers = wireguard.peers.len();
         known.push(format!(
-            "the WireGuard private key and preshared keys: generate new keys, and send new configuration \
-             files to the {peers} peers"
+            "the WireGuard private key and preshared keys were on the stolen node; generate new keys, and \
+             send new configuration files to the {peers} peers"
         ));
     }
     known
@@ -110,8 +116,8 @@ pub(super) async fn remove(
     if state.format < needed {
         let older = older_members(&cluster, needed).join(", ");
         return Err(ApiError::gate(format!(
-            "replacing the cluster CA needs cluster format {needed}, but the cluster format version is \
-             still {}; nothing was changed\n  \
+            "replacing the cluster CA needs cluster format version {needed}, but the cluster still uses \
+             version {}; nothing was changed\n  \
              these members run an older or unknown release: {older}\n  \
              help: upgrade or remove these members, then try again in a moment",
             state.format
@@ -128,10 +134,10 @@ pub(super) async fn remove(
         && let Some(other) = away.iter().find(|member| !expected.contains(&member.node_id))
     {
         return Err(ApiError::conflict(format!(
-            "member {} has also become unreachable, so it would not receive the new cluster CA and would \
-             have to rejoin the cluster; nothing was changed\n  \
-             help: wait until the member is reachable, or run the command again to remove that member as \
-             well",
+            "member {} has also become unreachable since you started this command; nothing was changed\n  \
+             an unreachable member cannot receive the new cluster CA\n  \
+             help: wait until the member is reachable, or run the command again to remove it too (it must \
+             then rejoin the cluster)",
             other.node
         )));
     }
@@ -153,8 +159,8 @@ pub(super) async fn remove(
             cluster.change_ca(&by).await.map_err(|why| {
                 let FormerMember { node: name, node_id } = &removal.node;
                 ApiError::conflict(format!(
-                    "{name} was removed, but anyone who has its copy of the CA key can still issue member \
-                     certificates: {why}\n  \
+                    "member {name} was removed, but replacing the cluster CA failed: {why}\n  \
+                     anyone who has the stolen CA key can still issue member certificates\n  \
                      help: run `tidegate cluster remove --stolen {node_id}` again"
                 ))
             })?;

@@ -300,7 +300,11 @@ async fn deliver_routes(
 }
 
 async fn retry(worker: u16, what: &'static str) {
-    tracing::warn!(worker, what, "a worker did not accept an update; retrying");
+    tracing::warn!(
+        worker,
+        what,
+        "a forwarding worker did not respond to a configuration or state update; retrying"
+    );
     tokio::time::sleep(RETRY_PAUSE).await;
 }
 

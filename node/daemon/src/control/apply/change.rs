@@ -25,8 +25,9 @@ fn revealed(in_force: Option<&str>, file: &str, text: Arc<str>) -> Result<Arc<st
         Ok(Cow::Owned(whole)) => Ok(whole.into()),
         Err(findings) => {
             let message = format!(
-                "{file}: cannot fill in {} of the \"hidden:\" placeholders in this file, because the \
-                 active policy has no matching password hash or key; nothing was changed",
+                "{file}: the active policy has no password hash or key for some \"hidden:\" placeholders in \
+                 this file ({} in total); nothing was changed\n  \
+                 help: replace those placeholders with the real hashes or keys",
                 findings.len()
             );
             Err(ApiError::usage(message).with(findings))

@@ -61,8 +61,9 @@ pub(super) async fn checked_there(
     match found.iter().any(|it| it.severity == Severity::Error) {
         false => Ok(found),
         true => Err(ApiError::gate(format!(
-            "{file}: a redundancy group uses a port that no node has as a [[port]]; nothing was changed\n  \
-             help: correct the port name, or pass --yes if the port will be added later"
+            "{file}: a redundancy group uses an interface that is not configured as a [[port]] on any node; \
+             nothing was changed\n  \
+             help: correct the name, or pass `--yes` if you will add the [[port]] later"
         ))
         .with(found)),
     }
@@ -91,7 +92,7 @@ fn behind_ports(file: &str, prefixes: &[(IpNet, (u32, u32))], nodes: &[NodePorts
         let error = Diagnostic::error_at(
             file,
             *place,
-            format!("{prefix} overlaps the subnet {net} on port `{port}` of {node}"),
+            format!("{prefix} overlaps the subnet {net} on interface `{port}` of node {node}"),
         );
         Some(error.suggest("the networks at the two ends of a tunnel must not overlap".to_owned()))
     };
@@ -111,7 +112,8 @@ fn compare(
     if let (Some(first), false) = (uses.first(), silent.is_empty()) {
         let whys = silent.iter().filter_map(|it| Some(format!("{} ({})", it.node, it.ports.as_ref().err()?)));
         let names = whys.collect::<Vec<_>>().join(", ");
-        let message = format!("cannot check that the redundancy groups' ports exist on these nodes: {names}");
+        let message =
+            format!("cannot check that the redundancy groups' interfaces exist on these nodes: {names}");
         found.push(warning(file, first.place, message));
     }
     let mut named: Vec<&str> = Vec::new();
@@ -156,18 +158,18 @@ fn meant<'p>(port: &str, all: impl Iterator<Item = &'p str> + Clone) -> String {
 fn wrong_there(port: &str, address: IpAddr, ports: &[(String, Vec<IpNet>)]) -> Option<String> {
     if let Some((own, _)) = ports.iter().find(|(_, nets)| nets.iter().any(|net| net.addr() == address)) {
         return Some(format!(
-            "{address} is the node's own address on port `{own}`, so it cannot be a virtual address"
+            "{address} is the node's own address on interface `{own}`, so it cannot be a virtual address"
         ));
     }
     let (_, nets) = ports.iter().find(|(name, _)| name == port)?;
     let is_there = nets.iter().any(|net| net.contains(&address));
     let is_link_local = matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local());
     let there = || match nets.iter().map(ToString::to_string).collect::<Vec<_>>() {
-        none if none.is_empty() => "the port has no address".to_owned(),
+        none if none.is_empty() => "the interface has no address".to_owned(),
         nets => nets.join(", "),
     };
     (!is_there && !is_link_local)
-        .then(|| format!("{address} is not in any subnet of port `{port}` ({})", there()))
+        .then(|| format!("{address} is not in any subnet of interface `{port}` ({})", there()))
 }
 
 fn warning(file: &str, place: (u32, u32), message: String) -> Diagnostic {
@@ -222,7 +224,7 @@ mod tests {
         assert_eq!(
             said(&slip, &silent),
             [
-                "p:4:10: warning: cannot check that the redundancy groups' ports exist on these nodes: \
+                "p:4:10: warning: cannot check that the redundancy groups' interfaces exist on these nodes: \
                  b (no answer)",
                 "p:4:10: warning: there is no port `outsde` on a; did you mean `outside`?"
             ]
@@ -241,9 +243,9 @@ mod tests {
         assert_eq!(
             said(POLICY, &nodes),
             [
-                "p:4:11: warning: a: 10.0.1.1 is the node's own address on port `outside`, so it cannot be \
-                 a virtual address",
-                "p:5:10: warning: b: 10.0.2.1 is not in any subnet of port `inside` (10.0.3.2/24)"
+                "p:4:11: warning: a: 10.0.1.1 is the node's own address on interface `outside`, so it cannot \
+                 be a virtual address",
+                "p:5:10: warning: b: 10.0.2.1 is not in any subnet of interface `inside` (10.0.3.2/24)"
             ]
         );
         let link_local = POLICY.replace("10.0.2.1", "fe80::1");

@@ -216,7 +216,7 @@ async fn policy(node: &Arc<Node>, author: &Author, traces: &mut Traces) -> Resul
         in_force
             .text
             .clone()
-            .ok_or("the drill cannot reapply the active policy, because the policy text is not stored")?,
+            .ok_or("cannot make a test policy change: the active policy's text is no longer stored")?,
     );
     let marked = format!("{}{}", text.trim_end(), policy_marker(author));
     let began = Instant::now();

@@ -45,7 +45,7 @@ impl FloodProgress {
                 look::member_state(node, name).await.map(|it| it.status.table.occupancy_percent);
             if percent.is_some_and(|percent| percent < f64::from(low)) {
                 self.took_ms = self.began.elapsed().as_millis() as u64;
-                return Ok(format!("the session table on {name} is below the low watermark of {low} %"));
+                return Ok(format!("session table usage on {name} fell below the low watermark of {low} %"));
             }
             sleep(LOOK).await;
         }

@@ -20,7 +20,7 @@ const SESSIONS_MAX: usize = 5;
 pub(in crate::control) async fn explain(node: Arc<Node>, query: HostQuery) -> Answer<HostExplained> {
     if query.address.is_unspecified() {
         return Err(ApiError::usage(format!(
-            "{} is not a host address\n  \
+            "{} is the unspecified address; give the address of one host\n  \
              help: `tidegate drops --follow` shows the dropped packets of all hosts",
             query.address
         )));
@@ -105,7 +105,7 @@ fn whereabouts(node: &Node, host: Addr) -> Vec<ExplainStep> {
     let by = if next_hop == host { String::new() } else { format!(", next hop {next_hop}") };
     let zone = match egress.map_or(routes.zone_of(info, host), |egress| egress.zone) {
         Some(zone) => step("zone", node.core.policy.names().zone_name(zone).to_owned(), false),
-        None => step("zone", format!("port {} is not in any zone of the policy", info.name), true),
+        None => step("zone", format!("interface {} is not in any zone of the policy", info.name), true),
     };
     let neighbour = match egress {
         Some(egress) => format!("{next_hop} is at {}", egress.dst_mac),

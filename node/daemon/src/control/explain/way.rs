@@ -99,7 +99,8 @@ impl Way<'_> {
 
     fn follow(&self, tuple: &Tuple, input: Option<PortId>, steps: &mut Steps) -> Result<(), Stopped> {
         if self.routes.is_local(tuple.src) {
-            let says = "a local address: this node's kernel sends the packet, and no policy rule applies";
+            let says = "this node's own address; policy rules do not apply to packets that the node itself \
+                        sends";
             steps.add(SENDER, format!("{} is {says}", tuple.src));
             return Err(steps.ends("local"));
         }
@@ -124,13 +125,12 @@ impl Way<'_> {
         }
         let Hop { port, next_hop, zone, mac } = self.leads_to(&real, input, steps)?;
         let Some(to) = zone.and_then(|zone| self.zone(zone)) else {
-            let says = format!("port {} is not in any zone of the policy", port.name);
+            let says = format!("interface {} is not in any zone of the policy", port.name);
             return Err(steps.drop("zones", says, DropReason::NoZone));
         };
         steps.add("zones", format!("{} -> {}", self.names_zone(from), self.names_zone(to)));
         if self.is_behind {
-            let says = "this node has not activated the cluster's latest policy yet, so only other nodes \
-                accept new flows";
+            let says = "this node refuses new flows until it has activated the cluster's latest policy";
             return Err(steps.drop("policy", says, DropReason::PolicyBehind));
         }
         let judgement = self.judge((&real, real != *tuple), [from, to], steps)?;
@@ -142,7 +142,7 @@ impl Way<'_> {
             None => {
                 steps.missing = Some((port.id, next_hop));
                 let says = format!(
-                    "cannot resolve the MAC address of {next_hop} on port {}: no ARP or NDP reply",
+                    "cannot resolve the MAC address of {next_hop} on interface {}: no ARP or NDP reply",
                     port.name
                 );
                 return Err(steps.drop("neighbour", says, DropReason::NeighbourUnresolved));
@@ -156,7 +156,8 @@ impl Way<'_> {
         let most = self.policy.limits().sessions_per_source;
         if most > 0 && self.of_source >= most {
             let says = format!(
-                "{} already has {} sessions, and `limits.sessions_per_source` is {most}",
+                "source {} has reached its session limit: it has {} sessions, and \
+                 `limits.sessions_per_source` is {most}",
                 tuple.src, self.of_source
             );
             return Err(steps.drop("table", says, DropReason::SourceLimit));
@@ -190,12 +191,12 @@ impl Way<'_> {
         match (port, zone) {
             (Some(port), Some(zone)) => steps.add("comes_in", format!("port {}, zone {zone}", port.name)),
             (Some(port), None) => {
-                steps.add("comes_in", format!("port {}, which is not in any zone of the policy", port.name));
+                steps.add("comes_in", format!("interface {} is not in any zone of the policy", port.name));
             }
             (None, _) => steps.add(
                 "comes_in",
-                "the ingress interface is not configured as a [[port]], so no zone's `services` list \
-                 restricts the traffic",
+                "the ingress interface has no zone because it is not configured as a [[port]]; `services` \
+                 restrictions do not apply",
             ),
         }
         steps.add("route", format!("{} is a local address of this node", tuple.dst));
@@ -264,8 +265,8 @@ impl Way<'_> {
         }
         if !is_ping && self.policy.nat().is_some_and(|nat| nat.gives_out(dst)) {
             let says = says(
-                "no port forwarding rule matches the packet (a late reply to an expired NAT session is \
-                 dropped for the same reason)",
+                "no port forwarding rule matches the packet. If the packet is a reply, its NAT session may \
+                 have expired",
             );
             return steps.drop("translation", says, DropReason::NatMismatch);
         }
@@ -286,7 +287,8 @@ impl Way<'_> {
 
     fn nothing_leads_back(tuple: &Tuple, reason: DropReason, steps: &mut Steps) -> Stopped {
         let says = format!(
-            "no usable route back to {} ({}); specify the ingress interface with --interface",
+            "cannot determine the ingress interface: there is no usable route back to {} ({}); name the \
+             interface with `--interface`",
             tuple.src,
             reason.name()
         );
@@ -321,7 +323,7 @@ impl Way<'_> {
                 Ok((port, zone))
             }
             None => {
-                let says = format!("port {} is not in any zone of the policy", info.name);
+                let says = format!("interface {} is not in any zone of the policy", info.name);
                 Err(steps.drop("comes_in", says, DropReason::NoZone))
             }
         }
@@ -371,7 +373,8 @@ impl Way<'_> {
         }
         if self.routes.is_local(real.dst) {
             let says = format!(
-                "{} is a local address of this node, and cannot be the target of destination NAT",
+                "NAT translates the destination to {}, this node's own address; port forwarding to the node \
+                 itself is not supported",
                 real.dst
             );
             return Err(steps.drop("route", says, DropReason::ForThisNode));

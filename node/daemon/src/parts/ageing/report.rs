@@ -53,7 +53,7 @@ impl Ageing {
     fn silence(&self, member: u16) -> String {
         let is_alive = self.replication.view().is_some_and(|v| v.alive().iter().any(|b| b.node == member));
         let why = if is_alive {
-            "the node is up, but the local node does not receive its heartbeats"
+            "the peer is up, but its heartbeats do not reach this node"
         } else {
             "the node is down"
         };

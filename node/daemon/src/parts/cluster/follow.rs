@@ -141,8 +141,8 @@ impl<'a> ClusterFollower<'a> {
         let Ok(number) = u16::try_from(self.cluster.id().0) else {
             tracing::error!(
                 node = self.cluster.id().0,
-                "this node's cluster node ID is above 65535 and does not fit into firewall session IDs; \
-                 they will contain the node ID from the configuration instead"
+                "this node's ID in the cluster is above 65535, too large to be part of a firewall session \
+                 ID; session IDs will use the node ID from the configuration file instead"
             );
             return tasks;
         };

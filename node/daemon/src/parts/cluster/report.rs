@@ -106,8 +106,8 @@ fn no_leader(health: &Health, state: &ClusterState, found: usize) -> String {
                  cannot reach each other; compare the output of `tidegate cluster status` on all voters"
             .to_owned(),
         false => format!(
-            "this node can connect to {}, but has no inbound connection from {0} yet; if this persists, \
-             run `tidegate cluster status` there to see why",
+            "no inbound connection from {} yet, although outbound connections work. If this persists, run \
+             `tidegate cluster status` on {0}",
             silent.join(" and ")
         ),
     };
@@ -263,8 +263,8 @@ fn behind(s: &ClusterStatus) -> impl Iterator<Item = String> {
         let is_behind = (enforced, member.enforced_sha256.as_ref()) != (agreed, Some(sha256));
         is_behind.then(|| match enforced > agreed {
             true => format!(
-                "{} enforces policy revision {enforced}, but the latest revision known to this member is \
-                 {agreed}; this member may be behind",
+                "this member may be behind: it knows policy revisions only up to {agreed}, but node {} \
+                 already enforces revision {enforced}",
                 member.node
             ),
             false => format!(
@@ -288,9 +288,11 @@ pub(crate) fn not_enforced(s: &ClusterStatus) -> Option<String> {
             "the cluster has no policy yet, so all traffic is denied; run `tidegate policy apply FILE`"
                 .to_owned(),
         ),
-        (None, _) => {
-            Some("the policy has been withdrawn from this node, so all traffic is denied".to_owned())
-        }
+        (None, _) => Some(
+            "this node has no policy and denies all traffic. The node was removed or fenced, or its Raft \
+             store failed; see `tidegate cluster status`"
+                .to_owned(),
+        ),
         (Some(agreed), _)
             if p.enforced_revision != p.agreed_revision || p.enforced_sha256 != p.agreed_sha256 =>
         {

@@ -157,7 +157,7 @@ pub(crate) const DRILLS: [Drill; 15] = [
     Drill {
         name: "table-flood",
         summary: "floods the active node's session table",
-        does: "fills up to 90 % of the session table on {node} with idle dummy sessions",
+        does: "floods the session table on {node} with idle dummy sessions (to at most 90 % full)",
         expects: "aggressive ageing starts and stops on all nodes together; the session table falls \
                   below the low watermark; active connections survive",
         needs: &["fill"],
@@ -166,8 +166,8 @@ pub(crate) const DRILLS: [Drill; 15] = [
     Drill {
         name: "flood-and-kill",
         summary: "floods a standby, then kills the active node",
-        does: "fills up to 90 % of a standby's session table with idle dummy sessions, and kills the daemon \
-               of the active node",
+        does: "floods a standby's session table with idle dummy sessions (to at most 90 % full), then kills \
+               the active node's daemon",
         expects: "the standby takes over, aggressive ageing brings its session table below the low \
                   watermark, and active connections survive",
         needs: &["fill", "exit"],
