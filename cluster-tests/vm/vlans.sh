@@ -80,12 +80,12 @@ if [ $seen = yes ]; then
   # A VLAN that is no port does not pass for the trunk's own frames.
   $node ip link delete trunk.10
   sleep 1
-  check no red 2 "its interface is gone"
+  check no red 2 "an interface was removed or replaced"
 else
   start 3 < <(port grey trunk; port red trunk.10; port blue trunk.20; port green hub1a)
   rules "beside a trunk that hides tags"
   check no grey 2 "the trunk is refused"
-  says "cannot both be ports" tidegate port list -o json
+  says "cannot both be" tidegate port list -o json
   stop
   start 2 < <(port grey trunk; port green hub1a)
   says "VLAN tags are not visible" tidegate status

@@ -57,7 +57,7 @@ expect "e1000e does not" has_modes $b generic copy
 check_traffic
 ip -n node link set $a mtu 3200
 expect "virtio falls back to copy mode" soon has_modes $a native copy
-expect "status says why" status_says "$a uses AF_XDP copy mode because the MTU is above .* might split a frame.*"
+expect "status says why" status_says "$a uses AF_XDP copy mode because the MTU is above the zero-copy limit of .* might split a frame.*"
 expect "UDP in both directions" udp_echo 10.0.1.10 10.0.1.10
 ip -n node link set $a mtu 1500
 expect "zero-copy returns with the MTU" soon has_modes $a native zero-copy

@@ -72,7 +72,10 @@ fn flood_drills_age_sessions_out() {
         let file = lab.at(1).file("short.toml", &policy)?;
         assert!(lab.at(1).tidegate(&["policy", "apply", file.to_str().unwrap()])?.success);
         let refused = lab.at(1).tidegate(&["drill", "run", "table-flood", "--yes"])?;
-        assert!(refused.code == Some(4) && refused.stderr.contains("would not age out"), "{refused:?}");
+        assert!(
+            refused.code == Some(4) && refused.stderr.contains("would not remove the drill"),
+            "{refused:?}"
+        );
         Ok(())
     })
     .unwrap();

@@ -48,7 +48,7 @@ fn a_block_holds_on_all_nodes_also_without_a_quorum() {
     let operator = connect(&client, ssh, PATIENCE).unwrap();
     assert_eq!(one.tidegate(&["--yes", "block", "10.90.0.0/24"]).unwrap().code, Some(2), "members are there");
     let refused = two.tidegate(&["block", &address]).unwrap();
-    assert!(refused.code == Some(4) && refused.stderr.contains("port 22 on node2"), "{refused:?}");
+    assert!(refused.code == Some(4) && refused.stderr.contains("port 22 on node node2"), "{refused:?}");
     drop(operator);
 
     one.json(&["--yes", "block", &address, "--why", "scans us"]).unwrap();

@@ -26,7 +26,7 @@ const CASES: [Case; 5] = [
     },
     Case {
         what: "the default route",
-        says: "no usable route 0.0.0.0/0 via zone outside",
+        says: "no usable route to 0.0.0.0/0 via zone outside",
         take: |lab| ip(lab.at(2), "route del default"),
         give_back: |lab| default_route(lab, 2),
     },
@@ -135,6 +135,6 @@ fn nobody_is_moved_to_a_node_that_lacks_something() {
     assert_eq!(code(first, &["node", "accept", "way:outside"]), Some(0));
     until("nobody minds", is_whole);
     let notes = second.json(&["status"]).unwrap()["notes"].to_string();
-    assert!(notes.contains("no usable route 0.0.0.0/0 via zone outside"), "{notes}");
+    assert!(notes.contains("no usable route to 0.0.0.0/0 via zone outside"), "{notes}");
     assert_eq!(code(first, &["cluster", "switchover", "--to", "node2"]), Some(0));
 }

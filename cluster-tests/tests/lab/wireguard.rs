@@ -180,7 +180,7 @@ fn hosts_of_two_sites_reach_each_other_before_and_after_a_takeover() {
     it.lab.route_via(VIRTUAL).unwrap();
     // A network of a port, whose virtual address is not in it.
     let refused = it.edit(|policy| policy.replace("10.20.0.0/16", "10.81.2.0/25")).unwrap_err();
-    assert!(refused.contains("on port `inside`"), "{refused}");
+    assert!(refused.contains("on interface `inside`"), "{refused}");
 
     it.lab.at(holder).kill().unwrap();
     go_on();

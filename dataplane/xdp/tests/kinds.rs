@@ -120,7 +120,7 @@ fn a_veth_whose_other_end_does_not_fit_works_in_the_generic_mode() {
     ip(&format!("-n {} link set e0 mtu 9000", lab.client));
     lab.open(&ports, OUTSIDE);
     let why = slow_because(&ports);
-    assert!(why.contains("MTU of its veth peer") && why.contains("1500"), "{why}");
+    assert!(why.contains("MTU of the interface's veth peer") && why.contains("1500"), "{why}");
     assert!(echo(&lab, "10.77.2.2", 16));
 }
 

@@ -15,6 +15,7 @@ use tidegate_api::{
     ClearReply, ClearRequest, Leaf, ListEnd, ListLine, NodeSummary, RawListLine, SessionQuery, SessionShow,
     SessionSummary, UnansweredNode, WingShow, WingTcp,
 };
+use tidegate_rules::NEVER_SHARE_PERCENT;
 
 /// Rows whose widths set the columns of a streamed table; later rows may be wider.
 const SAMPLE_ROWS: usize = 200;
@@ -361,7 +362,7 @@ pub(super) async fn summary(client: &ControlClient, output: OutputFormat, query:
         (
             "no timeout",
             format!(
-                "{} (the limit is 10% of the session table; since startup, {} sessions over this limit got a \
+                "{} (the limit is {NEVER_SHARE_PERCENT}% of the session table; since startup, {} sessions over this limit got a \
                  32-day timeout instead of `never`)",
                 s.never, s.never_capped
             ),

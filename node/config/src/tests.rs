@@ -59,7 +59,7 @@ fn zero_copy_implies_large_buffers() {
     assert_eq!(
         findings(&format!("{GOOD}[frames]\nzero_copy = true\nsize_bytes = 2048")),
         [
-            "19:14 `size_bytes` in [frames] is 2048, but `zero_copy` needs 4096 | remove `size_bytes`, or write 4096"
+            "19:14 `size_bytes` in [frames] is 2048, but must be 4096 when `zero_copy` is true | remove `size_bytes`, or write 4096"
         ]
     );
 }
@@ -162,8 +162,8 @@ name = "c"
             "6:11 this [[port]] has more than one of the keys `interface`, `address` and `prefix` | \
              select the interface with exactly one key: interface = \"eth0\", address = \"10.1.0.1\" or \
              prefix = \"10.1.0.0/24\"",
-            "12:8 two ports are named \"b\" | give each port a unique name",
-            "12:8 ports \"b\" and \"b\" select the same interface | an interface can belong to only one \
+            "12:8 two [[port]] entries are named \"b\" | give each entry a unique name",
+            "12:8 [[port]] entries \"b\" and \"b\" select the same interface | an interface can belong to only one \
              [[port]]",
             "15:1 [[port]] has no `zone` | add zone = \"...\", a zone that is defined in the policy",
             "15:1 [[port]] does not select an interface | select the interface with exactly one key: \
@@ -337,8 +337,8 @@ fn a_command_for_groups_is_a_program_with_its_whole_path() {
     for (group, says) in [
         ("[group]", "[group] has no `notify`"),
         ("[group.notify]", "[group.notify] has no `command`"),
-        ("[group.notify]\ncommand = []", "is not a valid command"),
-        ("[group.notify]\ncommand = [\"move\"]", "is not a valid command"),
+        ("[group.notify]\ncommand = []", "must be a list that starts with an absolute path"),
+        ("[group.notify]\ncommand = [\"move\"]", "must be a list that starts with an absolute path"),
         ("[group.notify]\ncommand = [\"/m\"]\ntimeout_s = 0", "out of range"),
     ] {
         let found = findings(&text(group));

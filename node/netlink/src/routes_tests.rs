@@ -146,7 +146,10 @@ fn what_cannot_be_followed_is_refused_and_named() {
     k.routes.extend(more);
     let notes = derived(&k).0.notes;
     assert_eq!(notes.len(), NAMED + 1);
-    assert!(notes[NAMED].starts_with("the dataplane also cannot use other routes (16 more);"), "{notes:?}");
+    assert!(
+        notes[NAMED].starts_with("more routes that the dataplane cannot use are not listed here (16 more);"),
+        "{notes:?}"
+    );
     // One way of several that encapsulates leaves the others.
     let mut two = route("10.1.0.0/16", RouteKind::Unicast, &[2, 3]);
     two.hops[0].encapsulated = true;

@@ -82,14 +82,14 @@ fn addresses_are_those_of_single_hosts() {
             "::ffff:10.0.2.1 is an IPv4 address written as IPv6",
             "write the IPv4 address: 10.0.2.1",
         ),
-        ("0.0.0.0", "0.0.0.0 is the unspecified address", single),
-        ("::", ":: is the unspecified address", single),
-        ("127.0.0.1", "127.0.0.1 is a loopback address", single),
-        ("::1", "::1 is a loopback address", single),
-        ("224.0.0.18", "224.0.0.18 is a multicast address", single),
-        ("ff02::2", "ff02::2 is a multicast address", single),
-        ("169.254.0.1", "169.254.0.1 is a link-local IPv4 address", single),
-        ("255.255.255.255", "255.255.255.255 is a reserved address", single),
+        ("0.0.0.0", "0.0.0.0 is the unspecified address and cannot be used here", single),
+        ("::", ":: is the unspecified address and cannot be used here", single),
+        ("127.0.0.1", "127.0.0.1 is a loopback address and cannot be used here", single),
+        ("::1", "::1 is a loopback address and cannot be used here", single),
+        ("224.0.0.18", "224.0.0.18 is a multicast address and cannot be used here", single),
+        ("ff02::2", "ff02::2 is a multicast address and cannot be used here", single),
+        ("169.254.0.1", "169.254.0.1 is a link-local IPv4 address and cannot be used here", single),
+        ("255.255.255.255", "255.255.255.255 is a reserved address and cannot be used here", single),
     ] {
         let found = findings(&format!("addresses = {{ inside = \"{address}\" }}"));
         assert_eq!(found, [format!("1 {message}: {help}")]);
@@ -110,7 +110,7 @@ fn contradictions_are_refused() {
         ),
         (
             "addresses = { inside = [] }".into(),
-            "1 `inside` in `addresses` of group `1` has no address: add a virtual address, or remove this interface from `addresses`"
+            "1 interface `inside` in `addresses` of group `1` has no address: add a virtual address, or remove this interface from `addresses`"
                 .into(),
         ),
         (

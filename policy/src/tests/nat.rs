@@ -61,7 +61,7 @@ fn mistakes_are_named_with_their_remedy() {
         (
             "[[source_nat]]\nname = \"x\"\naddress = \"group\"",
             "source_nat `x` needs a [[group]] with an IPv4 address",
-            "add [[group]] id = 1 and addresses = { outside = \"192.0.2.1\" }",
+            "add a [[group]], for example with `id = 1` and `addresses = { outside = \"192.0.2.1\" }`",
         ),
         (
             "[[source_nat]]\nname = \"x\"\nfrom = \"c\"\naddress = \"keep\"",
@@ -81,7 +81,7 @@ fn mistakes_are_named_with_their_remedy() {
         (
             "[[nat_pool]]\nname = \"p\"\naddresses = \"10.0.0.0/8\"",
             "the NAT pools have more than 65536 addresses in total",
-            "choose a longer prefix",
+            "make the pools smaller: remove addresses, or choose a longer prefix",
         ),
         (
             "[[static_nat]]\nname = \"mail\"\nzone = \"b\"\noutside = \"192.0.2.20/31\"\ninside = \"10.0.0.2\"",
@@ -91,7 +91,7 @@ fn mistakes_are_named_with_their_remedy() {
         (
             "[[static_nat]]\nname = \"all\"\nzone = \"b\"\noutside = \"0.0.0.0/0\"\ninside = \"0.0.0.0/0\"",
             "the [[static_nat]] entries have more than 65536 addresses in total",
-            "choose a longer prefix",
+            "map fewer addresses: remove entries, or choose a longer prefix",
         ),
         (
             "[[static_nat]]\nname = \"x\"\nzone = \"b\"\noutside = \"192.0.2.20\"\ninside = \"10.0.0.2\"\n\

@@ -4,7 +4,7 @@
 //! cannot change, and unclear phrases are replaced only when they are displayed.
 
 /// Each stored phrase, and its replacement. Every stored phrase contains a space, so that it cannot match a node name.
-const PHRASES: [(&str, &str); 23] = [
+const PHRASES: [(&str, &str); 25] = [
     ("found cluster ", "create cluster "),
     ("let nodes ", "allow nodes "),
     ("new addresses of ", "change the addresses of "),
@@ -13,6 +13,8 @@ const PHRASES: [(&str, &str); 23] = [
     ("are done with the old CA", "no longer use the old CA"),
     ("give ports of ", "reassign the NAT ports of "),
     (" to who has joined", " to newly joined nodes"),
+    ("raise the cluster's format to ", "upgrade the cluster format version to "),
+    ("recover as generation ", "recover the cluster as generation "),
     ("every member speaks it", "all members support it"),
     ("copy the token whole", "copy the complete token"),
     ("no member is called or numbered ", "no member has the name or ID "),

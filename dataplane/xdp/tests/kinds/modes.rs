@@ -15,8 +15,10 @@ fn zero_copy_falls_back_with_a_note() {
     let ports = lab.start_with(Setup { settings, frame_bytes: 4096, ..Setup::default() });
     ip(&format!("-n {} link set p1 mtu 3400", lab.node));
     [OUTSIDE, INSIDE].into_iter().for_each(|port| lab.open(&ports, port));
-    for (port, reason) in [(OUTSIDE, "its driver rejected zero-copy mode"), (INSIDE, "the MTU is above 3046")]
-    {
+    for (port, reason) in [
+        (OUTSIDE, "its driver rejected zero-copy mode"),
+        (INSIDE, "the MTU is above the zero-copy limit of 3046"),
+    ] {
         assert_eq!(ports.modes(port), Some((XdpMode::Driver, SocketMode::Copy)));
         let notes = ports.mode_notes(port).concat();
         assert!(notes.contains("uses AF_XDP copy mode") && notes.contains(reason), "{notes}");

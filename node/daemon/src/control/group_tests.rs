@@ -51,7 +51,7 @@ async fn a_node_in_no_cluster_holds_what_it_can() {
     assert_eq!([role(0), role(1), role(2)], [GroupRole::Holder, GroupRole::Unfit, GroupRole::Unfit]);
     assert!(
         list.groups[2].nodes[0].problems[0]
-            .contains("port elsewhere, which the group requires, is not configured"),
+            .contains("the group requires port elsewhere, but node.toml has no"),
         "{list:?}"
     );
     let status: Status = rig.client.get(question::Status).await.unwrap();

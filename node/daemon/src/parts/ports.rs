@@ -186,7 +186,7 @@ impl PortKeeper {
                 );
             }
             Err(problem) => {
-                tracing::error!(port = id.0, %problem, "port closed after an error");
+                tracing::error!(port = id.0, %problem, "detached from an interface after an error");
                 self.mirror.set_open(id, None);
                 self.note(
                     id,
@@ -321,7 +321,7 @@ impl PortKeeper {
         if before.open.is_some() && before.open != wanted {
             self.mirror.set_open(id, None);
             if let Err(error) = self.blocking(move |ports| ports.close(id)).await {
-                tracing::error!(port = id.0, %error, "cannot close a port");
+                tracing::error!(port = id.0, %error, "cannot detach from an interface");
             }
             tracing::info!(
                 port = id.0,
@@ -332,7 +332,7 @@ impl PortKeeper {
         }
         let Some(link) = &state.link else {
             if let Some(problem) = state.problem.as_ref().filter(|_| before.problem != state.problem) {
-                tracing::warn!(port = id.0, %problem, "a port cannot be opened");
+                tracing::warn!(port = id.0, %problem, "cannot attach to an interface");
             }
             self.note(id, PortRuntime { problem: state.problem.clone(), ..PortRuntime::default() });
             return true;

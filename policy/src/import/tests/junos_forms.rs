@@ -195,15 +195,19 @@ fn what_cannot_be_followed_is_refused_with_its_line() {
                 "{deny}\nset security policies from-zone a to-zone b policy no match application x\ndelete security policies from-zone a to-zone b policy no match application [ x y ]"
             ),
             2,
-            "does not contain",
+            "contains only some of them",
         ),
         (format!("{deny}\nrename security policies x to policy y"), 2, "`rename`"),
         (
             format!("{deny}\ninsert security policies from-zone a to-zone b policy no before policy x"),
             2,
-            "target of `insert`",
+            "`before` or `after` target",
         ),
-        (format!("deactivate security policies from-zone a to-zone b policy no\n{deny}"), 1, "later line"),
+        (
+            format!("deactivate security policies from-zone a to-zone b policy no\n{deny}"),
+            1,
+            "comes before the `set` command",
+        ),
         (format!("{deny} description \"x\nset security \"y\""), 1, "quote"),
         ("set from-zone a to-zone b policy p then deny".to_owned(), 1, "wrong hierarchy level"),
         ("set security policies from-zone a to-zone b polcy p then deny".to_owned(), 1, "`polcy`"),

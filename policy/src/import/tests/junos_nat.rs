@@ -247,7 +247,7 @@ fn a_rule_set_for_an_interface_comes_first() {
     assert!(alone.is_complete() && reaches(&alone, "b", ("192.0.2.1", 22)) == "10.0.2.11:22");
     let shared = site(&format!("{lines}\nset security zones security-zone b interfaces ge-0/0/3.0"));
     assert_eq!(reaches(&shared, "b", ("192.0.2.1", 22)), "192.0.2.1:22");
-    assert_says(&shared, &["by interface", "skipped: ssh"]);
+    assert_says(&shared, &["only some interfaces", "skipped: ssh"]);
 }
 
 /// Red when static NAT acts for a zone that its rule set does not name.
@@ -318,7 +318,7 @@ fn a_pool_with_the_address_of_the_interface_is_shared() {
          up rest match source-address 0.0.0.0/0\nup rest then source-nat interface",
     );
     assert_eq!(leaves(&imported, "10.0.2.7", "8.8.8.8"), NatAddress::Pool(0));
-    assert_says(&imported, &["pool p contains the interface address"]);
+    assert_says(&imported, &["address is also in pool p"]);
 }
 
 /// Red when a full cone is lost in silence, or opens the hosts of another rule.

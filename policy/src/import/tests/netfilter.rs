@@ -81,7 +81,7 @@ fn a_flow_without_answers_is_denied() {
     let rules = "-A FORWARD -i a0 -j ACCEPT\n-A FORWARD -i b0 -p tcp --sport 80 ! --syn -j ACCEPT";
     let imported = iptables(&filter(rules).replace(REPLIES, ""));
     assert_eq!(ports(&imported), [80]);
-    assert!(says(&imported, "accepts the first packet but drops the replies"));
+    assert!(says(&imported, "accepts the first packet of some flows but drops their replies"));
 }
 
 /// Red when a zone gets what only one of its interfaces has.
@@ -199,7 +199,11 @@ fn a_forwarded_port_is_no_service() {
         .iter()
         .map(|zone| zone.services.iter().flatten().count())
         .collect::<Vec<_>>();
-    assert!(services == [1, 2] && says(&imported, "removed from `services`"), "{}", imported.policy);
+    assert!(
+        services == [1, 2] && says(&imported, "leaves these ports out of `services`"),
+        "{}",
+        imported.policy
+    );
 }
 
 /// Red when logs, comments, the MSS or counters at zero are lost, or a ruleset that was just loaded counts as unused.

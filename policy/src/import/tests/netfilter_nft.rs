@@ -82,7 +82,7 @@ fn an_element_that_expires_permits_nothing() {
         json!({"name": "s", "flags": ["timeout"], "elem": [{"elem": {"val": "10.0.1.1", "expires": 9}}]});
     let rule = json!([is(header("ip", "saddr"), "==", json!("@s")), accept()]);
     let imported = nft(&ruleset(&[("set", set)], &[rule]), &[]).unwrap();
-    assert!(ports(&imported).is_empty() && says(&imported, "inet t forward, handle 2: elements of set s"));
+    assert!(ports(&imported).is_empty() && says(&imported, "inet t forward, handle 2: set s has elements"));
 }
 
 /// Red when a gap in the JSON is read as "matches everything", or as "does nothing".
@@ -104,7 +104,7 @@ fn what_json_hides_opens_nothing() {
     let flagged = |flags: &str| {
         ruleset(&[], &[]).replace("\"name\":\"t\"", &format!("\"name\":\"t\",\"flags\":\"{flags}\""))
     };
-    assert!(nft(&flagged("t"), &[]).unwrap_err().message.contains("may be dormant"));
+    assert!(nft(&flagged("t"), &[]).unwrap_err().message.contains("active or dormant"));
     assert!(says(&nft(&flagged("dormant"), &[]).unwrap(), "is dormant"));
     let ingress =
         ruleset(&[], &[]).replace("inet", "netdev").replace("\"hook\":\"forward\"", "\"hook\":\"ingress\"");

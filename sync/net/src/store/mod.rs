@@ -92,7 +92,8 @@ impl RaftStore {
         mark.count += 1;
         mark.commit = change.hard.commit;
         let written = self.below.write_mark(self.id, &mark);
-        written.map_err(|e| self.below.fail(storage::classify("write the store's commit marker", &e)))?;
+        written
+            .map_err(|e| self.below.fail(storage::classify("write the Raft store's commit marker", &e)))?;
         self.mark = mark;
         self.log.take(change);
         Ok(())
@@ -165,7 +166,7 @@ impl Store for RaftStore {
 
     fn flush(&mut self) -> Result<(), StoreError> {
         self.usable()?;
-        self.below.sync().map_err(|e| self.below.fail(storage::classify("sync the store", &e)))
+        self.below.sync().map_err(|e| self.below.fail(storage::classify("sync the Raft store", &e)))
     }
 }
 
@@ -234,7 +235,7 @@ fn redb_error(below: &GuardedStorage, error: impl Into<redb::Error>) -> StoreErr
         return fault;
     }
     match error.into() {
-        redb::Error::Io(error) => storage::classify("use the store", &error),
+        redb::Error::Io(error) => storage::classify("use the Raft store", &error),
         redb::Error::Corrupted(text) => StoreError::Corrupt(text),
         other => StoreError::Corrupt(other.to_string()),
     }

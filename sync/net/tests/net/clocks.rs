@@ -150,7 +150,7 @@ fn a_node_that_joins_with_a_wrong_clock_is_told_both_times_at_once() {
         let hours = Duration::from_secs(12 * 3_600);
         let told = b.try_join("b", &token, hours).unwrap_err().to_string();
         assert!(told.contains(words) && told.contains("this node's clock says "), "{told}");
-        assert!(told.contains("correct the clock that is wrong"), "{told}");
+        assert!(told.contains("Correct the clock that is wrong"), "{told}");
     }
     // The token is still good.
     let _b = TestNode::join(home.path(), "b", &token);

@@ -107,7 +107,7 @@ fn a_store_that_raft_would_panic_on_is_refused() {
     refused(store, "the last Raft log entry has term 2, which is higher than the stored current term 1");
     let mut store = founded_store();
     persist(&mut store, &[Entry { data: vec![255; 9], ..entry(2, 1) }], None);
-    refused(store, "entry 2 (after entry 1) is not a valid Tidegate entry");
+    refused(store, "entry 2 (after entry 1): not a valid Tidegate entry");
     let mut store = founded_store();
     persist(&mut store, &[entry(2, 2), entry(3, 1)], None);
     refused(store, "entry 3 has an index or term that cannot follow entry 2");

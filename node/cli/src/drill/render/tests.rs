@@ -124,7 +124,10 @@ fn missing_parts_are_named() {
     // Counted before, and the node that would count again did not come back.
     let mut lost = report(PASSED);
     lost.sessions.kept = 0;
-    assert!(terminal(&lost).contains("1240 were open before the drill; no count was taken afterwards"));
+    assert!(
+        terminal(&lost)
+            .contains("1240 sessions were open before the drill; they were not counted again afterwards")
+    );
     // Nothing but a verdict: no empty tables, no picture of nothing.
     let empty = DrillReport { verdict: DrillVerdict::Stopped, ..DrillReport::default() };
     assert_eq!(count(&html(&empty), "<table>") + count(&html(&empty), "<svg"), 0);

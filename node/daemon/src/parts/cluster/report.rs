@@ -267,6 +267,9 @@ fn behind(s: &ClusterStatus) -> impl Iterator<Item = String> {
                  already enforces revision {enforced}",
                 member.node
             ),
+            false if enforced == agreed => {
+                format!("{} enforces a policy that differs from the cluster's revision {agreed}", member.node)
+            }
             false => format!(
                 "{} is behind: it enforces policy revision {enforced}, but the cluster's current revision \
                  is {agreed}",

@@ -166,7 +166,7 @@ mod tests {
             ("high watermark is 100", |scene| scene.members[0].high_watermark = 100),
             ("60 % full", |scene| scene.members[1].status.table.occupancy_percent = 60.0),
             ("ageing is not in progress", |scene| scene.members[1].status.ageing.aggressive = true),
-            ("would not age out", |scene| scene.dummy_ageing_window_ms = 0),
+            ("would not remove the drill", |scene| scene.dummy_ageing_window_ms = 0),
             ("at least 43 s", |scene| scene.members[0].status.table.capacity = 10_000_000),
         ];
         for (expected, change) in refusals {
