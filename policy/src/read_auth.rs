@@ -284,7 +284,7 @@ impl AuthReader<'_, '_> {
         if let Some(other) = NO_HOSTS.iter().find(|other| overlap(pool, **other)) {
             let help = "use a unicast prefix, such as 100.64.0.0/16 or fd00:0:0:1::/64";
             return Some((
-                format!("{pool} overlaps {other}, which cannot be used for host addresses"),
+                format!("{pool} overlaps the reserved address range {other}"),
                 help.into(),
             ));
         }

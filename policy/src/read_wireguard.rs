@@ -291,7 +291,7 @@ impl PeerReader<'_, '_> {
             )
         } else if let Some(other) = NO_HOSTS.iter().find(|other| overlap(it, **other)) {
             (
-                format!("{it} overlaps {other}, which cannot be used for host addresses"),
+                format!("{it} overlaps the reserved address range {other}"),
                 "use a unicast prefix",
             )
         } else if let Some(address) = self.virtual_addresses.iter().find(|address| it.contains(*address)) {

@@ -142,8 +142,8 @@ fn b1_pools_hold_addresses_for_clients_only() {
     for (pools, says) in [
         ("[\"10.9.0.0/16\", \"10.9.8.0/24\"]", "10.9.8.0/24 overlaps the pool 10.9.0.0/16 on line"),
         ("\"10.0.2.0/24\"", "10.0.2.0/24 contains the virtual address 10.0.2.1"),
-        ("\"224.0.0.0/16\"", "overlaps 224.0.0.0/3, which cannot be used for host addresses"),
-        ("\"fe80::/64\"", "overlaps fe80::/10, which cannot be used for host addresses"),
+        ("\"224.0.0.0/16\"", "overlaps the reserved address range 224.0.0.0/3"),
+        ("\"fe80::/64\"", "overlaps the reserved address range fe80::/10"),
         ("\"10.9.0.0/31\"", "an IPv4 pool must have a prefix length from /8 to /30"),
         ("\"fd00:9::/121\"", "an IPv6 pool must have a prefix length from /48 to /120"),
     ] {

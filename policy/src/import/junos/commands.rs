@@ -184,7 +184,7 @@ impl<'t> CommandSession<'t> {
             verb if REFUSED.contains(&verb) => {
                 let said = format!("the `{verb}` command is not supported");
                 Err(ImportRefusal::new(line, said).help(
-                    "apply the commands on the device, then export with `show configuration | display set`",
+                    "load and commit this file on the device, then export with `show configuration | display set`",
                 ))
             }
             _ => {
@@ -234,7 +234,7 @@ impl<'t> CommandSession<'t> {
     fn insert(&mut self, line: u32, path: &[JunosToken<'t>]) -> Result<(), ImportRefusal> {
         let wrong = |said: &str| {
             let help =
-                "apply the commands on the device, then export with `show configuration | display set`";
+                "load and commit this file on the device, then export with `show configuration | display set`";
             Err(ImportRefusal::new(line, said.to_owned()).help(help))
         };
         let is = |token: &JunosToken<'_>, word: &str| matches!(token, JunosToken::Word(w) if w == word);
