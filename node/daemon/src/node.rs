@@ -144,9 +144,9 @@ impl Node {
             Ok(in_force) => {
                 self.enforce(&in_force, false).await;
                 let why = format!(
-                    "policy revision {revision} was not confirmed in time and was rolled back. The policy \
-                     file was not rolled back: `tidegate policy reload` or a daemon restart will load it \
-                     again"
+                    "policy revision {revision} was not confirmed in time and was rolled back. The rollback \
+                     did not change the policy file, so `tidegate policy reload` or a daemon restart may \
+                     activate the unconfirmed policy again"
                 );
                 self.troubles.note(UNCONFIRMED, why);
             }

@@ -34,7 +34,7 @@ where
     let answer = member.ask(&node.core, question, request, WALK_MAX).await;
     let why = |why: NoMemberAnswer| {
         ApiError::unreachable(format!(
-            "the VPN gateway is active on {}, but that node did not answer: {}",
+            "the VPN gateway is active on node {}, but that node did not answer: {}",
             member.name,
             why.why()
         ))
@@ -81,7 +81,7 @@ pub(super) async fn clear(
     if [wanted.all, names_some, wanted.peer.is_some()].iter().filter(|is_given| **is_given).count() != 1 {
         return Err(ApiError::usage(
             "select the VPN sessions to clear with `--id`, `--user`, `--peer` or `--all`\n  \
-             help: only `--id` and `--user` can be combined",
+             help: give exactly one of these options, or `--id` together with `--user`",
         ));
     }
     let policy = node.core.policy.current();

@@ -70,7 +70,7 @@ pub(super) async fn shift(node: Arc<Node>, Operator(by): Operator, request: Move
         (Some(to), _) => Vocabulary::of(&node).node("to", to)?,
         (None, true) => node.id(),
         (None, false) => {
-            return Err(ApiError::usage("--to is required: name the node that should become active"));
+            return Err(ApiError::usage("`--to` is required: name the node that should become active"));
         }
     };
     let places = meant(&node, request.group)?;
@@ -78,8 +78,12 @@ pub(super) async fn shift(node: Arc<Node>, Operator(by): Operator, request: Move
     let name = name_of(&node, to);
     if elsewhere.is_empty() {
         return match request.group {
-            Some(group) => Err(ApiError::conflict(format!("{name} is already active for group {group}"))),
-            None => Err(ApiError::conflict(format!("{name} is already active for all groups"))),
+            Some(group) => {
+                Err(ApiError::conflict(format!("node {name} is already active for redundancy group {group}")))
+            }
+            None => {
+                Err(ApiError::conflict(format!("node {name} is already active for all redundancy groups")))
+            }
         };
     }
     may_keep(&node, to, &name, &elsewhere).await?;
@@ -107,8 +111,8 @@ pub(super) async fn shift(node: Arc<Node>, Operator(by): Operator, request: Move
         }
         if !has_taken(&node, to, place.group).await {
             return Err(ApiError::degraded(format!(
-                "{name} did not become active for group {group} within {} s; see `tidegate group show \
-                 {group}`",
+                "node {name} did not become active for redundancy group {group} within {} s; see `tidegate \
+                 group show {group}`",
                 TAKE_MAX.as_secs()
             )));
         }
@@ -228,7 +232,10 @@ async fn may_take(node: &Node, to: u16, name: &str, places: &[KnownHolder]) -> R
             Some((why, passes)) if is_late || !passes && began.elapsed() >= TOLD_MAX => return no(why),
             None if in_sync() => return Ok(()),
             None if is_late => {
-                return no(format!("{name} is still not in sync after {} s", SYNC_MAX.as_secs()));
+                return no(format!(
+                    "the session table of {name} is still not in sync after {} s",
+                    SYNC_MAX.as_secs()
+                ));
             }
             _ => sleep(LOOK).await,
         }
@@ -261,11 +268,11 @@ async fn pass_on(node: &Node, to: u16, wish: GroupWish) -> Result<(), ApiError> 
     match member.ask(&node.core, WishForGroup, &wish, SOON).await {
         Ok(()) => Ok(()),
         Err(NoMemberAnswer::NotFound) => Err(ApiError::conflict(format!(
-            "{} does not support redundancy groups; check whether it runs a different release",
+            "node {} does not support redundancy groups; check whether it runs a different release",
             member.name
         ))),
         Err(NoMemberAnswer::Silent(why)) => {
-            Err(ApiError::unreachable(format!("{} did not answer: {why}", member.name)))
+            Err(ApiError::unreachable(format!("node {} did not answer: {why}", member.name)))
         }
     }
 }
@@ -300,7 +307,7 @@ pub(super) async fn reset(node: Arc<Node>, request: ResetRequest) -> Answer<Grou
         let mut shown = node.redundancy.shown();
         if !timeout(TAKE_MAX, shown.wait_for(is_reset)).await.is_ok_and(|reset| reset.is_ok()) {
             return Err(ApiError::degraded(format!(
-                "group {group} was not reset within {} s",
+                "redundancy group {group} was not reset within {} s; see `tidegate group show {group}`",
                 TAKE_MAX.as_secs()
             )));
         }

@@ -142,7 +142,8 @@ pub(super) async fn block(node: Arc<Node>, Operator(by): Operator, request: Bloc
     let BlockRequest { prefix, for_s, why, yes } = request;
     if prefix != prefix.trunc() {
         return Err(ApiError::usage(format!(
-            "{prefix} has host bits set\n  help: write {} or {}",
+            "{prefix} has host bits set\n  \
+             help: write {} for the whole network, or {} for the single host",
             prefix.trunc(),
             prefix.addr()
         )));
@@ -193,8 +194,8 @@ async fn spare_operators(node: &Node, prefix: IpNet) -> Result<(), ApiError> {
     let here = connections::served().into_iter().map(|it| (it.remote.ip(), it.local.port(), node.name()));
     match here.chain(there).find(|(source, ..)| prefix.contains(source) && !source.is_loopback()) {
         Some((source, port, name)) => Err(ApiError::gate(format!(
-            "the block could lock you out: it covers {source}, which is connected to TCP port {port} on node \
-             {name}; nothing was changed\n  \
+            "the block could lock you out: it covers {source}, and that address has a connection to TCP port \
+             {port} on node {name}; nothing was changed\n  \
              help: if this is not your own connection, pass `--yes` to add the block anyway"
         ))),
         None => Ok(()),
@@ -214,8 +215,8 @@ pub(super) async fn unblock(
     });
     let Some(prefix) = meant.first().map(|(_, block)| block.prefix) else {
         return Err(ApiError::not_found(
-            "there is no such block\n  help: give the block's prefix or number exactly as `tidegate block` \
-             lists it",
+            "no blocked address matches that prefix or number\n  \
+             help: give the block's prefix or number exactly as `tidegate block` lists it",
         ));
     };
     let answer =

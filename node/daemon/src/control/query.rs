@@ -91,7 +91,7 @@ pub(super) fn filter(query: &SessionQuery, known: &Vocabulary) -> Result<Session
 /// The same for a verb that takes all sessions that are meant, in no order.
 pub(super) fn unordered(query: &SessionQuery, known: &Vocabulary) -> Result<SessionFilter, ApiError> {
     if query.limit.is_some() || query.sort.is_some() {
-        return Err(ApiError::usage("--limit and --sort apply only to `session list`"));
+        return Err(ApiError::usage("`--limit` and `--sort` apply only to `session list`"));
     }
     filter(query, known)
 }
@@ -107,7 +107,8 @@ fn given<T>(
 fn port(interface: &Option<String>, tunnel: bool, known: &Vocabulary) -> Result<Option<PortId>, ApiError> {
     match (interface, tunnel) {
         (Some(_), true) => Err(ApiError::usage(
-            "--tunnel and --interface cannot be combined\n  help: use only one of the two options",
+            "`--tunnel` and `--interface` cannot be combined\n  \
+             help: use only one of the two options",
         )),
         (None, true) => Ok(Some(TUNNEL_PORT)),
         (interface, false) => given(interface, |i| known.interface(i)),
@@ -178,7 +179,7 @@ fn bounds(
     let max = given(max, |t| read(&format!("max-{what}"), t))?;
     match (min, max) {
         (Some(low), Some(high)) if low > high => Err(ApiError::usage(format!(
-            "--min-{what} is greater than --max-{what}, so no session can match"
+            "`--min-{what}` is greater than `--max-{what}`, so no session can match"
         ))),
         _ => Ok(Bounds { min, max }),
     }

@@ -2,7 +2,6 @@
 
 use super::error::{Answer, ApiError};
 use crate::node::Node;
-use crate::parts::accepted::ACCEPTED_MAX;
 use crate::readiness::{lacks, own};
 use std::sync::Arc;
 use tidegate_api::{AcceptReply, AcceptRequest, NodeReadiness};
@@ -31,8 +30,8 @@ pub(super) async fn accept(node: Arc<Node>, request: AcceptRequest) -> Answer<Ac
         node.accepted.change(&names, !again).map_err(|error| {
             let directory = node.core.config.cluster.directory.display();
             ApiError::conflict(format!(
-                "cannot save the list of accepted configuration differences (at most {ACCEPTED_MAX} \
-                 entries) in {directory} (`cluster.directory`): {error}"
+                "cannot save the list of accepted configuration differences in {directory} \
+                 (`cluster.directory`): {error}"
             ))
         })?;
     }

@@ -70,7 +70,7 @@ pub(super) fn only_here(node: &Node, query: &SessionQuery) -> Result<bool, ApiEr
         && Vocabulary::of(node).node("node", text)? != node.id()
     {
         return Err(ApiError::usage(
-            "--local selects this node's session table, but --node names another node\n  \
+            "`--local` selects this node's session table, but `--node` names another node\n  \
              help: use only one of the two options",
         ));
     }
@@ -80,7 +80,7 @@ pub(super) fn only_here(node: &Node, query: &SessionQuery) -> Result<bool, ApiEr
 /// What a filter means for a verb that takes all that are meant, in no order.
 pub(super) fn meant(node: &Node, query: &SessionQuery, scope: ListScope) -> Result<SessionFilter, ApiError> {
     if scope == ListScope::Table && query.owner.is_some() && members::is_clustered(&node.core) {
-        return Err(ApiError::usage("--owner and --local can be combined only in `session list`"));
+        return Err(ApiError::usage("`--owner` and `--local` can be combined only in `session list`"));
     }
     let filter = query::unordered(query, &Vocabulary::of(node))?;
     Ok(SessionFilter { whose: whose(node, query, scope), ..filter })

@@ -70,7 +70,7 @@ impl SortOrder {
             "asc" => false,
             "desc" => true,
             _ => {
-                let help = format!("write --sort {plain} or --sort {plain}:desc");
+                let help = format!("write `--sort {plain}` or `--sort {plain}:desc`");
                 return Err(ApiError::usage(format!("--sort {text}: invalid sort order\n  help: {help}")));
             }
         };
@@ -187,8 +187,8 @@ pub(super) fn limit(asked: Option<u64>) -> Result<u64, ApiError> {
         None => Ok(LIMIT_DEFAULT),
         Some(n) if n <= LIMIT_MAX => Ok(n),
         Some(n) => Err(ApiError::usage(format!(
-            "--limit {n} is too large: --sort returns at most {LIMIT_MAX} sessions\n  \
-             help: narrow the list with filters, or omit --sort and sort the output yourself"
+            "--limit {n} is too large: a sorted list can have at most {LIMIT_MAX} sessions\n  \
+             help: narrow the list with filters, or omit `--sort` and sort the output yourself"
         ))),
     }
 }

@@ -109,7 +109,8 @@ pub(super) async fn remove(
     let stolen = find(&state, &which)?;
     if stolen.node_id == cluster.id().0 {
         return Err(ApiError::usage(format!(
-            "{which} is the local node\n  help: run the command on a node that you still control"
+            "{which} is the local node, and a node cannot remove itself as stolen\n  \
+             help: run the command on a node that you still control"
         )));
     }
     let needed = Command::ChangeCa { ca_sha256: [0; 32], holders: BTreeSet::new() }.format();
@@ -135,9 +136,9 @@ pub(super) async fn remove(
     {
         return Err(ApiError::conflict(format!(
             "member {} has also become unreachable since you started this command; nothing was changed\n  \
-             an unreachable member cannot receive the new cluster CA\n  \
-             help: wait until the member is reachable, or run the command again to remove it too (it must \
-             then rejoin the cluster)",
+             an unreachable member cannot receive the new cluster CA, so it would have to be removed too\n  \
+             help: wait until the member is reachable, or run the command again to accept its removal (it \
+             must then rejoin the cluster)",
             other.node
         )));
     }

@@ -20,7 +20,8 @@ pub(super) async fn resync(node: Arc<Node>, request: ResyncRequest) -> Answer<Re
     let wanted = request.peer.as_deref().map(|text| Vocabulary::of(&node).node("peer", text)).transpose()?;
     if wanted == Some(node.id()) {
         return Err(ApiError::usage(
-            "--peer names the local node\n  help: name another node, or omit --peer to resync with all peers",
+            "`--peer` names this node, but a node cannot resync with itself\n  \
+             help: name another node, or omit `--peer` to resync with all peers",
         ));
     }
     let status = node.replication.status(&node.core, &node.core.workers.numbers().await);

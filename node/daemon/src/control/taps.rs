@@ -56,7 +56,7 @@ impl NodeTaps {
                 Ok(true) => taps.takes.push((worker, room())),
                 Ok(false) => {
                     return Err(ApiError::degraded(format!(
-                        "too many commands are inspecting packets on {} (the limit is {TAPS_MAX})\n  \
+                        "too many commands are inspecting packets on node {} (the limit is {TAPS_MAX})\n  \
                          help: stop a running `session capture`, `drops --follow` or `top --by`",
                         node.name()
                     )));

@@ -189,14 +189,16 @@ impl Way<'_> {
             port.and_then(|port| self.routes.zone_of(port, tuple.src)).and_then(|zone| self.zone(zone));
         let zone = zone.map(|zone| self.names_zone(zone));
         match (port, zone) {
-            (Some(port), Some(zone)) => steps.add("comes_in", format!("port {}, zone {zone}", port.name)),
+            (Some(port), Some(zone)) => {
+                steps.add("comes_in", format!("interface {}, zone {zone}", port.name))
+            }
             (Some(port), None) => {
                 steps.add("comes_in", format!("interface {} is not in any zone of the policy", port.name));
             }
             (None, _) => steps.add(
                 "comes_in",
-                "the ingress interface has no zone because it is not configured as a [[port]]; `services` \
-                 restrictions do not apply",
+                "the ingress interface is not configured as a [[port]], so it has no zone and no `services` \
+                 list restricts it",
             ),
         }
         steps.add("route", format!("{} is a local address of this node", tuple.dst));
@@ -229,7 +231,10 @@ impl Way<'_> {
             }
         }
         if matches!(tuple.protocol, proto::TCP | proto::UDP) && !self.own_end.is_awaited {
-            steps.fail("program", format!("no process on this node is listening on port {}", tuple.dst_port));
+            steps.fail(
+                "program",
+                format!("no process on this node is listening on destination port {}", tuple.dst_port),
+            );
         }
         steps.ends("local")
     }
@@ -256,12 +261,12 @@ impl Way<'_> {
             place.group == group.id && place.has_port(dst_port) && protocol == proto::UDP
         });
         let is_ping = matches!(protocol, proto::ICMP | proto::ICMPV6) && dst_port == ICMP_ECHO_PORT;
-        let says = |what: &str| format!("{dst} is a virtual address: {what}");
+        let says = |what: &str| format!("{dst} is a virtual address, and {what}");
         if is_tunnel {
             return steps.is_for_node(says("the active node's VPN gateway listens on this UDP port"));
         }
         if is_ping && self.policy.answers_ping(from, src) {
-            return steps.is_for_node(says("the active node answers pings"));
+            return steps.is_for_node(says("the active node answers pings to it"));
         }
         if !is_ping && self.policy.nat().is_some_and(|nat| nat.gives_out(dst)) {
             let says = says(
@@ -275,7 +280,7 @@ impl Way<'_> {
                 "the `services` list of zone {} does not allow ping from {src}",
                 self.names_zone(from)
             )),
-            false => says("the active node accepts only ping and VPN traffic on this address"),
+            false => says("only ping and VPN traffic are accepted on virtual addresses"),
         };
         steps.drop("route", says, DropReason::VirtualAddress)
     }
@@ -287,8 +292,8 @@ impl Way<'_> {
 
     fn nothing_leads_back(tuple: &Tuple, reason: DropReason, steps: &mut Steps) -> Stopped {
         let says = format!(
-            "cannot determine the ingress interface: there is no usable route back to {} ({}); name the \
-             interface with `--interface`",
+            "there is no usable route back to the source {} ({}), so the ingress interface is unknown; \
+             specify it with `--interface`",
             tuple.src,
             reason.name()
         );
@@ -315,11 +320,15 @@ impl Way<'_> {
             ));
         };
         if !info.up {
-            return Err(steps.drop("comes_in", format!("port {} is down", info.name), DropReason::PortDown));
+            return Err(steps.drop(
+                "comes_in",
+                format!("interface {} is down", info.name),
+                DropReason::PortDown,
+            ));
         }
         match self.routes.zone_of(info, tuple.src).and_then(|zone| self.zone(zone)) {
             Some(zone) => {
-                steps.add("comes_in", format!("port {}, zone {}", info.name, self.names_zone(zone)));
+                steps.add("comes_in", format!("interface {}, zone {}", info.name, self.names_zone(zone)));
                 Ok((port, zone))
             }
             None => {
@@ -402,7 +411,7 @@ impl Way<'_> {
         let by = if next_hop == real.dst { String::new() } else { format!(", next hop {next_hop}") };
         let others = match self.routes.route(&key) {
             Some(Route::Via(hops)) if hops.len() > 1 => {
-                format!("; one of {} ECMP next hops, chosen per flow", hops.len())
+                format!("; the route has {} ECMP next hops, so this flow may use another one", hops.len())
             }
             _ => String::new(),
         };
@@ -411,7 +420,7 @@ impl Way<'_> {
         } else {
             ""
         };
-        steps.add("route", format!("port {}{by}{others}{back}", info.name));
+        steps.add("route", format!("interface {}{by}{others}{back}", info.name));
         let egress = egress.and_then(|id| self.routes.egress(id));
         let zone = egress.map_or(self.routes.zone_of(info, real.dst), |egress| egress.zone);
         Ok(Hop { port: info, next_hop, zone, mac: egress.map(|egress| egress.dst_mac) })
@@ -434,8 +443,10 @@ impl Way<'_> {
         let rule = judgement.rule.and_then(|id| self.policy.rules().iter().find(|rule| rule.id == id));
         let Some(rule) = rule else {
             let (from, to) = (self.names_zone(from), self.names_zone(to));
-            let says =
-                format!("no rule from {from} to {to} matches in revision {revision}: denied by default");
+            let says = format!(
+                "no rule from zone {from} to zone {to} matches (policy revision {revision}): denied \
+                 by default"
+            );
             return Err(steps.drop("rule", says, DropReason::PolicyDefault));
         };
         let name = format!("{}/{}/{}", rule.from, rule.to, rule.name);

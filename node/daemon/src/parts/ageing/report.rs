@@ -53,7 +53,7 @@ impl Ageing {
     fn silence(&self, member: u16) -> String {
         let is_alive = self.replication.view().is_some_and(|v| v.alive().iter().any(|b| b.node == member));
         let why = if is_alive {
-            "the peer is up, but its heartbeats do not reach this node"
+            "the node is up, but its heartbeats do not reach the local node"
         } else {
             "the node is down"
         };

@@ -194,7 +194,10 @@ async fn propose(core: Arc<NodeCore>, change: EpochChange) {
             tracing::debug!(?other, "unexpected reply to a request to start or stop aggressive ageing")
         }
         Err(error) => {
-            tracing::warn!(epoch, "the cluster could not agree to start or stop aggressive ageing: {error}")
+            tracing::warn!(
+                epoch,
+                "cannot commit the decision to start or stop aggressive ageing to the cluster: {error}"
+            )
         }
     }
 }

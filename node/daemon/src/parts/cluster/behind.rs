@@ -35,8 +35,8 @@ pub(super) async fn follow_after(core: &NodeCore, redundancy: &Redundancy, patie
             continue;
         }
         tracing::error!(
-            "this node is not enforcing the cluster's current policy; a node that does enforce it will \
-             take over the traffic, if there is one"
+            "this node is not enforcing the cluster's current policy; if another node has that policy, it \
+             will take over the traffic"
         );
         redundancy.set_behind(true);
         loop {

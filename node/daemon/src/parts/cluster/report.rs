@@ -102,18 +102,18 @@ fn no_leader(health: &Health, state: &ClusterState, found: usize) -> String {
     let silent = health.peers.iter().filter(|p| p.connected && !p.connected_from);
     let silent: Vec<_> = silent.filter(|p| state.voters().contains(&p.id)).map(|p| p.name.as_str()).collect();
     let cause = match silent.is_empty() {
-        true => "an election may be in progress, which takes about a second. If this persists, some voters \
-                 cannot reach each other; compare the output of `tidegate cluster status` on all voters"
+        true => "An election may be in progress (about one second). If this persists, run `tidegate cluster \
+            status` on all voters to see which cannot reach each other"
             .to_owned(),
         false => format!(
-            "no inbound connection from {} yet, although outbound connections work. If this persists, run \
-             `tidegate cluster status` on {0}",
+            "Outbound connections work, but there is no inbound connection from {} yet. If this persists, \
+             run `tidegate cluster status` on {0}",
             silent.join(" and ")
         ),
     };
     let voters = state.voters().len();
     format!(
-        "no quorum: this node reaches {found} of {voters} voters, but has no contact with a Raft leader: \
+        "no quorum: this node reaches {found} of {voters} voters, but has no contact with a Raft leader. \
          {cause}"
     )
 }
@@ -224,7 +224,10 @@ pub(crate) fn degraded(s: &ClusterStatus) -> Vec<String> {
     match &s.standing_note {
         Some(note) => why.push(note.clone()),
         None => why.extend(s.changes_refused.iter().map(|reason| {
-            format!("{reason}; forwarding continues with the last agreed policy, but changes are refused")
+            format!(
+                "{reason}. Forwarding continues with the last agreed policy, but policy and membership \
+                 changes are refused"
+            )
         })),
     }
     let lost = s.members.iter().filter(|m| !m.connected);
@@ -239,10 +242,11 @@ pub(crate) fn degraded(s: &ClusterStatus) -> Vec<String> {
             "this node's certificate {} at {}{}; {}",
             if has_expired { "expired" } else { "expires" },
             s.certificate_expires_at,
-            s.certificate_renewal_error.as_ref().map_or(String::new(), |e| format!(" ({e})")),
+            s.certificate_renewal_error.as_ref().map_or(String::new(), |e| format!(" (renewal failed: {e})")),
             match (has_expired, s.role == MemberRole::Witness) {
-                (false, _) => "see `tidegate cluster rotate`",
-                (true, false) => "stop the daemon, run `tidegate cluster reissue`, and start it again",
+                (false, _) => "run `tidegate cluster rotate` to renew it",
+                (true, false) =>
+                    "stop the daemon, run `tidegate cluster reissue`, and start the daemon again",
                 (true, true) =>
                     "a witness cannot reissue its own certificate. On a forwarding node, remove this \
                      witness with `tidegate cluster remove`, then join the witness to the cluster again",
@@ -263,16 +267,19 @@ fn behind(s: &ClusterStatus) -> impl Iterator<Item = String> {
         let is_behind = (enforced, member.enforced_sha256.as_ref()) != (agreed, Some(sha256));
         is_behind.then(|| match enforced > agreed {
             true => format!(
-                "this member may be behind: it knows policy revisions only up to {agreed}, but node {} \
+                "this member may have an outdated policy: its latest revision is {agreed}, but node {} \
                  already enforces revision {enforced}",
                 member.node
             ),
             false if enforced == agreed => {
-                format!("{} enforces a policy that differs from the cluster's revision {agreed}", member.node)
+                format!(
+                    "node {} enforces a policy that differs from the cluster's revision {agreed}",
+                    member.node
+                )
             }
             false => format!(
-                "{} is behind: it enforces policy revision {enforced}, but the cluster's current revision \
-                 is {agreed}",
+                "node {} is behind: it enforces policy revision {enforced}, but the cluster's current \
+                 revision is {agreed}",
                 member.node
             ),
         })

@@ -38,10 +38,14 @@ pub(super) fn check_preconditions(scene: &Scene) -> Result<(), String> {
     for node in scene.forwarding().map(|node| &node.status) {
         if node.ageing.aggressive || node.table.occupancy_percent >= f64::from(scene.low_watermark) {
             return Err(format!(
-                "the session table on {} is {:.0} % full, but the drill can start only when the table is \
-                 below the low watermark of {} % and aggressive ageing is not in progress\n  help: run the \
-                 drill when the load is lower",
-                node.node, node.table.occupancy_percent, scene.low_watermark
+                "the drill can start only when aggressive ageing is not in progress and the session tables \
+                 are below the low watermark of {} %. On node {}, the table is {:.0} % full and ageing is \
+                 {}\n  \
+                 help: run the drill when the load is lower",
+                scene.low_watermark,
+                node.node,
+                node.table.occupancy_percent,
+                if node.ageing.aggressive { "aggressive" } else { "normal" }
             ));
         }
         let needed_ms: u64 =
@@ -49,9 +53,10 @@ pub(super) fn check_preconditions(scene: &Scene) -> Result<(), String> {
         if scene.dummy_ageing_window_ms < needed_ms {
             return Err(format!(
                 "aggressive ageing would not remove the drill's dummy sessions (UDP port 9) early enough. \
-                 With this policy, it removes them {} s before their normal timeout. On node {}, the drill \
-                 needs at least {} s\n  help: raise `early_ageout` under [aging], and make the UDP timeout \
-                 longer than `early_ageout` (do not use `never`)",
+                 This policy removes them {} s before their normal timeout, but the drill on node {} needs \
+                 them removed at least {} s early\n  \
+                 help: raise `early_ageout` under [aging], and make the UDP timeout longer than \
+                 `early_ageout` (do not use `never`)",
                 scene.dummy_ageing_window_ms.div_ceil(1_000),
                 node.node,
                 needed_ms.div_ceil(1_000)
@@ -87,11 +92,16 @@ pub(super) fn evaluate(before: &Scene, result: &FloodResult) -> Result<String, S
     for name in before.forwarding().map(|node| &node.status.node) {
         let node: &NodeLook = result.after.member(name).ok_or_else(|| format!("no response from {name}"))?;
         if node.status.ageing.epoch != epoch + 1 || node.status.ageing.aggressive {
-            return Err(format!("{name} in epoch {} instead of {}", node.status.ageing.epoch, epoch + 1));
+            return Err(format!(
+                "node {name} in ageing epoch {} instead of {} (each start or stop of \
+                 aggressive ageing adds 1)",
+                node.status.ageing.epoch,
+                epoch + 1
+            ));
         }
         if node.status.table.occupancy_percent >= f64::from(before.low_watermark) {
             return Err(format!(
-                "the session table on node {name} was still {:.0} % full",
+                "the session table on node {name} still {:.0} % full",
                 node.status.table.occupancy_percent
             ));
         }
@@ -102,7 +112,9 @@ pub(super) fn evaluate(before: &Scene, result: &FloodResult) -> Result<String, S
     };
     let least: u64 = (before.forwarding().map(distance).min().unwrap_or(0) / 2).max(1);
     match aged_out {
-        Some(count) if count < least => Err(format!("only {count} sessions aged out")),
+        Some(count) if count < least => {
+            Err(format!("only {count} sessions aged out, fewer than the minimum of {least}"))
+        }
         Some(count) => Ok(format!(
             "{count} sessions aged out early, and the flooded session table fell below the low watermark \
              after {took_ms} ms (ageing epoch {epoch})"
@@ -138,8 +150,8 @@ mod tests {
         let failures: [(&str, Change); 5] = [
             // The table was cleared, or its sessions reached their normal timeout.
             ("only 999 sessions", |after| after.members[0].aged_out = Some(999)),
-            ("b in epoch 0", |after| after.members[1].status.ageing.epoch = 0),
-            ("a in epoch 4", |after| after.members[0].status.ageing.epoch = 4),
+            ("b in ageing epoch 0", |after| after.members[1].status.ageing.epoch = 0),
+            ("a in ageing epoch 4", |after| after.members[0].status.ageing.epoch = 4),
             ("still 60 % full", |after| after.members[1].status.table.occupancy_percent = 60.0),
             ("no response from b", |after| _ = after.members.remove(1)),
         ];

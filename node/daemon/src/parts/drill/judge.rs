@@ -79,8 +79,9 @@ pub(crate) fn judge(report: &mut DrillReport, promise: &Promise, it: &Measured) 
         };
         for check in checks.iter_mut().filter(is_excused) {
             check.verdict = DrillVerdict::Inconclusive;
-            check.found +=
-                &format!(" (inconclusive, because a host stalled for {late_ms} ms during the drill)");
+            check.found += &format!(
+                " (inconclusive, because a node or the probe stalled for {late_ms} ms during the drill)"
+            );
         }
     }
     report.sessions = it.sessions.clone();
@@ -211,7 +212,7 @@ fn tables(it: &Measured) -> DrillCheck {
         node.table_full.saturating_sub(before.map_or(0, |then| then.table_full))
     };
     let packets: u64 = it.after.members.iter().map(full).sum();
-    let drops = |count: u64| format!("{} dropped because a table was full", counted(count, "packet"));
+    let drops = |count: u64| format!("{} dropped because a session table was full", counted(count, "packet"));
     check("session tables", packets == 0, drops(0), drops(packets))
 }
 
@@ -260,14 +261,15 @@ fn ageing(promise: &Promise, it: &Measured) -> Option<DrillCheck> {
     if !promise.ages {
         let is_start = |event: &&EventShow| event.kind == EventKind::Ageing && event.what == "aggressive";
         let starts: usize = it.events.iter().filter(is_start).count();
-        let found: String = format!("{} of aggressive ageing", counted(starts as u64, "start"));
+        let found: String = format!("{} of aggressive ageing", counted(starts as u64, "run"));
         return (starts > 0).then(|| check("ageing", false, "normal ageing throughout", found));
     }
     let found: Result<String, String> = match &it.flood {
         Some(result) => flood::evaluate(&it.before, result),
-        None => Err("aggressive ageing did not start and finish within the time limit".to_owned()),
+        None => Err("no complete run of aggressive ageing within the time limit".to_owned()),
     };
-    let expected: &str = "one run of aggressive ageing to bring all session tables below the low watermark";
+    let expected: &str = "one run of aggressive ageing that brings all session tables below the low \
+        watermark";
     Some(check("ageing", found.is_ok(), expected, found.unwrap_or_else(|why| why)))
 }
 

@@ -127,7 +127,11 @@ fn hurt<'a>(
 ) -> Result<Vec<&'a NodeLook>, String> {
     if let Some(name) = wanted {
         if !drill.hurts.is_one() {
-            return Err(format!("`{}` targets {}; omit --node", drill.name, drill.hurts.in_words()));
+            return Err(format!(
+                "the drill `{}` always targets {}; omit `--node`",
+                drill.name,
+                drill.hurts.in_words()
+            ));
         }
         let known = || scene.members.iter().map(|it| &*it.status.node).collect::<Vec<_>>().join(", ");
         let it = scene
@@ -170,8 +174,9 @@ fn may(drill: &Drill, scene: &Scene, hurt: &[&NodeLook]) -> Result<(), String> {
     let is_split = drill.needs.contains(&"cut") || drill.hurts == Hurts::Leader;
     if is_split && scene.members.len() < 3 {
         return Err(
-            "at least three members are required, because a two-member cluster loses quorum when one \
-             member fails or is isolated\n  help: add a witness"
+            "the drill needs at least three members, because a two-member cluster loses quorum when one \
+             member fails or is isolated\n  \
+             help: add a witness"
                 .to_owned(),
         );
     }

@@ -15,8 +15,8 @@ pub(super) fn freeze(lasts: Duration) -> Result<(), FaultRefused> {
         && lasts >= watchdog / 2
     {
         return Err(FaultRefused::Invalid(format!(
-            "the freeze is too long: it must last less than half of the watchdog timeout of {} s, or the \
-             service manager may kill the daemon",
+            "the freeze is too long: the service manager might kill the paused daemon. Use a duration of \
+             less than half the watchdog timeout (the timeout is {} s)",
             watchdog.as_secs()
         )));
     }

@@ -35,8 +35,9 @@ const LAST_WORDS: Duration = Duration::from_millis(50);
 pub(crate) enum FaultRefused {
     /// The configuration does not allow it.
     #[error(
-        "{node} does not allow the fault `{fault}`\n  help: add this line under [drill] in that node's \
-         node.toml, then restart its daemon:\n    allow = [{allow}]"
+        "node {node} does not allow the fault `{fault}`\n  \
+         help: add this line under [drill] in that node's node.toml, then restart its daemon:\n    allow = \
+         [{allow}]"
     )]
     NotAllowed { node: String, fault: &'static str, allow: String },
     /// One at a time.
@@ -177,8 +178,8 @@ impl Faults {
                     && !cluster.step_down().await
                 {
                     return impossible(format!(
-                        "{} did not step down: either it is not the Raft leader, or no \
-                         other member could take over",
+                        "node {} did not step down: either it is not the Raft leader, or no other member \
+                         could take over",
                         core.name()
                     ));
                 }

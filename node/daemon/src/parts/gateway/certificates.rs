@@ -126,7 +126,7 @@ impl CertificateGroups {
 pub(super) fn certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>, String> {
     let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
     match all {
-        Ok(all) if all.is_empty() => Err("the PEM text contains no certificate".to_owned()),
+        Ok(all) if all.is_empty() => Err("the value contains no PEM certificate".to_owned()),
         Ok(all) => Ok(all),
         Err(error) => Err(error.to_string()),
     }

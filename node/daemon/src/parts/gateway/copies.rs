@@ -132,7 +132,8 @@ impl Gateway {
         let ended = lock(&self.federations).learn(record, self.started.reading());
         self.tunnels.close(
             ended,
-            "the VPN session has ended or another client now has its address; authenticate again",
+            "the VPN session has ended, or its tunnel address was given to another client; authenticate \
+             again",
         );
         self.tell_others();
     }

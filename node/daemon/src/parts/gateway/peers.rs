@@ -69,8 +69,8 @@ fn read_key(file: Option<&Path>, wanted: &PublicKey) -> Result<SecretKey, String
     match public_key(&key) {
         own if own == *wanted => Ok(key),
         own => Err(unusable(format!(
-            "the private key does not match the policy. The key in this file has the public key {own}, but \
-             the policy expects {wanted}. Install the same private key on all nodes"
+            "the key has the public key {own}, but the policy expects {wanted}. Install the matching private \
+             key on all nodes"
         ))),
     }
 }

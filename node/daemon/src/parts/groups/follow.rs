@@ -164,7 +164,7 @@ fn say_problems(core: &NodeCore, before: &Own, now: &Own, out: DrainedWhy) {
     for id in before.lacks.keys().filter(|id| !now.lacks.contains_key(id)) {
         tracing::info!(
             group = id.0,
-            "this node is again ready to be the active node of the redundancy group"
+            "this node has recovered and is ready to be the active node of the redundancy group"
         );
         core.journal.note(Happening::MonitorWell { group: id.0 });
     }

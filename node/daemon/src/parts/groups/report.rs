@@ -122,12 +122,13 @@ pub(crate) fn degraded(core: &NodeCore, it: &Redundancy) -> Vec<String> {
             missing.join(", ")
         )),
         Right::No if shown.holds_unheard() => why.push(format!(
-            "this node has no majority, because it receives no heartbeats from {}. It stays active, because \
-             it has detected no other node using the virtual addresses",
+            "this node receives no heartbeats from {} and cannot reach a majority of the members. It stays \
+             active as long as it detects no other node using the virtual addresses",
             missing.join(", ")
         )),
         Right::No if !missing.is_empty() => why.push(format!(
-            "this node serves no virtual addresses: it receives no heartbeats from {} and has no majority",
+            "this node serves no virtual addresses: it receives no heartbeats from {} and cannot reach a \
+             majority of the members",
             missing.join(", ")
         )),
         _ => {}
@@ -137,7 +138,7 @@ pub(crate) fn degraded(core: &NodeCore, it: &Redundancy) -> Vec<String> {
         why.push(format!("redundancy group {} has no active node", terms.group.0));
     }
     for (group, lacks) in &own.lacks {
-        why.extend(lacks.iter().map(|lack| format!("not ready for group {}: {lack}", group.0)));
+        why.extend(lacks.iter().map(|lack| format!("this node is not ready for group {}: {lack}", group.0)));
     }
     for rival in it.rivals.now() {
         let port = core.config.ports.get(usize::from(rival.port.0)).map_or("?", |port| &port.name);
