@@ -99,7 +99,7 @@ async fn create_token(client: &ControlClient, output: OutputFormat, ttl: Duratio
         _ => {
             print(&format!("{}\n", created.token))?;
             eprintln!(
-                "this is a single-use token for a {} to join the cluster, valid until {} (ID {})",
+                "this token lets one {} join the cluster, and is valid until {} (token ID {})",
                 created.role, created.expires_at, created.id
             );
         }
@@ -196,7 +196,7 @@ fn format(s: &ClusterStatus) -> String {
     let older: Vec<_> = older.map(|m| m.node.as_str()).collect();
     match newest > s.format && !older.is_empty() {
         true => format!(
-            "{}; the cluster will switch to cluster format version {newest} once you have upgraded {}",
+            "version {}; the cluster will switch to version {newest} once you have upgraded {}",
             s.format,
             older.join(", ")
         ),
@@ -285,8 +285,8 @@ fn print_members(output: OutputFormat, members: &[MemberStatus]) -> Result<(), V
     print_table(&header, rows)?;
     if members.iter().any(|member| member.leads) {
         eprintln!(
-            "The Raft leader only coordinates changes, and need not be an active node; `tidegate group \
-             list` shows the active nodes."
+            "The Raft leader only coordinates policy and membership changes. To see which nodes are active, \
+             run `tidegate group list`."
         );
     }
     Ok(())
@@ -326,11 +326,11 @@ async fn remove(client: &ControlClient, output: OutputFormat, yes: bool, node: S
     if !yes {
         let preview = RemoveRequest { node: node.clone(), preview: true };
         let Removal { member, .. } = client.ask(question::RemoveMember, &preview).await?;
-        let own = if member.this_node { " This is the member that you are connected to." } else { "" };
+        let own = if member.this_node { " You are running this command on that member." } else { "" };
         confirm(
             yes,
             &format!(
-                "Remove {} {} (ID {})? A removed node denies all traffic, and the ID is never reused.{own}",
+                "Remove {} {} (ID {})? A removed node denies all traffic, and its ID is never reused.{own}",
                 member.role, member.node, member.node_id
             ),
         )?;
@@ -380,7 +380,7 @@ async fn remove_stolen(client: &ControlClient, output: OutputFormat, yes: bool, 
         text.push('\n');
         away.iter().for_each(|member| {
             text.push_str(&format!(
-                "{} was unreachable and has also been removed; join it to the cluster again\n",
+                "{} was unreachable and has also been removed; add it again with `tidegate cluster join`\n",
                 member.node
             ));
         });
@@ -433,8 +433,8 @@ async fn recover(client: &ControlClient, output: OutputFormat, yes: bool) -> Ver
     let done: Recovery = client.ask(question::RecoverCluster, &RecoverRequest { preview: false }).await?;
     print_value(output, &done, |Recovery { generation, node, .. }| {
         format!(
-            "cluster recovered: node {node} is now the only member, and the cluster generation number is \
-             {generation}; removed members: {fenced}\n"
+            "cluster recovered: node {node} is now the only member (cluster generation {generation}); \
+             removed members: {fenced}\n"
         )
     })?;
     Ok(Exit::Ok)

@@ -95,7 +95,8 @@ fn steps(it: &Explanation, unlike: Option<&Explanation>) -> String {
 
 pub(super) fn step(step: &ExplainStep) -> String {
     let mark = if step.fails { "  <- stops here" } else { "" };
-    let label: String = if step.about == "translation" { "NAT".into() } else { step.about.replace('_', " ") };
+    let label: String =
+        step.about.replace("translation", "NAT").replace("program", "listener").replace('_', " ");
     format!("  {label:<12} {}{mark}\n", step.says)
 }
 
@@ -155,7 +156,10 @@ fn past(it: &Explanation, port: Option<u16>) -> String {
     if let Some(more) =
         it.recent_drops.len().checked_sub(DROPS_SHOWN.min(shown.len())).filter(|more| *more > 0)
     {
-        text.push_str(&format!("  {:<12} {more} more flows between these hosts; `-o json` lists them\n", ""));
+        text.push_str(&format!(
+            "  {:<12} {more} more dropped flows between these hosts; `-o json` lists them\n",
+            ""
+        ));
     }
     text
 }

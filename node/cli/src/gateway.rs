@@ -156,7 +156,7 @@ pub(super) async fn clear(
 ) -> VerbResult {
     if wanted.all {
         gate(yes, "this command closes all tunnels")?;
-        confirm(yes, "Close all tunnels? Every app will have to authenticate again.")?;
+        confirm(yes, "Close all tunnels? Every client will have to authenticate again.")?;
     }
     let cleared: GatewayCleared = client.ask(question::ClearGateway, &wanted).await?;
     match output {

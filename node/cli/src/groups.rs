@@ -25,7 +25,7 @@ pub(super) async fn group(client: &ControlClient, output: OutputFormat, verb: Gr
             let all: GroupList = client.ask(question::ResetGroup, &ResetRequest { group: id }).await?;
             match output {
                 OutputFormat::Json => show(all, id, output),
-                _ => print(&format!("manual override cleared; node priorities apply to group {id} again\n"))
+                _ => print(&format!("manual override cleared; group {id} follows node priorities again\n"))
                     .map(|()| Exit::Ok),
             }
         }
@@ -230,7 +230,8 @@ async fn drain(client: &ControlClient, output: OutputFormat, drained: bool) -> V
     }
     let mut text = match it.drained {
         true => format!(
-            "{} is drained and will not be active for any group until you run `tidegate node undrain`\n",
+            "{} is drained and will not be the active node of any redundancy group until you run `tidegate \
+             node undrain`\n",
             it.node
         ),
         false => format!("{} is no longer drained and can become the active node again\n", it.node),

@@ -29,16 +29,13 @@ fn in_words(it: &MemberImpact) -> String {
     };
     let mut text = format!("if {} fails: {verdict}\n", it.node);
     if let Some(sessions) = &it.sessions {
-        text.push_str(&format!("  sessions   {} survive\n", sessions.go_on));
+        text.push_str(&format!("  sessions   {} would survive\n", sessions.go_on));
         for (count, why) in [
             (
                 sessions.kept_by_policy,
-                "sessions would break, because the policy excludes them from replication (`sync`)",
+                "would break: the policy's `sync` setting excludes them from replication",
             ),
-            (
-                sessions.too_young,
-                "sessions would break, because they are too new to be replicated (`replication.min_age_s`)",
-            ),
+            (sessions.too_young, "would break: not replicated yet (younger than `replication.min_age_s`)"),
         ] {
             if count > 0 {
                 text.push_str(&format!("             {count} {why}\n"));

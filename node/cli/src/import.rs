@@ -172,7 +172,7 @@ fn refuse_native_nft_rules() -> Result<(), VerbFailure> {
         Ok(Some(rule)) => Err(refusal(
             &rule,
             0,
-            "iptables-save may omit parts of this rule, because the rule was added with `nft`",
+            "this rule was added with `nft`, so `iptables-save` may show it incompletely",
             Some("use `--from nftables`, which reads both nftables and iptables rules"),
         )),
         Err(error) => Err(refusal(&ruleset.name, error.line, &error.message, error.help.as_deref())),

@@ -35,7 +35,7 @@ pub(super) async fn list(
         confirm(yes, &format!("Empty the list {name}?"))?;
     } else if entries.is_empty() && file.is_none() {
         return Err(VerbFailure::usage(
-            "no entries given\n  help: add the entries after the list name, or use --file",
+            "no entries given\n  help: add the entries after the list name, or use `--file`",
         ));
     }
     let edited = client.ask(question::EditList, &ListRequest { list: name, edit, entries }).await?;
@@ -162,8 +162,8 @@ fn report(output: OutputFormat, changed: &Blocks, does: &str) -> VerbResult {
         let remaining =
             remaining.iter().map(|it| format!("block {} of {} remains in effect\n", it.number, it.prefix));
         let waits = not_agreed.iter().map(|_| {
-            "the change is active on this node, but the cluster has not committed it yet. This node will \
-             submit the change once the cluster has a quorum\n"
+            "the change is active on this node, but is not saved cluster-wide yet; this node will save it \
+             once the cluster has a quorum\n"
                 .to_owned()
         });
         let silent = unanswered_nodes

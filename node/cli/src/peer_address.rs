@@ -45,8 +45,8 @@ pub(super) fn allocate(
         let first: IpNet = **pools.peek()?;
         let full = || {
             VerbFailure::usage(format!(
-                "the pool {first} has no free address. An address is not free if a peer has it, if the \
-                 policy or an address list mentions it, or if it is blocked\n  help: add another prefix to \
+                "the pool {first} has no free address: every address is assigned to a peer, blocked, or used \
+                 in the policy or an address list\n  help: add another prefix to \
                  `pool`, or remove the references to former peers"
             ))
         };

@@ -48,8 +48,8 @@ pub(super) fn check(file: &Path, output: OutputFormat) -> VerbResult {
         let open: Vec<&str> = open.map(|zone| &*zone.name).collect();
         if !open.is_empty() {
             all.push_str(&format!(
-                "these zones can reach every service that runs on the firewall nodes: {}; to restrict \
-                 access, set `services` in each zone\n",
+                "hosts in these zones can reach every service that runs on the firewall nodes: {}; to \
+                 restrict access, set `services` in each zone\n",
                 open.join(", ")
             ));
         }
@@ -71,7 +71,7 @@ pub(super) async fn unused(client: &ControlClient, output: OutputFormat, since: 
     let unanswered = note_unanswered(&p.unanswered_workers);
     let exit = match note_nodes(
         &p.unanswered_nodes,
-        "unused rules cannot be identified without that node's hit counts, so no rules are listed",
+        "no rules are listed, because that node's hit counts are missing",
     ) {
         Exit::Ok => unanswered,
         exit => exit,
@@ -95,8 +95,8 @@ pub(super) async fn unused(client: &ControlClient, output: OutputFormat, since: 
     print_table(&["FROM", "TO", "RULE", "ACTION", "LAST HIT"], rows)?;
     if young > 0 {
         eprintln!(
-            "cannot tell yet whether {young} of the rules are unused: on at least one node, their hit \
-             counters do not cover the whole period that you specified. These rules are not listed"
+            "{young} of the rules could not be checked and are not listed: at least one node has counted \
+             their hits for less than the requested period"
         );
     }
     Ok(exit)

@@ -36,8 +36,8 @@ pub(super) fn reissue(config: &Path, output: OutputFormat) -> VerbResult {
     };
     print_value(output, &reissued, |Reissued { directory, certificate_expires_at }| {
         format!(
-            "wrote a new certificate to {directory}, valid until {certificate_expires_at}; now start the \
-             daemon\n"
+            "wrote a new cluster certificate to {directory}, valid until {certificate_expires_at}; now start \
+             the daemon\n"
         )
     })?;
     Ok(Exit::Ok)

@@ -64,11 +64,11 @@ pub(super) fn release(control: &Path, interfaces: Vec<String>, output: OutputFor
     };
     print(&match &all {
         Released { released, untouched } if released.len() + untouched.len() == 0 => {
-            "no interface has the tidegate XDP program attached\n".to_owned()
+            "no interface has the Tidegate XDP program attached\n".to_owned()
         }
         all => {
             line("XDP program detached from", &all.released)
-                + &line("these interfaces had no tidegate XDP program to detach", &all.untouched)
+                + &line("these interfaces had no Tidegate XDP program to detach", &all.untouched)
         }
     })?;
     Ok(Exit::Ok)

@@ -51,7 +51,7 @@ pub(super) async fn list(client: &ControlClient, output: OutputFormat, query: Se
         Some(end) => {
             if let Some(matched) = end.matched.filter(|m| *m > end.listed) {
                 eprintln!(
-                    "tidegate: showing the first {} of {matched} sessions; raise --limit to see more",
+                    "tidegate: showing the first {} of {matched} sessions; raise `--limit` to see more",
                     end.listed
                 );
             }
@@ -297,17 +297,13 @@ pub(super) async fn show(client: &ControlClient, output: OutputFormat, id: &str,
         let plural = if leaves.len() == 1 { "leaf" } else { "leaves" };
         facts.push((
             "multicast",
-            format!(
-                "template session with {} {plural} (each outgoing interface has its own copy of the \
-                 session, called a leaf)",
-                leaves.len()
-            ),
+            format!("{} {plural} (a leaf is this session's copy for one outgoing interface)", leaves.len()),
         ));
         facts.extend(leaves.iter().map(|leaf| ("leaf", leaf_text(leaf))));
     }
     if s.resource_manager {
-        facts.push(("resource manager", "yes: opened by the FTP ALG".to_owned()));
-        facts.push(("parent", or_dash(s.parent.as_deref())));
+        facts.push(("opened by", "the FTP application helper (ALG)".to_owned()));
+        facts.push(("parent session", or_dash(s.parent.as_deref())));
     }
     print_facts(&facts)?;
     Ok(Exit::Ok)
@@ -356,21 +352,20 @@ pub(super) async fn summary(client: &ControlClient, output: OutputFormat, query:
         ("unicast", s.unicast.to_string()),
         ("multicast", s.multicast.to_string()),
         ("valid", s.valid.to_string()),
-        ("pending", s.pending.to_string()),
-        ("invalidated", s.invalidated.to_string()),
-        ("in drop", s.in_drop.to_string()),
+        ("pending", format!("{} (TCP handshake not complete)", s.pending)),
+        ("invalidated", format!("{} (expired, about to be removed)", s.invalidated)),
+        ("in drop", format!("{} (denied by the active policy, about to be removed)", s.in_drop)),
         (
-            "no timeout",
+            "never expire",
             format!(
-                "{} (the limit is {NEVER_SHARE_PERCENT}% of the session table; since startup, {} sessions over this limit got a \
-                 32-day timeout instead of `never`)",
+                "{} sessions (limit: {NEVER_SHARE_PERCENT} % of the session table, exceeded {} times)",
                 s.never, s.never_capped
             ),
         ),
         ("by protocol", list(&s.by_protocol)),
         ("by state", list(&s.by_state)),
         ("created", s.created.to_string()),
-        ("failed", s.failed.to_string()),
+        ("failed", format!("{} (not created because the session table was full)", s.failed)),
         ("ended", list(&s.ended)),
     ]);
     print_facts(&facts)?;
@@ -407,7 +402,7 @@ pub(super) async fn clear(
         return Err(VerbFailure::new(
             Exit::Refused,
             "`session clear` needs confirmation, but there is no terminal to prompt on; \
-             nothing was cleared\n  help: add --yes to proceed without confirmation",
+             nothing was cleared\n  help: add `--yes` to proceed without confirmation",
         ));
     }
     if !yes || own_connection.is_some() {

@@ -23,8 +23,7 @@ pub(super) async fn status(client: &ControlClient, output: OutputFormat) -> Verb
         facts.push((
             "idle queries",
             format!(
-                "{} sessions are idle on this node; before expiring them, this node is asking its peers \
-                 whether the sessions still carry traffic",
+                "{} idle sessions are being checked for traffic on other nodes before they expire",
                 s.asking
             ),
         ));
@@ -59,8 +58,10 @@ pub(super) fn facts(s: &SyncStatus) -> Vec<(&'static str, String)> {
 
 /// Early packets and first packets of flows: those that wait now, and what became of all that waited.
 fn waiting(s: &SyncStatus) -> String {
-    let now =
-        format!("{} awaiting session replication, {} awaiting setup_ack", s.parked_packets, s.held_packets);
+    let now = format!(
+        "{} awaiting session replication, {} awaiting peer acknowledgement (`setup_ack`)",
+        s.parked_packets, s.held_packets
+    );
     match s.waited_packets.values().any(|n| *n > 0) {
         true => format!("{now}; totals: {}", counts(&s.waited_packets)),
         false => now,
@@ -183,11 +184,15 @@ mod tests {
         let mut s = SyncStatus { parked_packets: 2, held_packets: 3, ..SyncStatus::default() };
         let zero = ["parked", "setup_held", "setup_timeouts"].map(|name| (name.to_owned(), 0));
         s.waited_packets = BTreeMap::from(zero);
-        assert_eq!(waiting(&s), "2 awaiting session replication, 3 awaiting setup_ack");
+        assert_eq!(
+            waiting(&s),
+            "2 awaiting session replication, 3 awaiting peer acknowledgement (`setup_ack`)"
+        );
         s.waited_packets.extend([("parked".to_owned(), 7), ("setup_held".to_owned(), 4)]);
         assert_eq!(
             waiting(&s),
-            "2 awaiting session replication, 3 awaiting setup_ack; totals: parked 7, setup_held 4"
+            "2 awaiting session replication, 3 awaiting peer acknowledgement (`setup_ack`); totals: \
+             parked 7, setup_held 4"
         );
     }
 }

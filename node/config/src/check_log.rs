@@ -151,11 +151,7 @@ fn tls(section: &Section<'_>, server: Option<SocketAddr>, r: &mut Reporter<'_>) 
     });
     if certificate.is_some() || key.is_some() {
         for key in ["certificate", "key"] {
-            section.require(
-                key,
-                "a client certificate needs its private key: set both `certificate` and `key`",
-                r,
-            );
+            section.require(key, "to use a client certificate, set both `certificate` and `key`", r);
         }
     }
     let server_name = match section.string("server_name", r) {

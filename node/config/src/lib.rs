@@ -337,7 +337,7 @@ impl Transport {
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// The file cannot be read.
-    #[error("cannot read {}: {source}\n  help: specify an existing file with --config; \
+    #[error("cannot read {}: {source}\n  help: specify an existing file with `--config`; \
              deploy/examples/node.toml is a commented example", file.display())]
     Read {
         /// The file.

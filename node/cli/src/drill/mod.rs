@@ -123,8 +123,8 @@ async fn follow(
 
 fn gone(begun: &DrillReport, what: &str) -> String {
     format!(
-        "{what}; the drill will end automatically\n  help: run `tidegate drill report {}` on {} to see the \
-         result",
+        "{what}; the drill continues in the background and ends automatically\n  help: run `tidegate drill \
+         report {}` on {} to see the result",
         begun.id, begun.conductor
     )
 }

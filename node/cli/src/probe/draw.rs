@@ -94,7 +94,7 @@ pub(super) fn text(report: &ProbeReport, output: OutputFormat, lines: usize) -> 
     ];
     if report.paused_max_ms >= PAUSE_MS {
         head.push(format!(
-            "this host itself stalled for up to {}, which may explain some gaps",
+            "the probe client itself stalled for up to {}, which may explain some gaps",
             gap(report.paused_max_ms)
         ));
     }

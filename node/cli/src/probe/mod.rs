@@ -49,9 +49,9 @@ fn ports(mut denied: Vec<u16>) -> Result<Vec<u16>, VerbFailure> {
     denied.dedup();
     match denied.len() {
         0..=DENIED_MAX => Ok(denied),
-        count => Err(VerbFailure::usage(format!(
-            "`--denied` lists {count} ports, but at most {DENIED_MAX} can be watched"
-        ))),
+        count => {
+            Err(VerbFailure::usage(format!("`--denied` lists {count} ports, but the limit is {DENIED_MAX}")))
+        }
     }
 }
 
@@ -82,12 +82,12 @@ async fn serve(output: OutputFormat, server: &Server) -> VerbResult {
 fn plan(args: ProbeClientArgs) -> Result<ProbePlan, VerbFailure> {
     let total = (u32::from(args.tcp) + u32::from(args.udp)) * u32::from(args.rate);
     if total == 0 {
-        return Err(VerbFailure::usage("no flows to run\n  help: set --tcp or --udp to at least 1"));
+        return Err(VerbFailure::usage("no flows to run\n  help: set `--tcp` or `--udp` to at least 1"));
     }
     if total > TOTAL_PER_S_MAX {
         return Err(VerbFailure::usage(format!(
             "the total rate is {total} messages per second, but at most {TOTAL_PER_S_MAX} can be measured \
-             accurately\n  help: lower --rate, --tcp or --udp"
+             accurately\n  help: lower `--rate`, `--tcp` or `--udp`"
         )));
     }
     Ok(ProbePlan {

@@ -50,7 +50,7 @@ pub(super) async fn top(client: &ControlClient, output: OutputFormat, args: TopA
     let is_json = output == OutputFormat::Json;
     if is_json && args.by.is_none() {
         return Err(VerbFailure::usage(
-            "`top -o json` requires --by\n  help: for JSON output, use `tidegate top --by source -o json`, \
+            "`top -o json` requires `--by`\n  help: for JSON output, use `tidegate top --by source -o json`, \
              `tidegate cluster occupancy -o json` or \
              `tidegate session list --sort bytes:desc --limit 20 -o json`",
         ));

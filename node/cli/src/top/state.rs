@@ -254,7 +254,7 @@ impl TopState {
             if !told.contains(&node.node_id) {
                 told.push(node.node_id);
                 all.push(format!(
-                    "{} did not respond, so its sessions are missing: {}",
+                    "{} did not respond, so its sessions are not shown: {}",
                     node.node,
                     first_line(&node.why)
                 ));

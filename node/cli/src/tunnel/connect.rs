@@ -50,8 +50,8 @@ pub(super) async fn connect(
     }
     if let Err(e) = session.network.remove().await {
         eprintln!(
-            "tidegate: cannot remove the route to the gateway: {e}; the route remains until the client \
-             next starts"
+            "tidegate: cannot remove the route to the gateway: {e}; the next `tidegate tunnel connect` will \
+             remove it"
         );
     }
     result

@@ -39,7 +39,11 @@ pub(super) fn client_config(arguments: &TunnelConnectArgs) -> Result<ClientConfi
             Some(password) => Credentials::Password { user: user.clone(), password },
             None => Credentials::Federation,
         },
-        _ => return Err(VerbFailure::usage("specify --user, or --cert and --key")),
+        _ => {
+            return Err(VerbFailure::usage(
+                "no credentials given: use `--user`, or both `--cert` and `--key`",
+            ));
+        }
     };
     Ok(ClientConfig {
         gateway: arguments.gateway.clone(),
@@ -104,7 +108,7 @@ fn password(
     }
     if !io::stdin().is_terminal() {
         return Err(VerbFailure::usage(format!(
-            "no password for {user}: use --password-file, or set {PASSWORD_VARIABLE}"
+            "no password for {user}: use `--password-file`, or set {PASSWORD_VARIABLE}"
         )));
     }
     rpassword::prompt_password(format!("Password for {user}: "))

@@ -44,7 +44,7 @@ const LEASE_MS: std::ops::RangeInclusive<u64> = 1_000..=24 * 3_600 * 1_000;
 pub(super) fn lease(within_ms: Option<u64>) -> Result<Option<Lease>, ApiError> {
     match within_ms {
         Some(ms) if !LEASE_MS.contains(&ms) => Err(ApiError::usage(
-            "--confirm-within is out of range\n  help: give a duration from 1s to 24h, such as 5m",
+            "`--confirm-within` is out of range\n  help: give a duration from 1s to 24h, such as 5m",
         )),
         Some(ms) => Ok(Some(Lease::of(ms))),
         None => Ok(None),

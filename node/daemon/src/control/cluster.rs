@@ -71,7 +71,7 @@ fn addresses(all: &[String]) -> Result<Vec<SocketAddr>, ApiError> {
     if all.is_empty() || all.len() > CLUSTER_ADDRESSES_MAX {
         return Err(ApiError::usage(format!(
             "a member needs 1 to {CLUSTER_ADDRESSES_MAX} addresses, but {} were given\n  \
-             help: pass --address with an address at which the other members can reach this node",
+             help: pass `--address` with an address at which the other members can reach this node",
             all.len()
         )));
     }
@@ -168,7 +168,7 @@ pub(super) async fn create_token(
     let wanted = role(wanted.as_str())?;
     if !TTL_MS.contains(&ttl_ms) {
         return Err(ApiError::usage(
-            "--ttl is out of range\n  help: give a duration from 1s to 7d, such as 10m",
+            "`--ttl` is out of range\n  help: give a duration from 1s to 7d, such as 10m",
         ));
     }
     let expires_ms = unix_ms() + ttl_ms;
@@ -253,7 +253,7 @@ pub(super) async fn remove(
     let state = cluster.read(PROPOSE_MAX).await?;
     let id = state.find(&which).ok_or_else(|| {
         ApiError::not_found(format!(
-            "no member has the name or number {which}\n  help: see `tidegate cluster members`"
+            "no member has the name or ID {which}\n  help: see `tidegate cluster members`"
         ))
     })?;
     let members = all(&cluster, &node, &state).await;

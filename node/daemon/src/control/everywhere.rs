@@ -285,8 +285,8 @@ pub(super) async fn show(node: &Arc<Node>, query: &SessionQuery, id: &str) -> Re
         (Some(session), _) => Ok(session),
         (None, true) => Err(ApiError::not_found(format!("there is no session {id}; it may have ended"))),
         (None, false) => Err(ApiError::degraded(format!(
-            "session {id} was not found, but some nodes or workers did not answer, so the session may \
-             still exist\n  {}",
+            "session {id} was not found, but may exist on these nodes or workers, which did not answer:\n  \
+             {}",
             silent.join("\n  ")
         ))),
     }

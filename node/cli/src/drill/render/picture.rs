@@ -49,7 +49,7 @@ pub(super) fn picture(report: &DrillReport) -> String {
     let long_flows = if gap_max <= near.end { &[][..] } else { &flows };
     figure("The start of the drill, enlarged", &near, &takeover, &flows, None)
         + &figure(
-            "The whole drill; shading marks the part that is enlarged",
+            "The whole drill; the shaded part is enlarged in the chart above",
             &whole,
             &marks,
             long_flows,

@@ -136,7 +136,7 @@ pub(super) fn gaps(report: &DrillReport) -> String {
     match report.gaps_ms {
         Some(g) => format!("p50 {}, p99 {}, max {}", span(g.p50), span(g.p99), span(g.max)),
         None if report.verdict == DrillVerdict::Running => "not known yet".to_owned(),
-        None => "not measured, because no probe was used (see `tidegate drill run --probe URL`)".to_owned(),
+        None => "not measured, because the drill ran without `--probe URL`".to_owned(),
     }
 }
 
@@ -149,7 +149,7 @@ pub(super) fn sessions(report: &DrillReport) -> String {
         // If they had all ended, there would be reasons.
         (_, 0) if lost.is_empty() => {
             return format!(
-                "{before} sessions were open before the drill; they were not counted again afterwards"
+                "{before} sessions were open before the drill; the drill did not check how many survived"
             );
         }
         _ => {}

@@ -25,8 +25,8 @@ fn revealed(in_force: Option<&str>, file: &str, text: Arc<str>) -> Result<Arc<st
         Ok(Cow::Owned(whole)) => Ok(whole.into()),
         Err(findings) => {
             let message = format!(
-                "{file}: the active policy has no password hash or key for some \"hidden:\" placeholders in \
-                 this file ({} in total); nothing was changed\n  \
+                "{file}: cannot fill in {} of the \"hidden:\" placeholders: the active policy has no \
+                 matching password hash or key; nothing was changed\n  \
                  help: replace those placeholders with the real hashes or keys",
                 findings.len()
             );
@@ -67,8 +67,8 @@ pub(super) fn ends_trial(state: &ClusterState, file: &str, text: &str) -> Option
     let (pending, _): (&Revision, Lease) = state.policy.pending()?;
     let fallback: u32 = state.policy.fallback()?.number;
     let message: String = format!(
-        "revision {} is awaiting confirmation; this file replaces that revision and cancels the automatic \
-         rollback",
+        "revision {} is awaiting confirmation; applying this file replaces that revision and cancels the \
+         automatic rollback",
         pending.number
     );
     let help: String =

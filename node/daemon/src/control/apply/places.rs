@@ -49,7 +49,7 @@ pub(super) async fn checked_there(
     let taken = behind_ports(file, &peer_prefixes(text), &nodes);
     if !taken.is_empty() {
         return Err(ApiError::usage(format!(
-            "{file}: a WireGuard prefix overlaps a directly connected subnet, whose hosts would become \
+            "{file}: a WireGuard prefix overlaps a directly connected subnet and would make that subnet \
              unreachable; nothing was changed"
         ))
         .with(taken));
@@ -124,12 +124,16 @@ fn compare(
             named.push(port);
             let all = || known().flat_map(|(_, ports)| ports.iter().map(|(name, _)| &**name));
             found.push(if with.is_empty() && silent.is_empty() && !may_lack(port) {
-                let error = Diagnostic::error_at(file, *place, format!("no node has a port `{port}`"));
+                let error =
+                    Diagnostic::error_at(file, *place, format!("no node has a [[port]] named `{port}`"));
                 error.suggest(meant(port, all()))
             } else {
                 let names: Vec<&str> = without.iter().map(|(node, _)| *node).collect();
-                let warning =
-                    warning(file, *place, format!("there is no port `{port}` on {}", names.join(", ")));
+                let warning = warning(
+                    file,
+                    *place,
+                    format!("there is no [[port]] named `{port}` on {}", names.join(", ")),
+                );
                 if with.is_empty() { warning.suggest(meant(port, all())) } else { warning }
             });
         }
@@ -206,17 +210,17 @@ mod tests {
         let slip = POLICY.replace("outside", "outsde");
         assert_eq!(
             said(&slip, &pair()),
-            ["p:4:10: error: no node has a port `outsde`; did you mean `outside`?"]
+            ["p:4:10: error: no node has a [[port]] named `outsde`; did you mean `outside`?"]
         );
         let meant = POLICY.replace("outside", "soon");
         assert_eq!(
             said(&meant, &pair()),
-            ["p:4:8: warning: there is no port `soon` on a, b; available ports: inside, outside"]
+            ["p:4:8: warning: there is no [[port]] named `soon` on a, b; available ports: inside, outside"]
         );
         let later = POLICY.replace("outside", "dmz");
         assert_eq!(
             said(&later, &pair()),
-            ["p:4:7: error: no node has a port `dmz`; available ports: inside, outside"]
+            ["p:4:7: error: no node has a [[port]] named `dmz`; available ports: inside, outside"]
         );
 
         let mut silent = pair();
@@ -226,11 +230,11 @@ mod tests {
             [
                 "p:4:10: warning: cannot check that the redundancy groups' interfaces exist on these nodes: \
                  b (no answer)",
-                "p:4:10: warning: there is no port `outsde` on a; did you mean `outside`?"
+                "p:4:10: warning: there is no [[port]] named `outsde` on a; did you mean `outside`?"
             ]
         );
         let few = [whole("a", own(2)), node("b", &[("inside", "10.0.2.3/24")])];
-        assert_eq!(said(POLICY, &few), ["p:4:11: warning: there is no port `outside` on b"]);
+        assert_eq!(said(POLICY, &few), ["p:4:11: warning: there is no [[port]] named `outside` on b"]);
     }
 
     #[test]

@@ -104,7 +104,7 @@ fn checked(request: &CaptureRequest) -> Result<Duration, ApiError> {
     }
     if request.snap_bytes.is_some_and(|snap| snap < SNAP_MIN) {
         return Err(ApiError::usage(format!(
-            "--snaplen is too short for the packet headers\n  help: give at least {SNAP_MIN} bytes"
+            "`--snaplen` is too short for the packet headers\n  help: give at least {SNAP_MIN} bytes"
         )));
     }
     Ok(Duration::from_millis(request.lasts_ms))

@@ -132,7 +132,7 @@ where
     member.ask(&node.core, question, request, SOON).await.map(drop).map_err(|e| match e {
         NoMemberAnswer::Silent(why) => format!("{name}: {why}"),
         NoMemberAnswer::NotFound => {
-            format!("{name} does not support fault injection; check which release it runs")
+            format!("{name} does not support fault injection; it may be running an older release")
         }
     })
 }
@@ -206,7 +206,8 @@ async fn policy(node: &Arc<Node>, author: &Author, traces: &mut Traces) -> Resul
     let state = cluster.read(AGREE_MAX).await.map_err(|e| e.to_string())?;
     if let Some((pending, _)) = state.policy.pending() {
         return Err(format!(
-            "policy revision {} is awaiting confirmation, and the drill would make that revision permanent",
+            "policy revision {} is awaiting confirmation; confirm it or wait for the rollback, then run the \
+             drill again",
             pending.number
         ));
     }
@@ -216,7 +217,7 @@ async fn policy(node: &Arc<Node>, author: &Author, traces: &mut Traces) -> Resul
         in_force
             .text
             .clone()
-            .ok_or("cannot make a test policy change: the active policy's text is no longer stored")?,
+            .ok_or("internal error: the drill cannot read the active policy, and did not change it")?,
     );
     let marked = format!("{}{}", text.trim_end(), policy_marker(author));
     let began = Instant::now();
@@ -226,7 +227,7 @@ async fn policy(node: &Arc<Node>, author: &Author, traces: &mut Traces) -> Resul
     let revision = agreed(cluster.propose(apply, &author.by, AGREE_MAX).await)?;
     let took_ms = began.elapsed().as_millis();
     roll_back(node, author, traces).await?;
-    Ok(format!("committed policy revision {revision} in {took_ms} ms, then rolled it back"))
+    Ok(format!("committed test policy revision {revision} in {took_ms} ms, then rolled it back"))
 }
 
 /// Returns the comment that the drill appends to the policy.

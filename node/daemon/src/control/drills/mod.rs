@@ -114,7 +114,8 @@ pub(super) async fn run_for_member(node: Arc<Node>, request: DrillRequest) -> An
     let plan = ready(&node, &request).await?;
     if plan.shown.conductor != node.name() {
         let message = format!(
-            "the drill did not start because its coordinator changed to member {}; run the command again",
+            "the drill did not start because a different member ({}) must now coordinate it; run the command \
+             again",
             plan.shown.conductor
         );
         return Err(ApiError::conflict(message));

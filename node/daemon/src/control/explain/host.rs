@@ -85,7 +85,9 @@ fn whereabouts(node: &Node, host: Addr) -> Vec<ExplainStep> {
     if host.is_multicast() {
         return vec![step(
             "route",
-            "this is a multicast group; `tidegate session list` shows where its packets go".to_owned(),
+            "this address is a multicast group; `tidegate session list` shows where its packets \
+             go"
+            .to_owned(),
             false,
         )];
     }
@@ -116,5 +118,9 @@ fn whereabouts(node: &Node, host: Addr) -> Vec<ExplainStep> {
             )
         }
     };
-    vec![step("route", format!("port {}{by}", info.name), false), zone, step("neighbour", neighbour, false)]
+    vec![
+        step("route", format!("interface {}{by}", info.name), false),
+        zone,
+        step("neighbour", neighbour, false),
+    ]
 }

@@ -56,7 +56,7 @@ impl AskedFlow {
         }
         if tuple.dst.is_multicast() {
             return Err(ApiError::usage(
-                "the destination is a multicast group, which `explain` cannot trace\n  \
+                "`explain` cannot trace a flow to a multicast group\n  \
                  help: `tidegate session list` shows where multicast packets are forwarded",
             ));
         }

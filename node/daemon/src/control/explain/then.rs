@@ -38,7 +38,8 @@ pub(super) async fn explain(node: &Node, flow: &AskedFlow, at: &str) -> Result<E
     })?;
     let text = revision.text.as_deref().ok_or_else(|| {
         ApiError::not_found(format!(
-            "revision {} was active at {}, but its text is no longer stored",
+            "revision {} was active at {}, but is too old to evaluate: the cluster keeps the text of recent \
+             revisions only",
             revision.number,
             rfc3339_ms(at_ms)
         ))
