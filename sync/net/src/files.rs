@@ -33,7 +33,7 @@ pub enum FileError {
         directory: bool,
     },
     /// It is longer than anything that belongs there.
-    #[error("{} is larger than the limit of {limit} bytes, so it is not a valid state file", .path.display())]
+    #[error("{} is too large for a Tidegate state file (the limit is {limit} bytes)", .path.display())]
     TooLong {
         /// The file.
         path: PathBuf,

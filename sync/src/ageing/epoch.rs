@@ -196,8 +196,8 @@ fn above(tables: &[TableUse], marks: &Watermarks) -> Option<String> {
         let (sessions, capacity) = (all.sessions, all.capacity);
         let percent = all.percent();
         return Some(format!(
-            "{sessions} sessions use {percent:.1} % of {capacity} session slots, above the high watermark of \
-             {high} %"
+            "the cluster's {sessions} sessions fill {percent:.1} % of its smallest session table ({capacity} \
+             slots), above the high watermark of {high} %"
         ));
     }
     let fullest = tables.iter().max_by(|a, b| a.percent().total_cmp(&b.percent()))?;
@@ -217,7 +217,7 @@ fn below(tables: &[TableUse], marks: &Watermarks) -> Option<String> {
     let fullest = tables.iter().map(TableUse::percent).fold(Occupancy::of(tables).percent(), f64::max);
     let low = marks.low;
     (fullest < f64::from(low)).then(|| {
-        format!("the highest session table usage is {fullest:.1} %, below the low watermark of {low} %")
+        format!("the fullest session table is {fullest:.1} % full, below the low watermark of {low} %")
     })
 }
 

@@ -18,7 +18,7 @@ const TERMS_AHEAD: u64 = 1 << 32;
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum StepError {
     /// The bytes are no Raft message.
-    #[error("not a Raft message")]
+    #[error("the message cannot be decoded")]
     Decode,
     /// It names another sender than the connection's.
     #[error("sender mismatch: the message came from node {from}, but names node {named} as its sender")]

@@ -16,7 +16,7 @@ pub enum ReplicaOpenError {
     Newer(NewerFormat),
     /// What it holds cannot have been written by a replica.
     #[error(
-        "the Raft store is inconsistent: {0}; remove this node from the cluster and join it again with an \
+        "the Raft store is inconsistent: {0}. Remove this node from the cluster and join it again with an \
          empty cluster directory"
     )]
     Inconsistent(String),

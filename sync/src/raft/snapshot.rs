@@ -16,7 +16,7 @@ const SUM: usize = 8;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum SnapshotError {
     /// Its bytes are not what was written.
-    #[error("the snapshot's checksum is wrong")]
+    #[error("the Raft snapshot's checksum is wrong")]
     Checksum,
     /// A later release made it.
     #[error("cannot read the Raft snapshot: {0}")]
@@ -25,7 +25,7 @@ pub enum SnapshotError {
     #[error("the Raft snapshot does not contain a valid cluster state")]
     State,
     /// Its parts contradict each other.
-    #[error("the snapshot is inconsistent: {0}")]
+    #[error("the Raft snapshot is inconsistent: {0}")]
     Contradiction(&'static str),
 }
 

@@ -32,7 +32,7 @@ pub enum FrameError {
     #[error("unknown replication frame type {0}")]
     Kind(u8),
     /// Longer than anything that is sent.
-    #[error("a replication frame of {0} bytes exceeds the limit of {BODY_BYTES_MAX}")]
+    #[error("a replication frame of {0} bytes exceeds the limit of {BODY_BYTES_MAX} bytes")]
     Length(u32),
     /// An item of unknown kind.
     #[error("unknown replication record type {0}")]

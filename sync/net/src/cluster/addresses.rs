@@ -31,7 +31,8 @@ pub(super) fn settle(directory: &Directory, identity: &mut Identity, listen: &[S
         identity.addresses = new;
         if let Err(error) = directory.write_identity(identity) {
             tracing::warn!(
-                "cannot save the new cluster addresses (the daemon will retry at its next start): {error}"
+                "cannot save this member's new cluster addresses (the daemon will retry at its next start): \
+                 {error}"
             );
         }
     }
@@ -80,7 +81,9 @@ pub(super) async fn advertise(shared: Arc<MemberShared>) {
         let command = Command::Advertise { node: shared.id, addresses: shared.addresses.clone() };
         match propose::propose(&shared, command, "the cluster", WITHIN).await {
             Ok(Outcome::Refused(refusal)) => {
-                tracing::warn!("the cluster refused this member's new addresses: {refusal}");
+                tracing::warn!(
+                    "the cluster refused this member's new addresses (the daemon will retry): {refusal}"
+                );
                 sleep(AGAIN).await;
             }
             Ok(_) => {}

@@ -195,7 +195,7 @@ fn check(shared: &MemberShared, request: &Admission) -> Result<[u8; 32], JoinAns
         let (token, node) = (token.role.name(), request.role.name());
         return invalid(format!(
             "role mismatch: the join token is for a {token}, but the joining member is configured as a \
-             {node}"
+             {node}. Create a token with `tidegate cluster token create --role {node}`"
         ));
     }
     tls::request_key(&request.csr).or_else(invalid)

@@ -100,8 +100,8 @@ pub(crate) async fn wait_enforced(
     };
     match now {
         Some((number, digest)) if number == revision && digest != sha256 => Err(format!(
-            "policy mismatch: the node enforces a different policy text under the same revision number \
-             ({revision})"
+            "policy mismatch: the node enforces revision {revision}, but its text differs from the text \
+             that was applied as that revision"
         )),
         Some((number, _)) if number >= revision => Ok(()),
         Some((number, _)) => Err(format!("the node still enforces revision {number}")),

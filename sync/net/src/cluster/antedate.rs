@@ -26,7 +26,7 @@ pub(crate) async fn antedate(shared: &Arc<MemberShared>) -> Result<(), RotateErr
         shared.directory.credentials().map_err(|e| certificate::identity(&e))?;
     let now = shared.options.clock.unix_s();
     let times = format!(
-        "this node's certificate is not valid until {}, and this node's clock says {}",
+        "this node's certificate is not valid until {}, but this node's clock says {}",
         date(certificate.not_before_unix_s()),
         date(now)
     );
@@ -119,7 +119,7 @@ fn judge(shared: &MemberShared, asked: &[u8]) -> AntedateAnswer {
 fn behind(node: NodeId, here: NodeId, now_unix_s: u64) -> String {
     let now = date(now_unix_s);
     format!(
-        "the clock of node {node} is behind and must be corrected. Its certificate does not need to be \
-         reissued: on node {here}, the time is {now} and the certificate is already valid"
+        "the clock of node {node} is behind and must be corrected. The certificate of node {node} is \
+         already valid according to the clock of node {here}, which says {now}"
     )
 }

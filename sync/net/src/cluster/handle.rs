@@ -29,7 +29,9 @@ impl MemberHandle {
             // A disk that hangs must not keep the daemon: it is synced or it is not.
             let joined = tokio::task::spawn_blocking(move || thread.join());
             if timeout(std::time::Duration::from_secs(10), joined).await.is_err() {
-                tracing::warn!("the Raft store did not close within 10 s");
+                tracing::warn!(
+                    "the Raft store did not close within 10 s: the shutdown continues without waiting for it"
+                );
             }
         }
     }

@@ -147,7 +147,7 @@ pub(crate) async fn ask(
                 Ok(Err(JoinFailure::Elsewhere(others))) => {
                     tried.insert(
                         address,
-                        "this member is a witness, which cannot admit new members".to_owned(),
+                        "the member at this address is a witness, which cannot admit new members".to_owned(),
                     );
                     let new = others.into_iter().filter(|a| !addresses.contains(a)).collect::<Vec<_>>();
                     addresses.extend(new);

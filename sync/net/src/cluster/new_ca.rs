@@ -78,8 +78,8 @@ pub(crate) fn hold(shared: &MemberShared, offer: &CaOffer) -> Result<(), String>
     }
     if offer.keys.is_some() != (shared.role == Role::Node) {
         return Err(format!(
-            "the new CA was refused, because it was sent in the wrong form for this member's role (`{}`). A \
-             firewall node must receive the CA with its private key, and a witness without the key",
+            "the new CA was sent in the wrong form for the role of the receiving member (`{}`). A firewall \
+             node must receive the CA with its private key, and a witness without the key",
             shared.role.name()
         ));
     }
@@ -102,7 +102,9 @@ pub(crate) async fn follow(shared: Arc<MemberShared>) {
                 Ok(()) => std::future::pending().await,
                 Err(why) => {
                     if let Some(held) = shared.may_log("new CA") {
-                        tracing::warn!("this node has not switched to the cluster's new CA yet: {why}{held}");
+                        tracing::warn!(
+                            "this node has not finished switching to the cluster's new CA: {why}{held}"
+                        );
                     }
                     sleep(AGAIN).await;
                 }
@@ -119,7 +121,8 @@ async fn settle(shared: &Arc<MemberShared>, change: &CaChange) -> Result<(), Str
     let directory = &shared.directory;
     if !directory.take_ca(change.ca_sha256).map_err(|e| e.to_string())? {
         return Err(
-            "this node missed the CA change: remove the node from the cluster and join it again".to_owned()
+            "this node never received the new CA. Remove this node from the cluster and join it again"
+                .to_owned(),
         );
     }
     if shared.tls.load().ca_sha256 != change.ca_sha256 {

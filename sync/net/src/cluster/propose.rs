@@ -58,7 +58,8 @@ pub(crate) async fn propose(
     let proposal =
         Proposal { id: RequestId(rand::random()), by, via: shared.id, at_unix_ms: unix_ms(), command };
     let (start, mut leader_seen) = (Instant::now(), Instant::now());
-    let (end, mut taken, mut why) = (start + within, false, "no Raft leader is reachable".to_owned());
+    let (end, mut taken, mut why) =
+        (start + within, false, "no quorum: no Raft leader is reachable".to_owned());
     let mut state = shared.state.subscribe();
     loop {
         // Applied here in the meantime, whoever put it into the log.
@@ -84,7 +85,7 @@ pub(crate) async fn propose(
         }
         let left = (end - now).min(RESEND + on_the_way(&proposal.command));
         let attempt = match leader {
-            None => Attempt::NotTaken("no Raft leader is reachable".to_owned()),
+            None => Attempt::NotTaken("no quorum: no Raft leader is reachable".to_owned()),
             Some(id) if id == shared.id => at_home(shared, &proposal, left).await,
             Some(id) => at_peer(shared, id, &proposal, left).await,
         };
@@ -139,7 +140,7 @@ async fn at_home(shared: &Arc<MemberShared>, proposal: &Proposal, within: Durati
     match taken.await {
         Ok(Ok(())) => {}
         Ok(Err(raft::NotProposed::NotLeader { .. })) => {
-            return Attempt::NotTaken("the Raft leader changed".to_owned());
+            return Attempt::NotTaken("the Raft leader changed during the request; try again".to_owned());
         }
         Ok(Err(error @ raft::NotProposed::TooLong { .. })) => return Attempt::Never(error.to_string()),
         Ok(Err(error)) => return Attempt::NotTaken(error.to_string()),
@@ -187,7 +188,9 @@ async fn at_peer(
     };
     match answer {
         Ok(RpcAnswer::Outcome(outcome)) => Attempt::Answered(outcome),
-        Ok(RpcAnswer::NotLeader(_)) => Attempt::NotTaken("the Raft leader changed".to_owned()),
+        Ok(RpcAnswer::NotLeader(_)) => {
+            Attempt::NotTaken("the Raft leader changed during the request; try again".to_owned())
+        }
         Ok(RpcAnswer::Busy) => Attempt::NotTaken(
             "the Raft leader did not accept the change. Either another change is still in \
              progress, or this change would leave too few reachable voters for a quorum"

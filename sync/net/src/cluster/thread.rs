@@ -30,9 +30,9 @@ struct ThreadEnd(Arc<MemberShared>);
 impl Drop for ThreadEnd {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            let message = "the Raft thread crashed (see the log). This node keeps forwarding with the last \
-                           agreed policy, but cannot vote or accept changes. Restart the daemon and \
-                           report the bug";
+            let message = "the Raft thread crashed (see the daemon's log). This node keeps forwarding with \
+                           the last agreed policy, but cannot vote or accept changes. Restart the daemon \
+                           and report the bug";
             self.0.store_failed(message.to_owned());
         }
         self.0.no_part();
@@ -248,7 +248,7 @@ impl<S: Store + Send + 'static> RaftThread<S> {
             }
             Some(leader) => tracing::info!("node {leader} is now the Raft leader (term {})", now.term),
             None if last.leader.is_some() => {
-                tracing::warn!("the cluster has no Raft leader (term {})", now.term)
+                tracing::warn!("this node no longer has contact with a Raft leader (term {})", now.term)
             }
             None => {}
         }
@@ -258,8 +258,8 @@ impl<S: Store + Send + 'static> RaftThread<S> {
     fn failed(&mut self, error: &StoreError) {
         let remedy = crate::store::remedy(error);
         let message = format!(
-            "{error}; this node keeps forwarding with the last agreed policy, but cannot vote or accept \
-             changes: {remedy}"
+            "{error}. This node keeps forwarding with the last agreed policy, but cannot vote or accept \
+             changes. To fix this, {remedy}"
         );
         self.shared.store_failed(message);
     }

@@ -134,7 +134,8 @@ impl IdentityFile {
     fn read(self) -> Result<Identity, String> {
         if self.format != FORMAT {
             return Err(format!(
-                "the file has format version {}, but this release only reads version {FORMAT}: run the newer release",
+                "the file has format version {}, but this release only reads version {FORMAT}. Run the \
+                 Tidegate release that wrote the file",
                 self.format
             ));
         }

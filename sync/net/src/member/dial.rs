@@ -184,7 +184,8 @@ fn check(shared: &Arc<MemberShared>, peer: NodeId, version: u16, it: &Hello) -> 
     if it.generation > shared.generation {
         shared.learn_generation(peer, it.generation);
         return wrong(&format!(
-            "the cluster was recovered without this node: node {peer} reports a newer cluster generation"
+            "node {peer} reports that the cluster was recovered without this node, so this node is fenced \
+             (excluded)"
         ));
     }
     if it.generation < shared.generation {
@@ -195,8 +196,8 @@ fn check(shared: &Arc<MemberShared>, peer: NodeId, version: u16, it: &Hello) -> 
     match shared.known_members().get(&peer).is_some_and(|m| m.store == it.store) {
         true => Ok(()),
         false => wrong(&format!(
-            "node {peer} has a different Raft store from the one it joined with: remove node {peer} from \
-             the cluster and join it again"
+            "node {peer} has a different Raft store from the one it joined with (the store was wiped or \
+             replaced): remove node {peer} from the cluster and join it again"
         )),
     }
 }

@@ -9,8 +9,8 @@ use tidegate_sync::cluster::{ClusterId, NodeId, ProposalRefusal, RequestId, Toke
 pub enum MemberOpenError {
     /// There is an identity already.
     #[error(
-        "{} already holds a member identity (node {node} of cluster {cluster}): to start again, remove this \
-         node from that cluster and move the directory aside", path.display()
+        "{} already holds a member identity (node {node} of cluster {cluster}). To create or join another \
+         cluster, first remove this node from cluster {cluster} and move that directory aside", path.display()
     )]
     Member {
         /// The directory.
@@ -34,8 +34,9 @@ pub enum MemberOpenError {
     Store(String),
     /// The Raft store is not the one that this member joined with.
     #[error(
-        "the Raft store in {} is not the one this node joined with (it was wiped or replaced): remove this \
-         node with `tidegate cluster remove`, move the directory aside and join again", .0.display()
+        "the Raft store in {} is not the one this node joined with (it was wiped or replaced). Remove this \
+         node by running `tidegate cluster remove` on another node. Then move that directory aside and join \
+         again", .0.display()
     )]
     WipedStore(PathBuf),
     /// No socket on that address.
@@ -85,12 +86,12 @@ fn lines(tried: &[(std::net::SocketAddr, String)]) -> String {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ProposeError {
     /// No leader took it; it will not take effect.
-    #[error("no quorum: {0}; nothing was changed, and forwarding continues with the last agreed policy")]
+    #[error("{0}. Nothing was changed, and forwarding continues with the last agreed policy")]
     NoQuorum(String),
     /// The proposal may or may not take effect.
     #[error(
-        "the outcome is unknown: the change (request {id}) was sent, but not acknowledged within {} s; check \
-         whether it took effect before you try again", .within.as_secs()
+        "the outcome is unknown: the cluster did not acknowledge the change (request {id}) within {} s. \
+         Check whether the change took effect before you try again", .within.as_secs()
     )]
     OutcomeUnknown {
         /// The proposal's id, under which its answer is kept.
@@ -142,8 +143,8 @@ pub enum RotateError {
     NotAMember(ProposeError),
     /// It is in use here, but the cluster did not take note of it.
     #[error(
-        "this node is using its new certificate, but the cluster state may still list the old one, \
-        because the update failed: {0}"
+        "this node is using its new certificate, but the cluster state may still list the old one. The \
+         attempt to update the cluster state failed: {0}"
     )]
     NotRecorded(ProposeError),
 }
@@ -155,7 +156,7 @@ pub enum ChangeCaError {
     #[error("cannot change the cluster's CA: {0}")]
     Identity(String),
     /// A member does not hold the new one.
-    #[error("cannot change the cluster's CA, because {member} could not store the new CA: {why}")]
+    #[error("cannot change the cluster's CA, because node {member} could not store the new CA: {why}")]
     NotHeld {
         /// The member's name.
         member: String,
@@ -166,7 +167,9 @@ pub enum ChangeCaError {
     #[error("cannot change the cluster's CA: {0}")]
     NotAgreed(#[from] ProposeError),
     /// This node is at it already.
-    #[error("this node is already changing the cluster's CA, which takes up to two minutes")]
+    #[error(
+        "this node is already changing the cluster's CA: wait up to two minutes for that change to finish"
+    )]
     UnderWay,
     /// It is in use, and the old one is as well.
     #[error(
@@ -217,8 +220,8 @@ impl std::fmt::Display for MembershipState {
             ),
             MembershipState::Fenced { own, now } => write!(
                 f,
-                "this node is fenced (excluded), because the cluster was recovered without it. The \
-                 cluster is now at generation {now}, and this node is at generation {own}. Move this \
+                "this node is fenced (excluded), because the cluster was recovered without it (the recovery \
+                 started cluster generation {now}; this node is still at generation {own}). Move this \
                  node's cluster directory aside and join again with a new token"
             ),
             MembershipState::StoreFailed { message } => write!(f, "Raft has stopped on this node: {message}"),

@@ -132,15 +132,16 @@ pub(crate) fn common_version(shared: &MemberShared, it: Versions) -> Result<u16,
     let (own, build, agreed) = (shared.versions, &shared.options.build, shared.state.borrow().format);
     match own.common(it) {
         Some(_) if it.newest_format() < agreed => Err(format!(
-            "cluster format version mismatch: the cluster uses format {agreed}, but the connecting node only \
-             supports formats up to {}. Upgrade the connecting node to the release that node {} runs ({build})",
+            "cluster format version mismatch: the cluster uses version {agreed}, but the connecting node \
+             only supports versions up to {}. Upgrade the connecting node to the release that node {} runs \
+             ({build})",
             it.newest_format(),
             shared.id
         )),
         Some(version) => Ok(version),
         None => Err(format!(
-            "no common protocol version: node {} (build {build}) supports {own}, but its peer supports {it}: \
-             upgrade the older of the two",
+            "no common protocol version: node {} (build {build}) supports version {own}, but the connecting \
+             node supports version {it}. Upgrade the node that runs the older release",
             shared.id
         )),
     }
@@ -168,8 +169,9 @@ fn judge(shared: &Arc<MemberShared>, id: NodeId, hello: &Hello) -> Result<(), He
         let mut refusal = HelloRefusal::new(
             HelloCode::Fenced,
             format!(
-                "node {id} is fenced (excluded), because the cluster was recovered without it. The node \
-                 is at generation {}, and the cluster is now at generation {}",
+                "node {id} is fenced (excluded), because the cluster was recovered without it (the node is \
+                 still at generation {}; the recovery started cluster generation {}). Join node {id} again \
+                 with a new token and an empty cluster directory",
                 hello.generation, shared.generation
             ),
         );
@@ -179,8 +181,8 @@ fn judge(shared: &Arc<MemberShared>, id: NodeId, hello: &Hello) -> Result<(), He
             false => no(
                 HelloCode::Identity,
                 format!(
-                    "the cluster was recovered without node {}: node {id} is already at the newer cluster \
-                     generation {}",
+                    "node {} is fenced (excluded), because the cluster was recovered without it (node {id} \
+                     reports that the recovery started cluster generation {})",
                     shared.id, hello.generation
                 ),
             ),
@@ -189,7 +191,7 @@ fn judge(shared: &Arc<MemberShared>, id: NodeId, hello: &Hello) -> Result<(), He
     if let Some(name) = state.removed.get(&id) {
         return no(
             HelloCode::Removed,
-            format!("node {id} ({name}) was removed from the cluster, and node IDs are never reused"),
+            format!("node {id} ({name}) was removed from the cluster: it can join again as a new node"),
         );
     }
     let members = shared.known_members();

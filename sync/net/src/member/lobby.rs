@@ -17,7 +17,7 @@ const PLACES: usize = 64;
 pub(crate) const HANDSHAKE: Duration = Duration::from_secs(5);
 /// Why a caller lost its place.
 pub(crate) const CROWDED: &str =
-    "too many handshakes are pending on the cluster port: the oldest unfinished connection was dropped";
+    "too many handshakes are pending on the cluster's UDP port, so this unfinished connection was dropped";
 
 /// The places.
 #[derive(Default)]

@@ -51,7 +51,7 @@ pub enum PkiError {
         reason: String,
     },
     /// The certificate request was changed, or its sender does not have the key.
-    #[error("the certificate request has an invalid signature: it was modified in transit")]
+    #[error("the certificate request has an invalid signature: it may have been modified in transit")]
     Request,
     /// Keys of that kind are not taken.
     #[error("{0} keys are not supported: use ECDSA P-256 or Ed25519")]

@@ -69,8 +69,8 @@ pub enum PeerError {
     /// The certificate has expired.
     #[error(
         "the certificate of node {node} expired at {}, and the verifying node's clock says {}. If that \
-         clock is correct, run `tidegate cluster reissue` on node {node}. If node {node} is a witness, \
-         remove it and join it again instead",
+         clock is correct, stop the daemon on node {node} and run `tidegate cluster reissue` there. If node \
+         {node} is a witness, remove it and join it again instead",
         date(*.not_after_unix_s), date(*.now_unix_s)
     )]
     Expired {
@@ -83,9 +83,9 @@ pub enum PeerError {
     },
     /// The certificate is good from later on only.
     #[error(
-        "the certificate of node {node} is not valid until {}, and the verifying node's clock says {}: \
-         correct the clock that is wrong. Node {node} then reissues its certificate automatically if \
-         necessary",
+        "the certificate of node {node} is not valid until {}, but the verifying node's clock says {}. \
+         Check the clocks of both nodes, and correct the clock that is wrong. Node {node} then reissues its \
+         certificate automatically if necessary",
         date(*.not_before_unix_s), date(*.now_unix_s)
     )]
     NotYetValid {
@@ -98,8 +98,8 @@ pub enum PeerError {
     },
     /// The certificate is of another cluster.
     #[error(
-        "the certificate belongs to cluster {theirs}, not to cluster {ours}: two clusters are using the same \
-         addresses"
+        "the certificate belongs to cluster {theirs}, not to cluster {ours}: check whether two clusters are \
+         using the same addresses"
     )]
     OtherCluster {
         /// The one in the certificate.
@@ -112,8 +112,8 @@ pub enum PeerError {
     SelfSigned,
     /// The certificate is signed by somebody else.
     #[error(
-        "the certificate is not signed by this cluster's CA: if the CA was changed while the node was \
-         offline, join the node again"
+        "the certificate is not signed by this cluster's CA. If a node was offline while the CA was \
+         changed, remove that node and join it again"
     )]
     NotIssued,
     /// It is for another use, or of an unknown kind.
@@ -145,7 +145,7 @@ pub enum PeerError {
         answered: NodeId,
     },
     /// No certificate.
-    #[error("a member must present a certificate")]
+    #[error("the connecting node did not present a certificate")]
     Missing,
     /// The CA is not the one of the join token.
     #[error("the join token is for a different cluster: the CA fingerprint does not match")]

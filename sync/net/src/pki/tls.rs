@@ -129,7 +129,7 @@ impl SeenCa {
         };
         let now = date(*now_unix_s);
         Some(format!(
-            "the clocks disagree: this node's clock says {now}, and {good}. Correct the clock that is wrong \
+            "the clocks disagree: this node's clock says {now}, but {good}. Correct the clock that is wrong \
              and join again"
         ))
     }

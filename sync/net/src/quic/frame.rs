@@ -98,7 +98,7 @@ pub(crate) enum MessageError {
     Kind(u8),
     #[error("expected a message of type {wanted:?}, but received {got:?}")]
     Unexpected { got: MessageKind, wanted: MessageKind },
-    #[error("the message length of {bytes} bytes exceeds the limit of {limit}")]
+    #[error("the message length of {bytes} bytes exceeds the limit of {limit} bytes")]
     TooLong { bytes: usize, limit: usize },
     #[error(
         "the peer announced an invalid number of replication streams ({0}): a firewall node must have 1 to \

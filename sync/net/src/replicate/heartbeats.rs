@@ -242,7 +242,7 @@ pub(super) fn bind(listening: &[SocketAddr]) -> std::io::Result<Vec<UdpSocket>> 
                 let (socket, bound) = endpoint::bind_early(SocketAddr::new(address.ip(), 0))?;
                 let port = bound.port();
                 tracing::warn!(
-                    "the usual heartbeat port (cluster port + 1) is not available for cluster address \
+                    "cannot bind the usual heartbeat port, which is one above the port of cluster address \
                      {address}. Heartbeats use UDP port {port} instead: check that packet filters between \
                      the nodes allow this port"
                 );

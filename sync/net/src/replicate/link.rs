@@ -124,10 +124,9 @@ impl LinkEnd {
             LinkEnd::Closed(why) => (Close::Done, why.clone()),
             LinkEnd::Violation(why) => (Close::Violation, why.clone()),
             LinkEnd::Replaced(_) => (Close::Replaced, "replaced by a newer connection".to_owned()),
-            LinkEnd::Unwanted => (
-                Close::Refused,
-                "replication was refused: a node has reached its limit of replication peers".to_owned(),
-            ),
+            LinkEnd::Unwanted => {
+                (Close::Refused, "one of the two nodes has reached its limit of replication peers".to_owned())
+            }
             LinkEnd::Gone => (Close::Removed, "the node is no longer a member of the cluster".to_owned()),
         }
     }

@@ -72,9 +72,8 @@ async fn let_in(exchange: &ExchangeShared, id: NodeId, connection: &Connection) 
     let shared = &exchange.shared;
     let mut caller = greet::hear_hello(shared, id, connection).await?;
     let greeting = Greeting::read(&mut caller.receive, exchange.role(id)).await?;
-    let peer = exchange.peer(id).ok_or(CallerError::Other(
-        "the replication connection was refused, because it came from a node that is not a known peer",
-    ))?;
+    let peer =
+        exchange.peer(id).ok_or(CallerError::Other("the connecting node is not a known replication peer"))?;
     limit_sync(connection, greeting.streams);
     // Before the answer: the first heartbeat may come right after it.
     let it = Boot { node: peer.node, boot: greeting.boot };

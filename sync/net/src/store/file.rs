@@ -25,11 +25,11 @@ pub enum StoreOpenError {
     #[error(transparent)]
     Mode(#[from] files::FileError),
     /// Another process has it open.
-    #[error("{}: the Raft store is locked, because another process has this store open: \
-        stop the daemon that uses this directory", .0.display())]
+    #[error("{}: the Raft store is locked, because another process has this store open. \
+             Stop the daemon that uses this directory", .0.display())]
     Locked(PathBuf),
     /// What is in it.
-    #[error("{}: {error}: {}", .path.display(), remedy(.error))]
+    #[error("{}: {error}. To fix this, {}", .path.display(), remedy(.error))]
     Store {
         /// The file.
         path: PathBuf,

@@ -115,8 +115,9 @@ fn check(
     }
     if state.seq < mark.seq {
         return corrupt(format!(
-            "data is missing: the file ends at transaction {}, although transaction {} had been completed. \
-             Either the latest transaction is corrupt, or the file was replaced with an older copy",
+            "data is missing from the end of the file (its last transaction is number {}, but should be at \
+             least number {}). Either the latest transaction is corrupt, or the file was replaced with an \
+             older copy",
             state.seq, mark.seq
         ));
     }

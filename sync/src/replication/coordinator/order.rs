@@ -86,8 +86,8 @@ impl fmt::Display for CoordinatorEvent {
             ),
             CoordinatorEvent::Paused { ms } => write!(
                 f,
-                "this daemon stalled for {ms} ms: session ageing is paused on this node until it has \
-                 received the updates that it missed"
+                "this daemon stalled for {ms} ms and may have missed session updates. Session ageing is \
+                 paused on this node until the node is in sync again"
             ),
         }
     }
