@@ -82,9 +82,8 @@ const ICMP_TYPES: &[(&str, Option<u8>, Option<u8>)] = &[
 ];
 
 /// Why other messages have no place in a rule.
-pub(super) const RULES_JUDGE_QUERIES: &str = "rules match only ICMP queries: replies and errors pass as \
-                                              part of the related session, and all other ICMP messages are \
-                                              dropped";
+pub(super) const RULES_JUDGE_QUERIES: &str = "rules match only ICMP queries, such as echo requests. Replies \
+    and errors pass as part of the related session, and all other ICMP messages are dropped";
 
 /// The type of an ICMP query: a name or a number.
 pub(super) fn icmp_type(

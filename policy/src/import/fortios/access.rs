@@ -119,8 +119,8 @@ impl<'t> Restrictions<'t> {
         let label: String = format!("{} over {} (zone {})", service.name, self.family.name(), zone.name);
         let obstacle: Option<Doubt> = if allowing.len() < lists.len() {
             let reason: String = format!(
-                "only some interfaces or secondary IPs of zone {} list this service in `set {key}`; \
-                 Tidegate allows services per zone, so the service is blocked for the whole zone",
+                "only some interfaces or secondary IPs of zone {} list this service in `set {key}`. Tidegate \
+                 cannot allow a service on only part of a zone, so the service is blocked for the whole zone",
                 zone.name
             );
             Some(Doubt::new(first.line_of(key), reason))
@@ -138,7 +138,7 @@ impl<'t> Restrictions<'t> {
         };
         clients.invalid.iter().for_each(|invalid| out.omit_service(invalid, &label));
         if clients.nets.is_empty() && clients.invalid.is_empty() {
-            let reason: &str = "no client may use this management service: the file defines no \
+            let reason: &str = "this management service is blocked for all clients: the file defines no \
                 administrator or SNMP host with a permitted source address";
             out.omit_service(&Doubt::new(first.line_of(key), reason), &label);
         }
@@ -161,8 +161,8 @@ impl<'t> Restrictions<'t> {
         let key: &str = service.port_key?;
         let port: &str = global.word(key).filter(|port| port.parse() != Ok(service.port))?;
         let reason: String = format!(
-            "this management service is blocked, because the import does not convert custom ports (`set \
-             {key} {port}`); to allow the service, add the port that it uses on the nodes to the zone's \
+            "this management service is blocked because the import does not convert custom ports (`set {key} \
+             {port}`). To allow the service, add the port that it uses on the Tidegate nodes to the zone's \
              `services`"
         );
         Some(Doubt::new(global.line_of(key), reason))

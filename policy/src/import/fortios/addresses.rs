@@ -193,10 +193,11 @@ impl<'t> Addresses<'t> {
                 found
             }
             (_, Some(entry)) if depth == DEPTH_MAX => {
-                let said =
-                    format!("address group {name} contains itself or is nested more than {DEPTH_MAX} deep");
+                let said = format!(
+                    "address group {name} contains itself or is nested more than {DEPTH_MAX} levels deep"
+                );
                 return Err(ImportRefusal::new(entry.line, said)
-                    .help("check the group's members, and remove the member that leads back to this group"));
+                    .help("remove the member that leads back to this group, or reduce the nesting"));
             }
             (_, Some(entry)) => self.group(family, entry, depth)?,
             _ if name == "all" => Address::exact(name, vec![family.all()]),
@@ -265,8 +266,8 @@ impl<'t> Addresses<'t> {
             return Ok(());
         }
         let said = format!(
-            "the addresses and address groups expand to more than {WORK_MAX} prefixes in total; the limit \
-             was reached at this object"
+            "the addresses and address groups expand to more than {WORK_MAX} prefixes in total, which is the \
+             limit for an import"
         );
         Err(ImportRefusal::new(line, said)
             .help("use large groups directly in policies instead of nesting them in other groups"))

@@ -154,7 +154,7 @@ fn choose(
             return Ok(wanted.to_owned());
         }
         let help = match vdoms.is_empty() {
-            true => "omit --context".to_owned(),
+            true => "omit `--context`".to_owned(),
             false => format!("available VDOMs: {}", vdoms.join(", ")),
         };
         return Err(ImportRefusal::new(0, format!("the file has no VDOM named {wanted}")).help(help));

@@ -72,8 +72,8 @@ impl WrittenPools {
         if let Some((other, name)) = self.overlapping(range) {
             if other != range {
                 let said = format!(
-                    "IP pool {0} is not imported because it overlaps pool {name}; its flows use pool {name} \
-                     instead",
+                    "IP pool {0} is not imported because it overlaps pool {name}; policies that use pool {0} \
+                     translate to pool {name} instead",
                     entry.name
                 );
                 out.lacks(&Doubt::new(entry.line, said));

@@ -94,7 +94,8 @@ impl<'t, 'o> PolicyReader<'t, 'o> {
                 ),
                 false => format!(
                     "Security profiles are not supported, so traffic that matches {policies} is now denied. \
-                     Use `--without-inspection` to permit this traffic without these profiles: {kinds}"
+                     To permit this traffic uninspected, import again with `--without-inspection`. Profiles \
+                     in use: {kinds}"
                 ),
             };
             out.report.remarks.insert(0, said);
@@ -318,8 +319,8 @@ impl<'t, 'o> PolicyReader<'t, 'o> {
         if self.vdom.setting("ngfw-mode") == Some("policy-based") {
             found.conditions.push(at(
                 "action",
-                "with `ngfw-mode policy-based`, traffic must also pass the security policies, which are \
-                 not imported",
+                "with `ngfw-mode policy-based`, FortiOS also checks traffic against `config firewall \
+                 security-policy`, and that table is not imported",
             ));
         }
         if entry.is_on("match-vip-only") {

@@ -137,9 +137,9 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
         let before = self.out.draft.rule.len();
         let mut doubts = Vec::new();
         if policy.match_vip == MatchVip::Perhaps {
-            let said = "this deny policy is assumed to apply to VIPs too. It has no `set match-vip`, and \
-                the default depends on the FortiOS release. The file has no `#config-version` line to \
-                identify the release";
+            let said = "this deny policy is assumed to apply to VIPs too, because it has no `set match-vip`. \
+                The default for that setting depends on the FortiOS release, and the file has no \
+                `#config-version` line to identify the release";
             doubts.push(Doubt::new(policy.entry.line, said));
         }
         let is_widened = policy.is_widened || !doubts.is_empty();
@@ -195,9 +195,8 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
         if !live.is_empty() {
             let servers = live.iter().flat_map(|(_, target)| target.servers.nets()).collect();
             let destination = self.out.addresses(&[Prefixes::new("vip-servers", servers)]);
-            let said = "Internal hosts can reach a VIP (hairpin NAT) only if both conditions are met in the \
-                FortiOS configuration: the VIP has `set extintf any`, and a policy from the hosts' zone \
-                names the VIP";
+            let said = "The imported policy lets internal hosts reach a VIP (hairpin NAT) only if the VIP \
+                has `set extintf any` and a FortiOS policy from the hosts' zone names the VIP";
             self.out.report.remarks.push(said.to_owned());
             let said = "this rule denies all VIP traffic that the rules above do not permit";
             self.push(DraftRule {
@@ -221,8 +220,8 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
                     &vip.entry.name,
                     (from, ANY),
                     "deny",
-                    "this VIP was not fully imported, so this rule denies untranslated traffic to its \
-                     external address",
+                    "this rule denies untranslated traffic to the external address of a VIP that was not \
+                     fully imported",
                 );
                 rule.destination = self.out.addresses(&[Prefixes::new("", range.nets())]);
                 rule.application = self.out.applications(std::slice::from_ref(&service));
@@ -276,8 +275,8 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
         let entry = policy.entry;
         if self.out.draft.rule.len() + part.from.len() * policy.to.len() > RULES_MAX {
             let said = format!(
-                "importing this policy would bring the total to more than {RULES_MAX} rules, which is the \
-                 limit (each pair of interfaces needs its own rule)"
+                "importing this FortiOS policy would exceed the limit of {RULES_MAX} rules in total (each \
+                 pair of interfaces needs its own rule)"
             );
             return Err(ImportRefusal::new(entry.line, said)
                 .help("group interfaces into zones with `config system zone`"));

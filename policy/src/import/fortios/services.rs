@@ -153,7 +153,7 @@ impl<'t> Services<'t> {
                 let deep = group.map(|group| {
                     Doubt::new(
                         group.line,
-                        format!("service group {name} is nested more than {DEPTH_MAX} deep"),
+                        format!("service group {name} is nested more than {DEPTH_MAX} levels deep"),
                     )
                 });
                 let found = match unread.or(deep) {

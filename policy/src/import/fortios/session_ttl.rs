@@ -86,8 +86,8 @@ impl TtlBlocks {
             Some(block) => block.write(&mut ttl, report),
             None if is_all => {
                 let said = format!(
-                    "No `config system session-ttl` was found, so the FortiOS default of {DEFAULT_S} s is \
-                     used"
+                    "No `config system session-ttl` was found, so the FortiOS default session timeout of \
+                     {DEFAULT_S} s is used"
                 );
                 report.remarks.push(said);
             }
@@ -119,7 +119,8 @@ impl VdomBlock {
                 Ok(time) => ttl.default = Some(time),
                 Err(why) => {
                     let said = format!(
-                        "Line {line}: `set default {value}` is invalid ({why}); {DEFAULT_S} s is used instead"
+                        "Line {line}: `set default {value}` in `config system session-ttl` is invalid \
+                         ({why}); a timeout of {DEFAULT_S} s is used instead"
                     );
                     report.remarks.push(said);
                 }
@@ -170,7 +171,8 @@ impl PortEdit {
                 "refresh-direction" if value == "both" => {}
                 "refresh-direction" => {
                     return Err(wrong(
-                        "`refresh-direction` is not supported; packets in either direction refresh a session"
+                        "`refresh-direction` is not supported (in Tidegate, packets in either direction \
+                         refresh a session)"
                             .into(),
                     ));
                 }
@@ -188,7 +190,7 @@ impl PortEdit {
                 return Err((at, format!("protocol {protocol} has no ports")));
             }
             (start, end) if start > end => {
-                return Err((at, format!("start-port {start} is greater than end-port {end}")));
+                return Err((at, format!("`start-port` {start} is greater than `end-port` {end}")));
             }
             (start, end) => (Some(start), Some(end)),
         };

@@ -166,8 +166,8 @@ fn of_pair<'t>(
     }
     if let Some((table, _)) = own[..own.len() - alike].get(COMPARED_MAX) {
         let said = format!(
-            "too many policies from zone {from} to zone {to} have different source NAT settings. From \
-             policy {} onwards, they all get the setting of the last policy for this zone pair",
+            "too many policies from zone {from} to zone {to} have different source NAT settings. Policy {} \
+             and all later policies between these zones get the source NAT setting of the last one",
             table.name
         );
         out.lacks(&Doubt::new(table.line, said));
@@ -200,9 +200,9 @@ fn with_vips<'t>(
                 for to in into.iter().filter(|_| addresses::hold(&table.source, &server)) {
                     if room == 0 {
                         let said = format!(
-                            "the limit of {NAT_TABLES_MAX} source NAT rules is reached, so some servers \
-                             behind this VIP do not use the VIP's address for outbound traffic; they use \
-                             the source NAT setting of the matching policy"
+                            "the limit of {NAT_TABLES_MAX} source NAT rules is reached, so outbound traffic \
+                             from some servers behind this VIP is not translated to the VIP's address. That \
+                             traffic gets the source NAT setting of the matching policy"
                         );
                         out.lacks(&Doubt::new(vip.entry.line, said));
                         continue;
@@ -254,8 +254,9 @@ fn of_interface(table: &Table<'_>, zones: &Zones<'_>, pools: &WrittenPools, out:
     };
     if range.span() > 0 || fixed.len() > 1 {
         let said = format!(
-            "flows to zone {} are translated to pool {pool} instead of the interface address: the pool \
-             includes that address, and the import merges overlapping NAT addresses",
+            "FortiOS translates these flows to the interface address in zone {}, but that address is also in \
+             pool {pool}. Tidegate cannot use a pool address separately, so the flows may get any address of \
+             the pool",
             table.to
         );
         out.lacks(&Doubt::new(table.line, said));

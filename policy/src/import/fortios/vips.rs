@@ -186,7 +186,7 @@ impl<'t> Vip<'t> {
                 if !is_all {
                     let reason = format!(
                         "the imported VIP applies to all interfaces of zone {}, not only to interface \
-                         {name}, because Tidegate matches whole zones",
+                         {name}, because Tidegate NAT rules can match only whole zones",
                         zone.name
                     );
                     self.wider = Some(Doubt::new(self.entry.line_of(key), reason));

@@ -137,7 +137,8 @@ impl<'t> Zones<'t> {
             for entry in zone.interfaces.iter().filter_map(|interface| interface.entry) {
                 if entry.word("security-mode").is_some_and(|mode| mode != "none") {
                     let reason = format!(
-                        "hosts behind {} must authenticate (`set security-mode`), which is not supported",
+                        "interface {} requires hosts to authenticate (`set security-mode`), but Tidegate \
+                         does not support this",
                         entry.name
                     );
                     zone.conditions.push(Doubt::new(entry.line_of("security-mode"), reason));

@@ -204,7 +204,10 @@ impl<'a, 't> Books<'a, 't> {
         let Some(left) = self.prefixes_left.checked_sub(prefixes.len()) else {
             return Err(ImportRefusal::new(
                 0,
-                format!("the rules need more than {PREFIXES_MAX} prefixes, which is the limit for a policy"),
+                format!(
+                    "the rules need more than {PREFIXES_MAX} prefixes, which is the limit for a Tidegate \
+                     policy"
+                ),
             ));
         };
         self.prefixes_left = left;
@@ -293,9 +296,7 @@ impl<'a, 't> Books<'a, 't> {
         let surely = match tree.word(said) {
             "dns-name" => {
                 return Err(
-                    "is a host name (`dns-name`), which is not supported: Tidegate rules match only on IP \
-                     prefixes"
-                        .into(),
+                    "is a host name (`dns-name`), but Tidegate rules match only on IP prefixes".into()
                 );
             }
             "wildcard-address" | "range-address" if tree.said(said, &[]).next().is_none() => {
@@ -354,7 +355,10 @@ impl<'a, 't> Books<'a, 't> {
                 all.possibly = Possibly::Any;
                 all.doubts.push(UnknownPart::new(
                     tree.line(member),
-                    format!("address {name} is not in the same address book as its address set"),
+                    format!(
+                        "the address set contains address {name}, which is not defined in the set's \
+                        address book"
+                    ),
                 ));
                 continue;
             };

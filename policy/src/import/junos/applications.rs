@@ -247,7 +247,7 @@ impl<'a, 't> JunosApplications<'a, 't> {
             maybe.into_iter().partition(|term| term.destination_port.is_some());
         if !icmp.is_empty() {
             let why = format!(
-                "it is not known whether Junos application {name} matches all ICMP types or only echo \
+                "the import cannot tell whether Junos application {name} matches all ICMP types or only echo \
                  requests. To be safe, imported deny rules match all types, and imported permit rules match \
                  only echo requests"
             );
@@ -274,9 +274,9 @@ impl<'a, 't> JunosApplications<'a, 't> {
         }
         if !rpc.is_empty() {
             let why = format!(
-                "application {name} uses dynamic RPC ports. Imported deny rules block the whole protocol, \
-                 and imported permit rules do not open the dynamic ports. Remove the application from the \
-                 policy, or list its ports"
+                "application {name} uses dynamic RPC ports, which Tidegate cannot track. Imported deny rules \
+                 block all ports of the protocol, and imported permit rules do not open the dynamic ports. \
+                 Remove the application from the Junos policy, or list its ports"
             );
             app.doubts.push(UnknownPart::new(0, why));
             app.possibly.extend(rpc.into_iter().map(|term| Wider::Protocol(term.protocol)));
@@ -336,7 +336,8 @@ impl<'a, 't> JunosApplications<'a, 't> {
         if PREDEFINED.iter().any(|(theirs, _)| *theirs == name) {
             // The vendor adds its own terms to these.
             let why = format!(
-                "application {name} redefines a predefined Junos application, so its match conditions are unknown"
+                "application {name} redefines a predefined Junos application. Junos combines the two \
+                 definitions, so the import cannot tell what the application matches"
             );
             let doubts = vec![UnknownPart::new(tree.line(id), why)];
             return App { possibly: [Wider::Any].into(), doubts, ..App::default() };

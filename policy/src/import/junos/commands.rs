@@ -233,8 +233,8 @@ impl<'t> CommandSession<'t> {
     /// `insert PATH policy a before policy b`.
     fn insert(&mut self, line: u32, path: &[JunosToken<'t>]) -> Result<(), ImportRefusal> {
         let wrong = |said: &str| {
-            let help =
-                "load and commit this file on the device, then export with `show configuration | display set`";
+            let help = "load and commit this file on the device, then export with `show configuration | \
+                display set`";
             Err(ImportRefusal::new(line, said.to_owned()).help(help))
         };
         let is = |token: &JunosToken<'_>, word: &str| matches!(token, JunosToken::Word(w) if w == word);
@@ -245,9 +245,7 @@ impl<'t> CommandSession<'t> {
             return wrong("`insert` requires a single name after `before` or `after`");
         };
         let Some(step) = follow(&mut self.tree, START, moved, Touch::Find)? else {
-            return wrong(
-                "`insert` cannot find the statement to move: it is not defined earlier in the file",
-            );
+            return wrong("the statement that `insert` moves is not defined earlier in the file");
         };
         let id = step.ends[0];
         let beside =
@@ -257,9 +255,7 @@ impl<'t> CommandSession<'t> {
                 self.tree.move_to(id, sibling, is(&path[at], "before"));
                 Ok(())
             }
-            None => wrong(
-                "`insert` cannot find its `before` or `after` target: it is not defined earlier in the file",
-            ),
+            None => wrong("the `before` or `after` target of `insert` is not defined earlier in the file"),
         }
     }
 }

@@ -351,8 +351,7 @@ fn values<'t>(
     }
     if ends.len() < token.words().len() {
         let said = format!(
-            "a later command refers to several values of this `{}` statement, but the statement contains \
-             only some of them",
+            "a later command refers to values that this `{}` statement does not contain",
             tree.word(inner.node)
         );
         return Err(ImportRefusal::new(tree.line(inner.node), said)

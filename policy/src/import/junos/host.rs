@@ -120,9 +120,9 @@ fn unfiltered(
             continue;
         };
         let reason: String = format!(
-            "the import does not evaluate {}, which may restrict access to the firewall itself. To be safe, \
-             the affected services stay closed. To open them, list them in `services` with their permitted \
-             source addresses",
+            "{} may restrict access to the firewall itself, and the import cannot evaluate it. To be safe, \
+             the affected services are blocked. To allow them, list them in the zone's `services` with their \
+             permitted source addresses",
             filter.description
         );
         let label: String = format!("{service} over {version} (zone {zone})");
@@ -171,8 +171,8 @@ fn judge(tree: &WordTree<'_>, block: Id, judged: &mut Vec<(Id, String)>) {
         let word = tree.word(service);
         if !["all", "any-service"].contains(&word) && !NAMES.iter().any(|(name, _)| *name == word) {
             let reason = format!(
-                "service `{word}` is not imported and stays closed; to allow it, define an \
-                 [[application]] and add it to `services`"
+                "service `{word}` is not imported, so it is blocked; to allow it, define an [[application]] \
+                 and add it to the zone's `services`"
             );
             judged.push((service, reason));
         }

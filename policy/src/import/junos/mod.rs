@@ -182,7 +182,7 @@ fn parse(text: &str) -> Result<(WordTree<'_>, commands::ReadCommands), ImportRef
         }
         if line.starts_with("config ") && !line.ends_with('{') {
             let said = "the file looks like a FortiOS configuration";
-            return Err(ImportRefusal::new(0, said).help("import it with --from fortios"));
+            return Err(ImportRefusal::new(0, said).help("import it with `--from fortios`"));
         }
         if line.ends_with(['{', ';', '}']) {
             return braces::read(text);
@@ -211,7 +211,7 @@ fn choose(
         }
         Some(wanted) => all.iter().find(|(name, _)| *name == wanted).map(|(_, id)| *id).ok_or_else(|| {
             let help = if names.is_empty() {
-                "omit --context".to_owned()
+                "omit `--context`".to_owned()
             } else {
                 format!("available names: {names}")
             };

@@ -264,7 +264,8 @@ impl RuleWriter<'_, '_, '_> {
     ) -> Result<(), ImportRefusal> {
         if self.draft.rule.len() >= RULES_MAX {
             let said = format!(
-                "the configuration needs more than {RULES_MAX} rules, which is the limit for a policy"
+                "the configuration needs more than {RULES_MAX} rules, which is the limit for a Tidegate \
+                 policy"
             );
             return Err(ImportRefusal::new(line, said));
         }

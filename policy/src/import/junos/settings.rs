@@ -9,8 +9,7 @@ use super::terms;
 use super::tree::{Id, ROOT, WordTree};
 
 const NO_IPSEC: &str = "the setting applies to GRE and IPsec tunnels, which Tidegate does not terminate";
-const ONE_HELPER: &str = "this ALG setting is not imported: Tidegate has only an FTP ALG, and no such \
-    setting for it";
+const ONE_HELPER: &str = "Tidegate has no equivalent ALG setting (its only ALG is for FTP)";
 /// Values of `application-protocol` that let no further flow pass.
 const LABELS: [&str; 9] = ["none", "http", "https", "imap", "imaps", "pop3", "smtp", "ssh", "telnet"];
 pub(super) const FTP_OFF: &str = "the FTP ALG is disabled in Junos, but Tidegate uses the ALG in rules for \

@@ -120,7 +120,7 @@ static ZONE: Statements = &[
     ("host-inbound-traffic", Block(INBOUND)),
     ("interfaces", Named(&[("host-inbound-traffic", Block(INBOUND))])),
     ("description application-tracking source-identity-log", IDLE),
-    ("tcp-rst", Noted("Tidegate sets `tcp_rst` per rule, not per zone")),
+    ("tcp-rst", Noted("Tidegate has no per-zone `tcp-rst`; set `tcp_rst` in each [[rule]] instead")),
     ("screen", Missing("screens (protection against floods, scans and malformed packets) are not imported")),
     (
         "advance-policy-based-routing-profile",
@@ -208,7 +208,13 @@ static FAMILY: Statements = &[
         "targeted-broadcast",
         Missing("`targeted-broadcast` is not supported: Tidegate does not forward broadcasts"),
     ),
-    ("tcp-mss", Missing("per-interface `tcp-mss` is not imported; [mss] applies to all flows")),
+    (
+        "tcp-mss",
+        Missing(
+            "per-interface `tcp-mss` is not imported; use the [mss] table instead, which applies \
+        to all interfaces",
+        ),
+    ),
 ];
 static ADDRESS: Statements = &[
     ("primary preferred master-only broadcast destination eui-64 arp ndp", LINK),
@@ -303,7 +309,8 @@ impl Audit<'_, '_> {
                 self.missing(
                     off,
                     &format!(
-                        "{full} is disabled in Junos; do not configure a [[port]] for it in zone {zone}"
+                        "interface {full} is disabled in Junos; do not configure a [[port]] for it in zone \
+                         {zone}"
                     ),
                 );
             } else if name == "st0" {

@@ -156,13 +156,16 @@ fn open_families(walker: &mut Walker<'_>, hook: Hook, known: &[IpFamily]) -> Ran
     let mut open = Ranges::default();
     for (family, name, program) in [(IpFamily::V4, "IPv4", "iptables"), (IpFamily::V6, "IPv6", "ip6tables")] {
         let why = if !known.contains(&family) {
-            format!("no input file contains {name} rules; add the output of `{program}-save` as another file")
+            format!(
+                "no input file contains {name} rules; to import them, add the output of `{program}-save` \
+                as another input file"
+            )
         } else if family == IpFamily::V6
             && !is_filtered(family)
             && (hook == Hook::Forward || is_filtered(IpFamily::V4))
         {
-            "the ruleset lets IPv6 pass unfiltered, but the imported policy denies it; add permit rules if \
-             you use IPv6"
+            "the ruleset does not filter IPv6. To be safe, the imported policy denies IPv6; add permit rules \
+             if you use IPv6"
                 .to_owned()
         } else {
             if !is_filtered(family) && hook == Hook::Forward {

@@ -124,7 +124,7 @@ pub(super) fn read(text: &str, file: usize, ruleset: &mut Ruleset) -> Result<Vec
     // Without any rules of its family, the program prints nothing.
     let is_blank = text.lines().all(|line| line.trim().is_empty() || line.starts_with('#'));
     if families.is_empty() && !(is_blank && file > 0) {
-        let help = if text.contains("\"nftables\"") { "import it with --from nftables" } else { EXPORT };
+        let help = if text.contains("\"nftables\"") { "import it with `--from nftables`" } else { EXPORT };
         return Err(ImportRefusal::new(0, "the file is not iptables-save output").help(help));
     }
     families.push(family);

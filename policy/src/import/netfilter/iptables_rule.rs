@@ -218,7 +218,7 @@ fn module(name: &str, find: &FindOption<'_>, missing: &mut Vec<String>) -> Optio
         // Nothing comes out of IPsec here.
         "policy" if value("--dir") == Some("in") && value("--pol").is_some() => assume(
             value("--pol") == Some("none"),
-            "IPsec is not supported; all traffic is treated as received without IPsec",
+            "IPsec is not supported; the import evaluates `-m policy` as if no traffic arrived through IPsec",
         ),
         _ => Some(Test::unknown(&format!("-m {name}"))),
     }

@@ -13,9 +13,9 @@ use std::rc::Rc;
 
 pub(super) const OWN_UNKNOWN: &str =
     "the rule depends on the router's own addresses; specify them with `--address`";
-const EVERY_ADDRESS: &str = "the rule may match only some of the router's addresses, but a zone's \
-    `services` list applies to all of them. Specify the router's addresses with `--address`, so that the \
-    import can check this";
+const EVERY_ADDRESS: &str = "the rule might match only some of the router's addresses, but a zone's \
+    `services` list applies to all of them. Import again with `--address` for each of the router's \
+    addresses, so that the import can compare them with the rule";
 const BEFORE_DNAT: &str =
     "Tidegate rules match the destination after DNAT, not the original address and port";
 

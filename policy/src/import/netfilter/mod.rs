@@ -100,8 +100,8 @@ fn advise(draft: &Draft, zones: &Zones, options: &Options<'_>, report: &mut Impo
             );
         } else {
             report.remarks.push(format!(
-                "The wildcard {wildcard} covers only the interfaces known at import time, not interfaces \
-                 added later"
+                "In the imported policy, the interface wildcard {wildcard} covers only the interfaces known \
+                 at import time, not interfaces added later"
             ));
         }
     }
@@ -118,8 +118,8 @@ fn advise(draft: &Draft, zones: &Zones, options: &Options<'_>, report: &mut Impo
     }
     if !draft.destination_nat.is_empty() {
         report.remarks.push(
-            "If a process on the node listens on a forwarded port, connections go to that process and are \
-             not forwarded to the server"
+            "Destination NAT: if a process on the node listens on a forwarded port, connections go to that \
+             process and are not forwarded to the server"
                 .to_owned(),
         );
     }

@@ -131,12 +131,12 @@ impl NatWriter<'_, '_, '_, '_> {
         let is_own = rule.flows.destination.nets.iter().all(|net| self.answers.is_own(*net));
         let like = DraftRule {
             widened: true,
-            ..guard(rule.kind, "the original rule could not be imported, so this rule denies its traffic")
+            ..guard(rule.kind, "this rule denies the traffic of a Junos NAT rule that could not be imported")
         };
         let name = format!("nat-{}", rule.name);
         let is_denied = !is_own && self.deny((&name, self.tree.line(rule.id)), &rule.flows, like)?;
         let so = if is_denied {
-            "a rule named `nat-NAME` denies all traffic that the skipped rule could match"
+            "an added rule (name prefix `nat-`) denies all traffic that the skipped rule could match"
         } else {
             "matching traffic is not forwarded to a server"
         };

@@ -187,7 +187,7 @@ impl NatWriter<'_, '_, '_, '_> {
 fn has_room(tables: usize) -> Result<(), Unsaid> {
     match tables <= NAT_TABLES_MAX {
         true => Ok(()),
-        false => Err(format!("a policy can have at most {NAT_TABLES_MAX} NAT rules of each type")),
+        false => Err(format!("a Tidegate policy can have at most {NAT_TABLES_MAX} NAT rules of each type")),
     }
 }
 

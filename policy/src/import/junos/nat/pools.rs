@@ -32,7 +32,11 @@ impl Pools {
         if let Some(at) = self.all.iter().position(|(pool, _)| overlap(&pool.nets, &wanted.nets)) {
             let (pool, _) = &mut self.all[at];
             if pool.nets != wanted.nets {
-                return Err(format!("the rule's public addresses overlap with pool {}", pool.name));
+                return Err(format!(
+                    "the rule's public addresses partly overlap with pool {}, and Tidegate \
+                    pools cannot overlap",
+                    pool.name
+                ));
             }
             pool.full_cone &= wanted.full_cone;
             return Ok(at);
@@ -40,8 +44,8 @@ impl Pools {
         let addresses = wanted.nets.iter().fold(self.addresses, |sum, net| sum.saturating_add(size(*net)));
         if addresses > NAT_ADDRESSES_MAX || self.all.len() >= NAT_TABLES_MAX {
             return Err(format!(
-                "a policy can have at most {NAT_TABLES_MAX} NAT pools, with {NAT_ADDRESSES_MAX} addresses \
-                 in total"
+                "a Tidegate policy can have at most {NAT_TABLES_MAX} NAT pools, with {NAT_ADDRESSES_MAX} \
+                 addresses in total"
             ));
         }
         self.addresses = addresses;

@@ -167,7 +167,10 @@ impl RuleReader<'_, '_, '_, '_> {
             let before = zones.len();
             zones.extend(self.units.zones_in(name));
             if zones.len() == before {
-                return Err(format!("the rule set matches on routing instance {name}, which has no zone"));
+                return Err(format!(
+                    "the rule set matches on routing instance {name}, but none of that \
+                    instance's interfaces is in a zone"
+                ));
             }
         }
         // One table does for all zones.
@@ -333,5 +336,5 @@ fn or_all<T: Default>(read: Result<T, Unsaid>, doubts: &mut Vec<Unsaid>) -> T {
 }
 
 fn no_match(field: &str) -> Unsaid {
-    format!("in this type of NAT rule, Tidegate cannot match on {field}")
+    format!("Tidegate cannot match on {field} in this type of NAT rule")
 }

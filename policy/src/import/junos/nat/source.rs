@@ -169,11 +169,11 @@ impl<'w, 'a> NatWriter<'w, 'a, '_, '_> {
         if let Some(number) = self.pool_of_uplink(zone, pools) {
             let Pool { name, nets, .. } = pools.get(number);
             let said = format!(
-                "the outgoing interface's address is also in pool {name}. The imported `source-nat \
-                 interface` rule translates to that pool"
+                "the outgoing interface's address is also in pool {name}. Tidegate cannot use a pool address \
+                 separately, so the `source-nat interface` rule now translates to that pool"
             );
             if nets.iter().map(|net| size(*net)).sum::<usize>() > 1 {
-                self.differs(rule, rule.id, &format!("{said}, including its other addresses"));
+                self.differs(rule, rule.id, &format!("{said}, including the pool's other addresses"));
             } else {
                 self.remark(format!("Source NAT: {said}"));
             }
@@ -182,9 +182,9 @@ impl<'w, 'a> NatWriter<'w, 'a, '_, '_> {
         let uplinks = self.uplinks(zone);
         if uplinks.iter().all(|(_, unit)| unit.addresses.is_empty()) {
             // It comes by DHCP: no group can have it.
-            let said = "Source NAT: if a zone has no static address, the imported rules translate to \
-                 `interface` (the outgoing interface's address). This works only on a standalone node; a \
-                 cluster rejects such rules";
+            let said = "Source NAT: for outgoing zones without a static IP address, the imported rules \
+                translate to `interface` (the outgoing interface's address). This works only on a standalone \
+                node; a cluster rejects such rules";
             self.remark(said.to_owned());
             return "interface".to_owned();
         }
@@ -196,7 +196,7 @@ impl<'w, 'a> NatWriter<'w, 'a, '_, '_> {
                     if pools.holding(Ipv4Net::from(*address).into()).is_none() {
                         continue;
                     }
-                    "has its address reserved for a NAT pool"
+                    "has an address that is reserved for a NAT pool"
                 }
             };
             let what = format!(
@@ -224,9 +224,9 @@ impl<'w, 'a> NatWriter<'w, 'a, '_, '_> {
         };
         let number = if let NewSource::Pool(pool) = source { pools.holding(pool.nets[0]) } else { None };
         if !number.is_some_and(|number| pools.get(number).full_cone) {
-            let what = "`persistent-nat` is not imported, so external hosts can no longer initiate flows. \
-                 You can use `full_cone` instead, but it admits any remote host and needs a pool that no \
-                 other rule uses";
+            let what = "`persistent-nat` is not imported, so external hosts can no longer initiate flows to \
+                a mapped port. You can set `full_cone` in the [[nat_pool]] instead, but that setting admits \
+                any remote host and needs a pool that no other rule uses";
             return self.differs(rule, persistent, what);
         }
         for setting in tree.said(persistent, &[]) {

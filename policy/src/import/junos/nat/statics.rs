@@ -60,8 +60,8 @@ impl NatWriter<'_, '_, '_, '_> {
             let prefixes = one.outside.clone().and_then(|_| {
                 let (outside, inside) = one.plain().ok_or_else(|| {
                     format!(
-                        "if a static NAT rule matches on source, protocol or port, it must be an IPv4 rule \
-                         that maps at most {HOSTS_MAX} addresses"
+                        "matching on source, protocol or port is supported only in IPv4 rules that map at \
+                         most {HOSTS_MAX} addresses"
                     )
                 })?;
                 has_room(if place < COMPARED_MAX { written.len() + 1 } else { place })?;
@@ -69,7 +69,7 @@ impl NatWriter<'_, '_, '_, '_> {
                 if let IpNet::V4(_) = outside {
                     let rest = left.checked_sub(size(outside));
                     left = rest.ok_or(format!(
-                        "a policy can have at most {NAT_ADDRESSES_MAX} static NAT addresses"
+                        "a Tidegate policy can have at most {NAT_ADDRESSES_MAX} static NAT addresses"
                     ))?;
                 }
                 Ok((outside, inside))
@@ -101,8 +101,8 @@ impl NatWriter<'_, '_, '_, '_> {
                     return Err("the public and internal prefixes have different lengths".to_owned());
                 }
                 _ => {
-                    return Err("static NAT for IPv6 requires `nptv6-prefix`, and both prefixes must have \
-                         the same length (/64 or shorter)"
+                    return Err("IPv6 is supported only with `nptv6-prefix` and two prefixes of the same \
+                        length (/64 or shorter)"
                         .to_owned());
                 }
             }
@@ -180,9 +180,7 @@ impl NatWriter<'_, '_, '_, '_> {
         };
         if forwards.iter().any(is_in_the_way) {
             return Err(
-                "the rule conflicts with a destination NAT rule for another zone: both use the same \
-                addresses"
-                    .to_owned(),
+                "a destination NAT rule for another zone uses the same addresses as this rule".to_owned()
             );
         }
         let is_given_out = |(rule, source): &Leaving| match source {
@@ -196,10 +194,7 @@ impl NatWriter<'_, '_, '_, '_> {
             _ => false,
         };
         if sources.iter().any(is_given_out) {
-            return Err(
-                "the rule conflicts with source NAT, which uses the same public addresses for other hosts"
-                    .to_owned(),
-            );
+            return Err("source NAT also uses this rule's public addresses for other hosts".to_owned());
         }
         match zones.len() > 1 && !self.is_every_zone(zones) && size(outside) <= HOSTS_MAX {
             true => Err("the rule applies to several zones, but [[static_nat]] supports only one zone or \
@@ -304,8 +299,8 @@ impl NatWriter<'_, '_, '_, '_> {
                 translated: true,
                 ..guard(
                     NatKind::Static,
-                    "the Junos rule set does not cover this zone, so this rule denies its traffic to the \
-                     public addresses",
+                    "this rule denies traffic from this zone to the public addresses, because the Junos rule \
+                     set does not cover the zone",
                 )
             };
             if self.deny(("static-nat", self.tree.line(first.id)), &flows, like)? {
