@@ -279,7 +279,10 @@ pub enum AreaError {
     )]
     Frames,
     /// No memory.
-    #[error("cannot map {bytes} bytes of packet memory; lower `frames.per_worker` or use fewer workers")]
+    #[error(
+        "cannot allocate {bytes} bytes of packet memory; lower `frames.per_worker` in node.toml, or use \
+        fewer workers"
+    )]
     Map {
         /// Size asked for.
         bytes: u64,

@@ -42,8 +42,8 @@ impl Cutter {
     pub(crate) fn new(device: &CandidatePort) -> Result<(Cutter, Map), PortError> {
         let cannot = |source| PortError::Kernel {
             what: format!(
-                "large GRO and TSO packets on {} will be dropped, because Tidegate cannot set up GSO \
-                 segmentation",
+                "cannot set up GSO segmentation on {}, so GRO and TSO packets that exceed the MTU will be \
+                 dropped",
                 device.name
             ),
             source,
@@ -65,7 +65,7 @@ impl Cutter {
         let made = || {
             if !ethtool::send_vlan_tags(sends) {
                 return Err(cannot(io::Error::other(
-                    "the veth pair used for segmentation cannot be configured to keep VLAN tags",
+                    "Tidegate's helper veth pair cannot be configured to keep VLAN tags",
                 )));
             }
             let to = CandidatePort::find(&PortSelector::Name(sends.clone()))?.ifindex;

@@ -16,10 +16,7 @@ pub enum PortError {
         selector: String,
     },
     /// More than one does.
-    #[error(
-        "cannot tell which interface to use: there is more than one interface {selector}. Select one \
-         of them by name: {names}"
-    )]
+    #[error("there is more than one interface {selector} ({names}); select one of them by name")]
     Ambiguous {
         /// Prefix as configured.
         selector: String,
@@ -27,7 +24,7 @@ pub enum PortError {
         names: String,
     },
     /// It is a kind of interface that cannot be a port.
-    #[error("{name} is {what} and cannot be used as a firewall port")]
+    #[error("{name} is {what}, so it cannot be used in a `[[port]]` entry")]
     Unsuitable {
         /// Interface.
         name: String,
@@ -36,7 +33,7 @@ pub enum PortError {
     },
     /// More receive queues than the XDP program's table of sockets has places.
     #[error(
-        "{name} has {queues} receive queues, but at most {most} are supported; run \
+        "interface {name} has {queues} receive queues, but Tidegate supports at most {most}; run \
          `ethtool -L {name} combined {most}`"
     )]
     Queues {
@@ -49,8 +46,8 @@ pub enum PortError {
     },
     /// More addresses than the XDP program has places for.
     #[error(
-        "too many {kind} addresses: the XDP program supports at most {most} per address family (IPv4 or \
-         IPv6), but this node has {count} in one family"
+        "too many {kind} IP addresses of one family (IPv4 or IPv6): {count} are configured, but the XDP \
+         program supports at most {most}"
     )]
     Addresses {
         /// How many.
@@ -62,7 +59,8 @@ pub enum PortError {
     },
     /// Ring sizes that the kernel does not take.
     #[error(
-        "invalid ring sizes (rx {rx}, tx {tx}, fill {fill}): each must be a power of two from 64 to 2048"
+        "invalid AF_XDP ring sizes (rx {rx}, tx {tx}, fill {fill}): each must be a power of two from 64 to \
+         2048"
     )]
     Rings {
         /// Receive ring.
@@ -104,9 +102,9 @@ pub enum PortError {
     },
     /// Somebody else's XDP program is there.
     #[error(
-        "{name} already has the XDP program {program:?} (id {id}), which does not belong to Tidegate. \
-         Remove the program with `ip link set dev {name} xdp off`. If the program is attached through a \
-         bpf_link, stop the process that owns the bpf_link instead"
+        "another application's XDP program ({program:?}, id {id}) is attached to {name}, so Tidegate cannot \
+         attach its own. Remove the program with `ip link set dev {name} xdp off`. If the program is \
+         attached through a bpf_link, stop the application instead"
     )]
     ForeignProgram {
         /// Interface.
@@ -169,7 +167,7 @@ pub enum PortError {
         source: io::Error,
     },
     /// The port is not open.
-    #[error("the port is closed")]
+    #[error("Tidegate is not attached to the interface")]
     Closed,
     /// The port is open already.
     #[error("Tidegate is already attached to interface {name}")]
@@ -190,7 +188,7 @@ pub enum PortError {
         vlan: String,
     },
     /// The workers have stopped.
-    #[error("the workers have stopped")]
+    #[error("the worker threads that forward packets have stopped")]
     Stopped,
 }
 
@@ -223,7 +221,7 @@ pub enum WorkerError {
     #[error("cannot start {0} workers: the number of workers must be between 1 and 64")]
     Workers(u16),
     /// A command found its queue full.
-    #[error("worker {0} is too busy to accept the command: its command queue is full")]
+    #[error("worker thread {0} is overloaded: its queue of control requests is full")]
     Busy(u16),
     /// A command found its worker stopped.
     #[error("worker {0} has stopped")]

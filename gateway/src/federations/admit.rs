@@ -66,7 +66,7 @@ pub enum NoEntry {
     #[error("the authentication group's address pool is exhausted")]
     NoAddress,
     /// [`FEDERATIONS_MAX`] or [`APPS_MAX`].
-    #[error("the tunnel limit has been reached")]
+    #[error("the gateway's limit on logins, or on apps per login, has been reached")]
     Full,
 }
 

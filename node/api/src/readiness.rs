@@ -132,7 +132,7 @@ impl PortDownCause {
         match self {
             PortDownCause::NoInterface => "has no usable interface",
             PortDownCause::AdminDown => "is administratively down",
-            PortDownCause::OpenFailed => "could not be opened",
+            PortDownCause::OpenFailed => "could not be set up for forwarding",
             PortDownCause::NoCarrier => "has no carrier",
             PortDownCause::NotOpenedYet => "is still being initialised",
             PortDownCause::Unknown => "is down",
@@ -230,8 +230,8 @@ impl fmt::Display for Lack {
             Lack::NoWay { zone, sessions, host } => {
                 write!(
                     f,
-                    "a route via zone {zone} is missing (for example, to host {host}). After a failover, \
-                     the node could not forward {sessions} of the replicated firewall sessions"
+                    "a route via zone {zone} is missing: the node cannot reach some hosts, such as {host}. \
+                     A failover to the node would break {sessions} of the replicated firewall sessions"
                 )
             }
             Lack::NoNatPorts => f.write_str("no NAT port blocks have been allocated to the node yet"),
@@ -246,8 +246,8 @@ impl fmt::Display for Lack {
                 "the Raft store in `cluster.directory` has failed, so the node receives no policy updates",
             ),
             Lack::FailedLately => f.write_str(
-                "a monitor failed recently, and the node is waiting for the hold-down time \
-                 (`hold_s`) to expire",
+                "a monitor failed recently and has recovered, but the hold-down time (`hold_s`) has not \
+                 expired yet",
             ),
             Lack::Monitors { count: 1 } => f.write_str("a monitor is failing"),
             Lack::Monitors { count } => write!(f, "{count} monitors are failing"),

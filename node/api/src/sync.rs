@@ -97,7 +97,7 @@ impl SyncStatus {
             return None;
         }
         Some(if self.no_room {
-            "not in sync: the session table has no free slots for replicas from other nodes (see \
+            "not in sync: this node's session table has no free slots for the sessions of other nodes (see \
              `table.capacity`)"
                 .to_owned()
         } else if self.missing.is_empty() {

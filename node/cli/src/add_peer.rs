@@ -104,7 +104,7 @@ fn new_peer(
     wanted: &AddPeerArgs,
     [private, preshared]: [SecretKey; 2],
 ) -> Result<(NewPeer, String), VerbFailure> {
-    let file = checked(policy, "this version of tidegate cannot parse the active policy")?;
+    let file = checked(policy, "this release of the `tidegate` command cannot parse the active policy")?;
     let settings = file.wireguard.as_deref().ok_or_else(|| {
         VerbFailure::usage(
             "the policy has no [wireguard] section\n  help: see docs/operating/wireguard.md for the setup",

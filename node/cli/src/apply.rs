@@ -92,7 +92,7 @@ fn report(output: OutputFormat, a: &PolicyApplied, how: &str) -> VerbResult {
     } else if a.dry_run {
         print(a.diff.as_deref().unwrap_or_default())?;
         let verdict = if a.unchanged { "no changes" } else { "the policy can be applied" };
-        eprintln!("compared with revision {}: {verdict}", a.revision);
+        eprintln!("dry run against active revision {}: {verdict}", a.revision);
         a.effect.iter().for_each(|effect| eprint!("{}", effect_in_words(effect)));
     } else {
         print(&(changes(a) + &in_words(a, how)))?;
@@ -137,10 +137,13 @@ fn effect_in_words(effect: &PolicyEffect) -> String {
     let PolicyEffect { sessions, ends, by_rule, never_match, .. } = effect;
     let never = match never_match {
         0 => String::new(),
-        1 => "1 rule never matches (see the warnings above)\n".to_owned(),
-        more => format!("{more} rules never match (see the warnings above)\n"),
+        1 => "1 rule can never match any traffic (see the warnings above)\n".to_owned(),
+        more => format!("{more} rules can never match any traffic (see the warnings above)\n"),
     };
-    format!("this policy would close {ends} of {sessions} sessions\n{}{never}", candidate::by_rule(by_rule))
+    format!(
+        "this policy would close {ends} of {sessions} existing firewall sessions\n{}{never}",
+        candidate::by_rule(by_rule)
+    )
 }
 
 fn in_words(a: &PolicyApplied, how: &str) -> String {
@@ -149,7 +152,7 @@ fn in_words(a: &PolicyApplied, how: &str) -> String {
         false => format!("revision {} is active ({how})\n", a.revision),
     };
     for n in a.nodes.iter().filter(|n| n.enforced) {
-        text.push_str(&format!("{}: enforced\n", n.node));
+        text.push_str(&format!("node {} is enforcing this revision\n", n.node));
     }
     if let Some(s) = a.confirm_within_s {
         text.push_str(&on_trial(s));

@@ -17,8 +17,8 @@ pub(super) fn gate(yes: bool, what: &str) -> Result<(), VerbFailure> {
     Err(VerbFailure::new(
         Exit::Refused,
         format!(
-            "{what}, and there is no terminal to ask for confirmation; nothing was changed\n  help: add \
-             `--yes` to proceed without confirmation"
+            "{what}. This needs confirmation, but there is no terminal to prompt on; nothing was changed\n  \
+             help: add `--yes` to proceed without confirmation"
         ),
     ))
 }

@@ -55,14 +55,17 @@ async fn follow(
             CandidateLine::Refused { rule, by, flow } => eprintln!("{}", refused(&rule, &by, &flow)),
             CandidateLine::Judged(flows) => seen.add(flows),
             CandidateLine::Lost(node) => lost(&node),
-            CandidateLine::Found { node } => eprintln!("{node} is reachable again; checking its flows"),
+            CandidateLine::Found { node } => eprintln!("node {node} is reachable again; checking its flows"),
         }
     }
     Err(VerbFailure::new(Exit::Unreachable, "the daemon stopped; flows are no longer being checked"))
 }
 
 fn lost(node: &UnansweredNode) {
-    eprintln!("tidegate: cannot check flows on {}, which is not answering: {}", node.node, node.why);
+    eprintln!(
+        "tidegate: node {} is not responding ({}), so its flows are not being checked",
+        node.node, node.why
+    );
 }
 
 fn refused(rule: &str, by: &str, flow: &FlowRecord) -> String {
@@ -82,7 +85,7 @@ pub(super) fn in_words(seen: &WatchedFlows) -> String {
     text.push_str(&by_rule(&seen.by_rule));
     if seen.left_out > 0 {
         text.push_str(&format!(
-            "{} flow events were not checked because they arrived too fast\n",
+            "these counts may be too low: {} flow events arrived too fast to be checked\n",
             seen.left_out
         ));
     }
@@ -95,10 +98,13 @@ pub(super) fn by_rule(counts: &BTreeMap<String, u64>) -> String {
     let mut rules: Vec<_> = counts.iter().collect();
     rules.sort_by_key(|(_, count)| std::cmp::Reverse(**count));
     for (rule, count) in rules.iter().take(RULES_SHOWN) {
-        text.push_str(&format!("  {count} currently permitted by {rule}\n"));
+        text.push_str(&format!("  including {count} currently permitted by {rule}\n"));
     }
     if let Some(more) = rules.len().checked_sub(RULES_SHOWN + 1) {
-        text.push_str(&format!("  and {} more rules; `-o json` lists them all\n", more + 1));
+        text.push_str(&format!(
+            "  and others permitted by {} more rules; `-o json` lists them all\n",
+            more + 1
+        ));
     }
     text
 }

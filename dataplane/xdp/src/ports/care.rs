@@ -93,7 +93,10 @@ impl<P: Pipeline> OpenPorts<P> {
         device.program.put_again(now)?;
         table.record_attach(now.ifindex);
         self.counted().entry(port).or_default().put_back += 1;
-        Ok(Some(format!("the XDP program had been removed from {}, so Tidegate reattached it", now.name)))
+        Ok(Some(format!(
+            "Tidegate's XDP program was missing from interface {}, and has been reattached",
+            now.name
+        )))
     }
 
     /// Samples the health of an interface, and replaces its program if the driver may have lost it: after a link-up, and when
@@ -116,7 +119,8 @@ impl<P: Pipeline> OpenPorts<P> {
         match replaced {
             Ok(()) => is_bypassed.then(|| {
                 format!(
-                    "frames were bypassing the XDP program on {}, so Tidegate replaced the program",
+                    "frames were bypassing the XDP program on {}; Tidegate reattached the program to fix \
+                     this",
                     now.name
                 )
             }),
@@ -182,13 +186,13 @@ impl<P: Pipeline> OpenPorts<P> {
             && now.rx_queues <= QUEUES_MAX
         {
             return reopen(format!(
-                "the interface's receive/transmit queue counts changed from {}/{} to {}/{}",
+                "its queue counts changed from {} receive and {} transmit to {} receive and {} transmit",
                 before.rx_queues, before.tx_queues, now.rx_queues, now.tx_queues
             ));
         }
         if device.health.has_surplus_buffers() {
             let cause: String =
-                "its idle queues had to give up packet buffers that other interfaces needed".to_owned();
+                "its idle queues were holding packet buffers that other interfaces needed".to_owned();
             return Some(Reopen { cause, generic: generic.cloned() });
         }
         if let Some(reason) = generic {
@@ -201,14 +205,14 @@ impl<P: Pipeline> OpenPorts<P> {
             // The GSO segmenter depends on the MAC address.
             let is_intact: bool =
                 now.mac == before.mac && device.cutter.as_ref().is_none_or(Cutter::is_sound);
-            let cause: &str = "GSO segmentation had to be set up again (either the interface's MAC address \
-                 changed, or Tidegate's helper veth pair was deleted)";
+            let cause: &str = "its MAC address changed, or Tidegate's helper veth pair for GSO segmentation \
+                was deleted";
             return (!is_intact).then(|| Reopen { cause: cause.to_owned(), generic: generic.cloned() });
         }
         if device.program.stats().drop_other_device > 0 {
-            let reason: &str = "the interface's packets arrive on another network device (such as a bond \
-                 member), where Tidegate cannot receive them in native XDP mode";
-            let cause: String = format!("{reason}; switched to generic XDP mode");
+            let reason: &str = "native XDP cannot receive its packets, which arrive through another network \
+                device (such as a bond member)";
+            let cause: String = format!("{reason}; the interface now uses generic XDP mode");
             return Some(Reopen { cause, generic: Some(GenericReason::permanent(reason)) });
         }
         let fits_zero_copy: bool =

@@ -68,9 +68,9 @@ impl PortTable {
                 || self.recovery.entry(info.ifindex).or_default().native_retries.try_acquire(Instant::now());
             (!is_allowed).then(|| {
                 GenericReason::temporary(
-                    "Tidegate has reached its retry limit for native XDP. To try again, restart the \
-                     daemon. Alternatively, leave the interface unchanged for a minute, and then change \
-                     its MTU or an offload feature",
+                    "Tidegate has reached its retry limit for native XDP. To retry, restart the daemon. \
+                     Tidegate also retries when the MTU or an offload feature changes after a minute \
+                     without changes",
                 )
             })
         })

@@ -92,9 +92,8 @@ impl<P: Pipeline> OpenPorts<P> {
     fn refuses(&self, table: &mut PortTable, port: PortId, now: &CandidatePort) -> Option<String> {
         let Some(losses) = self.losses() else {
             return Some(
-                "the XDP fast path is disabled because it could lose frames unnoticed. This kernel does \
-                 not report whether the interface can transmit XDP-redirected frames. Tidegate cannot \
-                 count failed transmissions either"
+                "the XDP fast path is disabled as a precaution: on this kernel, Tidegate cannot verify that \
+                 the interface transmits XDP-redirected frames"
                     .to_owned(),
             );
         };

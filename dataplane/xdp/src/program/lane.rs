@@ -98,14 +98,16 @@ pub(crate) fn place(
     }
     match netdev::takes_frames(device.ifindex) {
         Ok(Some(true)) => LanePlace::Yes,
-        Ok(Some(false)) if is_veth => no("the veth peer does not accept XDP-redirected frames; run \
-             `ethtool -K INTERFACE gro on` on the peer"),
+        Ok(Some(false)) if is_veth => {
+            no("the veth peer does not accept XDP-redirected frames; run \
+                `ethtool -K INTERFACE gro on` for the other end of the veth pair")
+        }
         Ok(Some(false)) => no("the driver cannot transmit XDP-redirected frames"),
         Ok(None) if cards::sends_redirected(&driver) || is_veth && trusts_veth => LanePlace::Presumably,
         Ok(None) if is_veth => {
             no("Linux before 6.3 does not report whether the veth peer accepts XDP-redirected frames. To \
-                 use the XDP fast path anyway, run `ethtool -K INTERFACE gro on` on the peer, and then set \
-                 `express.mode = \"on\"`")
+                use the XDP fast path anyway, run `ethtool -K INTERFACE gro on` for the other end of the \
+                veth pair, and then set `express.mode = \"on\"` in node.toml")
         }
         Ok(None) => LanePlace::No(format!(
             "Tidegate cannot tell whether the {driver} driver can transmit XDP-redirected frames. Linux \

@@ -95,8 +95,8 @@ impl Dialler {
             }
             Credentials::Certificate { .. } => None,
             Credentials::Federation => {
-                let why = "this app has no credentials of its own, and there is no shared login \
-                     (federation) for it to use; log in first with another app of the same federation";
+                let why = "this app has no credentials and is waiting for a shared login; log in with \
+                    another app that uses the same `--federation`";
                 return Err(Failure::Later { why: why.to_owned(), at_least: LOGIN_EVERY });
             }
         };

@@ -82,8 +82,8 @@ impl KeptSeed {
         };
         if (&content.gateway, &content.app) != (&gateway, &owner) {
             return Err(bad(format!(
-                "the state file was written for a different client or gateway (client '{}', gateway {}); \
-                 specify another file",
+                "this state file belongs to a different client or gateway (app or federation '{}', gateway \
+                 {}); specify another file",
                 content.app, content.gateway
             )));
         }

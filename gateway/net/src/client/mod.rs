@@ -102,7 +102,7 @@ pub enum Denied {
     #[error("the gateway does not allow this tunnel: {0}")]
     NotAllowed(String),
     /// Something else is there.
-    #[error("not a usable tunnel gateway: {0}")]
+    #[error("cannot use this server as a tunnel gateway: {0}")]
     NoGateway(String),
     /// Somebody else has it now.
     #[error(

@@ -215,7 +215,11 @@ impl<W: Write> Running<W> {
             self.file.report.node(&silent.node).unheard = Some(silent.why);
         }
         let (on, lasts) = (
-            if nodes.is_empty() { "no node yet".to_owned() } else { nodes.join(", ") },
+            if nodes.is_empty() {
+                "any node that responds (none so far)".to_owned()
+            } else {
+                nodes.join(", ")
+            },
             self.lasts.as_secs_f64(),
         );
         eprintln!("capturing on {on} for {}; press Ctrl-C to stop early", duration(Some(lasts)));

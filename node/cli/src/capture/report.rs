@@ -44,15 +44,14 @@ impl NodeReport {
         let unheard = self
             .unheard
             .as_ref()
-            .map(|why| format!("the node did not respond during part of the capture: {why}"));
+            .map(|why| format!("frames may be missing because the node did not always respond ({why})"));
         let left_out = (self.left_out > 0).then(|| {
-            format!("{} frames omitted because they arrived too fast; narrow the filter", self.left_out)
+            format!("{} more frames arrived too fast to be captured (use a narrower filter)", self.left_out)
         });
         let lanes = self.is_lane_limit_reached.then(|| {
             format!(
-                "the capture is incomplete: the filter matched more than the limit of {CAPTURE_SESSIONS_MAX} \
-                 sessions. The extra sessions stayed on the XDP fast path, where packets are not captured; \
-                 narrow the filter"
+                "frames on the XDP fast path are missing because the filter matched more than the limit of \
+                 {CAPTURE_SESSIONS_MAX} sessions (use a narrower filter)"
             )
         });
         [unheard, left_out, lanes].into_iter().flatten().collect()
@@ -63,8 +62,7 @@ impl NodeReport {
         parts.extend(self.gaps());
         if self.dropped_unseen > 0 {
             parts.push(format!(
-                "{} packets (of any flow) were dropped before reaching a worker thread, so they could not \
-                 be captured",
+                "{} packets were dropped before they could be checked against the filter",
                 self.dropped_unseen
             ));
         }
@@ -73,7 +71,7 @@ impl NodeReport {
 }
 
 pub(super) fn clock_error(error_us: u64) -> String {
-    format!("clock error up to {error_us} us")
+    format!("clock error (timestamp uncertainty) up to {error_us} microseconds")
 }
 
 impl CaptureReport {
@@ -88,12 +86,12 @@ impl CaptureReport {
 
     pub(super) fn in_words(&self) -> String {
         let why = match self.ended_by {
-            "time" => ": time limit reached (--for)",
-            "size" => ": size limit reached (--max-size)",
+            "time" => "; stopped at the time limit (`--for`)",
+            "size" => "; stopped at the size limit (`--max-size`)",
             _ => "",
         };
         let size = crate::output::bytes(self.size_bytes);
         let nodes = self.nodes.iter().map(|(name, node)| format!("  {name}: {}\n", node.in_words()));
-        format!("{} frames, {size} in {}{why}\n{}", self.frames, self.file, nodes.collect::<String>())
+        format!("wrote {} frames ({size}) to {}{why}\n{}", self.frames, self.file, nodes.collect::<String>())
     }
 }
