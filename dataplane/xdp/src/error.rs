@@ -46,8 +46,8 @@ pub enum PortError {
     },
     /// More addresses than the XDP program has places for.
     #[error(
-        "too many {kind} IP addresses of one family (IPv4 or IPv6): {count} are configured, but the XDP \
-         program supports at most {most}"
+        "this node has {count} {kind} addresses of one family (IPv4 or IPv6), but the XDP program supports \
+         at most {most}"
     )]
     Addresses {
         /// How many.

@@ -98,10 +98,8 @@ pub(crate) fn place(
     }
     match netdev::takes_frames(device.ifindex) {
         Ok(Some(true)) => LanePlace::Yes,
-        Ok(Some(false)) if is_veth => {
-            no("the veth peer does not accept XDP-redirected frames; run \
-                `ethtool -K INTERFACE gro on` for the other end of the veth pair")
-        }
+        Ok(Some(false)) if is_veth => no("the veth peer does not accept XDP-redirected frames; run \
+                `ethtool -K INTERFACE gro on` for the other end of the veth pair"),
         Ok(Some(false)) => no("the driver cannot transmit XDP-redirected frames"),
         Ok(None) if cards::sends_redirected(&driver) || is_veth && trusts_veth => LanePlace::Presumably,
         Ok(None) if is_veth => {
