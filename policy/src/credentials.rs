@@ -109,7 +109,8 @@ pub(super) fn warn_of_hidden(places: &[usize], r: &mut Reporter<'_>) {
         places.len()
     );
     let help = "you can apply or reload this file: Tidegate takes the real hashes from the active policy. \
-        Do not start a node from this file: the affected users could not log in with a password";
+                Do not start a node from this file: at startup there is no active policy, so these passwords \
+                would not work";
     r.warn(*first, message, help.to_string());
 }
 
@@ -154,7 +155,9 @@ fn check_hash(text: &str) -> Result<(), String> {
     let hash = PasswordHash::new(text)
         .map_err(|_| "is not a hash in PHC format (`$argon2id$...`); it may be truncated")?;
     if hash.algorithm.as_str() != "argon2id" || hash.version != Some(ARGON2_VERSION) {
-        return Err(format!("is not an argon2id hash of version {ARGON2_VERSION}"));
+        return Err(format!(
+            "is not an argon2id hash of version {ARGON2_VERSION} (`$argon2id$v={ARGON2_VERSION}$...`)"
+        ));
     }
     let mut buffer = [0; 64];
     let salt = hash.salt.and_then(|salt| salt.decode_b64(&mut buffer).ok().map(<[u8]>::len));

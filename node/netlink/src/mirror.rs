@@ -252,7 +252,10 @@ impl KernelMirror {
     fn event(&mut self, message: NetlinkMessage<RouteNetlinkMessage>, pending: &mut Pending) {
         match message.payload {
             NetlinkPayload::Overrun(_) => {
-                tracing::warn!("the kernel dropped route events; reading all tables again");
+                tracing::warn!(
+                    "some netlink notifications were lost; rereading interfaces, routes and neighbours from \
+                     the kernel"
+                );
                 lock(&self.status).resyncs += 1;
                 pending.everything = true;
                 pending.note(true);

@@ -53,8 +53,8 @@ pub(super) fn routes(kernel: &Kernel, by_link: &BTreeMap<u32, PortId>) -> Kernel
         let more = notes.len() - NAMED;
         notes.truncate(NAMED);
         notes.push(format!(
-            "more routes that the dataplane cannot use are not listed here ({more} more); packets that \
-             match them are dropped"
+            "the dataplane cannot use other routes either ({more} more, not listed); matching packets are \
+             dropped"
         ));
     }
     let main = tables.remove(&MAIN).unwrap_or_default();
@@ -140,7 +140,7 @@ fn note_no_port(kernel: &Kernel, route: &KernelRoute, way: &Route) -> Option<Str
     }
     let link = kernel.links.get(&route.hops.first()?.link)?;
     Some(format!(
-        "route {} uses interface {}, which is not a configured port; matching packets are dropped",
+        "route {} uses interface {}, which is not a configured [[port]]; matching packets are dropped",
         route.prefix, link.name
     ))
 }
@@ -156,8 +156,9 @@ fn forwarding(
         RouteKind::Unreachable => Ok(Route::Unreachable),
         RouteKind::Prohibit => Ok(Route::Prohibit),
         RouteKind::Throw => Ok(Route::Throw),
-        RouteKind::Local => Err("this local route covers more than one address, or is not in the `local` \
-            routing table"),
+        RouteKind::Local => {
+            Err("local and broadcast routes are supported only as host routes in the `local` table")
+        }
         RouteKind::NotFollowed(why) => Err(why),
         RouteKind::Unicast => {
             let hops = match route.next_hop.filter(|_| route.hops.is_empty()) {
@@ -220,15 +221,15 @@ fn rules(
         }
         if rule.action == RuleAction::NotFollowed {
             notes.push(format!(
-                "routing rule {} has an action that the dataplane does not support; matching packets are \
-                 dropped",
+                "routing rule {} (see `ip rule`) has an action that the dataplane does not support; \
+                 matching packets are dropped",
                 rule.priority
             ));
         }
         let kind = (!rule.unknown.is_empty()).then(|| {
             notes.push(format!(
-                "routing rule {} matches on {}, which the dataplane cannot evaluate; packets whose route \
-                 depends on this rule are dropped",
+                "routing rule {} (see `ip rule`) matches on {}, which the dataplane cannot evaluate; \
+                 packets whose route depends on this rule are dropped",
                 rule.priority, rule.unknown
             ));
             let kind = (rule.unknown.as_str(), rule.not);

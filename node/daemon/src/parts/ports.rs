@@ -186,7 +186,11 @@ impl PortKeeper {
                 );
             }
             Err(problem) => {
-                tracing::error!(port = id.0, %problem, "detached from an interface after an error");
+                tracing::error!(
+                    port = id.0,
+                    %problem,
+                    "detached from an interface after an error; its traffic is not forwarded"
+                );
                 self.mirror.set_open(id, None);
                 self.note(
                     id,
@@ -260,7 +264,11 @@ impl PortKeeper {
                 true
             }
             Err(error) => {
-                tracing::error!(%error, "cannot update the local addresses in the XDP program");
+                tracing::error!(
+                    %error,
+                    "cannot update the XDP program's list of this machine's IP addresses; packets to a newly \
+                     added address may be dropped"
+                );
                 false
             }
         }
@@ -282,7 +290,8 @@ impl PortKeeper {
             Err(error) => {
                 tracing::error!(
                     %error,
-                    "cannot update the XDP program for NAT rules that use an interface's own address"
+                    "cannot update the XDP program after a change to NAT; NAT rules that translate to an \
+                     interface's own address may not work"
                 );
             }
         }

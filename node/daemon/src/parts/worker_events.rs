@@ -58,7 +58,8 @@ impl WorkerEvents {
         let (bound, why) = match reason {
             DropReason::TableReserved => (
                 &self.no_room[1],
-                "a session table is full except for its reserved slots: new sessions are refused (see \
+                "the session table of this node or a peer is full except for its reserved slots: new \
+                 sessions are refused unless they match a rule with `critical = true` (see \
                  `limits.reserve_percent`)",
             ),
             DropReason::SourceLimit => (

@@ -84,7 +84,7 @@ async fn set(node: &Node, file: &Path, uptime_s: Option<u64>) -> bool {
         Ok(()) => node.troubles.end(TROUBLE),
         Err(error) => {
             let why = format!(
-                "cannot signal readiness to routers: cannot update {} (`ready.file`): {error}",
+                "cannot update {} (`ready.file`), the file that signals readiness to routers: {error}",
                 file.display()
             );
             node.troubles.note(TROUBLE, why);

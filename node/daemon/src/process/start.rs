@@ -119,9 +119,7 @@ fn policy_failure(error: LoadError) -> VerbFailure {
     let mut message = String::new();
     if let LoadError::Invalid { from, text, findings } = &error {
         message = tidegate_policy::diagnostic::render(findings, Some(&hide_in_lines(text)));
-        message.push_str(&format!(
-            "no traffic is forwarded: the policy ({from}) has errors, and no other policy is active"
-        ));
+        message.push_str(&format!("cannot start: the policy ({from}) has errors; no traffic is forwarded"));
     } else {
         message.push_str(&error.to_string());
     }
@@ -314,9 +312,12 @@ fn keep_awake(node: &Node) -> Option<KeepAwake> {
         return None;
     }
     KeepAwake::start()
-        .inspect_err(
-            |error| tracing::warn!(%error, "cannot keep the CPUs out of sleep states (`workers.keep_awake`)"),
-        )
+        .inspect_err(|error| {
+            tracing::warn!(
+                %error,
+                "cannot keep the CPUs out of sleep states (`workers.keep_awake`); latency may be higher"
+            )
+        })
         .ok()
 }
 

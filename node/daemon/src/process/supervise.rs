@@ -98,7 +98,7 @@ pub(crate) fn first_wall(interfaces: &[String], repaired_before: u64) -> Walls {
     let report = tidegate_xdp::sysctl::enforce(interfaces.iter().map(String::as_str));
     if !report.fixed.is_empty() {
         let settings: Vec<String> = report.fixed.iter().map(ToString::to_string).collect();
-        tracing::warn!(count = settings.len(), "corrected kernel settings: {}", settings.join("; "));
+        tracing::warn!(count = settings.len(), "{}", settings.join("; "));
     }
     Walls {
         kernel_forwarding_off: !report.unfixable.iter().any(|u| u.name.contains("forward")),

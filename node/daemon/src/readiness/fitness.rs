@@ -26,7 +26,7 @@ impl SelfCheck {
         let unable = [
             (node.alive.iter().any(|it| !it.load(Ordering::Relaxed)), "a worker is not responding"),
             (node.core.policy.current().is_none(), "no policy is active"),
-            (!node.core.mirror.status().in_sync, "the kernel's routing table has not been read yet"),
+            (!node.core.mirror.status().in_sync, "the kernel's current routes have not been read yet"),
             (!ports.iter().any(PortShow::carries_traffic), "no port is up"),
         ];
         let status = node.core.membership.cluster();

@@ -35,7 +35,7 @@ pub(crate) const DECLARED: &[Declared] = &[
     (
         "cluster_quorum",
         Gauge,
-        "1 if changes can be committed, because this node can reach a Raft leader that has quorum",
+        "1 if this node can reach a Raft leader that has quorum, which cluster changes require",
     ),
     (
         "cluster_occupancy_percent",
@@ -56,7 +56,8 @@ pub(crate) const DECLARED: &[Declared] = &[
     (
         "sync_asking_sessions",
         Gauge,
-        "Idle sessions that will expire once the peers confirm that the sessions are idle there too",
+        "Sessions that timed out on this node and are kept until the peers report whether they saw recent \
+         traffic",
     ),
     (
         "sync_parked_packets",
@@ -158,14 +159,14 @@ pub(crate) const DECLARED: &[Declared] = &[
     (
         "gateway_tunnels",
         Gauge,
-        "Current number of VPN tunnels being set up (state `short_lived`), active client logins (state \
-         `cached`) and idle client logins (state `dormant`)",
+        "VPN tunnels and client logins, by state: short_lived (tunnel being set up), cached (login carrying \
+         traffic), dormant (login idle)",
     ),
     (
         "gateway_tunnels_total",
         Counter,
-        "Running total of VPN tunnel setups (state `short_lived`), active client logins (state `cached`) \
-         and idle client logins (state `dormant`)",
+        "Times a VPN tunnel or client login entered each state: short_lived (tunnel being set up), cached \
+         (login carrying traffic), dormant (login idle)",
     ),
     ("gateway_authentications_total", Counter, "Client authentication attempts, by method and result"),
     ("gateway_tokens_refused_total", Counter, "Rejected reconnect tokens, by reason"),
@@ -185,8 +186,8 @@ pub(crate) const DECLARED: &[Declared] = &[
     (
         "sessions_never_capped_total",
         Counter,
-        "Sessions that got a timeout of 32 days instead of the configured `never`, because too many \
-         sessions already had no timeout",
+        "Sessions that got a 32-day timeout instead of the configured `never`, because the limit on \
+         sessions without a timeout was reached",
     ),
     ("forwarded_packets_total", Counter, "Packets forwarded"),
     ("forwarded_bytes_total", Counter, "IP bytes forwarded"),
@@ -218,8 +219,8 @@ pub(crate) const DECLARED: &[Declared] = &[
     (
         "tcp_ignored_segments_total",
         Counter,
-        "TCP segments that were forwarded but ignored by state tracking, such as a SYN on an established \
-         connection",
+        "TCP segments that were forwarded without changing the session's state, such as a SYN on an \
+         established connection",
     ),
     (
         "tcp_relearned_segments_total",
@@ -316,8 +317,7 @@ pub(crate) const DECLARED: &[Declared] = &[
     (
         "wall_settings_wrong",
         Gauge,
-        "Number of kernel settings that are wrong for fail-closed protection and that the daemon cannot \
-         correct",
+        "Number of sysctls that the daemon cannot set to the value that fail-closed protection requires",
     ),
     (
         "wall_settings_repaired_total",
@@ -340,7 +340,7 @@ pub(crate) const DECLARED: &[Declared] = &[
     (
         "route_audit_finds_total",
         Counter,
-        "Times the periodic route audit found a change that the kernel had not reported",
+        "Times a periodic reread of the kernel's routes found a change that netlink had not reported",
     ),
     ("neighbour_requests_total", Counter, "Neighbour resolution requests, by result"),
 ];

@@ -166,8 +166,8 @@ impl Node {
             policy.iter().flat_map(|p| in_the_way("policy", &p.file)).map(|found| found.message);
         let of_walls = walls.no_router.iter().map(|setting| {
             format!(
-                "IPv6 hosts may drop a default route that points to this node, because the kernel's \
-                 neighbour advertisements lack the Router flag; run `sysctl -w {setting}=1` to set the flag"
+                "IPv6 hosts may stop using this node as their default router, because its neighbour \
+                 advertisements lack the Router flag; run `sysctl -w {setting}=1` to set the flag"
             )
         });
         let notes = of_ports
@@ -267,7 +267,7 @@ impl Node {
         }
         let mirror = self.core.mirror.status();
         if !mirror.in_sync {
-            problems.push("the kernel's routing table has not been read yet".to_owned());
+            problems.push("the kernel's current routes have not been read yet".to_owned());
         }
         if readiness::is_outdone(self) {
             problems.extend(self.lacks_in_words());
@@ -348,7 +348,8 @@ impl Node {
             let lost = self.core.config.ports.iter().filter(|p| !zones.iter().any(|z| *z.name == *p.zone));
             why.extend(lost.map(|p| {
                 format!(
-                    "port {}: the policy has no zone \"{}\", so traffic received on this port is dropped",
+                    "port {} is configured in zone \"{}\", but the policy has no zone of that name; traffic \
+                     received on this port is dropped",
                     p.name, p.zone
                 )
             }));
@@ -362,7 +363,9 @@ impl Node {
                     .to_owned(),
             );
         }
-        why.extend(walls.wrong_settings.iter().map(|s| format!("kernel setting {s}")));
+        why.extend(
+            walls.wrong_settings.iter().map(|s| format!("fail-closed protection is not guaranteed: {s}")),
+        );
         if !walls.xdp_program_attached {
             why.push(
                 "the XDP program is missing on one of Tidegate's interfaces: transit traffic on that \

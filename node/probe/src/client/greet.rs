@@ -32,7 +32,7 @@ pub(super) async fn greet(
                 for address in addresses {
                     match greet_one(plan, shared, address).await {
                         Ok(local) => return (address, local),
-                        Err(error) => why = format!("no answer from {address}: {error}"),
+                        Err(error) => why = format!("no valid answer from {address}: {error}"),
                     }
                 }
                 why

@@ -106,7 +106,7 @@ impl ProbeClient {
     pub async fn begin(&mut self, waiting: impl FnOnce(String)) -> Result<(), VerbFailure> {
         let (server, local) = greet::greet(&self.plan, &self.shared, waiting).await;
         let any = any_like(server);
-        let cannot = |e| VerbFailure::error(format!("cannot open the sockets for the flows: {e}"));
+        let cannot = |e| VerbFailure::error(format!("cannot open the sockets for the test flows: {e}"));
         let flows = u32::from(self.plan.tcp) + u32::from(self.plan.udp);
         let start = Instant::now();
         // Not all at the same moment.

@@ -79,7 +79,7 @@ fn turn(policy: &EnforcedPolicy, state: &ClusterState, is_first: bool) -> (Polic
         return (PolicyTurn::FellBack { from }, Some(format!("revision {from} was not confirmed in time")));
     }
     if is_first {
-        return (PolicyTurn::Own, Some("the node started or joined the cluster".to_owned()));
+        return (PolicyTurn::Own, Some("loaded when the node started or joined the cluster".to_owned()));
     }
     let revision = state.policy.get(policy.revision);
     let by = revision.map(|revision| format!("{} at {}", revision.by, name_of(state, revision.via)));

@@ -103,7 +103,7 @@ impl From<Happening> for EventShow {
             Happening::Fault { fault, lasts_ms, cause: why } => because(why, begun(&fault, lasts_ms)),
             Happening::GatewayServes { federations } => {
                 let text = format!(
-                    "the VPN gateway is now active on this node, and {} with an existing login can reconnect",
+                    "the VPN gateway is now active on this node ({} can reconnect without a new login)",
                     counted(federations, "client")
                 );
                 event(EventKind::Gateway, "serves", text)

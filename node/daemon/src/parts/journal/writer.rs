@@ -42,7 +42,7 @@ impl JournalWriter {
         });
         if damaged > 0 {
             tracing::warn!(
-                "skipped corrupt lines in the event journal in {} (lines skipped: {damaged})",
+                "the event journal in {} has corrupt lines ({damaged} skipped); some past events are missing",
                 directory.display()
             );
         }

@@ -75,7 +75,8 @@ async fn refresh(
             tracing::warn!(
                 list,
                 host,
-                "cannot resolve a host name in an address list; keeping its previous addresses: {why}"
+                "cannot resolve a host name in an address list: {why}. The host's entries in the list are \
+                 unchanged"
             );
             return RETRY;
         }

@@ -72,7 +72,7 @@ pub(crate) async fn follow(core: Arc<NodeCore>, replication: Arc<Replication>) {
 /// One membership, until it ends.
 async fn member(replication: &Arc<Replication>, cluster: Cluster, policies: watch::Receiver<EnforcedView>) {
     let Ok(number) = u16::try_from(cluster.id().0) else {
-        tracing::error!("this node cannot replicate sessions: its node id is above 65535");
+        tracing::error!("this node cannot replicate sessions: its node ID exceeds the limit of 65535");
         return std::future::pending().await;
     };
     replication.wanted.store(true, Ordering::Relaxed);

@@ -51,7 +51,9 @@ pub(crate) async fn let_go_at_end(cluster: &Cluster) {
     if !cluster.state().borrow().nat_ports.promised_by(node).is_empty()
         && let Err(why) = cluster.propose(Command::LetPortsGo { node }, "cluster", END_MAX).await
     {
-        tracing::warn!("cannot hand over NAT port blocks to a newly joined node: {why}");
+        tracing::warn!(
+            "cannot give a newly joined node its share of the NAT ports before this node stops: {why}"
+        );
     }
 }
 
@@ -70,7 +72,7 @@ pub(super) async fn let_go(replication: &Replication, cluster: &Cluster) {
             sleep(LOOK).await;
         }
         if let Err(why) = cluster.propose(Command::LetPortsGo { node: me }, "cluster", PROPOSE_MAX).await {
-            tracing::warn!("cannot hand over NAT port blocks to a newly joined node: {why}");
+            tracing::warn!("cannot give a newly joined node its share of the NAT ports: {why}; retrying");
         }
     }
 }

@@ -31,14 +31,14 @@ impl Replication {
         match made {
             Ok(()) => {
                 tracing::info!(
-                    "made space for the next policy by removing unused names and timeouts of earlier \
-                     policies"
+                    "the internal table of names and timeouts from policies was low on space; removed the \
+                     entries that are no longer used"
                 )
             }
             Err(why) => {
                 tracing::warn!(
-                    "cannot remove the unused names and timeouts of earlier policies: {why}. The next \
-                     policy may fail to load for lack of space"
+                    "the next policy change may fail: the internal table of names and timeouts from \
+                     policies is low on space, and Tidegate cannot clean it up ({why})"
                 )
             }
         }

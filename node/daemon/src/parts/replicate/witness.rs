@@ -51,7 +51,7 @@ impl HeartbeatOrders {
 /// One membership, until it ends.
 pub(super) async fn member(replication: &Replication, cluster: Cluster) {
     let Ok(number) = u16::try_from(cluster.id().0) else {
-        tracing::error!("this witness cannot exchange heartbeats: its node id is above 65535");
+        tracing::error!("this witness cannot exchange heartbeats: its node ID exceeds the limit of 65535");
         return std::future::pending().await;
     };
     let mut standing = cluster.standing();

@@ -63,8 +63,8 @@ impl Services {
         let tables = lock(&self.firewalls).join("`, `");
         (!tables.is_empty()).then(|| {
             format!(
-                "another firewall (nftables: `{tables}`) may block traffic that the policy's `services` \
-                 setting permits; allow the traffic in the other firewall too, or disable that firewall"
+                "another firewall (nftables: `{tables}`) may block connections to this node that the \
+                 policy's `services` permit; allow them in that firewall too, or disable it"
             )
         })
     }
@@ -195,8 +195,8 @@ impl Keeper {
             Err(_) if rules.is_none() && !is_there => {}
             Err(why) => {
                 let why = format!(
-                    "the policy's `services` are not enforced, so access to this node's own services is \
-                     not restricted as configured: {why}"
+                    "the policy's `services` are not enforced (they restrict access to this node itself): \
+                     {why}"
                 );
                 self.services.note(Some(why));
                 self.retry_at = Some(Instant::now() + COUNT_INTERVAL);
