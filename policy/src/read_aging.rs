@@ -198,8 +198,8 @@ pub(super) fn check(root: &Section<'_>, file: &PolicyFile, r: &mut Reporter<'_>)
     };
     let s = &file.aging;
     if are_too_many(file) {
-        let message = "the `early` list in [aging] has too many entries. The more rules, applications and \
-             [[session_ttl.port]] entries a policy has, the fewer `early` entries are allowed";
+        let message = "the `early` list in [aging] has too many entries for a policy with this many rules, \
+            applications and [[session_ttl.port]] entries";
         r.error(
             place("early"),
             message,
@@ -213,8 +213,8 @@ pub(super) fn check(root: &Section<'_>, file: &PolicyFile, r: &mut Reporter<'_>)
     let full = 100 - file.limits.reserve(true);
     if s.high_watermark >= full {
         let message = format!(
-            "aggressive ageing might never start: session table usage may not reach `high_watermark` \
-             ({}%). Because of `limits.reserve_percent`, new sessions are already refused at {full}%",
+            "aggressive ageing might never start: `high_watermark` is {}%, but `limits.reserve_percent` \
+             makes Tidegate refuse new sessions when the session table is {full}% full",
             s.high_watermark
         );
         r.warn(place("high_watermark"), message, format!("set `high_watermark` below {full}"));

@@ -100,8 +100,8 @@ pub(super) fn members(
         }
         if let Some(other) = groups.iter().find(|other| group.ca.is_some() && other.ca == group.ca) {
             let message = format!("{} has the same `ca` as auth_group `{}`", section.label, other.name);
-            let help = "give each auth group its own CA: the gateway chooses a client's auth group by the \
-                        CA that issued the client's certificate";
+            let help = "give each auth group its own CA: the VPN gateway chooses a client's auth group by \
+                the CA that issued the client's certificate";
             r.error(section.get("ca").map_or(section.at, at), message, help.to_string());
         }
         groups.push(group);
@@ -283,10 +283,7 @@ impl AuthReader<'_, '_> {
         }
         if let Some(other) = NO_HOSTS.iter().find(|other| overlap(pool, **other)) {
             let help = "use a unicast prefix, such as 100.64.0.0/16 or fd00:0:0:1::/64";
-            return Some((
-                format!("{pool} overlaps the reserved address range {other}"),
-                help.into(),
-            ));
+            return Some((format!("{pool} overlaps the reserved address range {other}"), help.into()));
         }
         if let Some(address) = self.virtual_addresses.iter().find(|address| pool.contains(*address)) {
             let help = "use a pool that does not contain any virtual address of a [[group]]";
@@ -339,7 +336,7 @@ fn users(root: &Section<'_>, groups: &IndexByName, r: &mut Reporter<'_>) -> (Vec
     let tables = root.tables("user", "user", r);
     if let Some((at, _)) = tables.get(USERS_MAX) {
         let help = "authenticate the remaining users with client certificates: set `ca` in an [[auth_group]]";
-        r.error(*at, format!("more than {USERS_MAX} [[user]] tables"), help.to_string());
+        r.error(*at, format!("the policy has more than {USERS_MAX} [[user]] tables"), help.to_string());
     }
     let (mut places, mut inhabited) = (BTreeMap::new(), BTreeSet::new());
     let (mut users, mut hidden_at, mut taken) = (Vec::new(), Vec::new(), BTreeMap::new());

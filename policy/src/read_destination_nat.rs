@@ -117,7 +117,8 @@ impl Statics<'_> {
         }
         let is_taken = |other: &&StaticNat| overlap(other.outside, outside) || overlap(other.inside, inside);
         if let Some(other) = self.v4.iter().find(is_taken) {
-            let message = format!("{} and {} have overlapping addresses", section.label, quote(&other.name));
+            let message =
+                format!("{} and static_nat {} have overlapping addresses", section.label, quote(&other.name));
             return r.error(
                 place,
                 message,
@@ -163,7 +164,8 @@ impl Statics<'_> {
             );
         }
         if let Some(other) = self.v6.iter().find(is_taken) {
-            let message = format!("{} and {} have overlapping prefixes", section.label, quote(&other.name));
+            let message =
+                format!("{} and static_nat {} have overlapping prefixes", section.label, quote(&other.name));
             return r.error(
                 own_place,
                 message,
@@ -226,7 +228,7 @@ pub(super) fn destination_nat(
         }
         if let Some((earlier, _)) = found.iter().find(|(earlier, named)| covers(earlier, named, &nat)) {
             let message = format!(
-                "{} never matches: {} comes earlier and already matches the same traffic",
+                "{} never matches: destination_nat {} comes earlier and already matches the same traffic",
                 section.label,
                 quote(&earlier.name)
             );

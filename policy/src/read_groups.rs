@@ -36,7 +36,7 @@ pub(super) fn groups(root: &Section<'_>, r: &mut Reporter<'_>) -> Vec<Group> {
     if let Some((at, _)) = tables.get(GROUPS_MAX) {
         r.error(
             *at,
-            format!("more than {GROUPS_MAX} [[group]] tables"),
+            format!("the policy has more than {GROUPS_MAX} [[group]] tables"),
             "merge some redundancy groups".to_string(),
         );
     }
@@ -104,7 +104,8 @@ fn by_name<'t>(section: &Section<'t>, key: &str, example: &str, r: &mut Reporter
 }
 
 fn addresses(section: &Section<'_>, taken: &mut Taken, r: &mut Reporter<'_>) -> Vec<(Arc<str>, IpAddr)> {
-    let example = "write addresses = { inside = \"10.0.2.1\" }, where each key is a port name";
+    let example = "write addresses = { inside = \"10.0.2.1\" }, where each key is the name of a [[port]] in \
+        the node configuration";
     let mut found = Vec::new();
     section.require("addresses", example, r);
     let Some(ports) = by_name(section, "addresses", example, r) else { return found };
@@ -192,7 +193,7 @@ fn monitors(section: &Section<'_>, own: &[(Arc<str>, IpAddr)], r: &mut Reporter<
 /// A neighbour that can be asked for: behind which port is told by the address.
 fn neighbour(text: &str, place: usize, own: &[(Arc<str>, IpAddr)], r: &mut Reporter<'_>) -> Option<IpAddr> {
     let address = host(text, place, r)?;
-    let help = "use a fixed IP address of the neighbouring device that is not link-local";
+    let help = "use the neighbouring device's own IP address; the address must be fixed and not link-local";
     if is_link_local(address) {
         let message = format!(
             "{address} is a link-local address, so Tidegate cannot tell which interface the neighbour is \

@@ -162,7 +162,11 @@ fn pools(
         }
         let place = section.get("name").map_or(section.at, at);
         if let Some(name) = name.as_deref().filter(|name| [KEEP, GROUP, INTERFACE].contains(name)) {
-            r.error(place, format!("`{name}` is reserved"), "choose another name".to_string());
+            r.error(
+                place,
+                format!("`{name}` is reserved and cannot be the name of a NAT pool"),
+                "choose another name".to_string(),
+            );
         }
         found.push((place, NatPool { name: or_unnamed(name), addresses, full_cone }));
     }
@@ -211,7 +215,10 @@ fn address(
         GROUP => {
             let has_v4 = |group: &Group| group.addresses.iter().any(|(_, address)| address.is_ipv4());
             if !groups.iter().any(has_v4) {
-                let message = format!("{} needs a [[group]] with an IPv4 address", section.label);
+                let message = format!(
+                    "{} needs a [[group]] with an IPv4 address, because its `address` is \"group\"",
+                    section.label
+                );
                 let help = "add a [[group]], for example with `id = 1` and `addresses = { outside = \
                      \"192.0.2.1\" }`";
                 r.missing(place, message, help.to_string());
@@ -252,7 +259,7 @@ pub(super) fn check_answered(
     let mut missing = all.map(|bits| IpAddr::V4(bits.into())).filter(|address| !held.contains(address));
     let Some(first) = missing.next() else { return };
     let which = match missing.count() {
-        0 => format!("{first} of {what} is"),
+        0 => format!("address {first} of {what} is"),
         more => format!("{} addresses of {what}, such as {first}, are", more + 1),
     };
     let message =

@@ -76,7 +76,7 @@ pub(super) fn named<'t>(
 ) -> Vec<(Section<'t>, Option<Arc<str>>)> {
     let tables = root.tables(key.rsplit('.').next().unwrap_or(key), key, r);
     if let Some((at, _)) = tables.get(max) {
-        r.error(*at, format!("more than {max} [[{key}]] tables"), fewer(key).to_string());
+        r.error(*at, format!("the policy has more than {max} [[{key}]] tables"), fewer(key).to_string());
     }
     let mut places: BTreeMap<Arc<str>, usize> = BTreeMap::new();
     let mut sections = Vec::new();
@@ -189,7 +189,7 @@ pub(super) fn applications(
     for (section, name) in named(root, ("application", APPLICATION, APPLICATIONS_MAX), index, r) {
         section.description(r);
         if let Some(name) = name.as_deref().filter(|n| predefined::find(n).is_some()) {
-            let message = format!("`{name}` is a predefined application");
+            let message = format!("`{name}` is a predefined application and cannot be redefined");
             r.error(section.at, message, format!("choose another name, such as `my-{name}`"));
         }
         let inactivity_timeout = section.ttl("inactivity_timeout", 1, r);

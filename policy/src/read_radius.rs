@@ -22,7 +22,7 @@ pub(super) fn servers(root: &Section<'_>, groups: &IndexByName, r: &mut Reporter
     if let Some((at, _)) = tables.get(SERVERS_MAX) {
         r.error(
             *at,
-            format!("more than {SERVERS_MAX} [[radius]] tables"),
+            format!("the policy has more than {SERVERS_MAX} [[radius]] tables"),
             "remove some RADIUS servers".to_string(),
         );
     }

@@ -135,9 +135,9 @@ fn inequalities(section: &Section<'_>, s: &ReplicationSettings, r: &mut Reporter
     match s.park_ms {
         Some(ms @ 1..=FLUSH_MS) => {
             let message = format!(
-                "`park_ms` is {ms}, which is too short: queued packets would be dropped before their \
-                 session arrives from a peer. Replicating a session takes up to {FLUSH_MS} ms plus a \
-                 round trip"
+                "`park_ms` is {ms}, which is too short: packets that are waiting for their session to arrive \
+                 from a peer would be dropped. Replicating a session takes up to {FLUSH_MS} ms plus a round \
+                 trip"
             );
             let help = "remove `park_ms` to have it set automatically, or use a value that is at least 20 \
                 and exceeds the round-trip time between the nodes. To disable packet queueing, set \
@@ -146,9 +146,9 @@ fn inequalities(section: &Section<'_>, s: &ReplicationSettings, r: &mut Reporter
         }
         Some(ms @ 1..20) => {
             let message = format!(
-                "`park_ms` is {ms}, which may be too short: queued packets may be dropped before their \
-                 session arrives from a peer. Replicating a session takes up to {GATHER_MANY_MS} ms plus \
-                 a round trip"
+                "`park_ms` is {ms}, which may be too short: packets that are waiting for their session to \
+                 arrive from a peer may be dropped. Replicating a session takes up to {GATHER_MANY_MS} ms \
+                 plus a round trip"
             );
             let help = "remove `park_ms`; Tidegate then chooses a value from 20 to 200 ms, based on the \
                         measured round-trip time";
@@ -209,9 +209,8 @@ fn held(written: &dyn Fn(&str) -> Option<usize>, s: &ReplicationSettings, r: &mu
     let place = place.unwrap_or(0);
     if timeout_ms >= TCP_FIRST_RTO_MS {
         let message = format!(
-            "`setup_ack_timeout_ms` is {timeout_ms} and should be below {TCP_FIRST_RTO_MS}: clients \
-             retransmit a SYN after {TCP_FIRST_RTO_MS} ms, when Tidegate may still be holding the first \
-             SYN"
+            "`setup_ack_timeout_ms` is {timeout_ms} and should be below {TCP_FIRST_RTO_MS}: otherwise a \
+             client may retransmit its SYN while Tidegate is still holding the first one"
         );
         r.warn(place, message, None);
     }

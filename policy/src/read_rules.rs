@@ -65,7 +65,7 @@ pub(super) fn rules(root: &Section<'_>, objects: &mut PolicyObjects<'_>, r: &mut
     if let Some((at, _)) = tables.get(RULES_MAX) {
         let help = "use an [[address_set]] to merge rules that differ only in their addresses; `tidegate \
                     policy show --unused` lists the rules that match no traffic";
-        r.error(*at, format!("more than {RULES_MAX} [[rule]] tables"), help.to_string());
+        r.error(*at, format!("the policy has more than {RULES_MAX} [[rule]] tables"), help.to_string());
     }
     let mut names: BTreeMap<(String, String, Arc<str>), usize> = BTreeMap::new();
     let mut terms_left = RULE_TERMS_MAX;

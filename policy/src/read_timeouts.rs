@@ -55,7 +55,11 @@ pub(super) fn session_ttl(root: &Section<'_>, r: &mut Reporter<'_>) -> SessionTt
     let entries = section.tables("port", "session_ttl.port", r);
     if let Some((at, _)) = entries.get(PORT_ENTRIES_MAX) {
         let help = "merge adjacent ports into ranges, or set `session_ttl` in rules";
-        r.error(*at, format!("more than {PORT_ENTRIES_MAX} [[session_ttl.port]] entries"), help.to_string());
+        r.error(
+            *at,
+            format!("the policy has more than {PORT_ENTRIES_MAX} [[session_ttl.port]] entries"),
+            help.to_string(),
+        );
     }
     let mut ids = BTreeMap::new();
     for (at, table) in entries.into_iter().take(PORT_ENTRIES_MAX) {

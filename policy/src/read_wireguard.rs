@@ -249,7 +249,7 @@ impl PeerReader<'_, '_> {
             Some((_, (name, ZoneRef::Zone(_)))) => return name.into(),
             Some((at, _)) => r.error(
                 at,
-                "a peer must be in one zone: `any` is not allowed",
+                "a WireGuard peer must be in one zone: `any` is not allowed",
                 "write the name of a [[zone]]".to_string(),
             ),
             None => {}
@@ -290,14 +290,13 @@ impl PeerReader<'_, '_> {
                 "list only the networks at the remote end of the tunnel",
             )
         } else if let Some(other) = NO_HOSTS.iter().find(|other| overlap(it, **other)) {
-            (
-                format!("{it} overlaps the reserved address range {other}"),
-                "use a unicast prefix",
-            )
+            (format!("{it} overlaps the reserved address range {other}"), "use a unicast prefix")
         } else if let Some(address) = self.virtual_addresses.iter().find(|address| it.contains(*address)) {
             (
-                format!("{it} contains the virtual address {address}"),
-                "the two ends of a tunnel must use different networks",
+                format!(
+                    "{it} contains the virtual address {address}, which must not be routed into a tunnel"
+                ),
+                "use a prefix that does not contain any virtual address of a [[group]]",
             )
         } else if let Some(pool) = self.clients.iter().find(|pool| overlap(it, **pool)) {
             (format!("{it} overlaps {pool}, the pool of an [[auth_group]]"), "change one of the two prefixes")

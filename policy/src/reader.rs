@@ -246,7 +246,7 @@ impl<'t> Section<'t> {
             return None;
         }
         if name == "any" {
-            r.error(at, "`any` is reserved", "choose another name".to_string());
+            r.error(at, "`any` is reserved and cannot be used as a name", "choose another name".to_string());
             return None;
         }
         Some((at, name.into()))
@@ -256,7 +256,7 @@ impl<'t> Section<'t> {
     pub fn strings(&self, key: &str, r: &mut Reporter<'_>) -> Option<Vec<(usize, &'t str)>> {
         let value = self.get(key)?;
         if value.get_ref().as_array().is_some_and(|items| items.is_empty()) {
-            let message = format!("`{key}` in {} is empty: it would match nothing", self.label);
+            let message = format!("`{key}` in {} is empty", self.label);
             r.error(at(value), message, "add at least one entry".to_string());
             return None;
         }

@@ -41,8 +41,8 @@ pub fn list_warning(issuer: &Issuer, now_unix_s: Option<i64>) -> Option<(String,
     };
     if now_unix_s.is_some_and(|now| until < now) {
         let what = format!(
-            "has an expired revocation list for {name}: certificates that this CA has revoked more \
-             recently are still accepted"
+            "has an expired revocation list for {name}: certificates that this CA has revoked since the list \
+             was issued are still accepted"
         );
         return Some((what, "put the CA's latest revocation list in `crl`"));
     }

@@ -55,9 +55,9 @@ pub(super) fn find(file: &PolicyFile, matcher: &Matcher, r: &mut Reporter<'_>) -
             rule.name, by.name, by.line
         );
         let help = if by.action == rule.action {
-            format!("remove it: `{}` has the same action", by.name)
+            format!("remove the shadowed rule: `{}` has the same action", by.name)
         } else {
-            format!("move it before `{}`, or remove it", by.name)
+            format!("move the shadowed rule before `{}`, or remove it", by.name)
         };
         r.warn(rule.at, message, help);
     }

@@ -88,8 +88,8 @@ fn forwards(file: &PolicyFile, r: &mut Reporter<'_>) {
             let AddressRef::Prefix(IpNet::V4(named)) = address else { continue };
             let Some(server) = tables.holder(*named) else { continue };
             let message = format!(
-                "rule `{}` has the destination {}, which NAT translates to {server}. Translated traffic \
-                 never matches the public address",
+                "rule `{}` has the destination {}, a public address, and does not match the traffic that NAT \
+                 translates to {server}",
                 rule.name,
                 named.addr()
             );
@@ -145,7 +145,7 @@ fn unpermitted(file: &PolicyFile) -> impl Iterator<Item = (&DestinationNat, Ipv4
 /// Zones, address sets and applications that no rule names.
 fn unused(file: &PolicyFile, r: &mut Reporter<'_>) {
     if file.rules.is_empty() {
-        r.warn(0, "the policy has no rules: all traffic is denied", "add a [[rule]]".to_string());
+        r.warn(0, "the policy has no rules: all forwarded traffic is denied", "add a [[rule]]".to_string());
         return;
     }
     let mut zones = vec![false; file.zones.len()];
@@ -183,7 +183,8 @@ fn unused(file: &PolicyFile, r: &mut Reporter<'_>) {
         }
     }
     for (zone, _) in file.zones.iter().zip(zones).filter(|(_, used)| !used) {
-        let message = format!("no rule uses the zone `{}`: all traffic to and from it is denied", zone.name);
+        let message =
+            format!("no rule uses the zone `{}`: no traffic is forwarded to or from that zone", zone.name);
         r.warn(zone.at, message, None);
     }
     for (set, _) in file.address_sets.iter().zip(sets).filter(|(_, used)| !used) {

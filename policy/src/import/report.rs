@@ -162,7 +162,7 @@ impl fmt::Display for ImportSummary<'_> {
             findings.iter().partition(|finding| finding.effect == Effect::Missing);
         self.section(
             f,
-            "These rules were changed or skipped so that previously denied traffic stays denied:",
+            "These rules cannot be imported exactly, and were skipped or made stricter to be safe:",
             &changed,
         )?;
         self.section(
@@ -197,12 +197,12 @@ impl ImportSummary<'_> {
                 writeln!(f, "  {place}: {}", finding.reason)?;
             }
             let what = match finding.effect {
-                Effect::DeniesMore => "denies more traffic",
-                Effect::DeniesInstead => "replaced by a deny",
-                Effect::PermitsLess => "permits less traffic",
+                Effect::DeniesMore => "rules that now deny more traffic than before",
+                Effect::DeniesInstead => "rules that were replaced by a deny rule",
+                Effect::PermitsLess => "rules that now permit less traffic than before",
                 Effect::LeftOut => "skipped",
                 Effect::Missing if finding.rules.is_empty() => continue,
-                Effect::Missing => "affects",
+                Effect::Missing => "affected rules",
             };
             let all = finding.rules.len();
             let shown = if finding.loses_rules() { all } else { all.min(most(RULES_SHOWN_MAX)) };
@@ -214,7 +214,7 @@ impl ImportSummary<'_> {
         }
         match others.saturating_sub(most(SHOWN_MAX)) {
             0 => Ok(()),
-            more => writeln!(f, "  and {more} more (--verbose lists them)"),
+            more => writeln!(f, "  and {more} more (`--verbose` lists them)"),
         }
     }
 }

@@ -84,12 +84,13 @@ impl NatWriter<'_> {
                     Some(IPV6)
                 }
                 Fate::Dnat(to) if port_keys(&wider, to.ports).is_none() => {
-                    Some("destination NAT does not support this port mapping")
+                    Some("Tidegate's destination NAT does not support this port mapping")
                 }
                 _ if !is_exact && is_local && wider[Axis::Kind].contains(PLAIN) => Some(OWN_UNKNOWN),
-                _ if !is_exact => {
-                    Some("destination NAT can match only on zone, addresses, protocol and destination port")
-                }
+                _ if !is_exact => Some(
+                    "Tidegate's destination NAT can match only on zone, addresses, protocol and destination \
+                     port",
+                ),
                 _ => None,
             };
             if let (Fate::Dnat(to), None) = (decision.fate, lost) {
@@ -111,9 +112,8 @@ impl NatWriter<'_> {
             let flows = if hides && !is_v6 { wider } else { decision.flows.clone() };
             let is_wider = flows != decision.flows;
             let why = decision.doubt.as_deref().or(lost).or(is_wider.then_some(
-                "this drop rule blocks more traffic after the import. It makes an exception to a later port \
-                 forward, and Tidegate can match such an exception only on zone, addresses, protocol and \
-                 destination port",
+                "this drop rule exempts traffic from a later port forward. Tidegate can match such an \
+                 exemption only on zone, addresses, protocol and destination port",
             ));
             self.name_denial(decision, why, report);
             for flows in reaching(list, i, flows, self.work)? {
@@ -159,7 +159,7 @@ impl NatWriter<'_> {
                 fate if fate.stops() => Err(decision.doubt.as_deref()),
                 _ if is_v6 => Err(Some(IPV6)),
                 _ if !taken_from_others((list, &overlaps), i, &wider, self.work)?.is_empty() => {
-                    Err(Some("source NAT can match only on zones and addresses"))
+                    Err(Some("Tidegate's source NAT can match only on zones and addresses"))
                 }
                 Fate::Snat(addresses) => self.outside(addresses, &wider, objects).map_err(Some),
                 Fate::Masquerade => Ok("interface".to_owned()),
@@ -346,7 +346,10 @@ impl NatWriter<'_> {
         if self.pools.iter().any(|((a, b), _)| *a <= last && first <= *b)
             || taken + last - first >= NAT_ADDRESSES_MAX as u128
         {
-            return Err("NAT pools must not overlap, and together they can contain at most 65536 addresses");
+            return Err(
+                "this rule's public addresses overlap another NAT pool, or exceed the limit of 65536 \
+                 addresses for all pools",
+            );
         }
         let name = self.names.name(&format!("pool-{}", numbers::to_address(first)), |_| true);
         let pool =

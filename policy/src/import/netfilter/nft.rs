@@ -74,8 +74,8 @@ pub(super) fn documents(source: &str) -> Result<Vec<Value>, ImportRefusal> {
                 let line = source[..at].matches('\n').count() + error.line();
                 let refusal = match error.is_eof() {
                     true => ImportRefusal::new(line as u32, "the JSON is truncated").help(format!(
-                        "{EXPORT}. Old versions of nft cut off the output when they reach a dormant \
-                         (disabled) table; if you have such a table, delete it first"
+                        "{EXPORT}. Old versions of nft stop printing at a dormant (disabled) table; if you \
+                         have such a table, delete it first"
                     )),
                     false => {
                         ImportRefusal::new(line as u32, format!("invalid JSON at column {}", error.column()))
@@ -93,7 +93,7 @@ pub(super) fn documents(source: &str) -> Result<Vec<Value>, ImportRefusal> {
     }
     if documents.is_empty() {
         let help = match source.lines().any(|line| line.trim() == "COMMIT") {
-            true => "import it with --from iptables".to_owned(),
+            true => "this looks like iptables-save output: import it with `--from iptables`".to_owned(),
             false => format!(
                 "{EXPORT}. To convert a ruleset file that is not loaded, run: unshare -n sh -c 'nft -f \
                  FILE; nft -j list ruleset'"
@@ -147,7 +147,7 @@ fn table(
         };
         let place = ruleset.add_place(place);
         if table.chains.insert(chain_name.to_owned(), Chain { place, ..Chain::default() }).is_some() {
-            return Err(ruleset.refusal(place, "the chain is listed twice").help(EXPORT));
+            return Err(ruleset.refusal(place, "the chain is listed twice in the JSON").help(EXPORT));
         }
     }
     let mut objects = NamedObjects::new(listed);

@@ -166,7 +166,7 @@ impl<'j> NamedObjects<'j> {
             format!(
                 "set {} has elements that are dynamic or can expire, so the import cannot tell which \
                 traffic the set matches",
-                set.unwrap_or_default()
+                set.unwrap_or("(anonymous)")
             )
             .into(),
         );

@@ -24,7 +24,7 @@ pub(super) const SERVICES: &str =
 const DESCRIPTION_BYTES_MAX: usize = 255;
 const UNUSED: &str = "no hits in the original ruleset";
 const MIXED_ZONE: &str =
-    "the ruleset treats interfaces of the same zone differently; put them in separate zones";
+    "the ruleset treats interfaces of the same zone differently; use `--zone` to put them in separate zones";
 
 /// Writes rules and zones.
 pub(super) struct RuleWriter<'r> {
@@ -188,9 +188,9 @@ impl RuleWriter<'_> {
     ) -> Result<Vec<Flows>, TooLarge> {
         for forward in forwarded {
             if permitted.iter().any(|flows| flows.overlaps(&forward.flows)) {
-                let why = "this rule forwards ports that are also open on the router itself. The import \
-                    leaves these ports out of `services`, so that local processes cannot receive traffic \
-                    meant for the server";
+                let why = "this rule forwards ports that are also open on the router itself. In Tidegate, a \
+                    local process would take precedence over the port forward, so the import leaves these \
+                    ports out of the zone's `services`";
                 self.report.finding(
                     forward.place,
                     why,

@@ -11,11 +11,10 @@ use serde_json::Value;
 use std::collections::BTreeSet;
 
 const MISMATCH: &str = "this chain differs between the nftables JSON and the iptables-save output, so the \
-    import cannot merge them. Both files are needed: the JSON does not fully show rules created with \
-    iptables";
-const MISMATCH_HELP: &str = "save the output of `nft -j list ruleset`, `iptables-nft-save -c` and \
-     `ip6tables-nft-save -c` while the rules are not changing. If the error persists, move the rules that \
-     were created with nft into a table with a different name";
+    import cannot merge the two files";
+const MISMATCH_HELP: &str = "the rules may have changed between the exports: run `nft -j list ruleset`, \
+    `iptables-nft-save -c` and `ip6tables-nft-save -c` again. If the error persists, move the rules that \
+    were created with nft into a table of their own";
 
 /// Replaces each rule that JSON hides with the rule at the same position in `iptables-save`, and discards the rest of
 /// that copy of the table. Tables of iptables-legacy filter independently, so they stay.

@@ -35,9 +35,9 @@ pub(super) fn survey(ruleset: &Ruleset, report: &mut ImportReport) -> Result<(),
             if depths.contains_key(name.as_str()) {
                 report.lines_taken += places.len() as u32;
             } else if !places.is_empty() {
-                report
-                    .not_taken
-                    .extend(places.into_iter().map(|place| (place, "no rule jumps to this chain".into())));
+                report.not_taken.extend(places.into_iter().map(|place| {
+                    (place, "this rule's chain is not reachable from any imported base chain".into())
+                }));
                 dead.push(name.as_str());
             }
         }

@@ -218,7 +218,7 @@ impl Walker<'_> {
         }
         let name = self.ruleset.name(rule.place);
         for what in &rule.missing {
-            self.report.finding(rule.place, &format!("{name}: {what}"), Effect::Missing, None);
+            self.report.finding(rule.place, &format!("in rule {name}, {what}"), Effect::Missing, None);
         }
         if view.path == Path::ToRouter && view.hook == Hook::Input && rule.target == Target::Accept {
             let why = "a zone's `services` list cannot match on multicast or broadcast destinations";
@@ -234,7 +234,8 @@ impl Walker<'_> {
         }
         let said = match mss {
             Some(_) => {
-                "MSS clamping now applies to all TCP connections, using the lowest value in the ruleset"
+                "the imported policy clamps the MSS of all TCP connections, using the lowest MSS value in \
+                 the ruleset"
                     .to_owned()
             }
             None => format!(

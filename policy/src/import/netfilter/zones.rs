@@ -102,8 +102,7 @@ impl Zones {
         }
         if self.interfaces.len() > ZONES_MAX {
             let said = format!(
-                "there are more than {ZONES_MAX} interfaces, which is the limit for an \
-                import"
+                "the import supports no more than {ZONES_MAX} interfaces, and this ruleset needs more"
             );
             return Err(ImportRefusal::new(0, said)
                 .help("import the ruleset without the tables for containers and virtual machines"));
