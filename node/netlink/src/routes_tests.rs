@@ -120,7 +120,7 @@ fn refusals_and_foreign_interfaces_are_kept_apart() {
     assert_eq!(to(&k, "10.6.0.1"), Err(DropReason::NoRoute));
     assert_eq!(
         found.notes,
-        ["route 10.6.0.0/16 uses interface eth9, which is not a configured port; matching packets are \
+        ["route 10.6.0.0/16 uses interface eth9, which is not a configured [[port]]; matching packets are \
              dropped"]
     );
 }
@@ -147,7 +147,7 @@ fn what_cannot_be_followed_is_refused_and_named() {
     let notes = derived(&k).0.notes;
     assert_eq!(notes.len(), NAMED + 1);
     assert!(
-        notes[NAMED].starts_with("more routes that the dataplane cannot use are not listed here (16 more);"),
+        notes[NAMED].starts_with("the dataplane cannot use other routes either (16 more, not listed);"),
         "{notes:?}"
     );
     // One way of several that encapsulates leaves the others.
@@ -204,7 +204,7 @@ fn rules_are_followed_as_far_as_they_look_at_what_is_known() {
     k.rules.insert(1, marked);
     assert_eq!(way(&k, "10.2.0.5", "10.7.0.1"), REFUSED);
     let notes = derived(&k).0.notes;
-    assert!(notes[0].starts_with("routing rule 15 matches on fwmark 0x1"), "{notes:?}");
+    assert!(notes[0].starts_with("routing rule 15 (see `ip rule`) matches on fwmark 0x1"), "{notes:?}");
 }
 
 #[test]

@@ -70,6 +70,6 @@ fn a_server_that_never_answers_is_said_once_and_again_at_the_end() {
     client.1.read_to_string(&mut said).unwrap();
     client.0.0.stderr.take().unwrap().read_to_string(&mut errors).unwrap();
     assert_eq!(client.0.0.wait().unwrap().code(), Some(3), "{said}{errors}");
-    assert_eq!(said.matches("no answer from").count(), 1, "{said}");
+    assert_eq!(said.matches("no valid answer from").count(), 1, "{said}");
     assert!(errors.contains("never answered") && errors.contains("help:"), "{errors}");
 }

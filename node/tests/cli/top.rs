@@ -208,7 +208,7 @@ fn without_a_terminal_it_says_what_to_do() {
         "{said}"
     );
     for (arguments, says) in
-        [(&["--interval", "1ms"][..], "200ms"), (&["-o", "json", "--batch", "1"], "requires --by")]
+        [(&["--interval", "1ms"][..], "200ms"), (&["-o", "json", "--batch", "1"], "requires `--by`")]
     {
         let output = tidegate(&[&["top"], arguments].concat());
         let said = text(&output.stderr);

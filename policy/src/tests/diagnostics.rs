@@ -80,7 +80,7 @@ p.toml:17:11: error: `10.0.0.300` is not an address or a prefix
   help: write 192.0.2.0/24, 192.0.2.1, 2001:db8::/32 or 2001:db8::1
 p.toml:17:25: error: there is no address set `lna`
   help: did you mean \"lan\"?
-p.toml:18:15: error: `destination` in rule `r` is empty: it would match nothing
+p.toml:18:15: error: `destination` in rule `r` is empty
   help: add at least one entry
 p.toml:19:16: error: there is no application `htp`
   help: did you mean \"http\"?
@@ -165,7 +165,7 @@ fn j1_j3_names_are_checked() {
     }
     assert_eq!(errors(&zone("a").repeat(2)), ["4:8 zone `a` is already defined on line 2"]);
     let app = "[[application]]\nname = \"http\"\nprotocol = \"tcp\"\n";
-    assert_eq!(errors(app), ["1:1 `http` is a predefined application"]);
+    assert_eq!(errors(app), ["1:1 `http` is a predefined application and cannot be redefined"]);
     let set = "[[address_set]]\nname = \"10.0.0.1\"\nprefixes = [\"10.0.0.1\"]\n";
     assert!(errors(set)[0].contains("would be mistaken for an IP address"));
     let twice = format!("{PAIR}{ALL}{ALL}");
@@ -210,9 +210,9 @@ fn wrong_types_are_named() {
 #[test]
 fn bounds_are_kept() {
     let zones: String = (0..1025).map(|i| format!("[[zone]]\nname = \"z{i}\"\n")).collect();
-    assert_eq!(errors(&zones), ["2049:1 more than 1024 [[zone]] tables"]);
+    assert_eq!(errors(&zones), ["2049:1 the policy has more than 1024 [[zone]] tables"]);
     let ports: String = (0..4097).map(|i| format!("[[session_ttl.port]]\nid = {i}\n")).collect();
-    assert_eq!(errors(&ports), ["8193:1 more than 4096 [[session_ttl.port]] entries"]);
+    assert_eq!(errors(&ports), ["8193:1 the policy has more than 4096 [[session_ttl.port]] entries"]);
     let long = format!("[[zone]]\nname = \"a\"\ndescription = \"{}\"\n", "x".repeat(256));
     assert!(errors(&long)[0].contains("too long"));
     let big = " ".repeat(crate::FILE_BYTES_MAX + 1);
@@ -282,7 +282,7 @@ fn what_is_right_but_pointless_is_warned_about() {
     assert_eq!(found[1], "7 no rule uses the address set `s`");
     assert_eq!(found[2], "10 no rule uses the application `x`");
     assert_eq!(found.len(), 3);
-    assert_eq!(warnings(PAIR), ["1 the policy has no rules: all traffic is denied"]);
+    assert_eq!(warnings(PAIR), ["1 the policy has no rules: all forwarded traffic is denied"]);
     let many = rule("r", "[\"any\", \"10.0.0.0/8\"]", "[\"any\", \"ssh\", \"any\"]", "");
     let found = warnings(&format!("{PAIR}{many}"));
     assert!(found.iter().any(|w| w.contains("makes the other entries redundant")), "{found:?}");
@@ -305,7 +305,7 @@ fn shadowed_rules_are_named_with_the_rule_that_covers_them() {
     assert_eq!(
         print(&report),
         "p:14:1: warning: rule `narrow` never matches: it is shadowed by rule `wide` on line 5\n  help: \
-         move it before `wide`, or remove it\n"
+         move the shadowed rule before `wide`, or remove it\n"
     );
     // Neither a rule that is not enabled nor a wider one that comes later shadows.
     let off = format!(

@@ -100,7 +100,7 @@ fn addresses_are_those_of_single_hosts() {
 #[test]
 fn contradictions_are_refused() {
     let ok = "addresses.inside = \"10.0.2.1\"\n";
-    let ports = "write addresses = { inside = \"10.0.2.1\" }, where each key is a port name";
+    let ports = "write addresses = { inside = \"10.0.2.1\" }, where each key is the name of a [[port]] in the node configuration";
     for (lines, expected) in [
         ("".into(), format!("-1 group `1` has no `addresses`: {ports}")),
         ("addresses = {}".into(), format!("1 group `1` has no address: {ports}")),
@@ -173,7 +173,7 @@ fn there_are_bounds() {
     let errors = |text: String| check(&text, "p").errors.into_iter().map(|e| e.message).collect::<Vec<_>>();
     let many = |groups: usize| (1..=groups).map(|id| group(id, 1)).collect::<String>();
     assert_eq!(errors(many(32)), [""; 0]);
-    assert_eq!(errors(many(33)), ["more than 32 [[group]] tables"]);
+    assert_eq!(errors(many(33)), ["the policy has more than 32 [[group]] tables"]);
     assert_eq!(errors(group(1, 256)), [""; 0]);
     assert_eq!(
         errors(group(1, 200) + &group(2, 57)),

@@ -60,7 +60,7 @@ fn mistakes_are_named_with_their_remedy() {
         ),
         (
             "[[source_nat]]\nname = \"x\"\naddress = \"group\"",
-            "source_nat `x` needs a [[group]] with an IPv4 address",
+            "source_nat `x` needs a [[group]] with an IPv4 address, because its `address` is \"group\"",
             "add a [[group]], for example with `id = 1` and `addresses = { outside = \"192.0.2.1\" }`",
         ),
         (
@@ -96,7 +96,7 @@ fn mistakes_are_named_with_their_remedy() {
         (
             "[[static_nat]]\nname = \"x\"\nzone = \"b\"\noutside = \"192.0.2.20\"\ninside = \"10.0.0.2\"\n\
              [[static_nat]]\nname = \"y\"\nzone = \"b\"\noutside = \"192.0.2.21\"\ninside = \"10.0.0.2\"",
-            "static_nat `y` and `x` have overlapping addresses",
+            "static_nat `y` and static_nat `x` have overlapping addresses",
             "static NAT maps addresses one to one: use each `inside` and `outside` address only once",
         ),
         (
@@ -211,7 +211,7 @@ fn forwards_that_lead_nowhere_are_warned_of() {
         (
             "[\"10.0.0.5\"",
             "[\"192.0.2.1\", \"10.0.0.5\"",
-            "rule `in` has the destination 192.0.2.1, which NAT translates to 10.0.0.5",
+            "rule `in` has the destination 192.0.2.1, a public address, and does not match the traffic that NAT translates to 10.0.0.5",
         ),
         (
             "\"192.0.2.20\", ",
@@ -221,7 +221,7 @@ fn forwards_that_lead_nowhere_are_warned_of() {
         (
             "name = \"calls\"",
             "name = \"all\"\ndestination = \"192.0.2.0/24\"\naddress = \"10.0.0.5\"\n[[destination_nat]]\nname = \"calls\"",
-            "destination_nat `calls` never matches: `all` comes earlier and already matches the same \
+            "destination_nat `calls` never matches: destination_nat `all` comes earlier and already matches the same \
              traffic",
         ),
     ] {
@@ -268,7 +268,7 @@ fn an_office_may_have_a_prefix_of_each_provider() {
     for (other, said) in [
         (
             table("two", "a", "2001:db8:2::/48", "fd00:1::/48"),
-            "static_nat `two` and `one` have overlapping prefixes",
+            "static_nat `two` and static_nat `one` have overlapping prefixes",
         ),
         (
             table("two", "b", "2001:db8:2::/56", "fd00:1::/48"),

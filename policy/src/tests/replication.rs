@@ -92,7 +92,7 @@ fn waiting_that_harms_or_does_nothing_is_warned_about() {
     for (settings, line, part) in [
         ("setup_ack_timeout_ms = 80".into(), 1, "has no effect"),
         ("setup_ack_on_timeout = \"drop\"".into(), 1, "has no effect"),
-        (format!("{wait}setup_ack_timeout_ms = 1000"), 2, "clients retransmit a SYN"),
+        (format!("{wait}setup_ack_timeout_ms = 1000"), 2, "a client may retransmit its SYN"),
         (
             format!("{wait}setup_ack_timeout_ms = 100\nsetup_ack_on_timeout = \"drop\""),
             2,

@@ -195,7 +195,7 @@ fn what_cannot_be_followed_is_refused_with_its_line() {
                 "{deny}\nset security policies from-zone a to-zone b policy no match application x\ndelete security policies from-zone a to-zone b policy no match application [ x y ]"
             ),
             2,
-            "contains only some of them",
+            "statement does not contain",
         ),
         (format!("{deny}\nrename security policies x to policy y"), 2, "`rename`"),
         (

@@ -193,7 +193,7 @@ fn source_rules_that_are_left_out_are_all_named() {
         "untranslated",
         "IPv6",
         "six (a to b)",
-        "affects: rest (a to b)",
+        "affected rules: rest (a to b)",
     ];
     assert_says(&imported, &named);
     let each = [("10.2.0.1", "10.9.0.1"), ("10.1.0.1", "8.8.8.8"), ("10.2.0.1", "8.8.8.8")];
@@ -339,7 +339,7 @@ fn persistent_nat_is_a_full_cone_for_a_pool_of_its_own() {
         of("pool p persistent-nat permit target-host", ""),
     ] {
         assert!(!checked(&other).has_full_cone());
-        assert_says(&other, &["external hosts can no longer initiate", "affects: games (a to b)"]);
+        assert_says(&other, &["external hosts can no longer initiate", "affected rules: games (a to b)"]);
     }
 }
 

@@ -188,7 +188,7 @@ fn wait_enforced_asks_every_full_member() {
     assert_eq!(names, [("a", true), ("b", false)]);
     nodes[1].cluster().enforced(1, [9; 32]);
     let found = nodes[0].run(nodes[0].cluster().wait_enforced(1, LONG));
-    assert!(found[1].result.as_ref().unwrap_err().contains("a different policy text"), "{found:?}");
+    assert!(found[1].result.as_ref().unwrap_err().contains("policy mismatch"), "{found:?}");
     nodes[1].cluster().enforced(1, sha256);
     let found = nodes[0].run(nodes[0].cluster().wait_enforced(1, LONG));
     assert!(found.iter().all(|e| e.result.is_ok()), "{found:?}");

@@ -139,11 +139,11 @@ fn a_peer_of_another_version_is_refused_in_clear_words_on_both_sides() {
     nodes[2].open();
     until("both sides to say so", || {
         let (newer, own) = (format!("{} to {}", max + 1, max + 2), format!("1 to {max}"));
-        last_error(&nodes[0], 3).contains(&format!("supports {newer}, but its peer supports {own}"))
-            && last_error(&nodes[2], 1).contains(&format!("supports {own}, but its peer supports {newer}"))
+        last_error(&nodes[0], 3).contains(&format!("{newer}, but the connecting node supports version {own}"))
+            && last_error(&nodes[2], 1).contains(&format!("{own}, but the connecting node supports version {newer}"))
     });
-    assert!(logged(&["node 3 at", "was refused: no common protocol version", "upgrade the older"]));
-    assert!(logged(&["node 1 at", "was refused: no common protocol version", "upgrade the older"]));
+    assert!(logged(&["node 3 at", "was refused: no common protocol version", "the older release"]));
+    assert!(logged(&["node 1 at", "was refused: no common protocol version", "the older release"]));
     // The others go on.
     nodes[0].apply("next");
     nodes[2].stop();
@@ -155,7 +155,7 @@ fn a_peer_of_another_version_is_refused_in_clear_words_on_both_sides() {
     nodes[2].options.versions = Versions { min: 1, max: 1 };
     nodes[2].open();
     until("it to be told", || {
-        last_error(&nodes[2], 1).contains(&format!("the cluster uses format {}", max - 1))
+        last_error(&nodes[2], 1).contains(&format!("the cluster uses version {}", max - 1))
     });
     nodes[0].apply("without it");
     assert_eq!(nodes[2].revision(), 2);
@@ -198,7 +198,7 @@ fn a_removed_node_is_told_and_stays_out() {
     });
     nodes[at].apply("alone");
     assert_eq!(nodes[at].cluster().health().peers.len(), 0);
-    assert!(logged(&["was refused", "was removed from the cluster, and node IDs are never reused"]));
+    assert!(logged(&["was refused", "was removed from the cluster: it can join again"]));
 }
 
 #[test]
@@ -236,7 +236,7 @@ fn recovery_starts_a_generation_that_fences_the_old_one() {
         });
         until("its policy to go", || nodes[n].cluster().policy().borrow().is_none());
     }
-    assert!(logged(&["was refused", "recovered without it. The node is at generation"]));
+    assert!(logged(&["was refused", "recovered without it (the node is still at generation"]));
     // The survivor takes new members.
     let d = TestNode::join(home.path(), "d", &nodes[0].token(Role::Node));
     until("the new node to follow", || d.revision() == 3);

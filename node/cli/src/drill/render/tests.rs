@@ -116,9 +116,9 @@ fn missing_parts_are_named() {
     let over = DrillReport { verdict: DrillVerdict::Stopped, ..report(INCONCLUSIVE) };
     let running = DrillReport { verdict: DrillVerdict::Running, checks: vec![], ..over.clone() };
     for format in [terminal, markdown, html] {
-        assert!(format(&over).contains("no probe was used"), "{}", format(&over));
+        assert!(format(&over).contains("the drill ran without"), "{}", format(&over));
         assert!(format(&over).contains("none were tracked"));
-        assert!(!format(&running).contains("no probe was used"), "{}", format(&running));
+        assert!(!format(&running).contains("the drill ran without"), "{}", format(&running));
         assert!(format(&running).contains("not evaluated yet"));
     }
     // Counted before, and the node that would count again did not come back.
@@ -126,7 +126,7 @@ fn missing_parts_are_named() {
     lost.sessions.kept = 0;
     assert!(
         terminal(&lost)
-            .contains("1240 sessions were open before the drill; they were not counted again afterwards")
+            .contains("1240 sessions were open before the drill; the drill did not check how many survived")
     );
     // Nothing but a verdict: no empty tables, no picture of nothing.
     let empty = DrillReport { verdict: DrillVerdict::Stopped, ..DrillReport::default() };

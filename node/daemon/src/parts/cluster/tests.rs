@@ -277,11 +277,11 @@ async fn without_a_leader_nobody_is_told_that_voters_are_missing() {
     assert!(told(&health).contains("reaches 1 of 3 voters, but needs 2 (unreachable: n2, w)"));
     health.peers.iter_mut().for_each(|peer| peer.connected = true);
     let why = told(&health);
-    assert!(why.contains("no contact with a Raft leader: no inbound connection from n2 and w yet"), "{why}");
+    assert!(why.contains("but there is no inbound connection from n2 and w yet"), "{why}");
     health.peers.iter_mut().for_each(|peer| peer.connected_from = true);
     let why = told(&health);
     assert!(
-        why.contains("no contact with a Raft leader: an election") && !why.contains("but needs"),
+        why.contains("no contact with a Raft leader. An election") && !why.contains("but needs"),
         "{why}"
     );
 }

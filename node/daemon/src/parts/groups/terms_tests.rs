@@ -136,7 +136,7 @@ fn port_that_is_down_reports_the_true_cause() {
     };
     let cases = [
         (link(true, true), false, "port inside is still being initialised"),
-        (link(true, true), true, "port inside could not be opened"),
+        (link(true, true), true, "port inside could not be set up for forwarding"),
         (link(true, false), false, "port inside has no carrier"),
         (link(false, false), false, "port inside is administratively down"),
         (None, false, "port inside has no usable interface"),

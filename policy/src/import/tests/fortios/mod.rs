@@ -86,7 +86,7 @@ fn the_block_is_found_where_it_stands() {
 #[test]
 fn the_vendors_default_is_written_and_said() {
     for (text, said) in [
-        ("config system global\nset hostname fw\nend", "FortiOS default of 3600 s"),
+        ("config system global\nset hostname fw\nend", "FortiOS default session timeout of 3600 s"),
         ("config system session-ttl\nset default 0\nend", "Line 2: `set default 0`"),
     ] {
         let imported = fortios(text);

@@ -134,7 +134,7 @@ fn conditions_outside_of_a_policy_count() {
         (open.clone() + &table("firewall schedule recurring", &["always; day monday"]), "schedule always"),
         (
             open.clone() + &table("system interface", &["lan; security-mode captive-portal"]),
-            "must authenticate",
+            "requires hosts to authenticate",
         ),
         (open.clone() + "config system settings\nset ngfw-mode policy-based\nend\n", "ngfw-mode"),
     ] {

@@ -169,7 +169,7 @@ fn an_older_copy_of_redbs_part_is_noticed() {
     let mixed = [&disk.image()[..4_096], &old[4_096..]].concat();
     let error = RaftStore::open(TestDisk::of(&mixed)).unwrap_err();
     assert!(
-        matches!(&error, StoreError::Corrupt(text) if text.contains("transaction 7 had been completed")),
+        matches!(&error, StoreError::Corrupt(text) if text.contains("should be at least number 7")),
         "{error}"
     );
 }
