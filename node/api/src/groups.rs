@@ -144,7 +144,7 @@ pub enum GroupWish {
 /// An unknown cause is returned unchanged.
 pub fn cause_text(cause: &str) -> &str {
     match cause {
-        "vacant" => "no node was active",
+        "vacant" => "first to be ready",
         "holder_down" => "active node unreachable",
         "monitors" => "monitor failed",
         "priority" => "higher priority",

@@ -18,11 +18,11 @@ use std::str::FromStr;
 use tidegate_api::{SessionQuery, UnblockRequest};
 use tidegate_config::SOCKET_DEFAULT;
 
-/// Tidegate is an active/active stateful firewall for Linux.
+/// Active/active stateful firewall for Linux.
 ///
 /// The nodes of a cluster replicate their sessions and agree on one policy through Raft, so connections, NAT
-/// and WireGuard tunnels survive the loss of a node. `tidegate run` starts the daemon. Most other commands
-/// talk to the daemon through its control socket.
+/// and WireGuard tunnels survive the loss of a node. The systemd service `tidegate` runs the daemon (on a
+/// witness, `tidegate-witness`). Most commands talk to the daemon through its control socket.
 #[derive(Parser, Debug)]
 #[command(
     name = "tidegate",
@@ -34,7 +34,6 @@ use tidegate_config::SOCKET_DEFAULT;
 )]
 #[command(after_help = "\
 Examples:
-  tidegate run --config /etc/tidegate/node.toml
   tidegate status
   tidegate policy check policy.toml
   tidegate policy apply policy.toml --confirm-within 5m
@@ -42,6 +41,11 @@ Examples:
   tidegate explain tcp 10.0.4.7 192.0.2.10:443
   tidegate events --since 1h
   tidegate cluster switchover --to fw-2
+
+Files:
+  /etc/tidegate/node.toml    Settings of this machine
+  /etc/tidegate/policy.toml  Policy of a node that is not in a cluster
+  /var/lib/tidegate          Cluster identity and Raft store
 
 Exit codes:
   0  Success

@@ -31,7 +31,7 @@ Examples:
         node: Option<String>,
         /// Address at which a running `tidegate probe client` serves its report. The drill then also checks
         /// for gaps in the probe's traffic.
-        #[arg(long, value_name = "URL")]
+        #[arg(long, value_name = "ADDRESS:PORT")]
         probe: Option<String>,
     },
     /// List the latest drill reports from all members, or show one report.

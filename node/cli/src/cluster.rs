@@ -86,7 +86,7 @@ fn read_token(given: &str) -> Result<String, VerbFailure> {
 fn welcome(output: OutputFormat, joined: &Joined, how: &str) -> VerbResult {
     print_value(output, joined, |Joined { cluster, node_id, node, role, policy_revision, .. }| {
         let policy = policy_revision.map_or(String::new(), |r| format!(", policy revision {r}"));
-        format!("{how} cluster {cluster} as {role} {node} (ID {node_id}){policy}\n")
+        format!("{how} cluster {cluster} as {node} (ID {node_id}, role {role}){policy}\n")
     })?;
     Ok(Exit::Ok)
 }

@@ -97,7 +97,7 @@ mod tests {
         assert!(write_pages(Cli::command(), &directory).is_ok());
         assert_documented(&Cli::command(), "tidegate", &directory);
         let page: String = read_page(&directory, "tidegate").unwrap();
-        assert!(page.contains(".SH EXAMPLES\n.nf\ntidegate run --config "), "{page}");
+        assert!(page.contains(".SH EXAMPLES\n.nf\ntidegate status\n"), "{page}");
         assert!(page.contains(".SH \"EXIT CODES\"\n"), "{page}");
         std::fs::remove_dir_all(&directory).unwrap();
     }

@@ -252,7 +252,7 @@ pub(super) fn end(address: &str, port: Option<u16>) -> String {
 
 fn wing_text(w: &WingShow) -> String {
     format!(
-        "{} -> {}, zone {}, in {}, out {}, {} packets, {} bytes",
+        "{} -> {}, zone {}, ingress {}, egress {}, {} packets, {} bytes",
         end(&w.source, w.source_port),
         end(&w.destination, w.destination_port),
         w.zone,

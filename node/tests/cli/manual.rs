@@ -1,7 +1,7 @@
 //! The TOML examples in the README and the manual are valid.
 //!
-//! A block whose first line names a file in `/etc/tidegate` is a complete file, and must load without errors or warnings. Any
-//! other block is a fragment, and must at least be valid TOML.
+//! A block whose first line is a comment that names `policy.toml` or `node.toml` is a complete file, and must
+//! load without errors or warnings. Any other block is a fragment, and must at least be valid TOML.
 
 use std::path::{Path, PathBuf};
 
@@ -29,7 +29,7 @@ fn examples() -> Vec<(String, String)> {
 
 fn complete_files(name: &str) -> Vec<(String, String)> {
     let mut files = examples();
-    files.retain(|(_, text)| text.starts_with(&format!("# /etc/tidegate/{name}")));
+    files.retain(|(_, text)| text.replacen("/etc/tidegate/", "", 1).starts_with(&format!("# {name}")));
     assert!(files.iter().any(|(location, _)| location.starts_with("ha-pair.md")), "ha-pair.md has no {name}");
     files
 }

@@ -49,6 +49,10 @@ async fn run(client: &ControlClient, output: OutputFormat, yes: bool, request: &
     let limit = Duration::from_secs(plan.lasts_s_max + 60);
     let report = follow(client, begun, limit).await?;
     print_value(output, &report, render::terminal)?;
+    // The report's first line has usually scrolled off the screen by now.
+    if output != OutputFormat::Json {
+        eprintln!("\n{}", render::outcome(&report));
+    }
     Ok(exit(report.verdict))
 }
 

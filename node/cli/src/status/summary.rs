@@ -146,7 +146,7 @@ fn fast_path(express: &ExpressUse) -> String {
     match express.ports.is_empty() {
         true => "not in use".to_owned(),
         false => format!(
-            "{} offloaded to XDP, on {}",
+            "{} offloaded to XDP (interfaces: {})",
             tidegate_api::counted(express.sessions, "session"),
             express.ports.join(", ")
         ),

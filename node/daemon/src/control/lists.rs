@@ -31,7 +31,7 @@ impl From<ListError> for ApiError {
         match error {
             ListError::Full(_) => ApiError::usage(tidegate_sync::cluster::display_text(&error.to_string())),
             ListError::NoQuorum(why) => ApiError::unreachable(why),
-            ListError::Refused(why) => ApiError::conflict(why),
+            ListError::Refused(why) => ApiError::conflict(tidegate_sync::cluster::display_text(&why)),
         }
     }
 }

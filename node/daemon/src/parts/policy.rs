@@ -225,7 +225,7 @@ impl PolicyStore {
     /// Puts an earlier policy in force again, under the next number.
     pub(crate) fn restore(&self, before: &PolicyInForce) -> Result<Arc<PolicyInForce>, LoadError> {
         let mut count = lock(&self.loading);
-        let (name, text) = ("to be restored", before.policy.source_text());
+        let (name, text) = ("rollback target", before.policy.source_text());
         let checked = check_agreed(name, text);
         let in_force = self.make((name, &before.source), (text, before.sha256), checked, *count + 1)?;
         *count += 1;

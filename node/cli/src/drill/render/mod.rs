@@ -21,4 +21,4 @@ mod text;
 pub use html::html;
 pub use junit::junit;
 pub use markdown::markdown;
-pub use terminal::{list, plan, progress, terminal};
+pub use terminal::{list, outcome, plan, progress, terminal};

@@ -56,11 +56,14 @@ fn fact(out: &mut String, label: &str, value: &str) {
     wrapped(out, &format!("{label:<11}  "), value);
 }
 
+/// Returns the verdict line, such as `PASSED: drill kill-active`.
+pub fn outcome(report: &DrillReport) -> String {
+    format!("{}: drill {}", text::verdict(report.verdict).to_uppercase(), visible(&report.name))
+}
+
 /// The whole report. Checks come last, where the next prompt is.
 pub fn terminal(report: &DrillReport) -> String {
-    let mut out = String::new();
-    let name = visible(&report.name);
-    out.push_str(&format!("{}: drill {name}\n", text::verdict(report.verdict).to_uppercase()));
+    let mut out: String = outcome(report) + "\n";
     if !report.summary.is_empty() {
         wrapped(&mut out, "", &report.summary);
     }

@@ -39,7 +39,10 @@ fn a_terminal_shows_verdict_first_and_failed_checks_loudly() {
     assert!(checks.contains("\n  unclear  cluster recovery\n"), "{checks}");
     assert_eq!(count(&page, "FAILED"), 2);
     assert!(line(&page, "30.002").contains("restore       fw-a  removed all injected faults"), "{page}");
-    assert!(page.contains("0 of 5210 lost; 5196 still open, 14 ended (11 closed, 3 timed out)"), "{page}");
+    assert!(
+        page.contains("0 of 5210 lost; 5196 still in the session table, 14 ended (11 closed, 3 timed out)"),
+        "{page}"
+    );
 }
 
 #[test]
@@ -60,10 +63,16 @@ fn only_unexplained_sessions_count_as_lost() {
     };
     for format in [terminal, markdown, html] {
         let page: String = format(&with_ended("aged"));
-        assert!(page.contains("0 of 1200 lost; 0 still open, 1200 ended (1200 timed out)"), "{page}");
+        assert!(
+            page.contains("0 of 1200 lost; 0 still in the session table, 1200 ended (1200 timed out)"),
+            "{page}"
+        );
         assert!(!page.contains("1200 of 1200 lost"), "{page}");
         let page: String = format(&with_ended("unknown"));
-        assert!(page.contains("1200 of 1200 lost; 0 still open") && !page.contains("1200 ended"), "{page}");
+        assert!(
+            page.contains("1200 of 1200 lost; 0 still in the session table") && !page.contains("1200 ended"),
+            "{page}"
+        );
     }
 }
 

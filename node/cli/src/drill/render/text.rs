@@ -136,7 +136,7 @@ pub(super) fn gaps(report: &DrillReport) -> String {
     match report.gaps_ms {
         Some(g) => format!("p50 {}, p99 {}, max {}", span(g.p50), span(g.p99), span(g.max)),
         None if report.verdict == DrillVerdict::Running => "not known yet".to_owned(),
-        None => "not measured, because the drill ran without `--probe URL`".to_owned(),
+        None => "not measured, because the drill ran without `--probe`".to_owned(),
     }
 }
 
@@ -157,7 +157,7 @@ pub(super) fn sessions(report: &DrillReport) -> String {
     let ended: Vec<&LostSessions> = lost.iter().filter(|entry| entry.cause != UNKNOWN_CAUSE).collect();
     let ended_count: u64 = ended.iter().map(|entry| entry.sessions).fold(0, u64::saturating_add);
     let lost_count: u64 = before.saturating_sub(*kept).saturating_sub(ended_count);
-    let counts: String = format!("{lost_count} of {before} lost; {kept} still open");
+    let counts: String = format!("{lost_count} of {before} lost; {kept} still in the session table");
     if ended.is_empty() {
         return counts;
     }

@@ -92,7 +92,10 @@ pub(crate) fn plan(
     let hurts: Vec<String> = hurt.iter().map(|it| it.status.node.clone()).collect();
     let named = hurts.join(", ");
     let limit = match scene.forwarding().any(|it| !it.holds.is_empty()) {
-        true => format!("; no traffic gap is longer than {:.1} s", promise.gap_ms_max as f64 / 1e3),
+        true => format!(
+            "; if `--probe` is given, no traffic gap is longer than {:.1} s",
+            promise.gap_ms_max as f64 / 1e3
+        ),
         false => String::new(),
     };
     let shown = DrillPlan {
@@ -207,7 +210,7 @@ fn may(drill: &Drill, scene: &Scene, hurt: &[&NodeLook]) -> Result<(), String> {
         let all: Vec<String> =
             allowed.iter().map(|it| &**it).chain([*missing]).map(|word| format!("\"{word}\"")).collect();
         return Err(format!(
-            "node {} does not allow the fault `{missing}`\n  help: add this line under [drill] in that \
+            "node.toml on {} does not allow the fault `{missing}`\n  help: add this line under [drill] in that \
              node's node.toml, then restart its daemon:\n    allow = [{}]",
             it.status.node,
             all.join(", ")
