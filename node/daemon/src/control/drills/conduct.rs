@@ -84,8 +84,9 @@ pub(super) async fn conduct(
         None => None,
     };
     lateness.abort();
+    let end_reasons = sessions.end_reasons(&now).await;
     let measured = Measured {
-        sessions: judge::compare(&sessions.before, &now, &sessions.ends()),
+        sessions: judge::compare(&sessions.before, &now, &end_reasons),
         before,
         after,
         events,

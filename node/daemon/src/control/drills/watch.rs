@@ -2,16 +2,21 @@
 
 use crate::control::{everywhere, watch};
 use crate::node::Node;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 use tidegate_api::lock;
 use tidegate_api::{SessionQuery, WatchLine};
 use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
 
 /// Sessions that are looked at, at most.
 const SESSIONS_MAX: usize = 10_000;
 /// Those that are younger may not have come to other nodes yet.
 const AGE_MIN: &str = "1s";
+/// Longest wait for the end event of a session that is no longer listed.
+const END_EVENT_TIMEOUT: Duration = Duration::from_secs(3);
+const END_EVENT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Sessions from a moment on.
 pub(super) struct WatchedSessions {
@@ -43,8 +48,20 @@ impl WatchedSessions {
         WatchedSessions { before, ends, listening }
     }
 
-    /// Why those ended that did, as far as somebody told.
-    pub(super) fn ends(&self) -> BTreeMap<String, String> {
+    /// Returns the reported end reason of each tracked session that has ended, by session ID.
+    ///
+    /// An expired session disappears from listings before its end event arrives. This function therefore
+    /// waits, for a limited time, until every session that is missing from `listed` has a reason.
+    pub(super) async fn end_reasons(&self, listed: &BTreeSet<String>) -> BTreeMap<String, String> {
+        let is_event_pending =
+            || lock(&self.ends).iter().any(|(id, reason)| reason.is_empty() && !listed.contains(id));
+        // After a timeout, the sessions without a reason count as lost.
+        let _ = timeout(END_EVENT_TIMEOUT, async {
+            while is_event_pending() {
+                sleep(END_EVENT_POLL_INTERVAL).await;
+            }
+        })
+        .await;
         let ends = lock(&self.ends);
         ends.iter()
             .filter(|(_, cause)| !cause.is_empty())
@@ -64,5 +81,25 @@ impl WatchedSessions {
 impl Drop for WatchedSessions {
     fn drop(&mut self) {
         self.listening.abort();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn late_end_event_is_awaited() {
+        let before = vec!["expired".to_owned(), "alive".to_owned()];
+        let ends: Arc<Mutex<BTreeMap<_, _>>> =
+            Arc::new(Mutex::new(before.iter().map(|id| (id.clone(), String::new())).collect()));
+        let noted = ends.clone();
+        // On this single-threaded runtime, the event arrives only if `end_reasons` waits.
+        let listening = tokio::spawn(async move {
+            lock(&noted).insert("expired".to_owned(), "timeout".to_owned());
+        });
+        let watched = WatchedSessions { before, ends, listening };
+        let reasons = watched.end_reasons(&BTreeSet::from(["alive".to_owned()])).await;
+        assert_eq!(reasons, BTreeMap::from([("expired".to_owned(), "timeout".to_owned())]));
     }
 }
