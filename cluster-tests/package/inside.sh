@@ -37,7 +37,7 @@ done
 ok "installing starts nothing; /etc/tidegate holds examples"
 
 man1=/usr/share/man/man1
-zgrep -qF 'active/active stateful firewall' "$man1/tidegate.1.gz" || fail "the man page tidegate(1) is missing"
+zgrep -qF 'Active/active stateful firewall' "$man1/tidegate.1.gz" || fail "the man page tidegate(1) is missing"
 zgrep -qF 'confirm\-within' "$man1/tidegate-policy-apply.1.gz" \
   || fail "the man page tidegate-policy-apply(1) is missing or does not list its options"
 for file in README.md ARCHITECTURE.md LICENSE docs/reference/cli.md deploy/examples/node.toml; do

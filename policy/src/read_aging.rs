@@ -95,8 +95,8 @@ fn watermarks(section: &Section<'_>, s: &AgingSettings, r: &mut Reporter<'_>) {
         r.warn(
             place("high_watermark"),
             message,
-            "set `high_watermark` below 100, or set both watermarks to 100 to disable aggressive ageing \
-             explicitly"
+            "set `high_watermark` below 100. If you do not want aggressive ageing, set `low_watermark` to \
+             100 as well, which silences this warning"
                 .to_string(),
         );
     }

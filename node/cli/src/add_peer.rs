@@ -242,7 +242,7 @@ dns = "10.0.2.53""#;
         }
         assert!(policy.contains(&ann.public_key) && !policy.contains(&SecretKey([16; 32]).reveal()));
         assert!(add(&policy, "ann", 32).err().unwrap().contains("is already defined"));
-        assert!(add(&policy, "a\"\nb", 32).err().unwrap().contains("is not a name"));
+        assert!(add(&policy, "a\"\nb", 32).err().unwrap().contains("is not a valid name"));
         let (bob, policy) = add(&policy, "bob", 32).unwrap();
         assert!(bob.file.contains("Address = 10.98.0.2/32, fd98::2/128\n"), "{}", bob.file);
         assert!(add(&policy, "cy", 48).err().unwrap().contains("10.98.0.0/30 has no free address"));

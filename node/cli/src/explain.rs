@@ -95,8 +95,13 @@ fn steps(it: &Explanation, unlike: Option<&Explanation>) -> String {
 
 pub(super) fn step(step: &ExplainStep) -> String {
     let mark = if step.fails { "  <- stops here" } else { "" };
-    let label: String =
-        step.about.replace("translation", "NAT").replace("program", "listener").replace('_', " ");
+    let label: &str = match step.about.as_str() {
+        "comes_in" => "ingress",
+        "leaves_as" => "source NAT",
+        "translation" => "NAT",
+        "program" => "listener",
+        other => other,
+    };
     format!("  {label:<12} {}{mark}\n", step.says)
 }
 

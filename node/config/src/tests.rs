@@ -237,7 +237,7 @@ fn a_prefix_with_host_bits_is_refused_with_the_right_one() {
 fn a_key_of_the_file_that_stands_below_a_table_is_told_its_place() {
     // Call it unknown, and an operator looks for another name of the right key.
     let port = "[[port]]\nname = \"a\"\nzone = \"z\"\ninterface = \"x\"\n";
-    let place = "is a top-level key, but appears inside a table | move it above the first [section]";
+    let place = "is a top-level key, but appears inside a table | move the key above the first [section]";
     for (text, key) in [
         (format!("{port}policy = \"p.toml\"\n"), "5:1 `policy`"),
         (format!("{port}[metrics]\nlisten = \"[::1]:1\"\npolicy = \"p.toml\"\n"), "7:1 `policy`"),

@@ -69,10 +69,7 @@ fn j20_j22_what_cannot_work_is_refused() {
 #[test]
 fn j20_what_may_not_be_meant_is_warned_of() {
     for (text, warning) in [
-        (
-            "high_watermark = 98\nlow_watermark = 60",
-            "new sessions are refused once the session table is 98% full",
-        ),
+        ("high_watermark = 98\nlow_watermark = 60", "refuse new sessions when the session table is 98% full"),
         ("high_watermark = 95\nlow_watermark = 60\n[limits]\nreserve_percent = 10", "is 90% full"),
         ("low_watermark = 60", "aggressive ageing never starts"),
         (

@@ -141,8 +141,8 @@ fn contradictions_are_refused() {
         ),
         (
             format!("{ok}monitors = [{{ neighbour = \"10.0.2.1\" }}]"),
-            "2 10.0.2.1 is a virtual address of this group: the active node would monitor itself: use one \
-             of the neighbour's own permanent addresses, but not a link-local address"
+            "2 10.0.2.1 is a virtual address of this group: the active node would monitor itself: use the \
+             neighbouring device's own IP address; the address must be fixed and not link-local"
                 .into(),
         ),
         (

@@ -40,9 +40,7 @@ fn hashes_come_back_to_their_users_only() {
     {
         let errors = reveal(text, "p", in_force).unwrap_err();
         assert!(errors.len() == 1 && errors[0].line == 7, "{errors:?}");
-        assert!(
-            errors[0].message.ends_with("for user `eve`") || errors[0].message.ends_with("for user `bob`")
-        );
+        assert!(errors[0].message.contains("for user `eve`") || errors[0].message.contains("for user `bob`"));
     }
     assert_eq!(reveal(&shown, "p", None).unwrap_err().len(), 2);
 }

@@ -103,7 +103,7 @@ fn mistakes_are_named_with_their_remedy() {
             "[[nat_pool]]\nname = \"p\"\naddresses = \"192.0.2.20/30\"\n\
              [[static_nat]]\nname = \"y\"\nzone = \"b\"\noutside = \"192.0.2.21\"\ninside = \"10.0.0.2\"",
             "192.0.2.21/32 overlaps NAT pool `p`",
-            "static NAT and a pool cannot share a public address",
+            "remove the address from the pool: static NAT and a pool cannot share a public address",
         ),
         (
             "[[destination_nat]]\nname = \"web\"\ndestination = \"192.0.2.1\"\ndestination_port = 443\naddress = \"10.0.0.2\"",

@@ -239,8 +239,8 @@ fn f2_port_entries_are_checked() {
         ("start_port = 1", "only one of `start_port` and `end_port`"),
         ("end_port = 1", "only one of `start_port` and `end_port`"),
         ("start_port = 2\nend_port = 1", "start_port 2 is above end_port 1"),
-        ("protocol = 1\nstart_port = 1\nend_port = 1", "protocol 1 has none"),
-        ("protocol = \"gre\"\nstart_port = 1\nend_port = 1", "protocol 47 has none"),
+        ("protocol = 1\nstart_port = 1\nend_port = 1", "protocol 1 does not use ports"),
+        ("protocol = \"gre\"\nstart_port = 1\nend_port = 1", "protocol 47 does not use ports"),
     ] {
         let report = one(lines);
         assert_eq!(report.errors.len(), 1, "{lines}");

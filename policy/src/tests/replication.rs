@@ -67,8 +67,8 @@ fn inequalities_are_checked() {
         ),
         (
             "park_ms = 1",
-            "1 `park_ms` is 1: packets that wait for a session from a peer would be dropped too early, \
-             because replicating a session takes up to 1 ms plus a round trip",
+            "1 `park_ms` is 1, which is too short: packets that are waiting for their session to arrive \
+             from a peer would be dropped. Replicating a session takes up to 1 ms plus a round trip",
         ),
     ] {
         assert_eq!(findings(settings), [message], "{settings}");

@@ -52,5 +52,5 @@ fn services_name_a_bounded_number_of_prefixes() {
     let one = "{ service = \"ssh\", source = \"many\" }";
     assert!(check(&(zone(&format!("[{one}]")) + &set), "p").errors.is_empty());
     let both = zone(&format!("[{one}, {}]", one.replace("ssh", "ping"))) + &set;
-    assert!(print(&check(&both, "p")).contains("more than 100000 source prefixes"));
+    assert!(print(&check(&both, "p")).contains("more than 100000 prefixes"));
 }

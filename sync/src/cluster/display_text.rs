@@ -14,7 +14,7 @@ const PHRASES: [(&str, &str); 25] = [
     ("give ports of ", "reassign the NAT ports of "),
     (" to who has joined", " to newly joined nodes"),
     ("raise the cluster's format to ", "upgrade the cluster format version to "),
-    ("recover as generation ", "recover the cluster as generation "),
+    ("recover as generation ", "cluster recovery: start generation "),
     ("every member speaks it", "all members support it"),
     ("copy the token whole", "copy the complete token"),
     ("no member is called or numbered ", "no member has the name or ID "),

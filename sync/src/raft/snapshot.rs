@@ -114,10 +114,7 @@ fn check_membership(conf: &ConfState, state: &ClusterState) -> Result<(), Snapsh
         return wrong("a member is both a learner (non-voter) and a voter");
     }
     if !next.is_subset(&outgoing) || !next.is_disjoint(&voters) {
-        return wrong(
-            "a member is marked to become a learner (non-voter), but the membership change does not take a \
-             vote away from that member",
-        );
+        return wrong("its lists of voters and learners contradict each other");
     }
     if outgoing.is_empty() && conf.auto_leave {
         return wrong("the Raft auto-leave flag is set, but no membership change is in progress");

@@ -116,7 +116,9 @@ fn check_target(fields: &Fields) -> Result<(), Denial> {
         return Err(match scope {
             None => Denial::new(
                 404,
-                format!("this server only provides tunnels; send a CONNECT request for the literal path `{PATH}*/*/`"),
+                format!(
+                    "this server only provides tunnels; send a CONNECT request for the literal path `{PATH}*/*/`"
+                ),
             ),
             Some(_) => {
                 Denial::new(405, "tunnel requests must use the CONNECT method").with("allow", "CONNECT")

@@ -412,5 +412,5 @@ fn source_tables_that_cannot_work_get_a_warning() {
             && !warns("source = [\"::/0\", \"10.0.0.0/8\"]", "has only IPv6 addresses")
     );
     let pool = |address: &str| format!("[[nat_pool]]\nname = \"p\"\naddresses = \"{address}\"");
-    assert!(warns(&pool("192.0.2.1"), "are dropped") && !warns(&pool("192.0.2.2"), "are dropped"));
+    assert!(warns(&pool("192.0.2.1"), "is dropped") && !warns(&pool("192.0.2.2"), "is dropped"));
 }

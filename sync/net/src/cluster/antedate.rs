@@ -41,7 +41,9 @@ pub(crate) async fn antedate(shared: &Arc<MemberShared>) -> Result<(), RotateErr
         ))
     })?;
     certificate::take(shared, &issued, &key)?;
-    tracing::info!("{times}. The certificate was reissued with an earlier start time and is now valid");
+    tracing::info!(
+        "replaced this node's certificate with one that starts earlier; check the clock. Reason: {times}"
+    );
     Ok(())
 }
 

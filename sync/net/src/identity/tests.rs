@@ -140,7 +140,7 @@ fn what_is_missing_broken_or_mixed_is_named() {
     let text = String::from_utf8(json).unwrap();
     for (from, to, word) in [
         ("\"node\": 2", "\"node\": 7", "node 2 of cluster"),
-        ("\"format\": 1", "\"format\": 2", "format 2"),
+        ("\"format\": 1", "\"format\": 2", "format version 2"),
         ("\"role\": \"node\"", "\"role\": \"king\"", "neither node nor witness"),
         ("0303", "03", "not a valid cluster ID"),
         ("{", "{\"more\": 1,", "unknown field"),
@@ -192,7 +192,7 @@ fn reissue_is_refused_while_the_daemon_runs_and_without_a_ca_key() {
     let running = RaftStore::create_file(&directory.store_path(), StoreId([9; 16])).unwrap();
     let before = directory.credentials().unwrap().certificate;
     let error = reissue(&directory, NOW, 5_000).unwrap_err().to_string();
-    assert!(error.contains("stop the daemon"), "{error}");
+    assert!(error.contains("Stop the daemon"), "{error}");
     assert_eq!(directory.credentials().unwrap().certificate, before);
     drop(running);
     reissue(&directory, NOW, 5_000).unwrap();

@@ -140,7 +140,8 @@ fn a_peer_of_another_version_is_refused_in_clear_words_on_both_sides() {
     until("both sides to say so", || {
         let (newer, own) = (format!("{} to {}", max + 1, max + 2), format!("1 to {max}"));
         last_error(&nodes[0], 3).contains(&format!("{newer}, but the connecting node supports version {own}"))
-            && last_error(&nodes[2], 1).contains(&format!("{own}, but the connecting node supports version {newer}"))
+            && last_error(&nodes[2], 1)
+                .contains(&format!("{own}, but the connecting node supports version {newer}"))
     });
     assert!(logged(&["node 3 at", "was refused: no common protocol version", "the older release"]));
     assert!(logged(&["node 1 at", "was refused: no common protocol version", "the older release"]));

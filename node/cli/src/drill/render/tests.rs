@@ -39,10 +39,7 @@ fn a_terminal_shows_verdict_first_and_failed_checks_loudly() {
     assert!(checks.contains("\n  unclear  cluster recovery\n"), "{checks}");
     assert_eq!(count(&page, "FAILED"), 2);
     assert!(line(&page, "30.002").contains("restore       fw-a  removed all injected faults"), "{page}");
-    assert!(
-        page.contains("0 of 5210 lost; 5196 still in the session table, 14 ended (11 closed, 3 timed out)"),
-        "{page}"
-    );
+    assert!(page.contains("0 of 5210 lost; 5196 kept, 14 ended (11 closed, 3 timed out)"), "{page}");
 }
 
 #[test]
@@ -63,16 +60,10 @@ fn only_unexplained_sessions_count_as_lost() {
     };
     for format in [terminal, markdown, html] {
         let page: String = format(&with_ended("aged"));
-        assert!(
-            page.contains("0 of 1200 lost; 0 still in the session table, 1200 ended (1200 timed out)"),
-            "{page}"
-        );
+        assert!(page.contains("0 of 1200 lost; 0 kept, 1200 ended (1200 timed out)"), "{page}");
         assert!(!page.contains("1200 of 1200 lost"), "{page}");
         let page: String = format(&with_ended("unknown"));
-        assert!(
-            page.contains("1200 of 1200 lost; 0 still in the session table") && !page.contains("1200 ended"),
-            "{page}"
-        );
+        assert!(page.contains("1200 of 1200 lost; 0 kept") && !page.contains("1200 ended"), "{page}");
     }
 }
 
@@ -133,10 +124,7 @@ fn missing_parts_are_named() {
     // Counted before, and the node that would count again did not come back.
     let mut lost = report(PASSED);
     lost.sessions.kept = 0;
-    assert!(
-        terminal(&lost)
-            .contains("1240 sessions were open before the drill; the drill did not check how many survived")
-    );
+    assert!(terminal(&lost).contains("1240 before the drill; not counted again afterwards"));
     // Nothing but a verdict: no empty tables, no picture of nothing.
     let empty = DrillReport { verdict: DrillVerdict::Stopped, ..DrillReport::default() };
     assert_eq!(count(&html(&empty), "<table>") + count(&html(&empty), "<svg"), 0);

@@ -148,16 +148,14 @@ pub(super) fn sessions(report: &DrillReport) -> String {
         (0, _) => return "none were tracked".to_owned(),
         // If they had all ended, there would be reasons.
         (_, 0) if lost.is_empty() => {
-            return format!(
-                "{before} sessions were open before the drill; the drill did not check how many survived"
-            );
+            return format!("{before} before the drill; not counted again afterwards");
         }
         _ => {}
     }
     let ended: Vec<&LostSessions> = lost.iter().filter(|entry| entry.cause != UNKNOWN_CAUSE).collect();
     let ended_count: u64 = ended.iter().map(|entry| entry.sessions).fold(0, u64::saturating_add);
     let lost_count: u64 = before.saturating_sub(*kept).saturating_sub(ended_count);
-    let counts: String = format!("{lost_count} of {before} lost; {kept} still in the session table");
+    let counts: String = format!("{lost_count} of {before} lost; {kept} kept");
     if ended.is_empty() {
         return counts;
     }

@@ -18,7 +18,7 @@ fn one_opener_only_and_only_a_private_file() {
 
     let error = RaftStore::open_file(&path).unwrap_err();
     assert!(matches!(error, StoreOpenError::Locked(_)), "{error}");
-    assert!(error.to_string().contains("stop the daemon"), "{error}");
+    assert!(error.to_string().contains("Stop the daemon"), "{error}");
     let error = RaftStore::create_file(&path, ID).unwrap_err();
     assert!(error.to_string().contains("exists"), "{error}");
     store.close().unwrap();
