@@ -108,9 +108,9 @@ pub(super) fn warn_of_hidden(places: &[usize], r: &mut Reporter<'_>) {
         "this file has \"hidden:\" placeholders instead of password hashes ({} in total)",
         places.len()
     );
-    let help = "you can apply or reload this file: Tidegate takes the real hashes from the active policy. \
-                Do not start a node from this file: at startup there is no active policy, so these passwords \
-                would not work";
+    let help = "`tidegate policy apply` and `tidegate policy reload` fill in the real hashes from the \
+                active policy. If a node loads this file at startup, it has no active policy yet, and \
+                these passwords will not work";
     r.warn(*first, message, help.to_string());
 }
 

@@ -187,8 +187,12 @@ fn select<'a>(
     match links {
         [] => Err(match select {
             Select::Interface(name) => format!("interface {name} does not exist"),
-            Select::Address(address) => format!("no interface has the address {address}"),
-            Select::Prefix(prefix) => format!("no interface has an address in {prefix}"),
+            Select::Address(address) => format!(
+                "the port selects its interface by address, but no interface has the address {address}"
+            ),
+            Select::Prefix(prefix) => format!(
+                "the port selects its interface by prefix, but no interface has an address in {prefix}"
+            ),
         }),
         [link] if link.mac.is_none() => Err(format!("{} is not an Ethernet interface", link.name)),
         [link] => Ok(link),

@@ -194,9 +194,13 @@ fn request_for(update: &Update, port: PortId, address: Addr, wish: Wish) -> Opti
 
 fn connect() -> Option<(Handle, tokio::task::JoinSet<()>)> {
     let (connection, handle, _) = rtnetlink::new_connection()
-        .inspect_err(
-            |error| tracing::error!(%error, "cannot open a netlink socket to request ARP and NDP resolution"),
-        )
+        .inspect_err(|error| {
+            tracing::error!(
+                %error,
+                "cannot open a netlink socket to request ARP and NDP resolution; new neighbours may be \
+                 unreachable until a retry succeeds"
+            );
+        })
         .ok()?;
     let mut tasks = tokio::task::JoinSet::new();
     tasks.spawn(connection);

@@ -53,8 +53,8 @@ pub(super) fn routes(kernel: &Kernel, by_link: &BTreeMap<u32, PortId>) -> Kernel
         let more = notes.len() - NAMED;
         notes.truncate(NAMED);
         notes.push(format!(
-            "the dataplane cannot use other routes either ({more} more, not listed); matching packets are \
-             dropped"
+            "the list of routes that the dataplane cannot use is truncated ({more} more); packets that \
+             match those routes are also dropped"
         ));
     }
     let main = tables.remove(&MAIN).unwrap_or_default();

@@ -249,7 +249,7 @@ impl Ports for XdpPorts {
             // Made again while we looked: the mirror will tell the new index.
             self.close(port)?;
             return Err(format!(
-                "interface {interface} was deleted and recreated while Tidegate was attaching to it"
+                "interface {interface} was deleted and recreated during the attempt; Tidegate will retry"
             ));
         }
         Ok(info.rx_queues as u16)

@@ -34,7 +34,7 @@ impl Node {
             let (word, problem) = match (link, open) {
                 (Some(l), true) if l.up => (PortState::Up, runtime.problem.clone()),
                 (Some(l), true) if l.admin_up => {
-                    let problem = format!("no carrier on {}: check the cable and the link partner", l.name);
+                    let problem = format!("no carrier on {}; check the cable and the link partner", l.name);
                     (PortState::Down, Some(problem))
                 }
                 (Some(l), true) => (
@@ -274,7 +274,9 @@ impl Node {
         }
         if problems.is_empty() && readiness::is_early(self) {
             problems.push(
-                "this node has not yet compared its interfaces and routes with those of its peers".to_owned(),
+                "the node is still comparing its interfaces and routes with those of its peers; wait for \
+                 the comparison to finish"
+                    .to_owned(),
             );
         }
         api::HealthProbe { ok: problems.is_empty(), problems }
@@ -373,9 +375,12 @@ impl Node {
                     .to_owned(),
             );
         }
-        why.extend(
-            routes.error.iter().map(|e| format!("cannot track changes to the kernel's routing table: {e}")),
-        );
+        why.extend(routes.error.iter().map(|e| {
+            format!(
+                "cannot track changes to the kernel's routing table ({e}); Tidegate forwards with the \
+                 last known routes and keeps retrying"
+            )
+        }));
         why
     }
 }
@@ -389,7 +394,7 @@ fn no_room(numbers: &Numbers) -> Option<String> {
         (false, false) => return None,
     };
     Some(format!(
-        "{whose} is full: new sessions are refused unless they match a rule with \
+        "{whose} is full, so this node refuses new sessions unless they match a rule with \
          `critical = true`; see `table.capacity`"
     ))
 }

@@ -73,11 +73,11 @@ pub(super) fn write<'t>(
         }
         out.draft.sourced_zone.push(DraftSourcedZone { name: zone.name.clone(), services: Some(allowed) });
     }
-    let ssh: &str = if has_ssh { "" } else { ". No zone allows SSH" };
+    let ssh: &str = if has_ssh { "" } else { ". No zone allows SSH in the imported policy" };
     out.report.remarks.push(format!(
-        "Management access to the nodes is limited to what `allowaccess` (IPv4), `ip6-allowaccess` (IPv6) \
-         and the trusted hosts permit. To allow routing protocols, DNS or similar traffic to the nodes, add \
-         it to the zone's `services`{ssh}"
+        "The imported policy allows management access to the nodes only where FortiOS allowed it \
+         (`allowaccess`, `ip6-allowaccess` and trusted hosts). To allow routing protocols, DNS or similar \
+         traffic to the nodes, add it to the zone's `services`{ssh}"
     ));
 }
 
@@ -138,8 +138,8 @@ impl<'t> Restrictions<'t> {
         };
         clients.invalid.iter().for_each(|invalid| out.omit_service(invalid, &label));
         if clients.nets.is_empty() && clients.invalid.is_empty() {
-            let reason: &str = "this management service is blocked for all clients: the file defines no \
-                administrator or SNMP host with a permitted source address";
+            let reason: &str = "this management service is blocked for all clients, because the file has \
+                                no trusted host or SNMP host that may use it";
             out.omit_service(&Doubt::new(first.line_of(key), reason), &label);
         }
         Prefixes::new("", clients.nets.clone()).nets.clone()

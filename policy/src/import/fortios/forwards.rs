@@ -71,8 +71,9 @@ pub(super) fn write(
             Doubt::new(
                 vip.entry.line,
                 format!(
-                    "this VIP is not imported: the VIPs need more than {NAT_TABLES_MAX} destination NAT \
-                     rules, which is the limit"
+                    "VIP {} is not imported, because the limit of {NAT_TABLES_MAX} destination NAT rules \
+                     is reached",
+                    vip.entry.name
                 ),
             )
         };
@@ -110,8 +111,8 @@ pub(super) fn write(
             writer.write(vip, &all_of(vip), None, out);
             if forward.target().is_none() {
                 let said = format!(
-                    "VIP {} overlaps the earlier VIP {}, which takes precedence but is not imported; flows \
-                     that match both VIPs are not translated",
+                    "VIP {} overlaps the earlier VIP {}. The earlier VIP takes precedence but is not \
+                     imported, so flows that match both VIPs are not forwarded to either server",
                     later.entry.name, vip.entry.name
                 );
                 let doubt = Doubt::new(vip.entry.line, said);
@@ -180,8 +181,8 @@ fn permitted(
     let shared: Vec<Term> = twins.iter().flat_map(|(twin, _)| twin.real_terms()).collect();
     let twin = twins.first().map_or("", |(twin, _)| twin.entry.name.as_str());
     let said = format!(
-        "VIPs {} and {twin} map to the same server and port, and Tidegate rules cannot tell them apart; the \
-         imported policy may deny some traffic that FortiOS permits",
+        "some traffic that FortiOS permits to VIP {} may now be denied. VIP {twin} maps to the same server \
+         and port, and Tidegate rules cannot tell the two VIPs apart",
         vip.entry.name
     );
     let doubt = Doubt::new(vip.entry.line, said);

@@ -99,8 +99,7 @@ pub(super) fn tell(vdom: Vdom<'_>, report: &mut ImportReport) {
             report.finding(entry.line_of(key), &said, Effect::Missing, None);
             report.not_taken.push((
                 entry.line_of(key),
-                "this setting is not imported, so Tidegate may handle some traffic differently from FortiOS"
-                    .to_owned(),
+                format!("without `set {key}`, Tidegate may handle some traffic differently from FortiOS"),
             ));
         }
     }

@@ -42,7 +42,7 @@ use std::collections::BTreeSet;
 use tables::{Tables, Vdom};
 
 const ONLY_TTL: &str =
-    "only `config system session-ttl` is imported from a file that has no firewall policies";
+    "the file has no firewall policies, so the import reads only `config system session-ttl`";
 const OTHER: &str = "the import covers only the policies of one VDOM, the objects that they use, and \
     `config system session-ttl`";
 /// Groups within groups, at most.

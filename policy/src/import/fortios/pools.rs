@@ -53,7 +53,9 @@ impl<'t> Pool<'t> {
         let reason =
             || format!("IP pool {name} does not have a valid range of 1 to {NAT_ADDRESSES_MAX} addresses");
         let range = range.ok_or_else(|| Doubt::new(entry.line_of("startip"), reason()))?;
-        missing.extend(unread.missing);
+        missing.extend(unread.missing.iter().map(|it| {
+            Doubt::new(it.line, format!("{}; the pool is imported as `type overload`", it.reason))
+        }));
         if policy.list("poolname").len() > 1 {
             missing.push(Doubt::new(line, "the policy has several IP pools; only the first is used"));
         }

@@ -89,12 +89,12 @@ impl<'t, 'o> PolicyReader<'t, 'o> {
             let policies = if count == 1 { "1 policy".to_owned() } else { format!("{count} policies") };
             let said = match self.without_inspection {
                 true => format!(
-                    "Traffic that matches {policies} is now permitted without inspection. These security \
+                    "The traffic of {policies} is now permitted without inspection. These security \
                      profiles were not imported: {kinds}"
                 ),
                 false => format!(
-                    "Security profiles are not supported, so traffic that matches {policies} is now denied. \
-                     To permit this traffic uninspected, import again with `--without-inspection`. Profiles \
+                    "Security profiles are not supported, so the traffic of {policies} is now denied. To \
+                     permit this traffic uninspected, import again with `--without-inspection`. Profiles \
                      in use: {kinds}"
                 ),
             };
@@ -383,8 +383,7 @@ impl Found {
         if !policy.matches_flows() {
             out.pass_over(&Doubt::new(
                 policy.entry.line,
-                "this policy is skipped: the parts of it that can \
-                be imported match no traffic",
+                "the policy would match no traffic after the import",
             ));
         }
     }

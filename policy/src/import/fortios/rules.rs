@@ -180,8 +180,11 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
             return Ok(());
         }
         if services.is_empty() {
-            let said =
-                format!("none of the policy's services matches a mapped port of VIP {}", vip.entry.name);
+            let said = format!(
+                "the policy permits no traffic to VIP {}, because none of its services matches a \
+                 mapped port",
+                vip.entry.name
+            );
             self.out.report.notes.push((policy.entry.line_of("service"), said));
             return Ok(());
         }
@@ -220,8 +223,7 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
                     &vip.entry.name,
                     (from, ANY),
                     "deny",
-                    "this rule denies untranslated traffic to the external address of a VIP that was not \
-                     fully imported",
+                    "a VIP was not fully imported; this rule denies its remaining, untranslated traffic",
                 );
                 rule.destination = self.out.addresses(&[Prefixes::new("", range.nets())]);
                 rule.application = self.out.applications(std::slice::from_ref(&service));

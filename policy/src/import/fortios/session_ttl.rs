@@ -142,10 +142,7 @@ impl VdomBlock {
                         if line == at {
                             why.clone()
                         } else {
-                            format!(
-                                "this line is skipped because its entry has a problem on line {at}: \
-                                {why}"
-                            )
+                            format!("the whole entry is skipped because of line {at} ({why})")
                         }
                     };
                     report.not_taken.extend(entry.lines.iter().map(|line| (*line, reason(*line))));

@@ -148,8 +148,8 @@ fn of_pair<'t>(
         };
         if !rivals.is_empty() {
             let said = format!(
-                "Tidegate's source NAT rules cannot match on the service, so some flows of policy {} may \
-                 get the source NAT setting of policy {}",
+                "Tidegate's source NAT rules cannot match on the service. Flows of policy {0} whose \
+                 addresses also match policy {1} may be translated as policy {1} specifies",
                 loser.name, winner.name
             );
             out.report.finding(loser.line, &said, Effect::Missing, Some(&loser.name));
@@ -166,8 +166,9 @@ fn of_pair<'t>(
     }
     if let Some((table, _)) = own[..own.len() - alike].get(COMPARED_MAX) {
         let said = format!(
-            "too many policies from zone {from} to zone {to} have different source NAT settings. Policy {} \
-             and all later policies between these zones get the source NAT setting of the last one",
+            "too many policies from zone {from} to zone {to} have different source NAT settings. From \
+             policy {} onwards, all of them use the source NAT setting of the final policy between these \
+             zones",
             table.name
         );
         out.lacks(&Doubt::new(table.line, said));
@@ -200,9 +201,10 @@ fn with_vips<'t>(
                 for to in into.iter().filter(|_| addresses::hold(&table.source, &server)) {
                     if room == 0 {
                         let said = format!(
-                            "the limit of {NAT_TABLES_MAX} source NAT rules is reached, so outbound traffic \
-                             from some servers behind this VIP is not translated to the VIP's address. That \
-                             traffic gets the source NAT setting of the matching policy"
+                            "the limit of {NAT_TABLES_MAX} source NAT rules is reached. Some servers \
+                             behind VIP {} use their policy's ordinary source NAT for outbound traffic, \
+                             instead of the VIP's address",
+                            vip.entry.name
                         );
                         out.lacks(&Doubt::new(vip.entry.line, said));
                         continue;
@@ -254,10 +256,10 @@ fn of_interface(table: &Table<'_>, zones: &Zones<'_>, pools: &WrittenPools, out:
     };
     if range.span() > 0 || fixed.len() > 1 {
         let said = format!(
-            "FortiOS translates these flows to the interface address in zone {}, but that address is also in \
-             pool {pool}. Tidegate cannot use a pool address separately, so the flows may get any address of \
-             the pool",
-            table.to
+            "flows from zone {} to zone {} may now be translated to any address of pool {pool}. FortiOS \
+             translates them to the interface address, but that address is in the pool, and a Tidegate NAT \
+             rule can use only the whole pool",
+            table.from, table.to
         );
         out.lacks(&Doubt::new(table.line, said));
     }

@@ -151,8 +151,8 @@ impl<'a, 't> Books<'a, 't> {
                 return match object.doubts.first() {
                     Some(doubt) => Err(doubt.reason.clone()),
                     None if object.surely.is_empty() => Err(format!(
-                        "address {name} has no usable prefixes: either it is empty, or it is IPv6-only and \
-                         IPv6 is disabled"
+                        "address {name} is empty, or has only IPv6 prefixes although the Junos \
+                         configuration does not enable IPv6"
                     )),
                     None => Ok(object.surely.clone()),
                 };
@@ -356,8 +356,8 @@ impl<'a, 't> Books<'a, 't> {
                 all.doubts.push(UnknownPart::new(
                     tree.line(member),
                     format!(
-                        "the address set contains address {name}, which is not defined in the set's \
-                        address book"
+                        "address {name} is a member of an address set, but is not defined in the same \
+                         address book"
                     ),
                 ));
                 continue;

@@ -274,9 +274,9 @@ impl<'a, 't> JunosApplications<'a, 't> {
         }
         if !rpc.is_empty() {
             let why = format!(
-                "application {name} uses dynamic RPC ports, which Tidegate cannot track. Imported deny rules \
-                 block all ports of the protocol, and imported permit rules do not open the dynamic ports. \
-                 Remove the application from the Junos policy, or list its ports"
+                "application {name} uses dynamic RPC ports, which Tidegate cannot track. A permit rule \
+                 loses these ports, and is skipped if it has no others. A deny rule blocks all ports of \
+                 the protocol. Remove the application from the Junos policy, or list its ports"
             );
             app.doubts.push(UnknownPart::new(0, why));
             app.possibly.extend(rpc.into_iter().map(|term| Wider::Protocol(term.protocol)));

@@ -77,8 +77,9 @@ pub(super) fn curves(nodes: &[NodeLoad], window: &Window) -> String {
     format!(
         "<header><h2>Load</h2><nav>{}{}</nav></header>\n{}<div class=\"figures\">\n{}</div>\n{moves}\
          <h2>Dropped packets</h2>\n\
-         <p class=\"muted small\">These charts and totals exclude <code>virtual_address</code> drops, \
-         which are normally harmless. <code>tidegate drops</code> shows every reason.</p>\n\
+         <p class=\"muted small\">These charts and totals exclude packets addressed to a virtual address \
+         (drop reason <code>virtual_address</code>), because a standby normally drops them. Run \
+         <code>tidegate drops</code> to see all drops.</p>\n\
          <div class=\"figures\">\n{}</div>\n",
         link(LoadSpan::Hour, "hour", "Hour"),
         link(LoadSpan::Day, "day", "Day"),
@@ -92,7 +93,12 @@ fn of_all(measure: &Measure, nodes: &[NodeLoad], window: &Window) -> String {
     let curves = nodes.iter().enumerate().map(|(colour, node)| {
         let points: Vec<_> = window.steps(&node.steps).map(|it| (it.unix_s, (measure.of)(it))).collect();
         let now = points.last().filter(|_| !node.is_silent);
-        Curve { name: &node.name, colour, says: now.map_or("–".to_owned(), |(_, it)| short(*it)), points }
+        Curve {
+            name: &node.name,
+            colour,
+            says: now.map_or("–".to_owned(), |(_, it)| format!("{} now", short(*it))),
+            points,
+        }
     });
     chart(measure.title, measure.unit, measure.least_top, &curves.collect::<Vec<_>>(), window)
 }
@@ -149,6 +155,6 @@ mod tests {
         let charts = drops(&nodes, &window);
         assert!(charts.contains("policy_deny <b>7 total</b>"), "{charts}");
         assert!(!charts.contains("virtual_address") && !charts.contains("other reasons"), "{charts}");
-        assert!(curves(&nodes, &window).contains("exclude <code>virtual_address</code> drops"));
+        assert!(curves(&nodes, &window).contains("exclude packets addressed to a virtual address"));
     }
 }

@@ -150,7 +150,10 @@ fn past(facts: &Facts<'_>) -> String {
         Some(it) => {
             format!("<p>Last passed drill: {}, {}</p>\n", escaped(&it.name), when(&it.started_at))
         }
-        None => "<p class=\"muted\">This node has not run a successful drill yet.</p>\n".to_owned(),
+        None => format!(
+            "<p class=\"muted\">No passed drill is recorded on node {}.</p>\n",
+            escaped(&facts.status.node)
+        ),
     };
     format!("<h2>Failover</h2>\n{}{proven}", moved.unwrap_or_default())
 }
