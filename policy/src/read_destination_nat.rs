@@ -200,7 +200,10 @@ pub(super) fn destination_nat(
             continue;
         };
         if address.is_none() && port.is_some() {
-            let message = format!("{} cannot have `port` together with address = \"keep\"", section.label);
+            let message = format!(
+                "{} cannot have `port`: address = \"keep\" turns off NAT for both the address and the port",
+                section.label
+            );
             r.error(
                 section.at,
                 message,
@@ -379,8 +382,8 @@ fn check_gateway(
         r.warn(
             section.at,
             message,
-            "if the server needs this UDP port, move the VPN gateway to another port. All other traffic \
-             that matches this entry is still forwarded"
+            "if the server needs this UDP port, change `port` in [gateway] or [wireguard], whichever uses \
+             it. All other traffic that matches this entry is still forwarded"
                 .to_string(),
         );
     }

@@ -112,12 +112,14 @@ pub(super) fn group<'g>(
         let known: Vec<_> = groups.iter().map(|group| group.id.0.to_string()).collect();
         let help = match known.is_empty() {
             true => format!(
-                "add a [[group]] with id = {id}: clients connect to the virtual addresses of that \
+                "add a [[group]] with id = {id}: VPN clients connect to the virtual addresses of that \
                  redundancy group"
             ),
             false => format!("defined groups: {}", known.join(", ")),
         };
-        r.missing(at(value), format!("there is no [[group]] with the id {id}"), help);
+        let message =
+            format!("`group` in {} is invalid: there is no [[group]] with the id {id}", section.label);
+        r.missing(at(value), message, help);
     }
     found
 }
@@ -133,8 +135,8 @@ pub(super) fn inside(section: &Section<'_>, group: &Group, r: &mut Reporter<'_>)
                 section.label, group.id.0
             );
             let help = format!(
-                "set `inside` to the name of the [[port]] that the other nodes use to reach the VPN \
-                 gateway; choose from: {}",
+                "standby nodes forward VPN traffic to the active node over one interface. Set `inside` to \
+                 that interface; choose from: {}",
                 names()
             );
             r.missing(section.at, message, help);

@@ -193,11 +193,10 @@ fn monitors(section: &Section<'_>, own: &[(Arc<str>, IpAddr)], r: &mut Reporter<
 /// A neighbour that can be asked for: behind which port is told by the address.
 fn neighbour(text: &str, place: usize, own: &[(Arc<str>, IpAddr)], r: &mut Reporter<'_>) -> Option<IpAddr> {
     let address = host(text, place, r)?;
-    let help = "use the neighbouring device's own IP address; the address must be fixed and not link-local";
+    let help = "set `neighbour` to a fixed address of the device to monitor; do not use a link-local address";
     if is_link_local(address) {
         let message = format!(
-            "{address} is a link-local address, so Tidegate cannot tell which interface the neighbour is \
-             on"
+            "cannot monitor neighbour {address}: a link-local address does not identify the interface to use"
         );
         r.error(place, message, help.to_string());
         return None;
@@ -230,11 +229,11 @@ fn check_gateways(section: &Section<'_>, group: &Group, r: &mut Reporter<'_>) {
     }
     for port in missing {
         let message = format!(
-            "`advertise` in {} needs a link-local address on interface `{port}`: hosts use that address as \
-             their default gateway",
+            "`advertise` in {} needs a link-local virtual address on interface `{port}`: IPv6 router \
+             advertisements must be sent from such an address",
             section.label
         );
-        r.error(place, message, format!("add \"fe80::1\" to the addresses of `{port}`"));
+        r.error(place, message, format!("add \"fe80::1\" for `{port}` in the group's `addresses`"));
     }
 }
 

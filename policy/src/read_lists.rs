@@ -28,12 +28,12 @@ pub(super) fn address_lists(
         if let Some(name) =
             name.as_deref().filter(|name| looks_like_address(name) || sets.contains_key(*name))
         {
-            let message = format!(
-                "the address list name {} is ambiguous: it is also an IP address or the name of an address \
-                 set",
-                quote(name)
-            );
-            r.error(section.at, message, "choose a unique name that starts with a letter".to_string());
+            let (why, help) = match looks_like_address(name) {
+                true => ("it looks like an IP address", "choose a name that starts with a letter"),
+                false => ("an [[address_set]] has the same name", "rename one of the two"),
+            };
+            let message = format!("the name of address_list {} is ambiguous: {why}", quote(name));
+            r.error(section.at, message, help.to_string());
         }
         lists.push(AddressList { name: or_unnamed(name), dns: servers(&section, r), at: section.at });
     }

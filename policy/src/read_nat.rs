@@ -88,14 +88,14 @@ pub(super) fn check_sources(file: &PolicyFile, places: &[usize], r: &mut Reporte
             );
         } else if nat.address == NatAddress::Group && !has_free {
             let message = format!(
-                "source_nat `{}` has no public address, so its traffic is dropped. Every IPv4 virtual \
-                 address is already taken by a NAT pool or a [[static_nat]] entry",
+                "source_nat `{}` translates to a group's virtual address, but all IPv4 virtual addresses \
+                 are reserved for NAT pools or [[static_nat]]. Matching traffic is dropped",
                 nat.name
             );
             r.warn(
                 *place,
                 message,
-                "add an IPv4 address to a redundancy group, or set `address` to the name of a pool"
+                "add another IPv4 address to a [[group]], or set `address` to the name of a [[nat_pool]]"
                     .to_string(),
             );
         }
@@ -142,8 +142,9 @@ fn pools(
                 continue;
             }
             if let Some((clients, ())) = clients.overlapping(pool) {
-                let message = format!("{pool} overlaps {clients}, which is assigned to VPN clients");
-                r.error(place, message, "choose other addresses for the pool".to_string());
+                let message =
+                    format!("NAT pool prefix {pool} overlaps {clients}, which is assigned to VPN clients");
+                r.error(place, message, "choose other addresses for the NAT pool".to_string());
                 continue;
             }
             let count = 1_usize << (32 - pool.prefix_len());

@@ -297,7 +297,7 @@ fn icmp_query(section: &Section<'_>, protocol: Option<u8>, r: &mut Reporter<'_>)
              always have code 0",
             section.label
         );
-        r.error(at, message, fields::RULES_JUDGE_QUERIES.to_string());
+        r.error(at, message, format!("remove `icmp_code`; {}", fields::RULES_JUDGE_QUERIES));
     }
     let Some(value) = section.get("icmp_type") else {
         let help = "add icmp_type = \"echo-request\", or remove `icmp_code`";

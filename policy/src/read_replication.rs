@@ -135,20 +135,20 @@ fn inequalities(section: &Section<'_>, s: &ReplicationSettings, r: &mut Reporter
     match s.park_ms {
         Some(ms @ 1..=FLUSH_MS) => {
             let message = format!(
-                "`park_ms` is {ms}, which is too short: packets that are waiting for their session to arrive \
-                 from a peer would be dropped. Replicating a session takes up to {FLUSH_MS} ms plus a round \
-                 trip"
+                "`park_ms` is {ms}, which is too short: a node queues a packet for only {ms} ms while it \
+                 waits for a peer to replicate the firewall session. Replication takes longer, so the \
+                 packet would be dropped"
             );
             let help = "remove `park_ms` to have it set automatically, or use a value that is at least 20 \
-                and exceeds the round-trip time between the nodes. To disable packet queueing, set \
-                `park_ms = 0`";
+                and exceeds the round-trip time between the nodes. `park_ms = 0` is also allowed, and \
+                turns the queueing off";
             r.error(place(section, &["park_ms"]), message, help.to_string());
         }
         Some(ms @ 1..20) => {
             let message = format!(
-                "`park_ms` is {ms}, which may be too short: packets that are waiting for their session to \
-                 arrive from a peer may be dropped. Replicating a session takes up to {GATHER_MANY_MS} ms \
-                 plus a round trip"
+                "`park_ms` is {ms}, which may be too short: a node queues a packet for only {ms} ms while \
+                 it waits for a peer to replicate the firewall session. Replication can take \
+                 {GATHER_MANY_MS} ms plus a round trip, so the packet may be dropped"
             );
             let help = "remove `park_ms`; Tidegate then chooses a value from 20 to 200 ms, based on the \
                         measured round-trip time";
@@ -209,19 +209,24 @@ fn held(written: &dyn Fn(&str) -> Option<usize>, s: &ReplicationSettings, r: &mu
     let place = place.unwrap_or(0);
     if timeout_ms >= TCP_FIRST_RTO_MS {
         let message = format!(
-            "`setup_ack_timeout_ms` is {timeout_ms} and should be below {TCP_FIRST_RTO_MS}: otherwise a \
-             client may retransmit its SYN while Tidegate is still holding the first one"
+            "`setup_ack_timeout_ms` is {timeout_ms}, which is too long: a client may retransmit its SYN \
+             while Tidegate still holds the first SYN for `setup_ack`"
         );
-        r.warn(place, message, None);
+        r.warn(
+            place,
+            message,
+            format!("use a value below {TCP_FIRST_RTO_MS}, TCP's initial retransmission timeout"),
+        );
     }
     if s.setup_ack_on_timeout == OnTimeout::Drop && timeout_ms <= detection_ms {
         let message = format!(
             "`setup_ack_timeout_ms` is {timeout_ms}, but detecting a failed peer takes {detection_ms} ms. \
-             Until a failure is detected, new flows that need the failed peer's acknowledgement will time \
-             out and be dropped"
+             During that time, new flows that wait for the failed peer to confirm their replication will \
+             time out and be dropped"
         );
         let help = format!(
-            "set `setup_ack_timeout_ms` above {detection_ms}, or set setup_ack_on_timeout = \"release\""
+            "set `setup_ack_timeout_ms` above {detection_ms}, or set setup_ack_on_timeout = \"release\" \
+             to forward such flows after the timeout"
         );
         r.warn(place, message, help);
     }

@@ -306,8 +306,16 @@ impl PolicyObjects<'_> {
             return Some(AddressRef::Set(*index));
         }
         if self.address_lists.contains_key(text) {
-            let message = format!("{} is an address list, which can only be used in a [[rule]]", quote(text));
-            r.error(at, message, "write an [[address_set]] or a prefix here".to_string());
+            let message = format!(
+                "{} is an [[address_list]], which changes at run time and can only be used in a [[rule]]",
+                quote(text)
+            );
+            r.error(
+                at,
+                message,
+                "replace it with a prefix, or with the name of an [[address_set]] (a fixed set of prefixes)"
+                    .to_string(),
+            );
             return None;
         }
         if let Some(help) = address_help(text) {
@@ -352,8 +360,8 @@ impl PolicyObjects<'_> {
                 r.warn(at, message, None);
             } else if found.contains(&ApplicationRef::Any) {
                 let message = format!(
-                    "application {} comes after `any` in {} and has no effect: the first matching \
-                     application is used, and `any` matches everything",
+                    "application {} comes after `any` in {}, so its settings (such as its timeout) are \
+                     ignored: its traffic matches `any` first",
                     quote(text),
                     section.label
                 );

@@ -269,9 +269,9 @@ impl PeerReader<'_, '_> {
             Err(_) if hidden::is_hidden(text) => self.hidden_at.push(at(value)),
             Err(_) if hidden::is_sealed(text) && is_agreed => {}
             Err(_) if hidden::is_sealed(text) => refuse(
-                "the key is encrypted, and only the cluster that encrypted it can decrypt it",
-                "run `tidegate policy export` on the cluster that this file came from, and apply the \
-                 exported file instead"
+                "the key is encrypted, because it was copied from a cluster's internal copy of the policy",
+                "write the unencrypted key here. Or, if the file is for the same cluster, start from the \
+                 output of `tidegate policy export`"
                     .into(),
             ),
             Err(why) => {
@@ -354,12 +354,13 @@ impl PeerReader<'_, '_> {
                     "use the address at which the peer is reachable outside the tunnel".to_string(),
                 );
             } else if let Some(group) = group.filter(|group| !of_family(group)) {
+                let family = if address.is_ipv6() { "IPv6" } else { "IPv4" };
                 let message = format!(
-                    "group {} has no virtual address in the same address family as the endpoint {address}, \
-                     so the gateway cannot initiate a handshake",
+                    "WireGuard cannot initiate a handshake with the peer at {address}: redundancy group {} \
+                     has no {family} virtual address to send from",
                     group.id.0
                 );
-                r.error(*at, message, "add an address of that family to the group's `addresses`".to_string());
+                r.error(*at, message, format!("add an {family} address to the group's `addresses`"));
             }
         }
         if let Some(first) = self.hidden_at.first() {
@@ -367,9 +368,9 @@ impl PeerReader<'_, '_> {
                 "this file has \"hidden:\" placeholders instead of preshared keys ({} in total)",
                 self.hidden_at.len()
             );
-            let help = "if you apply or reload this file, Tidegate takes the real keys from the active \
-                policy. If a node starts from this file instead, the keys are missing and the affected \
-                peers cannot connect";
+            let help = "`tidegate policy export` writes these placeholders. You can apply or reload this \
+                file: Tidegate takes the real keys from the active policy. Do not start a node from this \
+                file: the affected peers could not connect";
             r.warn(*first, message, help.to_string());
         }
     }

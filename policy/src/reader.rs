@@ -88,9 +88,9 @@ impl<'t> Section<'t> {
             }
             if table.get(name).is_some_and(|value| (r.is_of_root)(name, value.get_ref())) {
                 let message = format!("{} is a top-level key, but appears inside a table", quote(name));
-                let help = "move the key above the first [section] header: in TOML, every key after a \
-                            header belongs to that section";
-                r.error(key.span().start, message, help.to_string());
+                let help =
+                    format!("move the key above the first [section] header; it was read as part of {label}");
+                r.error(key.span().start, message, help);
                 r.misplaced.push(name.to_owned());
                 continue;
             }
@@ -152,9 +152,8 @@ impl<'t> Section<'t> {
             if text == "never" {
                 let message =
                     format!("the timeout in {} is `never`: idle sessions will not expire", self.label);
-                let help = "a long timeout is safer than `never`. Sessions that never expire may fill \
-                     at most 10% of the session table. Above that limit, new ones get a timeout \
-                     of 2764800 s (32 days) instead";
+                let help = "prefer a long timeout. `never` is honoured for at most 10% of the session \
+                    table; further firewall sessions get a timeout of 32 days (2764800 s) instead";
                 r.warn(at(value), message, help.to_string());
                 return Some(Ttl::Never);
             }

@@ -47,8 +47,8 @@ pub fn list_warning(issuer: &Issuer, now_unix_s: Option<i64>) -> Option<(String,
         return Some((what, "put the CA's latest revocation list in `crl`"));
     }
     let what = format!(
-        "has a revocation list that may have no effect: the list was issued by {name}, but that CA is not \
-         in `ca`"
+        "has a revocation list from {name}, but that CA is not in `ca`. The list does not revoke \
+         certificates issued by any other CA"
     );
     let help = "if this is an intermediate CA that issues your client certificates, add its certificate to \
                 `ca`; otherwise use the revocation list of the correct CA";

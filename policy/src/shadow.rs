@@ -31,8 +31,8 @@ pub(super) fn find(file: &PolicyFile, matcher: &Matcher, r: &mut Reporter<'_>) -
         if finder.given_up() {
             r.warn(
                 rule.at,
-                "the policy is too large to check completely: shadowed rules are not reported from this \
-                 rule onwards",
+                "the check for shadowed rules skipped this rule and all later rules, because the policy \
+                 is too large. This does not affect how the rules are enforced",
                 None,
             );
             break;

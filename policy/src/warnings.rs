@@ -71,8 +71,9 @@ fn forwards(file: &PolicyFile, r: &mut Reporter<'_>) {
         file.rules.iter().find(|rule| rule.translated).filter(|_| has_none && !file.has_full_cone())
     {
         let message = format!(
-            "rule `{}` never matches: `translated = true` matches only traffic that NAT has redirected, but \
-             the policy has no destination NAT, static NAT or full-cone pool",
+            "rule `{}` never matches: `translated = true` matches only traffic whose destination was \
+             changed by NAT, but the policy has no [[destination_nat]], no [[static_nat]] and no \
+             [[nat_pool]] with `full_cone`",
             rule.name
         );
         r.warn(rule.at, message, "remove `translated`, or add a [[destination_nat]]".to_string());
@@ -88,16 +89,12 @@ fn forwards(file: &PolicyFile, r: &mut Reporter<'_>) {
             let AddressRef::Prefix(IpNet::V4(named)) = address else { continue };
             let Some(server) = tables.holder(*named) else { continue };
             let message = format!(
-                "rule `{}` has the destination {}, a public address, and does not match the traffic that NAT \
-                 translates to {server}",
+                "rule `{}` does not match traffic that is sent to {} and translated to {server}: rules \
+                 see the destination address after NAT",
                 rule.name,
                 named.addr()
             );
-            r.warn(
-                rule.at,
-                message,
-                "rules are evaluated after destination NAT: use the server's real address".to_string(),
-            );
+            r.warn(rule.at, message, format!("set `destination` to the server's real address, {server}"));
         }
     }
 }

@@ -47,8 +47,9 @@ pub(super) fn are_own(directory: &Directory, identity: &Identity, listen: &[Sock
     let are_own = listen.is_empty() || identity.addresses.iter().all(endpoint::is_here);
     if are_own && let Err(error) = files::write(&mark, b"", 0o600) {
         tracing::debug!(
-            "cannot write the file that marks this member as not behind NAT (the daemon will retry at its \
-             next start): {error}"
+            "cannot create {}: {error}. Without that file, a change of `cluster.listen` may not be \
+             advertised to the cluster. The daemon will retry at its next start",
+            mark.display()
         );
     }
     are_own
@@ -82,15 +83,17 @@ pub(super) async fn advertise(shared: Arc<MemberShared>) {
         match propose::propose(&shared, command, "the cluster", WITHIN).await {
             Ok(Outcome::Refused(refusal)) => {
                 tracing::warn!(
-                    "the cluster refused this member's new addresses (the daemon will retry): {refusal}"
+                    "the cluster refused the new addresses of node {} (this member); the daemon will \
+                     retry. Reason: {refusal}",
+                    shared.id
                 );
                 sleep(AGAIN).await;
             }
             Ok(_) => {}
             Err(error) => {
                 tracing::debug!(
-                    "cannot advertise this member's new addresses to the cluster (the daemon will retry): \
-                     {error}"
+                    "the cluster has not confirmed this member's new addresses; the daemon will retry \
+                     automatically. Reason: {error}"
                 );
                 sleep(AGAIN).await;
             }

@@ -130,7 +130,9 @@ async fn admit(
         return JoinAnswer::Elsewhere(full_members(shared));
     }
     let Ok(_permit) = JOINS.try_acquire() else {
-        return JoinAnswer::Again("too many nodes are joining at the same time".to_owned());
+        return JoinAnswer::Again(
+            "the cluster is busy with other nodes that are joining; try again later".to_owned(),
+        );
     };
     place.protect(true);
     if let Err(answer) = check_token_secret(shared, request).await {
@@ -223,12 +225,18 @@ async fn redeem(
             Ok(Outcome::Admitted { node }) => return Ok(node),
             Ok(Outcome::Refused(ProposalRefusal::IdMoved { next })) => node = next,
             Ok(Outcome::Refused(refusal)) => return Err(JoinAnswer::Refused(refusal)),
-            Ok(_) => return Err(JoinAnswer::Again("unexpected response from the Raft leader".to_owned())),
+            Ok(_) => {
+                return Err(JoinAnswer::Again(
+                    "the Raft leader returned an unexpected result (internal error); try again".to_owned(),
+                ));
+            }
             Err(ProposeError::Invalid(why)) => return Err(JoinAnswer::Invalid(why)),
             Err(error) => return Err(JoinAnswer::Again(error.to_string())),
         }
     }
-    Err(JoinAnswer::Again("too many nodes are joining at the same time".to_owned()))
+    Err(JoinAnswer::Again(
+        "the cluster is busy with other nodes that are joining; try again later".to_owned(),
+    ))
 }
 
 /// Certificate, and what else a new member gets.
@@ -241,9 +249,9 @@ fn welcome(
     let state = shared.state();
     let Some(member) = state.members.get(&node) else {
         return Err(
-            "the cluster accepted the new member, but the contacted node's member list is not up to date \
-             yet"
-            .to_owned(),
+            "the cluster accepted the join token, but the join is incomplete because the contacted node \
+             has not received the new member list yet"
+                .to_owned(),
         );
     };
     let issued = certificate::issue(shared, &request.csr, node, &member.name)?;
@@ -253,7 +261,10 @@ fn welcome(
     shared.spawn(async move {
         let command = Command::Certify { node, key_sha256, not_after_unix_s };
         if let Err(error) = propose::propose(&task, command, "the cluster", ANSWER).await {
-            tracing::warn!("cannot record the certificate of node {node} in the cluster state: {error}");
+            tracing::warn!(
+                "node {node} has joined, but its certificate's expiry date may be missing from the cluster \
+                 state until the next renewal. Reason: {error}"
+            );
         }
     });
     let ca_key = match member.role {

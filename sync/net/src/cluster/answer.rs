@@ -59,7 +59,11 @@ fn is_for_witnesses(request: &RpcRequest) -> bool {
 fn may_propose(from: NodeId, member: &Member, proposal: &Proposal) -> Result<(), String> {
     let full = member.role == Role::Node;
     if proposal.via != from {
-        return Err(format!("node {from} may not propose a change on behalf of node {}", proposal.via));
+        return Err(format!(
+            "the change was refused (internal error): node {from} sent it, but it names node {} as its \
+             sender",
+            proposal.via
+        ));
     }
     if proposal.by.len() > 2 * propose::BY_LONGEST || printable(&proposal.by, usize::MAX) != proposal.by {
         return Err("the name of the user who requested the change is too long or contains unprintable \
@@ -70,17 +74,21 @@ fn may_propose(from: NodeId, member: &Member, proposal: &Proposal) -> Result<(),
         Command::SetVoters { .. }
         | Command::ExpirePolicy { .. }
         | Command::CountTrial { .. }
-        | Command::RaiseFormat { .. } => Err("only the Raft leader may propose this change".to_owned()),
+        | Command::RaiseFormat { .. } => Err(format!(
+            "the change was refused (internal error): node {from} requested a change that only the \
+             cluster itself may make"
+        )),
         Command::LeaveOldCa { .. } if !proposal.command.is_about(from) => Err(format!(
-            "node {from} is not permitted to report that other members have switched to the new \
-             cluster CA"
+            "the change was refused (internal error): node {from} may confirm the switch to the new \
+             cluster CA only for itself"
         )),
         command if !full && !command.is_about(from) => {
             Err(format!("node {from} is a witness: a witness only votes and cannot make changes"))
         }
-        Command::LetPortsGo { node } if *node != from => {
-            Err(format!("node {from} may not release the NAT ports of node {node}"))
-        }
+        Command::LetPortsGo { node } if *node != from => Err(format!(
+            "the change was refused (internal error): node {from} tried to free NAT ports that belong to \
+             another member, node {node}"
+        )),
         _ => Ok(()),
     }
 }
@@ -100,12 +108,11 @@ pub(crate) async fn wait_enforced(
     };
     match now {
         Some((number, digest)) if number == revision && digest != sha256 => Err(format!(
-            "policy mismatch: the node enforces revision {revision}, but its text differs from the text \
-             that was applied as that revision"
+            "policy mismatch: the node has loaded a different policy text under revision number {revision}"
         )),
         Some((number, _)) if number >= revision => Ok(()),
         Some((number, _)) => Err(format!("the node still enforces revision {number}")),
-        None => Err("the node does not enforce any cluster policy yet".to_owned()),
+        None => Err("the node has not loaded any policy from the cluster".to_owned()),
     }
 }
 

@@ -26,7 +26,7 @@ pub(crate) async fn antedate(shared: &Arc<MemberShared>) -> Result<(), RotateErr
         shared.directory.credentials().map_err(|e| certificate::identity(&e))?;
     let now = shared.options.clock.unix_s();
     let times = format!(
-        "this node's certificate is not valid until {}, but this node's clock says {}",
+        "the certificate's validity starts at {}, but the local clock says {}",
         date(certificate.not_before_unix_s()),
         date(now)
     );
@@ -36,13 +36,14 @@ pub(crate) async fn antedate(shared: &Arc<MemberShared>) -> Result<(), RotateErr
     };
     let issued = issued.map_err(|why| {
         RotateError::NotYetGood(format!(
-            "{times}. If this node's clock is wrong, correct it. Tidegate could not reissue the \
-             certificate with an earlier start time: {why}"
+            "{times}. Other members may reject the certificate. Check the local clock. Tidegate will keep \
+             trying to get a certificate that is valid now. Last error: {why}"
         ))
     })?;
     certificate::take(shared, &issued, &key)?;
     tracing::info!(
-        "replaced this node's certificate with one that starts earlier; check the clock. Reason: {times}"
+        "replaced this node's certificate, because the old one was not valid yet. Check the local clock. \
+         Before the replacement, {times}"
     );
     Ok(())
 }
@@ -66,7 +67,7 @@ async fn ask(shared: &Arc<MemberShared>, certificate: &NodeCertificate) -> Resul
             Err(why) => errors.push(format!("node {id} at {address}: {why}")),
         }
     }
-    Err(format!("the certificate request failed on every firewall node: {}", errors.join("; ")))
+    Err(format!("no firewall node issued the certificate ({})", errors.join("; ")))
 }
 
 async fn ask_at(
@@ -74,7 +75,10 @@ async fn ask_at(
     certificate: &NodeCertificate,
     address: SocketAddr,
 ) -> Result<NodeCertificate, String> {
-    let endpoints = shared.endpoints.get().ok_or("cluster networking has not started yet")?;
+    let endpoints = shared
+        .endpoints
+        .get()
+        .ok_or("not contacted, because local cluster networking has not started yet")?;
     let (config, seen) = tls::joining(shared.tls.load().ca_sha256, &shared.options.clock)?;
     let question = (MessageKind::Antedate, &certificate.der()[..], MessageKind::Antedated);
     let (_, body) = join::call(endpoints.to(address)?, address, config, &seen, question).await?;
@@ -97,9 +101,8 @@ pub(crate) fn answer(shared: &MemberShared, from: SocketAddr, asked: &[u8]) -> A
 
 fn judge(shared: &MemberShared, asked: &[u8]) -> AntedateAnswer {
     if !shared.takes_part() || shared.role == Role::Witness {
-        return Err(
-            "the contacted node cannot issue certificates: it is a witness or no longer a member".to_owned()
-        );
+        let what = if shared.role == Role::Witness { "a witness" } else { "no longer a cluster member" };
+        return Err(format!("node {} cannot issue certificates, because it is {what}", shared.id));
     }
     let certificate = NodeCertificate::from_der(asked).map_err(|e| e.to_string())?;
     let (node, now) = (certificate.node(), shared.options.clock.unix_s());
@@ -109,7 +112,8 @@ fn judge(shared: &MemberShared, asked: &[u8]) -> AntedateAnswer {
     };
     if member.key_sha256 != certificate.key_sha256() {
         return Err(format!(
-            "the certificate of node {node} does not match the key recorded in the cluster state"
+            "the request contains an outdated or forged certificate for node {node}: its key differs from \
+             the key that the cluster has for that node"
         ));
     }
     if certificate.not_before_unix_s() <= now {
@@ -121,7 +125,7 @@ fn judge(shared: &MemberShared, asked: &[u8]) -> AntedateAnswer {
 fn behind(node: NodeId, here: NodeId, now_unix_s: u64) -> String {
     let now = date(now_unix_s);
     format!(
-        "the clock of node {node} is behind and must be corrected. The certificate of node {node} is \
-         already valid according to the clock of node {here}, which says {now}"
+        "node {node} considers its certificate not valid yet, but the certificate is already valid by the \
+         clock of node {here} ({now}). The clock of node {node} is probably behind; correct it"
     )
 }

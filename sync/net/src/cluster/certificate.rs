@@ -30,21 +30,22 @@ pub(crate) fn usable(
     let certificate = NodeCertificate::from_der(der).map_err(|e| e.to_string())?;
     let named = (certificate.cluster(), certificate.node(), certificate.key_sha256());
     if named != (shared.cluster, shared.id, key_sha256) {
-        return Err("the certificate received does not match the request: it is for a different cluster, \
-            node or key"
+        return Err("the returned certificate was discarded, because its cluster ID, node ID or key \
+            differs from the request"
             .to_owned());
     }
     let ca = shared.directory.ca_certificate().map_err(|e| e.to_string())?;
     if !pki::is_issued_by(&certificate, &ca) {
-        return Err("the certificate received is not signed by this cluster's CA".to_owned());
+        return Err("the returned certificate was discarded, because it is not signed by this cluster's CA"
+            .to_owned());
     }
     let good = certificate.not_before_unix_s()..certificate.not_after_unix_s();
     let now = shared.options.clock.unix_s();
     match good.contains(&now) {
         true => Ok(certificate),
         false => Err(format!(
-            "the certificate received is valid from {} to {}, but this node's clock says {}: correct the \
-             clock that is wrong",
+            "the returned certificate was discarded, because it is valid only from {} to {} and the local \
+             clock says {}. Check the clocks of both nodes",
             date(good.start),
             date(good.end),
             date(now)
