@@ -58,7 +58,7 @@ async fn follow(
             CandidateLine::Found { node } => eprintln!("node {node} is reachable again; checking its flows"),
         }
     }
-    Err(VerbFailure::new(Exit::Unreachable, "the daemon stopped; flows are no longer being checked"))
+    Err(VerbFailure::new(Exit::Unreachable, "the local daemon stopped, so the dry run ended early"))
 }
 
 fn lost(node: &UnansweredNode) {
@@ -69,9 +69,9 @@ fn lost(node: &UnansweredNode) {
 }
 
 fn refused(rule: &str, by: &str, flow: &FlowRecord) -> String {
-    let by = if by == "default" { "no rule would permit it" } else { &format!("{by} would deny it") };
+    let by = if by == "default" { "by default (no rule matches)" } else { &format!("by rule {by}") };
     format!(
-        "{}  {} {} -> {} is currently permitted by {rule}, but in the new policy {by}",
+        "{}  {} {} -> {} would be denied {by}; rule {rule} permits it now",
         flow.time,
         flow.protocol,
         end(&flow.source, flow.source_port),
@@ -98,11 +98,11 @@ pub(super) fn by_rule(counts: &BTreeMap<String, u64>) -> String {
     let mut rules: Vec<_> = counts.iter().collect();
     rules.sort_by_key(|(_, count)| std::cmp::Reverse(**count));
     for (rule, count) in rules.iter().take(RULES_SHOWN) {
-        text.push_str(&format!("  including {count} currently permitted by {rule}\n"));
+        text.push_str(&format!("  {count} of them are currently permitted by rule {rule}\n"));
     }
     if let Some(more) = rules.len().checked_sub(RULES_SHOWN + 1) {
         text.push_str(&format!(
-            "  and others permitted by {} more rules; `-o json` lists them all\n",
+            "  the rest are currently permitted by {} other rules; `-o json` lists them all\n",
             more + 1
         ));
     }

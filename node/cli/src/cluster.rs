@@ -131,8 +131,8 @@ async fn list_tokens(client: &ControlClient, output: OutputFormat) -> VerbResult
 pub(super) fn note_old(current: bool) {
     if !current {
         eprintln!(
-            "tidegate: the cluster has no quorum, so this output shows the node's last known state and may \
-             be out of date (see `tidegate cluster status`)"
+            "tidegate: the cluster has no quorum, so this output may be out of date. It shows the last \
+             cluster state that the local node received (see `tidegate cluster status`)"
         );
     }
 }
@@ -326,11 +326,15 @@ async fn remove(client: &ControlClient, output: OutputFormat, yes: bool, node: S
     if !yes {
         let preview = RemoveRequest { node: node.clone(), preview: true };
         let Removal { member, .. } = client.ask(question::RemoveMember, &preview).await?;
-        let own = if member.this_node { " You are running this command on that member." } else { "" };
+        let own = match member.this_node {
+            true => format!(" You are running this command on {} itself.", member.node),
+            false => String::new(),
+        };
         confirm(
             yes,
             &format!(
-                "Remove {} {} (ID {})? A removed node denies all traffic, and its ID is never reused.{own}",
+                "Remove {} {} (ID {})? A removed node stops forwarding traffic, and its ID is never \
+                 reused.{own}",
                 member.role, member.node, member.node_id
             ),
         )?;
@@ -386,8 +390,9 @@ async fn remove_stolen(client: &ControlClient, output: OutputFormat, yes: bool, 
         });
         silent.iter().for_each(|member| {
             text.push_str(&format!(
-                "member {} has not answered since the cluster got its new CA. If the member does not \
-                 reconnect, remove it and join it to the cluster again\n",
+                "{} is still a member, but has not answered since the cluster replaced its certificate \
+                 authority (CA). If it does not reconnect, remove it, then add it again with `tidegate \
+                 cluster join`\n",
                 member.node
             ));
         });

@@ -21,7 +21,7 @@ pub(super) async fn explain(
         _ => print(&in_words(&explained, query.destination_port))?,
     }
     for node in &explained.unanswered_nodes {
-        eprintln!("tidegate: node {} did not answer: {}", node.node, node.why);
+        eprintln!("tidegate: cannot query node {} ({}); its results are not shown", node.node, node.why);
     }
     Ok(if explained.unanswered_nodes.is_empty() { Exit::Ok } else { Exit::Degraded })
 }
@@ -76,12 +76,12 @@ fn outcome(it: &Explanation, answer: Answer) -> String {
             format!("{}: sent by the node itself", it.node)
         }
         ("local", _) => format!("{}: addressed to the node itself", it.node),
-        ("direct", _) => format!("{}: not in the path of this flow", it.node),
+        ("direct", _) => format!("{}: not in the path of this flow (routing bypasses the node)", it.node),
         ("forwarded", _) if answer == Answer::Nothing => {
             format!("{}: forwarded, BUT NO REPLY RECEIVED", it.node)
         }
         ("forwarded", _) if answer == Answer::Refusal => {
-            format!("{}: forwarded, BUT REFUSED BY THE SERVER", it.node)
+            format!("{}: forwarded, BUT REFUSED BY THE SERVER (TCP reset)", it.node)
         }
         (outcome, _) => format!("{}: {outcome}", it.node),
     }
@@ -107,7 +107,7 @@ pub(super) fn step(step: &ExplainStep) -> String {
 
 pub(super) fn no_answer(flow: &UnansweredFlowShow) -> String {
     format!(
-        "  {:<12} {} -> {}: {} sent, 0 received; the firewall session timed out {}s ago\n",
+        "  {:<12} {} -> {}: {} forwarded, none came back; the firewall session timed out {}s ago\n",
         "no reply",
         flow.source,
         flow.destination,
@@ -200,7 +200,7 @@ mod tests {
             let text = in_words(&Explained { nodes: vec![node], sessions, ..Explained::default() }, None);
             text.lines().next().unwrap().to_owned()
         };
-        assert_eq!(told("reset", 1, 1), ": forwarded, BUT REFUSED BY THE SERVER");
+        assert_eq!(told("reset", 1, 1), ": forwarded, BUT REFUSED BY THE SERVER (TCP reset)");
         assert_eq!(told("reset", 9, 8), ": forwarded");
         assert_eq!(told("syn_sent", 2, 0), ": forwarded, BUT NO REPLY RECEIVED");
     }
@@ -226,7 +226,7 @@ mod tests {
         };
         let asked = told(Some(85));
         assert!(
-            asked.starts_with("fw-1: forwarded\n") && asked.contains("2 packets sent, 0 received"),
+            asked.starts_with("fw-1: forwarded\n") && asked.contains("2 packets forwarded, none came back"),
             "{asked}"
         );
         assert!(asked.contains("192.0.2.5:85") && !asked.contains("192.0.2.5:80"), "{asked}");

@@ -51,7 +51,7 @@ pub(super) async fn follow<Q: Question<Answer = Lines<T>>, T: DeserializeOwned>(
 pub(super) fn note_silent(workers: &[u16], nodes: &[UnansweredNode]) -> Exit {
     let mut exit = note_unanswered(workers);
     for node in nodes {
-        eprintln!("tidegate: node {} did not answer: {}; retrying", node.node, node.why);
+        eprintln!("tidegate: cannot query node {} ({}); retrying", node.node, node.why);
         exit = Exit::Degraded;
     }
     exit

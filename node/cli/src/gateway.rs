@@ -88,9 +88,9 @@ pub(super) async fn show(client: &ControlClient, output: OutputFormat) -> VerbRe
         return Ok(exit);
     }
     let serves = match (&it.problem, it.serves) {
-        (Some(problem), _) => format!("no: {problem}"),
+        (Some(problem), _) => format!("no ({problem})"),
         (None, true) => "yes".to_owned(),
-        (None, false) => format!("no: redundancy group {} has no active node", it.group),
+        (None, false) => format!("no, because redundancy group {} has no active node", it.group),
     };
     let counts = |all: &[ReasonCount]| {
         let some: Vec<String> =
@@ -111,7 +111,8 @@ pub(super) async fn show(client: &ControlClient, output: OutputFormat) -> VerbRe
     }
     if let Some(it) = &it.wireguard {
         let handshakes = format!(
-            "{} initiations sent ({} answered), {} responses sent, {} cookie replies sent",
+            "{} started by the gateway ({} answered), {} accepted from peers, {} challenged with a cookie \
+             under load",
             it.calls, it.calls_answered, it.responses, it.cookies
         );
         facts.extend([

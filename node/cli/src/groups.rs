@@ -25,8 +25,11 @@ pub(super) async fn group(client: &ControlClient, output: OutputFormat, verb: Gr
             let all: GroupList = client.ask(question::ResetGroup, &ResetRequest { group: id }).await?;
             match output {
                 OutputFormat::Json => show(all, id, output),
-                _ => print(&format!("manual override cleared; group {id} follows node priorities again\n"))
-                    .map(|()| Exit::Ok),
+                _ => print(&format!(
+                    "manual override cleared; priorities now decide which node is active for redundancy \
+                     group {id} (see `tidegate group show {id}`)\n"
+                ))
+                .map(|()| Exit::Ok),
             }
         }
     }
@@ -147,29 +150,27 @@ pub(super) async fn failover(
 
 /// What may be lost by a failover.
 fn question(all: &GroupList, group: Option<u8>, to: Option<&str>) -> String {
-    let which = group.map_or("all redundancy groups".to_owned(), |id| format!("group {id}"));
+    let which = group.map_or("all redundancy groups".to_owned(), |id| format!("redundancy group {id}"));
     let groups = || all.groups.iter().filter(|it| group.is_none_or(|id| it.id == id));
     let mut nodes = groups().flat_map(|it| &it.nodes);
     let lost = match to.and_then(|to| nodes.find(|node| node.node == to)) {
         Some(node) if node.in_sync => {
-            "The target node is in sync, but sessions that changed just before the failover may break"
+            "That node is in sync, but the newest sessions may not have reached it yet and may break"
         }
-        Some(_) => {
-            "The target node is NOT in sync: any session that has not been replicated to it will break"
-        }
-        None => "Any session that has not been replicated to the target node will break",
+        Some(_) => "That node is NOT in sync: any session that has not been replicated to it will break",
+        None => "Any session that has not been replicated to that node will break",
     };
     let unheard = groups().any(|it| it.nodes.iter().any(|node| node.role == GroupRole::Unheard));
     let both = match unheard {
         true => {
-            ". An unreachable node may still be running. If so, two nodes may be active (split brain) \
-             until they exchange heartbeats again"
+            ". At least one node is unreachable now (see `tidegate group list`). If it is still running, \
+             two nodes may be active (split brain) until they exchange heartbeats again"
         }
         false => "",
     };
     format!(
-        "This makes {} the active node for {which} immediately. {lost}{both}. Continue?",
-        to.unwrap_or("this node")
+        "The failover makes {} the active node for {which} immediately. {lost}{both}. Continue?",
+        to.unwrap_or("the local node")
     )
 }
 

@@ -29,13 +29,16 @@ fn in_words(it: &MemberImpact) -> String {
     };
     let mut text = format!("if {} fails: {verdict}\n", it.node);
     if let Some(sessions) = &it.sessions {
-        text.push_str(&format!("  sessions   {} would survive\n", sessions.go_on));
+        text.push_str(&format!("  sessions   {} sessions would survive the failure\n", sessions.go_on));
         for (count, why) in [
             (
                 sessions.kept_by_policy,
-                "would break: the policy's `sync` setting excludes them from replication",
+                "others would break: the policy's `sync` setting excludes them from replication",
             ),
-            (sessions.too_young, "would break: not replicated yet (younger than `replication.min_age_s`)"),
+            (
+                sessions.too_young,
+                "others would break: they are too new to be replicated (see `replication.min_age_s`)",
+            ),
         ] {
             if count > 0 {
                 text.push_str(&format!("             {count} {why}\n"));

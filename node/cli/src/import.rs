@@ -109,12 +109,10 @@ fn decode(name: String, bytes: impl std::io::Read) -> Result<ImportSource, VerbF
 fn in_force(vendor: Vendor) -> Result<Vec<ImportSource>, VerbFailure> {
     let first = if vendor == Vendor::Nftables { "nft -j list ruleset" } else { "iptables-save -c" };
     let missing = || {
-        refusal(
-            first,
-            0,
-            "the program is not installed",
-            Some("run this command on the router, save its output to a file, and import that file"),
-        )
+        VerbFailure::usage(format!(
+            "cannot run `{first}` because the program is not installed; nothing was imported\n  help: run \
+             `{first}` on the router, save its output to a file, and import that file"
+        ))
     };
     let mut sources = vec![run(first)?.ok_or_else(missing)?];
     let mut further = vec!["iptables-legacy-save -c", "ip6tables-legacy-save -c"];
@@ -152,13 +150,10 @@ fn refuse_tables_of_nft() -> Result<(), VerbFailure> {
         )
     };
     match tables.text.lines().find(|line| line.starts_with("table ") && !is_shown(line)) {
-        Some(table) => Err(refusal(
-            table,
-            0,
-            "this nftables table does not appear in the output of `iptables-save`, so its rules would be \
-             missing from the import",
-            Some("use `--from nftables`, which reads both nftables and iptables rules"),
-        )),
+        Some(table) => Err(VerbFailure::usage(format!(
+            "nothing was imported, because `iptables-save` does not show the rules in the nftables \
+             {table}\n  help: use `--from nftables`, which reads both nftables and iptables rules"
+        ))),
         None => refuse_native_nft_rules(),
     }
 }
@@ -169,12 +164,11 @@ fn refuse_native_nft_rules() -> Result<(), VerbFailure> {
     let Ok(Some(ruleset)) = run("nft -j list ruleset") else { return Ok(()) };
     match find_native_nft_rule(&ruleset.text) {
         Ok(None) => Ok(()),
-        Ok(Some(rule)) => Err(refusal(
-            &rule,
-            0,
-            "this rule was added with `nft`, so `iptables-save` may show it incompletely",
-            Some("use `--from nftables`, which reads both nftables and iptables rules"),
-        )),
+        Ok(Some(rule)) => Err(VerbFailure::usage(format!(
+            "nothing was imported, because `iptables-save` may omit parts of a rule that was added with \
+             `nft` (chain {rule})\n  help: use `--from nftables`, which reads both nftables and iptables \
+             rules"
+        ))),
         Err(error) => Err(refusal(&ruleset.name, error.line, &error.message, error.help.as_deref())),
     }
 }
@@ -183,12 +177,10 @@ fn refuse_native_nft_rules() -> Result<(), VerbFailure> {
 fn run(command: &str) -> Result<Option<ImportSource>, VerbFailure> {
     let (program, arguments) = command.split_once(' ').unwrap_or((command, ""));
     let failure = |why: &str| {
-        refusal(
-            command,
-            0,
-            why,
-            Some("run the import as root, or import a file that contains this command's output"),
-        )
+        VerbFailure::usage(format!(
+            "`{command}` failed ({why}); nothing was imported\n  help: run the import as root, or save the \
+             output of `{command}` to a file and import that file"
+        ))
     };
     for path in [PathBuf::from(program)].into_iter().chain(SBIN.map(|folder| Path::new(folder).join(program)))
     {

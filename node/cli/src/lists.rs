@@ -162,8 +162,8 @@ fn report(output: OutputFormat, changed: &Blocks, does: &str) -> VerbResult {
         let remaining =
             remaining.iter().map(|it| format!("block {} of {} remains in effect\n", it.number, it.prefix));
         let waits = not_agreed.iter().map(|_| {
-            "the change is active on this node, but is not saved cluster-wide yet; this node will save it \
-             once the cluster has a quorum\n"
+            "the change is in effect on every node that received it, but is not saved cluster-wide yet; it \
+             will be saved once the cluster has a quorum\n"
                 .to_owned()
         });
         let silent = unanswered_nodes

@@ -45,9 +45,9 @@ pub(super) fn allocate(
         let first: IpNet = **pools.peek()?;
         let full = || {
             VerbFailure::usage(format!(
-                "the pool {first} has no free address: every address is assigned to a peer, blocked, or used \
-                 in the policy or an address list\n  help: add another prefix to \
-                 `pool`, or remove the references to former peers"
+                "the pool {first} has no free address, so the peer was not added\n  help: add another \
+                 prefix to `pool` in [wireguard], or free an address. An address is taken while a peer has \
+                 it, or while it appears in the policy, an address list or a block"
             ))
         };
         Some(pools.find_map(free).ok_or_else(full))

@@ -95,8 +95,8 @@ pub(super) async fn unused(client: &ControlClient, output: OutputFormat, since: 
     print_table(&["FROM", "TO", "RULE", "ACTION", "LAST HIT"], rows)?;
     if young > 0 {
         eprintln!(
-            "{young} of the rules could not be checked and are not listed: at least one node has counted \
-             their hits for less than the requested period"
+            "cannot tell whether {young} of the rules are unused, so they are not listed. On at least one \
+             node, their hit counters do not cover the whole `--unused` period"
         );
     }
     Ok(exit)
@@ -246,8 +246,8 @@ pub(super) async fn diff(
         Ok(number) => revision(client, Some(number)).await?,
         Err(_) if second.is_some() => {
             return Err(VerbFailure::usage(format!(
-                "{first} is not a revision number\n  \
-                 help: specify two revisions, or one file to compare with the active policy"
+                "`{first}` is not a revision number, and a file can be compared only with the active \
+                 policy\n  help: specify two revisions, or only the file"
             )));
         }
         Err(_) => {

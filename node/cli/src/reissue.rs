@@ -20,9 +20,10 @@ pub(super) fn reissue(config: &Path, output: OutputFormat) -> VerbResult {
         Some(directory) if is_member(&directory).map_err(failed)? => directory,
         _ => {
             return Err(VerbFailure::error(format!(
-                "{} contains no node identity, so this node is not a cluster member\n  \
-                 help: check `cluster.directory` in {}. If identity.json was lost, restore it, or remove \
-                 this node from the cluster and then rejoin",
+                "cannot reissue the certificate: {} contains no node identity (identity.json). Either the \
+                 directory is wrong, the file was lost, or this host is not a cluster member\n  help: check \
+                 `cluster.directory` in {}. If the file was lost, restore it, or run `tidegate cluster \
+                 remove` on another member and then rejoin",
                 path.display(),
                 config.file.display()
             )));

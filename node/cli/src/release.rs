@@ -27,8 +27,8 @@ pub(super) fn release(control: &Path, interfaces: Vec<String>, output: OutputFor
         return Err(VerbFailure::new(
             Exit::Refused,
             format!(
-                "the daemon is running (control socket {}) and needs the XDP programs to forward \
-                 traffic\n  help: stop the daemon first: `systemctl stop tidegate`",
+                "nothing was released: the daemon is running (control socket {}) and needs the XDP programs \
+                 to forward traffic\n  help: stop the daemon first: `systemctl stop tidegate`",
                 control.display()
             ),
         ));
@@ -39,8 +39,8 @@ pub(super) fn release(control: &Path, interfaces: Vec<String>, output: OutputFor
         let _ = Command::new("nft").args(table).stderr(Stdio::null()).status();
         remove_unreachable_routes().map_err(|error| {
             VerbFailure::error(format!(
-                "cannot remove the `unreachable` routes that Tidegate added for the networks behind its \
-                 VPN tunnels: {error}"
+                "cannot remove Tidegate's `unreachable` routes for VPN networks ({error}); no XDP program \
+                 was detached\n  help: run `tidegate port release` again, as root"
             ))
         })?;
     }

@@ -294,10 +294,10 @@ pub(super) async fn show(client: &ControlClient, output: OutputFormat, id: &str,
         ("worker", s.worker.to_string()),
     ]);
     if let Some(leaves) = &s.leaves {
-        let plural = if leaves.len() == 1 { "leaf" } else { "leaves" };
+        let plural = if leaves.len() == 1 { "interface" } else { "interfaces" };
         facts.push((
             "multicast",
-            format!("{} {plural} (a leaf is this session's copy for one outgoing interface)", leaves.len()),
+            format!("forwarded to {} outgoing {plural} (one `leaf` line each)", leaves.len()),
         ));
         facts.extend(leaves.iter().map(|leaf| ("leaf", leaf_text(leaf))));
     }
@@ -318,7 +318,7 @@ fn leaf_text(leaf: &Leaf) -> String {
 /// What one side's TCP said so far.
 fn tcp_text(t: &WingTcp) -> String {
     format!(
-        "sequence {}, acknowledged {}, window {} bytes, scale {}, MSS {}",
+        "highest sequence {}, highest ACK {}, largest window {} bytes (scaled), window scale {}, MSS {}",
         t.sequence_max,
         t.acknowledgement_max,
         t.window_bytes_max,
@@ -354,18 +354,22 @@ pub(super) async fn summary(client: &ControlClient, output: OutputFormat, query:
         ("valid", s.valid.to_string()),
         ("pending", format!("{} (TCP handshake not complete)", s.pending)),
         ("invalidated", format!("{} (expired, about to be removed)", s.invalidated)),
-        ("in drop", format!("{} (denied by the active policy, about to be removed)", s.in_drop)),
+        (
+            "in drop",
+            format!("{} (sessions that the active policy now denies, about to be removed)", s.in_drop),
+        ),
         (
             "never expire",
             format!(
-                "{} sessions (limit: {NEVER_SHARE_PERCENT} % of the session table, exceeded {} times)",
+                "{} sessions with timeout `never` (limit: {NEVER_SHARE_PERCENT} % of the session table; {} \
+                 over the limit got a 32-day timeout instead)",
                 s.never, s.never_capped
             ),
         ),
         ("by protocol", list(&s.by_protocol)),
         ("by state", list(&s.by_state)),
         ("created", s.created.to_string()),
-        ("failed", format!("{} (not created because the session table was full)", s.failed)),
+        ("failed", format!("{} (attempts to create a session in a full session table)", s.failed)),
         ("ended", list(&s.ended)),
     ]);
     print_facts(&facts)?;
@@ -411,7 +415,8 @@ pub(super) async fn clear(
         note_nodes(&found.unanswered_nodes, "that node's sessions are not counted");
         if let Some(own) = &found.own_connection {
             eprintln!(
-                "tidegate: the sessions to clear include your own SSH connection: session {}, {} -> {}",
+                "tidegate: warning: this command is about to clear your own SSH connection (session {}, {} \
+                 -> {})",
                 own.id,
                 end(&own.forward.source, own.forward.source_port),
                 end(&own.forward.destination, own.forward.destination_port)
@@ -458,7 +463,7 @@ fn note_silent(workers: &[u16], nodes: &[UnansweredNode]) -> Exit {
 pub(super) fn note_nodes(nodes: &[UnansweredNode], what: &str) -> Exit {
     for node in nodes {
         eprintln!(
-            "tidegate: node {} did not answer: {}; {what} (see `tidegate sync status`)",
+            "tidegate: cannot query node {} ({}); {what} (see `tidegate sync status`)",
             node.node, node.why
         );
     }

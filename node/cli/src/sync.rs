@@ -21,11 +21,8 @@ pub(super) async fn status(client: &ControlClient, output: OutputFormat) -> Verb
     facts.push(("packets queued", waiting(&s)));
     if output == OutputFormat::Wide {
         facts.push((
-            "idle queries",
-            format!(
-                "{} idle sessions are being checked for traffic on other nodes before they expire",
-                s.asking
-            ),
+            "expiry checks",
+            format!("{} idle sessions will expire unless another node has seen their traffic", s.asking),
         ));
         facts.push(("daemon stalls", s.pauses.to_string()));
         facts.push(("counters", counts(&s.counters)));
@@ -59,7 +56,7 @@ pub(super) fn facts(s: &SyncStatus) -> Vec<(&'static str, String)> {
 /// Early packets and first packets of flows: those that wait now, and what became of all that waited.
 fn waiting(s: &SyncStatus) -> String {
     let now = format!(
-        "{} awaiting session replication, {} awaiting peer acknowledgement (`setup_ack`)",
+        "{} awaiting a session from a peer, {} awaiting peer acknowledgement of a new session (`setup_ack`)",
         s.parked_packets, s.held_packets
     );
     match s.waited_packets.values().any(|n| *n > 0) {
@@ -133,10 +130,7 @@ pub(super) async fn verify(client: &ControlClient, output: OutputFormat) -> Verb
     let v: Verification = client.get(question::VerifySessions).await?;
     let exit = if v.agree && v.unanswered_nodes.is_empty() { Exit::Ok } else { Exit::Degraded };
     for node in &v.unanswered_nodes {
-        eprintln!(
-            "tidegate: node {} did not answer: {}; its sessions were not compared",
-            node.node, node.why
-        );
+        eprintln!("tidegate: cannot query node {} ({}); its sessions were not compared", node.node, node.why);
     }
     if output == OutputFormat::Json {
         print_json(&v)?;
@@ -164,10 +158,9 @@ pub(super) async fn verify(client: &ControlClient, output: OutputFormat) -> Verb
     }
     if !v.agree {
         text.push_str(&format!(
-            "{} sessions differ between the nodes (in {} of 1024 hash buckets)\n  \
-             help: run `tidegate sync resync` to replicate all sessions again\n",
-            v.differing.len(),
-            v.differing_buckets
+            "at least {} sessions differ between the nodes listed above\n  help: run `tidegate sync resync` \
+             to replicate all sessions again\n",
+            v.differing.len().max(v.differing_buckets as usize)
         ));
     }
     super::output::print(&text)?;
@@ -186,13 +179,14 @@ mod tests {
         s.waited_packets = BTreeMap::from(zero);
         assert_eq!(
             waiting(&s),
-            "2 awaiting session replication, 3 awaiting peer acknowledgement (`setup_ack`)"
+            "2 awaiting a session from a peer, 3 awaiting peer acknowledgement of a new session \
+             (`setup_ack`)"
         );
         s.waited_packets.extend([("parked".to_owned(), 7), ("setup_held".to_owned(), 4)]);
         assert_eq!(
             waiting(&s),
-            "2 awaiting session replication, 3 awaiting peer acknowledgement (`setup_ack`); totals: \
-             parked 7, setup_held 4"
+            "2 awaiting a session from a peer, 3 awaiting peer acknowledgement of a new session \
+             (`setup_ack`); totals: parked 7, setup_held 4"
         );
     }
 }

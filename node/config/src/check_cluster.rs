@@ -10,11 +10,11 @@ const CLUSTER: TableKeys = TableKeys::new(&["directory", "listen"]);
 
 /// A witness has none of what makes a dataplane. Read and ignored would be worse than refused.
 pub(super) fn refuse_for_witness(root: &Section<'_>, r: &mut Reporter<'_>) {
-    const HELP: &str = "remove this setting: a witness does not forward traffic. If this member should be a \
+    const HELP: &str = "remove it, because a witness does not forward traffic. If this member should be a \
                         firewall node, remove `role = \"witness\"` instead";
     for list in ["port", "multicast"] {
         for (at, _) in root.tables(list, list, r) {
-            r.error(at, "a witness cannot have [[port]] or [[multicast]] entries", HELP.to_owned());
+            r.error(at, format!("a witness cannot have [[{list}]] entries"), HELP.to_owned());
         }
     }
     for key in ["workers", "table", "frames", "fragments", "group", "gateway", "express", "ready"] {

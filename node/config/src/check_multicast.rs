@@ -67,14 +67,23 @@ fn group(section: &Section<'_>, r: &mut Reporter<'_>) -> Option<IpAddr> {
 }
 
 fn source(section: &Section<'_>, group: Option<IpAddr>, r: &mut Reporter<'_>) -> Option<IpAddr> {
-    const HELP: &str = "write the sender's address, or omit `source` to match any sender";
+    const HELP: &str = "write the IP address of the host that sends to the multicast group, or omit \
+                        `source` to match any sender";
     let (at, text) = section.string("source", r)?;
     let Some(source) = text.parse::<IpAddr>().ok().filter(|ip| is_host(*ip)) else {
-        r.error(at, format!("{} is not a valid host address", quote(text)), HELP.to_owned());
+        r.error(
+            at,
+            format!("`source` in [[multicast]] is {}, not a valid host address", quote(text)),
+            HELP.to_owned(),
+        );
         return None;
     };
     if group.is_some_and(|group| group.is_ipv4() != source.is_ipv4()) {
-        r.error(at, "`source` and `group` are in different address families", HELP.to_owned());
+        r.error(
+            at,
+            "`source` and `group` in [[multicast]] are in different address families",
+            "use IPv4 for both or IPv6 for both, or omit `source` to match any sender".to_owned(),
+        );
         return None;
     }
     Some(source)
@@ -247,6 +256,6 @@ mod tests {
     fn a_witness_has_none() {
         let text = "[node]\nrole = \"witness\"\n".to_owned() + &entry("group = \"239.1.1.1\"");
         let refused = parse(Path::new("/x/node.toml"), text).unwrap_err().to_string();
-        assert!(refused.contains("a witness cannot have [[port]] or [[multicast]] entries"), "{refused}");
+        assert!(refused.contains("a witness cannot have [[multicast]] entries"), "{refused}");
     }
 }

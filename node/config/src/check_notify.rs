@@ -19,8 +19,8 @@ pub(super) fn notify(root: &Section<'_>, r: &mut Reporter<'_>) -> Option<NotifyC
     let group = root.section("group", "group", GROUP, r)?;
     group.require(
         "notify",
-        "in the node configuration, [group] can contain only [group.notify]. Define redundancy groups in the \
-         policy file, as [[group]] entries",
+        "add [group.notify] to run a command on failover, or remove [group]. Redundancy groups are defined \
+         in the policy file, not in the node configuration",
         r,
     )?;
     let notify = group.section("notify", "group.notify", NOTIFY, r)?;

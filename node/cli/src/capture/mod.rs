@@ -216,7 +216,7 @@ impl<W: Write> Running<W> {
         }
         let (on, lasts) = (
             if nodes.is_empty() {
-                "any node that responds (none so far)".to_owned()
+                "each node as soon as it responds (none has yet)".to_owned()
             } else {
                 nodes.join(", ")
             },

@@ -44,34 +44,35 @@ impl NodeReport {
         let unheard = self
             .unheard
             .as_ref()
-            .map(|why| format!("frames may be missing because the node did not always respond ({why})"));
+            .map(|why| format!("the file may lack frames because the node did not always respond ({why})"));
         let left_out = (self.left_out > 0).then(|| {
             format!("{} more frames arrived too fast to be captured (use a narrower filter)", self.left_out)
         });
         let lanes = self.is_lane_limit_reached.then(|| {
             format!(
-                "frames on the XDP fast path are missing because the filter matched more than the limit of \
-                 {CAPTURE_SESSIONS_MAX} sessions (use a narrower filter)"
+                "the file lacks the frames of some sessions on the XDP fast path, because at most \
+                 {CAPTURE_SESSIONS_MAX} sessions can be captured there (use a narrower filter)"
             )
         });
         [unheard, left_out, lanes].into_iter().flatten().collect()
     }
 
     pub(super) fn in_words(&self) -> String {
-        let mut parts = vec![format!("{} frames", self.frames), clock_error(self.clock_error_us)];
+        let mut parts = vec![format!("{} frames", self.frames)];
         parts.extend(self.gaps());
         if self.dropped_unseen > 0 {
             parts.push(format!(
-                "{} packets were dropped before they could be checked against the filter",
+                "XDP or the kernel dropped {} frames (of any flow) before they could be captured",
                 self.dropped_unseen
             ));
         }
+        parts.push(clock_error(self.clock_error_us));
         parts.join("; ")
     }
 }
 
 pub(super) fn clock_error(error_us: u64) -> String {
-    format!("clock error (timestamp uncertainty) up to {error_us} microseconds")
+    format!("timestamps are accurate to within {error_us} microseconds")
 }
 
 impl CaptureReport {

@@ -52,7 +52,7 @@ fn health(status: &Status) -> Vec<Line> {
             lines.extend(failover.problems.iter().map(|problem| line("  reason", problem)));
         }
         None if status.cluster.is_none() => {
-            lines.push(line("redundant", "no, this node is not in a cluster"))
+            lines.push(line("redundant", format!("no (node {} is not in a cluster)", status.node)))
         }
         None => {}
     }
@@ -124,7 +124,7 @@ fn dataplane(status: &Status, is_wide: bool) -> Vec<Line> {
         line(
             "fragments",
             format!(
-                "{} of {} reassembly slots in use, {} datagrams evicted",
+                "{} of {} reassembly slots in use; {} datagrams dropped for lack of a slot since startup",
                 fragments.in_use, fragments.capacity, fragments.evicted
             ),
         ),

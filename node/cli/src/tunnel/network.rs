@@ -139,7 +139,12 @@ impl Network {
         let mut failed = Vec::new();
         for net in &self.wanted {
             if others.contains(net) {
-                failed.push((*net, "this host already has another route to that prefix".to_owned()));
+                failed.push((
+                    *net,
+                    "its traffic follows another route that this host already has. To use the tunnel, \
+                     remove that route"
+                        .to_owned(),
+                ));
             } else if !own.contains(net)
                 && let Err(e) = self.handle.route().add(self.through(*net)).execute().await
             {

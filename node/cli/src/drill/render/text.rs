@@ -148,7 +148,7 @@ pub(super) fn sessions(report: &DrillReport) -> String {
         (0, _) => return "none were tracked".to_owned(),
         // If they had all ended, there would be reasons.
         (_, 0) if lost.is_empty() => {
-            return format!("{before} before the drill; not counted again afterwards");
+            return format!("{before} before the drill; survival unknown (no final count was taken)");
         }
         _ => {}
     }
