@@ -48,7 +48,7 @@ impl NoMemberAnswer {
         match self {
             NoMemberAnswer::Silent(why) => why,
             NoMemberAnswer::NotFound => {
-                "the member does not support this request; it may be running a different release".to_owned()
+                "that node does not support this request, and may be running a different release".to_owned()
             }
         }
     }
@@ -111,7 +111,10 @@ impl OtherMember {
         within: Duration,
     ) -> Result<NodeReply, NoMemberAnswer> {
         let Some(cluster) = core.membership.cluster() else {
-            return Err(NoMemberAnswer::Silent("this node is no longer in a cluster".to_owned()));
+            return Err(NoMemberAnswer::Silent(format!(
+                "the request was not sent, because node {} is no longer in a cluster",
+                core.name()
+            )));
         };
         let (path, body) = asked(question, request).map_err(|e| NoMemberAnswer::Silent(e.to_string()))?;
         let request = NodeRequest { path, body, by: format!("an operator at {}", core.name()) };
@@ -219,7 +222,7 @@ impl AnswerLines {
                 return Ok(Some(self.buffer.split_to(end + 1).freeze()));
             }
             if self.buffer.len() > LINE_MAX {
-                return Err("the cluster member's reply contains a line that is too long".to_owned());
+                return Err(format!("the node's reply was unusable (a line exceeded {LINE_MAX} bytes)"));
             }
             let part = match &mut self.from {
                 AnswerFrom::Here(receiver) => receiver.recv().await.map(|Ok(bytes)| bytes),
@@ -228,7 +231,7 @@ impl AnswerLines {
             match part {
                 Some(bytes) => self.buffer.extend_from_slice(&bytes),
                 None if self.buffer.is_empty() => return Ok(None),
-                None => return Err("the member's reply was truncated in the middle of a line".to_owned()),
+                None => return Err("the node's reply broke off before it was complete".to_owned()),
             }
         }
     }

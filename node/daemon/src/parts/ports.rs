@@ -157,6 +157,7 @@ impl PortKeeper {
     /// Notes what a look at an open port found.
     fn take_care(&self, id: PortId, care: Result<PortCare, String>) {
         let Some(before) = self.table.get(&id).map(|runtime| runtime.clone()) else { return };
+        let interface: Option<&str> = self.links.get(&id).map(|link| link.name.as_str());
         match care {
             Ok(PortCare { queues, mended, trouble, is_not_forwarding, modes, note, no_express }) => {
                 if let Some(what) = mended {
@@ -165,10 +166,20 @@ impl PortKeeper {
                 let is_new: bool =
                     before.problem.is_none() || (is_not_forwarding && !before.is_not_forwarding);
                 if let Some(problem) = trouble.as_ref().filter(|_| is_new) {
-                    tracing::error!(port = id.0, %problem, "some or all traffic on an interface is not forwarded");
+                    let lost: &str = if is_not_forwarding { "traffic" } else { "some traffic" };
+                    tracing::error!(
+                        port = id.0,
+                        interface,
+                        %problem,
+                        "{lost} on an interface is not being forwarded"
+                    );
                 }
                 if before.is_not_forwarding && !is_not_forwarding {
-                    tracing::info!(port = id.0, "the forwarding fault on the interface has cleared");
+                    tracing::info!(
+                        port = id.0,
+                        interface,
+                        "an interface has recovered from a forwarding fault"
+                    );
                 }
                 let (open, problem) = (before.open, trouble);
                 self.note(
@@ -188,8 +199,10 @@ impl PortKeeper {
             Err(problem) => {
                 tracing::error!(
                     port = id.0,
+                    interface,
                     %problem,
-                    "detached from an interface after an error; its traffic is not forwarded"
+                    "Tidegate detached from an interface after an error, and will try to reattach. Until \
+                     then, traffic on the interface is not forwarded"
                 );
                 self.mirror.set_open(id, None);
                 self.note(
@@ -231,8 +244,8 @@ impl PortKeeper {
             if let Err(error) = prepared {
                 tracing::debug!(
                     %error,
-                    "cannot preload the XDP program for an interface; Tidegate will retry when it attaches \
-                     to the interface"
+                    "cannot load an XDP program ahead of time; Tidegate will load it when it attaches to \
+                     the interface"
                 );
             }
         }
@@ -311,7 +324,13 @@ impl PortKeeper {
                 continue;
             }
             if let Err(error) = self.blocking(move |ports| ports.receive_groups(id, receive)).await {
-                tracing::error!(port = id.0, %error, "cannot change the multicast settings of an interface");
+                tracing::error!(
+                    port = id.0,
+                    interface = self.links.get(&id).map(|link| link.name.as_str()),
+                    %error,
+                    "cannot {} reception of all multicast groups on an interface; retrying",
+                    if receive { "enable" } else { "disable" }
+                );
                 settled = false;
             } else if receive {
                 self.groups.insert((id, link));
@@ -334,8 +353,10 @@ impl PortKeeper {
             }
             tracing::info!(
                 port = id.0,
+                interface = self.links.get(&id).map(|link| link.name.as_str()),
                 ifindex = before.open,
-                "an interface was removed or replaced; Tidegate has detached from it"
+                "an interface was removed or replaced; Tidegate has detached from it, and will reattach as \
+                 soon as a matching interface is available"
             );
             self.note(id, PortRuntime::default());
         }

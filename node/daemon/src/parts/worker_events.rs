@@ -58,9 +58,8 @@ impl WorkerEvents {
         let (bound, why) = match reason {
             DropReason::TableReserved => (
                 &self.no_room[1],
-                "the session table of this node or a peer is full except for its reserved slots: new \
-                 sessions are refused unless they match a rule with `critical = true` (see \
-                 `limits.reserve_percent`)",
+                "only reserved slots are left in the session table of at least one node. New sessions are \
+                 refused unless they match a rule with `critical = true` (see `limits.reserve_percent`)",
             ),
             DropReason::SourceLimit => (
                 &self.no_room[2],
@@ -83,6 +82,7 @@ impl WorkerEvents {
             destination = %tuple.dst,
             destination_port = shown_port(tuple, tuple.dst_port),
             left_out,
+            similar_lines_suppressed = left_out,
             "{why}"
         );
     }

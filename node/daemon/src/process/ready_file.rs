@@ -43,7 +43,9 @@ pub(crate) async fn keep(node: Arc<Node>, config: ReadyConfig, mut stopping: wat
     if set(&node, &config.file, None).await && verdict.is_ready {
         tracing::info!(
             linger_s = config.linger_s,
-            "signalling to routers that this node is not ready for traffic: the daemon is stopping"
+            "signalling to routers that this node is not ready for traffic: the daemon is stopping, and \
+             first waits {} s for routers to react (`ready.linger_s`)",
+            config.linger_s
         );
         tokio::time::sleep(Duration::from_secs(config.linger_s.into())).await;
     }

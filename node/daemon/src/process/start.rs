@@ -267,7 +267,7 @@ async fn daemon(
     if let Some(cluster) = node.core.membership.cluster()
         && tokio::time::timeout(END_MAX, cluster.shutdown()).await.is_err()
     {
-        tracing::warn!("timed out while shutting down the cluster connections");
+        tracing::warn!("timed out closing the cluster connections; the daemon is stopping anyway");
     }
     tasks.shutdown().await;
     node.load.finish().await;
@@ -275,7 +275,7 @@ async fn daemon(
     // The last holders: sockets close, threads end, the XDP programs stay.
     let stopped = tokio::task::spawn_blocking(move || drop((node, xdp)));
     if tokio::time::timeout(END_MAX, stopped).await.is_err() {
-        return Err(VerbFailure::error("timed out waiting for the workers to stop"));
+        return Err(VerbFailure::error("the workers did not stop in time; the daemon is exiting anyway"));
     }
     drop(socket);
     tracing::info!("stopped");

@@ -59,7 +59,8 @@ pub(crate) async fn walls(node: Arc<Node>) {
         if before.xdp_program_attached && !looked.xdp_program_attached {
             tracing::error!(
                 "FAIL-CLOSED PROTECTION IS NOT GUARANTEED: the XDP program is no longer attached to one of \
-                 the forwarding interfaces"
+                 the forwarding interfaces, so packets on that interface go straight to the kernel. \
+                 Tidegate keeps trying to reattach the program; check `tidegate port list`"
             );
         }
         *lock(&node.walls) = looked;

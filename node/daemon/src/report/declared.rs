@@ -50,14 +50,13 @@ pub(crate) const DECLARED: &[Declared] = &[
         Gauge,
         "1 if this node has replicas of all the sessions that it would need after a failover",
     ),
-    ("sync_view_nodes", Gauge, "Nodes that this node considers alive, by sync state"),
+    ("sync_view_nodes", Gauge, "Nodes that this node considers alive, by state: in_sync or not_in_sync"),
     ("sync_detection_seconds", Gauge, "Time needed to detect a failed node"),
     ("sync_pauses_total", Counter, "Times this process stalled for longer than the failure detection time"),
     (
         "sync_asking_sessions",
         Gauge,
-        "Sessions that timed out on this node and are kept until the peers report whether they saw recent \
-         traffic",
+        "Timed-out sessions that this node keeps while it asks its peers about recent traffic",
     ),
     (
         "sync_parked_packets",
@@ -159,14 +158,14 @@ pub(crate) const DECLARED: &[Declared] = &[
     (
         "gateway_tunnels",
         Gauge,
-        "VPN tunnels and client logins, by state: short_lived (tunnel being set up), cached (login carrying \
-         traffic), dormant (login idle)",
+        "Number of VPN tunnels being set up (state short_lived), of client logins that carry traffic \
+         (state cached), and of idle logins (state dormant)",
     ),
     (
         "gateway_tunnels_total",
         Counter,
-        "Times a VPN tunnel or client login entered each state: short_lived (tunnel being set up), cached \
-         (login carrying traffic), dormant (login idle)",
+        "VPN tunnel setups started (state short_lived), and times a client login became active (state \
+         cached) or idle (state dormant)",
     ),
     ("gateway_authentications_total", Counter, "Client authentication attempts, by method and result"),
     ("gateway_tokens_refused_total", Counter, "Rejected reconnect tokens, by reason"),
@@ -206,9 +205,10 @@ pub(crate) const DECLARED: &[Declared] = &[
     (
         "waiting_packets_total",
         Counter,
-        "Packets that had to wait for session replication, by result. Results that start with `park`: the \
-         packet waited for its session to arrive from a peer. Results that start with `setup`: the packet \
-         waited for the peers to acknowledge a new session",
+        "Packets queued for session replication, by result. `parked` counts packets that waited for a \
+         session from a peer, and `park_delivered` those then forwarded. `setup_held` counts packets that \
+         waited for a peer to acknowledge a new session. See docs/operating/replication.md for the other \
+         results",
     ),
     ("helper_gates_total", Counter, "Pinholes for FTP data connections, by result: opened, used, unused"),
     (
@@ -261,7 +261,11 @@ pub(crate) const DECLARED: &[Declared] = &[
     ("nat_tries_total", Counter, "Candidate ports tried during NAT port allocation"),
     ("handovers_total", Counter, "Packets handed over to the worker that owns their session"),
     ("sweep_passes_total", Counter, "Completed scans of the session table for expired sessions"),
-    ("events_left_out_total", Counter, "Dataplane events discarded because the worker's event list was full"),
+    (
+        "events_left_out_total",
+        Counter,
+        "Events, such as session log records, that were lost because the worker's event buffer was full",
+    ),
     (
         "log_records_total",
         Counter,
@@ -290,7 +294,8 @@ pub(crate) const DECLARED: &[Declared] = &[
     (
         "worker_events_left_out_total",
         Counter,
-        "Events discarded because the queue from the worker to the control plane was full",
+        "Events, such as requests to resolve a next hop, that were lost because the queue from the worker \
+         to the control plane was full",
     ),
     (
         "worker_transmit_for_others_total",
@@ -310,8 +315,8 @@ pub(crate) const DECLARED: &[Declared] = &[
     (
         "port_kernel_events_total",
         Counter,
-        "Kernel and XDP counters of the interface, by cause: for example, packets passed to the kernel, or \
-         dropped because a ring was full",
+        "Packets that were passed to the kernel or dropped outside the workers, by cause. A few causes \
+         count incidents instead, such as program_put_back (XDP program reattached)",
     ),
     ("wall_kernel_forwarding_off", Gauge, "1 if kernel forwarding is disabled on all interfaces"),
     (

@@ -37,29 +37,28 @@ pub(super) fn check_preconditions(scene: &Scene) -> Result<(), String> {
     }
     for node in scene.forwarding().map(|node| &node.status) {
         if node.ageing.aggressive || node.table.occupancy_percent >= f64::from(scene.low_watermark) {
-            return Err(format!(
-                "the drill can start only when aggressive ageing is not in progress and the session tables \
-                 are below the low watermark of {} %. On node {}, the table is {:.0} % full and ageing is \
-                 {}\n  \
-                 help: run the drill when the load is lower",
-                scene.low_watermark,
-                node.node,
-                node.table.occupancy_percent,
-                if node.ageing.aggressive { "aggressive" } else { "normal" }
-            ));
+            let problem: String = if node.ageing.aggressive {
+                format!("aggressive ageing is already in progress on node {}", node.node)
+            } else {
+                format!(
+                    "the session table on node {} is {:.0} % full, but must be below the low watermark of \
+                     {} % when the drill starts",
+                    node.node, node.table.occupancy_percent, scene.low_watermark
+                )
+            };
+            return Err(format!("{problem}\n  help: run the drill when the load is lower"));
         }
         let needed_ms: u64 =
             REACTION_MS + node.table.capacity / u64::from(node.workers_started).max(1) / SLOTS_PER_MS;
         if scene.dummy_ageing_window_ms < needed_ms {
             return Err(format!(
-                "aggressive ageing would not remove the drill's dummy sessions (UDP port 9) early enough. \
-                 This policy removes them {} s before their normal timeout, but the drill on node {} needs \
-                 them removed at least {} s early\n  \
-                 help: raise `early_ageout` under [aging], and make the UDP timeout longer than \
-                 `early_ageout` (do not use `never`)",
+                "aggressive ageing shortens the timeout of the drill's dummy sessions (UDP port 9) by only \
+                 {} s. The drill needs at least {} s to age out the session table on node {}\n  \
+                 help: raise `early_ageout` under [aging], and set `udp` under [timeouts] higher than \
+                 `early_ageout`. No rule may give these sessions the timeout `never`",
                 scene.dummy_ageing_window_ms.div_ceil(1_000),
-                node.node,
-                needed_ms.div_ceil(1_000)
+                needed_ms.div_ceil(1_000),
+                node.node
             ));
         }
     }
@@ -92,9 +91,13 @@ pub(super) fn evaluate(before: &Scene, result: &FloodResult) -> Result<String, S
     for name in before.forwarding().map(|node| &node.status.node) {
         let node: &NodeLook = result.after.member(name).ok_or_else(|| format!("no response from {name}"))?;
         if node.status.ageing.epoch != epoch + 1 || node.status.ageing.aggressive {
+            let problem: &str = match node.status.ageing.epoch {
+                found if found < epoch => "did not start",
+                found if found > epoch + 1 => "started more than once",
+                _ => "did not stop",
+            };
             return Err(format!(
-                "node {name} in ageing epoch {} instead of {} (each start or stop of \
-                 aggressive ageing adds 1)",
+                "that aggressive ageing {problem} on node {name} (ageing epoch {}, expected {})",
                 node.status.ageing.epoch,
                 epoch + 1
             ));
@@ -150,8 +153,8 @@ mod tests {
         let failures: [(&str, Change); 5] = [
             // The table was cleared, or its sessions reached their normal timeout.
             ("only 999 sessions", |after| after.members[0].aged_out = Some(999)),
-            ("b in ageing epoch 0", |after| after.members[1].status.ageing.epoch = 0),
-            ("a in ageing epoch 4", |after| after.members[0].status.ageing.epoch = 4),
+            ("did not start on node b", |after| after.members[1].status.ageing.epoch = 0),
+            ("more than once on node a", |after| after.members[0].status.ageing.epoch = 4),
             ("still 60 % full", |after| after.members[1].status.table.occupancy_percent = 60.0),
             ("no response from b", |after| _ = after.members.remove(1)),
         ];
@@ -177,8 +180,8 @@ mod tests {
         let refusals: [(&str, Change); 5] = [
             ("high watermark is 100", |scene| scene.members[0].high_watermark = 100),
             ("60 % full", |scene| scene.members[1].status.table.occupancy_percent = 60.0),
-            ("ageing is not in progress", |scene| scene.members[1].status.ageing.aggressive = true),
-            ("would not remove the drill", |scene| scene.dummy_ageing_window_ms = 0),
+            ("already in progress", |scene| scene.members[1].status.ageing.aggressive = true),
+            ("by only 0 s", |scene| scene.dummy_ageing_window_ms = 0),
             ("at least 43 s", |scene| scene.members[0].status.table.capacity = 10_000_000),
         ];
         for (expected, change) in refusals {

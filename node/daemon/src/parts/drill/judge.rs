@@ -266,7 +266,7 @@ fn ageing(promise: &Promise, it: &Measured) -> Option<DrillCheck> {
     }
     let found: Result<String, String> = match &it.flood {
         Some(result) => flood::evaluate(&it.before, result),
-        None => Err("that ageing did not start, or did not finish, in time".to_owned()),
+        None => Err("no complete run of aggressive ageing before the drill ended".to_owned()),
     };
     let expected: &str = "one run of aggressive ageing that brings all session tables below the low \
         watermark";

@@ -15,9 +15,9 @@ pub(super) fn freeze(lasts: Duration) -> Result<(), FaultRefused> {
         && lasts >= watchdog / 2
     {
         return Err(FaultRefused::Invalid(format!(
-            "the freeze is too long: the service manager might kill the paused daemon. Use a duration of \
-             less than half the watchdog timeout (the timeout is {} s)",
-            watchdog.as_secs()
+            "the fault `freeze` must last less than {} ms (half of the service manager's watchdog \
+             timeout). A longer pause could get the daemon killed",
+            (watchdog / 2).as_millis()
         )));
     }
     let mut child = tokio::process::Command::new(SELF)

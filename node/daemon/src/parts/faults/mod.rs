@@ -174,14 +174,15 @@ impl Faults {
             }
             NodeFault::Freeze => freeze::freeze(lasts).map(|()| None),
             NodeFault::StepDown => {
+                let why: &str = if cluster.as_ref().is_some_and(|it| it.health().leader == Some(it.id())) {
+                    "no other member took over as Raft leader"
+                } else {
+                    "it is not the Raft leader"
+                };
                 if let Some(cluster) = cluster
                     && !cluster.step_down().await
                 {
-                    return impossible(format!(
-                        "node {} did not step down: either it is not the Raft leader, or no other member \
-                         could take over",
-                        core.name()
-                    ));
+                    return impossible(format!("node {} did not step down, because {why}", core.name()));
                 }
                 Ok(None)
             }
@@ -286,7 +287,11 @@ async fn exit(journal: &Journal) {
     let me = rustix::process::getpid();
     let killed = rustix::process::kill_process(me, rustix::process::Signal::KILL);
     // The first process of a container does not hear its own signals: `init: true` puts another one there.
-    tracing::error!(?killed, "SIGKILL did not end the daemon; aborting instead");
+    tracing::error!(
+        ?killed,
+        "the daemon survived the SIGKILL that it sent itself for the fault `exit`; exiting with SIGABRT \
+         instead"
+    );
     std::process::abort();
 }
 

@@ -37,7 +37,11 @@ impl CertificateGroups {
         for group in &settings.auth_groups {
             let Some(ca) = &group.ca else { continue };
             if let Err(why) = all.add(&group.name, ca, &group.revoked) {
-                unusable.push(format!("cannot use the CA of [[auth_group]] {}: {why}", group.name));
+                unusable.push(format!(
+                    "certificate logins to authentication group {} are refused, because its CA is \
+                     unusable: {why}",
+                    group.name
+                ));
             }
         }
         (all, unusable)
@@ -61,7 +65,7 @@ impl CertificateGroups {
             roots.add(certificate.clone()).map_err(|e| e.to_string())?;
         }
         if roots.is_empty() {
-            return Err("the authentication group's CA certificate is listed as revoked in `crl`".to_owned());
+            return Err("the CA certificate is listed as revoked in `crl` under [[auth_group]]".to_owned());
         }
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build();

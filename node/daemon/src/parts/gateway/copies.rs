@@ -65,7 +65,9 @@ async fn learn_federations(core: &NodeCore, gateway: &Gateway, member: &OtherMem
                         tracing::warn!(
                             node = member.name,
                             %error,
-                            "cannot parse a tunnel session update from another node"
+                            "cannot parse a VPN session update from another node; requesting that node's \
+                             VPN sessions again. Until that succeeds, a failover may force clients to log \
+                             in again"
                         );
                         break;
                     }
@@ -89,7 +91,9 @@ async fn learn_peers(core: &NodeCore, gateway: &Gateway, member: &OtherMember) {
                     return tracing::warn!(
                         node = member.name,
                         %error,
-                        "cannot parse a WireGuard peer update from another node"
+                        "cannot parse a WireGuard peer update from another node; requesting that node's \
+                         updates again. Until that succeeds, WireGuard tunnels may recover more slowly \
+                         after a failover"
                     );
                 }
             };
@@ -130,11 +134,7 @@ impl Gateway {
 
     fn learn(&self, record: FederationRecord) {
         let ended = lock(&self.federations).learn(record, self.started.reading());
-        self.tunnels.close(
-            ended,
-            "the VPN session has ended, or its tunnel address was given to another client; authenticate \
-             again",
-        );
+        self.tunnels.close(ended, "the VPN session is no longer valid; authenticate again");
         self.tell_others();
     }
 

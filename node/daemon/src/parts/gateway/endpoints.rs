@@ -91,7 +91,12 @@ impl Name {
         match answer {
             Ok(addresses) => self.addresses = addresses,
             Err(error) if !had_failed => {
-                tracing::warn!(host, %error, "cannot resolve the `endpoint` of a WireGuard peer")
+                tracing::warn!(
+                    host,
+                    %error,
+                    "cannot resolve the `endpoint` of a WireGuard peer; retrying, and keeping the last \
+                     resolved address if there is one"
+                )
             }
             Err(_) => {}
         }

@@ -199,8 +199,10 @@ impl Gateway {
         } else {
             lock(&self.federations).let_go();
             let all = self.tunnels.all();
-            self.tunnels
-                .close(all.iter().map(|tunnel| tunnel.id), "this node is no longer the active VPN gateway");
+            self.tunnels.close(
+                all.iter().map(|tunnel| tunnel.id),
+                "the firewall node that served this tunnel is no longer the active VPN gateway",
+            );
         }
         self.tell_others();
     }

@@ -240,8 +240,8 @@ impl Gateway {
             tracing::warn!(
                 user = identity.user,
                 group = identity.group,
-                "cannot give a client the address {granted} that RADIUS returned (Framed-IP-Address): the \
-                 address is in use or is outside the authentication group's pool"
+                "a client was logged in without the address {granted} that RADIUS assigned \
+                 (Framed-IP-Address). That address is in use or is outside the authentication group's pool"
             );
         }
         tracing::info!(

@@ -68,10 +68,11 @@ fn read_key(file: Option<&Path>, wanted: &PublicKey) -> Result<SecretKey, String
         .map_err(|why| unusable(why.to_string()))?;
     match public_key(&key) {
         own if own == *wanted => Ok(key),
-        own => Err(unusable(format!(
-            "the key has the public key {own}, but the policy expects {wanted}. Install the matching private \
-             key on all nodes"
-        ))),
+        own => Err(format!(
+            "the WireGuard private key in {} does not match the policy. It has the public key {own}, but \
+             the policy expects {wanted}. Install the matching private key on all nodes",
+            file.display()
+        )),
     }
 }
 

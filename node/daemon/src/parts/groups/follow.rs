@@ -89,7 +89,7 @@ async fn keep(core: &NodeCore, it: &Arc<Redundancy>, runtimes: &PortRuntimes) {
         tokio::select! {
             _ = look.tick() => {
                 ask_neighbours(core, groups, &facts);
-                it.tell_of_rivals();
+                it.tell_of_rivals(core);
             }
             () = tokio::time::sleep(LOOK_ALONE), if looks_alone => {}
             changed = updates.changed() => if changed.is_err() { return std::future::pending().await },
@@ -107,7 +107,11 @@ async fn tell(core: &NodeCore, addresses: &Arc<VirtualAddresses>) -> bool {
     let set = tokio::task::spawn_blocking(move || ports.set_virtual(by_port)).await;
     let set = set.unwrap_or_else(|e| Err(e.to_string()));
     if let Err(error) = &set {
-        tracing::error!(%error, "cannot configure the virtual addresses on an interface; retrying");
+        tracing::error!(
+            %error,
+            "cannot set up an interface to receive traffic for its virtual addresses; they may be \
+             unreachable until a retry succeeds"
+        );
     }
     core.delivery.address(addresses.clone());
     set.is_ok()
@@ -204,15 +208,18 @@ impl Redundancy {
         self.shown.borrow().group(group).map_or(0, |group| group.turn)
     }
 
-    fn tell_of_rivals(&self) {
+    fn tell_of_rivals(&self, core: &NodeCore) {
         for Rival { port, address, mac, .. } in self.rivals.new_ones(|group| self.turn(group), Instant::now())
         {
             let port = port.0;
+            let interface = core.config.ports.get(usize::from(port)).map_or("?", |port| &port.name);
             tracing::error!(
                 port,
                 %address,
                 %mac,
-                "address conflict: another machine is using a virtual address that is active on this node"
+                "address conflict on interface {interface}: another machine is using a virtual address \
+                 that is active on this node. Check for a second active node, or a host with the same \
+                 address"
             );
         }
     }

@@ -115,14 +115,17 @@ impl GroupKeeper {
             tracing::info!(
                 group = group.0,
                 cause,
-                "this node is now active for the redundancy group (cause: {reason})"
+                "this node is now active for redundancy group {} ({reason})",
+                group.0
             );
         } else {
             tracing::info!(
                 group = group.0,
                 cause,
                 holder = node(claim.holder),
-                "this node is no longer active for the redundancy group (cause: {reason})"
+                active_node_id = node(claim.holder),
+                "this node is no longer active for redundancy group {} ({reason})",
+                group.0
             );
         }
         let took_ms = Some(vacant_ms).filter(|ms| *ms > 0);

@@ -96,10 +96,12 @@ impl Notifier {
                     None
                 }
                 Err(why) => {
+                    let role: &str = if holds { "active" } else { "standby" };
                     tracing::error!(
                         group,
                         holds,
-                        "the `group.notify` command failed and will be retried: {why}"
+                        "this node is {role} for redundancy group {group}, but the `group.notify` command \
+                         failed and will be retried ({why})"
                     );
                     Some((Instant::now() + pause, (pause * 2).min(AGAIN.1)))
                 }

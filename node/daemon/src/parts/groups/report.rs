@@ -122,8 +122,8 @@ pub(crate) fn degraded(core: &NodeCore, it: &Redundancy) -> Vec<String> {
             missing.join(", ")
         )),
         Right::No if shown.holds_unheard() => why.push(format!(
-            "this node receives no heartbeats from {} and cannot reach a majority of the members. It stays \
-             active as long as it detects no other node using the virtual addresses",
+            "this node receives no heartbeats from {} and cannot reach a majority of the members. This \
+             node keeps its virtual addresses unless it detects another node using them",
             missing.join(", ")
         )),
         Right::No if !missing.is_empty() => why.push(format!(

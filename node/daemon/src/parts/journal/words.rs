@@ -199,7 +199,10 @@ fn of_policy(turn: PolicyTurn, revision: u32) -> EventShow {
         PolicyTurn::Refused => event(
             EventKind::Policy,
             "refused",
-            format!("policy revision {revision} cannot be enforced on this node"),
+            format!(
+                "policy revision {revision} cannot be enforced on this node; the active policy is \
+                 unchanged"
+            ),
         ),
     }
 }

@@ -121,8 +121,8 @@ impl CoordinatorThread {
                 tracing::warn!(
                     worker = shard,
                     ms,
-                    "a worker stalled; session ageing is suspended until the worker catches up on updates \
-                     from peers"
+                    "a worker stalled for {ms} ms and may have missed session updates from peers. Its idle \
+                     sessions will not expire until it has caught up"
                 );
                 c.worker_paused(now);
             }

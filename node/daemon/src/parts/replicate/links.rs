@@ -33,8 +33,10 @@ impl LinkObserver for LinkHandler {
             tracing::error!(
                 senders = senders.len(),
                 workers,
-                "cannot replicate sessions to a peer: the number of replication streams does not match the \
-                 number of workers on this node"
+                "internal error: cannot replicate sessions to node {}, because the connection has {} \
+                 outgoing streams for {workers} workers; report this as a bug",
+                it.node,
+                senders.len()
             );
             return None;
         }
@@ -95,8 +97,8 @@ fn body(frame: &[u8], wanted: FrameKind) -> Result<&[u8], String> {
     match kind == wanted && length == body.len() {
         true => Ok(body),
         false => Err(format!(
-            "the peer sent a replication frame of the wrong type or length: expected type {wanted:?}, but \
-             the header gives type {kind:?} and {length} bytes"
+            "the peer sent a replication frame of the wrong type or length ({kind:?} frame, {length} \
+             bytes)"
         )),
     }
 }

@@ -52,7 +52,9 @@ pub(crate) async fn let_go_at_end(cluster: &Cluster) {
         && let Err(why) = cluster.propose(Command::LetPortsGo { node }, "cluster", END_MAX).await
     {
         tracing::warn!(
-            "cannot give a newly joined node its share of the NAT ports before this node stops: {why}"
+            error = %why,
+            "the cluster did not confirm the handover of NAT ports to a newly joined node; the daemon is \
+             stopping anyway"
         );
     }
 }
@@ -72,7 +74,11 @@ pub(super) async fn let_go(replication: &Replication, cluster: &Cluster) {
             sleep(LOOK).await;
         }
         if let Err(why) = cluster.propose(Command::LetPortsGo { node: me }, "cluster", PROPOSE_MAX).await {
-            tracing::warn!("cannot give a newly joined node its share of the NAT ports: {why}; retrying");
+            tracing::warn!(
+                error = %why,
+                "the cluster did not confirm the handover of NAT ports to a newly joined node; retrying \
+                 automatically"
+            );
         }
     }
 }

@@ -26,19 +26,19 @@ impl Replication {
         }
         let made = match timeout(ANSWER_MAX, self.intake.write()).await {
             Ok(_closed) => self.free_numbers(delivery).await,
-            Err(_) => Err("a worker is not accepting replication updates from peers".to_owned()),
+            Err(_) => Err("timed out waiting for a worker".to_owned()),
         };
         match made {
             Ok(()) => {
                 tracing::info!(
-                    "the internal table of names and timeouts from policies was low on space; removed the \
-                     entries that are no longer used"
+                    "freed space for the next policy by discarding unused names and timeouts of earlier \
+                     policies"
                 )
             }
             Err(why) => {
                 tracing::warn!(
-                    "the next policy change may fail: the internal table of names and timeouts from \
-                     policies is low on space, and Tidegate cannot clean it up ({why})"
+                    "the next policy may fail to load, because Tidegate could not free the space that \
+                     earlier policies use ({why}). Tidegate tries again at each policy change"
                 )
             }
         }

@@ -231,8 +231,8 @@ impl Keeper {
         match OwnedTable::load(rules).await {
             Ok(owned) => self.owned = Some(owned),
             Err(why) => tracing::warn!(
-                "cannot protect Tidegate's nftables table against changes by other programs: {why}. If \
-                 another program flushes the nftables ruleset, all services on this node are exposed for a \
+                "cannot protect Tidegate's nftables table against changes by other programs ({why}). If \
+                 another program flushes the ruleset, the policy's `services` stop being enforced for a \
                  few seconds, until Tidegate reloads the table"
             ),
         }
