@@ -94,8 +94,8 @@ impl Socket {
                 + 1,
             column: 1,
             message: format!(
-                "destination_nat `{}` cannot forward port {port}: {program} is listening on that port on \
-                 this host",
+                "destination_nat `{}` will not forward port {port} on this host: {program} is listening on \
+                 that port and receives the traffic instead",
                 nat.name
             ),
             suggestion: Some(

@@ -144,9 +144,9 @@ impl Node {
             Ok(in_force) => {
                 self.enforce(&in_force, false).await;
                 let why = format!(
-                    "policy revision {revision} was not confirmed in time and was rolled back. The rollback \
-                     did not change the policy file, so `tidegate policy reload` or a daemon restart may \
-                     activate the unconfirmed policy again"
+                    "policy revision {revision} was not confirmed in time and was rolled back, but the \
+                     policy file was not restored. Revert the file, or the next `tidegate policy reload` \
+                     or daemon restart may activate the unconfirmed policy again"
                 );
                 self.troubles.note(UNCONFIRMED, why);
             }

@@ -65,7 +65,11 @@ fn checked(name: &str, text: &str) -> Result<(Vec<Diagnostic>, PolicyFile), ApiE
         return Err(ApiError::usage(message).with(findings));
     };
     if file.shares_interfaces() {
-        let message = format!("{name}: {NOT_IN_A_CLUSTER}; nothing was changed");
+        let message = format!(
+            "{name}: {NOT_IN_A_CLUSTER}; nothing was changed\n  \
+             help: configure the address as a virtual address in a [[group]], then replace \"interface\" \
+             with \"group\" in the NAT settings"
+        );
         return Err(ApiError::usage(message).with(findings));
     }
     Ok((findings, file))
@@ -288,12 +292,15 @@ pub(super) async fn confirm(
 fn confirm_here(node: &Node, revision: Option<u32>) -> Answer<PolicyApplied> {
     let kept = node.trial.end(revision).and_then(|_| node.core.policy.current());
     let kept = kept.ok_or_else(|| {
-        ApiError::conflict(
-            "nothing to confirm: either no revision is awaiting confirmation, or you named a different \
-             revision\n  \
-             help: if your revision was already rolled back, `tidegate policy reload` loads the policy file \
-             again",
-        )
+        ApiError::conflict(match revision.zip(node.trial.note()) {
+            Some((named, pending)) => {
+                format!("cannot confirm revision {named}: a different revision is pending\n  {pending}")
+            }
+            None => "nothing to confirm: no revision is awaiting confirmation\n  \
+                     help: if your revision was already rolled back, `tidegate policy reload` loads the \
+                     policy file again"
+                .to_owned(),
+        })
     })?;
     node.core.delivery.confirm();
     Ok(PolicyApplied {

@@ -117,7 +117,8 @@ impl From<ReadError> for ApiError {
     fn from(e: ReadError) -> Self {
         match e {
             ReadError::NoQuorum(why) => ApiError::unreachable(format!(
-                "no quorum: {why}; nothing was changed, and forwarding continues with the last agreed policy"
+                "no quorum: {why}. The command changed nothing, and forwarding continues with the last \
+                 agreed policy"
             )),
             ReadError::Standing(standing) => ApiError::conflict(standing.to_string()),
         }

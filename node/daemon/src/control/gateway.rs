@@ -34,7 +34,7 @@ where
     let answer = member.ask(&node.core, question, request, WALK_MAX).await;
     let why = |why: NoMemberAnswer| {
         ApiError::unreachable(format!(
-            "the VPN gateway is active on node {}, but that node did not answer: {}",
+            "the request to the active VPN gateway on node {} failed: {}",
             member.name,
             why.why()
         ))
@@ -101,7 +101,13 @@ pub(super) async fn clear(
 pub(super) async fn clear_here(node: Arc<Node>, wanted: GatewayClear) -> Answer<GatewayCleared> {
     let cleared = node.gateway.clear(&wanted);
     let (federations, cause) = (cleared.federations, wanted.by.unwrap_or_default());
-    tracing::info!(federations, tunnels = cleared.tunnels, by = cause, "VPN sessions cleared by an operator");
+    tracing::info!(
+        federations,
+        tunnels = cleared.tunnels,
+        by = cause,
+        "an operator cleared VPN sessions (tunnel gateway sessions: {federations}, tunnels: {})",
+        cleared.tunnels
+    );
     // A peer has no federation: its tunnel is its session.
     let federations = if wanted.peer.is_some() { cleared.tunnels } else { federations };
     node.core.journal.note(Happening::GatewayCleared { federations, cause });

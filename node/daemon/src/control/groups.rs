@@ -169,7 +169,8 @@ fn why_not(
                 "{name} has priority 0 for group {id} in the policy, so it cannot become active"
             )),
             (_, trouble::UNABLE) => Some(format!(
-                "{name} cannot serve the virtual addresses of group {id}; run `tidegate status` on {name}"
+                "{name} cannot serve any virtual address of group {id} (the interfaces are unavailable, or \
+                 the node has these addresses as its own); run `tidegate status` on {name}"
             )),
             (_, trouble::DRAINED) => {
                 Some(format!("{name} is drained; run `tidegate node undrain` on {name} first"))
@@ -187,7 +188,10 @@ fn why_worse(group: &GroupShow, holder: &str, heir: &GroupNode) -> Option<String
     match (lacks.as_slice(), &heir.role) {
         (_, GroupRole::Unheard) => Some(format!("{name} is unreachable")),
         ([], _) if !heir.in_sync => Some(format!("{name} is not in sync")),
-        ([], GroupRole::Unfit) => Some(format!("{name} is not eligible to become active")),
+        ([], GroupRole::Unfit) => Some(format!(
+            "{name} is not eligible to become active (it has priority 0, is drained, or cannot serve the \
+             virtual addresses)"
+        )),
         ([], _) => None,
         (lacks, _) => Some(format!("{name} is not ready: {}", lacks_in_words(lacks))),
     }
@@ -263,7 +267,10 @@ async fn pass_on(node: &Node, to: u16, wish: GroupWish) -> Result<(), ApiError> 
     }
     let member = node.others().into_iter().find(|member| member.id == to);
     let Some(member) = member else {
-        return Err(ApiError::not_found(format!("node {to} is no longer a cluster member")));
+        return Err(ApiError::not_found(format!(
+            "the request was not sent, because the node with ID {to} is no longer a cluster member; see \
+             `tidegate cluster members`"
+        )));
     };
     match member.ask(&node.core, WishForGroup, &wish, SOON).await {
         Ok(()) => Ok(()),
@@ -307,7 +314,8 @@ pub(super) async fn reset(node: Arc<Node>, request: ResetRequest) -> Answer<Grou
         let mut shown = node.redundancy.shown();
         if !timeout(TAKE_MAX, shown.wait_for(is_reset)).await.is_ok_and(|reset| reset.is_ok()) {
             return Err(ApiError::degraded(format!(
-                "redundancy group {group} was not reset within {} s; see `tidegate group show {group}`",
+                "redundancy group {group} still has its manual override {} s after the reset request; \
+                 check `tidegate group show {group}`, and repeat the command if necessary",
                 TAKE_MAX.as_secs()
             )));
         }

@@ -21,13 +21,18 @@ pub(super) async fn accept(node: Arc<Node>, request: AcceptRequest) -> Answer<Ac
     };
     if let Some(name) = names.iter().find(|name| !is_one(name)) {
         return Err(ApiError::usage(format!(
-            "`{name}` is not a valid name for a configuration difference between nodes\n  \
-             help: use the name that `tidegate status` shows: `zone:PORT` (an interface's zone), `mtu:PORT` \
-             (an interface's MTU) or `way:ZONE` (the route to a zone)"
+            "`{name}` does not name a configuration difference\n  \
+             help: copy the name from `tidegate status`. The forms are `zone:PORT` (an interface's zone), \
+             `mtu:PORT` (an interface's MTU) and `way:ZONE` (the route to a zone); PORT is the name of a \
+             [[port]]"
         )));
     }
     if !names.is_empty() {
         node.accepted.change(&names, !again).map_err(|error| {
+            // The list is full, which has nothing to do with the directory.
+            if error.kind() == std::io::ErrorKind::Other {
+                return ApiError::conflict(error.to_string());
+            }
             let directory = node.core.config.cluster.directory.display();
             ApiError::conflict(format!(
                 "cannot save the list of accepted configuration differences in {directory} \

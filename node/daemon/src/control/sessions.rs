@@ -80,7 +80,10 @@ pub(super) fn only_here(node: &Node, query: &SessionQuery) -> Result<bool, ApiEr
 /// What a filter means for a verb that takes all that are meant, in no order.
 pub(super) fn meant(node: &Node, query: &SessionQuery, scope: ListScope) -> Result<SessionFilter, ApiError> {
     if scope == ListScope::Table && query.owner.is_some() && members::is_clustered(&node.core) {
-        return Err(ApiError::usage("`--owner` and `--local` can be combined only in `session list`"));
+        return Err(ApiError::usage(
+            "this command cannot combine `--owner` with `--local`; only `tidegate session list` can\n  \
+             help: omit `--local` to select the sessions that one node owns",
+        ));
     }
     let filter = query::unordered(query, &Vocabulary::of(node))?;
     Ok(SessionFilter { whose: whose(node, query, scope), ..filter })

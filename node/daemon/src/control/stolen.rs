@@ -135,10 +135,11 @@ pub(super) async fn remove(
         && let Some(other) = away.iter().find(|member| !expected.contains(&member.node_id))
     {
         return Err(ApiError::conflict(format!(
-            "member {} has also become unreachable since you started this command; nothing was changed\n  \
-             an unreachable member cannot receive the new cluster CA, so it would have to be removed too\n  \
-             help: wait until the member is reachable, or run the command again to accept its removal (it \
-             must then rejoin the cluster)",
+            "member {0} became unreachable after you started this command; nothing was changed\n  \
+             an unreachable member cannot receive the new cluster CA, and must be removed with the stolen \
+             member\n  \
+             help: wait until {0} is reachable, or run the command again to remove {0} as well ({0} must \
+             then rejoin the cluster)",
             other.node
         )));
     }
@@ -160,7 +161,8 @@ pub(super) async fn remove(
             cluster.change_ca(&by).await.map_err(|why| {
                 let FormerMember { node: name, node_id } = &removal.node;
                 ApiError::conflict(format!(
-                    "member {name} was removed, but replacing the cluster CA failed: {why}\n  \
+                    "member {name} (number {node_id}) was removed, but replacing the cluster CA failed \
+                     ({why})\n  \
                      anyone who has the stolen CA key can still issue member certificates\n  \
                      help: run `tidegate cluster remove --stolen {node_id}` again"
                 ))

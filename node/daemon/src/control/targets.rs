@@ -21,8 +21,8 @@ pub(super) fn targets(node: &Node, query: &SessionQuery) -> Result<Targets, ApiE
         let id = known.node(flag, text)?;
         if wanted.is_some_and(|other| other != id) {
             return Err(ApiError::usage(
-                "`--node` and `--owner` must not name different nodes: a node reports only the sessions that \
-                 it owns\n  \
+                "`--node` and `--owner` both select the node that owns the sessions, but they name \
+                 different nodes\n  \
                  help: use only one of the two options",
             ));
         }

@@ -43,8 +43,9 @@ impl Accepted {
         }
         if next.len() > ACCEPTED_MAX {
             return Err(std::io::Error::other(format!(
-                "`tidegate node accept` can record at most {ACCEPTED_MAX} differences between this node \
-                 and its peers"
+                "a node can accept at most {ACCEPTED_MAX} configuration differences; nothing was \
+                 changed\n  \
+                 help: withdraw an accepted difference with `tidegate node accept --again NAME`"
             )));
         }
         if let Some(directory) = self.file.parent() {

@@ -303,7 +303,8 @@ async fn retry(worker: u16, what: &'static str) {
     tracing::warn!(
         worker,
         what,
-        "a forwarding worker did not respond to a configuration or state update; retrying"
+        "forwarding worker {worker} did not acknowledge an update ({what}) and may still use the old \
+         settings; retrying"
     );
     tokio::time::sleep(RETRY_PAUSE).await;
 }

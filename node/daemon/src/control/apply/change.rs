@@ -25,8 +25,8 @@ fn revealed(in_force: Option<&str>, file: &str, text: Arc<str>) -> Result<Arc<st
         Ok(Cow::Owned(whole)) => Ok(whole.into()),
         Err(findings) => {
             let message = format!(
-                "{file}: cannot fill in {} of the \"hidden:\" placeholders: the active policy has no \
-                 matching password hash or key; nothing was changed\n  \
+                "{file} has \"hidden:\" placeholders that match no password hash or key in the active \
+                 policy ({} in total); nothing was changed\n  \
                  help: replace those placeholders with the real hashes or keys",
                 findings.len()
             );
@@ -67,12 +67,15 @@ pub(super) fn ends_trial(state: &ClusterState, file: &str, text: &str) -> Option
     let (pending, _): (&Revision, Lease) = state.policy.pending()?;
     let fallback: u32 = state.policy.fallback()?.number;
     let message: String = format!(
-        "revision {} is awaiting confirmation; applying this file replaces that revision and cancels the \
+        "revision {} is awaiting confirmation; this file replaces that revision permanently, with no \
          automatic rollback",
         pending.number
     );
-    let help: String =
-        format!("`tidegate policy diff {fallback} {}` shows the unconfirmed changes", pending.number);
+    let help: String = format!(
+        "the unconfirmed changes remain only if this file contains them; `tidegate policy diff {fallback} \
+         {}` shows the unconfirmed changes",
+        pending.number
+    );
     let warning: Diagnostic = Diagnostic {
         severity: Severity::Warning,
         ..Diagnostic::error_at(file, (1, 1), message).suggest(help)
@@ -114,7 +117,7 @@ fn outdated(state: &ClusterState, file: &str, origin: &Origin<'_>, now: &Revisio
          changed\n  \
          the active policy is revision {number}, applied by {} on {} at {}\n  \
          help: `tidegate {see}` shows the later changes; merge them into the file, or pass \
-         `--base {number}` to discard them",
+         `--base {number}` to apply the file as it is and lose those changes",
         now.by,
         name_of(state, now.via),
         rfc3339_ms(now.at_unix_ms)

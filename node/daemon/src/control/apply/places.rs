@@ -139,8 +139,8 @@ fn compare(
         }
         let Some(address) = address else { continue };
         for (node, ports) in known() {
-            let says = wrong_there(port, *address, ports);
-            found.extend(says.map(|says| warning(file, *place, format!("{node}: {says}"))));
+            let says = wrong_there(node, port, *address, ports);
+            found.extend(says.map(|says| warning(file, *place, says)));
         }
     }
     found.sort_by_key(|d| (d.line, d.column));
@@ -159,10 +159,11 @@ fn meant<'p>(port: &str, all: impl Iterator<Item = &'p str> + Clone) -> String {
 }
 
 /// What a node has against an address behind that port.
-fn wrong_there(port: &str, address: IpAddr, ports: &[(String, Vec<IpNet>)]) -> Option<String> {
+fn wrong_there(node: &str, port: &str, address: IpAddr, ports: &[(String, Vec<IpNet>)]) -> Option<String> {
     if let Some((own, _)) = ports.iter().find(|(_, nets)| nets.iter().any(|net| net.addr() == address)) {
         return Some(format!(
-            "{address} is the node's own address on interface `{own}`, so it cannot be a virtual address"
+            "node {node} cannot serve virtual address {address}, because that is its own address on \
+             interface `{own}`"
         ));
     }
     let (_, nets) = ports.iter().find(|(name, _)| name == port)?;
@@ -172,8 +173,13 @@ fn wrong_there(port: &str, address: IpAddr, ports: &[(String, Vec<IpNet>)]) -> O
         none if none.is_empty() => "the interface has no address".to_owned(),
         nets => nets.join(", "),
     };
-    (!is_there && !is_link_local)
-        .then(|| format!("{address} is not in any subnet of interface `{port}` ({})", there()))
+    (!is_there && !is_link_local).then(|| {
+        format!(
+            "virtual address {address} is not in any subnet of interface `{port}` on node {node} ({}); \
+             hosts may be unable to reach the virtual address",
+            there()
+        )
+    })
 }
 
 fn warning(file: &str, place: (u32, u32), message: String) -> Diagnostic {
@@ -247,9 +253,10 @@ mod tests {
         assert_eq!(
             said(POLICY, &nodes),
             [
-                "p:4:11: warning: a: 10.0.1.1 is the node's own address on interface `outside`, so it cannot \
-                 be a virtual address",
-                "p:5:10: warning: b: 10.0.2.1 is not in any subnet of interface `inside` (10.0.3.2/24)"
+                "p:4:11: warning: node a cannot serve virtual address 10.0.1.1, because that is its own \
+                 address on interface `outside`",
+                "p:5:10: warning: virtual address 10.0.2.1 is not in any subnet of interface `inside` on \
+                 node b (10.0.3.2/24); hosts may be unable to reach the virtual address"
             ]
         );
         let link_local = POLICY.replace("10.0.2.1", "fe80::1");

@@ -202,7 +202,9 @@ pub(super) async fn whole(node: &Arc<Node>) -> Result<(), String> {
 
 /// Applies the policy in force with a comment more, then the one before again.
 async fn policy(node: &Arc<Node>, author: &Author, traces: &mut Traces) -> Result<String, String> {
-    let cluster = node.core.membership.cluster().ok_or("this node is no longer a member of a cluster")?;
+    let cluster = node.core.membership.cluster().ok_or_else(|| {
+        format!("the drill's coordinator, node {}, is no longer a cluster member", node.name())
+    })?;
     let state = cluster.read(AGREE_MAX).await.map_err(|e| e.to_string())?;
     if let Some((pending, _)) = state.policy.pending() {
         return Err(format!(
@@ -246,7 +248,9 @@ fn agreed(outcome: Result<Outcome, impl std::fmt::Display>) -> Result<u32, Strin
 /// Restores the policy from before the drill, unless an operator has replaced the drill's revision in the meantime.
 pub(super) async fn roll_back(node: &Arc<Node>, author: &Author, traces: &mut Traces) -> Result<(), String> {
     let Some(to) = traces.policy_before else { return Ok(()) };
-    let cluster = node.core.membership.cluster().ok_or("this node is no longer a member of a cluster")?;
+    let cluster = node.core.membership.cluster().ok_or_else(|| {
+        format!("the drill's coordinator, node {}, is no longer a cluster member", node.name())
+    })?;
     let state = cluster.read(AGREE_MAX).await.map_err(|e| e.to_string())?;
     let base = state.policy.in_force().map_or(0, |revision| revision.number);
     let text: Option<&str> = state.policy.in_force().and_then(|revision| revision.text.as_deref());

@@ -174,7 +174,7 @@ async fn run(
                 }
             }
             Err(why) => {
-                note(running, clock, "note", at, why.clone());
+                note(running, clock, "note", at, format!("the drill ends early: {why}"));
                 return Some(why);
             }
         }
@@ -194,8 +194,12 @@ async fn restore(
     act::end_faults(node, &hurt).await;
     let moved = act::move_back(node, author, traces).await;
     let rolled = act::roll_back(node, author, traces).await;
-    for why in [moved, rolled].into_iter().filter_map(Result::err) {
-        note(running, clock, "restore", None, format!("cannot undo all of the drill's changes: {why}"));
+    let moved = moved
+        .map_err(|why| format!("cannot restore the redundancy groups (see `tidegate group list`): {why}"));
+    let rolled = rolled
+        .map_err(|why| format!("cannot roll back the test policy (see `tidegate policy history`): {why}"));
+    for text in [moved, rolled].into_iter().filter_map(Result::err) {
+        note(running, clock, "restore", None, text);
     }
 }
 

@@ -114,8 +114,8 @@ pub(super) async fn run_for_member(node: Arc<Node>, request: DrillRequest) -> An
     let plan = ready(&node, &request).await?;
     if plan.shown.conductor != node.name() {
         let message = format!(
-            "the drill did not start because a different member ({}) must now coordinate it; run the command \
-             again",
+            "the drill did not start, because its coordinator changed to node {} during planning; repeat \
+             the command on the same node",
             plan.shown.conductor
         );
         return Err(ApiError::conflict(message));
@@ -127,8 +127,8 @@ async fn begin(node: &Arc<Node>, plan: ReadyDrill, request: DrillRequest) -> Res
     let probe = match &request.probe {
         Some(url) => Some(AnsweringProbe::open(url).await.map_err(|why| {
             ApiError::usage(format!(
-                "--probe {url}: {why}\n  help: run `tidegate probe client --report ADDRESS:PORT` with an \
-                 address that {} can reach",
+                "the drill did not start, because `--probe {url}` failed: {why}\n  \
+                 help: run `tidegate probe client --report ADDRESS:PORT` with an address that {} can reach",
                 node.name()
             ))
         })?),
@@ -200,8 +200,13 @@ where
     Q: AskedBy<Members> + Question<Answer: DeserializeOwned>,
 {
     let member = node.all_others().into_iter().find(|member| member.name == name);
-    let member =
-        member.ok_or_else(|| ApiError::not_found(format!("this node has no cluster peer named {name}")))?;
+    let member = member.ok_or_else(|| {
+        ApiError::not_found(format!(
+            "the drill's coordinator, node {name}, is not a cluster peer of node {}; see `tidegate cluster \
+             members`",
+            node.name()
+        ))
+    })?;
     member.ask(&node.core, question, request, within).await.map_err(|e| match e {
         NoMemberAnswer::NotFound => ApiError::not_found(format!("drill not found on {}", member.name)),
         NoMemberAnswer::Silent(why) => {

@@ -77,7 +77,7 @@ async fn get(authority: &str, since_ms: Option<u64>) -> Result<ProbeReport, Stri
             return Err(format!("the probe returned HTTP status {status}"));
         }
         serde_json::from_slice(&body.to_bytes())
-            .map_err(|e| format!("the response is not a probe report: {e}"))
+            .map_err(|e| format!("the response is not a probe report (JSON error: {e})"))
     };
     let late = || Err(format!("no response within {} s", ANSWER_MAX.as_secs()));
     tokio::time::timeout(ANSWER_MAX, exchange).await.unwrap_or_else(|_| late())

@@ -107,7 +107,14 @@ fn whereabouts(node: &Node, host: Addr) -> Vec<ExplainStep> {
     let by = if next_hop == host { String::new() } else { format!(", next hop {next_hop}") };
     let zone = match egress.map_or(routes.zone_of(info, host), |egress| egress.zone) {
         Some(zone) => step("zone", node.core.policy.names().zone_name(zone).to_owned(), false),
-        None => step("zone", format!("interface {} is not in any zone of the policy", info.name), true),
+        None => {
+            let says = format!(
+                "this address is behind interface {}, which is not in any zone of the policy, so its \
+                 traffic is not forwarded",
+                info.name
+            );
+            step("zone", says, true)
+        }
     };
     let neighbour = match egress {
         Some(egress) => format!("{next_hop} is at {}", egress.dst_mac),

@@ -125,7 +125,7 @@ impl Way<'_> {
         }
         let Hop { port, next_hop, zone, mac } = self.leads_to(&real, input, steps)?;
         let Some(to) = zone.and_then(|zone| self.zone(zone)) else {
-            let says = format!("interface {} is not in any zone of the policy", port.name);
+            let says = format!("egress interface {} is not in any zone, so the packet is dropped", port.name);
             return Err(steps.drop("zones", says, DropReason::NoZone));
         };
         steps.add("zones", format!("{} -> {}", self.names_zone(from), self.names_zone(to)));
@@ -193,12 +193,18 @@ impl Way<'_> {
                 steps.add("comes_in", format!("interface {}, zone {zone}", port.name))
             }
             (Some(port), None) => {
-                steps.add("comes_in", format!("interface {} is not in any zone of the policy", port.name));
+                steps.add(
+                    "comes_in",
+                    format!(
+                        "interface {} is not in any zone, so no `services` list restricts access",
+                        port.name
+                    ),
+                );
             }
             (None, _) => steps.add(
                 "comes_in",
-                "the ingress interface is not configured as a [[port]], so it has no zone and no `services` \
-                 list restricts it",
+                "`services` lists do not restrict this packet, because it arrives on an interface that is \
+                 not a [[port]]",
             ),
         }
         steps.add("route", format!("{} is a local address of this node", tuple.dst));
@@ -292,10 +298,9 @@ impl Way<'_> {
 
     fn nothing_leads_back(tuple: &Tuple, reason: DropReason, steps: &mut Steps) -> Stopped {
         let says = format!(
-            "there is no usable route back to the source {} ({}), so the ingress interface is unknown; \
-             specify it with `--interface`",
-            tuple.src,
-            reason.name()
+            "the trace cannot determine the ingress interface without a usable route back to the source \
+             {}; specify the interface with `--interface`",
+            tuple.src
         );
         steps.drop("comes_in", says, reason)
     }
@@ -315,7 +320,7 @@ impl Way<'_> {
         let Some(info) = self.routes.port(port) else {
             return Err(steps.drop(
                 "comes_in",
-                "Tidegate has not attached to the ingress interface yet",
+                "Tidegate has not attached to the ingress interface yet, so it cannot forward the packet",
                 DropReason::PortDown,
             ));
         };
@@ -332,7 +337,10 @@ impl Way<'_> {
                 Ok((port, zone))
             }
             None => {
-                let says = format!("interface {} is not in any zone of the policy", info.name);
+                let says = format!(
+                    "interface {} is not in any zone of the policy, so the packet is dropped",
+                    info.name
+                );
                 Err(steps.drop("comes_in", says, DropReason::NoZone))
             }
         }
@@ -416,7 +424,7 @@ impl Way<'_> {
             _ => String::new(),
         };
         let back = if port == input && port != TUNNEL_PORT {
-            "; HAIRPIN: THE PACKET LEAVES BY ITS INGRESS INTERFACE"
+            "; the packet leaves by its ingress interface (hairpin routing, which is supported)"
         } else {
             ""
         };

@@ -52,11 +52,8 @@ impl Ageing {
     /// Why a member's table is not known.
     fn silence(&self, member: u16) -> String {
         let is_alive = self.replication.view().is_some_and(|v| v.alive().iter().any(|b| b.node == member));
-        let why = if is_alive {
-            "the node is up, but its heartbeats do not reach the local node"
-        } else {
-            "the node is down"
-        };
+        let why =
+            if is_alive { "no heartbeats arrive from it, although it is up" } else { "the node is down" };
         why.to_owned()
     }
 }

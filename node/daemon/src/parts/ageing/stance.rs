@@ -187,16 +187,22 @@ async fn propose(core: Arc<NodeCore>, change: EpochChange) {
     let Some(cluster) = core.membership.cluster() else { return };
     let EpochChange { epoch, on, cause } = change;
     let command = Command::SetAgeing { epoch, on, reason: cause };
+    let action = if on { "start" } else { "stop" };
     match cluster.propose(command, "the cluster", PROPOSE_MAX).await {
         // Refused: another node was first. Its word has come by now, or comes.
         Ok(Outcome::Done | Outcome::Refused(_)) => {}
         Ok(other) => {
-            tracing::debug!(?other, "unexpected reply to a request to start or stop aggressive ageing")
+            tracing::debug!(
+                ?other,
+                "internal error: the request to {action} aggressive ageing got an unexpected reply, which \
+                 is ignored"
+            )
         }
         Err(error) => {
             tracing::warn!(
                 epoch,
-                "cannot commit the decision to start or stop aggressive ageing to the cluster: {error}"
+                "cannot {action} aggressive ageing for the whole cluster ({error}). Without a quorum, each \
+                 node decides for itself (ageing decision {epoch})"
             )
         }
     }

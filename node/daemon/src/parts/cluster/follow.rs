@@ -141,8 +141,8 @@ impl<'a> ClusterFollower<'a> {
         let Ok(number) = u16::try_from(self.cluster.id().0) else {
             tracing::error!(
                 node = self.cluster.id().0,
-                "this node's ID in the cluster is above 65535, too large to be part of a firewall session \
-                 ID; session IDs will use the node ID from the configuration file instead"
+                "the cluster assigned this node an ID above 65535, too large for firewall session IDs; \
+                 sessions are numbered with the node ID from the configuration file instead"
             );
             return tasks;
         };
@@ -210,8 +210,9 @@ impl<'a> ClusterFollower<'a> {
             tracing::warn!(
                 revision = wanted.revision,
                 from,
-                "the latest policy revision was not confirmed in time; rolled back to the last confirmed \
-                 revision"
+                "policy revision {from} was not confirmed in time; rolled back to revision {} (the last \
+                 confirmed one)",
+                wanted.revision
             );
         }
         self.underway = Some(Underway { serial, key: Some((wanted.revision, wanted.sha256)), coming });
@@ -219,7 +220,9 @@ impl<'a> ClusterFollower<'a> {
 
     /// A policy that was checked where it was applied does not compile here: another build, most likely.
     fn refuse(&mut self, coming: Coming, revision: u32, error: &str) {
-        let message = format!("policy revision {revision} cannot be enforced on this node: {error}");
+        let message = format!(
+            "policy revision {revision} cannot be enforced on this node, so its policy is unchanged: {error}"
+        );
         tracing::error!("{message}");
         self.core.journal.note(coming.refused(error));
         self.core.membership.see(|view| view.error = Some(message));

@@ -26,8 +26,8 @@ pub(crate) struct Forming {
 }
 
 /// Why a cluster takes no such policy.
-pub(crate) const NOT_IN_A_CLUSTER: &str = "the policy uses an interface address for NAT, but a cluster does \
-    not allow that, because an interface address cannot fail over";
+pub(crate) const NOT_IN_A_CLUSTER: &str = "the policy uses an interface's own address for NAT, but that \
+    address cannot fail over in a cluster";
 
 /// Why the node did not become a member, or its cluster was not recovered.
 #[derive(Debug, thiserror::Error)]
@@ -82,8 +82,8 @@ pub(crate) enum FormError {
     Open(#[from] MemberOpenError),
     /// Changes can still be agreed on.
     #[error(
-        "the cluster still has a quorum, so recovery is not needed and was refused. It would remove all \
-         other members ({0})\n  \
+        "recovery was refused, because the cluster still has a quorum. Recovery would remove all other \
+         members ({0})\n  \
          help: remove individual members with `tidegate cluster remove`; use recovery only when the other \
          members are permanently lost"
     )]

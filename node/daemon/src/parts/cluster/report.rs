@@ -106,15 +106,15 @@ fn no_leader(health: &Health, state: &ClusterState, found: usize) -> String {
             status` on all voters to see which cannot reach each other"
             .to_owned(),
         false => format!(
-            "Outbound connections work, but there is no inbound connection from {} yet. If this persists, \
-             run `tidegate cluster status` on {0}",
+            "Outbound cluster connections work, but there is no inbound connection from {} yet. If this \
+             persists, run `tidegate cluster status` on {0}",
             silent.join(" and ")
         ),
     };
     let voters = state.voters().len();
     format!(
-        "no quorum: this node reaches {found} of {voters} voters, but has no contact with a Raft leader. \
-         {cause}"
+        "no quorum: enough voters are reachable ({found} of {voters}), but this node has no contact with a \
+         Raft leader. {cause}"
     )
 }
 
@@ -267,8 +267,8 @@ fn behind(s: &ClusterStatus) -> impl Iterator<Item = String> {
         let is_behind = (enforced, member.enforced_sha256.as_ref()) != (agreed, Some(sha256));
         is_behind.then(|| match enforced > agreed {
             true => format!(
-                "this member may have an outdated policy: its latest revision is {agreed}, but node {} \
-                 already enforces revision {enforced}",
+                "this node is at policy revision {agreed}, but node {} already enforces the newer revision \
+                 {enforced}",
                 member.node
             ),
             false if enforced == agreed => {
@@ -299,8 +299,8 @@ pub(crate) fn not_enforced(s: &ClusterStatus) -> Option<String> {
                 .to_owned(),
         ),
         (None, _) => Some(
-            "this node has no policy and denies all traffic. The node was removed or fenced, or its Raft \
-             store failed; see `tidegate cluster status`"
+            "this node has no policy and denies all traffic, because it is no longer a working cluster \
+             member; `tidegate cluster status` shows why"
                 .to_owned(),
         ),
         (Some(agreed), _)
