@@ -58,7 +58,7 @@ pub struct Route {
 
 /// A capsule that breaks its format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("malformed capsule of type {kind:#x}: {why}")]
+#[error("received an invalid tunnel control message (capsule type {kind:#x}): {why}")]
 pub struct BadCapsule {
     /// Its type.
     pub kind: u64,

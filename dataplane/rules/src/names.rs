@@ -97,9 +97,10 @@ impl<T: Ord + Clone> Numbered<T> {
 /// More names of one kind than a process can number.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
-    "cannot load the policy: the internal table of policy names and timeouts is full. Entries from earlier \
-     policies stay in the table while firewall sessions still use them\n  help: end the old sessions with \
-     `tidegate session clear`, or first apply a policy with fewer names and timeouts"
+    "the internal table of policy names and timeouts is full, so the new policy was not loaded. Firewall \
+     sessions from earlier policies keep their entries in that table until they end\n  help: close \
+     long-running sessions with `tidegate session clear`, or first apply a policy with fewer names and \
+     timeouts"
 )]
 pub struct NamesFull;
 

@@ -44,7 +44,7 @@ pub enum TableError {
     #[error("invalid session table capacity {0}: must be between 1 and {CAPACITY_MAX}")]
     Capacity(u32),
     /// The kernel did not grant the memory.
-    #[error("cannot allocate {bytes} bytes for the session table ({source}): lower `table.capacity`")]
+    #[error("the request for {bytes} bytes failed with \"{source}\"; lower `table.capacity`")]
     Memory {
         /// Size of the array that was asked for.
         bytes: usize,

@@ -42,8 +42,7 @@ impl Cutter {
     pub(crate) fn new(device: &CandidatePort) -> Result<(Cutter, Map), PortError> {
         let cannot = |source| PortError::Kernel {
             what: format!(
-                "cannot set up GSO segmentation on {}, so GRO and TSO packets that exceed the MTU will be \
-                 dropped",
+                "cannot set up the veth pair that Tidegate uses to segment packets from {}",
                 device.name
             ),
             source,
@@ -64,9 +63,7 @@ impl Cutter {
         }
         let made = || {
             if !ethtool::send_vlan_tags(sends) {
-                return Err(cannot(io::Error::other(
-                    "Tidegate's helper veth pair cannot be configured to keep VLAN tags",
-                )));
+                return Err(cannot(io::Error::other("the veth pair cannot be configured to keep VLAN tags")));
             }
             let to = CandidatePort::find(&PortSelector::Name(sends.clone()))?.ifindex;
             let loaded = load(device, to).map_err(|error| cannot(io::Error::other(error)))?;

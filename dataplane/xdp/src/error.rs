@@ -16,7 +16,10 @@ pub enum PortError {
         selector: String,
     },
     /// More than one does.
-    #[error("there is more than one interface {selector} ({names}); select one of them by name")]
+    #[error(
+        "there is more than one interface {selector} ({names}); set `interface` in the `[[port]]` entry to \
+         one of these names"
+    )]
     Ambiguous {
         /// Prefix as configured.
         selector: String,
@@ -46,8 +49,8 @@ pub enum PortError {
     },
     /// More addresses than the XDP program has places for.
     #[error(
-        "this node has {count} {kind} addresses of one family (IPv4 or IPv6), but the XDP program supports \
-         at most {most}"
+        "too many {kind} addresses: the XDP program supports {most} IPv4 and {most} IPv6 addresses, but one \
+         of the two families has {count}; remove the excess addresses"
     )]
     Addresses {
         /// How many.
@@ -167,10 +170,13 @@ pub enum PortError {
         source: io::Error,
     },
     /// The port is not open.
-    #[error("Tidegate is not attached to the interface")]
+    #[error("a routine check found that the interface had already been detached")]
     Closed,
     /// The port is open already.
-    #[error("Tidegate is already attached to interface {name}")]
+    #[error(
+        "Tidegate already uses interface {name} for a `[[port]]` entry; check that no two entries in \
+         node.toml select that interface"
+    )]
     AlreadyOpen {
         /// Interface.
         name: String,
@@ -188,7 +194,10 @@ pub enum PortError {
         vlan: String,
     },
     /// The workers have stopped.
-    #[error("the worker threads that forward packets have stopped")]
+    #[error(
+        "a worker thread that forwards packets has stopped or is not responding; if this persists, restart \
+         the daemon"
+    )]
     Stopped,
 }
 
@@ -221,13 +230,18 @@ pub enum WorkerError {
     #[error("cannot start {0} workers: the number of workers must be between 1 and 64")]
     Workers(u16),
     /// A command found its queue full.
-    #[error("worker thread {0} is overloaded: its queue of control requests is full")]
+    #[error("worker thread {0} is overloaded and did not accept the request")]
     Busy(u16),
     /// A command found its worker stopped.
     #[error("worker {0} has stopped")]
     Stopped(u16),
     /// Frames were lost: a bug, and the numbers that show it.
-    #[error("internal error: packet buffers are unaccounted for: {0:?}")]
+    #[error(
+        "internal error: packet buffers are unaccounted for (found {found} of {total}); restart the daemon \
+         to recover them",
+        found = .0.found,
+        total = .0.total
+    )]
     Audit(crate::stats::FrameAudit),
 }
 
@@ -244,7 +258,10 @@ fn frames_advice(mtu: u32, frame_bytes: u32, fits: u32) -> String {
 /// In Linux 6.1, virtio_net applies its MTU limit for XDP also when a program is removed.
 fn detach_advice(name: &str, mtu: u32, error: &io::Error) -> String {
     if error.kind() == io::ErrorKind::InvalidInput && mtu > 1500 {
-        return format!("\nLower the MTU first: `ip link set dev {name} mtu 1500`");
+        return format!(
+            "\nSome drivers cannot remove an XDP program while the MTU is above 1500. Lower the MTU first \
+             with `ip link set dev {name} mtu 1500`, then try again"
+        );
     }
     capability_advice(is_permission(error)).to_owned()
 }

@@ -49,8 +49,9 @@ impl LaneLosses {
             tracing::error!(
                 port = port.0,
                 %error,
-                "cannot monitor XDP fast path transmit failures on this interface, so its counters may \
-                 miss some dropped packets"
+                reason = std::error::Error::source(&error).map(tracing::field::display),
+                "cannot monitor XDP fast path transmit failures on the interface with ifindex {device}, so \
+                 its counters may miss some dropped packets"
             );
         }
     }

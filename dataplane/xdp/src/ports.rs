@@ -203,9 +203,12 @@ impl<P: Pipeline> OpenPorts<P> {
         let moving = self.workers.frames_moving.lock().unwrap_or_else(PoisonError::into_inner);
         let audit = self.workers.audit_now()?;
         drop(moving);
-        assert_eq!(
-            audit.duplicates, 0,
-            "internal error: the same packet buffer is in use in two places: {audit:?}"
+        assert!(
+            audit.duplicates == 0,
+            "internal error: {} of {} packet buffers are in use in two places, which can corrupt packets; \
+             restart the daemon",
+            audit.duplicates,
+            audit.total
         );
         if audit.is_whole() { Ok(true) } else { Err(WorkerError::Audit(audit)) }
     }

@@ -60,13 +60,16 @@ pub enum NoEntry {
     #[error("the user's authentication group is no longer in the policy")]
     NoGroup,
     /// So has what the client has logged in by.
-    #[error("the active policy no longer accepts these credentials")]
+    #[error("the policy changed during the login, and no longer accepts these credentials")]
     Withdrawn,
     /// The pools of the group are empty.
     #[error("the authentication group's address pool is exhausted")]
     NoAddress,
     /// [`FEDERATIONS_MAX`] or [`APPS_MAX`].
-    #[error("the gateway's limit on logins, or on apps per login, has been reached")]
+    #[error(
+        "a fixed limit has been reached (either {FEDERATIONS_MAX} logins on the gateway, or {APPS_MAX} apps \
+         sharing one login)"
+    )]
     Full,
 }
 

@@ -153,7 +153,7 @@ pub fn cause_text(cause: &str) -> &str {
         // A daemon that is shutting down hands over its groups in the same way as a drained node.
         "drained" => "drained or stopped",
         "unable" => "node could not stay active",
-        "returned" => "failover target did not take over",
+        "returned" => "handover failed, group taken back",
         "reset" => "manual override cleared",
         "paused" => "daemon stalled",
         "unheard" => "too few members reachable",

@@ -203,13 +203,10 @@ impl fmt::Display for Lack {
                 )
             }
             Lack::OtherZone { port, zone, elsewhere } => {
-                write!(
-                    f,
-                    "zone mismatch: port {port} is in zone {zone}, but in zone {elsewhere} on another node"
-                )
+                write!(f, "port {port} is in zone {zone}, but another node has that port in zone {elsewhere}")
             }
             Lack::ShorterPackets { port, mtu, elsewhere } => {
-                write!(f, "MTU mismatch: port {port} has MTU {mtu}, but MTU {elsewhere} on another node")
+                write!(f, "port {port} has MTU {mtu}, but another node has MTU {elsewhere} on that port")
             }
             Lack::OwnAddress { address } => write!(
                 f,
@@ -230,11 +227,14 @@ impl fmt::Display for Lack {
             Lack::NoWay { zone, sessions, host } => {
                 write!(
                     f,
-                    "a route via zone {zone} is missing: the node cannot reach some hosts, such as {host}. \
-                     A failover to the node would break {sessions} of the replicated firewall sessions"
+                    "routes via zone {zone} are missing for some hosts, such as {host}. A takeover would \
+                     break {sessions} of the replicated firewall sessions"
                 )
             }
-            Lack::NoNatPorts => f.write_str("no NAT port blocks have been allocated to the node yet"),
+            Lack::NoNatPorts => f.write_str(
+                "the node has no source ports for new NAT connections yet (the cluster normally allocates \
+                 them within a minute)",
+            ),
             Lack::NoGateway => f.write_str(
                 "the VPN gateway is not running (`tidegate status` on the affected node shows why)",
             ),
@@ -243,7 +243,8 @@ impl fmt::Display for Lack {
             }
             Lack::OldPolicy => f.write_str("the cluster's current policy is not active on the node"),
             Lack::NoStore => f.write_str(
-                "the Raft store in `cluster.directory` has failed, so the node receives no policy updates",
+                "the Raft store in `cluster.directory` has failed, so the node receives no policy updates. \
+                 Check whether the disk is full or faulty, then restart the daemon",
             ),
             Lack::FailedLately => f.write_str(
                 "a monitor failed recently and has recovered, but the hold-down time (`hold_s`) has not \
@@ -252,7 +253,10 @@ impl fmt::Display for Lack {
             Lack::Monitors { count: 1 } => f.write_str("a monitor is failing"),
             Lack::Monitors { count } => write!(f, "{count} monitors are failing"),
             Lack::Drained => f.write_str("the node is drained"),
-            Lack::Unable => f.write_str("the node cannot serve any of the group's virtual addresses"),
+            Lack::Unable => f.write_str(
+                "the node cannot serve any of the group's virtual addresses, because each address either \
+                 has no `[[port]]` or is also assigned to a local interface",
+            ),
             Lack::Other => f.write_str(
                 "the node reports a problem that this release does not recognise \
                  (run `tidegate status` on that node)",

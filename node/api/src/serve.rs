@@ -76,7 +76,7 @@ pub async fn serve(listener: Listener, router: Router, mut stop: watch::Receiver
     }
     let drain = async { while connections.join_next().await.is_some() {} };
     if tokio::time::timeout(DRAIN_MAX, drain).await.is_err() {
-        tracing::debug!("requests were still running at shutdown");
+        tracing::debug!("aborting the API requests that did not finish in time for the shutdown");
     }
 }
 

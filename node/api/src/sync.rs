@@ -109,7 +109,10 @@ impl SyncStatus {
                     "this node was partitioned from the other nodes, and may have missed \
                      their session updates"
                 }
-                _ => "this node is waiting for other cluster members to become reachable",
+                _ => {
+                    "this node is waiting for other cluster members to become reachable (`tidegate cluster \
+                     members` shows which are not connected)"
+                }
             };
             format!("not in sync: {why}")
         } else {

@@ -104,7 +104,11 @@ fn new_peer(
     wanted: &AddPeerArgs,
     [private, preshared]: [SecretKey; 2],
 ) -> Result<(NewPeer, String), VerbFailure> {
-    let file = checked(policy, "this release of the `tidegate` command cannot parse the active policy")?;
+    let file = checked(
+        policy,
+        "no peer was added. Check that this `tidegate` command is the same release as the daemon, because \
+         the command cannot parse the active policy",
+    )?;
     let settings = file.wireguard.as_deref().ok_or_else(|| {
         VerbFailure::usage(
             "the policy has no [wireguard] section\n  help: see docs/operating/wireguard.md for the setup",
@@ -131,7 +135,7 @@ fn new_peer(
         wanted.zone.as_deref().map_or(String::new(), |zone| format!("zone = {}\n", quoted(zone))),
     );
     let text = format!("{policy}{}{table}", if policy.ends_with('\n') { "" } else { "\n" });
-    checked(&text, "cannot add this peer to the policy; nothing was changed")?;
+    checked(&text, "the peer was not added, because it would make the policy invalid")?;
     let everything = ["0.0.0.0/0", "::/0"].map(str::to_owned).to_vec();
     let routes = [&wanted.route, &settings.routes].into_iter().find(|routes| !routes.is_empty());
     // A site's router keeps its own resolver.

@@ -105,9 +105,11 @@ pub(super) fn say_who_is_late(a: &PolicyApplied) -> Exit {
     for n in a.nodes.iter().filter(|n| !n.enforced) {
         let why = n.problem.as_deref().unwrap_or("no answer");
         match n.connected {
-            true => {
-                eprintln!("tidegate: node {} is not enforcing revision {} yet: {why}", n.node, a.revision)
-            }
+            true => eprintln!(
+                "tidegate: revision {} is committed, but node {} has not confirmed that it enforces that \
+                 revision ({why})",
+                a.revision, n.node
+            ),
             false => eprintln!(
                 "tidegate: node {} is not connected to the cluster ({why}). It will load revision {} when \
                  it reconnects. If it is still running, it enforces its previous policy until then",

@@ -53,9 +53,12 @@ Example:
     /// that count as problems.
     ///
     /// If you give no arguments, the command lists the differences and shows which of them are accepted.
-    #[command(
-        after_help = "Examples:\n  tidegate node accept way:wan\n  tidegate node accept --again way:wan"
-    )]
+    #[command(after_help = "\
+Examples:
+  # Accept that the nodes have different routes into zone wan.
+  tidegate node accept way:wan
+  # Treat that difference as a problem again.
+  tidegate node accept --again way:wan")]
     Accept {
         /// Differences to accept: way:ZONE (the route to a zone), zone:PORT (an interface's zone) or mtu:PORT
         /// (an interface's MTU). PORT is the name of a `[[port]]`.

@@ -67,7 +67,11 @@ impl<P: Pipeline> OpenPorts<P> {
             };
             if let Some(Reopen { cause, generic }) = reopen {
                 self.renew(&mut table, index, generic)?;
-                care.mended = Some(format!("reattached to interface {} because {cause}", now.name));
+                care.mended = Some(format!(
+                    "reattached to interface {} because {cause}. Its traffic may have been interrupted \
+                     briefly",
+                    now.name
+                ));
             } else if care.trouble.is_none() {
                 care.mended = self.check_program_runs(&mut table, &now).or(care.mended);
                 care.trouble = table.devices.get(&index).and_then(describe_symptom);
@@ -119,8 +123,8 @@ impl<P: Pipeline> OpenPorts<P> {
         match replaced {
             Ok(()) => is_bypassed.then(|| {
                 format!(
-                    "frames were bypassing the XDP program on {}; Tidegate reattached the program to fix \
-                     this",
+                    "frames were bypassing the XDP program on {}, so the kernel received them and dropped \
+                     any transit traffic among them. Tidegate has reattached the program",
                     now.name
                 )
             }),
@@ -191,8 +195,7 @@ impl<P: Pipeline> OpenPorts<P> {
             ));
         }
         if device.health.has_surplus_buffers() {
-            let cause: String =
-                "its idle queues were holding packet buffers that other interfaces needed".to_owned();
+            let cause: String = "other interfaces needed the packet buffers of its idle queues".to_owned();
             return Some(Reopen { cause, generic: generic.cloned() });
         }
         if let Some(reason) = generic {
@@ -205,8 +208,11 @@ impl<P: Pipeline> OpenPorts<P> {
             // The GSO segmenter depends on the MAC address.
             let is_intact: bool =
                 now.mac == before.mac && device.cutter.as_ref().is_none_or(Cutter::is_sound);
-            let cause: &str = "its MAC address changed, or Tidegate's helper veth pair for GSO segmentation \
-                was deleted";
+            let cause: &str = if now.mac == before.mac {
+                "the veth pair that Tidegate uses to segment its GSO packets was deleted"
+            } else {
+                "its MAC address changed"
+            };
             return (!is_intact).then(|| Reopen { cause: cause.to_owned(), generic: generic.cloned() });
         }
         if device.program.stats().drop_other_device > 0 {

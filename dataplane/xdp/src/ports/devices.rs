@@ -68,9 +68,8 @@ impl PortTable {
                 || self.recovery.entry(info.ifindex).or_default().native_retries.try_acquire(Instant::now());
             (!is_allowed).then(|| {
                 GenericReason::temporary(
-                    "Tidegate has reached its retry limit for native XDP. To retry, restart the daemon. \
-                     Tidegate also retries when the MTU or an offload feature changes after a minute \
-                     without changes",
+                    "repeated attempts to switch to native XDP failed, and Tidegate has reached its retry \
+                     limit for native XDP. To try again, restart the daemon",
                 )
             })
         })
@@ -197,7 +196,8 @@ impl<P: Pipeline> OpenPorts<P> {
             tracing::warn!(
                 device = info.name,
                 %error,
-                "Tidegate will not be able to detect frames that bypass the XDP program"
+                "cannot start the check that the driver runs the XDP program. Filtering is unaffected, but \
+                 Tidegate will not notice if a driver fault lets frames bypass the program"
             );
         }
         let device: Device = Device {
@@ -218,8 +218,8 @@ impl<P: Pipeline> OpenPorts<P> {
                 tracing::error!(
                     device = info.name,
                     %error,
-                    "GSO segmentation is unavailable, so TCP traffic from senders on this machine may be \
-                     slow"
+                    "cannot set up GSO segmentation for an interface in generic XDP mode. Packets that \
+                     exceed the MTU because of GRO or TSO are dropped, which can make TCP very slow"
                 );
             }
         }
@@ -234,7 +234,8 @@ impl<P: Pipeline> OpenPorts<P> {
         if table.devices.get(&end).is_none_or(|end| end.program.mode() != XdpMode::Driver) {
             self.take_down(table, end).map_err(|_| PortError::Stopped)?;
             let source = std::io::Error::other("the veth driver does not accept a native XDP program");
-            return Err(PortError::Kernel { what: "cannot set up GSO segmentation".into(), source });
+            let what: String = "cannot set up the veth pair that Tidegate uses to segment packets".into();
+            return Err(PortError::Kernel { what, source });
         }
         let Some(device) = table.devices.get_mut(&info.ifindex) else { return Ok(()) };
         device.cutter = Some(cutter);

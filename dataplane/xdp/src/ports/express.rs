@@ -139,8 +139,10 @@ impl<P: Pipeline> OpenPorts<P> {
         if let Err(error) = told.map_err(ExpressError::from).and_then(|()| maps.close(port)) {
             tracing::error!(
                 port = port.0,
+                interface = table.open.get(&port).map(|open| open.info.name.as_str()),
                 %error,
-                "cannot remove the interface from the BPF maps of the XDP fast path"
+                "firewall sessions on an interface no longer use the XDP fast path, but Tidegate cannot \
+                 remove the interface from the fast path's BPF maps"
             );
         }
     }

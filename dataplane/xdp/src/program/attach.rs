@@ -78,13 +78,15 @@ impl Program {
                     tracing::debug!(
                         device = device.name,
                         ?build,
+                        with_fast_path = build.express,
+                        with_vlan_metadata = build.beside,
                         %error,
                         "the kernel rejected the XDP program with optional features enabled; retrying with \
                          fewer features"
                     );
                     if build.express {
                         self.without_express =
-                            Some(format!("the kernel rejected the XDP fast path program ({error})"));
+                            Some(format!("cannot load or attach the XDP fast path program ({error})"));
                     }
                 }
             }

@@ -15,9 +15,9 @@ const FILTER: &str = "tidegate_stack";
 impl Program {
     /// Starts counting the frames that reach the stack on this interface, for as long as the value lives.
     pub(crate) fn count_stack_frames(&mut self, device: &CandidatePort) -> Result<(), PortError> {
-        let missing = || PortError::Load {
-            reason: format!("the BPF object has no program named {FILTER}"),
-            permission: false,
+        let missing = || PortError::Kernel {
+            what: "internal error".into(),
+            source: std::io::Error::other("this build of Tidegate lacks the BPF filter for the check"),
         };
         let cannot = |source| PortError::Kernel {
             what: format!("cannot open a packet socket on {}", device.name),

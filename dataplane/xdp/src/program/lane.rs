@@ -112,7 +112,8 @@ pub(crate) fn place(
              reports this capability only in version 6.3 and later"
         )),
         Err(error) => LanePlace::No(format!(
-            "cannot query whether the interface can transmit XDP-redirected frames: {error}"
+            "Tidegate cannot tell whether the interface can transmit XDP-redirected frames, because the \
+             query to the kernel failed ({error})"
         )),
     }
 }

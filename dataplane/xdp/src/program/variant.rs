@@ -59,8 +59,7 @@ pub(super) fn load<'p>(
     let wanted = object.maps.clone();
     let filled = |(name, wanted)| Some((String::as_str(name), descriptor(map(name)?)?, wanted));
     let maps: Option<Vec<(&str, RawFd, &aya_obj::Map)>> = wanted.iter().map(filled).collect();
-    let maps = maps
-        .ok_or_else(|| io::Error::other("cannot load the XDP program: a BPF map that it needs is missing"))?;
+    let maps = maps.ok_or_else(|| io::Error::other("internal error: a required BPF map is missing"))?;
     let sections = object.functions.keys().map(|(section, _)| *section).collect();
     object.relocate_maps(maps.into_iter(), &sections).map_err(io::Error::other)?;
     let key = object.programs.get(PROGRAM).map(aya_obj::Program::function_key);

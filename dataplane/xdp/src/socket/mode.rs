@@ -43,8 +43,9 @@ pub(super) fn wait_for_release(ifindex: u32, queue: u32) {
             return tracing::error!(
                 ifindex,
                 queue,
-                "timed out waiting for the driver to release the buffers of a closed zero-copy socket; \
-                 binding a new AF_XDP socket to this queue may fail"
+                "the driver has not released the buffers of a closed zero-copy socket in time. Until it \
+                 does, Tidegate cannot receive packets on queue {queue} of the interface with ifindex \
+                 {ifindex} (see `ip link`)"
             );
         }
         std::thread::sleep(RELEASE_POLL);

@@ -117,7 +117,7 @@ pub enum BadClientConfig {
     #[error("cannot load the CA certificates: {0}")]
     Cas(String),
     /// The client's certificate.
-    #[error("cannot use the client certificate or its key: {0}")]
+    #[error("the client certificate and its private key do not match, or one of them is invalid ({0})")]
     Certificate(String),
     /// The file for the seed.
     #[error("{}: {why}", file.display())]

@@ -95,8 +95,8 @@ impl Dialler {
             }
             Credentials::Certificate { .. } => None,
             Credentials::Federation => {
-                let why = "this app has no credentials and is waiting for a shared login; log in with \
-                    another app that uses the same `--federation`";
+                let why = "this client has no credentials of its own, and is waiting for another client \
+                    with the same `--federation` to log in";
                 return Err(Failure::Later { why: why.to_owned(), at_least: LOGIN_EVERY });
             }
         };

@@ -82,8 +82,8 @@ impl KeptSeed {
         };
         if (&content.gateway, &content.app) != (&gateway, &owner) {
             return Err(bad(format!(
-                "this state file belongs to a different client or gateway (app or federation '{}', gateway \
-                 {}); specify another file",
+                "this state file was written for a different client or gateway. The file names '{}' as its \
+                 app or federation, and {} as its gateway. Specify another file with `--state`",
                 content.app, content.gateway
             )));
         }

@@ -35,7 +35,7 @@ impl CapsuleStream {
                 None => {
                     return Err(H3Error::ended(
                         Code::MessageError,
-                        "the HTTP/3 stream ended in the middle of a capsule",
+                        "the HTTP/3 stream ended in the middle of a tunnel control message (capsule)",
                     ));
                 }
                 // Trailers, which say nothing.

@@ -38,10 +38,13 @@ pub struct ServerConfig {
 #[derive(Debug, thiserror::Error)]
 pub enum BadConfig {
     /// Certificate and key.
-    #[error("cannot use the tunnel gateway's certificate or its key: {0}")]
+    #[error(
+        "`gateway.certificate` in the policy and `gateway.key` in node.toml do not match, or one of them is \
+         invalid ({0})"
+    )]
     Certificate(rustls::Error),
     /// A certificate in `client_cas`.
-    #[error("cannot use a CA certificate for client authentication: {0}")]
+    #[error("`ca` in one of the policy's `[[auth_group]]` entries is not a usable CA certificate ({0})")]
     ClientCa(rustls::Error),
 }
 

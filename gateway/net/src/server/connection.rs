@@ -113,7 +113,9 @@ async fn serve_request(
     let asked = request::read(&fields, chain.map(|chain: Box<Vec<CertificateDer<'static>>>| *chain));
     let denial = match (asked, client.tunnel.clone().try_lock_owned()) {
         (Err(denial), _) => denial,
-        (Ok(_), Err(_)) => Denial::new(409, "this connection already has a tunnel; open another connection"),
+        (Ok(_), Err(_)) => {
+            Denial::new(409, "the client requested a second tunnel on one connection, which is not supported")
+        }
         (Ok(_), _) if client.connection.max_datagram_size().is_none() => {
             Denial::new(501, "the tunnel requires QUIC datagrams, which the client does not support")
         }

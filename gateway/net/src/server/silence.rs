@@ -76,7 +76,8 @@ impl Watched {
         }
         let is_silent = now - self.heard >= self.dpd;
         if is_silent {
-            self.connection.close(Code::None.into(), b"the client stopped responding (dead peer detection)");
+            let reason: &[u8] = b"no packets from this client reached the gateway (dead peer detection)";
+            self.connection.close(Code::None.into(), reason);
         }
         !is_silent
     }
