@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 #[derive(Debug, thiserror::Error)]
 pub enum CodecError {
     /// The bytes are none of such a value, or above the limit.
-    #[error("not a valid message: {0}")]
+    #[error("not a valid message (truncated, corrupt or too long)")]
     Decode(#[from] bincode::error::DecodeError),
     /// Bytes were left after the value.
     #[error("found {0} unexpected bytes after the end of the message")]

@@ -4,14 +4,14 @@
 //! cannot change, and unclear phrases are replaced only when they are displayed.
 
 /// Each stored phrase, and its replacement. Every stored phrase contains a space, so that it cannot match a node name.
-const PHRASES: [(&str, &str); 25] = [
+const PHRASES: [(&str, &str); 26] = [
     ("found cluster ", "create cluster "),
     ("let nodes ", "allow nodes "),
     ("new addresses of ", "change the addresses of "),
     ("new certificate of ", "renew the certificate of "),
     ("and end all join tokens", "and revoke all join tokens"),
     ("are done with the old CA", "no longer use the old CA"),
-    ("give ports of ", "reassign the NAT ports of "),
+    ("give ports of ", "hand over a share of the NAT ports of "),
     (" to who has joined", " to newly joined nodes"),
     ("raise the cluster's format to ", "upgrade the cluster format version to "),
     ("recover as generation ", "cluster recovery: start generation "),
@@ -24,7 +24,7 @@ const PHRASES: [(&str, &str); 25] = [
     ),
     (
         "only members can vote, and at least one must",
-        "voters must be members, and there must be at least one",
+        "the voters were not changed, because the new list is empty or includes a non-member",
     ),
     ("the policy's revision moved from ", "someone else changed the policy from revision "),
     (" meanwhile: look at ", " in the meantime: review "),
@@ -36,6 +36,10 @@ const PHRASES: [(&str, &str); 25] = [
     ),
     (" blocks, which is the most:", " blocked addresses, which is the maximum:"),
     ("which is the most:", "which is the maximum:"),
+    (
+        "all lists together hold at most ",
+        "this change would take the address lists over their combined limit of ",
+    ),
     ("join neighbouring ones", "aggregate adjacent prefixes"),
     ("end some, or put many addresses into", "remove some, or move the addresses to"),
     (

@@ -62,10 +62,16 @@ pub enum StepError {
     #[error("the Raft snapshot belongs to a different cluster or cluster generation")]
     Foreign,
     /// Something must be written first; the message counts as lost.
-    #[error("this node cannot take over as Raft leader until it has finished writing its Raft log")]
+    #[error(
+        "the sender asked this node to take over as Raft leader, but this node is still writing its Raft \
+         log. No action is needed"
+    )]
     Busy,
     /// The store failed before.
-    #[error("Raft has stopped on this node: {0}")]
+    #[error(
+        "Raft has stopped on this node after a Raft store failure. See `tidegate cluster status` for the \
+         cause and the fix"
+    )]
     Stopped(StoreError),
 }
 
@@ -218,8 +224,8 @@ fn read<S: Store>(replica: &RaftMember<S>, m: &Message, kind: MessageType) -> Re
         Ok(())
     } else {
         Err(StepError::Absurd(
-            "the ID of the Raft read request belongs to a different node, or dates from \
-            before this daemon restarted",
+            "the Raft read request was made by a different node, or before this daemon restarted. This is \
+             harmless just after a restart",
         ))
     }
 }

@@ -114,10 +114,10 @@ fn check_membership(conf: &ConfState, state: &ClusterState) -> Result<(), Snapsh
         return wrong("a member is both a learner (non-voter) and a voter");
     }
     if !next.is_subset(&outgoing) || !next.is_disjoint(&voters) {
-        return wrong("its lists of voters and learners contradict each other");
+        return wrong("the lists of voters and learners contradict each other");
     }
     if outgoing.is_empty() && conf.auto_leave {
-        return wrong("the Raft auto-leave flag is set, but no membership change is in progress");
+        return wrong("the snapshot says to finish a membership change, but contains no such change");
     }
     let members = |votes| state.members.iter().filter(move |(_, m)| m.voter == votes).map(|(id, _)| id.0);
     if !members(true).eq(voters) || !members(false).eq(learners.union(&next).copied()) {

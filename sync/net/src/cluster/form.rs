@@ -182,7 +182,9 @@ fn keep_admitted(
     let certificate = NodeCertificate::from_der(&admitted.certificate).map_err(text)?;
     let named = (certificate.cluster(), certificate.node(), ca.cluster());
     if named != (admitted.cluster, admitted.node, admitted.cluster) {
-        return Err(text("the certificate that the cluster issued is for a different node or cluster"));
+        return Err(text(
+            "the join failed: the cluster returned a certificate with the wrong node ID or cluster ID",
+        ));
     }
     directory.write_ca(&ca, admitted.ca_key.as_deref()).map_err(text)?;
     let Credentials { certificate, key, .. } = Credentials::new(certificate, key, ca).map_err(text)?;

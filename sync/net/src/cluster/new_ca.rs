@@ -78,8 +78,8 @@ pub(crate) fn hold(shared: &MemberShared, offer: &CaOffer) -> Result<(), String>
     }
     if offer.keys.is_some() != (shared.role == Role::Node) {
         return Err(format!(
-            "the new CA was sent in the wrong form for the role of the receiving member (`{}`). A firewall \
-             node must receive the CA with its private key, and a witness without the key",
+            "role mismatch: the member has the role `{}`, but was sent the CA files for the other role. \
+             Check its role with `tidegate cluster members`",
             shared.role.name()
         ));
     }
@@ -103,7 +103,8 @@ pub(crate) async fn follow(shared: Arc<MemberShared>) {
                 Err(why) => {
                     if let Some(held) = shared.may_log("new CA") {
                         tracing::warn!(
-                            "this node has not finished switching to the cluster's new CA: {why}{held}"
+                            "this node cannot finish switching to the cluster's new CA, and will retry: \
+                             {why}{held}"
                         );
                     }
                     sleep(AGAIN).await;
@@ -138,7 +139,7 @@ async fn settle(shared: &Arc<MemberShared>, change: &CaChange) -> Result<(), Str
     }
     if change.waits_for.contains(&shared.id) {
         let leave = Command::LeaveOldCa { nodes: [shared.id].into() };
-        propose::propose(shared, leave, "the cluster", AGREE).await.map_err(|e| e.to_string())?;
+        propose::propose(shared, leave, "the cluster", AGREE).await.map_err(|e| e.reason())?;
     }
     if change.waits_for.is_empty() && directory.drop_old_ca().map_err(|e| e.to_string())? {
         certificate::reload(shared).map_err(|e| e.to_string())?;

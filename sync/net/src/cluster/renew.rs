@@ -138,20 +138,20 @@ async fn signed_elsewhere(
         let connection = match shared.peers.connected(id, Duration::from_secs(2)).await {
             Ok(connection) => connection,
             Err(why) => {
-                errors.push(format!("node {id}: {why}"));
+                errors.push(format!("node {id} is unreachable ({why})"));
                 continue;
             }
         };
         match rpc::call(&connection, &RpcRequest::Sign { csr: csr.to_vec() }, within).await {
             Ok(RpcAnswer::Signed(Ok(der))) => match usable(shared, &der, key_sha256) {
                 Ok(certificate) => return Ok(certificate),
-                Err(why) => errors.push(format!("node {id}: {why}")),
+                Err(why) => errors.push(format!("node {id} returned an unusable certificate ({why})")),
             },
             Ok(RpcAnswer::Signed(Err(why)) | RpcAnswer::Invalid(why)) => {
-                errors.push(format!("node {id}: {why}"))
+                errors.push(format!("node {id} refused ({why})"))
             }
-            Ok(_) => errors.push(format!("node {id}: unexpected response")),
-            Err(error) => errors.push(format!("node {id}: {error}")),
+            Ok(_) => errors.push(format!("node {id} sent an unexpected response")),
+            Err(error) => errors.push(format!("the request to node {id} failed ({error})")),
         }
     }
     Err(RotateError::NotSigned(errors.join("; ")))
@@ -168,11 +168,7 @@ pub(crate) fn sign(
         return Err("a witness has no CA key".to_owned());
     }
     if member.role == Role::Node {
-        return Err(
-            "only a witness may ask another node to sign its certificate: a firewall node signs its own \
-             certificate"
-                .to_owned(),
-        );
+        return Err(format!("node {from} is a firewall node and must sign its own certificate"));
     }
     issue(shared, csr, from, &member.name).map(|issued| issued.der().to_vec())
 }

@@ -38,7 +38,7 @@ pub(crate) fn follow(shared: &Arc<MemberShared>, members: &BTreeMap<NodeId, Memb
             }
         }
     }
-    let text = b"the node was removed from the cluster";
+    let text = b"the local node was removed from the cluster";
     dialled.retain(|id, peer| {
         let member = members.contains_key(id);
         if !member {
@@ -108,7 +108,7 @@ fn ended(shared: &Arc<MemberShared>, peer: &DialledPeer, end: &ConnectionError) 
         && !Close::Replaced.is(end)
         && let Some(held) = shared.may_log(&format!("connection {}", peer.id))
     {
-        tracing::warn!("the connection to node {} at {address} was closed: {why}{held}", peer.id);
+        tracing::warn!("lost the connection to node {} at {address} ({why}){held}", peer.id);
     }
     last.error = Some(format!("{address}: {why}"));
 }

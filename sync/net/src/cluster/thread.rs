@@ -30,9 +30,9 @@ struct ThreadEnd(Arc<MemberShared>);
 impl Drop for ThreadEnd {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            let message = "the Raft thread crashed (see the daemon's log). This node keeps forwarding with \
-                           the last agreed policy, but cannot vote or accept changes. Restart the daemon \
-                           and report the bug";
+            let message = "the Raft thread crashed. This node keeps forwarding with the last agreed policy, \
+                           but cannot vote or accept changes. Restart the daemon, and include its log in a \
+                           bug report";
             self.0.store_failed(message.to_owned());
         }
         self.0.no_part();

@@ -179,13 +179,15 @@ fn check(shared: &Arc<MemberShared>, peer: NodeId, version: u16, it: &Hello) -> 
         ));
     }
     if (it.cluster, it.node) != (shared.cluster, peer) {
-        return wrong(&format!("identity mismatch: node {peer} identified itself as a different node"));
+        return wrong(&format!(
+            "the peer has the certificate of node {peer}, but claims a different node ID or cluster ID"
+        ));
     }
     if it.generation > shared.generation {
         shared.learn_generation(peer, it.generation);
         return wrong(&format!(
-            "node {peer} reports that the cluster was recovered without this node, so this node is fenced \
-             (excluded)"
+            "node {peer} answered, but reports that the cluster was recovered without the local node. If a \
+             firewall node reports this, the local node is fenced (excluded) and denies all traffic"
         ));
     }
     if it.generation < shared.generation {

@@ -115,6 +115,16 @@ pub enum ProposeError {
     Standing(MembershipState),
 }
 
+impl ProposeError {
+    /// Returns the message without "Nothing was changed", for callers that have already changed something.
+    pub(crate) fn reason(&self) -> String {
+        match self {
+            ProposeError::NoQuorum(why) => why.clone(),
+            other => other.to_string(),
+        }
+    }
+}
+
 /// Why a read was not answered.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ReadError {
@@ -130,7 +140,7 @@ pub enum ReadError {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum RotateError {
     /// No full member signed it.
-    #[error("the certificate was not renewed, because no node with the CA key signed the request: {0}")]
+    #[error("the certificate was not renewed, because no firewall node signed the request: {0}")]
     NotSigned(String),
     /// It is good from later on, and nobody changed that.
     #[error("{0}")]
@@ -144,7 +154,8 @@ pub enum RotateError {
     /// It is in use here, but the cluster did not take note of it.
     #[error(
         "this node is using its new certificate, but the cluster state may still list the old one. The \
-         attempt to update the cluster state failed: {0}"
+         update failed ({}). To retry, run `tidegate cluster rotate`",
+        .0.reason()
     )]
     NotRecorded(ProposeError),
 }
@@ -173,8 +184,8 @@ pub enum ChangeCaError {
     UnderWay,
     /// It is in use, and the old one is as well.
     #[error(
-        "the new CA is in use, but the old CA is still trusted: the Raft leader will retire the old CA once \
-         the cluster has quorum"
+        "the new CA is in use, but the old CA is still trusted, probably because the cluster has lost \
+         quorum. The old CA will be retired automatically once the cluster has quorum"
     )]
     OldStays,
 }
@@ -215,14 +226,14 @@ impl std::fmt::Display for MembershipState {
         match self {
             MembershipState::Member => f.write_str("member"),
             MembershipState::Removed { .. } => f.write_str(
-                "this node was removed from the cluster: move its cluster directory aside and join again \
-                 with a new token",
+                "this node was removed from the cluster and denies all traffic. Move its cluster directory \
+                 aside and join again with a new token",
             ),
             MembershipState::Fenced { own, now } => write!(
                 f,
-                "this node is fenced (excluded), because the cluster was recovered without it (the recovery \
-                 started cluster generation {now}; this node is still at generation {own}). Move this \
-                 node's cluster directory aside and join again with a new token"
+                "this node is fenced (excluded) and denies all traffic, because `tidegate cluster recover` \
+                 rebuilt the cluster without it (cluster generation {now} replaced generation {own}). Move \
+                 this node's cluster directory aside and join again with a new token"
             ),
             MembershipState::StoreFailed { message } => write!(f, "Raft has stopped on this node: {message}"),
         }

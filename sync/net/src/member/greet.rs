@@ -163,7 +163,10 @@ fn judge(shared: &Arc<MemberShared>, id: NodeId, hello: &Hello) -> Result<(), He
     let state = shared.state();
     shared.learn_generation(id, hello.generation);
     if !shared.takes_part() {
-        return no(HelloCode::Out, format!("node {} is no longer a member of the cluster", shared.id));
+        return no(
+            HelloCode::Out,
+            format!("the receiving node (node {}) is no longer a member of the cluster", shared.id),
+        );
     }
     if hello.generation != shared.generation {
         let mut refusal = HelloRefusal::new(
@@ -181,9 +184,9 @@ fn judge(shared: &Arc<MemberShared>, id: NodeId, hello: &Hello) -> Result<(), He
             false => no(
                 HelloCode::Identity,
                 format!(
-                    "node {} is fenced (excluded), because the cluster was recovered without it (node {id} \
-                     reports that the recovery started cluster generation {})",
-                    shared.id, hello.generation
+                    "node {id} reports that the cluster was recovered without the receiving node (node \
+                     {0}). Node {0} will be fenced (excluded) only when a firewall node confirms this",
+                    shared.id
                 ),
             ),
         };

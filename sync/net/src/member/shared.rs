@@ -186,7 +186,7 @@ impl MemberShared {
             self.halt.store(true, Ordering::Release);
             self.peers.close_all(
                 crate::quic::endpoint::Close::Shutdown,
-                "the node is no longer a member of the cluster",
+                &format!("node {} is no longer a member of the cluster", self.id),
             );
         }
     }

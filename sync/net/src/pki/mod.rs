@@ -72,9 +72,8 @@ pub enum PkiError {
     Refused(#[from] PeerError),
     /// There is no CA key here.
     #[error(
-        "this node cannot sign certificates, because it has no CA key (a witness never has one). To get a \
-         new certificate, remove this node by running `tidegate cluster remove` on another firewall node. \
-         Then join this node again"
+        "no CA key was found (a witness never has one), so this node cannot sign certificates. To get a \
+         new certificate, remove this node from the cluster and join it again"
     )]
     NoCaKey,
     /// The crypto library refused.

@@ -68,9 +68,9 @@ impl Membership {
 pub enum PeerError {
     /// The certificate has expired.
     #[error(
-        "the certificate of node {node} expired at {}, and the verifying node's clock says {}. If that \
-         clock is correct, stop the daemon on node {node} and run `tidegate cluster reissue` there. If node \
-         {node} is a witness, remove it and join it again instead",
+        "the certificate of node {node} expired at {}, and was rejected by a peer whose clock says {}. If \
+         that clock is correct, stop the daemon on node {node} and run `tidegate cluster reissue` there. \
+         If node {node} is a witness, remove it and join it again instead",
         date(*.not_after_unix_s), date(*.now_unix_s)
     )]
     Expired {
@@ -83,9 +83,9 @@ pub enum PeerError {
     },
     /// The certificate is good from later on only.
     #[error(
-        "the certificate of node {node} is not valid until {}, but the verifying node's clock says {}. \
-         Check the clocks of both nodes, and correct the clock that is wrong. Node {node} then reissues its \
-         certificate automatically if necessary",
+        "the certificate of node {node} is not valid until {}, and was rejected by a peer whose clock says \
+         {}. Check the clocks of both nodes, and correct the clock that is wrong. Node {node} then \
+         reissues its certificate automatically if necessary",
         date(*.not_before_unix_s), date(*.now_unix_s)
     )]
     NotYetValid {
@@ -135,7 +135,7 @@ pub enum PeerError {
     },
     /// Another node answered than was dialled.
     #[error(
-        "the wrong node answered: node {answered} answered at the address of node {dialled}. Check the \
+        "the wrong node answered (node {answered} answered at the address of node {dialled}). Check the \
          cluster addresses of both nodes"
     )]
     OtherNode {

@@ -45,7 +45,9 @@ impl Credentials {
         }
         match certificate.cluster() == ca.cluster() {
             true => Ok(Credentials { certificate, key, ca, others: Vec::new() }),
-            false => Err(PkiError::Foreign("ca.pem and the node's certificate belong to different clusters")),
+            false => Err(PkiError::Foreign(
+                "node.pem and ca.pem belong to different clusters. Restore a matching pair of files",
+            )),
         }
     }
 }
@@ -268,7 +270,10 @@ impl ServerCertVerifier for Trust {
         match dialled.filter(|(cluster, _)| *cluster == ca.cluster()) {
             Some((_, dialled)) if dialled == answered => Ok(ServerCertVerified::assertion()),
             Some((_, dialled)) => Err(refuse(PeerError::OtherNode { dialled, answered })),
-            None => Err(Error::General(format!("{server_name:?} is not a node of this cluster"))),
+            None => Err(Error::General(format!(
+                "the TLS server name `{}` does not identify a node of this cluster",
+                server_name.to_str()
+            ))),
         }
     }
 

@@ -96,7 +96,7 @@ pub(crate) enum MessageError {
     Version(u8),
     #[error("unknown message type {0}")]
     Kind(u8),
-    #[error("expected a message of type {wanted:?}, but received {got:?}")]
+    #[error("the peer sent the wrong type of message (`{got:?}` instead of `{wanted:?}`)")]
     Unexpected { got: MessageKind, wanted: MessageKind },
     #[error("the message length of {bytes} bytes exceeds the limit of {limit} bytes")]
     TooLong { bytes: usize, limit: usize },

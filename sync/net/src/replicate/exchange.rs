@@ -20,12 +20,15 @@ pub enum ExchangeError {
     Runs,
     /// Too many workers, or none; or a witness with workers.
     #[error(
-        "cannot replicate sessions with {0} workers: a firewall node must have 1 to {STREAMS_MAX} \
-         workers, and a witness must have none"
+        "{0} is not a valid number of workers. Configure 1 to {STREAMS_MAX} in `[workers]` on a firewall \
+         node (a witness has none)"
     )]
     Streams(u16),
     /// Node numbers are given out for ever; session ids have room for so many.
-    #[error("node ID {0} exceeds 65535, the limit for session replication: create a new cluster")]
+    #[error(
+        "node ID {0} exceeds 65535, the limit for session replication. A cluster never reuses node IDs, so \
+         only a new cluster can assign a lower one"
+    )]
     Number(u64),
     /// No socket for heartbeats.
     #[error("cannot open the heartbeat socket: {0}")]

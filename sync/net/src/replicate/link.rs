@@ -36,7 +36,7 @@ pub(super) async fn keep(
             false => link(&exchange, &peer, &own, &theirs, &mut arrivals).await,
         };
         peer.status().out = None;
-        let (why, text) = end.close();
+        let (why, text) = end.close(&peer);
         for side in [&own, &theirs] {
             side.connection.close(why.code(), text.as_bytes());
         }
@@ -119,15 +119,20 @@ enum LinkEnd {
 
 impl LinkEnd {
     /// What the peer is told.
-    fn close(&self) -> (Close, String) {
+    fn close(&self, peer: &ExchangePeer) -> (Close, String) {
         match self {
             LinkEnd::Closed(why) => (Close::Done, why.clone()),
             LinkEnd::Violation(why) => (Close::Violation, why.clone()),
             LinkEnd::Replaced(_) => (Close::Replaced, "replaced by a newer connection".to_owned()),
-            LinkEnd::Unwanted => {
-                (Close::Refused, "one of the two nodes has reached its limit of replication peers".to_owned())
+            LinkEnd::Unwanted => (
+                Close::Refused,
+                "one of the two nodes has reached its limit of replication peers, which includes former \
+                 peers. Restart the daemon that has been running longer"
+                    .to_owned(),
+            ),
+            LinkEnd::Gone => {
+                (Close::Removed, format!("node {} is no longer a member of the cluster", peer.dialled.id))
             }
-            LinkEnd::Gone => (Close::Removed, "the node is no longer a member of the cluster".to_owned()),
         }
     }
 }
@@ -226,11 +231,7 @@ async fn link(
         status.heartbeats.clone_from(&theirs.greeting.heartbeats);
     }
     count(&peer.counters.links);
-    tracing::info!(
-        "the replication link to node {} is up (ID of the peer's daemon instance: {})",
-        it.node,
-        it.boot
-    );
+    tracing::info!(peer_instance_id = it.boot, "the replication link to node {} is up", it.node);
     let mut tasks = JoinSet::new();
     let (out, inbound, counters) = (&own.connection, &theirs.connection, &peer.counters);
     tasks.spawn(stream::read_records(inbound.clone(), intakes.streams, counters.clone()));

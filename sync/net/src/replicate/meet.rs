@@ -72,8 +72,9 @@ async fn let_in(exchange: &ExchangeShared, id: NodeId, connection: &Connection) 
     let shared = &exchange.shared;
     let mut caller = greet::hear_hello(shared, id, connection).await?;
     let greeting = Greeting::read(&mut caller.receive, exchange.role(id)).await?;
-    let peer =
-        exchange.peer(id).ok_or(CallerError::Other("the connecting node is not a known replication peer"))?;
+    let peer = exchange.peer(id).ok_or(CallerError::Other(
+        "session replication is not set up for the connecting node yet; that node will retry",
+    ))?;
     limit_sync(connection, greeting.streams);
     // Before the answer: the first heartbeat may come right after it.
     let it = Boot { node: peer.node, boot: greeting.boot };

@@ -202,7 +202,9 @@ pub(super) async fn read_back(
     let mut stream = connection.accept_uni().await.map_err(closed)?;
     match head(&mut stream).await? {
         [b'B', VERSION, 0, 0] => read(stream, Use::Back, intake, Meter::backs_in(&counters)).await,
-        other => Err(StreamEnd::Violation(format!("invalid header {other:?} on the acknowledgement stream"))),
+        _ => Err(StreamEnd::Violation(
+            "the peer sent an invalid header before its acknowledgements".to_owned(),
+        )),
     }
 }
 

@@ -108,8 +108,9 @@ impl StoredLog {
         if hard.term < was.term || hard.commit < was.commit || hard.commit > change.last.0 {
             let (term, commit, last) = (hard.term, hard.commit, change.last.0);
             return Err(nonsense(format!(
-                "cannot save Raft term {term} and commit index {commit}. Neither value may decrease, and \
-                 the commit index may not exceed the last Raft log index ({last})"
+                "the Raft term or commit index would go backwards or beyond the Raft log (term {} to \
+                 {term}, commit index {} to {commit}, last entry {last})",
+                was.term, was.commit
             )));
         }
         change.durable |= hard.term != was.term || hard.vote != was.vote;

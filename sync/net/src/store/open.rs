@@ -34,9 +34,7 @@ impl RaftStore {
             move |e: std::io::Error| below.fail(storage::classify(what, &e))
         };
         if below.whole_len().map_err(io("get the size of the Raft store"))? != 0 {
-            return Err(StoreError::Io(
-                "cannot create a new Raft store in a file that is not empty".to_owned(),
-            ));
+            return Err(StoreError::Io("the newly created file unexpectedly contains data".to_owned()));
         }
         below.found(id).map_err(io("create the Raft store"))?;
         let db = open_redb(&below, CACHE, false)?;
@@ -91,7 +89,7 @@ fn open_checked(
     let len = below.whole_len().map_err(|e| storage::classify("get the size of the Raft store", &e))?;
     if len <= HEADER {
         // redb would begin a new store here.
-        return Err(StoreError::Corrupt("the file is truncated: it ends after its header".to_owned()));
+        return Err(StoreError::Corrupt("the file is truncated after its header".to_owned()));
     }
     let db = open_redb(below, cache, true)?;
     // Before redb is dropped after a failure: then it is not to write.
@@ -122,9 +120,8 @@ fn check(
         ));
     }
     let commit = state.commit.max(mark.commit);
-    let conf_state = ConfState::decode(&state.snapshot.conf_state[..]).map_err(|e| {
-        StoreError::Corrupt(format!("the member list in the Raft snapshot cannot be read: {e}"))
-    })?;
+    let conf_state = ConfState::decode(&state.snapshot.conf_state[..])
+        .map_err(|_| StoreError::Corrupt("the member list in the Raft snapshot cannot be read".to_owned()))?;
     let log = StoredLog {
         hard: HardState { term: state.term, vote: state.vote, commit },
         terms: read_terms(below, &transaction, &state)?,
@@ -160,9 +157,8 @@ fn read_state(below: &GuardedStorage, transaction: &ReadTransaction) -> Result<S
     each(below, transaction, STATE, 1, |key, sealed| {
         let bytes = record::unseal(RecordPlace::State, key, sealed)?;
         let state = codec::decode::<StoreState, STATE_LIMIT>(bytes);
-        found = Some(
-            state.map_err(|e| StoreError::Corrupt(format!("the saved Raft state cannot be read: {e}")))?,
-        );
+        found =
+            Some(state.map_err(|_| StoreError::Corrupt("the saved Raft state cannot be read".to_owned()))?);
         Ok(())
     })?;
     found.ok_or_else(|| StoreError::Corrupt("the saved Raft state is missing".to_owned()))
@@ -215,7 +211,7 @@ pub(super) fn entries(
 fn entry(key: u64, sealed: &[u8]) -> Result<Entry, StoreError> {
     let bytes = record::unseal(RecordPlace::Entry, key, sealed)?;
     let entry = Entry::decode(bytes);
-    match entry.map_err(|e| StoreError::Corrupt(format!("Raft log entry {key} cannot be read: {e}")))? {
+    match entry.map_err(|_| StoreError::Corrupt(format!("Raft log entry {key} cannot be read")))? {
         entry if entry.index == key => Ok(entry),
         entry => corrupt(format!("Raft log entry {key} contains the wrong index {}", entry.index)),
     }
@@ -266,8 +262,8 @@ fn each(
         return Ok(());
     }
     corrupt(format!(
-        "database table {name} has the wrong number of records: expected {count}, found {seen} (the table \
-         itself reports {told})"
+        "the database table `{name}` should have {count} records, but {seen} were read and its record \
+         counter says {told}"
     ))
 }
 

@@ -127,10 +127,7 @@ pub enum BatchReadError {
     #[error("received {0} session idle-time queries in one request; the limit is {QUESTIONS_MAX}")]
     Questions(usize),
     /// A name's kind or number is beyond what any node has.
-    #[error(
-        "the peer sent the name of a policy object, but the object's type ({kind}) or number \
-        ({number}) is out of range"
-    )]
+    #[error("the peer referred to a policy object with an out-of-range ID (type {kind}, number {number})")]
     Name {
         /// Kind of the name.
         kind: u8,
