@@ -46,8 +46,8 @@ pub(super) async fn clear(
 ) -> Answer<ClearReply> {
     if request.query.local {
         return Err(ApiError::usage(
-            "`--local` cannot be used to clear sessions: this node's table also holds copies of other nodes' \
-             sessions, and only a session's owner can clear it\n  \
+            "`--local` cannot be used to clear sessions: it also selects copies of other nodes' sessions. \
+             Only the node that owns a session can clear it\n  \
              help: use `--node` to clear only the sessions that one node owns",
         ));
     }

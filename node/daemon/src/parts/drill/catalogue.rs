@@ -107,7 +107,7 @@ pub(crate) const DRILLS: [Drill; 15] = [
     Drill {
         name: "sync-switch",
         summary: "isolates all members from each other for 8 s",
-        does: "isolates {node} from all other members for 8 s, as if the switch between the members had \
+        does: "blocks all cluster traffic to and from {node} for 8 s, as if the cluster's network switch had \
                failed",
         expects: "the active node stays active, and no other node takes over",
         needs: &["cut"],
