@@ -108,8 +108,14 @@ fn early(start: usize, table: &DeTable<'_>, own: &IndexByName, r: &mut Reporter<
     let scopes = ["application", "protocol", "defaults"];
     if scopes.iter().filter(|key| section.get(key).is_some()).count() != 1 {
         let message = "each entry of the `early` list in [aging] must have exactly one of the keys \
-                       `application`, `protocol` and `defaults`";
-        r.error(start, message, "write { application = \"http\", cutoff = \"40%\" }".to_string());
+                       `application`, `protocol` and `defaults`, in addition to `cutoff`";
+        r.error(
+            start,
+            message,
+            "write { application = \"http\", cutoff = \"40%\" }; `defaults = true` selects all sessions \
+             whose timeout comes from [timeouts]"
+                .to_string(),
+        );
         return None;
     }
     let scope = if let Some(value) = section.get("protocol") {
@@ -198,8 +204,9 @@ pub(super) fn check(root: &Section<'_>, file: &PolicyFile, r: &mut Reporter<'_>)
     };
     let s = &file.aging;
     if are_too_many(file) {
-        let message = "the `early` list in [aging] has too many entries for a policy with this many rules, \
-            applications and [[session_ttl.port]] entries";
+        let message = "the `early` list in [aging] has too many entries. Each entry needs its own timeout \
+            for every rule, application and [[session_ttl.port]] entry, and a policy can hold at most 16300 \
+            such timeouts";
         r.error(
             place("early"),
             message,
@@ -222,16 +229,15 @@ pub(super) fn check(root: &Section<'_>, file: &PolicyFile, r: &mut Reporter<'_>)
     if let Some((seconds, what)) = shortest(file).filter(|(seconds, _)| *seconds <= s.early_ageout_s) {
         let message = format!(
             "`early_ageout` shortens idle timeouts by {} s, but the shortest idle timeout is only \
-             {seconds} s ({what}). During aggressive ageing, sessions with this timeout expire after only \
-             3 s of inactivity",
+             {seconds} s ({what}). During aggressive ageing, this timeout drops to the minimum of 3 s",
             s.early_ageout_s
         );
         r.warn(
             place("early_ageout"),
             message,
             format!(
-                "set `early_ageout` to less than {seconds} s, or add an `early` entry for these sessions \
-                 with a smaller `cutoff` (the amount that is subtracted from their timeout)"
+                "set `early_ageout` to less than {seconds} s, or override it for the affected sessions with \
+                 an entry in the `early` list"
             ),
         );
     }

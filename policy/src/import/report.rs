@@ -173,8 +173,8 @@ impl fmt::Display for ImportSummary<'_> {
         write!(f, "Imported {contents} from {lines_taken} line{}", if *lines_taken == 1 { "" } else { "s" })?;
         match not_taken.len() + notes.len() {
             0 => writeln!(f),
-            n if self.everything => writeln!(f, "; lines changed or not imported: {n}"),
-            n => writeln!(f, "; lines changed or not imported: {n} (`--verbose` lists them)"),
+            n if self.everything => writeln!(f, "; input lines changed or not imported: {n}"),
+            n => writeln!(f, "; input lines changed or not imported: {n} (`--verbose` lists them)"),
         }
     }
 }
@@ -198,8 +198,10 @@ impl ImportSummary<'_> {
             }
             let what = match finding.effect {
                 Effect::DeniesMore => "rules that now deny more traffic than before",
-                Effect::DeniesInstead => "rules that were replaced by a deny rule",
-                Effect::PermitsLess => "rules that now permit less traffic than before",
+                Effect::DeniesInstead => "replaced by a deny rule",
+                Effect::PermitsLess => {
+                    "rules that were imported without this part, and now permit less traffic"
+                }
                 Effect::LeftOut => "skipped",
                 Effect::Missing if finding.rules.is_empty() => continue,
                 Effect::Missing => "affected rules",

@@ -351,11 +351,12 @@ fn values<'t>(
     }
     if ends.len() < token.words().len() {
         let said = format!(
-            "a later command refers to values that this `{}` statement does not contain",
+            "a later command lists `{}`, but this `{}` statement does not contain all of those values",
+            token.words().join(" "),
             tree.word(inner.node)
         );
         return Err(ImportRefusal::new(tree.line(inner.node), said)
-            .help("remove the nonexistent values from the later command"));
+            .help("edit the later command so that it lists only values that this statement contains"));
     }
     if one_of != 0 {
         // The one value is the statement.

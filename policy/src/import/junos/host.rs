@@ -121,8 +121,8 @@ fn unfiltered(
         };
         let reason: String = format!(
             "{} may restrict access to the firewall itself, and the import cannot evaluate it. To be safe, \
-             the affected services are blocked. To allow them, list them in the zone's `services` with their \
-             permitted source addresses",
+             the affected services are skipped and stay blocked. To allow them, list them in the zone's \
+             `services` with their permitted source addresses",
             filter.description
         );
         let label: String = format!("{service} over {version} (zone {zone})");
@@ -171,8 +171,8 @@ fn judge(tree: &WordTree<'_>, block: Id, judged: &mut Vec<(Id, String)>) {
         let word = tree.word(service);
         if !["all", "any-service"].contains(&word) && !NAMES.iter().any(|(name, _)| *name == word) {
             let reason = format!(
-                "service `{word}` is not imported, so it is blocked; to allow it, define an [[application]] \
-                 and add it to the zone's `services`"
+                "the import does not know service `{word}`, so the service is blocked. To allow it, define \
+                 an [[application]] and add it to the zone's `services`"
             );
             judged.push((service, reason));
         }

@@ -230,7 +230,10 @@ fn tell_groups(inherited: &groups::Inherited, report: &mut ImportReport) {
     }
     if let Some((line, _)) = inherited.missing.first() {
         let names = inherited.missing.iter().map(|(_, name)| name.as_str()).collect::<Vec<_>>().join(", ");
-        let said = format!("`apply-groups` refers to groups that are not in the file: {names}");
+        let said = format!(
+            "`apply-groups` refers to groups that are not in the file, so any rules and settings in these \
+             groups are missing: {names}"
+        );
         report.finding(*line, &said, Effect::Missing, None);
     }
 }
@@ -245,7 +248,7 @@ fn tell_lines(tree: &WordTree<'_>, read: &commands::ReadCommands, report: &mut I
     }
     let strays = read.strays.iter().map(|line| (*line, "the line is not a configuration command".to_owned()));
     let idle = read.idle.iter().map(|line| {
-        (*line, "the command has no effect: its target is not defined earlier in the file".to_owned())
+        (*line, "the command refers to a statement that is not defined earlier in the file".to_owned())
     });
     report.not_taken.extend(strays.chain(idle));
 }

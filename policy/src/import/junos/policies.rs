@@ -300,7 +300,7 @@ fn decide(tree: &WordTree<'_>, id: Id, lenient: bool) -> RuleDecision {
     let mut action = action.map(|action| (action, tree.word(action)));
     match action {
         None => {
-            let why = "the policy has no `then permit`, `then deny` or `then reject`".to_owned();
+            let why = "the Junos policy has no `then permit`, `then deny` or `then reject`".to_owned();
             because.push((UnknownPart::new(tree.line(id), why), Effect::DeniesInstead));
         }
         Some((permit, "permit")) => {

@@ -164,7 +164,10 @@ pub(super) fn tell_missing(tree: &WordTree<'_>, top: Id, report: &mut ImportRepo
         let value = tree.value(field, &[]).map_or("", |value| tree.word(value));
         let (said, decides) = match tree.word(field) {
             "alg" | "application-protocol" if !terms::HELPERS.contains(&value) => (
-                format!("the {value} ALG is not supported; Tidegate has only an FTP ALG"),
+                format!(
+                    "the {value} ALG is not supported; Tidegate has only an FTP ALG. The application is \
+                     imported without its ALG, so related flows on other ports need their own rules"
+                ),
                 !LABELS.contains(&value) && tree.at(top, &["security", "alg", value, "disable"]).is_none(),
             ),
             "inactivity-timeout" if terms::timeout(value).is_none() => (

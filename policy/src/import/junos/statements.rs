@@ -110,8 +110,8 @@ static ZONES: Statements = &[
     (
         "functional-zone",
         Noted(
-            "functional zones are not imported: the policy protects only interfaces configured as a \
-             [[port]], not the management interface",
+            "Tidegate has no functional zones, and does not filter a management interface unless it is \
+             configured as a [[port]]",
         ),
     ),
 ];
@@ -193,7 +193,13 @@ static UNIT: Statements = &[
 static FAMILIES: Statements = &[
     ("inet inet6", Block(FAMILY)),
     ("ethernet-switching bridge", Block(&[("filter", FILTER), ("policer", POLICER), ("*", LINK)])),
-    ("mpls iso ccc tcc vpls", Missing("protocol families other than IPv4 and IPv6 are not supported")),
+    (
+        "mpls iso ccc tcc vpls",
+        Missing(
+            "the families `mpls`, `iso`, `ccc`, `tcc` and `vpls` are not imported: Tidegate forwards only \
+             IPv4 and IPv6",
+        ),
+    ),
 ];
 static FAMILY: Statements = &[
     ("address", Named(ADDRESS)),
@@ -316,8 +322,9 @@ impl Audit<'_, '_> {
             } else if name == "st0" {
                 self.missing(
                     unit,
-                    "IPsec tunnels (st0) are not supported: the policies of their zones are imported, but \
-                     Tidegate does not encrypt the traffic",
+                    "IPsec tunnels (st0) are not supported, but the policies of their zones are imported. \
+                     Any traffic that Tidegate forwards under these policies is sent without IPsec \
+                     encryption",
                 );
             }
         }

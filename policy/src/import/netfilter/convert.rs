@@ -106,8 +106,8 @@ fn filter(
         let further = pass(walker, packets, hooks)?;
         for place in closing(&list, &further, view.work)? {
             let why = format!(
-                "the ruleset accepts the first packet of some flows but drops their {what}. Tidegate \
-                 permits or denies a flow as a whole, so it denies these flows"
+                "the {what} of some accepted flows are dropped here. Tidegate cannot permit only part of a \
+                 flow, so it now denies these flows from the first packet"
             );
             walker.report.finding(place, &why, Effect::DeniesMore, Some(walker.ruleset.name(place)));
         }
@@ -157,15 +157,15 @@ fn open_families(walker: &mut Walker<'_>, hook: Hook, known: &[IpFamily]) -> Ran
     for (family, name, program) in [(IpFamily::V4, "IPv4", "iptables"), (IpFamily::V6, "IPv6", "ip6tables")] {
         let why = if !known.contains(&family) {
             format!(
-                "no input file contains {name} rules; to import them, add the output of `{program}-save` \
-                as another input file"
+                "no input file contains {name} rules, so the imported policy denies {name}. To import the \
+                 rules, add the output of `{program}-save` as another input file"
             )
         } else if family == IpFamily::V6
             && !is_filtered(family)
             && (hook == Hook::Forward || is_filtered(IpFamily::V4))
         {
-            "the ruleset does not filter IPv6. To be safe, the imported policy denies IPv6; add permit rules \
-             if you use IPv6"
+            "the original firewall does not filter IPv6. To be safe, the imported policy denies IPv6; add \
+             permit rules if you use IPv6"
                 .to_owned()
         } else {
             if !is_filtered(family) && hook == Hook::Forward {
@@ -178,7 +178,7 @@ fn open_families(walker: &mut Walker<'_>, hook: Hook, known: &[IpFamily]) -> Ran
             open = open.or(&family.addresses());
             continue;
         };
-        walker.report.finding(0, &why, Effect::LeftOut, Some(&format!("{name} {way} (now denied)")));
+        walker.report.finding(0, &why, Effect::LeftOut, Some(&format!("permit rules for {name} {way}")));
     }
     open
 }

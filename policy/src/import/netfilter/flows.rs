@@ -204,7 +204,7 @@ impl Work {
     pub(super) fn spend(&self, steps: usize) -> Result<(), TooLarge> {
         self.steps.set(self.steps.get().saturating_add(steps));
         if self.steps.get() > STEPS_MAX {
-            Err(TooLarge { at: self.at.get(), of: "processing steps than the import allows" })
+            Err(TooLarge { at: self.at.get(), of: "computation than one import is allowed" })
         } else {
             Ok(())
         }

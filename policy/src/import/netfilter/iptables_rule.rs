@@ -218,7 +218,8 @@ fn module(name: &str, find: &FindOption<'_>, missing: &mut Vec<String>) -> Optio
         // Nothing comes out of IPsec here.
         "policy" if value("--dir") == Some("in") && value("--pol").is_some() => assume(
             value("--pol") == Some("none"),
-            "IPsec is not supported; the import evaluates `-m policy` as if no traffic arrived through IPsec",
+            "IPsec is not supported, so `-m policy` never matches with `--pol ipsec`, and always matches \
+             with `--pol none`",
         ),
         _ => Some(Test::unknown(&format!("-m {name}"))),
     }

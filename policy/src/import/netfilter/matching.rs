@@ -13,11 +13,11 @@ use std::rc::Rc;
 
 pub(super) const OWN_UNKNOWN: &str =
     "the rule depends on the router's own addresses; specify them with `--address`";
-const EVERY_ADDRESS: &str = "the rule might match only some of the router's addresses, but a zone's \
-    `services` list applies to all of them. Import again with `--address` for each of the router's \
-    addresses, so that the import can compare them with the rule";
-const BEFORE_DNAT: &str =
-    "Tidegate rules match the destination after DNAT, not the original address and port";
+const EVERY_ADDRESS: &str = "the rule matches on the destination address, but a zone's `services` list \
+    always applies to all of the router's addresses. If the rule covers all of them, import again and list \
+    them with `--address`";
+const BEFORE_DNAT: &str = "the rule matches on the destination before DNAT, but Tidegate rules see only the \
+    translated address and port";
 
 /// Packets of a flow that netfilter may treat differently.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

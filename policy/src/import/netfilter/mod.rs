@@ -61,12 +61,12 @@ pub(super) fn import(vendor: Vendor, text: &str, options: &Options<'_>) -> Resul
     survey::survey(&ruleset, &mut report)?;
     let zones = Zones::new(&ruleset, options.zones, options.addresses)?;
     let draft = convert::convert(&ruleset, &zones, &known, &mut report).map_err(|too_large| {
-        let said = format!("the ruleset needs more {}", too_large.of);
+        let said = format!("the import stopped here because the ruleset needs more {}", too_large.of);
         let help = match too_large.of {
             rules::SERVICES => {
-                "if the ruleset has a blocklist at the `input` hook, import the ruleset without the \
-                 blocklist's chain or table. You can keep the blocklist loaded on the node, alongside \
-                 Tidegate"
+                "a blocklist at the `input` hook expands into many source prefixes. If you have one, import \
+                 the ruleset without the blocklist's chain or table. You can keep the blocklist loaded on \
+                 the node, alongside Tidegate"
             }
             _ => {
                 "common causes are several base chains on one hook, `return` rules, and zones whose \
@@ -107,8 +107,8 @@ fn advise(draft: &Draft, zones: &Zones, options: &Options<'_>, report: &mut Impo
     }
     if !draft.nat_pool.is_empty() && zones.own().is_none() {
         let said = "If a [[nat_pool]] contains one of the router's own addresses, import again and specify \
-            that address with `--address`. Otherwise, NAT may use source ports that the node needs for its \
-            own connections";
+            that address with `--address`. Otherwise, NAT may take source ports on that address away from \
+            the node's own connections";
         report.remarks.push(said.to_owned());
     }
     if nat::says_interface(draft) {
@@ -118,8 +118,8 @@ fn advise(draft: &Draft, zones: &Zones, options: &Options<'_>, report: &mut Impo
     }
     if !draft.destination_nat.is_empty() {
         report.remarks.push(
-            "Destination NAT: if a process on the node listens on a forwarded port, connections go to that \
-             process and are not forwarded to the server"
+            "Destination NAT: make sure that no process on the node listens on a forwarded port. Such a \
+             process would receive the connections instead of the server"
                 .to_owned(),
         );
     }
@@ -137,7 +137,7 @@ fn finish(report: ImportReport, ruleset: &Ruleset, draft: &Draft) -> Imported {
         .map(|note| (&mut note.line, &mut note.place));
     for (line, label) in findings.chain(notes) {
         let place = ruleset.place(*line);
-        *label = Some(place.map_or("the ruleset".to_owned(), |place| clip(&place.label)));
+        *label = Some(place.map_or("whole ruleset".to_owned(), |place| clip(&place.label)));
         *line = place.map_or(0, |place| place.line);
     }
     for finding in &mut imported.findings {

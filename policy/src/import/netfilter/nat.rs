@@ -69,27 +69,30 @@ impl NatWriter<'_> {
                 || taken_from_others((list, &overlaps), i, &wider, self.work)?.is_empty();
             let lost = match decision.fate {
                 Fate::Dnat(_) if is_v6 => Some(IPV6),
-                Fate::Dnat(NatTarget { addresses: (first, last), .. }) if first != last => {
-                    Some("destination NAT to more than one server is not supported")
-                }
+                Fate::Dnat(NatTarget { addresses: (first, last), .. }) if first != last => Some(
+                    "destination NAT to more than one server is not supported; matching traffic is denied",
+                ),
                 Fate::Dnat(NatTarget { addresses: (server, _), .. })
                     if !numbers::unicast().contains(server)
                         || own.as_ref().is_some_and(|own| own.contains(server)) =>
                 {
-                    Some("redirecting traffic to the node itself is not supported")
+                    Some(
+                        "redirecting traffic to the node itself is not supported; matching traffic is denied",
+                    )
                 }
                 Fate::Dnat(NatTarget { addresses: (server, _), .. })
                     if !numbers::to_address(server).is_ipv4() =>
                 {
                     Some(IPV6)
                 }
-                Fate::Dnat(to) if port_keys(&wider, to.ports).is_none() => {
-                    Some("Tidegate's destination NAT does not support this port mapping")
-                }
+                Fate::Dnat(to) if port_keys(&wider, to.ports).is_none() => Some(
+                    "the import can convert a port mapping only if it maps at most 64 TCP or UDP ports to a \
+                     single port; matching traffic is denied",
+                ),
                 _ if !is_exact && is_local && wider[Axis::Kind].contains(PLAIN) => Some(OWN_UNKNOWN),
                 _ if !is_exact => Some(
                     "Tidegate's destination NAT can match only on zone, addresses, protocol and destination \
-                     port",
+                     port, but this rule has other conditions; matching traffic is denied",
                 ),
                 _ => None,
             };
@@ -112,8 +115,8 @@ impl NatWriter<'_> {
             let flows = if hides && !is_v6 { wider } else { decision.flows.clone() };
             let is_wider = flows != decision.flows;
             let why = decision.doubt.as_deref().or(lost).or(is_wider.then_some(
-                "this drop rule exempts traffic from a later port forward. Tidegate can match such an \
-                 exemption only on zone, addresses, protocol and destination port",
+                "this rule drops traffic ahead of a port forward. The imported rule denies more traffic, \
+                 because it can match only on zone, addresses, protocol and destination port",
             ));
             self.name_denial(decision, why, report);
             for flows in reaching(list, i, flows, self.work)? {
@@ -158,9 +161,10 @@ impl NatWriter<'_> {
                 Fate::Pass if is_v6 => continue,
                 fate if fate.stops() => Err(decision.doubt.as_deref()),
                 _ if is_v6 => Err(Some(IPV6)),
-                _ if !taken_from_others((list, &overlaps), i, &wider, self.work)?.is_empty() => {
-                    Err(Some("Tidegate's source NAT can match only on zones and addresses"))
-                }
+                _ if !taken_from_others((list, &overlaps), i, &wider, self.work)?.is_empty() => Err(Some(
+                    "Tidegate's source NAT can match only on zones and addresses, but this rule has other \
+                     conditions; matching traffic is denied",
+                )),
                 Fate::Snat(addresses) => self.outside(addresses, &wider, objects).map_err(Some),
                 Fate::Masquerade => Ok("interface".to_owned()),
                 _ => Ok("keep".to_owned()),
@@ -348,7 +352,7 @@ impl NatWriter<'_> {
         {
             return Err(
                 "this rule's public addresses overlap another NAT pool, or exceed the limit of 65536 \
-                 addresses for all pools",
+                 addresses for all pools; matching traffic is denied",
             );
         }
         let name = self.names.name(&format!("pool-{}", numbers::to_address(first)), |_| true);

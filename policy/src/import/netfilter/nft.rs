@@ -10,8 +10,9 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 
 const EXPORT: &str = "run `nft -j list ruleset` as root and import its output";
-const OTHER_TABLES: &str = "if this table is not needed, run `nft -j list table FAMILY NAME` for each of \
-    the other tables and save all output in one file";
+const OTHER_TABLES: &str = "to import without this table, run `nft -j list table FAMILY NAME` for each of \
+    the other tables and save all output in one file. If you need this table's rules, add them to the policy \
+    by hand";
 /// Tables that hold the services of a running node.
 const OWN_TABLES: [&str; 2] = ["tidegate", "tidegate_running"];
 
@@ -210,7 +211,8 @@ fn table(
                 base(Hook::Postrouting, i64::MAX, on_devices(End::Destination))
             }
             ("arp", ..) | ("bridge", "forward", _) => {
-                let why = "ARP filtering and filtering between bridge ports are not supported";
+                let why = "this chain is skipped: a Tidegate policy cannot filter ARP or traffic between \
+                    bridge ports";
                 report.finding(chain.place, why, Effect::Missing, None);
                 None
             }

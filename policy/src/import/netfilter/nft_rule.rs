@@ -58,9 +58,11 @@ pub(super) fn read<'j>(
             "vmap" => {
                 for (test, verdict) in objects.map(body, &mut rule.missing)? {
                     let target: Target = match self::verdict(verdict) {
-                        Target::Continue if index + 1 < statements.len() => {
-                            Target::Unknown("statements after a verdict map are not imported".into())
-                        }
+                        Target::Continue if index + 1 < statements.len() => Target::Unknown(
+                            "statements after a verdict map are not imported; to be safe, traffic that \
+                             the map passes to them with `continue` is denied"
+                                .into(),
+                        ),
                         target => target,
                     };
                     rules.push(with(&rule, test, target));
@@ -136,8 +138,9 @@ fn verdict(verdict: &Value) -> Target {
         ("goto", to) => Target::Goto(text(&to["target"]).to_owned()),
         ("tproxy", _) => Target::redirect(),
         ("", _) => Target::Unknown(
-            "the JSON does not show the rule's action. If the rule jumps to an anonymous chain (`jump { ... \
-             }`), use a named chain instead"
+            "the JSON does not show the rule's action; to be safe, matching traffic is denied. If the rule \
+             jumps to an anonymous chain (`jump { ... }`), use a named chain instead and export the ruleset \
+             again"
                 .into(),
         ),
         (name, _) => Target::unknown(name),
@@ -175,8 +178,8 @@ fn nat(name: &str, body: &Value, to: &Value) -> Target {
         (_, Some(to)) => Target::Snat(to),
         (_, None) => Target::Unknown(
             format!(
-                "a `{name}` statement cannot be imported if it translates to a prefix, or to a computed \
-                address or port"
+                "a `{name}` statement cannot be imported if it translates to a prefix, or takes the address \
+                 or port from an expression; matching traffic is denied"
             )
             .into(),
         ),

@@ -20,7 +20,7 @@ const SERVICES_MAX: usize = 256;
 const SERVICE_PREFIXES_MAX: usize = 100_000;
 /// What a ruleset needs too many of if its input chains have long lists of addresses.
 pub(super) const SERVICES: &str =
-    "`services` entries or source prefixes in `services` than a policy can hold";
+    "entries or source prefixes in the zones' `services` lists than a policy can hold";
 const DESCRIPTION_BYTES_MAX: usize = 255;
 const UNUSED: &str = "no hits in the original ruleset";
 const MIXED_ZONE: &str =
@@ -99,8 +99,8 @@ impl RuleWriter<'_> {
         }
         if !closed.is_empty() {
             self.report.remarks.push(format!(
-                "These deny rules could not be imported exactly, and now deny all traffic that reaches \
-                 them: {}",
+                "These deny rules could not be imported exactly. They now deny all of the traffic shown, \
+                 unless an earlier rule permits it: {}",
                 closed.join(", ")
             ));
         }
@@ -188,9 +188,9 @@ impl RuleWriter<'_> {
     ) -> Result<Vec<Flows>, TooLarge> {
         for forward in forwarded {
             if permitted.iter().any(|flows| flows.overlaps(&forward.flows)) {
-                let why = "this rule forwards ports that are also open on the router itself. In Tidegate, a \
-                    local process would take precedence over the port forward, so the import leaves these \
-                    ports out of the zone's `services`";
+                let why = "this rule forwards ports that are also open on the router itself. To keep the \
+                    port forward working, the import leaves these ports out of the zone's `services`. Local \
+                    processes are no longer reachable on these ports from that zone";
                 self.report.finding(
                     forward.place,
                     why,

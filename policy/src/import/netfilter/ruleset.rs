@@ -275,7 +275,9 @@ impl Target {
     }
 
     pub(super) fn redirect() -> Target {
-        Target::Unknown("redirecting traffic to the node itself is not supported".into())
+        Target::Unknown(
+            "redirecting traffic to the node itself is not supported; matching traffic is denied".into(),
+        )
     }
 }
 
@@ -287,8 +289,8 @@ pub(super) struct NatTarget {
 }
 
 /// Said of a rule with a limit, which is read as for traffic below that limit.
-pub(super) const LIMIT: &str =
-    "the rate or connection limit is not enforced; all traffic is treated as below the limit";
+pub(super) const LIMIT: &str = "the rate or connection limit is not enforced; the rule is imported as if all \
+    traffic were below the limit";
 /// Said of a rule that asks whether the source has a route back.
 pub(super) const REVERSE_PATH: &str =
     "the reverse-path check is not enforced; no source address is treated as spoofed";

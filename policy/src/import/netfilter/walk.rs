@@ -61,9 +61,9 @@ impl Walker<'_> {
                     let inside =
                         self.base_chain(table, (chain, base), View { priority: 0, ..view }, flows)?;
                     if !are_alike(&its, &inside) {
-                        let why = "this chain has the same priority as NAT, so it could run before or after \
-                             NAT. The imported policy permits a flow only if the chain accepts it both \
-                             before and after translation";
+                        let why = "this chain has the same priority as NAT, so it could see either the \
+                            original or the translated addresses. To be safe, the imported policy denies a \
+                            flow that the chain would drop in either case";
                         self.report.finding(
                             chain.place,
                             why,
@@ -182,9 +182,11 @@ impl Walker<'_> {
         let Some(mut fate) = fate(&rule.target) else { return Ok(()) };
         let doubt = match &rule.target {
             Target::Unknown(why) => Some(why.clone()),
-            Target::Dnat(_) | Target::Snat(_) | Target::Masquerade if !translates(walk, fate) => {
-                Some("this type of NAT is not supported in this chain or hook".into())
-            }
+            Target::Dnat(_) | Target::Snat(_) | Target::Masquerade if !translates(walk, fate) => Some(
+                "the import supports DNAT only in a NAT chain at `prerouting`, and SNAT or masquerade \
+                 only in a NAT chain at `postrouting`; matching traffic is denied"
+                    .into(),
+            ),
             _ => doubt,
         };
         if let Some(why) = &doubt {

@@ -46,9 +46,12 @@ impl Zones {
             if names.name(name, |_| true) != *name {
                 let help = "use each zone name only once. A name may contain letters, digits, `_`, `-` and \
                      `.`, and must not be `any`. Example: --zone lan=eth1,eth2";
-                return Err(
-                    ImportRefusal::new(0, format!("invalid or duplicate zone name `{name}`")).help(help)
-                );
+                let said = if asked.iter().filter(|(other, _)| other == name).count() > 1 {
+                    format!("duplicate zone name `{name}` in the `--zone` options")
+                } else {
+                    format!("invalid zone name `{name}`")
+                };
+                return Err(ImportRefusal::new(0, said).help(help));
             }
             if let Some(odd) = interfaces.iter().find(|name| *name == LOOPBACK || name.ends_with(['*', '+']))
             {

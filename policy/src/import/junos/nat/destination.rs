@@ -136,9 +136,9 @@ impl NatWriter<'_, '_, '_, '_> {
         let name = format!("nat-{}", rule.name);
         let is_denied = !is_own && self.deny((&name, self.tree.line(rule.id)), &rule.flows, like)?;
         let so = if is_denied {
-            "an added rule (name prefix `nat-`) denies all traffic that the skipped rule could match"
+            "this rule is skipped, and a new rule named `nat-...` denies all traffic that it could match"
         } else {
-            "matching traffic is not forwarded to a server"
+            "this rule is skipped, so matching traffic is not translated and does not reach the server"
         };
         self.left_out(rule, why, so);
         Ok(())

@@ -142,8 +142,8 @@ impl Answers {
             return;
         }
         let said = "Public addresses were imported as virtual addresses of a [[group]], not as interface \
-             addresses. The group still uses the Junos zone or interface names: replace them with your \
-             [[port]] names";
+            addresses. The keys of the group's `addresses` are placeholders (Junos zone or interface names): \
+            replace each with the name of the [[port]] that the addresses belong on";
         out.report.remarks.push(said.to_owned());
         out.draft.group.push(DraftGroup { id: 1, addresses });
     }

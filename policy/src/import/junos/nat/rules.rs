@@ -276,7 +276,7 @@ impl RuleReader<'_, '_, '_, '_> {
             return of_terms(&terms, doubts);
         }
         if has_applications {
-            doubts.push(no_match("an application combined with a protocol or port"));
+            doubts.push(no_match("both an application and a protocol or port"));
         }
         if !ports.is_empty() && !protocols.iter().all(|protocol| WITH_PORTS.contains(protocol)) {
             doubts.push(no_match("ports of protocols other than TCP and UDP"));
@@ -336,5 +336,5 @@ fn or_all<T: Default>(read: Result<T, Unsaid>, doubts: &mut Vec<Unsaid>) -> T {
 }
 
 fn no_match(field: &str) -> Unsaid {
-    format!("Tidegate cannot match on {field} in this type of NAT rule")
+    format!("the rule matches on {field}, which Tidegate does not support here")
 }

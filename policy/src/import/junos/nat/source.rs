@@ -169,8 +169,8 @@ impl<'w, 'a> NatWriter<'w, 'a, '_, '_> {
         if let Some(number) = self.pool_of_uplink(zone, pools) {
             let Pool { name, nets, .. } = pools.get(number);
             let said = format!(
-                "the outgoing interface's address is also in pool {name}. Tidegate cannot use a pool address \
-                 separately, so the `source-nat interface` rule now translates to that pool"
+                "the outgoing interface's address is also in pool {name}. Tidegate can use a pool's address \
+                 only through that pool, so the `source-nat interface` rule now translates to that pool"
             );
             if nets.iter().map(|net| size(*net)).sum::<usize>() > 1 {
                 self.differs(rule, rule.id, &format!("{said}, including the pool's other addresses"));
@@ -200,9 +200,9 @@ impl<'w, 'a> NatWriter<'w, 'a, '_, '_> {
                 }
             };
             let what = format!(
-                "interface {name} {why}, so the import found no address to translate to. Flows that leave \
-                 through {name} are dropped until you give the [[group]] a virtual address on that \
-                 interface"
+                "interface {name} {why}, so `source-nat interface` has no usable address there. Flows that \
+                 leave through {name} are dropped until you add a virtual address on that interface to a \
+                 [[group]]"
             );
             self.differs(rule, rule.id, &what);
         }
@@ -243,7 +243,9 @@ impl<'w, 'a> NatWriter<'w, 'a, '_, '_> {
                 other => self.differs(
                     rule,
                     setting,
-                    &format!("`persistent-nat` is imported as `full_cone`, which does not support `{other}`"),
+                    &format!(
+                        "`persistent-nat` is imported as `full_cone`, but its `{other}` option is ignored"
+                    ),
                 ),
             }
         }

@@ -167,7 +167,10 @@ impl NatWriter<'_, '_, '_, '_> {
         if is_v6 && one.has_inside(outside)
             || others.any(|other| other.has_outside(outside) || clashes(other))
         {
-            return Err("the rule's addresses overlap with other static NAT addresses".to_owned());
+            return Err(
+                "this rule's addresses overlap with each other or with those of another static NAT rule"
+                    .to_owned(),
+            );
         }
         if is_v6 {
             return Ok(());
@@ -180,7 +183,9 @@ impl NatWriter<'_, '_, '_, '_> {
         };
         if forwards.iter().any(is_in_the_way) {
             return Err(
-                "a destination NAT rule for another zone uses the same addresses as this rule".to_owned()
+                "a destination NAT rule for another zone uses the same addresses, and would conflict with \
+                 [[static_nat]], which applies to traffic from every zone"
+                    .to_owned(),
             );
         }
         let is_given_out = |(rule, source): &Leaving| match source {
@@ -219,8 +224,8 @@ impl NatWriter<'_, '_, '_, '_> {
                     rule,
                     rule.id,
                     &format!(
-                        "the Junos rule covers several zones, but Tidegate translates outbound flows to the \
-                         public address only if they go to zone {zone}"
+                        "the Junos rule covers several zones, but only outbound flows to zone {zone} get the \
+                         public address. Outbound flows to other zones follow the source NAT rules"
                     ),
                 );
                 zone
