@@ -128,7 +128,7 @@ fn j13_both_leaves_get_every_packet_once() {
         assert_eq!((&summary["multicast"], &summary["unicast"]), (&1.into(), &0.into()), "{summary}");
         let id = session["id"].as_str().unwrap();
         let text = lab.tidegate(&["session", "show", id]).unwrap().stdout;
-        assert!(text.contains("2 leaves (a leaf is") && text.contains("timeout -1"), "{text}");
+        assert!(text.contains("2 outgoing interfaces") && text.contains("timeout -1"), "{text}");
         let table = lab.tidegate(&["session", "list"]).unwrap().stdout;
         assert!(table.contains("leaf inside2"), "{table}");
         lab.tidegate(&["session", "clear", "--yes", "--id", id]).unwrap();

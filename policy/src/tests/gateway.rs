@@ -101,7 +101,7 @@ fn b8_a_gateway_needs_the_rest_of_the_policy() {
         (
             INSIDE,
             "",
-            "the [[port]] that the other nodes use to reach the VPN gateway; choose from: \"inside\", \
+            "Set `inside` to that interface; choose from: \"inside\", \
              \"outside\"",
         ),
         (

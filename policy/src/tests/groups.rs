@@ -141,14 +141,14 @@ fn contradictions_are_refused() {
         ),
         (
             format!("{ok}monitors = [{{ neighbour = \"10.0.2.1\" }}]"),
-            "2 10.0.2.1 is a virtual address of this group: the active node would monitor itself: use the \
-             neighbouring device's own IP address; the address must be fixed and not link-local"
+            "2 10.0.2.1 is a virtual address of this group: the active node would monitor itself: set \
+             `neighbour` to a fixed address of the device to monitor; do not use a link-local address"
                 .into(),
         ),
         (
             "addresses.inside = [\"fd00::1\", \"fd00::2\"]\nadvertise = true".into(),
-            "2 `advertise` in group `1` needs a link-local address on interface `inside`: hosts use that address \
-             as their default gateway: add \"fe80::1\" to the addresses of `inside`"
+            "2 `advertise` in group `1` needs a link-local virtual address on interface `inside`: IPv6 \
+             router advertisements must be sent from such an address: add \"fe80::1\" for `inside` in the group's `addresses`"
                 .into(),
         ),
         (

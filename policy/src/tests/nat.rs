@@ -211,7 +211,7 @@ fn forwards_that_lead_nowhere_are_warned_of() {
         (
             "[\"10.0.0.5\"",
             "[\"192.0.2.1\", \"10.0.0.5\"",
-            "rule `in` has the destination 192.0.2.1, a public address, and does not match the traffic that NAT translates to 10.0.0.5",
+            "rule `in` does not match traffic that is sent to 192.0.2.1 and translated to 10.0.0.5: rules see the destination address after NAT",
         ),
         (
             "\"192.0.2.20\", ",

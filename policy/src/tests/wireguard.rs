@@ -67,7 +67,7 @@ fn what_cannot_work_is_refused() {
         (peer(3, "10.21.0.0/16", "endpoint = \"10.20.0.1:51820\""), "routed into a tunnel"),
         (
             peer(3, "10.21.0.0/16", "endpoint = \"[2001:db8::1]:51820\""),
-            "no virtual address in the same address family",
+            "has no IPv6 virtual address to send from",
         ),
         (peer(3, "10.21.0.0/16", "endpoint = \"host:0\""), "not a valid host name or host address"),
         (peer(3, "10.21.0.0/16", "endpoint = \"10.1.2\""), "not a valid host name or host address"),

@@ -293,7 +293,7 @@ async fn a_stolen_node_takes_the_ca_and_members_that_are_away_with_it() {
     assert!(either.message.contains("number 4 (current member), number 2 (removed)"), "{either}");
     let unseen = StolenRequest { away: Some(Vec::new()), ..ask("2", false) };
     let other = rig.client.ask(question::RemoveStolen, &unseen).await.unwrap_err();
-    assert!(other.message.contains("n2 has also become unreachable"), "{other}");
+    assert!(other.message.contains("n2 became unreachable"), "{other}");
     for (wrong, words) in [("n9", "no current or former member"), ("n1", "is the local node")] {
         let refused = rig.client.ask(question::RemoveStolen, &ask(wrong, false)).await.unwrap_err();
         assert!(refused.message.contains(words), "{refused}");

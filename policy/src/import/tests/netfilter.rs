@@ -81,7 +81,7 @@ fn a_flow_without_answers_is_denied() {
     let rules = "-A FORWARD -i a0 -j ACCEPT\n-A FORWARD -i b0 -p tcp --sport 80 ! --syn -j ACCEPT";
     let imported = iptables(&filter(rules).replace(REPLIES, ""));
     assert_eq!(ports(&imported), [80]);
-    assert!(says(&imported, "accepts the first packet of some flows but drops their replies"));
+    assert!(says(&imported, "the replies of some accepted flows are dropped here"));
 }
 
 /// Red when a zone gets what only one of its interfaces has.
@@ -143,7 +143,7 @@ fn a_redirect_becomes_a_deny() {
         assert_eq!(checked(&imported).destination_nat[0].address, None);
         assert!(says(
             &imported,
-            "to the node itself is not supported\n    rules that were replaced by a deny rule: PREROUTING-11"
+            "itself is not supported; matching traffic is denied\n    replaced by a deny rule: PREROUTING-11"
         ));
     }
 }
@@ -293,7 +293,7 @@ fn a_ruleset_that_blows_up_is_refused() {
     let chains: String = (0..=40).map(|i| format!(":c{i} - [0:0]\n")).collect();
     let jumps: String = (0..40).map(|i| format!("-A c{i} -j c{}\n", i + 1).repeat(2)).collect();
     let refusal = try_iptables(&filter(&format!("{chains}-A FORWARD -j c0\n{jumps}"))).unwrap_err();
-    assert!(refusal.line > 0 && refusal.message.contains("more processing steps"), "{refusal:?}");
+    assert!(refusal.line > 0 && refusal.message.contains("needs more computation"), "{refusal:?}");
 }
 
 #[test]

@@ -31,7 +31,7 @@ fn rotation_gives_all_members_new_keys_and_loses_no_connection() {
     assert!(before.iter().zip(&after).all(|(before, after)| before != after));
     assert!(all_connected(&nodes));
     for node in &nodes {
-        let address = format!(" at {} ended", node.cluster().addresses()[0]);
+        let address = format!(" at {} (", node.cluster().addresses()[0]);
         assert!(!logged(&["the connection to node", &address]), "{address}");
     }
     let state = nodes[0].run(nodes[0].cluster().read(LONG)).unwrap();

@@ -80,7 +80,7 @@ fn a_clock_that_is_set_while_the_members_run_ends_no_connection() {
     set(&nodes, 0);
     until("certificates that are good", || nodes.iter().all(good_now));
     for node in &nodes {
-        let address = format!(" at {} ended", node.cluster().addresses()[0]);
+        let address = format!(" at {} (", node.cluster().addresses()[0]);
         assert!(!logged(&["the connection to node", &address]), "{address}");
     }
     // New connections work.
@@ -97,7 +97,7 @@ fn while_one_clock_is_wrong_both_times_are_told() {
     set(&nodes[..2], 0);
     restart(&mut nodes);
     let told = |text: String| {
-        text.contains("node 3 is not valid until ") && text.contains("verifying node's clock says ")
+        text.contains("node 3 is not valid until ") && text.contains("a peer whose clock says ")
     };
     until("a text with both times", || told(last_error(&nodes[0], 3)) && told(last_error(&nodes[2], 1)));
     nodes[0].apply("by two");

@@ -124,7 +124,7 @@ fn missing_parts_are_named() {
     // Counted before, and the node that would count again did not come back.
     let mut lost = report(PASSED);
     lost.sessions.kept = 0;
-    assert!(terminal(&lost).contains("1240 before the drill; not counted again afterwards"));
+    assert!(terminal(&lost).contains("1240 before the drill; survival unknown"));
     // Nothing but a verdict: no empty tables, no picture of nothing.
     let empty = DrillReport { verdict: DrillVerdict::Stopped, ..DrillReport::default() };
     assert_eq!(count(&html(&empty), "<table>") + count(&html(&empty), "<svg"), 0);

@@ -87,7 +87,7 @@ pub(super) fn rules(file: &PolicyFile, guarded: &Guarded) -> Option<String> {
         }
         text.push_str(&format!(
             " chain zone_{i} {{\n  jump always\n{rules}  meta pkttype host limit rate 5/second log prefix \
-             \"tidegate refused, zone {name}: not in services, dropped \"\n  \
+             \"tidegate refused, zone {name}: \"\n  \
              counter name refused drop\n }}\n"
         ));
     }
