@@ -312,8 +312,11 @@ impl AuthReader<'_, '_> {
             }
         }
         if targets.len() > TARGETS_MAX {
-            let message =
-                format!("{} has {} targets; at most {TARGETS_MAX} are allowed", section.label, targets.len());
+            let message = format!(
+                "{} has {} prefixes in `targets`; at most {TARGETS_MAX} are allowed",
+                section.label,
+                targets.len()
+            );
             r.error(
                 at(value),
                 message,

@@ -201,7 +201,7 @@ pub(super) fn destination_nat(
         };
         if address.is_none() && port.is_some() {
             let message = format!(
-                "{} cannot have `port`: address = \"keep\" turns off NAT for both the address and the port",
+                "{} cannot have `port`, because `address = \"keep\"` turns off NAT for both the address and the port",
                 section.label
             );
             r.error(

@@ -143,7 +143,7 @@ fn f4_overlapping_entries_have_an_order() {
     }
     let (code, said) = check(&lab, &entries);
     assert_eq!(code, Some(0), "{said}");
-    assert!(said.contains("warning") && said.contains("session_ttl.port 1 and 9 overlap"), "{said}");
+    assert!(said.contains("warning") && said.contains("entries 1 and 9 overlap"), "{said}");
 }
 
 /// Each level of F5 is set for a flow that all weaker levels cover too. Red when two of them change places or

@@ -28,7 +28,7 @@ pub(super) fn read(
     let mut tables: Vec<((&str, &str), Listed<'_>)> = Vec::new();
     let mut indexes = BTreeMap::new();
     for document in &documents {
-        let wrong = || ImportRefusal::new(0, "the JSON is not an nftables ruleset").help(EXPORT);
+        let wrong = || ImportRefusal::new(0, "the `nft -j` output is not an nftables ruleset").help(EXPORT);
         for item in document["nftables"].as_array().ok_or_else(wrong)? {
             let (kind, object) = item.as_object().and_then(|item| item.iter().next()).ok_or_else(wrong)?;
             if kind == "metainfo" {
@@ -74,7 +74,7 @@ pub(super) fn documents(source: &str) -> Result<Vec<Value>, ImportRefusal> {
             Some(Err(error)) => {
                 let line = source[..at].matches('\n').count() + error.line();
                 let refusal = match error.is_eof() {
-                    true => ImportRefusal::new(line as u32, "the JSON is truncated").help(format!(
+                    true => ImportRefusal::new(line as u32, "the `nft -j` output is truncated").help(format!(
                         "{EXPORT}. Old versions of nft stop printing at a dormant (disabled) table; if you \
                          have such a table, delete it first"
                     )),
@@ -107,7 +107,7 @@ pub(super) fn documents(source: &str) -> Result<Vec<Value>, ImportRefusal> {
 
 fn is_dormant((family, name): (&str, &str), listed: &Listed<'_>) -> Result<bool, ImportRefusal> {
     let Some((_, table)) = listed.iter().find(|(kind, _)| *kind == "table") else {
-        let said = format!("the JSON refers to table {family} {name} but does not define it");
+        let said = format!("the `nft -j` output refers to table {family} {name} but does not define it");
         return Err(ImportRefusal::new(0, said).help(EXPORT));
     };
     let flags: Vec<_> = match &table["flags"] {
@@ -148,7 +148,9 @@ fn table(
         };
         let place = ruleset.add_place(place);
         if table.chains.insert(chain_name.to_owned(), Chain { place, ..Chain::default() }).is_some() {
-            return Err(ruleset.refusal(place, "the chain is listed twice in the JSON").help(EXPORT));
+            return Err(ruleset
+                .refusal(place, "the chain is listed twice in the `nft -j` output")
+                .help(EXPORT));
         }
     }
     let mut objects = NamedObjects::new(listed);
@@ -174,7 +176,7 @@ fn table(
         table
             .chains
             .get_mut(chain)
-            .ok_or_else(|| refuse("the rule's chain is missing from the JSON"))?
+            .ok_or_else(|| refuse("the rule's chain is missing from the `nft -j` output"))?
             .rules
             .extend(rules);
     }
@@ -217,8 +219,7 @@ fn table(
                 None
             }
             _ => {
-                let said =
-                    "the chain can drop packets, but the JSON does not show which interfaces it applies to";
+                let said = "the chain can drop packets, but the `nft -j` output does not show which interfaces it applies to";
                 return Err(ruleset.refusal(chain.place, said).help(OTHER_TABLES));
             }
         };

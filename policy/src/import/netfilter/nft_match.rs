@@ -6,8 +6,7 @@ use super::ruleset::{End, REVERSE_PATH, SEGMENTS, Test};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
-const HIDDEN_NAME: &str =
-    "the JSON does not show the wildcards in this interface set; write a separate rule for each wildcard";
+const HIDDEN_NAME: &str = "the `nft -j` output does not show the wildcards in this interface set; write a separate rule for each wildcard";
 
 /// Bits of `ct state` and `ct status`.
 const CT_STATES: [(&str, u128); 5] =
@@ -143,7 +142,7 @@ impl<'j> NamedObjects<'j> {
         let set = self
             .find("set", name)
             .or(self.find("map", name))
-            .ok_or_else(|| format!("set {name} is missing from the JSON"))?;
+            .ok_or_else(|| format!("set {name} is missing from the `nft -j` output"))?;
         let flags = set["flags"].to_string();
         if self.filled.contains(name) || flags.contains("timeout") || flags.contains("dynamic") {
             missing.push(format!(

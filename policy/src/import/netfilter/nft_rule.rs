@@ -138,7 +138,7 @@ fn verdict(verdict: &Value) -> Target {
         ("goto", to) => Target::Goto(text(&to["target"]).to_owned()),
         ("tproxy", _) => Target::redirect(),
         ("", _) => Target::Unknown(
-            "the JSON does not show the rule's action; to be safe, matching traffic is denied. If the rule \
+            "the `nft -j` output does not show the rule's action; to be safe, matching traffic is denied. If the rule \
              jumps to an anonymous chain (`jump { ... }`), use a named chain instead and export the ruleset \
              again"
                 .into(),

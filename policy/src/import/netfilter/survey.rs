@@ -88,7 +88,7 @@ fn follow<'t>(
                 return Err(ruleset
                     .refusal(
                         rule.place,
-                        "this rule was created by iptables, and the JSON does not show all of it",
+                        "this rule was created by iptables, and the `nft -j` output does not show all of it",
                     )
                     .help(help));
             }

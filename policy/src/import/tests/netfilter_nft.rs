@@ -97,8 +97,8 @@ fn what_json_hides_opens_nothing() {
     let imported = nft(&ruleset(&[], &rules), &[]).unwrap();
     assert_eq!(ports(&imported), [80]);
     assert!(
-        says(&imported, "handle 2: the JSON does not show")
-            && says(&imported, "handle 3: the JSON does not show")
+        says(&imported, "handle 2: the `nft -j` output does not show")
+            && says(&imported, "handle 3: the `nft -j` output does not show")
     );
 
     let flagged = |flags: &str| {
@@ -233,6 +233,6 @@ fn json_is_found_between_prompts_and_must_be_whole() {
     let text = ruleset(&[], &[json!([port(22), accept()])]);
     assert_eq!(ports(&nft(&format!("fw# nft -j list ruleset\r\n{text}\r\nfw# "), &[]).unwrap()), [22]);
     let cut = nft(&format!("\n{}", &text[..200]), &[]).unwrap_err();
-    assert_eq!((cut.line, &*cut.message), (2, "the JSON is truncated"));
+    assert_eq!((cut.line, &*cut.message), (2, "the `nft -j` output is truncated"));
     assert!(nft("table inet t {\n}\n", &[]).unwrap_err().help.unwrap().contains("nft -j list ruleset"));
 }

@@ -97,7 +97,7 @@ pub(super) fn evaluate(before: &Scene, result: &FloodResult) -> Result<String, S
                 _ => "did not stop",
             };
             return Err(format!(
-                "that aggressive ageing {problem} on node {name} (ageing epoch {}, expected {})",
+                "that aggressive ageing {problem} on node {name} (its count of ageing starts and stops is {} instead of {})",
                 node.status.ageing.epoch,
                 epoch + 1
             ));

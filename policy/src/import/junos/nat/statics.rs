@@ -199,7 +199,9 @@ impl NatWriter<'_, '_, '_, '_> {
             _ => false,
         };
         if sources.iter().any(is_given_out) {
-            return Err("source NAT also uses this rule's public addresses for other hosts".to_owned());
+            return Err(
+                "this rule conflicts with a source NAT rule that uses the same public addresses".to_owned()
+            );
         }
         match zones.len() > 1 && !self.is_every_zone(zones) && size(outside) <= HOSTS_MAX {
             true => Err("the rule applies to several zones, but [[static_nat]] supports only one zone or \
