@@ -212,7 +212,7 @@ fn the_bounds_of_tables_are_kept() {
         policies(&many.iter().map(String::as_str).collect::<Vec<_>>()),
     ]);
     it.assert(&["wan dmz client 192.0.2.10 2255"], &["wan dmz client 192.0.2.10 2256"]);
-    it.names(Effect::LeftOut, "more than 256 destination NAT rules");
+    it.names(Effect::LeftOut, "the limit of 256 destination NAT rules");
     assert_eq!((it.imported.findings.len(), it.imported.findings[0].rules.len()), (1, 44));
     assert_eq!(it.leaves("vlan99 wan host client 80"), "group");
 }
