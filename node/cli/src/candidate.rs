@@ -63,7 +63,7 @@ async fn follow(
 
 fn lost(node: &UnansweredNode) {
     eprintln!(
-        "tidegate: node {} is not responding ({}), so its flows are not being checked",
+        "tidegate: node {} is not responding ({}). The dry run will miss new connections through that node",
         node.node, node.why
     );
 }
@@ -85,7 +85,8 @@ pub(super) fn in_words(seen: &WatchedFlows) -> String {
     text.push_str(&by_rule(&seen.by_rule));
     if seen.left_out > 0 {
         text.push_str(&format!(
-            "these counts may be too low: {} flow events arrived too fast to be checked\n",
+            "these counts may be too low: the dry run could not keep up with the traffic, and skipped up to \
+             {} connections\n",
             seen.left_out
         ));
     }
@@ -101,10 +102,7 @@ pub(super) fn by_rule(counts: &BTreeMap<String, u64>) -> String {
         text.push_str(&format!("  {count} of them are currently permitted by rule {rule}\n"));
     }
     if let Some(more) = rules.len().checked_sub(RULES_SHOWN + 1) {
-        text.push_str(&format!(
-            "  the rest are currently permitted by {} other rules; `-o json` lists them all\n",
-            more + 1
-        ));
+        text.push_str(&format!("  ... and {} more rules; add `-o json` to list every rule\n", more + 1));
     }
     text
 }

@@ -384,7 +384,8 @@ async fn remove_stolen(client: &ControlClient, output: OutputFormat, yes: bool, 
         text.push('\n');
         away.iter().for_each(|member| {
             text.push_str(&format!(
-                "{} was unreachable and has also been removed; add it again with `tidegate cluster join`\n",
+                "every remaining member needs a new certificate, but {} was unreachable and could not get \
+                 one. It has been removed too; add it again with `tidegate cluster join`\n",
                 member.node
             ));
         });
@@ -438,8 +439,8 @@ async fn recover(client: &ControlClient, output: OutputFormat, yes: bool) -> Ver
     let done: Recovery = client.ask(question::RecoverCluster, &RecoverRequest { preview: false }).await?;
     print_value(output, &done, |Recovery { generation, node, .. }| {
         format!(
-            "cluster recovered: node {node} is now the only member (cluster generation {generation}); \
-             removed members: {fenced}\n"
+            "cluster recovered: node {node} is now the only member; removed members: {fenced}\n\
+             each recovery increases the cluster's generation number, which is now {generation}\n"
         )
     })?;
     Ok(Exit::Ok)

@@ -212,8 +212,7 @@ async fn accept(client: &ControlClient, output: OutputFormat, request: AcceptReq
     let rows: Vec<_> = accepted.chain(open).collect();
     match rows.is_empty() {
         true => print(&format!(
-            "node {} has the same zones, MTUs and routes as the other nodes, so there are no differences to \
-             accept\n",
+            "node {} has the same zones, MTUs and routes as the other nodes; no action is needed\n",
             it.node
         ))?,
         false => print_table(&["DIFFERENCE", "DETAILS"], rows)?,

@@ -158,12 +158,15 @@ pub(super) async fn unblock(
 
 fn report(output: OutputFormat, changed: &Blocks, does: &str) -> VerbResult {
     print_value(output, changed, |Blocks { blocks, not_agreed, unanswered_nodes, remaining }| {
-        let blocks = blocks.iter().map(|it| format!("block {} of {} {does}\n", it.number, it.prefix));
-        let remaining =
-            remaining.iter().map(|it| format!("block {} of {} remains in effect\n", it.number, it.prefix));
+        let blocks = blocks.iter().map(|it| {
+            format!("{does} the block on traffic from and to {} (block number {})\n", it.prefix, it.number)
+        });
+        let remaining = remaining
+            .iter()
+            .map(|it| format!("{} is still blocked (block number {})\n", it.prefix, it.number));
         let waits = not_agreed.iter().map(|_| {
-            "the change is in effect on every node that received it, but is not saved cluster-wide yet; it \
-             will be saved once the cluster has a quorum\n"
+            "the change is already in effect on the reachable nodes. It will be saved cluster-wide \
+             once the cluster has a quorum\n"
                 .to_owned()
         });
         let silent = unanswered_nodes

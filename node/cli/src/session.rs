@@ -355,21 +355,21 @@ pub(super) async fn summary(client: &ControlClient, output: OutputFormat, query:
         ("pending", format!("{} (TCP handshake not complete)", s.pending)),
         ("invalidated", format!("{} (expired, about to be removed)", s.invalidated)),
         (
-            "in drop",
-            format!("{} (sessions that the active policy now denies, about to be removed)", s.in_drop),
+            "now denied",
+            format!("{} sessions are being closed because the policy no longer permits them", s.in_drop),
         ),
         (
             "never expire",
             format!(
-                "{} sessions with timeout `never` (limit: {NEVER_SHARE_PERCENT} % of the session table; {} \
-                 over the limit got a 32-day timeout instead)",
+                "{} sessions. Such sessions may fill at most {NEVER_SHARE_PERCENT} % of the session table. \
+                 Beyond that, new ones get a 32-day timeout ({} so far)",
                 s.never, s.never_capped
             ),
         ),
         ("by protocol", list(&s.by_protocol)),
         ("by state", list(&s.by_state)),
         ("created", s.created.to_string()),
-        ("failed", format!("{} (attempts to create a session in a full session table)", s.failed)),
+        ("failed", format!("{} new sessions were refused because the session table was full", s.failed)),
         ("ended", list(&s.ended)),
     ]);
     print_facts(&facts)?;

@@ -21,8 +21,12 @@ pub(super) async fn status(client: &ControlClient, output: OutputFormat) -> Verb
     facts.push(("packets queued", waiting(&s)));
     if output == OutputFormat::Wide {
         facts.push((
-            "expiry checks",
-            format!("{} idle sessions will expire unless another node has seen their traffic", s.asking),
+            "about to expire",
+            format!(
+                "{} sessions are idle on this node. It is asking the other nodes whether they are still in \
+                 use",
+                s.asking
+            ),
         ));
         facts.push(("daemon stalls", s.pauses.to_string()));
         facts.push(("counters", counts(&s.counters)));
@@ -56,7 +60,8 @@ pub(super) fn facts(s: &SyncStatus) -> Vec<(&'static str, String)> {
 /// Early packets and first packets of flows: those that wait now, and what became of all that waited.
 fn waiting(s: &SyncStatus) -> String {
     let now = format!(
-        "{} awaiting a session from a peer, {} awaiting peer acknowledgement of a new session (`setup_ack`)",
+        "{} arrived before their session was replicated to this node; {} are waiting until their new \
+         session is replicated to the other nodes (`setup_ack`)",
         s.parked_packets, s.held_packets
     );
     match s.waited_packets.values().any(|n| *n > 0) {
@@ -179,14 +184,14 @@ mod tests {
         s.waited_packets = BTreeMap::from(zero);
         assert_eq!(
             waiting(&s),
-            "2 awaiting a session from a peer, 3 awaiting peer acknowledgement of a new session \
-             (`setup_ack`)"
+            "2 arrived before their session was replicated to this node; 3 are waiting until their new \
+             session is replicated to the other nodes (`setup_ack`)"
         );
         s.waited_packets.extend([("parked".to_owned(), 7), ("setup_held".to_owned(), 4)]);
         assert_eq!(
             waiting(&s),
-            "2 awaiting a session from a peer, 3 awaiting peer acknowledgement of a new session \
-             (`setup_ack`); totals: parked 7, setup_held 4"
+            "2 arrived before their session was replicated to this node; 3 are waiting until their new \
+             session is replicated to the other nodes (`setup_ack`); totals: parked 7, setup_held 4"
         );
     }
 }

@@ -105,7 +105,10 @@ fn outputs(
     for (at, name) in names {
         let port = port_named((at, name), "out", ports, r)?;
         if input == Some(port) {
-            let message = format!("interface \"{name}\" is listed in both `in` and `out`");
+            let message = format!(
+                "this [[multicast]] route uses interface \"{name}\" as both its input (`in`) and an \
+                 output (`out`)"
+            );
             r.error(
                 at,
                 message,
@@ -218,7 +221,7 @@ mod tests {
             ),
             (
                 "group = \"239.1.1.1\"\nin = \"up\"\nout = [\"left\", \"up\"]",
-                "is listed in both `in` and `out`",
+                "as both its input (`in`) and an output (`out`)",
                 "remove the interface from `out`",
             ),
             (

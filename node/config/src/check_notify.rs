@@ -19,8 +19,8 @@ pub(super) fn notify(root: &Section<'_>, r: &mut Reporter<'_>) -> Option<NotifyC
     let group = root.section("group", "group", GROUP, r)?;
     group.require(
         "notify",
-        "add [group.notify] to run a command on failover, or remove [group]. Redundancy groups are defined \
-         in the policy file, not in the node configuration",
+        "to define a redundancy group, write [[group]] in the policy file instead. In this file, [group] \
+         only sets a command to run on failover: add [group.notify], or remove [group]",
         r,
     )?;
     let notify = group.section("notify", "group.notify", NOTIFY, r)?;

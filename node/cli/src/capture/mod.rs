@@ -216,13 +216,13 @@ impl<W: Write> Running<W> {
         }
         let (on, lasts) = (
             if nodes.is_empty() {
-                "each node as soon as it responds (none has yet)".to_owned()
+                "no node has responded yet, so nothing is being captured. Waiting for the nodes".to_owned()
             } else {
-                nodes.join(", ")
+                format!("capturing on {}", nodes.join(", "))
             },
             self.lasts.as_secs_f64(),
         );
-        eprintln!("capturing on {on} for {}; press Ctrl-C to stop early", duration(Some(lasts)));
+        eprintln!("{on} for {}; press Ctrl-C to stop early", duration(Some(lasts)));
     }
 
     /// Writes what `next` gives. `false`: the file is full.

@@ -62,7 +62,7 @@ impl NodeReport {
         parts.extend(self.gaps());
         if self.dropped_unseen > 0 {
             parts.push(format!(
-                "XDP or the kernel dropped {} frames (of any flow) before they could be captured",
+                "up to {} frames may be missing from the file because XDP or the kernel dropped them",
                 self.dropped_unseen
             ));
         }

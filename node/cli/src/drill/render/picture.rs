@@ -42,7 +42,7 @@ pub(super) fn picture(report: &DrillReport) -> String {
         _ => gap_max,
     };
     if end <= 0.0 || end * ENLARGE_FROM > whole.end {
-        return figure("The drill", &whole, &marks, &flows, None);
+        return figure("Timeline of the drill", &whole, &marks, &flows, None);
     }
     let near = Axis::new(0.0, end);
     // Bars that leave the first picture are whole in the second one.
@@ -105,7 +105,8 @@ fn figure(
     };
     format!(
         "<figure><figcaption>{caption}</figcaption>\n\
-         <svg role=\"img\" aria-label=\"{caption}. The tables contain the same data.\" height=\"{height}\">\
+         <svg role=\"img\" aria-label=\"{caption}. The tables in this report give the times shown in \
+         this chart.\" height=\"{height}\">\
          {}{}{rows}</svg>{bars}</figure>\n",
         shade.unwrap_or_default(),
         grid(axis, y),
