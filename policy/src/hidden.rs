@@ -36,15 +36,13 @@ const KINDS: [Kind; 2] = [
         tables: &["user"],
         key: "password",
         what: "password hash for user",
-        help: "replace the placeholder with the real hash, or generate a new hash with `tidegate gateway \
-               hash-password`",
+        help: "enter the real hash, or generate a new hash with `tidegate gateway hash-password`",
     },
     Kind {
         tables: &["wireguard", "peer"],
         key: "preshared_key",
         what: "preshared key for peer",
-        help: "replace the placeholder with the key that is configured on the peer; after you rename a \
-               peer, you must enter its real key again",
+        help: "enter the real preshared key; you must also do this when you rename a peer",
     },
 ];
 
@@ -219,8 +217,8 @@ pub fn reveal<'t>(
             Some(known) => pieces.push((span, in_force[known.span.clone()].to_owned())),
             None => {
                 let message = format!(
-                    "cannot resolve the \"hidden:\" placeholder: the {} {} is missing from the active \
-                     policy, or has changed since this file was exported",
+                    "the {} {} is missing. `tidegate policy export` replaced it with \"hidden:...\", and \
+                     the active policy has no matching secret",
                     kind.what,
                     quote(owner)
                 );

@@ -188,10 +188,10 @@ fn select<'a>(
         [] => Err(match select {
             Select::Interface(name) => format!("interface {name} does not exist"),
             Select::Address(address) => format!(
-                "the port selects its interface by address, but no interface has the address {address}"
+                "no interface on this node has the address {address}; check `address` in the [[port]] table"
             ),
             Select::Prefix(prefix) => format!(
-                "the port selects its interface by prefix, but no interface has an address in {prefix}"
+                "no interface on this node has an address in {prefix}; check `prefix` in the [[port]] table"
             ),
         }),
         [link] if link.mac.is_none() => Err(format!("{} is not an Ethernet interface", link.name)),

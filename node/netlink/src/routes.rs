@@ -53,8 +53,8 @@ pub(super) fn routes(kernel: &Kernel, by_link: &BTreeMap<u32, PortId>) -> Kernel
         let more = notes.len() - NAMED;
         notes.truncate(NAMED);
         notes.push(format!(
-            "the list of routes that the dataplane cannot use is truncated ({more} more); packets that \
-             match those routes are also dropped"
+            "Tidegate cannot use {more} more of the kernel's routes (not listed here). Packets that match \
+             those routes are dropped"
         ));
     }
     let main = tables.remove(&MAIN).unwrap_or_default();

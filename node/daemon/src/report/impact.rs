@@ -43,7 +43,7 @@ fn of(lost: &MemberStatus, cluster: &ClusterStatus, groups: &GroupList, nodes: &
     if lost.role == MemberRole::Node && !others().any(|it| it.role == MemberRole::Node && it.connected) {
         problems.push("no other node is available to forward traffic".to_owned());
     } else if lost.role == MemberRole::Node && heirs_in_sync().next().is_none() {
-        problems.push("no other node is in sync".to_owned());
+        problems.push("connections could be lost because no other node is in sync".to_owned());
     } else if lost.role == MemberRole::Node && groups.groups.is_empty() {
         // Without groups, others lead traffic to whoever is left: one of them must be able to forward it.
         let lacks = heirs_in_sync().map(|it| (it, nodes.lacks_beside(it.node_id, lost.node_id)));
@@ -224,7 +224,10 @@ mod tests {
         assert_eq!(behind.problems, ["if a failed, node b would take over group 1 but is not in sync"]);
 
         let late = failover(&of_each(&cluster(whole()), &GroupList::default(), &nodes(&[1])));
-        assert_eq!(late.problems, ["if a failed, no other node is in sync"]);
+        assert_eq!(
+            late.problems,
+            ["if a failed, connections could be lost because no other node is in sync"]
+        );
 
         let mut without_witness = whole();
         without_witness[2].connected = false;

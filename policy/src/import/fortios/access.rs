@@ -138,8 +138,8 @@ impl<'t> Restrictions<'t> {
         };
         clients.invalid.iter().for_each(|invalid| out.omit_service(invalid, &label));
         if clients.nets.is_empty() && clients.invalid.is_empty() {
-            let reason: &str = "this management service is blocked for all clients, because the file has \
-                                no trusted host or SNMP host that may use it";
+            let reason: &str = "this management service is now blocked. The FortiOS trusted host and SNMP \
+                host settings allow no client to use it";
             out.omit_service(&Doubt::new(first.line_of(key), reason), &label);
         }
         Prefixes::new("", clients.nets.clone()).nets.clone()
@@ -161,9 +161,8 @@ impl<'t> Restrictions<'t> {
         let key: &str = service.port_key?;
         let port: &str = global.word(key).filter(|port| port.parse() != Ok(service.port))?;
         let reason: String = format!(
-            "this management service is blocked because the import does not convert custom ports (`set {key} \
-             {port}`). To allow the service, add the port that it uses on the Tidegate nodes to the zone's \
-             `services`"
+            "this management service is now blocked, because custom TCP ports are not imported (`set {key} \
+             {port}`). To allow the service, add it to the zone's `services`"
         );
         Some(Doubt::new(global.line_of(key), reason))
     }

@@ -111,8 +111,8 @@ pub(super) fn write(
             writer.write(vip, &all_of(vip), None, out);
             if forward.target().is_none() {
                 let said = format!(
-                    "VIP {} overlaps the earlier VIP {}. The earlier VIP takes precedence but is not \
-                     imported, so flows that match both VIPs are not forwarded to either server",
+                    "VIP `{0}` loses some or all of its traffic. It overlaps VIP `{1}`, which has priority \
+                     but was not imported. Tidegate does not forward traffic that matches both VIPs",
                     later.entry.name, vip.entry.name
                 );
                 let doubt = Doubt::new(vip.entry.line, said);
@@ -181,8 +181,8 @@ fn permitted(
     let shared: Vec<Term> = twins.iter().flat_map(|(twin, _)| twin.real_terms()).collect();
     let twin = twins.first().map_or("", |(twin, _)| twin.entry.name.as_str());
     let said = format!(
-        "some traffic that FortiOS permits to VIP {} may now be denied. VIP {twin} maps to the same server \
-         and port, and Tidegate rules cannot tell the two VIPs apart",
+        "VIPs `{}` and `{twin}` map to the same server and port, and Tidegate rules cannot tell them apart. \
+         Some traffic that FortiOS permitted to the first VIP may now be denied",
         vip.entry.name
     );
     let doubt = Doubt::new(vip.entry.line, said);

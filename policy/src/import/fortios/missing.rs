@@ -99,7 +99,10 @@ pub(super) fn tell(vdom: Vdom<'_>, report: &mut ImportReport) {
             report.finding(entry.line_of(key), &said, Effect::Missing, None);
             report.not_taken.push((
                 entry.line_of(key),
-                format!("without `set {key}`, Tidegate may handle some traffic differently from FortiOS"),
+                format!(
+                    "the FortiOS setting `{key}` affects traffic, but Tidegate ignores it. Check \
+                    whether your network depends on this setting"
+                ),
             ));
         }
     }

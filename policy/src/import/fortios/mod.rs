@@ -43,8 +43,8 @@ use tables::{Tables, Vdom};
 
 const ONLY_TTL: &str =
     "the file has no firewall policies, so the import reads only `config system session-ttl`";
-const OTHER: &str = "the import covers only the policies of one VDOM, the objects that they use, and \
-    `config system session-ttl`";
+const OTHER: &str = "the import does not use this line. It converts only the firewall policies, their \
+    objects and the session timeouts of one VDOM";
 /// Groups within groups, at most.
 const DEPTH_MAX: usize = 32;
 

@@ -50,8 +50,12 @@ impl<'t> Pool<'t> {
             .and_then(|first| Range::parse(&format!("{first}-{}", entry.word("endip").unwrap_or(first))));
         let range =
             range.filter(|range| !range.0.is_unspecified() && (range.span() as usize) < NAT_ADDRESSES_MAX);
-        let reason =
-            || format!("IP pool {name} does not have a valid range of 1 to {NAT_ADDRESSES_MAX} addresses");
+        let reason = || {
+            format!(
+                "IP pool `{name}` has an invalid address range, or more than {NAT_ADDRESSES_MAX} \
+                addresses. Check its `startip` and `endip`"
+            )
+        };
         let range = range.ok_or_else(|| Doubt::new(entry.line_of("startip"), reason()))?;
         missing.extend(unread.missing.iter().map(|it| {
             Doubt::new(it.line, format!("{}; the pool is imported as `type overload`", it.reason))

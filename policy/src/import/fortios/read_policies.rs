@@ -330,8 +330,8 @@ impl<'t, 'o> PolicyReader<'t, 'o> {
         } else if entry.is_on("match-vip") && !self.vips.all.is_empty() && !policy.destination.is_empty() {
             found.doubts.push(at(
                 "match-vip",
-                "`set match-vip` in an accept policy is ignored; the imported rule permits traffic to a VIP \
-                 only if the policy names that VIP in `dstaddr`",
+                "this accept policy no longer permits traffic to VIPs that are not in its `dstaddr`. \
+                 Tidegate ignores `set match-vip` in accept policies",
             ));
         }
         match entry.word("session-ttl").filter(|ttl| *ttl != "0").map(|ttl| time(ttl, 1)).transpose() {

@@ -137,9 +137,9 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
         let before = self.out.draft.rule.len();
         let mut doubts = Vec::new();
         if policy.match_vip == MatchVip::Perhaps {
-            let said = "this deny policy is assumed to apply to VIPs too, because it has no `set match-vip`. \
-                The default for that setting depends on the FortiOS release, and the file has no \
-                `#config-version` line to identify the release";
+            let said = "this deny policy now also blocks traffic to VIPs. Only some FortiOS releases do \
+                that by default, and the file does not name its release. Import a backup that includes the \
+                `#config-version` line";
             doubts.push(Doubt::new(policy.entry.line, said));
         }
         let is_widened = policy.is_widened || !doubts.is_empty();
@@ -181,8 +181,8 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
         }
         if services.is_empty() {
             let said = format!(
-                "the policy permits no traffic to VIP {}, because none of its services matches a \
-                 mapped port",
+                "no rule was created for this policy's traffic to VIP `{}`. The VIP does not forward to any \
+                 port in the policy's `service` list",
                 vip.entry.name
             );
             self.out.report.notes.push((policy.entry.line_of("service"), said));
@@ -223,7 +223,7 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
                     &vip.entry.name,
                     (from, ANY),
                     "deny",
-                    "a VIP was not fully imported; this rule denies its remaining, untranslated traffic",
+                    "denies traffic to a VIP where its port forwarding or NAT could not be imported",
                 );
                 rule.destination = self.out.addresses(&[Prefixes::new("", range.nets())]);
                 rule.application = self.out.applications(std::slice::from_ref(&service));

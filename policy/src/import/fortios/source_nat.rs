@@ -148,8 +148,9 @@ fn of_pair<'t>(
         };
         if !rivals.is_empty() {
             let said = format!(
-                "Tidegate's source NAT rules cannot match on the service. Flows of policy {0} whose \
-                 addresses also match policy {1} may be translated as policy {1} specifies",
+                "some traffic of policy {0} may now use the source NAT setting of policy {1}. This happens \
+                 where their addresses overlap, because Tidegate's source NAT rules cannot match on the \
+                 service",
                 loser.name, winner.name
             );
             out.report.finding(loser.line, &said, Effect::Missing, Some(&loser.name));
@@ -256,9 +257,9 @@ fn of_interface(table: &Table<'_>, zones: &Zones<'_>, pools: &WrittenPools, out:
     };
     if range.span() > 0 || fixed.len() > 1 {
         let said = format!(
-            "flows from zone {} to zone {} may now be translated to any address of pool {pool}. FortiOS \
-             translates them to the interface address, but that address is in the pool, and a Tidegate NAT \
-             rule can use only the whole pool",
+            "source NAT from zone {} to zone {} may now use any address in IP pool `{pool}`. FortiOS used \
+             only the interface address. To keep that behaviour, remove the interface address from the pool \
+             and import again",
             table.from, table.to
         );
         out.lacks(&Doubt::new(table.line, said));

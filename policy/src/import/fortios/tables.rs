@@ -189,10 +189,10 @@ impl Table {
                 self.reorder(words).ok_or("`move` must refer to two existing entries of the table")?
             }
             ([.., OpenBlock::Config(inner)], "edit") => {
-                let entry = self.entries.get_mut(self.open).ok_or(
-                    "this `edit` is in a nested `config` block, but the outer `config` block has no \
-                        open `edit`",
-                )?;
+                let entry = self
+                    .entries
+                    .get_mut(self.open)
+                    .ok_or("an `edit` line is missing before the `config` block that contains this line")?;
                 entry.change(line, "append", inner.clone(), words);
             }
             (_, "edit") => return Err("missing `next` before this `edit`".to_owned()),

@@ -324,9 +324,9 @@ impl<'a, 't> Books<'a, 't> {
             _ if count > WILDCARD_PREFIXES_MAX => {
                 format!("the wildcard expands to more than {WILDCARD_PREFIXES_MAX} prefixes")
             }
-            None => format!(
-                "all wildcards together would expand to more than {ALL_WILDCARD_PREFIXES_MAX} prefixes"
-            ),
+            None => {
+                format!("the file's wildcards exceed the total limit of {ALL_WILDCARD_PREFIXES_MAX} prefixes")
+            }
             Some(left) => {
                 self.wildcard_prefixes_left = left;
                 return Object {
@@ -335,7 +335,7 @@ impl<'a, 't> Books<'a, 't> {
                 };
             }
         };
-        let why = format!("wildcard address {} is too large: {why}", self.tree.word(id));
+        let why = format!("wildcard address `{}` cannot be imported: {why}", self.tree.word(id));
         Object {
             possibly: Possibly::Prefixes(all.iter().map(|one| one.around()).collect()),
             doubts: vec![UnknownPart::new(self.tree.line(id), why)],
@@ -356,8 +356,8 @@ impl<'a, 't> Books<'a, 't> {
                 all.doubts.push(UnknownPart::new(
                     tree.line(member),
                     format!(
-                        "address {name} is a member of an address set, but is not defined in the same \
-                         address book"
+                        "an address set lists `{name}`, but the set's address book does not define that \
+                         name"
                     ),
                 ));
                 continue;

@@ -274,9 +274,9 @@ impl<'a, 't> JunosApplications<'a, 't> {
         }
         if !rpc.is_empty() {
             let why = format!(
-                "application {name} uses dynamic RPC ports, which Tidegate cannot track. A permit rule \
-                 loses these ports, and is skipped if it has no others. A deny rule blocks all ports of \
-                 the protocol. Remove the application from the Junos policy, or list its ports"
+                "application {name} uses dynamic RPC ports, which Tidegate cannot track. Imported permit \
+                 rules do not open these ports. Imported deny rules block all TCP or UDP ports instead. In \
+                 the Junos policy, replace the application with fixed ports"
             );
             app.doubts.push(UnknownPart::new(0, why));
             app.possibly.extend(rpc.into_iter().map(|term| Wider::Protocol(term.protocol)));

@@ -77,9 +77,8 @@ pub(super) fn curves(nodes: &[NodeLoad], window: &Window) -> String {
     format!(
         "<header><h2>Load</h2><nav>{}{}</nav></header>\n{}<div class=\"figures\">\n{}</div>\n{moves}\
          <h2>Dropped packets</h2>\n\
-         <p class=\"muted small\">These charts and totals exclude packets addressed to a virtual address \
-         (drop reason <code>virtual_address</code>), because a standby normally drops them. Run \
-         <code>tidegate drops</code> to see all drops.</p>\n\
+         <p class=\"muted small\">Drops with the reason <code>virtual_address</code> are routine and are \
+         not counted here. Run <code>tidegate drops</code> to see all drops.</p>\n\
          <div class=\"figures\">\n{}</div>\n",
         link(LoadSpan::Hour, "hour", "Hour"),
         link(LoadSpan::Day, "day", "Day"),
