@@ -341,7 +341,8 @@ fn ports(section: &Section<'_>, r: &mut Reporter<'_>) -> (Vec<u8>, Vec<PortRange
         }
         (_, [_, _, ..], _) => {
             let message = format!(
-                "{} cannot have `port` together with several `destination_port` entries",
+                "{} translates several `destination_port` entries to one new port (`port`). Only one entry \
+                 is allowed when `port` is set",
                 section.label
             );
             r.error(

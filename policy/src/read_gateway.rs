@@ -131,12 +131,13 @@ pub(super) fn inside(section: &Section<'_>, group: &Group, r: &mut Reporter<'_>)
     if section.get("inside").is_none() {
         if ports.len() > 1 {
             let message = format!(
-                "{} needs the key `inside`, because group {} has virtual addresses on several interfaces",
-                section.label, group.id.0
+                "{} needs the key `inside`, which names the interface that faces your internal network",
+                section.label
             );
             let help = format!(
-                "standby nodes forward VPN traffic to the active node over one interface. Set `inside` to \
-                 that interface; choose from: {}",
+                "redundancy group {} has several interfaces. Set `inside` to the internal one; choose \
+                 from: {}",
+                group.id.0,
                 names()
             );
             r.missing(section.at, message, help);
@@ -171,9 +172,8 @@ pub(super) fn check_families(
     for (is_v6, family) in [(false, "IPv4"), (true, "IPv6")] {
         let Some(owner) = owner(is_v6).filter(|_| !has(is_v6)) else { continue };
         let message = format!(
-            "{owner} has an {family} {what}, but group {} has no {family} virtual address on interface \
-             `{inside}`. Without that address, the other nodes cannot route {family} traffic to the VPN \
-             gateway",
+            "{owner} uses {family} in the VPN. This requires an {family} virtual address on the inside \
+             interface `{inside}`, but redundancy group {} has none there",
             group.id.0
         );
         let help = format!(

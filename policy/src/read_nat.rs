@@ -217,7 +217,8 @@ fn address(
             let has_v4 = |group: &Group| group.addresses.iter().any(|(_, address)| address.is_ipv4());
             if !groups.iter().any(has_v4) {
                 let message = format!(
-                    "{} needs a [[group]] with an IPv4 address, because its `address` is \"group\"",
+                    "{} translates to a virtual address (`address = \"group\"`), but no redundancy group \
+                     has an IPv4 address",
                     section.label
                 );
                 let help = "add a [[group]], for example with `id = 1` and `addresses = { outside = \

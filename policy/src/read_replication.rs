@@ -8,9 +8,7 @@ use crate::report::Reporter;
 use crate::suggest::nearest_within;
 use tidegate_rules::PolicyFile;
 use tidegate_rules::{Action, Ttl};
-use tidegate_rules::{
-    DETECTION_MS_MAX, FLUSH_MS, GATHER_MANY_MS, OnTimeout, Protocols, ReplicationSettings, SetupAck,
-};
+use tidegate_rules::{DETECTION_MS_MAX, FLUSH_MS, OnTimeout, Protocols, ReplicationSettings, SetupAck};
 use toml::de::DeValue;
 
 const REPLICATION: TableKeys = TableKeys {
@@ -135,23 +133,19 @@ fn inequalities(section: &Section<'_>, s: &ReplicationSettings, r: &mut Reporter
     match s.park_ms {
         Some(ms @ 1..=FLUSH_MS) => {
             let message = format!(
-                "`park_ms` is {ms}, which is too short: a node queues a packet for only {ms} ms while it \
-                 waits for a peer to replicate the firewall session. Replication takes longer, so the \
-                 packet would be dropped"
+                "`park_ms = {ms}` is too short. Packets that arrive before their firewall session is \
+                 replicated would be dropped"
             );
-            let help = "remove `park_ms` to have it set automatically, or use a value that is at least 20 \
-                and exceeds the round-trip time between the nodes. `park_ms = 0` is also allowed, and \
-                turns the queueing off";
+            let help = "remove `park_ms`, and Tidegate chooses how long these packets may wait. Or set it \
+                to 20 or more (0 turns the waiting off)";
             r.error(place(section, &["park_ms"]), message, help.to_string());
         }
         Some(ms @ 1..20) => {
             let message = format!(
-                "`park_ms` is {ms}, which may be too short: a node queues a packet for only {ms} ms while \
-                 it waits for a peer to replicate the firewall session. Replication can take \
-                 {GATHER_MANY_MS} ms plus a round trip, so the packet may be dropped"
+                "`park_ms = {ms}` may be too short. Packets that arrive before their firewall session is \
+                 replicated may be dropped"
             );
-            let help = "remove `park_ms`; Tidegate then chooses a value from 20 to 200 ms, based on the \
-                        measured round-trip time";
+            let help = "remove `park_ms`, and Tidegate chooses how long these packets may wait";
             r.warn(place(section, &["park_ms"]), message, help.to_string());
         }
         _ => {}

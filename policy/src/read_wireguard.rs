@@ -345,13 +345,13 @@ impl PeerReader<'_, '_> {
                 |group: &Group| group.addresses.iter().any(|(_, own)| own.is_ipv6() == address.is_ipv6());
             if let Some(prefix) = of_peer.or(pool.iter().copied().find(|pool| pool.contains(address))) {
                 let message = format!(
-                    "the peer's endpoint {address} must be reachable outside the tunnels, but it is in \
-                     prefix {prefix}, which is routed into a tunnel"
+                    "routing loop: the WireGuard endpoint {address} is in {prefix}, and that prefix is \
+                     routed into a tunnel"
                 );
                 r.error(
                     *at,
                     message,
-                    "use the address at which the peer is reachable outside the tunnel".to_string(),
+                    "set `endpoint` to the WireGuard peer's address outside the VPN".to_string(),
                 );
             } else if let Some(group) = group.filter(|group| !of_family(group)) {
                 let family = if address.is_ipv6() { "IPv6" } else { "IPv4" };
@@ -365,12 +365,12 @@ impl PeerReader<'_, '_> {
         }
         if let Some(first) = self.hidden_at.first() {
             let message = format!(
-                "this file has \"hidden:\" placeholders instead of preshared keys ({} in total)",
+                "this file has \"hidden:\" placeholders instead of WireGuard preshared keys ({} in total)",
                 self.hidden_at.len()
             );
-            let help = "`tidegate policy export` writes these placeholders. You can apply or reload this \
-                file: Tidegate takes the real keys from the active policy. Do not start a node from this \
-                file: the affected peers could not connect";
+            let help = "this is normal after `tidegate policy export`. Applying or reloading the file \
+                keeps the current keys. To start a node from this file, first fill in the real keys, or \
+                those WireGuard peers cannot connect";
             r.warn(*first, message, help.to_string());
         }
     }

@@ -47,11 +47,10 @@ pub fn list_warning(issuer: &Issuer, now_unix_s: Option<i64>) -> Option<(String,
         return Some((what, "put the CA's latest revocation list in `crl`"));
     }
     let what = format!(
-        "has a revocation list from {name}, but that CA is not in `ca`. The list does not revoke \
-         certificates issued by any other CA"
+        "may have the wrong revocation list: `crl` has a list from {name}, but that CA is not in `ca`"
     );
-    let help = "if this is an intermediate CA that issues your client certificates, add its certificate to \
-                `ca`; otherwise use the revocation list of the correct CA";
+    let help = "use the list from the CA that issues your client certificates. If the list already comes \
+        from that CA, add the CA's certificate to `ca`";
     (!issuer.is_in_ca).then_some((what, help))
 }
 

@@ -47,8 +47,8 @@ pub(super) fn are_own(directory: &Directory, identity: &Identity, listen: &[Sock
     let are_own = listen.is_empty() || identity.addresses.iter().all(endpoint::is_here);
     if are_own && let Err(error) = files::write(&mark, b"", 0o600) {
         tracing::debug!(
-            "cannot create {}: {error}. Without that file, a change of `cluster.listen` may not be \
-             advertised to the cluster. The daemon will retry at its next start",
+            "cannot create {}: {error}. Fix this and restart the daemon before you change \
+             `cluster.listen`, or other members may not learn the new address",
             mark.display()
         );
     }
@@ -83,9 +83,10 @@ pub(super) async fn advertise(shared: Arc<MemberShared>) {
         match propose::propose(&shared, command, "the cluster", WITHIN).await {
             Ok(Outcome::Refused(refusal)) => {
                 tracing::warn!(
-                    "the cluster refused the new addresses of node {} (this member); the daemon will \
-                     retry. Reason: {refusal}",
-                    shared.id
+                    "node {} cannot register its new addresses with the cluster, and will retry. The \
+                     cluster answered: {}",
+                    shared.id,
+                    tidegate_sync::cluster::display_text(&refusal.to_string())
                 );
                 sleep(AGAIN).await;
             }

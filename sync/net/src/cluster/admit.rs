@@ -248,11 +248,7 @@ fn welcome(
 ) -> Result<Admitted, String> {
     let state = shared.state();
     let Some(member) = state.members.get(&node) else {
-        return Err(
-            "the cluster accepted the join token, but the join is incomplete because the contacted node \
-             has not received the new member list yet"
-                .to_owned(),
-        );
+        return Err("the cluster is still updating its member list; try again later".to_owned());
     };
     let issued = certificate::issue(shared, &request.csr, node, &member.name)?;
     let task = shared.clone();
@@ -262,8 +258,9 @@ fn welcome(
         let command = Command::Certify { node, key_sha256, not_after_unix_s };
         if let Err(error) = propose::propose(&task, command, "the cluster", ANSWER).await {
             tracing::warn!(
-                "node {node} has joined, but its certificate's expiry date may be missing from the cluster \
-                 state until the next renewal. Reason: {error}"
+                "node {node} has joined. While it is offline, Tidegate may show no certificate expiry date \
+                 for it. Saving that date failed: {}",
+                error.reason()
             );
         }
     });

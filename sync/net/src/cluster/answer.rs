@@ -19,7 +19,7 @@ const WAIT: Duration = Duration::from_secs(60);
 pub(crate) async fn answer(shared: &Arc<MemberShared>, from: NodeId, request: RpcRequest) -> RpcAnswer {
     let member = shared.state.borrow().members.get(&from).cloned();
     let Some(member) = member else {
-        return RpcAnswer::Invalid(format!("node {from} is not a member of the cluster"));
+        return RpcAnswer::Invalid(format!("the requesting node (ID {from}) is not a cluster member"));
     };
     if member.role == Role::Witness && !is_for_witnesses(&request) {
         return RpcAnswer::Invalid(format!(
@@ -60,8 +60,8 @@ fn may_propose(from: NodeId, member: &Member, proposal: &Proposal) -> Result<(),
     let full = member.role == Role::Node;
     if proposal.via != from {
         return Err(format!(
-            "the change was refused (internal error): node {from} sent it, but it names node {} as its \
-             sender",
+            "the change was refused (internal error): the request from node {from} has the wrong sender ID \
+             ({})",
             proposal.via
         ));
     }
@@ -75,19 +75,19 @@ fn may_propose(from: NodeId, member: &Member, proposal: &Proposal) -> Result<(),
         | Command::ExpirePolicy { .. }
         | Command::CountTrial { .. }
         | Command::RaiseFormat { .. } => Err(format!(
-            "the change was refused (internal error): node {from} requested a change that only the \
-             cluster itself may make"
+            "the change was refused (internal error): node {from} sent a type of request that is not \
+             allowed"
         )),
         Command::LeaveOldCa { .. } if !proposal.command.is_about(from) => Err(format!(
-            "the change was refused (internal error): node {from} may confirm the switch to the new \
-             cluster CA only for itself"
+            "the change was refused (internal error): node {from} sent an invalid message about replacing \
+             the cluster CA"
         )),
         command if !full && !command.is_about(from) => {
             Err(format!("node {from} is a witness: a witness only votes and cannot make changes"))
         }
         Command::LetPortsGo { node } if *node != from => Err(format!(
-            "the change was refused (internal error): node {from} tried to free NAT ports that belong to \
-             another member, node {node}"
+            "the change was refused (internal error): node {from} sent an invalid NAT request on behalf of \
+             node {node}"
         )),
         _ => Ok(()),
     }
@@ -107,9 +107,9 @@ pub(crate) async fn wait_enforced(
         _ => *shared.enforced.borrow(),
     };
     match now {
-        Some((number, digest)) if number == revision && digest != sha256 => Err(format!(
-            "policy mismatch: the node has loaded a different policy text under revision number {revision}"
-        )),
+        Some((number, digest)) if number == revision && digest != sha256 => {
+            Err(format!("policy mismatch: its copy of revision {revision} has different contents"))
+        }
         Some((number, _)) if number >= revision => Ok(()),
         Some((number, _)) => Err(format!("the node still enforces revision {number}")),
         None => Err("the node has not loaded any policy from the cluster".to_owned()),

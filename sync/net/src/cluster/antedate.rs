@@ -25,25 +25,21 @@ pub(crate) async fn antedate(shared: &Arc<MemberShared>) -> Result<(), RotateErr
     let Credentials { certificate, key, .. } =
         shared.directory.credentials().map_err(|e| certificate::identity(&e))?;
     let now = shared.options.clock.unix_s();
-    let times = format!(
-        "the certificate's validity starts at {}, but the local clock says {}",
-        date(certificate.not_before_unix_s()),
-        date(now)
-    );
+    let times = format!("valid from {}; local time is {}", date(certificate.not_before_unix_s()), date(now));
     let issued = match shared.role {
         Role::Node => issue(shared, &certificate, &shared.name),
         Role::Witness => ask(shared, &certificate).await,
     };
     let issued = issued.map_err(|why| {
         RotateError::NotYetGood(format!(
-            "{times}. Other members may reject the certificate. Check the local clock. Tidegate will keep \
-             trying to get a certificate that is valid now. Last error: {why}"
+            "{why}. Tidegate will retry. Check the local clock: the current certificate is not valid yet \
+             ({times}), and other members may reject it"
         ))
     })?;
     certificate::take(shared, &issued, &key)?;
     tracing::info!(
-        "replaced this node's certificate, because the old one was not valid yet. Check the local clock. \
-         Before the replacement, {times}"
+        "this node has a new certificate, because the old one was dated in the future ({times}). Check the \
+         local clock"
     );
     Ok(())
 }
@@ -67,7 +63,7 @@ async fn ask(shared: &Arc<MemberShared>, certificate: &NodeCertificate) -> Resul
             Err(why) => errors.push(format!("node {id} at {address}: {why}")),
         }
     }
-    Err(format!("no firewall node issued the certificate ({})", errors.join("; ")))
+    Err(format!("the request for a new certificate failed ({})", errors.join("; ")))
 }
 
 async fn ask_at(
@@ -75,10 +71,7 @@ async fn ask_at(
     certificate: &NodeCertificate,
     address: SocketAddr,
 ) -> Result<NodeCertificate, String> {
-    let endpoints = shared
-        .endpoints
-        .get()
-        .ok_or("not contacted, because local cluster networking has not started yet")?;
+    let endpoints = shared.endpoints.get().ok_or("the local daemon is still starting")?;
     let (config, seen) = tls::joining(shared.tls.load().ca_sha256, &shared.options.clock)?;
     let question = (MessageKind::Antedate, &certificate.der()[..], MessageKind::Antedated);
     let (_, body) = join::call(endpoints.to(address)?, address, config, &seen, question).await?;

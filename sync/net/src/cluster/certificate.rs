@@ -30,22 +30,19 @@ pub(crate) fn usable(
     let certificate = NodeCertificate::from_der(der).map_err(|e| e.to_string())?;
     let named = (certificate.cluster(), certificate.node(), certificate.key_sha256());
     if named != (shared.cluster, shared.id, key_sha256) {
-        return Err("the returned certificate was discarded, because its cluster ID, node ID or key \
-            differs from the request"
-            .to_owned());
+        return Err("the certificate has the wrong cluster ID, node ID or key".to_owned());
     }
     let ca = shared.directory.ca_certificate().map_err(|e| e.to_string())?;
     if !pki::is_issued_by(&certificate, &ca) {
-        return Err("the returned certificate was discarded, because it is not signed by this cluster's CA"
-            .to_owned());
+        return Err("the certificate is not signed by this cluster's CA".to_owned());
     }
     let good = certificate.not_before_unix_s()..certificate.not_after_unix_s();
     let now = shared.options.clock.unix_s();
     match good.contains(&now) {
         true => Ok(certificate),
         false => Err(format!(
-            "the returned certificate was discarded, because it is valid only from {} to {} and the local \
-             clock says {}. Check the clocks of both nodes",
+            "the certificate is valid from {} to {}, but the local time is {}; check the clocks of both \
+             nodes",
             date(good.start),
             date(good.end),
             date(now)
