@@ -58,7 +58,7 @@ pub struct Route {
 
 /// A capsule that breaks its format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("received an invalid tunnel control message (capsule type {kind:#x}): {why}")]
+#[error("received an invalid tunnel control message (type {kind:#x}): {why}")]
 pub struct BadCapsule {
     /// Its type.
     pub kind: u64,
@@ -129,7 +129,7 @@ impl Capsule {
     /// `None`: of a type that is not known.
     fn read(kind: u64, mut value: &[u8]) -> Result<Option<Capsule>, BadCapsule> {
         let bad = |why| BadCapsule { kind, why };
-        let short = bad("the capsule is truncated");
+        let short = bad("the message is truncated");
         Ok(Some(match kind {
             DATAGRAM => Capsule::Datagram(value.to_vec()),
             ADDRESS_ASSIGN | ADDRESS_REQUEST => {
@@ -355,7 +355,7 @@ mod tests {
         for (bytes, why) in [
             (&[1, 7, 0, 4, 10, 0, 0, 1, 33][..], "invalid prefix length"),
             (&[1, 7, 0, 5, 10, 0, 0, 1, 32], "missing or invalid IP address"),
-            (&[1, 1, 0], "the capsule is truncated"),
+            (&[1, 1, 0], "the message is truncated"),
             (&[3, 10, 4, 10, 0, 0, 2, 10, 0, 0, 1, 0], "an address range ends before it starts"),
             (&[0, 0x80, 1, 0, 1], "the capsule is too long"),
         ] {

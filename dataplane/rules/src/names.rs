@@ -97,10 +97,9 @@ impl<T: Ord + Clone> Numbered<T> {
 /// More names of one kind than a process can number.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
-    "the internal table of policy names and timeouts is full, so the new policy was not loaded. Firewall \
-     sessions from earlier policies keep their entries in that table until they end\n  help: close \
-     long-running sessions with `tidegate session clear`, or first apply a policy with fewer names and \
-     timeouts"
+    "there are too many different zones, rules, applications or timeouts. The limit also counts those of \
+     earlier policies that firewall sessions still use\n  help: close old sessions with `tidegate session \
+     clear`, or apply a smaller policy first"
 )]
 pub struct NamesFull;
 

@@ -41,10 +41,7 @@ impl Cutter {
     /// Makes it, and a count of what it cannot cut.
     pub(crate) fn new(device: &CandidatePort) -> Result<(Cutter, Map), PortError> {
         let cannot = |source| PortError::Kernel {
-            what: format!(
-                "cannot set up the veth pair that Tidegate uses to segment packets from {}",
-                device.name
-            ),
+            what: format!("GSO segmentation setup failed on {}", device.name),
             source,
         };
         if device.mtu > MTU_MAX {
@@ -63,7 +60,7 @@ impl Cutter {
         }
         let made = || {
             if !ethtool::send_vlan_tags(sends) {
-                return Err(cannot(io::Error::other("the veth pair cannot be configured to keep VLAN tags")));
+                return Err(cannot(io::Error::other("the kernel refused a VLAN offload setting")));
             }
             let to = CandidatePort::find(&PortSelector::Name(sends.clone()))?.ifindex;
             let loaded = load(device, to).map_err(|error| cannot(io::Error::other(error)))?;

@@ -144,7 +144,7 @@ pub enum PortError {
         source: io::Error,
     },
     /// The packet memory was refused.
-    #[error("cannot register packet memory for {name}: {source}{advice}", advice = memlock_advice(source))]
+    #[error("cannot set up packet memory for {name}: {source}{advice}", advice = memlock_advice(source))]
     Umem {
         /// Interface.
         name: String,
@@ -170,7 +170,7 @@ pub enum PortError {
         source: io::Error,
     },
     /// The port is not open.
-    #[error("a routine check found that the interface had already been detached")]
+    #[error("the interface's AF_XDP sockets were closed unexpectedly")]
     Closed,
     /// The port is open already.
     #[error(
@@ -217,8 +217,8 @@ pub enum WorkerError {
     },
     /// The number of engines is not the number of workers.
     #[error(
-        "internal error: the number of forwarding engines ({pipelines}) differs from the number of workers \
-         ({workers})"
+        "internal error: the daemon cannot start, because it prepared {pipelines} worker threads instead \
+         of {workers}. Please report this bug"
     )]
     Pipelines {
         /// Engines given.

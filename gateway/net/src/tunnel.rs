@@ -65,7 +65,10 @@ impl TunnelHandle {
     /// Ends the tunnel for another one of the same app. A client that did not ask for that one itself stops: two machines
     /// that call themselves alike would take the tunnel from each other for ever.
     pub fn replace(&self) {
-        self.0.link.connection().close(Code::Replaced.into(), b"another client has taken over the tunnel");
+        self.0
+            .link
+            .connection()
+            .close(Code::Replaced.into(), b"replaced by a newer login with the same user, device and app");
     }
 
     pub(crate) fn link(&self) -> &PacketLink {

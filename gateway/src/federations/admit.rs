@@ -67,8 +67,8 @@ pub enum NoEntry {
     NoAddress,
     /// [`FEDERATIONS_MAX`] or [`APPS_MAX`].
     #[error(
-        "a fixed limit has been reached (either {FEDERATIONS_MAX} logins on the gateway, or {APPS_MAX} apps \
-         sharing one login)"
+        "too many VPN clients are logged in. The gateway allows {FEDERATIONS_MAX} logins, with up to \
+         {APPS_MAX} tunnels each"
     )]
     Full,
 }

@@ -227,7 +227,7 @@ impl fmt::Display for Lack {
             Lack::NoWay { zone, sessions, host } => {
                 write!(
                     f,
-                    "routes via zone {zone} are missing for some hosts, such as {host}. A takeover would \
+                    "the node has no route to some hosts in zone {zone}, such as {host}. A takeover would \
                      break {sessions} of the replicated firewall sessions"
                 )
             }
@@ -254,8 +254,9 @@ impl fmt::Display for Lack {
             Lack::Monitors { count } => write!(f, "{count} monitors are failing"),
             Lack::Drained => f.write_str("the node is drained"),
             Lack::Unable => f.write_str(
-                "the node cannot serve any of the group's virtual addresses, because each address either \
-                 has no `[[port]]` or is also assigned to a local interface",
+                "the node cannot serve any of the group's virtual addresses. Check that its node.toml \
+                 lists the group's interfaces, and that the addresses are not also configured in Linux \
+                 (`ip address`)",
             ),
             Lack::Other => f.write_str(
                 "the node reports a problem that this release does not recognise \

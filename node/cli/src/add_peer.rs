@@ -106,8 +106,8 @@ fn new_peer(
 ) -> Result<(NewPeer, String), VerbFailure> {
     let file = checked(
         policy,
-        "no peer was added. Check that this `tidegate` command is the same release as the daemon, because \
-         the command cannot parse the active policy",
+        "no peer was added, because this command cannot read the active policy. The command and the daemon \
+         may be different releases. The policy error is",
     )?;
     let settings = file.wireguard.as_deref().ok_or_else(|| {
         VerbFailure::usage(

@@ -55,9 +55,10 @@ Example:
     /// If you give no arguments, the command lists the differences and shows which of them are accepted.
     #[command(after_help = "\
 Examples:
-  # Accept that the nodes have different routes into zone wan.
+  # Stop warning that the nodes have different routes to zone wan.
+  # (way:ZONE means the routes to that zone.)
   tidegate node accept way:wan
-  # Treat that difference as a problem again.
+  # Undo that: --again means \"warn again\".
   tidegate node accept --again way:wan")]
     Accept {
         /// Differences to accept: way:ZONE (the route to a zone), zone:PORT (an interface's zone) or mtu:PORT

@@ -69,7 +69,7 @@ impl Kernel {
 }
 
 fn missing() -> io::Error {
-    io::Error::other("a BPF program or map that is needed for batched XDP transmission is missing")
+    io::Error::other("this build of Tidegate lacks a required BPF program or map")
 }
 
 fn program<'a>(programs: &'a mut Ebpf, name: &str) -> io::Result<&'a mut Xdp> {

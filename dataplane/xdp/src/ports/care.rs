@@ -68,8 +68,8 @@ impl<P: Pipeline> OpenPorts<P> {
             if let Some(Reopen { cause, generic }) = reopen {
                 self.renew(&mut table, index, generic)?;
                 care.mended = Some(format!(
-                    "reattached to interface {} because {cause}. Its traffic may have been interrupted \
-                     briefly",
+                    "Tidegate restarted forwarding on interface {}, and may have dropped some packets. \
+                     Reason: {cause}",
                     now.name
                 ));
             } else if care.trouble.is_none() {
@@ -185,17 +185,17 @@ impl<P: Pipeline> OpenPorts<P> {
         let generic: Option<&GenericReason> = device.program.generic_reason();
         let reopen =
             |cause: String| Some(Reopen { cause, generic: generic.filter(|it| it.is_permanent).cloned() });
-        let mtu_change = || format!("its MTU changed from {} to {}", before.mtu, now.mtu);
+        let mtu_change = || format!("the MTU changed from {} to {}", before.mtu, now.mtu);
         if (now.rx_queues, now.tx_queues) != (before.rx_queues, before.tx_queues)
             && now.rx_queues <= QUEUES_MAX
         {
             return reopen(format!(
-                "its queue counts changed from {} receive and {} transmit to {} receive and {} transmit",
+                "the queue counts changed from {} receive and {} transmit to {} receive and {} transmit",
                 before.rx_queues, before.tx_queues, now.rx_queues, now.tx_queues
             ));
         }
         if device.health.has_surplus_buffers() {
-            let cause: String = "other interfaces needed the packet buffers of its idle queues".to_owned();
+            let cause: String = "other interfaces needed this one's spare packet buffers".to_owned();
             return Some(Reopen { cause, generic: generic.cloned() });
         }
         if let Some(reason) = generic {
@@ -203,22 +203,22 @@ impl<P: Pipeline> OpenPorts<P> {
                 return reopen(mtu_change());
             }
             if !reason.is_permanent && ethtool::features(&now.name) != device.features {
-                return reopen("its offload features changed".to_owned());
+                return reopen("the offload features changed".to_owned());
             }
             // The GSO segmenter depends on the MAC address.
             let is_intact: bool =
                 now.mac == before.mac && device.cutter.as_ref().is_none_or(Cutter::is_sound);
             let cause: &str = if now.mac == before.mac {
-                "the veth pair that Tidegate uses to segment its GSO packets was deleted"
+                "a helper interface that Tidegate had created (`tgcut*` or `tgrcv*`) was deleted"
             } else {
-                "its MAC address changed"
+                "the MAC address changed"
             };
             return (!is_intact).then(|| Reopen { cause: cause.to_owned(), generic: generic.cloned() });
         }
         if device.program.stats().drop_other_device > 0 {
-            let reason: &str = "native XDP cannot receive its packets, which arrive through another network \
-                device (such as a bond member)";
-            let cause: String = format!("{reason}; the interface now uses generic XDP mode");
+            let reason: &str = "native XDP does not work here, because this interface is built on other \
+                interfaces (like a bond)";
+            let cause: String = format!("{reason}. Tidegate switched to generic XDP");
             return Some(Reopen { cause, generic: Some(GenericReason::permanent(reason)) });
         }
         let fits_zero_copy: bool =

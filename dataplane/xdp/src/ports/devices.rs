@@ -196,8 +196,8 @@ impl<P: Pipeline> OpenPorts<P> {
             tracing::warn!(
                 device = info.name,
                 %error,
-                "cannot start the check that the driver runs the XDP program. Filtering is unaffected, but \
-                 Tidegate will not notice if a driver fault lets frames bypass the program"
+                "cannot monitor this interface for driver faults. The firewall still works, but Tidegate \
+                 will not notice if packets start to bypass XDP"
             );
         }
         let device: Device = Device {
@@ -218,8 +218,8 @@ impl<P: Pipeline> OpenPorts<P> {
                 tracing::error!(
                     device = info.name,
                     %error,
-                    "cannot set up GSO segmentation for an interface in generic XDP mode. Packets that \
-                     exceed the MTU because of GRO or TSO are dropped, which can make TCP very slow"
+                    "TCP through this interface may be very slow. Tidegate cannot split oversized (GRO or \
+                     TSO) packets here, and will drop them"
                 );
             }
         }
@@ -234,7 +234,7 @@ impl<P: Pipeline> OpenPorts<P> {
         if table.devices.get(&end).is_none_or(|end| end.program.mode() != XdpMode::Driver) {
             self.take_down(table, end).map_err(|_| PortError::Stopped)?;
             let source = std::io::Error::other("the veth driver does not accept a native XDP program");
-            let what: String = "cannot set up the veth pair that Tidegate uses to segment packets".into();
+            let what: String = "GSO segmentation setup failed".into();
             return Err(PortError::Kernel { what, source });
         }
         let Some(device) = table.devices.get_mut(&info.ifindex) else { return Ok(()) };

@@ -141,8 +141,8 @@ impl<P: Pipeline> OpenPorts<P> {
                 port = port.0,
                 interface = table.open.get(&port).map(|open| open.info.name.as_str()),
                 %error,
-                "firewall sessions on an interface no longer use the XDP fast path, but Tidegate cannot \
-                 remove the interface from the fast path's BPF maps"
+                "cleanup failed after Tidegate turned off the XDP fast path for this interface. Stale \
+                 entries may remain in the kernel's BPF maps"
             );
         }
     }

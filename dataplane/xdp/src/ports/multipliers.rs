@@ -31,8 +31,8 @@ impl<P: Pipeline> OpenPorts<P> {
                     return tracing::warn!(
                         interface = device.name,
                         %error,
-                        "cannot set up batched XDP transmission, so small frames are sent through AF_XDP \
-                         instead, which is slower"
+                        "cannot enable a transmit optimisation on this interface. Forwarding still works, \
+                         but the maximum packet rate may be lower"
                     );
                 }
             }

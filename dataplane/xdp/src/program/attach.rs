@@ -77,7 +77,6 @@ impl Program {
                 Err(error) => {
                     tracing::debug!(
                         device = device.name,
-                        ?build,
                         with_fast_path = build.express,
                         with_vlan_metadata = build.beside,
                         %error,

@@ -17,7 +17,7 @@ impl Program {
     pub(crate) fn count_stack_frames(&mut self, device: &CandidatePort) -> Result<(), PortError> {
         let missing = || PortError::Kernel {
             what: "internal error".into(),
-            source: std::io::Error::other("this build of Tidegate lacks the BPF filter for the check"),
+            source: std::io::Error::other("this build of Tidegate lacks a required BPF program"),
         };
         let cannot = |source| PortError::Kernel {
             what: format!("cannot open a packet socket on {}", device.name),

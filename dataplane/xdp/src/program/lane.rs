@@ -112,8 +112,7 @@ pub(crate) fn place(
              reports this capability only in version 6.3 and later"
         )),
         Err(error) => LanePlace::No(format!(
-            "Tidegate cannot tell whether the interface can transmit XDP-redirected frames, because the \
-             query to the kernel failed ({error})"
+            "Tidegate could not check whether this interface supports the fast path ({error})"
         )),
     }
 }

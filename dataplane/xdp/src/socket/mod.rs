@@ -475,7 +475,7 @@ fn create_umem(area: &Arc<RawArea>, rings: RingSizes) -> io::Result<UmemParts> {
             sys::set_cloexec(*fd)?;
             Ok((umem, completion, fill, *fd))
         }
-        _ => Err(io::Error::other("cannot identify the new AF_XDP socket in /proc/self/fd")),
+        _ => Err(io::Error::other("internal error while creating an AF_XDP socket")),
     }
 }
 

@@ -43,9 +43,8 @@ pub(super) fn wait_for_release(ifindex: u32, queue: u32) {
             return tracing::error!(
                 ifindex,
                 queue,
-                "the driver has not released the buffers of a closed zero-copy socket in time. Until it \
-                 does, Tidegate cannot receive packets on queue {queue} of the interface with ifindex \
-                 {ifindex} (see `ip link`)"
+                "Tidegate cannot receive packets on queue {queue} of interface number {ifindex} (see `ip \
+                 link`). The NIC driver has not released that queue after its previous use"
             );
         }
         std::thread::sleep(RELEASE_POLL);

@@ -95,8 +95,8 @@ impl Dialler {
             }
             Credentials::Certificate { .. } => None,
             Credentials::Federation => {
-                let why = "this client has no credentials of its own, and is waiting for another client \
-                    with the same `--federation` to log in";
+                let why = "cannot log in without a password or certificate. Provide one, or log in with \
+                    another tunnel on this machine that shares this login (same `--federation` name)";
                 return Err(Failure::Later { why: why.to_owned(), at_least: LOGIN_EVERY });
             }
         };

@@ -82,8 +82,8 @@ impl KeptSeed {
         };
         if (&content.gateway, &content.app) != (&gateway, &owner) {
             return Err(bad(format!(
-                "this state file was written for a different client or gateway. The file names '{}' as its \
-                 app or federation, and {} as its gateway. Specify another file with `--state`",
+                "this state file belongs to another tunnel ('{}' on gateway {}). Choose a different file \
+                 with `--state`",
                 content.app, content.gateway
             )));
         }
@@ -150,8 +150,8 @@ impl KeptSeed {
     fn save(&self) {
         if let Err(e) = self.write() {
             warn!(
-                "cannot save the reconnection secret to the state file ({e}); after a restart, the client \
-                 will need its credentials again"
+                "cannot save this tunnel's login to disk: {e}. If you restart the client, it will need the \
+                 password or certificate again"
             );
         }
     }

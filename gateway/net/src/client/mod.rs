@@ -99,7 +99,7 @@ pub enum Denied {
     #[error("the gateway rejected the credentials")]
     Credentials,
     /// Known, and not let in.
-    #[error("the gateway does not allow this tunnel: {0}")]
+    #[error("the gateway's policy does not allow this tunnel: {0}")]
     NotAllowed(String),
     /// Something else is there.
     #[error("cannot use this server as a tunnel gateway: {0}")]
