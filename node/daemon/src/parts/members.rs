@@ -112,7 +112,7 @@ impl OtherMember {
     ) -> Result<NodeReply, NoMemberAnswer> {
         let Some(cluster) = core.membership.cluster() else {
             return Err(NoMemberAnswer::Silent(format!(
-                "the request was not sent, because node {} is no longer in a cluster",
+                "the local node {} is no longer in a cluster",
                 core.name()
             )));
         };
@@ -222,7 +222,7 @@ impl AnswerLines {
                 return Ok(Some(self.buffer.split_to(end + 1).freeze()));
             }
             if self.buffer.len() > LINE_MAX {
-                return Err(format!("the node's reply was unusable (a line exceeded {LINE_MAX} bytes)"));
+                return Err("the node's reply was too large".to_owned());
             }
             let part = match &mut self.from {
                 AnswerFrom::Here(receiver) => receiver.recv().await.map(|Ok(bytes)| bytes),

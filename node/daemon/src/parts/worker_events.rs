@@ -58,8 +58,8 @@ impl WorkerEvents {
         let (bound, why) = match reason {
             DropReason::TableReserved => (
                 &self.no_room[1],
-                "only reserved slots are left in the session table of at least one node. New sessions are \
-                 refused unless they match a rule with `critical = true` (see `limits.reserve_percent`)",
+                "the session table is almost full on at least one node. Only rules with `critical = true` \
+                 can still create sessions (see `limits.reserve_percent`)",
             ),
             DropReason::SourceLimit => (
                 &self.no_room[2],
@@ -82,8 +82,7 @@ impl WorkerEvents {
             destination = %tuple.dst,
             destination_port = shown_port(tuple, tuple.dst_port),
             left_out,
-            similar_lines_suppressed = left_out,
-            "{why}"
+            "{why}. Similar warnings left out of the log: {left_out}"
         );
     }
 }

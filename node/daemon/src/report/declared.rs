@@ -28,7 +28,8 @@ pub(crate) const DECLARED: &[Declared] = &[
     (
         "cluster_generation",
         Gauge,
-        "Cluster generation, which increases by one with each forced recovery from a loss of quorum",
+        "Increases by one each time an operator runs `tidegate cluster recover --force` after a loss of \
+         quorum",
     ),
     ("cluster_members", Gauge, "Number of cluster members (nodes and witnesses)"),
     ("cluster_voters", Gauge, "Number of voting cluster members"),
@@ -125,7 +126,7 @@ pub(crate) const DECLARED: &[Declared] = &[
     (
         "sessions_failed_total",
         Counter,
-        "New sessions refused because the table was full or had only reserved slots left",
+        "New sessions refused because the session table was full or almost full",
     ),
     ("sessions_ended_total", Counter, "Sessions that ended, by cause"),
     (
@@ -158,14 +159,13 @@ pub(crate) const DECLARED: &[Declared] = &[
     (
         "gateway_tunnels",
         Gauge,
-        "Number of VPN tunnels being set up (state short_lived), of client logins that carry traffic \
-         (state cached), and of idle logins (state dormant)",
+        "Current VPN clients, by state: connecting (`short_lived`), active (`cached`) or idle (`dormant`)",
     ),
     (
         "gateway_tunnels_total",
         Counter,
-        "VPN tunnel setups started (state short_lived), and times a client login became active (state \
-         cached) or idle (state dormant)",
+        "Times a VPN client entered each state: connecting (`short_lived`), active (`cached`) or idle \
+         (`dormant`)",
     ),
     ("gateway_authentications_total", Counter, "Client authentication attempts, by method and result"),
     ("gateway_tokens_refused_total", Counter, "Rejected reconnect tokens, by reason"),
@@ -176,8 +176,8 @@ pub(crate) const DECLARED: &[Declared] = &[
     (
         "wireguard_handshakes_total",
         Counter,
-        "WireGuard handshakes, by kind: call (initiation sent), call_answered (peer responded), response \
-         (response sent), cookie (cookie reply sent)",
+        "WireGuard handshake messages, by kind: initiations sent (`call`), responses received \
+         (`call_answered`), responses sent (`response`) and cookie replies sent (`cookie`)",
     ),
     ("gateway_dropped_packets_total", Counter, "Tunnel packets dropped by the gateway, by reason"),
     ("ageing_aggressive", Gauge, "1 while aggressive ageing is active"),
@@ -205,10 +205,8 @@ pub(crate) const DECLARED: &[Declared] = &[
     (
         "waiting_packets_total",
         Counter,
-        "Packets queued for session replication, by result. `parked` counts packets that waited for a \
-         session from a peer, and `park_delivered` those then forwarded. `setup_held` counts packets that \
-         waited for a peer to acknowledge a new session. See docs/operating/replication.md for the other \
-         results",
+        "Packets that had to wait for session replication, by result. The results are explained in \
+         docs/operating/replication.md",
     ),
     ("helper_gates_total", Counter, "Pinholes for FTP data connections, by result: opened, used, unused"),
     (
@@ -315,8 +313,8 @@ pub(crate) const DECLARED: &[Declared] = &[
     (
         "port_kernel_events_total",
         Counter,
-        "Packets that were passed to the kernel or dropped outside the workers, by cause. A few causes \
-         count incidents instead, such as program_put_back (XDP program reattached)",
+        "Kernel and XDP events on the interface, such as dropped packets, by cause. The causes are \
+         explained in docs/reference/metrics.md",
     ),
     ("wall_kernel_forwarding_off", Gauge, "1 if kernel forwarding is disabled on all interfaces"),
     (

@@ -52,10 +52,11 @@ pub(super) fn check_preconditions(scene: &Scene) -> Result<(), String> {
             REACTION_MS + node.table.capacity / u64::from(node.workers_started).max(1) / SLOTS_PER_MS;
         if scene.dummy_ageing_window_ms < needed_ms {
             return Err(format!(
-                "aggressive ageing shortens the timeout of the drill's dummy sessions (UDP port 9) by only \
-                 {} s. The drill needs at least {} s to age out the session table on node {}\n  \
-                 help: raise `early_ageout` under [aging], and set `udp` under [timeouts] higher than \
-                 `early_ageout`. No rule may give these sessions the timeout `never`",
+                "the policy's timeouts do not suit this drill. Aggressive ageing would have only {} s to \
+                 remove the test sessions before they expire normally, but it needs at least {} s on node \
+                 {}\n  help: raise `early_ageout` under [aging], and set `udp` under [timeouts] higher \
+                 than `early_ageout`. The test sessions use UDP port 9, so also check that this port does \
+                 not have the timeout `never`",
                 scene.dummy_ageing_window_ms.div_ceil(1_000),
                 needed_ms.div_ceil(1_000),
                 node.node
@@ -92,15 +93,11 @@ pub(super) fn evaluate(before: &Scene, result: &FloodResult) -> Result<String, S
         let node: &NodeLook = result.after.member(name).ok_or_else(|| format!("no response from {name}"))?;
         if node.status.ageing.epoch != epoch + 1 || node.status.ageing.aggressive {
             let problem: &str = match node.status.ageing.epoch {
-                found if found < epoch => "did not start",
+                found if found < epoch => "never started",
                 found if found > epoch + 1 => "started more than once",
-                _ => "did not stop",
+                _ => "still running",
             };
-            return Err(format!(
-                "that aggressive ageing {problem} on node {name} (its count of ageing starts and stops is {} instead of {})",
-                node.status.ageing.epoch,
-                epoch + 1
-            ));
+            return Err(format!("aggressive ageing {problem} on node {name}"));
         }
         if node.status.table.occupancy_percent >= f64::from(before.low_watermark) {
             return Err(format!(
@@ -119,13 +116,12 @@ pub(super) fn evaluate(before: &Scene, result: &FloodResult) -> Result<String, S
             Err(format!("only {count} sessions aged out, fewer than the minimum of {least}"))
         }
         Some(count) => Ok(format!(
-            "{count} sessions aged out early, and the flooded session table fell below the low watermark \
-             after {took_ms} ms (ageing epoch {epoch})"
+            "{count} sessions aged out early, and the session table was below the low watermark after \
+             {took_ms} ms"
         )),
         None => Ok(format!(
-            "aggressive ageing brought the flooded session table below the low watermark in {took_ms} ms \
-             (ageing epoch {epoch}). The number of removed sessions is unknown, because a node runs an \
-             older release"
+            "an unknown number of sessions aged out early (a node runs an older release that does not \
+             count them), and the session table was below the low watermark after {took_ms} ms"
         )),
     }
 }
@@ -153,7 +149,7 @@ mod tests {
         let failures: [(&str, Change); 5] = [
             // The table was cleared, or its sessions reached their normal timeout.
             ("only 999 sessions", |after| after.members[0].aged_out = Some(999)),
-            ("did not start on node b", |after| after.members[1].status.ageing.epoch = 0),
+            ("never started on node b", |after| after.members[1].status.ageing.epoch = 0),
             ("more than once on node a", |after| after.members[0].status.ageing.epoch = 4),
             ("still 60 % full", |after| after.members[1].status.table.occupancy_percent = 60.0),
             ("no response from b", |after| _ = after.members.remove(1)),
@@ -181,7 +177,7 @@ mod tests {
             ("high watermark is 100", |scene| scene.members[0].high_watermark = 100),
             ("60 % full", |scene| scene.members[1].status.table.occupancy_percent = 60.0),
             ("already in progress", |scene| scene.members[1].status.ageing.aggressive = true),
-            ("by only 0 s", |scene| scene.dummy_ageing_window_ms = 0),
+            ("only 0 s", |scene| scene.dummy_ageing_window_ms = 0),
             ("at least 43 s", |scene| scene.members[0].status.table.capacity = 10_000_000),
         ];
         for (expected, change) in refusals {

@@ -80,7 +80,8 @@ pub(crate) fn judge(report: &mut DrillReport, promise: &Promise, it: &Measured) 
         for check in checks.iter_mut().filter(is_excused) {
             check.verdict = DrillVerdict::Inconclusive;
             check.found += &format!(
-                " (inconclusive, because a node or the probe stalled for {late_ms} ms during the drill)"
+                "; this result is unreliable, because a node or the traffic probe stalled for {late_ms} \
+                 ms. Run the drill again"
             );
         }
     }
@@ -266,9 +267,9 @@ fn ageing(promise: &Promise, it: &Measured) -> Option<DrillCheck> {
     }
     let found: Result<String, String> = match &it.flood {
         Some(result) => flood::evaluate(&it.before, result),
-        None => Err("no complete run of aggressive ageing before the drill ended".to_owned()),
+        None => Err("aggressive ageing unfinished or never started when the drill ended".to_owned()),
     };
-    let expected: &str = "one run of aggressive ageing that brings all session tables below the low \
+    let expected: &str = "aggressive ageing to run once and bring all session tables below the low \
         watermark";
     Some(check("ageing", found.is_ok(), expected, found.unwrap_or_else(|why| why)))
 }
@@ -372,7 +373,10 @@ pub(crate) fn first_packet(probe: &ProbeReport, began_ms: u64) -> Option<DrillSt
         at_ms: flow.gap_max_end_ms as i64 - began_ms as i64,
         what: "first_packet".to_owned(),
         node: None,
-        text: format!("traffic resumed on all flows; the longest gap was {:.0} ms", flow.gap_max_ms),
+        text: format!(
+            "packets are passing again on all test connections; the longest gap was {:.0} ms",
+            flow.gap_max_ms
+        ),
     })
 }
 

@@ -237,7 +237,9 @@ fn conductor<'a>(scene: &'a Scene, asked: &str, dying: &[&str]) -> Result<&'a No
     let left = scene.forwarding().filter(stays);
     let conductor = left.min_by_key(|it| it.status.node != asked);
     conductor.ok_or_else(|| {
-        "the drill would disrupt every forwarding node, so no node is left to coordinate it".to_owned()
+        "the drill would disrupt every node, but one node must stay up to run the drill. A witness cannot \
+         run drills"
+            .to_owned()
     })
 }
 

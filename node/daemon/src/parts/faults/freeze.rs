@@ -44,13 +44,15 @@ fn watchdog() -> Option<Duration> {
 
 /// Stops the process that started this one, and lets it go on after so long.
 pub fn hold_parent(ms: u64) -> Result<(), VerbFailure> {
-    let failed = |e: rustix::io::Errno| VerbFailure::error(format!("cannot pause or resume the daemon: {e}"));
+    let failed = |action: &str, e: rustix::io::Errno| {
+        VerbFailure::error(format!("the drill could not {action} the daemon: {e}"))
+    };
     let parent = getppid().filter(|pid| *pid != Pid::INIT);
     let parent =
         parent.ok_or_else(|| VerbFailure::error("cannot pause the daemon: the daemon has already exited"))?;
     // Its answer to who asked leaves first.
     std::thread::sleep(super::LAST_WORDS);
-    kill_process(parent, Signal::STOP).map_err(failed)?;
+    kill_process(parent, Signal::STOP).map_err(|e| failed("pause", e))?;
     std::thread::sleep(Duration::from_millis(ms));
-    kill_process(parent, Signal::CONT).map_err(failed)
+    kill_process(parent, Signal::CONT).map_err(|e| failed("resume", e))
 }

@@ -30,14 +30,29 @@ const DELAY_MS_MAX: u32 = 5_000;
 /// The answer to who asked leaves before the daemon dies, or is cut off.
 const LAST_WORDS: Duration = Duration::from_millis(50);
 
+/// Describes a fault for operators, given its name in `drill.allow`.
+pub(crate) fn fault_description(name: &str) -> &'static str {
+    match name {
+        "exit" => "daemon crash",
+        "freeze" => "daemon pause",
+        "cut" => "blocked cluster traffic",
+        "loss" => "packet loss between members",
+        "delay" => "delayed cluster traffic",
+        "step-down" => "change of Raft leader",
+        "fill" => "session table flood",
+        _ => "unknown fault",
+    }
+}
+
 /// Why a node does not do a fault to itself.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum FaultRefused {
     /// The configuration does not allow it.
     #[error(
-        "node {node} does not allow the fault `{fault}`\n  \
+        "node {node} does not allow the fault `{fault}` ({description}) in drills\n  \
          help: add this line under [drill] in that node's node.toml, then restart its daemon:\n    allow = \
-         [{allow}]"
+         [{allow}]",
+        description = fault_description(.fault)
     )]
     NotAllowed { node: String, fault: &'static str, allow: String },
     /// One at a time.
@@ -219,7 +234,11 @@ impl Faults {
             fill::empty(&core.workers).await;
         }
         if remaining_ms(until).is_some() {
-            tracing::info!(fault = fault.name(), "the injected fault was ended early");
+            tracing::info!(
+                fault = fault.name(),
+                "the drill's fault ({}) was ended early",
+                fault_description(fault.name())
+            );
         }
     }
 }
@@ -232,7 +251,11 @@ fn remaining_ms(until: Instant) -> Option<u64> {
 
 /// How long a fault lasts, within its limits.
 fn lasts(fault: &NodeFault, lasts_ms: u64) -> Result<Duration, FaultRefused> {
-    let invalid = |why: String| Err(FaultRefused::Invalid(format!("fault `{}`: {why}", fault.name())));
+    let invalid = |why: String| {
+        let name: &str = fault.name();
+        let description: &str = fault_description(name);
+        Err(FaultRefused::Invalid(format!("cannot inject the fault `{name}` ({description}): {why}")))
+    };
     match fault {
         NodeFault::Exit | NodeFault::StepDown => return Ok(Duration::ZERO),
         NodeFault::Loss { percent, .. } if !(1..=100).contains(percent) => {
@@ -288,9 +311,8 @@ async fn exit(journal: &Journal) {
     let killed = rustix::process::kill_process(me, rustix::process::Signal::KILL);
     // The first process of a container does not hear its own signals: `init: true` puts another one there.
     tracing::error!(
-        ?killed,
-        "the daemon survived the SIGKILL that it sent itself for the fault `exit`; exiting with SIGABRT \
-         instead"
+        error = killed.err().map(tracing::field::display),
+        "a drill asked the daemon to crash, but SIGKILL had no effect. The daemon is aborting instead"
     );
     std::process::abort();
 }

@@ -240,8 +240,9 @@ impl Gateway {
             tracing::warn!(
                 user = identity.user,
                 group = identity.group,
-                "a client was logged in without the address {granted} that RADIUS assigned \
-                 (Framed-IP-Address). That address is in use or is outside the authentication group's pool"
+                "RADIUS assigned the address {granted} to a VPN client, but the gateway gave the client a \
+                 different address. Check that {granted} is free and inside the `pool` of the client's \
+                 group"
             );
         }
         tracing::info!(
@@ -375,13 +376,15 @@ fn arrival(request: &TunnelRequest, group: &AuthGroup) -> Result<Arrival, Refusa
     };
     if full && !group.full_tunnel {
         return Err(Refusal::NotAllowed(format!(
-            "authentication group {} does not allow full tunnels",
+            "users in group {} may not open a full tunnel. The gateway's administrator can allow it with \
+             `full_tunnel = true`",
             group.name
         )));
     }
     if !full && group.targets.is_empty() {
         return Err(Refusal::NotAllowed(format!(
-            "authentication group {} has no `targets` for app tunnels",
+            "users in group {} may not open a tunnel for a single app. Open a full tunnel, or ask the \
+             gateway's administrator to list the allowed destinations in the group's `targets`",
             group.name
         )));
     }

@@ -226,8 +226,8 @@ async fn exchange(
 fn judge(settings: &GatewaySettings, server: &RadiusServer, answer: Answer) -> Verdict {
     let why = match answer {
         Answer::Rejected => format!(
-            "the RADIUS server {} rejected the login (a user name or password that is too long for RADIUS \
-             also counts as rejected)",
+            "either the RADIUS server {} rejected the login, or the user name or password was too long to \
+             send",
             server.address
         ),
         Answer::Challenge => format!(

@@ -149,6 +149,9 @@ fn worse(own: &Own, compared: &Compared) -> Vec<(GroupId, u16)> {
 fn not_ready_reasons(lacks: &[Lack], out: DrainedWhy) -> String {
     let reason = |lack: &Lack| match lack {
         Lack::Drained if !out.drained => "the daemon is stopping".to_owned(),
+        Lack::NotForwarding { port } => {
+            format!("interface {port} is not forwarding packets (check `dmesg` for NIC driver errors)")
+        }
         _ => lack.to_string(),
     };
     lacks.iter().map(reason).collect::<Vec<_>>().join("; ")

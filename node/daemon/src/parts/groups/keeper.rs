@@ -115,7 +115,7 @@ impl GroupKeeper {
             tracing::info!(
                 group = group.0,
                 cause,
-                "this node is now active for redundancy group {} ({reason})",
+                "this node is now active for redundancy group {}. Cause: {reason}",
                 group.0
             );
         } else {
@@ -123,9 +123,12 @@ impl GroupKeeper {
                 group = group.0,
                 cause,
                 holder = node(claim.holder),
-                active_node_id = node(claim.holder),
-                "this node is no longer active for redundancy group {} ({reason})",
-                group.0
+                "this node is no longer active for redundancy group {}. Cause: {reason}{}",
+                group.0,
+                node(claim.holder)
+                    .filter(|id| *id != self.me.node)
+                    .map(|id| format!(". The node with ID {id} now holds the virtual addresses"))
+                    .unwrap_or_default()
             );
         }
         let took_ms = Some(vacant_ms).filter(|ms| *ms > 0);

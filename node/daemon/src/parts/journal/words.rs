@@ -135,8 +135,12 @@ impl From<Happening> for EventShow {
                 },
             ),
             Happening::LeftOut { count } => because(
-                "events occurred faster than they could be recorded",
-                event(EventKind::Journal, "left_out", format!("dropped {}", counted(count, "event"))),
+                "too many events occurred at once",
+                event(
+                    EventKind::Journal,
+                    "left_out",
+                    format!("could not record {}", counted(count, "event")),
+                ),
             ),
         }
     }
@@ -168,7 +172,11 @@ fn begun(fault: &NodeFault, lasts_ms: u64) -> EventShow {
     event(
         EventKind::Drill,
         "fault",
-        format!("a drill injected the fault `{}` on this node{lasts}", fault.name()),
+        format!(
+            "a drill injected the fault `{}` ({}) on this node{lasts}",
+            fault.name(),
+            crate::parts::faults::fault_description(fault.name())
+        ),
     )
 }
 
@@ -199,10 +207,7 @@ fn of_policy(turn: PolicyTurn, revision: u32) -> EventShow {
         PolicyTurn::Refused => event(
             EventKind::Policy,
             "refused",
-            format!(
-                "policy revision {revision} cannot be enforced on this node; the active policy is \
-                 unchanged"
-            ),
+            format!("could not load policy revision {revision}, and kept its current policy"),
         ),
     }
 }

@@ -53,8 +53,8 @@ pub(crate) async fn let_go_at_end(cluster: &Cluster) {
     {
         tracing::warn!(
             error = %why,
-            "the cluster did not confirm the handover of NAT ports to a newly joined node; the daemon is \
-             stopping anyway"
+            "a new node may have to wait longer for its share of the NAT source ports. This node tried to \
+             release them while shutting down, but the cluster did not confirm it"
         );
     }
 }
@@ -76,8 +76,8 @@ pub(super) async fn let_go(replication: &Replication, cluster: &Cluster) {
         if let Err(why) = cluster.propose(Command::LetPortsGo { node: me }, "cluster", PROPOSE_MAX).await {
             tracing::warn!(
                 error = %why,
-                "the cluster did not confirm the handover of NAT ports to a newly joined node; retrying \
-                 automatically"
+                "a new node may still be waiting for its share of the NAT source ports. This node keeps \
+                 trying to release them, so you do not need to retry anything"
             );
         }
     }

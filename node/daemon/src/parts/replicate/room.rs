@@ -30,15 +30,12 @@ impl Replication {
         };
         match made {
             Ok(()) => {
-                tracing::info!(
-                    "freed space for the next policy by discarding unused names and timeouts of earlier \
-                     policies"
-                )
+                tracing::info!("removed unused data of old policy revisions from memory")
             }
             Err(why) => {
                 tracing::warn!(
-                    "the next policy may fail to load, because Tidegate could not free the space that \
-                     earlier policies use ({why}). Tidegate tries again at each policy change"
+                    "the next policy change may fail, because Tidegate could not remove unused data of \
+                     old policy revisions from memory: {why}. If the change fails, apply the policy again"
                 )
             }
         }
@@ -47,7 +44,7 @@ impl Replication {
     /// While nothing comes from other nodes, and workers make sessions by the policy in force alone.
     async fn free_numbers(&self, delivery: &Delivery) -> Result<(), String> {
         if !delivery.is_taken(ANSWER_MAX).await {
-            return Err("a worker has not loaded the active policy yet".to_owned());
+            return Err("a worker is still loading the last policy change".to_owned());
         }
         let mut used = UsedNumbers::default();
         for worker in 0..self.workers.count() {

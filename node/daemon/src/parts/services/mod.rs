@@ -87,7 +87,8 @@ impl Services {
             "service",
             packets,
             "The packet was addressed to the node itself, but the zone's `services` do not permit it. \
-             Packets between the node and a blocked address are also counted here.",
+             This counter also includes the node's own traffic to or from addresses blocked with \
+             `tidegate block`.",
         )
     }
 }
