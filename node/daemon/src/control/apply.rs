@@ -67,8 +67,9 @@ fn checked(name: &str, text: &str) -> Result<(Vec<Diagnostic>, PolicyFile), ApiE
     if file.shares_interfaces() {
         let message = format!(
             "{name}: {NOT_IN_A_CLUSTER}; nothing was changed\n  \
-             help: configure the address as a virtual address in a [[group]], then replace \"interface\" \
-             with \"group\" in the NAT settings"
+             help: make the address a virtual address of a [[group]]. In source NAT, change `address = \
+             \"interface\"` to `address = \"group\"`. In destination NAT, set `destination` to the \
+             virtual address"
         );
         return Err(ApiError::usage(message).with(findings));
     }

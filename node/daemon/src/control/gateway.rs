@@ -105,7 +105,8 @@ pub(super) async fn clear_here(node: Arc<Node>, wanted: GatewayClear) -> Answer<
         federations,
         tunnels = cleared.tunnels,
         by = cause,
-        "an operator cleared VPN sessions (tunnel gateway sessions: {federations}, tunnels: {})",
+        "an operator disconnected VPN clients: {} tunnels were closed, and {federations} logins \
+         (\"federations\") were ended",
         cleared.tunnels
     );
     // A peer has no federation: its tunnel is its session.

@@ -305,7 +305,8 @@ pub(super) async fn reset(node: Arc<Node>, request: ResetRequest) -> Answer<Grou
     for place in meant(&node, Some(group))? {
         let Some(holder) = place.holder else {
             return Err(ApiError::conflict(format!(
-                "cannot reset redundancy group {group}: it has no active node"
+                "cannot return redundancy group {group} to automatic selection of its active node: no \
+                 node is active for the group now; see `tidegate group show {group}`"
             )));
         };
         pass_on(&node, holder, GroupWish::Reset { group }).await?;
@@ -314,8 +315,9 @@ pub(super) async fn reset(node: Arc<Node>, request: ResetRequest) -> Answer<Grou
         let mut shown = node.redundancy.shown();
         if !timeout(TAKE_MAX, shown.wait_for(is_reset)).await.is_ok_and(|reset| reset.is_ok()) {
             return Err(ApiError::degraded(format!(
-                "redundancy group {group} still has its manual override {} s after the reset request; \
-                 check `tidegate group show {group}`, and repeat the command if necessary",
+                "the reset did not take effect within {} s: redundancy group {group} is still pinned to \
+                 the node that an operator moved it to. Check `tidegate group show {group}`, and try \
+                 again",
                 TAKE_MAX.as_secs()
             )));
         }

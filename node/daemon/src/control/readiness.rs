@@ -21,10 +21,9 @@ pub(super) async fn accept(node: Arc<Node>, request: AcceptRequest) -> Answer<Ac
     };
     if let Some(name) = names.iter().find(|name| !is_one(name)) {
         return Err(ApiError::usage(format!(
-            "`{name}` does not name a configuration difference\n  \
-             help: copy the name from `tidegate status`. The forms are `zone:PORT` (an interface's zone), \
-             `mtu:PORT` (an interface's MTU) and `way:ZONE` (the route to a zone); PORT is the name of a \
-             [[port]]"
+            "invalid argument `{name}`: expected the name of a setting that may differ between nodes\n  \
+             help: write `zone:PORT` for an interface's zone, `mtu:PORT` for its MTU, or `way:ZONE` for \
+             the route to a zone. `tidegate status` shows the exact names"
         )));
     }
     if !names.is_empty() {
@@ -35,7 +34,7 @@ pub(super) async fn accept(node: Arc<Node>, request: AcceptRequest) -> Answer<Ac
             }
             let directory = node.core.config.cluster.directory.display();
             ApiError::conflict(format!(
-                "cannot save the list of accepted configuration differences in {directory} \
+                "`tidegate node accept` cannot save your change in the directory {directory} \
                  (`cluster.directory`): {error}"
             ))
         })?;

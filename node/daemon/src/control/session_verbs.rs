@@ -46,9 +46,8 @@ pub(super) async fn clear(
 ) -> Answer<ClearReply> {
     if request.query.local {
         return Err(ApiError::usage(
-            "`--local` cannot be used to clear sessions: it also selects copies of other nodes' sessions. \
-             Only the node that owns a session can clear it\n  \
-             help: use `--node` to clear only the sessions that one node owns",
+            "`tidegate session clear` does not support `--local`\n  \
+             help: to clear the sessions that one node owns, use `--node NAME`",
         ));
     }
     if request.query.is_unfiltered() && !request.all {

@@ -81,8 +81,8 @@ pub(super) fn only_here(node: &Node, query: &SessionQuery) -> Result<bool, ApiEr
 pub(super) fn meant(node: &Node, query: &SessionQuery, scope: ListScope) -> Result<SessionFilter, ApiError> {
     if scope == ListScope::Table && query.owner.is_some() && members::is_clustered(&node.core) {
         return Err(ApiError::usage(
-            "this command cannot combine `--owner` with `--local`; only `tidegate session list` can\n  \
-             help: omit `--local` to select the sessions that one node owns",
+            "this command does not support `--owner` together with `--local`\n  \
+             help: remove one of the two options",
         ));
     }
     let filter = query::unordered(query, &Vocabulary::of(node))?;

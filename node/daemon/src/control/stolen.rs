@@ -136,10 +136,9 @@ pub(super) async fn remove(
     {
         return Err(ApiError::conflict(format!(
             "member {0} became unreachable after you started this command; nothing was changed\n  \
-             an unreachable member cannot receive the new cluster CA, and must be removed with the stolen \
-             member\n  \
-             help: wait until {0} is reachable, or run the command again to remove {0} as well ({0} must \
-             then rejoin the cluster)",
+             this command replaces the cluster's certificate authority, and {0} would miss the change\n  \
+             help: wait until {0} is reachable, then try again. If you try again now, {0} is removed too \
+             and must rejoin the cluster",
             other.node
         )));
     }
@@ -161,10 +160,11 @@ pub(super) async fn remove(
             cluster.change_ca(&by).await.map_err(|why| {
                 let FormerMember { node: name, node_id } = &removal.node;
                 ApiError::conflict(format!(
-                    "member {name} (number {node_id}) was removed, but replacing the cluster CA failed \
-                     ({why})\n  \
-                     anyone who has the stolen CA key can still issue member certificates\n  \
-                     help: run `tidegate cluster remove --stolen {node_id}` again"
+                    "member {name} was removed, but its stolen CA key may still be able to issue valid \
+                     cluster certificates\n  \
+                     the replacement of the CA reported: {why}\n  \
+                     help: run `tidegate cluster remove --stolen {node_id}` again to finish replacing \
+                     the CA"
                 ))
             })?;
             removal.silent = self::away(&cluster, &cluster.state().borrow().clone(), &stolen);

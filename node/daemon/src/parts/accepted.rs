@@ -43,9 +43,10 @@ impl Accepted {
         }
         if next.len() > ACCEPTED_MAX {
             return Err(std::io::Error::other(format!(
-                "a node can accept at most {ACCEPTED_MAX} configuration differences; nothing was \
+                "at most {ACCEPTED_MAX} settings can be allowed to differ between nodes; nothing was \
                  changed\n  \
-                 help: withdraw an accepted difference with `tidegate node accept --again NAME`"
+                 help: `tidegate node accept` lists them. To make room, remove one from the list with \
+                 `tidegate node accept --again NAME` (it then counts as a problem again)"
             )));
         }
         if let Some(directory) = self.file.parent() {

@@ -25,9 +25,10 @@ fn revealed(in_force: Option<&str>, file: &str, text: Arc<str>) -> Result<Arc<st
         Ok(Cow::Owned(whole)) => Ok(whole.into()),
         Err(findings) => {
             let message = format!(
-                "{file} has \"hidden:\" placeholders that match no password hash or key in the active \
-                 policy ({} in total); nothing was changed\n  \
-                 help: replace those placeholders with the real hashes or keys",
+                "{file} is missing secrets ({} in total); nothing was changed\n  \
+                 `tidegate policy export` writes \"hidden:...\" in place of each secret, and the active \
+                 policy does not have these secrets\n  \
+                 help: write the real password hashes or keys into the file",
                 findings.len()
             );
             Err(ApiError::usage(message).with(findings))

@@ -202,14 +202,16 @@ pub(super) async fn whole(node: &Arc<Node>) -> Result<(), String> {
 
 /// Applies the policy in force with a comment more, then the one before again.
 async fn policy(node: &Arc<Node>, author: &Author, traces: &mut Traces) -> Result<String, String> {
-    let cluster = node.core.membership.cluster().ok_or_else(|| {
-        format!("the drill's coordinator, node {}, is no longer a cluster member", node.name())
-    })?;
+    let cluster = node
+        .core
+        .membership
+        .cluster()
+        .ok_or_else(|| format!("node {} left the cluster while it was running the drill", node.name()))?;
     let state = cluster.read(AGREE_MAX).await.map_err(|e| e.to_string())?;
     if let Some((pending, _)) = state.policy.pending() {
         return Err(format!(
-            "policy revision {} is awaiting confirmation; confirm it or wait for the rollback, then run the \
-             drill again",
+            "the policy cannot be tested while revision {} is awaiting confirmation. Confirm that \
+             revision or wait for its rollback, then run the drill again",
             pending.number
         ));
     }
@@ -248,9 +250,11 @@ fn agreed(outcome: Result<Outcome, impl std::fmt::Display>) -> Result<u32, Strin
 /// Restores the policy from before the drill, unless an operator has replaced the drill's revision in the meantime.
 pub(super) async fn roll_back(node: &Arc<Node>, author: &Author, traces: &mut Traces) -> Result<(), String> {
     let Some(to) = traces.policy_before else { return Ok(()) };
-    let cluster = node.core.membership.cluster().ok_or_else(|| {
-        format!("the drill's coordinator, node {}, is no longer a cluster member", node.name())
-    })?;
+    let cluster = node
+        .core
+        .membership
+        .cluster()
+        .ok_or_else(|| format!("node {} left the cluster while it was running the drill", node.name()))?;
     let state = cluster.read(AGREE_MAX).await.map_err(|e| e.to_string())?;
     let base = state.policy.in_force().map_or(0, |revision| revision.number);
     let text: Option<&str> = state.policy.in_force().and_then(|revision| revision.text.as_deref());

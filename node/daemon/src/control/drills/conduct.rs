@@ -196,8 +196,12 @@ async fn restore(
     let rolled = act::roll_back(node, author, traces).await;
     let moved = moved
         .map_err(|why| format!("cannot restore the redundancy groups (see `tidegate group list`): {why}"));
-    let rolled = rolled
-        .map_err(|why| format!("cannot roll back the test policy (see `tidegate policy history`): {why}"));
+    let rolled = rolled.map_err(|why| {
+        format!(
+            "the drill could not undo its policy change, which only adds a comment (see `tidegate policy \
+             history`). Cause: {why}"
+        )
+    });
     for text in [moved, rolled].into_iter().filter_map(Result::err) {
         note(running, clock, "restore", None, text);
     }

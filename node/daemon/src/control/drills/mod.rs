@@ -114,8 +114,9 @@ pub(super) async fn run_for_member(node: Arc<Node>, request: DrillRequest) -> An
     let plan = ready(&node, &request).await?;
     if plan.shown.conductor != node.name() {
         let message = format!(
-            "the drill did not start, because its coordinator changed to node {} during planning; repeat \
-             the command on the same node",
+            "the drill did not start, because the nodes disagreed on whether node {} or node {} should \
+             run it; try again",
+            node.name(),
             plan.shown.conductor
         );
         return Err(ApiError::conflict(message));
@@ -202,8 +203,8 @@ where
     let member = node.all_others().into_iter().find(|member| member.name == name);
     let member = member.ok_or_else(|| {
         ApiError::not_found(format!(
-            "the drill's coordinator, node {name}, is not a cluster peer of node {}; see `tidegate cluster \
-             members`",
+            "cannot send the drill command to node {name}: node {} does not list {name} as a cluster \
+             member; see `tidegate cluster members`",
             node.name()
         ))
     })?;

@@ -84,15 +84,14 @@ fn expired_at(state: &ClusterState, revision: u32) -> u64 {
 
 fn who(state: &ClusterState, revision: &Revision) -> String {
     let mut says = format!(
-        "revision {}, applied by {} at {} on {}; the result uses the current zones and routes, not those of \
-         that time",
+        "revision {}, applied by {} at {} on {}. The zones and routes below are the current ones",
         revision.number,
         revision.by,
         rfc3339_ms(revision.at_unix_ms),
         name_of(state, revision.via)
     );
     if revision.standing == RevisionState::Expired {
-        says.push_str("; the revision was awaiting confirmation at that time, and was later rolled back");
+        says.push_str(". This revision was never confirmed and has been rolled back");
     }
     says
 }

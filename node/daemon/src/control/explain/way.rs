@@ -156,8 +156,8 @@ impl Way<'_> {
         let most = self.policy.limits().sessions_per_source;
         if most > 0 && self.of_source >= most {
             let says = format!(
-                "source {} has reached its session limit: it has {} sessions, and \
-                 `limits.sessions_per_source` is {most}",
+                "too many sessions from {}: it has {}, and the limit is {most} \
+                 (`limits.sessions_per_source`)",
                 tuple.src, self.of_source
             );
             return Err(steps.drop("table", says, DropReason::SourceLimit));

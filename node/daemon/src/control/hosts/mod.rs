@@ -60,8 +60,10 @@ impl Key {
 pub(super) async fn top(node: Arc<Node>, query: HostsQuery) -> Answer<TopHosts> {
     if !(1..=ROWS_MAX).contains(&query.limit) || query.over_ms > OVER_MS_MAX {
         return Err(ApiError::usage(format!(
-            "the number of rows or the sampling period is out of range\n  \
-             help: request 1 to {ROWS_MAX} rows, and a period of at most one hour"
+            "the API request for top talkers is out of range: `limit` is {} and `over_ms` is {}\n  \
+             help: `limit` must be 1 to {ROWS_MAX} rows, and `over_ms` must be at most {OVER_MS_MAX} \
+             (one hour)",
+            query.limit, query.over_ms
         )));
     }
     if only_here(&node, &query.filter)? {

@@ -201,8 +201,9 @@ async fn propose(core: Arc<NodeCore>, change: EpochChange) {
         Err(error) => {
             tracing::warn!(
                 epoch,
-                "cannot {action} aggressive ageing for the whole cluster ({error}). Without a quorum, each \
-                 node decides for itself (ageing decision {epoch})"
+                %error,
+                "the cluster did not confirm this node's request to {action} aggressive ageing. While \
+                 there is no quorum, each node starts and stops aggressive ageing on its own"
             )
         }
     }

@@ -35,8 +35,8 @@ pub(super) async fn follow_after(core: &NodeCore, redundancy: &Redundancy, patie
             continue;
         }
         tracing::error!(
-            "this node is not enforcing the cluster's current policy. A node that does enforce it will \
-             take over the traffic; if there is none, this node continues with its previous policy"
+            "this node is still enforcing an outdated policy. It hands its traffic over to an up-to-date \
+             node if possible. Otherwise it keeps forwarding with the outdated policy"
         );
         redundancy.set_behind(true);
         loop {

@@ -141,8 +141,8 @@ impl<'a> ClusterFollower<'a> {
         let Ok(number) = u16::try_from(self.cluster.id().0) else {
             tracing::error!(
                 node = self.cluster.id().0,
-                "the cluster assigned this node an ID above 65535, too large for firewall session IDs; \
-                 sessions are numbered with the node ID from the configuration file instead"
+                "this node's cluster member number is above the supported maximum of 65535. Its firewall \
+                 sessions may be attributed to the wrong node"
             );
             return tasks;
         };

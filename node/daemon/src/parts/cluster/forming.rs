@@ -59,8 +59,10 @@ pub(crate) enum FormError {
     WitnessFounds,
     /// The policy in force has what clusters do not.
     #[error(
-        "{NOT_IN_A_CLUSTER}\n  help: configure the address as a virtual address in a [[group]], then \
-         replace \"interface\" with \"group\" in the NAT settings"
+        "{NOT_IN_A_CLUSTER}\n  \
+         help: make the address a virtual address of a [[group]]. In source NAT, change `address = \
+         \"interface\"` to `address = \"group\"`. In destination NAT, set `destination` to the virtual \
+         address"
     )]
     SharesInterfaces,
     /// The token is for another role.

@@ -87,7 +87,7 @@ pub(super) fn changes_refused(health: &Health, state: &ClusterState) -> Option<S
     let lost: Vec<_> = voters.iter().filter(|id| !reached(id)).map(|id| name_of(state, *id)).collect();
     let (found, needed) = (voters.len() - lost.len(), voters.len() / 2 + 1);
     if found >= needed {
-        return Some(no_leader(health, state, found));
+        return Some(no_leader(health, state));
     }
     let mut why =
         format!("no quorum: this node reaches {found} of {} voters, but needs {needed}", voters.len());
@@ -98,7 +98,7 @@ pub(super) fn changes_refused(health: &Health, state: &ClusterState) -> Option<S
 }
 
 /// Enough voters are reached, but no leader is heard. What a member says comes on the connection that it dialled itself.
-fn no_leader(health: &Health, state: &ClusterState, found: usize) -> String {
+fn no_leader(health: &Health, state: &ClusterState) -> String {
     let silent = health.peers.iter().filter(|p| p.connected && !p.connected_from);
     let silent: Vec<_> = silent.filter(|p| state.voters().contains(&p.id)).map(|p| p.name.as_str()).collect();
     let cause = match silent.is_empty() {
@@ -106,16 +106,12 @@ fn no_leader(health: &Health, state: &ClusterState, found: usize) -> String {
             status` on all voters to see which cannot reach each other"
             .to_owned(),
         false => format!(
-            "Outbound cluster connections work, but there is no inbound connection from {} yet. If this \
+            "This node can connect to {0}, but there is no inbound connection from {0} yet. If this \
              persists, run `tidegate cluster status` on {0}",
             silent.join(" and ")
         ),
     };
-    let voters = state.voters().len();
-    format!(
-        "no quorum: enough voters are reachable ({found} of {voters}), but this node has no contact with a \
-         Raft leader. {cause}"
-    )
+    format!("no quorum: this node has no contact with a Raft leader. {cause}")
 }
 
 /// Seconds that are left of a trial, as this node counts them.
