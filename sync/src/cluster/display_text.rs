@@ -4,17 +4,21 @@
 //! cannot change, and unclear phrases are replaced only when they are displayed.
 
 /// Each stored phrase, and its replacement. Every stored phrase contains a space, so that it cannot match a node name.
-const PHRASES: [(&str, &str); 26] = [
+const PHRASES: [(&str, &str); 27] = [
     ("found cluster ", "create cluster "),
     ("let nodes ", "allow nodes "),
     ("new addresses of ", "change the addresses of "),
     ("new certificate of ", "renew the certificate of "),
     ("and end all join tokens", "and revoke all join tokens"),
     ("are done with the old CA", "no longer use the old CA"),
-    ("give ports of ", "hand over a share of the NAT ports of "),
-    (" to who has joined", " to newly joined nodes"),
+    ("give ports of ", "the nodes divide the source NAT ports among themselves, and "),
+    (" to who has joined", " gave some of its ports to newly joined nodes"),
+    (" ms are left to confirm ", " ms remained until the automatic rollback of unconfirmed "),
     ("raise the cluster's format to ", "upgrade the cluster format version to "),
-    ("recover as generation ", "cluster recovery: start generation "),
+    (
+        "recover as generation ",
+        "`tidegate cluster recover` rebuilt the cluster, which restarted as generation ",
+    ),
     ("every member speaks it", "all members support it"),
     ("copy the token whole", "copy the complete token"),
     ("no member is called or numbered ", "no member has the name or ID "),

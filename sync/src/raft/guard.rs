@@ -59,7 +59,10 @@ pub enum StepError {
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
     /// A snapshot of another cluster, or of another generation of this one.
-    #[error("the Raft snapshot belongs to a different cluster or cluster generation")]
+    #[error(
+        "the sender's data belongs to a different cluster, or `tidegate cluster recover` was run without one \
+         of the two nodes"
+    )]
     Foreign,
     /// Something must be written first; the message counts as lost.
     #[error(
@@ -211,10 +214,10 @@ fn append_response<S: Store>(replica: &RaftMember<S>, m: &Message) -> Result<(),
 /// A question names its sender's read, an answer one of this node's present run.
 fn read<S: Store>(replica: &RaftMember<S>, m: &Message, kind: MessageType) -> Result<(), StepError> {
     let [entry] = m.entries.as_slice() else {
-        return Err(StepError::Absurd("a Raft read-index message must contain exactly one entry"));
+        return Err(StepError::Absurd("the message is incomplete or has extra data"));
     };
     let Some((node, run, _)) = entry::parse_context(&entry.data) else {
-        return Err(StepError::Absurd("the ID of the Raft read request is malformed"));
+        return Err(StepError::Absurd("the message has a malformed request ID"));
     };
     let right = match kind {
         MessageType::MsgReadIndex => node.0 == m.from,
@@ -224,8 +227,8 @@ fn read<S: Store>(replica: &RaftMember<S>, m: &Message, kind: MessageType) -> Re
         Ok(())
     } else {
         Err(StepError::Absurd(
-            "the Raft read request was made by a different node, or before this daemon restarted. This is \
-             harmless just after a restart",
+            "the message is out of date or names the wrong node. No action is needed if this daemon has \
+             just restarted",
         ))
     }
 }

@@ -71,9 +71,7 @@ pub fn state_of(snapshot: &Snapshot) -> Result<ClusterState, SnapshotError> {
         return Err(SnapshotError::Contradiction("its index or term is 0"));
     }
     if state.applied != meta.index {
-        return Err(SnapshotError::Contradiction(
-            "the cluster state and the snapshot metadata have different Raft log indexes",
-        ));
+        return Err(SnapshotError::Contradiction("its header does not match its contents"));
     }
     check_membership(meta.get_conf_state(), &state)?;
     Ok(state)
@@ -117,7 +115,7 @@ fn check_membership(conf: &ConfState, state: &ClusterState) -> Result<(), Snapsh
         return wrong("the lists of voters and learners contradict each other");
     }
     if outgoing.is_empty() && conf.auto_leave {
-        return wrong("the snapshot says to finish a membership change, but contains no such change");
+        return wrong("its membership data is incomplete");
     }
     let members = |votes| state.members.iter().filter(move |(_, m)| m.voter == votes).map(|(id, _)| id.0);
     if !members(true).eq(voters) || !members(false).eq(learners.union(&next).copied()) {

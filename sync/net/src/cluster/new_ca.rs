@@ -78,8 +78,8 @@ pub(crate) fn hold(shared: &MemberShared, offer: &CaOffer) -> Result<(), String>
     }
     if offer.keys.is_some() != (shared.role == Role::Node) {
         return Err(format!(
-            "role mismatch: the member has the role `{}`, but was sent the CA files for the other role. \
-             Check its role with `tidegate cluster members`",
+            "role mismatch: that node runs with the role `{}`, but `tidegate cluster members` lists it with \
+             a different role",
             shared.role.name()
         ));
     }
@@ -103,8 +103,8 @@ pub(crate) async fn follow(shared: Arc<MemberShared>) {
                 Err(why) => {
                     if let Some(held) = shared.may_log("new CA") {
                         tracing::warn!(
-                            "this node cannot finish switching to the cluster's new CA, and will retry: \
-                             {why}{held}"
+                            "this node has not finished switching to the cluster's new CA, and will retry. \
+                             Reason: {why}{held}"
                         );
                     }
                     sleep(AGAIN).await;

@@ -130,9 +130,9 @@ pub(super) async fn serve(
     let place = places.clone().try_acquire_owned();
     let full = shared.state.borrow().members.get(&from).is_some_and(|m| m.role == Role::Node);
     let answer = match (handler, &place) {
-        _ if !full => refusal(403, "only a firewall node may make this request, not a witness"),
+        _ if !full => refusal(403, "you ran the command on a witness. Run it on a firewall node instead"),
         (None, _) => refusal(503, "the node is still starting"),
-        (_, Err(_)) => refusal(503, "the remote node is busy with too many forwarded requests: try again"),
+        (_, Err(_)) => refusal(503, "the node is busy with too many other commands. Try again"),
         (Some(_), Ok(_)) if request.body.is_some() && !still_waits(send, receive).await? => return Ok(()),
         (Some(handler), Ok(_)) => handler(from, request).await,
     };

@@ -168,7 +168,9 @@ pub(crate) fn sign(
         return Err("a witness has no CA key".to_owned());
     }
     if member.role == Role::Node {
-        return Err(format!("node {from} is a firewall node and must sign its own certificate"));
+        return Err(format!(
+            "role mismatch: node {from} runs as a witness, but the cluster lists it as a firewall node"
+        ));
     }
     issue(shared, csr, from, &member.name).map(|issued| issued.der().to_vec())
 }

@@ -38,12 +38,12 @@ pub(crate) fn follow(shared: &Arc<MemberShared>, members: &BTreeMap<NodeId, Memb
             }
         }
     }
-    let text = b"the local node was removed from the cluster";
+    let text = |id: &NodeId| format!("node {id} was removed from the cluster");
     dialled.retain(|id, peer| {
         let member = members.contains_key(id);
         if !member {
             if let Some(connection) = &*peer.connection.borrow() {
-                connection.close(Close::Removed.code(), text);
+                connection.close(Close::Removed.code(), text(id).as_bytes());
             }
             peer.dialled.remove();
         }
@@ -54,7 +54,7 @@ pub(crate) fn follow(shared: &Arc<MemberShared>, members: &BTreeMap<NodeId, Memb
     shared.peers.inbound().retain(|id, inbound| {
         let member = members.contains_key(id);
         if !member {
-            inbound.connection.close(Close::Removed.code(), text);
+            inbound.connection.close(Close::Removed.code(), text(id).as_bytes());
         }
         member
     });

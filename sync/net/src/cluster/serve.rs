@@ -116,7 +116,7 @@ async fn let_in(shared: &Arc<MemberShared>, id: NodeId, connection: &Connection)
     let state = shared.state();
     if state.removed.contains_key(&id) {
         // Since it was judged.
-        connection.close(Close::Removed.code(), b"the local node was removed from the cluster");
+        connection.close(Close::Removed.code(), format!("node {id} was removed from the cluster").as_bytes());
         return Err(CallerError::Other("the connecting node was removed from the cluster"));
     }
     Ok(caller.answer(shared, state.members.clone(), &[]).await?)

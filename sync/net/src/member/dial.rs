@@ -186,13 +186,14 @@ fn check(shared: &Arc<MemberShared>, peer: NodeId, version: u16, it: &Hello) -> 
     if it.generation > shared.generation {
         shared.learn_generation(peer, it.generation);
         return wrong(&format!(
-            "node {peer} answered, but reports that the cluster was recovered without the local node. If a \
-             firewall node reports this, the local node is fenced (excluded) and denies all traffic"
+            "node {peer} reports that `tidegate cluster recover` rebuilt the cluster without this node. This \
+             node may now deny all traffic. Check `tidegate status`"
         ));
     }
     if it.generation < shared.generation {
         return wrong(&format!(
-            "node {peer} is fenced (excluded), because the cluster was recovered without it"
+            "node {peer} must join the cluster again, because `tidegate cluster recover` rebuilt the cluster \
+             without it"
         ));
     }
     match shared.known_members().get(&peer).is_some_and(|m| m.store == it.store) {

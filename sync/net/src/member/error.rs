@@ -140,7 +140,7 @@ pub enum ReadError {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum RotateError {
     /// No full member signed it.
-    #[error("the certificate was not renewed, because no firewall node signed the request: {0}")]
+    #[error("no new certificate could be issued: {0}")]
     NotSigned(String),
     /// It is good from later on, and nobody changed that.
     #[error("{0}")]

@@ -172,10 +172,8 @@ fn judge(shared: &Arc<MemberShared>, id: NodeId, hello: &Hello) -> Result<(), He
         let mut refusal = HelloRefusal::new(
             HelloCode::Fenced,
             format!(
-                "node {id} is fenced (excluded), because the cluster was recovered without it (the node is \
-                 still at generation {}; the recovery started cluster generation {}). Join node {id} again \
-                 with a new token and an empty cluster directory",
-                hello.generation, shared.generation
+                "`tidegate cluster recover` rebuilt the cluster without node {id}. Join node {id} again with \
+                 a new token and an empty cluster directory"
             ),
         );
         refusal.number = u64::from(shared.generation);
@@ -184,8 +182,8 @@ fn judge(shared: &Arc<MemberShared>, id: NodeId, hello: &Hello) -> Result<(), He
             false => no(
                 HelloCode::Identity,
                 format!(
-                    "node {id} reports that the cluster was recovered without the receiving node (node \
-                     {0}). Node {0} will be fenced (excluded) only when a firewall node confirms this",
+                    "node {id} claims that `tidegate cluster recover` rebuilt the cluster without node {0}. \
+                     Node {0} ignores the claim, because node {id} is not a known firewall node",
                     shared.id
                 ),
             ),

@@ -68,9 +68,9 @@ impl Membership {
 pub enum PeerError {
     /// The certificate has expired.
     #[error(
-        "the certificate of node {node} expired at {}, and was rejected by a peer whose clock says {}. If \
-         that clock is correct, stop the daemon on node {node} and run `tidegate cluster reissue` there. \
-         If node {node} is a witness, remove it and join it again instead",
+        "the certificate of node {node} expired at {}. The time is now {} (if not, correct the clocks). Stop \
+         the daemon on node {node} and run `tidegate cluster reissue` there. If node {node} is a witness, \
+         remove it and join it again instead",
         date(*.not_after_unix_s), date(*.now_unix_s)
     )]
     Expired {

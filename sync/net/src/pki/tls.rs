@@ -271,7 +271,7 @@ impl ServerCertVerifier for Trust {
             Some((_, dialled)) if dialled == answered => Ok(ServerCertVerified::assertion()),
             Some((_, dialled)) => Err(refuse(PeerError::OtherNode { dialled, answered })),
             None => Err(Error::General(format!(
-                "the TLS server name `{}` does not identify a node of this cluster",
+                "this node used an invalid name (`{}`) to connect to the peer. This is a bug in Tidegate",
                 server_name.to_str()
             ))),
         }

@@ -105,7 +105,7 @@ pub(crate) enum MessageError {
          64 streams (one per worker), and a witness must have none"
     )]
     Streams(u16),
-    #[error("the list of heartbeat addresses is empty, too long or contains an unusable address")]
+    #[error("the peer's own heartbeat addresses are invalid. Check the peer's sync network addresses")]
     Addresses,
     #[error("the peer's QUIC stream ended in the middle of a message")]
     Short,

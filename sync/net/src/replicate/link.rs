@@ -126,8 +126,8 @@ impl LinkEnd {
             LinkEnd::Replaced(_) => (Close::Replaced, "replaced by a newer connection".to_owned()),
             LinkEnd::Unwanted => (
                 Close::Refused,
-                "one of the two nodes has reached its limit of replication peers, which includes former \
-                 peers. Restart the daemon that has been running longer"
+                "too many nodes have joined the cluster since the daemon started on one of these two nodes. \
+                 Compare their uptimes, and restart the older daemon"
                     .to_owned(),
             ),
             LinkEnd::Gone => {

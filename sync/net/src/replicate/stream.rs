@@ -202,9 +202,7 @@ pub(super) async fn read_back(
     let mut stream = connection.accept_uni().await.map_err(closed)?;
     match head(&mut stream).await? {
         [b'B', VERSION, 0, 0] => read(stream, Use::Back, intake, Meter::backs_in(&counters)).await,
-        _ => Err(StreamEnd::Violation(
-            "the peer sent an invalid header before its acknowledgements".to_owned(),
-        )),
+        _ => Err(StreamEnd::Violation("the peer sent a malformed reply".to_owned())),
     }
 }
 

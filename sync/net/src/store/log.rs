@@ -108,8 +108,8 @@ impl StoredLog {
         if hard.term < was.term || hard.commit < was.commit || hard.commit > change.last.0 {
             let (term, commit, last) = (hard.term, hard.commit, change.last.0);
             return Err(nonsense(format!(
-                "the Raft term or commit index would go backwards or beyond the Raft log (term {} to \
-                 {term}, commit index {} to {commit}, last entry {last})",
+                "new data contradicts the saved data (details for a bug report: term {} to {term}, commit \
+                 index {} to {commit}, last entry {last})",
                 was.term, was.commit
             )));
         }

@@ -92,8 +92,7 @@ impl RaftStore {
         mark.count += 1;
         mark.commit = change.hard.commit;
         let written = self.below.write_mark(self.id, &mark);
-        written
-            .map_err(|e| self.below.fail(storage::classify("write the Raft store's commit marker", &e)))?;
+        written.map_err(|e| self.below.fail(storage::classify("write to the Raft store's file", &e)))?;
         self.mark = mark;
         self.log.take(change);
         Ok(())

@@ -261,10 +261,7 @@ fn each(
     if seen == count && told == count {
         return Ok(());
     }
-    corrupt(format!(
-        "the database table `{name}` should have {count} records, but {seen} were read and its record \
-         counter says {told}"
-    ))
+    corrupt(format!("the number of records in the database table `{name}` is wrong"))
 }
 
 fn corrupt<T>(text: impl Into<String>) -> Result<T, StoreError> {

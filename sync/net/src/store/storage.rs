@@ -115,7 +115,7 @@ impl GuardedStorage {
     /// Writes a mark, in turn to one of two places.
     pub(super) fn write_mark(&self, id: StoreId, mark: &Mark) -> Result<(), Error> {
         let at = MARKS[(mark.count % 2) as usize];
-        self.at("write the Raft store's commit marker", |s| s.write(at, &seal_mark(id, mark)))
+        self.at("write to the Raft store's file", |s| s.write(at, &seal_mark(id, mark)))
     }
 
     /// Everything written so far is on the medium.

@@ -127,7 +127,7 @@ pub enum BatchReadError {
     #[error("received {0} session idle-time queries in one request; the limit is {QUESTIONS_MAX}")]
     Questions(usize),
     /// A name's kind or number is beyond what any node has.
-    #[error("the peer referred to a policy object with an out-of-range ID (type {kind}, number {number})")]
+    #[error("the peer sent an invalid ID ({kind}/{number}) for a zone, rule or application")]
     Name {
         /// Kind of the name.
         kind: u8,
