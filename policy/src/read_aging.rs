@@ -49,7 +49,8 @@ pub(super) fn aging(root: &Section<'_>, applications: &IndexByName, r: &mut Repo
     watermarks(&section, &s, r);
     let entries = section.tables("early", "aging.early", r);
     if let Some((at, _)) = entries.get(EARLY_MAX) {
-        let help = "replace several `application` entries with a single `protocol` entry";
+        let help = "remove some entries. One entry can cover a whole protocol: { protocol = \"udp\", \
+            cutoff = \"30s\" } shortens all UDP idle timeouts by 30 s during aggressive ageing";
         r.error(
             *at,
             format!("the `early` list in [aging] has more than {EARLY_MAX} entries"),
@@ -107,13 +108,13 @@ fn early(start: usize, table: &DeTable<'_>, own: &IndexByName, r: &mut Reporter<
     let section = Section::open(table, start, "`early` of [aging]".into(), EARLY, r);
     let scopes = ["application", "protocol", "defaults"];
     if scopes.iter().filter(|key| section.get(key).is_some()).count() != 1 {
-        let message = "each entry of the `early` list in [aging] must have exactly one of the keys \
-                       `application`, `protocol` and `defaults`, in addition to `cutoff`";
+        let message = "each entry of the `early` list in [aging] must have exactly one of these keys to \
+            select sessions: `application`, `protocol` or `defaults`";
         r.error(
             start,
             message,
-            "write { application = \"http\", cutoff = \"40%\" }; `defaults = true` selects all sessions \
-             whose timeout comes from [timeouts]"
+            "for example, { application = \"http\", cutoff = \"40%\" } shortens the idle timeout of HTTP \
+             sessions by 40% during aggressive ageing"
                 .to_string(),
         );
         return None;
@@ -161,7 +162,14 @@ fn cutoff(section: &Section<'_>, r: &mut Reporter<'_>) -> Option<Cutoff> {
     let cutoff = seconds.or(percent);
     if cutoff.is_none() {
         let message = format!("{} is not a valid cutoff", quote(text));
-        r.error(at, message, format!("write \"1s\" to \"{EARLY_AGEOUT_S_MAX}s\", or \"1%\" to \"100%\""));
+        r.error(
+            at,
+            message,
+            format!(
+                "`cutoff` sets how much aggressive ageing shortens an idle timeout. Write seconds (\"1s\" \
+                 to \"{EARLY_AGEOUT_S_MAX}s\") or a percentage of the timeout (\"1%\" to \"100%\")"
+            ),
+        );
     }
     cutoff
 }
@@ -204,13 +212,12 @@ pub(super) fn check(root: &Section<'_>, file: &PolicyFile, r: &mut Reporter<'_>)
     };
     let s = &file.aging;
     if are_too_many(file) {
-        let message = "the `early` list in [aging] has too many entries. Each entry needs its own timeout \
-            for every rule, application and [[session_ttl.port]] entry, and a policy can hold at most 16300 \
-            such timeouts";
+        let message = "the `early` list in [aging] has too many entries for a policy of this size";
         r.error(
             place("early"),
             message,
-            "shorten the `early` list, or use fewer rules, applications or [[session_ttl.port]] entries"
+            "remove entries from the list, or use fewer rules, applications or [[session_ttl.port]] \
+             entries"
                 .to_string(),
         );
     }
@@ -228,16 +235,16 @@ pub(super) fn check(root: &Section<'_>, file: &PolicyFile, r: &mut Reporter<'_>)
     }
     if let Some((seconds, what)) = shortest(file).filter(|(seconds, _)| *seconds <= s.early_ageout_s) {
         let message = format!(
-            "`early_ageout` shortens idle timeouts by {} s, but the shortest idle timeout is only \
-             {seconds} s ({what}). During aggressive ageing, this timeout drops to the minimum of 3 s",
+            "aggressive ageing will cut an idle timeout to the minimum of 3 s: `early_ageout` subtracts {} \
+             s, but the shortest idle timeout is only {seconds} s ({what})",
             s.early_ageout_s
         );
         r.warn(
             place("early_ageout"),
             message,
             format!(
-                "set `early_ageout` to less than {seconds} s, or override it for the affected sessions with \
-                 an entry in the `early` list"
+                "set `early_ageout` to less than {seconds} s, or give these sessions a smaller `cutoff` in \
+                 the `early` list of [aging]"
             ),
         );
     }

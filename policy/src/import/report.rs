@@ -162,14 +162,10 @@ impl fmt::Display for ImportSummary<'_> {
             findings.iter().partition(|finding| finding.effect == Effect::Missing);
         self.section(
             f,
-            "These rules cannot be imported exactly, and were skipped or made stricter to be safe:",
+            "Some rules were skipped or made stricter, so traffic that worked before may now fail:",
             &changed,
         )?;
-        self.section(
-            f,
-            "These features affect traffic, but are not imported or behave differently in Tidegate:",
-            &missing,
-        )?;
+        self.section(f, "These features were not imported, or work differently in Tidegate:", &missing)?;
         write!(f, "Imported {contents} from {lines_taken} line{}", if *lines_taken == 1 { "" } else { "s" })?;
         match not_taken.len() + notes.len() {
             0 => writeln!(f),
@@ -197,11 +193,9 @@ impl ImportSummary<'_> {
                 writeln!(f, "  {place}: {}", finding.reason)?;
             }
             let what = match finding.effect {
-                Effect::DeniesMore => "rules that now deny more traffic than before",
-                Effect::DeniesInstead => "replaced by a deny rule",
-                Effect::PermitsLess => {
-                    "rules that were imported without this part, and now permit less traffic"
-                }
+                Effect::DeniesMore => "made stricter (denies more)",
+                Effect::DeniesInstead => "imported as a deny rule",
+                Effect::PermitsLess => "made stricter (permits less)",
                 Effect::LeftOut => "skipped",
                 Effect::Missing if finding.rules.is_empty() => continue,
                 Effect::Missing => "affected rules",

@@ -245,7 +245,7 @@ impl<'t> CommandSession<'t> {
             return wrong("`insert` requires a single name after `before` or `after`");
         };
         let Some(step) = follow(&mut self.tree, START, moved, Touch::Find)? else {
-            return wrong("the statement that `insert` moves is not defined earlier in the file");
+            return wrong("this `insert` command tries to move an entry that does not exist yet");
         };
         let id = step.ends[0];
         let beside =

@@ -351,12 +351,13 @@ fn values<'t>(
     }
     if ends.len() < token.words().len() {
         let said = format!(
-            "a later command lists `{}`, but this `{}` statement does not contain all of those values",
+            "a later line (such as a `delete` or `deactivate`) refers to `{1} [ {0} ]`, but some of these \
+             values are not set",
             token.words().join(" "),
             tree.word(inner.node)
         );
         return Err(ImportRefusal::new(tree.line(inner.node), said)
-            .help("edit the later command so that it lists only values that this statement contains"));
+            .help("find that line, and remove the values that are not set"));
     }
     if one_of != 0 {
         // The one value is the statement.

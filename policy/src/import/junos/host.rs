@@ -120,9 +120,9 @@ fn unfiltered(
             continue;
         };
         let reason: String = format!(
-            "{} may restrict access to the firewall itself, and the import cannot evaluate it. To be safe, \
-             the affected services are skipped and stay blocked. To allow them, list them in the zone's \
-             `services` with their permitted source addresses",
+            "the import cannot convert {}, which may protect the firewall itself. To be safe, the listed \
+             services are blocked. To allow a service, add it to the zone's `services` with the permitted \
+             source addresses",
             filter.description
         );
         let label: String = format!("{service} over {version} (zone {zone})");

@@ -29,7 +29,10 @@ use Fate::{Block, Missing, Named, Noted, Read};
 const IDLE: Fate = Noted("the statement does not affect which traffic is permitted");
 const OF_NODES: &str = "interfaces and their addresses are configured on each node, not in the policy";
 const LINK: Fate = Noted(OF_NODES);
-const OWN_PORTS: Fate = Noted("Tidegate has no settings for how NAT allocates addresses and ports");
+const OWN_PORTS: Fate = Noted(
+    "this NAT tuning option has no equivalent in Tidegate, which chooses NAT addresses and ports \
+     automatically",
+);
 const FILTER: Fate = Missing("firewall filters on interfaces are not imported");
 const POLICER: Fate = Missing("interface policers (rate limits) are not imported");
 const PORT_RANGE: Fate =

@@ -164,8 +164,8 @@ fn open_families(walker: &mut Walker<'_>, hook: Hook, known: &[IpFamily]) -> Ran
             && !is_filtered(family)
             && (hook == Hook::Forward || is_filtered(IpFamily::V4))
         {
-            "the original firewall does not filter IPv6. To be safe, the imported policy denies IPv6; add \
-             permit rules if you use IPv6"
+            "the original firewall does not filter IPv6, but the imported policy denies IPv6 to be safe. \
+             If you use IPv6, add rules that permit it"
                 .to_owned()
         } else {
             if !is_filtered(family) && hook == Hook::Forward {
@@ -178,7 +178,7 @@ fn open_families(walker: &mut Walker<'_>, hook: Hook, known: &[IpFamily]) -> Ran
             open = open.or(&family.addresses());
             continue;
         };
-        walker.report.finding(0, &why, Effect::LeftOut, Some(&format!("permit rules for {name} {way}")));
+        walker.report.finding(0, &why, Effect::LeftOut, Some(&format!("{name} access {way}")));
     }
     open
 }

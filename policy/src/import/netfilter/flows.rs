@@ -204,7 +204,7 @@ impl Work {
     pub(super) fn spend(&self, steps: usize) -> Result<(), TooLarge> {
         self.steps.set(self.steps.get().saturating_add(steps));
         if self.steps.get() > STEPS_MAX {
-            Err(TooLarge { at: self.at.get(), of: "computation than one import is allowed" })
+            Err(TooLarge { at: self.at.get(), of: "computation than the import allows" })
         } else {
             Ok(())
         }

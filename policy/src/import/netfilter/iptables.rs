@@ -31,11 +31,12 @@ pub(super) fn read(text: &str, file: usize, ruleset: &mut Ruleset) -> Result<Vec
             if comment.contains("iptables-legacy tables present")
                 || comment.contains("ip6tables-legacy tables present")
             {
-                let help = "add the output of `iptables-legacy-save` as another input file, and delete \
-                    this warning line from the current file";
+                let help = "save those rules to a second file with `iptables-legacy-save`. Then delete the \
+                    warning, and import both files together";
                 return Err(ImportRefusal::new(
                     number,
-                    "the kernel also has iptables-legacy rules, which this file does not contain",
+                    "this file is incomplete: the warning on this line says that the firewall also has \
+                     iptables-legacy rules",
                 )
                 .help(help));
             }

@@ -61,17 +61,17 @@ pub(super) fn import(vendor: Vendor, text: &str, options: &Options<'_>) -> Resul
     survey::survey(&ruleset, &mut report)?;
     let zones = Zones::new(&ruleset, options.zones, options.addresses)?;
     let draft = convert::convert(&ruleset, &zones, &known, &mut report).map_err(|too_large| {
-        let said = format!("the import stopped here because the ruleset needs more {}", too_large.of);
+        let said = format!("the ruleset is too complex to import: it needs more {}", too_large.of);
         let help = match too_large.of {
             rules::SERVICES => {
-                "a blocklist at the `input` hook expands into many source prefixes. If you have one, import \
-                 the ruleset without the blocklist's chain or table. You can keep the blocklist loaded on \
-                 the node, alongside Tidegate"
+                "the usual cause is a large blocklist in an `input` chain. Import the ruleset without the \
+                 blocklist's chain or table. You can keep the blocklist loaded on the node, alongside \
+                 Tidegate"
             }
             _ => {
-                "common causes are several base chains on one hook, `return` rules, and zones whose \
-                 interfaces have different rules. To simplify the ruleset, merge the chains, put addresses \
-                 and ports into sets, or give each interface its own zone"
+                "simplify the ruleset and import it again. Try merging chains, using fewer `return` rules, \
+                 grouping addresses and ports into sets, or giving each interface its own zone with \
+                 `--zone`"
             }
         };
         ruleset.refusal(too_large.at, &said).help(help)

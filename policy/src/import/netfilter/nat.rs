@@ -115,8 +115,8 @@ impl NatWriter<'_> {
             let flows = if hides && !is_v6 { wider } else { decision.flows.clone() };
             let is_wider = flows != decision.flows;
             let why = decision.doubt.as_deref().or(lost).or(is_wider.then_some(
-                "this rule drops traffic ahead of a port forward. The imported rule denies more traffic, \
-                 because it can match only on zone, addresses, protocol and destination port",
+                "this rule blocks some of the traffic to a port forward. Tidegate cannot check all of the \
+                 rule's conditions, so it blocks more traffic than the original rule did",
             ));
             self.name_denial(decision, why, report);
             for flows in reaching(list, i, flows, self.work)? {

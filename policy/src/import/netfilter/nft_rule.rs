@@ -59,8 +59,8 @@ pub(super) fn read<'j>(
                 for (test, verdict) in objects.map(body, &mut rule.missing)? {
                     let target: Target = match self::verdict(verdict) {
                         Target::Continue if index + 1 < statements.len() => Target::Unknown(
-                            "statements after a verdict map are not imported; to be safe, traffic that \
-                             the map passes to them with `continue` is denied"
+                            "the import cannot convert the statements after this rule's verdict map \
+                             (`vmap`). To be safe, it treats `continue` in the map as `drop`"
                                 .into(),
                         ),
                         target => target,

@@ -82,7 +82,7 @@ impl<'o> Objects<'o> {
         if self.prefixes > PREFIXES_MAX || self.draft.address_set.len() >= ADDRESS_SETS_MAX {
             return Err(TooLarge {
                 at: self.work.at.get(),
-                of: "prefixes or address sets than a policy can hold",
+                of: "addresses or address sets than a policy can hold",
             });
         }
         let written = match self.set_names.get(addresses) {

@@ -19,8 +19,7 @@ const SERVICES_MAX: usize = 256;
 /// Sources of the services of all zones.
 const SERVICE_PREFIXES_MAX: usize = 100_000;
 /// What a ruleset needs too many of if its input chains have long lists of addresses.
-pub(super) const SERVICES: &str =
-    "entries or source prefixes in the zones' `services` lists than a policy can hold";
+pub(super) const SERVICES: &str = "entries for access to the firewall itself than a policy can hold";
 const DESCRIPTION_BYTES_MAX: usize = 255;
 const UNUSED: &str = "no hits in the original ruleset";
 const MIXED_ZONE: &str =
@@ -188,9 +187,9 @@ impl RuleWriter<'_> {
     ) -> Result<Vec<Flows>, TooLarge> {
         for forward in forwarded {
             if permitted.iter().any(|flows| flows.overlaps(&forward.flows)) {
-                let why = "this rule forwards ports that are also open on the router itself. To keep the \
-                    port forward working, the import leaves these ports out of the zone's `services`. Local \
-                    processes are no longer reachable on these ports from that zone";
+                let why = "this port forward uses ports that are also open on the firewall itself. The \
+                    port forward still works, but its clients can no longer reach the firewall's own \
+                    services on these ports";
                 self.report.finding(
                     forward.place,
                     why,

@@ -61,9 +61,9 @@ impl Walker<'_> {
                     let inside =
                         self.base_chain(table, (chain, base), View { priority: 0, ..view }, flows)?;
                     if !are_alike(&its, &inside) {
-                        let why = "this chain has the same priority as NAT, so it could see either the \
-                            original or the translated addresses. To be safe, the imported policy denies a \
-                            flow that the chain would drop in either case";
+                        let why = "this chain has the same priority as NAT, so the import cannot tell \
+                            which runs first. To be safe, the imported policy checks traffic against the \
+                            chain both before and after NAT";
                         self.report.finding(
                             chain.place,
                             why,
@@ -223,7 +223,8 @@ impl Walker<'_> {
             self.report.finding(rule.place, &format!("in rule {name}, {what}"), Effect::Missing, None);
         }
         if view.path == Path::ToRouter && view.hook == Hook::Input && rule.target == Target::Accept {
-            let why = "a zone's `services` list cannot match on multicast or broadcast destinations";
+            let why = "this rule accepts multicast or broadcast traffic to the firewall itself. The import \
+                cannot convert such rules";
             if rule.tests.iter().any(is_for_multicast) {
                 self.report.finding(rule.place, why, Effect::LeftOut, Some(name));
             }

@@ -53,7 +53,7 @@ impl NatWriter<'_, '_, '_, '_> {
         let tree = self.tree;
         let name = values::words(tree, action).join(" ");
         let pool = tree.at(self.nat, &["destination", "pool", &name]);
-        let pool = pool.ok_or(format!("pool {name} is not defined in the file"))?;
+        let pool = pool.ok_or(format!("pool `{name}` is not defined in the file"))?;
         let is_known = |id: &Id| ["address", "description", "routing-instance"].contains(&tree.word(*id));
         if let Some(other) = tree.said(pool, &[]).find(|id| !is_known(id)) {
             return Err(format!("the pool contains the unknown statement `{}`", tree.word(other)));
@@ -62,7 +62,7 @@ impl NatWriter<'_, '_, '_, '_> {
         let mut port = ServerPort::Same;
         if let Some(at) = words.iter().position(|word| *word == "port") {
             let number = words.get(at + 1).and_then(|word| word.parse().ok()).filter(|port| *port > 0);
-            port = ServerPort::One(number.ok_or("the pool has an invalid port")?);
+            port = ServerPort::One(number.ok_or("its pool has an invalid port number")?);
             words.drain(at..at + 2);
         }
         let address = match values::addresses(&words).unwrap_or_default()[..] {
@@ -136,9 +136,9 @@ impl NatWriter<'_, '_, '_, '_> {
         let name = format!("nat-{}", rule.name);
         let is_denied = !is_own && self.deny((&name, self.tree.line(rule.id)), &rule.flows, like)?;
         let so = if is_denied {
-            "this rule is skipped, and a new rule named `nat-...` denies all traffic that it could match"
+            "To be safe, the imported policy denies the connections that the rule covered"
         } else {
-            "this rule is skipped, so matching traffic is not translated and does not reach the server"
+            "Tidegate will not translate the connections that the rule covered"
         };
         self.left_out(rule, why, so);
         Ok(())

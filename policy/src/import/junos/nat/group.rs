@@ -141,9 +141,9 @@ impl Answers {
         if addresses.is_empty() {
             return;
         }
-        let said = "Public addresses were imported as virtual addresses of a [[group]], not as interface \
-            addresses. The keys of the group's `addresses` are placeholders (Junos zone or interface names): \
-            replace each with the name of the [[port]] that the addresses belong on";
+        let said = "The public NAT addresses were imported as virtual addresses of a [[group]]. The import \
+            had to guess the interface names in the group's `addresses` table. Replace each name with the \
+            matching [[port]] name from node.toml";
         out.report.remarks.push(said.to_owned());
         out.draft.group.push(DraftGroup { id: 1, addresses });
     }

@@ -91,7 +91,7 @@ pub(super) fn write<'a>(
 impl NatWriter<'_, '_, '_, '_> {
     /// Names a rule that is left out, and what becomes of its flows.
     fn left_out(&mut self, rule: &NatRule, why: &str, so: &str) {
-        let said = format!("{} NAT: {why}; {so}", rule.kind.word());
+        let said = format!("this {} NAT rule was skipped: {why}. {so}", rule.kind.word());
         self.out.report.finding(self.tree.line(rule.id), &said, Effect::LeftOut, Some(&rule.label));
         self.out.judged.push((rule.id, format!("rule {} is skipped: {why}", rule.name)));
     }

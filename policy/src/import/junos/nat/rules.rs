@@ -191,7 +191,7 @@ impl RuleReader<'_, '_, '_, '_> {
         let source = or_all(self.addresses(id, "source-address"), &mut doubts);
         let destination = or_all(self.addresses(id, "destination-address"), &mut doubts);
         if destination.is_none() && kind != NatKind::Source {
-            doubts.push("the rule has no destination address".to_owned());
+            doubts.push("it has no `destination-address`".to_owned());
         }
         let services = self.services(id, &mut doubts);
         if !self.ports(id, "source-port").is_ok_and(|ports| ports.is_empty()) {
@@ -203,8 +203,8 @@ impl RuleReader<'_, '_, '_, '_> {
         let [source, destination] = [source, destination].map(|side| side.unwrap_or_else(Addresses::any));
         let name = tree.word(id).to_owned();
         let label = match kind {
-            NatKind::Source => format!("{name} ({} to {})", from.zones.join(" "), to.zones.join(" ")),
-            _ => format!("{name} (from {})", from.zones.join(" ")),
+            NatKind::Source => format!("{name} ({} to {})", from.zones.join(" and "), to.zones.join(" and ")),
+            _ => format!("{name} (from {})", from.zones.join(" and ")),
         };
         let flows = Flows { from: from.zones.clone(), to: to.zones.clone(), source, destination, services };
         NatRule {
@@ -279,7 +279,9 @@ impl RuleReader<'_, '_, '_, '_> {
             doubts.push(no_match("both an application and a protocol or port"));
         }
         if !ports.is_empty() && !protocols.iter().all(|protocol| WITH_PORTS.contains(protocol)) {
-            doubts.push(no_match("ports of protocols other than TCP and UDP"));
+            doubts.push(
+                "it has a port number, but Tidegate NAT supports ports only for TCP and UDP".to_owned(),
+            );
             return vec![Service { protocols, ports: Vec::new() }];
         }
         vec![Service { protocols: if protocols.is_empty() { WITH_PORTS.to_vec() } else { protocols }, ports }]

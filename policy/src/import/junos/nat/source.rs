@@ -14,7 +14,7 @@ use ipnet::{IpNet, Ipv4Net};
 use std::net::Ipv4Addr;
 
 const NO_IPV6: &str = "IPv6 addresses are not supported";
-const UNTRANSLATED: &str = "matching traffic is forwarded untranslated";
+const UNTRANSLATED: &str = "The connections that the rule covered are forwarded untranslated";
 const PERSISTENT: &str = "persistent-nat";
 
 /// A rule and what its flows leave with.
@@ -169,11 +169,11 @@ impl<'w, 'a> NatWriter<'w, 'a, '_, '_> {
         if let Some(number) = self.pool_of_uplink(zone, pools) {
             let Pool { name, nets, .. } = pools.get(number);
             let said = format!(
-                "the outgoing interface's address is also in pool {name}. Tidegate can use a pool's address \
-                 only through that pool, so the `source-nat interface` rule now translates to that pool"
+                "the imported rule uses pool `{name}` instead of `source-nat interface`. That pool \
+                 contains the outgoing interface's address"
             );
             if nets.iter().map(|net| size(*net)).sum::<usize>() > 1 {
-                self.differs(rule, rule.id, &format!("{said}, including the pool's other addresses"));
+                self.differs(rule, rule.id, &format!("{said}. Flows may get any address of the pool"));
             } else {
                 self.remark(format!("Source NAT: {said}"));
             }
@@ -196,13 +196,12 @@ impl<'w, 'a> NatWriter<'w, 'a, '_, '_> {
                     if pools.holding(Ipv4Net::from(*address).into()).is_none() {
                         continue;
                     }
-                    "has an address that is reserved for a NAT pool"
+                    "has an address, but a NAT pool has taken it"
                 }
             };
             let what = format!(
-                "interface {name} {why}, so `source-nat interface` has no usable address there. Flows that \
-                 leave through {name} are dropped until you add a virtual address on that interface to a \
-                 [[group]]"
+                "flows that leave through interface {name} will be dropped, because they have no public \
+                 address ({name} {why}). Add a virtual address for this interface to a [[group]]"
             );
             self.differs(rule, rule.id, &what);
         }
@@ -273,7 +272,8 @@ impl<'w, 'a> NatWriter<'w, 'a, '_, '_> {
                     widened: true,
                     ..guard(
                         rule.kind,
-                        "this rule denies hosts outside the `host-address-base` range of the pool",
+                        "Junos drops traffic from hosts outside the NAT pool's `host-address-base` range, \
+                         and this rule does the same",
                     )
                 };
                 let name = format!("nat-{}", rule.name);

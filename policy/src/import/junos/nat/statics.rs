@@ -60,8 +60,8 @@ impl NatWriter<'_, '_, '_, '_> {
             let prefixes = one.outside.clone().and_then(|_| {
                 let (outside, inside) = one.plain().ok_or_else(|| {
                     format!(
-                        "matching on source, protocol or port is supported only in IPv4 rules that map at \
-                         most {HOSTS_MAX} addresses"
+                        "it has a source, protocol or port condition. The import supports these conditions \
+                         only for IPv4 rules with up to {HOSTS_MAX} addresses"
                     )
                 })?;
                 has_room(if place < COMPARED_MAX { written.len() + 1 } else { place })?;
@@ -101,8 +101,8 @@ impl NatWriter<'_, '_, '_, '_> {
                     return Err("the public and internal prefixes have different lengths".to_owned());
                 }
                 _ => {
-                    return Err("IPv6 is supported only with `nptv6-prefix` and two prefixes of the same \
-                        length (/64 or shorter)"
+                    return Err("for IPv6, Tidegate supports only `nptv6-prefix`, with two prefixes of the \
+                        same length (/64 or shorter)"
                         .to_owned());
                 }
             }
@@ -114,8 +114,8 @@ impl NatWriter<'_, '_, '_, '_> {
                 (Some([(first @ 1.., last)]), [(a, b)]) if last - first == b - a => ServerPort::From(*first),
                 _ => {
                     return Err(
-                        "`mapped-port` and `destination-port` must each be one valid port range, and both \
-                         ranges must have the same size"
+                        "`mapped-port` and `destination-port` must be two valid port ranges of the same \
+                         size"
                             .to_owned(),
                     );
                 }
@@ -182,11 +182,7 @@ impl NatWriter<'_, '_, '_, '_> {
                 && !rule.flows.from.iter().all(|zone| has_zone(zones, zone))
         };
         if forwards.iter().any(is_in_the_way) {
-            return Err(
-                "a destination NAT rule for another zone uses the same addresses, and would conflict with \
-                 [[static_nat]], which applies to traffic from every zone"
-                    .to_owned(),
-            );
+            return Err("its addresses are also used for destination NAT in another zone".to_owned());
         }
         let is_given_out = |(rule, source): &Leaving| match source {
             Ok(NewSource::Pool(pool)) => overlap(&pool.nets, &[outside]),
@@ -199,12 +195,10 @@ impl NatWriter<'_, '_, '_, '_> {
             _ => false,
         };
         if sources.iter().any(is_given_out) {
-            return Err(
-                "this rule conflicts with a source NAT rule that uses the same public addresses".to_owned()
-            );
+            return Err("its public addresses are also used for source NAT".to_owned());
         }
         match zones.len() > 1 && !self.is_every_zone(zones) && size(outside) <= HOSTS_MAX {
-            true => Err("the rule applies to several zones, but [[static_nat]] supports only one zone or \
+            true => Err("it applies to several zones, but static NAT in Tidegate applies to one zone or to \
                 all zones"
                 .to_owned()),
             false => Ok(()),
@@ -226,8 +220,9 @@ impl NatWriter<'_, '_, '_, '_> {
                     rule,
                     rule.id,
                     &format!(
-                        "the Junos rule covers several zones, but only outbound flows to zone {zone} get the \
-                         public address. Outbound flows to other zones follow the source NAT rules"
+                        "Junos applied this rule to several zones. In Tidegate, outbound flows get the \
+                         static public address only when they go to zone {zone}. Flows to other zones use \
+                         the source NAT rules"
                     ),
                 );
                 zone
@@ -306,8 +301,8 @@ impl NatWriter<'_, '_, '_, '_> {
                 translated: true,
                 ..guard(
                     NatKind::Static,
-                    "this rule denies traffic from this zone to the public addresses, because the Junos rule \
-                     set does not cover the zone",
+                    "on Junos, this zone could not reach the internal hosts at their public addresses. \
+                     This rule keeps that access blocked",
                 )
             };
             if self.deny(("static-nat", self.tree.line(first.id)), &flows, like)? {
