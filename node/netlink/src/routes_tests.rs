@@ -147,7 +147,7 @@ fn what_cannot_be_followed_is_refused_and_named() {
     let notes = derived(&k).0.notes;
     assert_eq!(notes.len(), NAMED + 1);
     assert!(
-        notes[NAMED].starts_with("the list of routes that the dataplane cannot use is truncated (16 more);"),
+        notes[NAMED].starts_with("Tidegate cannot use 16 more of the kernel's routes (not listed here)."),
         "{notes:?}"
     );
     // One way of several that encapsulates leaves the others.

@@ -101,7 +101,7 @@ fn b8_a_gateway_needs_the_rest_of_the_policy() {
         (
             INSIDE,
             "",
-            "Set `inside` to that interface; choose from: \"inside\", \
+            "Set `inside` to the internal one; choose from: \"inside\", \
              \"outside\"",
         ),
         (
@@ -113,7 +113,7 @@ fn b8_a_gateway_needs_the_rest_of_the_policy() {
         (
             "[\"10.0.2.1\", \"fd00:2::1\"]",
             "[\"fe80::1\", \"fd00:2::1\"]",
-            "has an IPv4 pool, but group 1 has no IPv4 virtual address on interface `inside`",
+            "uses IPv4 in the VPN. This requires an IPv4 virtual address on the inside interface `inside`",
         ),
         ("targets = \"servers\"", "", "auth_group `staff` cannot reach any destination"),
         ("\"servers\"\n[[user]]", "\"server\"\n[[user]]", "did you mean \"servers\"?"),

@@ -60,7 +60,7 @@ fn mistakes_are_named_with_their_remedy() {
         ),
         (
             "[[source_nat]]\nname = \"x\"\naddress = \"group\"",
-            "source_nat `x` needs a [[group]] with an IPv4 address, because its `address` is \"group\"",
+            "source_nat `x` translates to a virtual address (`address = \"group\"`), but no redundancy group has an IPv4 address",
             "add a [[group]], for example with `id = 1` and `addresses = { outside = \"192.0.2.1\" }`",
         ),
         (

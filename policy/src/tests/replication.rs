@@ -67,8 +67,8 @@ fn inequalities_are_checked() {
         ),
         (
             "park_ms = 1",
-            "1 `park_ms` is 1, which is too short: a node queues a packet for only 1 ms while it waits for \
-             a peer to replicate the firewall session. Replication takes longer, so the packet would be dropped",
+            "1 `park_ms = 1` is too short. Packets that arrive before their firewall session is \
+             replicated would be dropped",
         ),
     ] {
         assert_eq!(findings(settings), [message], "{settings}");

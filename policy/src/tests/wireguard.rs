@@ -59,7 +59,7 @@ fn what_cannot_work_is_refused() {
         (peer(3, "10.16.0.0/12", ""), "overlaps 10.20.0.0/16"),
         (peer(3, "10.0.2.0/24", ""), "contains the virtual address"),
         (peer(3, "224.0.0.5", ""), "overlaps the reserved address range"),
-        (peer(3, "fd00::/64", ""), "peer `p3` has an IPv6 prefix, but group 1 has no IPv6 virtual address"),
+        (peer(3, "fd00::/64", ""), "peer `p3` uses IPv6 in the VPN. This requires an IPv6 virtual address"),
         (peer(1, "10.21.0.0/16", ""), "is already used on line 11"),
         (peer(2, "10.21.0.0/16", "").replace("p2", "p3"), "is already used on line 15"),
         (peer(3, "10.21.0.0/16", "").replace("p3", "p2"), "is already defined"),

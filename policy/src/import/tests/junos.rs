@@ -442,7 +442,7 @@ fn what_is_not_here_is_named_in_the_summary() {
     let (said, complete) = says("set security forwarding-options family mpls mode packet-based");
     assert!(said.contains("packet mode") && complete, "{said}");
     let (said, complete) = says("set system host-name fw");
-    assert!(!said.contains("behave differently") && complete, "{said}");
+    assert!(!said.contains("work differently") && complete, "{said}");
 }
 
 /// Red when a tag that generators write, or a configuration that stands in a group as a whole, is refused.

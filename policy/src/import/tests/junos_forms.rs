@@ -195,7 +195,7 @@ fn what_cannot_be_followed_is_refused_with_its_line() {
                 "{deny}\nset security policies from-zone a to-zone b policy no match application x\ndelete security policies from-zone a to-zone b policy no match application [ x y ]"
             ),
             2,
-            "statement does not contain",
+            "some of these values are not set",
         ),
         (format!("{deny}\nrename security policies x to policy y"), 2, "`rename`"),
         (

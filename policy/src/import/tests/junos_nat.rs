@@ -318,7 +318,7 @@ fn a_pool_with_the_address_of_the_interface_is_shared() {
          up rest match source-address 0.0.0.0/0\nup rest then source-nat interface",
     );
     assert_eq!(leaves(&imported, "10.0.2.7", "8.8.8.8"), NatAddress::Pool(0));
-    assert_says(&imported, &["address is also in pool p"]);
+    assert_says(&imported, &["uses pool `p` instead of"]);
 }
 
 /// Red when a full cone is lost in silence, or opens the hosts of another rule.

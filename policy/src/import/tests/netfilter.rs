@@ -61,7 +61,7 @@ fn what_cannot_be_asked_opens_nothing() {
     let imported = iptables(&filter(rules));
     assert_eq!(ports(&imported), [80]);
     assert!(says(&imported, "line 6: Tidegate rules cannot match on `-m mark`\n    skipped: FORWARD-6"));
-    assert!(says(&imported, "ipset bad\n    rules that now deny more traffic than before: FORWARD-7"));
+    assert!(says(&imported, "ipset bad\n    made stricter (denies more): FORWARD-7"));
 }
 
 /// Red when a limit closes its service, or is lost in silence.
@@ -143,7 +143,7 @@ fn a_redirect_becomes_a_deny() {
         assert_eq!(checked(&imported).destination_nat[0].address, None);
         assert!(says(
             &imported,
-            "itself is not supported; matching traffic is denied\n    replaced by a deny rule: PREROUTING-11"
+            "itself is not supported; matching traffic is denied\n    imported as a deny rule: PREROUTING-11"
         ));
     }
 }
@@ -200,7 +200,7 @@ fn a_forwarded_port_is_no_service() {
         .map(|zone| zone.services.iter().flatten().count())
         .collect::<Vec<_>>();
     assert!(
-        services == [1, 2] && says(&imported, "leaves these ports out of the zone's `services`"),
+        services == [1, 2] && says(&imported, "no longer reach the firewall's own services"),
         "{}",
         imported.policy
     );

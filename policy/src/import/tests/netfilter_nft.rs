@@ -223,7 +223,7 @@ fn summary_names_the_deny_among_equal_handles() {
     let v6 =
         ruleset(&[], &[json!([mark, {"drop": null}]), json!([port(80), accept()])]).replace("inet", "ip6");
     let imported = nft(&format!("{v4}\n{v6}"), &[]).unwrap();
-    assert!(says(&imported, "than before: forward-2_2\n"), "{}", imported.summary(true));
+    assert!(says(&imported, "(denies more): forward-2_2\n"), "{}", imported.summary(true));
     assert_eq!(open(&without_rule(&imported, "forward-2_2"), ("fd00::1", "fd01::1"), &[22, 80]), [80]);
 }
 

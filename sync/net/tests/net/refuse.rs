@@ -237,7 +237,7 @@ fn recovery_starts_a_generation_that_fences_the_old_one() {
         });
         until("its policy to go", || nodes[n].cluster().policy().borrow().is_none());
     }
-    assert!(logged(&["was refused", "recovered without it (the node is still at generation"]));
+    assert!(logged(&["was refused", "rebuilt the cluster without node"]));
     // The survivor takes new members.
     let d = TestNode::join(home.path(), "d", &nodes[0].token(Role::Node));
     until("the new node to follow", || d.revision() == 3);

@@ -106,7 +106,7 @@ fn what_comes_too_fast_is_counted() {
     drop(journal);
     writer.run(&orders);
     let texts: Vec<String> = shared.kept().iter().map(|event| event.text.clone()).collect();
-    assert_eq!(texts, ["{peer} is down", "dropped 4 events"]);
+    assert_eq!(texts, ["{peer} is down", "could not record 4 events"]);
     std::fs::remove_dir_all(dir).unwrap();
 }
 
