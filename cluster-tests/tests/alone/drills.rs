@@ -73,7 +73,7 @@ fn flood_drills_age_sessions_out() {
         assert!(lab.at(1).tidegate(&["policy", "apply", file.to_str().unwrap()])?.success);
         let refused = lab.at(1).tidegate(&["drill", "run", "table-flood", "--yes"])?;
         assert!(
-            refused.code == Some(4) && refused.stderr.contains("shortens the timeout of the drill"),
+            refused.code == Some(4) && refused.stderr.contains("timeouts do not suit this drill"),
             "{refused:?}"
         );
         Ok(())

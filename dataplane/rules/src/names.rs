@@ -97,8 +97,8 @@ impl<T: Ord + Clone> Numbered<T> {
 /// More names of one kind than a process can number.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
-    "there are too many different zones, rules, applications or timeouts. The limit also counts those of \
-     earlier policies that firewall sessions still use\n  help: close old sessions with `tidegate session \
+    "there are too many different zones, rules, applications or timeouts. Open sessions keep those of \
+     earlier policies in use, and these count too\n  help: close old sessions with `tidegate session \
      clear`, or apply a smaller policy first"
 )]
 pub struct NamesFull;

@@ -59,10 +59,7 @@ pub enum StepError {
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
     /// A snapshot of another cluster, or of another generation of this one.
-    #[error(
-        "the sender's data belongs to a different cluster, or `tidegate cluster recover` was run without one \
-         of the two nodes"
-    )]
+    #[error("the sender belongs to a different cluster, for example after `tidegate cluster recover`")]
     Foreign,
     /// Something must be written first; the message counts as lost.
     #[error(

@@ -105,8 +105,7 @@ pub(super) async fn clear_here(node: Arc<Node>, wanted: GatewayClear) -> Answer<
         federations,
         tunnels = cleared.tunnels,
         by = cause,
-        "an operator disconnected VPN clients: {} tunnels were closed, and {federations} logins \
-         (\"federations\") were ended",
+        "an operator disconnected VPN clients: {} tunnels were closed, and {federations} logins were ended",
         cleared.tunnels
     );
     // A peer has no federation: its tunnel is its session.

@@ -159,7 +159,8 @@ pub(crate) const DECLARED: &[Declared] = &[
     (
         "gateway_tunnels",
         Gauge,
-        "Current VPN clients, by state: connecting (`short_lived`), active (`cached`) or idle (`dormant`)",
+        "Current VPN clients, by state: the label value `short_lived` means connecting, `cached` means \
+         active, and `dormant` means idle",
     ),
     (
         "gateway_tunnels_total",

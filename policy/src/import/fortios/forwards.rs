@@ -70,11 +70,7 @@ pub(super) fn write(
         let no_room = || {
             Doubt::new(
                 vip.entry.line,
-                format!(
-                    "VIP {} is not imported, because the limit of {NAT_TABLES_MAX} destination NAT rules \
-                     is reached",
-                    vip.entry.name
-                ),
+                format!("VIPs beyond the limit of {NAT_TABLES_MAX} destination NAT rules are not imported"),
             )
         };
         let mut forward = match vip.target.clone() {

@@ -258,8 +258,8 @@ fn of_interface(table: &Table<'_>, zones: &Zones<'_>, pools: &WrittenPools, out:
     if range.span() > 0 || fixed.len() > 1 {
         let said = format!(
             "source NAT from zone {} to zone {} may now use any address in IP pool `{pool}`. FortiOS used \
-             only the interface address. To keep that behaviour, remove the interface address from the pool \
-             and import again",
+             only the interface address. The cause is that the pool contains the interface address; remove \
+             it from the pool and import again",
             table.from, table.to
         );
         out.lacks(&Doubt::new(table.line, said));

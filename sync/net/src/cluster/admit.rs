@@ -258,8 +258,8 @@ fn welcome(
         let command = Command::Certify { node, key_sha256, not_after_unix_s };
         if let Err(error) = propose::propose(&task, command, "the cluster", ANSWER).await {
             tracing::warn!(
-                "node {node} has joined. While it is offline, Tidegate may show no certificate expiry date \
-                 for it. Saving that date failed: {}",
+                "node {node} has joined. The expiry date of its certificate could not be saved, and may be \
+                 missing from `cluster members`: {}",
                 error.reason()
             );
         }

@@ -86,8 +86,8 @@ fn may_propose(from: NodeId, member: &Member, proposal: &Proposal) -> Result<(),
             Err(format!("node {from} is a witness: a witness only votes and cannot make changes"))
         }
         Command::LetPortsGo { node } if *node != from => Err(format!(
-            "the change was refused (internal error): node {from} sent an invalid NAT request on behalf of \
-             node {node}"
+            "the change was refused (internal error): node {from} sent a change to the NAT port allocation \
+             of another member, node {node}"
         )),
         _ => Ok(()),
     }

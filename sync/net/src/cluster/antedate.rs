@@ -71,7 +71,7 @@ async fn ask_at(
     certificate: &NodeCertificate,
     address: SocketAddr,
 ) -> Result<NodeCertificate, String> {
-    let endpoints = shared.endpoints.get().ok_or("the local daemon is still starting")?;
+    let endpoints = shared.endpoints.get().ok_or("this node is still starting")?;
     let (config, seen) = tls::joining(shared.tls.load().ca_sha256, &shared.options.clock)?;
     let question = (MessageKind::Antedate, &certificate.der()[..], MessageKind::Antedated);
     let (_, body) = join::call(endpoints.to(address)?, address, config, &seen, question).await?;

@@ -126,8 +126,8 @@ impl LinkEnd {
             LinkEnd::Replaced(_) => (Close::Replaced, "replaced by a newer connection".to_owned()),
             LinkEnd::Unwanted => (
                 Close::Refused,
-                "too many nodes have joined the cluster since the daemon started on one of these two nodes. \
-                 Compare their uptimes, and restart the older daemon"
+                "one of the two daemons has run out of slots for peers. Restart the daemon that has been \
+                 running longer"
                     .to_owned(),
             ),
             LinkEnd::Gone => {

@@ -53,8 +53,8 @@ pub(crate) async fn let_go_at_end(cluster: &Cluster) {
     {
         tracing::warn!(
             error = %why,
-            "a new node may have to wait longer for its share of the NAT source ports. This node tried to \
-             release them while shutting down, but the cluster did not confirm it"
+            "could not hand NAT source ports over to a newly joined node before shutting down; that node \
+             has fewer ports for now"
         );
     }
 }
@@ -76,8 +76,7 @@ pub(super) async fn let_go(replication: &Replication, cluster: &Cluster) {
         if let Err(why) = cluster.propose(Command::LetPortsGo { node: me }, "cluster", PROPOSE_MAX).await {
             tracing::warn!(
                 error = %why,
-                "a new node may still be waiting for its share of the NAT source ports. This node keeps \
-                 trying to release them, so you do not need to retry anything"
+                "could not hand NAT source ports over to a newly joined node; the daemon will retry"
             );
         }
     }

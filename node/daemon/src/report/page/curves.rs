@@ -154,6 +154,6 @@ mod tests {
         let charts = drops(&nodes, &window);
         assert!(charts.contains("policy_deny <b>7 total</b>"), "{charts}");
         assert!(!charts.contains("virtual_address") && !charts.contains("other reasons"), "{charts}");
-        assert!(curves(&nodes, &window).contains("exclude packets addressed to a virtual address"));
+        assert!(curves(&nodes, &window).contains("<code>virtual_address</code> are routine"));
     }
 }

@@ -196,7 +196,7 @@ impl<'w, 'a> NatWriter<'w, 'a, '_, '_> {
                     if pools.holding(Ipv4Net::from(*address).into()).is_none() {
                         continue;
                     }
-                    "has an address, but a NAT pool has taken it"
+                    "has an address, but it is reserved for a NAT pool"
                 }
             };
             let what = format!(
