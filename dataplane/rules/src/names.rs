@@ -97,8 +97,8 @@ impl<T: Ord + Clone> Numbered<T> {
 /// More names of one kind than a process can number.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
-    "there are too many different zones, rules, applications or timeouts. Open sessions keep those of \
-     earlier policies in use, and these count too\n  help: close old sessions with `tidegate session \
+    "there are too many different zones, rules, applications or timeouts. Earlier policies also count \
+     towards this limit while their sessions are open\n  help: close old sessions with `tidegate session \
      clear`, or apply a smaller policy first"
 )]
 pub struct NamesFull;

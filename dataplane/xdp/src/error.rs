@@ -237,8 +237,8 @@ pub enum WorkerError {
     Stopped(u16),
     /// Frames were lost: a bug, and the numbers that show it.
     #[error(
-        "internal error: packet buffers are unaccounted for (found {found} of {total}); restart the daemon \
-         to recover them",
+        "internal error: some packet buffers are unaccounted for (only {found} of {total} are left). \
+         Restart the daemon to recover the missing buffers",
         found = .0.found,
         total = .0.total
     )]

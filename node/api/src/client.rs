@@ -121,16 +121,16 @@ impl ControlClient {
         let why = match e.kind() {
             std::io::ErrorKind::NotFound => format!("no control socket at {socket}"),
             std::io::ErrorKind::ConnectionRefused => format!("no daemon is listening on {socket}"),
-            std::io::ErrorKind::PermissionDenied => format!("permission denied for {socket}; run as root"),
+            std::io::ErrorKind::PermissionDenied => format!("permission denied for {socket}"),
             _ => format!("cannot connect to {socket}: {e}"),
         };
-        VerbFailure::new(
-            Exit::Unreachable,
-            format!(
-                "{why}\n  help: check that the daemon is running; if it uses another socket \
-                 (`control.socket` in node.toml), pass that path with `--control`"
-            ),
-        )
+        let help = if e.kind() == std::io::ErrorKind::PermissionDenied {
+            "run as root"
+        } else {
+            "check that the daemon is running; if it uses another socket (`control.socket` in node.toml), \
+             pass that path with `--control`"
+        };
+        VerbFailure::new(Exit::Unreachable, format!("{why}\n  help: {help}"))
     }
 
     fn broke(&self, e: &dyn std::fmt::Display) -> VerbFailure {

@@ -232,8 +232,8 @@ impl fmt::Display for Lack {
                 )
             }
             Lack::NoNatPorts => f.write_str(
-                "the node has no source ports for new NAT connections yet (the cluster normally allocates \
-                 them within a minute)",
+                "the node cannot create new source NAT connections yet. Each node needs its own range of \
+                 source ports, and normally gets one within a minute",
             ),
             Lack::NoGateway => f.write_str(
                 "the VPN gateway is not running (`tidegate status` on the affected node shows why)",
@@ -243,8 +243,8 @@ impl fmt::Display for Lack {
             }
             Lack::OldPolicy => f.write_str("the cluster's current policy is not active on the node"),
             Lack::NoStore => f.write_str(
-                "the Raft store in `cluster.directory` has failed, so the node receives no policy updates. \
-                 Check whether the disk is full or faulty, then restart the daemon",
+                "the node cannot save cluster data to disk, so it receives no policy updates. Check whether \
+                 its disk is full or faulty, then restart its daemon",
             ),
             Lack::FailedLately => f.write_str(
                 "a monitor failed recently and has recovered, but the hold-down time (`hold_s`) has not \

@@ -55,7 +55,9 @@ async fn follow(
             CandidateLine::Refused { rule, by, flow } => eprintln!("{}", refused(&rule, &by, &flow)),
             CandidateLine::Judged(flows) => seen.add(flows),
             CandidateLine::Lost(node) => lost(&node),
-            CandidateLine::Found { node } => eprintln!("node {node} is reachable again; checking its flows"),
+            CandidateLine::Found { node } => {
+                eprintln!("node {node} is reachable again, and the dry run now includes its traffic");
+            }
         }
     }
     Err(VerbFailure::new(Exit::Unreachable, "the local daemon stopped, so the dry run ended early"))
@@ -71,7 +73,7 @@ fn lost(node: &UnansweredNode) {
 fn refused(rule: &str, by: &str, flow: &FlowRecord) -> String {
     let by = if by == "default" { "by default (no rule matches)" } else { &format!("by rule {by}") };
     format!(
-        "{}  {} {} -> {} would be denied {by}; rule {rule} permits it now",
+        "{}  {} {} -> {} is permitted by active rule {rule}. The new policy would deny it {by}",
         flow.time,
         flow.protocol,
         end(&flow.source, flow.source_port),

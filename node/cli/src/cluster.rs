@@ -361,7 +361,8 @@ async fn remove_stolen(client: &ControlClient, output: OutputFormat, yes: bool, 
             true => String::new(),
             false => {
                 format!(
-                    " These members are unreachable, so they will also be removed and must rejoin: {}.",
+                    " The cluster will get new certificates, but cannot deliver them to {}. Every \
+                     unreachable member will therefore be removed too, and must rejoin.",
                     away.join(", ")
                 )
             }

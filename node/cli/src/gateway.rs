@@ -111,8 +111,8 @@ pub(super) async fn show(client: &ControlClient, output: OutputFormat) -> VerbRe
     }
     if let Some(it) = &it.wireguard {
         let handshakes = format!(
-            "{} started by the gateway ({} answered), {} accepted from peers, {} challenged with a cookie \
-             under load",
+            "{} started by the gateway ({} answered), {} accepted from peers, {} told to retry because the \
+             gateway was busy",
             it.calls, it.calls_answered, it.responses, it.cookies
         );
         facts.extend([

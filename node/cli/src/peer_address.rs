@@ -46,8 +46,9 @@ pub(super) fn allocate(
         let full = || {
             VerbFailure::usage(format!(
                 "the pool {first} has no free address, so the peer was not added\n  help: add another \
-                 prefix to `pool` in [wireguard], or free an address. An address is taken while a peer has \
-                 it, or while it appears in the policy, an address list or a block"
+                 prefix to `pool` in [wireguard], or free an address. Tidegate skips addresses that belong \
+                 to a peer or appear in the policy. It also skips addresses that were added with `tidegate \
+                 list` or `tidegate block`"
             ))
         };
         Some(pools.find_map(free).ok_or_else(full))

@@ -246,8 +246,8 @@ pub(super) async fn diff(
         Ok(number) => revision(client, Some(number)).await?,
         Err(_) if second.is_some() => {
             return Err(VerbFailure::usage(format!(
-                "`{first}` is not a revision number, and a file can be compared only with the active \
-                 policy\n  help: specify two revisions, or only the file"
+                "cannot compare the file `{first}` with a numbered revision\n  help: to compare the file \
+                 with the active policy, leave out the revision number"
             )));
         }
         Err(_) => {

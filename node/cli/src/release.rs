@@ -39,8 +39,8 @@ pub(super) fn release(control: &Path, interfaces: Vec<String>, output: OutputFor
         let _ = Command::new("nft").args(table).stderr(Stdio::null()).status();
         remove_unreachable_routes().map_err(|error| {
             VerbFailure::error(format!(
-                "cannot remove Tidegate's `unreachable` routes for VPN networks ({error}); no XDP program \
-                 was detached\n  help: run `tidegate port release` again, as root"
+                "no interface was released. Tidegate must first delete its VPN routes from the kernel, and \
+                 that failed: {error}\n  help: run `tidegate port release` again, as root"
             ))
         })?;
     }

@@ -463,7 +463,8 @@ fn note_silent(workers: &[u16], nodes: &[UnansweredNode]) -> Exit {
 pub(super) fn note_nodes(nodes: &[UnansweredNode], what: &str) -> Exit {
     for node in nodes {
         eprintln!(
-            "tidegate: cannot query node {} ({}); {what} (see `tidegate sync status`)",
+            "tidegate: cannot query node {} ({}); {what}. To check the connection to that node, run \
+             `tidegate sync status`",
             node.node, node.why
         );
     }

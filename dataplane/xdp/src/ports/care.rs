@@ -123,8 +123,8 @@ impl<P: Pipeline> OpenPorts<P> {
         match replaced {
             Ok(()) => is_bypassed.then(|| {
                 format!(
-                    "frames were bypassing the XDP program on {}, so the kernel received them and dropped \
-                     any transit traffic among them. Tidegate has reattached the program",
+                    "Tidegate reattached to interface {} because packets were bypassing the XDP program. \
+                     Some transit traffic may have been dropped",
                     now.name
                 )
             }),
@@ -195,7 +195,7 @@ impl<P: Pipeline> OpenPorts<P> {
             ));
         }
         if device.health.has_surplus_buffers() {
-            let cause: String = "other interfaces needed this one's spare packet buffers".to_owned();
+            let cause: String = "this automatic restart frees unused packet buffers".to_owned();
             return Some(Reopen { cause, generic: generic.cloned() });
         }
         if let Some(reason) = generic {

@@ -95,8 +95,8 @@ impl Dialler {
             }
             Credentials::Certificate { .. } => None,
             Credentials::Federation => {
-                let why = "cannot log in without a password or certificate. Provide one, or log in with \
-                    another tunnel on this machine that shares this login (same `--federation` name)";
+                let why = "there is no valid saved login, and this tunnel has no password. Restart the \
+                    tunnel with `--password-file`";
                 return Err(Failure::Later { why: why.to_owned(), at_least: LOGIN_EVERY });
             }
         };

@@ -91,7 +91,7 @@ impl KeptSeed {
         if config.is_state_shared {
             let users =
                 File::create(path.with_extension("users")).and_then(|it| it.lock_shared().map(|()| it));
-            kept.users = Some(users.map_err(|e| bad(format!("cannot lock the shared state file: {e}")))?);
+            kept.users = Some(users.map_err(|e| bad(format!("cannot lock the saved VPN login: {e}")))?);
         }
         // Found out now, not when the gateway dies.
         kept.write().map_err(|e| bad(format!("cannot write the state file: {e}")))?;

@@ -41,17 +41,16 @@ impl NodeReport {
 
     /// What of it is not in the file, a sentence each.
     fn gaps(&self) -> Vec<String> {
-        let unheard = self
-            .unheard
-            .as_ref()
-            .map(|why| format!("the file may lack frames because the node did not always respond ({why})"));
+        let unheard = self.unheard.as_ref().map(|why| {
+            format!("frames may be missing because the capture lost contact with the node ({why})")
+        });
         let left_out = (self.left_out > 0).then(|| {
             format!("{} more frames arrived too fast to be captured (use a narrower filter)", self.left_out)
         });
         let lanes = self.is_lane_limit_reached.then(|| {
             format!(
-                "the file lacks the frames of some sessions on the XDP fast path, because at most \
-                 {CAPTURE_SESSIONS_MAX} sessions can be captured there (use a narrower filter)"
+                "some sessions were not captured (the limit is {CAPTURE_SESSIONS_MAX} XDP fast path \
+                 sessions, so use a narrower filter)"
             )
         });
         [unheard, left_out, lanes].into_iter().flatten().collect()

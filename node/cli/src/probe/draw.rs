@@ -94,15 +94,15 @@ pub(super) fn text(report: &ProbeReport, output: OutputFormat, lines: usize) -> 
     ];
     if report.paused_max_ms >= PAUSE_MS {
         head.push(format!(
-            "the probe client itself stalled for up to {}, which may explain some gaps",
+            "the probe client itself stalled for up to {}, which may explain some gaps in the test traffic",
             gap(report.paused_max_ms)
         ));
     }
     if !report.denied_unwatched.is_empty() {
         let ports: Vec<_> = report.denied_unwatched.iter().map(u16::to_string).collect();
         head.push(format!(
-            "cannot check that the firewall denies port {}: the probe server is not listening there; start \
-             the server with the same `--denied` ports",
+            "cannot check that the firewall denies port {}. Give `tidegate probe server` the same \
+             `--denied` ports, so that it can detect traffic that gets through",
             ports.join(", ")
         ));
     }

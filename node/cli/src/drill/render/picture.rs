@@ -47,7 +47,7 @@ pub(super) fn picture(report: &DrillReport) -> String {
     let near = Axis::new(0.0, end);
     // Bars that leave the first picture are whole in the second one.
     let long_flows = if gap_max <= near.end { &[][..] } else { &flows };
-    figure("The start of the drill, enlarged", &near, &takeover, &flows, None)
+    figure("Close-up of the start of the drill", &near, &takeover, &flows, None)
         + &figure(
             "The whole drill; the shaded part is enlarged in the chart above",
             &whole,
@@ -99,8 +99,8 @@ fn figure(
     let bars = match flows.len() {
         0 => "",
         _ => {
-            "<p class=\"muted\">Each bar shows the length of one flow's longest gap, not when it \
-             occurred.</p>"
+            "<p class=\"muted\">Each bar is one test flow. Its length shows the longest pause in that \
+             flow's traffic. The bars do not show when the pauses happened.</p>"
         }
     };
     format!(
