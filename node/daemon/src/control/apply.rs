@@ -298,8 +298,8 @@ fn confirm_here(node: &Node, revision: Option<u32>) -> Answer<PolicyApplied> {
                 format!("cannot confirm revision {named}: a different revision is pending\n  {pending}")
             }
             None => "nothing to confirm: no revision is awaiting confirmation\n  \
-                     help: if your revision was already rolled back, `tidegate policy reload` loads the \
-                     policy file again"
+                     help: your change may have been rolled back already. To apply this standalone node's \
+                     policy file again, run `tidegate policy reload`"
                 .to_owned(),
         })
     })?;

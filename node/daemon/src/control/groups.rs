@@ -169,8 +169,8 @@ fn why_not(
                 "{name} has priority 0 for group {id} in the policy, so it cannot become active"
             )),
             (_, trouble::UNABLE) => Some(format!(
-                "{name} cannot serve any virtual address of group {id} (the interfaces are unavailable, or \
-                 the node has these addresses as its own); run `tidegate status` on {name}"
+                "{name} cannot take over group {id}. Its interfaces are unavailable, or the virtual \
+                 addresses are also configured in Linux on that node. Run `tidegate status` on {name}"
             )),
             (_, trouble::DRAINED) => {
                 Some(format!("{name} is drained; run `tidegate node undrain` on {name} first"))

@@ -21,7 +21,7 @@ pub(super) async fn accept(node: Arc<Node>, request: AcceptRequest) -> Answer<Ac
     };
     if let Some(name) = names.iter().find(|name| !is_one(name)) {
         return Err(ApiError::usage(format!(
-            "invalid argument `{name}`: expected the name of a setting that may differ between nodes\n  \
+            "invalid argument `{name}`: name the difference between the nodes that you want to accept\n  \
              help: write `zone:PORT` for an interface's zone, `mtu:PORT` for its MTU, or `way:ZONE` for \
              the route to a zone. `tidegate status` shows the exact names"
         )));

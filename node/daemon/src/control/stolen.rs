@@ -109,8 +109,8 @@ pub(super) async fn remove(
     let stolen = find(&state, &which)?;
     if stolen.node_id == cluster.id().0 {
         return Err(ApiError::usage(format!(
-            "{which} is the local node, and a node cannot remove itself as stolen\n  \
-             help: run the command on a node that you still control"
+            "{which} is the local node, so you cannot report it as stolen from here\n  \
+             help: check the name, or run the command on another node that you still control"
         )));
     }
     let needed = Command::ChangeCa { ca_sha256: [0; 32], holders: BTreeSet::new() }.format();
@@ -160,11 +160,11 @@ pub(super) async fn remove(
             cluster.change_ca(&by).await.map_err(|why| {
                 let FormerMember { node: name, node_id } = &removal.node;
                 ApiError::conflict(format!(
-                    "member {name} was removed, but its stolen CA key may still be able to issue valid \
-                     cluster certificates\n  \
-                     the replacement of the CA reported: {why}\n  \
-                     help: run `tidegate cluster remove --stolen {node_id}` again to finish replacing \
-                     the CA"
+                    "member {name} was removed, but replacing the cluster CA did not finish. The stolen CA \
+                     key may still be valid\n  \
+                     cause: {why}\n  \
+                     help: run `tidegate cluster remove --stolen {node_id}` again to finish replacing the \
+                     CA. The command is safe to repeat"
                 ))
             })?;
             removal.silent = self::away(&cluster, &cluster.state().borrow().clone(), &stolen);

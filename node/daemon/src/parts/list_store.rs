@@ -153,7 +153,7 @@ impl ListStore {
         for (number, block) in before.blocks.iter().filter(|(number, _)| !next.blocks.contains_key(number)) {
             tracing::info!(
                 number = format!("{number:016x}"),
-                "the block on traffic to and from {} has ended (block number {number:016x})",
+                "the `tidegate block` entry for {} has expired or was removed",
                 block.prefix
             );
         }

@@ -93,7 +93,7 @@ impl PolicyInForce {
 pub(crate) enum LoadError {
     /// The configuration names no file.
     #[error(
-        "the configuration specifies no policy file\n  help: set `policy` in the configuration, or make \
+        "node.toml specifies no policy file\n  help: set `policy` in node.toml, or make \
          this node a cluster member with `tidegate cluster init` or `tidegate cluster join`"
     )]
     NoFile,

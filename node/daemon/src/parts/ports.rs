@@ -244,8 +244,8 @@ impl PortKeeper {
             if let Err(error) = prepared {
                 tracing::debug!(
                     %error,
-                    "cannot load an XDP program ahead of time; Tidegate will load it when it attaches to \
-                     the interface"
+                    "cannot preload the XDP program for an interface; Tidegate will try again when it sets \
+                     up that interface"
                 );
             }
         }

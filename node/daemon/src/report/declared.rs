@@ -53,12 +53,8 @@ pub(crate) const DECLARED: &[Declared] = &[
     ),
     ("sync_view_nodes", Gauge, "Nodes that this node considers alive, by state: in_sync or not_in_sync"),
     ("sync_detection_seconds", Gauge, "Time needed to detect a failed node"),
-    ("sync_pauses_total", Counter, "Times this process stalled for longer than the failure detection time"),
-    (
-        "sync_asking_sessions",
-        Gauge,
-        "Timed-out sessions that this node keeps while it asks its peers about recent traffic",
-    ),
+    ("sync_pauses_total", Counter, "Times the daemon stalled long enough for its peers to declare it dead"),
+    ("sync_asking_sessions", Gauge, "Idle sessions that will expire unless another node is still using them"),
     (
         "sync_parked_packets",
         Gauge,
@@ -154,7 +150,7 @@ pub(crate) const DECLARED: &[Declared] = &[
     (
         "gateway_crl_expiry_timestamp_seconds",
         Gauge,
-        "Earliest expiry among the authentication group's CRLs, as Unix time; 0 if a CRL is missing",
+        "Unix time at which the first CRL for this group of VPN users expires; 0 if a CRL is missing",
     ),
     (
         "gateway_tunnels",
@@ -165,8 +161,8 @@ pub(crate) const DECLARED: &[Declared] = &[
     (
         "gateway_tunnels_total",
         Counter,
-        "Times a VPN client entered each state: connecting (`short_lived`), active (`cached`) or idle \
-         (`dormant`)",
+        "Times a VPN client entered each state: the label value `short_lived` means connecting, `cached` \
+         means active, and `dormant` means idle",
     ),
     ("gateway_authentications_total", Counter, "Client authentication attempts, by method and result"),
     ("gateway_tokens_refused_total", Counter, "Rejected reconnect tokens, by reason"),
@@ -186,8 +182,8 @@ pub(crate) const DECLARED: &[Declared] = &[
     (
         "sessions_never_capped_total",
         Counter,
-        "Sessions that got a 32-day timeout instead of the configured `never`, because the limit on \
-         sessions without a timeout was reached",
+        "Sessions that got a 32-day timeout instead of `never`. Only 10 % of the session table may hold \
+         sessions that never expire",
     ),
     ("forwarded_packets_total", Counter, "Packets forwarded"),
     ("forwarded_bytes_total", Counter, "IP bytes forwarded"),
@@ -224,8 +220,7 @@ pub(crate) const DECLARED: &[Declared] = &[
     (
         "tcp_relearned_segments_total",
         Counter,
-        "TCP segments that were forwarded without a full window check, because the firewall was learning or \
-         relearning the window",
+        "TCP segments forwarded without a full sequence number check, for example just after a failover",
     ),
     ("icmp_errors_sent_total", Counter, "ICMP errors sent by this node"),
     ("icmp_errors_limited_total", Counter, "ICMP errors and TCP resets suppressed by the rate limit"),
@@ -283,7 +278,7 @@ pub(crate) const DECLARED: &[Declared] = &[
     ("worker_sleeps_total", Counter, "Times the worker slept because it had no packets to process"),
     ("worker_commands_total", Counter, "Control plane commands executed by the worker"),
     ("worker_held_frames", Gauge, "Frames waiting for neighbour resolution"),
-    ("worker_held_fragments", Gauge, "Frames waiting for the first fragment of their datagram"),
+    ("worker_held_fragments", Gauge, "Out-of-order IP fragments, queued until the first fragment arrives"),
     ("worker_pool_empty_total", Counter, "Times the worker needed a packet buffer and its pool was empty"),
     (
         "worker_outbox_dropped_total",
@@ -317,7 +312,11 @@ pub(crate) const DECLARED: &[Declared] = &[
         "Kernel and XDP events on the interface, such as dropped packets, by cause. The causes are \
          explained in docs/reference/metrics.md",
     ),
-    ("wall_kernel_forwarding_off", Gauge, "1 if kernel forwarding is disabled on all interfaces"),
+    (
+        "wall_kernel_forwarding_off",
+        Gauge,
+        "Fail-closed protection (`wall`): 1 if kernel forwarding is disabled on all interfaces",
+    ),
     (
         "wall_settings_wrong",
         Gauge,
@@ -326,7 +325,7 @@ pub(crate) const DECLARED: &[Declared] = &[
     (
         "wall_settings_repaired_total",
         Counter,
-        "Times the daemon corrected a kernel setting that fail-closed protection depends on",
+        "Fail-closed protection (`wall`): times the daemon corrected an unsafe kernel setting",
     ),
     (
         "wall_xdp_program_attached",

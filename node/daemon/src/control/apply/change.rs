@@ -68,13 +68,13 @@ pub(super) fn ends_trial(state: &ClusterState, file: &str, text: &str) -> Option
     let (pending, _): (&Revision, Lease) = state.policy.pending()?;
     let fallback: u32 = state.policy.fallback()?.number;
     let message: String = format!(
-        "revision {} is awaiting confirmation; this file replaces that revision permanently, with no \
-         automatic rollback",
+        "revision {} is awaiting confirmation. Applying this file replaces it and cancels the automatic \
+         rollback",
         pending.number
     );
     let help: String = format!(
-        "the unconfirmed changes remain only if this file contains them; `tidegate policy diff {fallback} \
-         {}` shows the unconfirmed changes",
+        "run `tidegate policy diff {fallback} {}` to see the unconfirmed changes. Check that this file has \
+         only the ones that you want to keep",
         pending.number
     );
     let warning: Diagnostic = Diagnostic {

@@ -92,9 +92,9 @@ fn behind_ports(file: &str, prefixes: &[(IpNet, (u32, u32))], nodes: &[NodePorts
         let error = Diagnostic::error_at(
             file,
             *place,
-            format!("{prefix} overlaps the subnet {net} on interface `{port}` of node {node}"),
+            format!("WireGuard prefix {prefix} overlaps subnet {net} on interface `{port}` of node {node}"),
         );
-        Some(error.suggest("the networks at the two ends of a tunnel must not overlap".to_owned()))
+        Some(error.suggest("use a prefix outside the firewall's directly connected subnets".to_owned()))
     };
     prefixes.iter().filter_map(finding).take(DIAGNOSTICS_MAX).collect()
 }

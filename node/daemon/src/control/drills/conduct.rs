@@ -194,8 +194,12 @@ async fn restore(
     act::end_faults(node, &hurt).await;
     let moved = act::move_back(node, author, traces).await;
     let rolled = act::roll_back(node, author, traces).await;
-    let moved = moved
-        .map_err(|why| format!("cannot restore the redundancy groups (see `tidegate group list`): {why}"));
+    let moved = moved.map_err(|why| {
+        format!(
+            "the drill could not undo its switchover. Check `tidegate group list` to see which node is \
+             active. Cause: {why}"
+        )
+    });
     let rolled = rolled.map_err(|why| {
         format!(
             "the drill could not undo its policy change, which only adds a comment (see `tidegate policy \

@@ -129,7 +129,8 @@ async fn begin(node: &Arc<Node>, plan: ReadyDrill, request: DrillRequest) -> Res
         Some(url) => Some(AnsweringProbe::open(url).await.map_err(|why| {
             ApiError::usage(format!(
                 "the drill did not start, because `--probe {url}` failed: {why}\n  \
-                 help: run `tidegate probe client --report ADDRESS:PORT` with an address that {} can reach",
+                 help: `--probe` reads results from a test traffic generator. Start one with `tidegate \
+                 probe client --report ADDRESS:PORT`, using an address that {} can reach",
                 node.name()
             ))
         })?),

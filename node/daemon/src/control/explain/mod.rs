@@ -113,7 +113,7 @@ fn pass_by_others(nodes: &mut [Explanation]) {
     let is_sender = |it: &Explanation| it.steps.iter().any(|step| step.about == way::SENDER);
     let Some(sender) = nodes.iter().find(|it| is_sender(it)).map(|it| it.node.clone()) else { return };
     for it in nodes.iter_mut().filter(|it| it.outcome != "local") {
-        let says = format!("the packet originates on node {sender} and does not pass through this node");
+        let says = format!("this node never sees the packet, because node {sender} sends it directly");
         let steps = vec![ExplainStep { about: "route".to_owned(), says, fails: false }];
         let (outcome, past) = ("direct".to_owned(), std::mem::take(it));
         *it = Explanation { outcome, steps, drop_reason: None, rule: None, line: None, ..past };

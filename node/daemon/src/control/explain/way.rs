@@ -218,7 +218,7 @@ impl Way<'_> {
                 }
                 Entry::Always => steps.add(
                     "services",
-                    "DHCP replies and cluster traffic from other members are always allowed",
+                    "cluster traffic from other members is always allowed, and so are DHCP replies",
                 ),
                 Entry::By(service) => {
                     steps.add(
@@ -269,15 +269,15 @@ impl Way<'_> {
         let is_ping = matches!(protocol, proto::ICMP | proto::ICMPV6) && dst_port == ICMP_ECHO_PORT;
         let says = |what: &str| format!("{dst} is a virtual address, and {what}");
         if is_tunnel {
-            return steps.is_for_node(says("the active node's VPN gateway listens on this UDP port"));
+            return steps.is_for_node(says("the packet goes to the VPN gateway on the active node"));
         }
         if is_ping && self.policy.answers_ping(from, src) {
             return steps.is_for_node(says("the active node answers pings to it"));
         }
         if !is_ping && self.policy.nat().is_some_and(|nat| nat.gives_out(dst)) {
             let says = says(
-                "no port forwarding rule matches the packet. If the packet is a reply, its NAT session may \
-                 have expired",
+                "no port forwarding rule matches the packet. The packet is dropped unless it belongs to an \
+                 existing session",
             );
             return steps.drop("translation", says, DropReason::NatMismatch);
         }

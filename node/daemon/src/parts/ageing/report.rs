@@ -52,7 +52,7 @@ impl Ageing {
     /// Why a member's table is not known.
     fn silence(&self, member: u16) -> String {
         let is_alive = self.replication.view().is_some_and(|v| v.alive().iter().any(|b| b.node == member));
-        let why = if is_alive { "it has not reported its session count" } else { "the node is down" };
+        let why = if is_alive { "the node is up, but sent no data" } else { "the node is down" };
         why.to_owned()
     }
 }

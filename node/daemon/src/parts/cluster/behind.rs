@@ -47,7 +47,7 @@ pub(super) async fn follow_after(core: &NodeCore, redundancy: &Redundancy, patie
         }
         refuse_new_flows(core, false).await;
         redundancy.set_behind(false);
-        tracing::info!("this node is enforcing the cluster's current policy again");
+        tracing::info!("this node has caught up with the cluster, and now enforces the latest policy");
     }
 }
 

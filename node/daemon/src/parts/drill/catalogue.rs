@@ -123,7 +123,7 @@ pub(crate) const DRILLS: [Drill; 15] = [
     },
     Drill {
         name: "rolling-restart",
-        summary: "kills the other nodes' daemons one at a time",
+        summary: "kills each daemon in turn, except this node's",
         does: "kills the daemon on each target node ({node}) in turn, and waits for that node to recover",
         expects: "no sessions are lost",
         needs: &["exit"],
@@ -134,7 +134,7 @@ pub(crate) const DRILLS: [Drill; 15] = [
         summary: "kills a standby's daemon three times in a row",
         does: "kills the daemon on {node} three times in a row, each time as soon as the daemon has \
                restarted",
-        expects: "no sessions are lost, and {node} does not take over virtual addresses while it is unstable",
+        expects: "no sessions are lost, and {node} does not take over virtual addresses between restarts",
         needs: &["exit"],
         hurts: Hurts::Standby,
     },

@@ -52,9 +52,9 @@ pub(super) fn check_preconditions(scene: &Scene) -> Result<(), String> {
             REACTION_MS + node.table.capacity / u64::from(node.workers_started).max(1) / SLOTS_PER_MS;
         if scene.dummy_ageing_window_ms < needed_ms {
             return Err(format!(
-                "the policy's timeouts do not suit this drill. Aggressive ageing would have only {} s to \
-                 remove the test sessions before they expire normally, but it needs at least {} s on node \
-                 {}\n  help: raise `early_ageout` under [aging], and set `udp` under [timeouts] higher \
+                "the policy's timeouts do not suit this drill. Aggressive ageing shortens the timeout of \
+                 the test sessions by only {} s. The drill needs at least {} s on node {}\n  help: raise \
+                 `early_ageout` under [aging], and set `udp` under [timeouts] higher \
                  than `early_ageout`. The test sessions use UDP port 9, so also check that this port does \
                  not have the timeout `never`",
                 scene.dummy_ageing_window_ms.div_ceil(1_000),
@@ -101,7 +101,7 @@ pub(super) fn evaluate(before: &Scene, result: &FloodResult) -> Result<String, S
         }
         if node.status.table.occupancy_percent >= f64::from(before.low_watermark) {
             return Err(format!(
-                "the session table on node {name} still {:.0} % full",
+                "the session table on node {name} is still {:.0} % full",
                 node.status.table.occupancy_percent
             ));
         }
@@ -113,15 +113,15 @@ pub(super) fn evaluate(before: &Scene, result: &FloodResult) -> Result<String, S
     let least: u64 = (before.forwarding().map(distance).min().unwrap_or(0) / 2).max(1);
     match aged_out {
         Some(count) if count < least => {
-            Err(format!("only {count} sessions aged out, fewer than the minimum of {least}"))
+            Err(format!("only {count} sessions aged out early; the drill needs at least {least} to pass"))
         }
         Some(count) => Ok(format!(
             "{count} sessions aged out early, and the session table was below the low watermark after \
              {took_ms} ms"
         )),
         None => Ok(format!(
-            "an unknown number of sessions aged out early (a node runs an older release that does not \
-             count them), and the session table was below the low watermark after {took_ms} ms"
+            "the session table was below the low watermark after {took_ms} ms. A node runs an older \
+             release, so the aged-out sessions were not counted"
         )),
     }
 }

@@ -59,7 +59,7 @@ impl Scene {
             all.push("the members do not agree on a Raft leader".to_owned());
         }
         if !self.one_state() {
-            all.push("the replicated cluster state differs between members".to_owned());
+            all.push("the members have different copies of the cluster configuration".to_owned());
         }
         // A rollback repeats an earlier text, so equal hashes do not show that a node has the newest revision.
         let revisions: Vec<(Option<u32>, Option<&String>)> = self

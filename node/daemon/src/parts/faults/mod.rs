@@ -56,7 +56,11 @@ pub(crate) enum FaultRefused {
     )]
     NotAllowed { node: String, fault: &'static str, allow: String },
     /// One at a time.
-    #[error("the fault `{fault}` is already active on {node}, and ends in {remaining_ms} ms")]
+    #[error(
+        "the drill fault `{fault}` ({description}) is already active on {node}, and ends in \
+         {remaining_ms} ms",
+        description = fault_description(.fault)
+    )]
     Busy { node: String, fault: &'static str, remaining_ms: u64 },
     /// It makes no sense, or is beyond a limit.
     #[error("{0}")]

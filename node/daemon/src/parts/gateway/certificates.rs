@@ -38,8 +38,8 @@ impl CertificateGroups {
             let Some(ca) = &group.ca else { continue };
             if let Err(why) = all.add(&group.name, ca, &group.revoked) {
                 unusable.push(format!(
-                    "certificate logins to authentication group {} are refused, because its CA is \
-                     unusable: {why}",
+                    "VPN users in [[auth_group]] `{}` cannot log in with certificates, because the group's \
+                     CA is unusable: {why}",
                     group.name
                 ));
             }

@@ -164,7 +164,7 @@ impl Gateway {
         };
         let (tunnels, federations) = lock(&self.federations).clear(matches, self.started.reading());
         let count = tunnels.len() as u64 + self.clear_peers(wanted);
-        self.tunnels.close(tunnels, "an operator cleared the session; authenticate again");
+        self.tunnels.close(tunnels, "an operator logged you out of the VPN; log in again");
         self.tell_others();
         GatewayCleared { federations: federations as u64, tunnels: count }
     }

@@ -47,9 +47,9 @@ pub(super) async fn run(core: &NodeCore, gateway: &Gateway) {
             if wanted.routes == kernel.unreachable { Ok(()) } else { wanted.routes.install().await };
         let problem: Option<String> = result.err().map(|error| {
             format!(
-                "cannot update the kernel's `unreachable` routes for the networks behind VPN tunnels: \
-                 {error}. Packets from this node itself to those networks may leave unencrypted. Check \
-                 that the kernel supports routing rules (`ip rule`)"
+                "this node's own traffic to VPN networks may leave unencrypted. Tidegate could not install \
+                 the routes that block this traffic: {error}. Check that the kernel supports policy \
+                 routing (`ip rule`)"
             )
         });
         let previous: Option<String> = std::mem::replace(&mut *lock(&gateway.route_problem), problem.clone());

@@ -138,7 +138,9 @@ pub(crate) fn degraded(core: &NodeCore, it: &Redundancy) -> Vec<String> {
         why.push(format!("redundancy group {} has no active node", terms.group.0));
     }
     for (group, lacks) in &own.lacks {
-        why.extend(lacks.iter().map(|lack| format!("this node is not ready for group {}: {lack}", group.0)));
+        why.extend(
+            lacks.iter().map(|lack| format!("this node is not ready to serve group {}: {lack}", group.0)),
+        );
     }
     for rival in it.rivals.now() {
         let port = core.config.ports.get(usize::from(rival.port.0)).map_or("?", |port| &port.name);

@@ -79,7 +79,9 @@ impl Journal {
         let writer = JournalWriter::open(directory, shared.clone());
         let thread = std::thread::Builder::new().name("journal".to_owned());
         if let Err(error) = thread.spawn(move || writer.run(&orders)) {
-            tracing::warn!("cannot start the journal thread, so no events will be recorded: {error}");
+            tracing::warn!(
+                "`tidegate events` will show no new events from this node: cannot start a thread: {error}"
+            );
         }
         Arc::new(Journal { shared, to_writer, in_sync: AtomicBool::default() })
     }

@@ -26,7 +26,7 @@ pub(super) struct Found {
 pub(super) async fn look_up(host: &str, servers: &[SocketAddr]) -> io::Result<Found> {
     let servers = if servers.is_empty() { of_machine() } else { servers.to_vec() };
     let mut why = io::Error::other(
-        "/etc/resolv.conf lists no name server; add one, or set `dns` for this address list",
+        "/etc/resolv.conf lists no name server; add one, or set `dns` in the [[address_list]]",
     );
     for server in servers {
         let both = async { tokio::try_join!(ask(server, host, TYPE::A), ask(server, host, TYPE::AAAA)) };

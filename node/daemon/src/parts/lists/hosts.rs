@@ -75,8 +75,8 @@ async fn refresh(
             tracing::warn!(
                 list,
                 host,
-                "cannot resolve a host name in an address list: {why}. The host's entries in the list are \
-                 unchanged"
+                "cannot resolve a host name from an [[address_list]] in the policy: {why}. The list keeps \
+                 any addresses that it already has for this host"
             );
             return RETRY;
         }
