@@ -77,9 +77,8 @@ pub(super) fn certificates(section: &Section<'_>, key: &str, r: &mut Reporter<'_
             "`{key}` in {} contains a certificate whose key uses an unsupported elliptic curve",
             section.label
         );
-        let help = "this certificate cannot be used for authentication: use a P-256, P-384, RSA or Ed25519 \
-                    key"
-        .to_string();
+        let help = "VPN clients cannot log in with this certificate: use a P-256, P-384, RSA or Ed25519 key"
+            .to_string();
         // Another certificate of the text may do without it.
         if odd_curves == count { r.error_if_new(at, message, help) } else { r.warn(at, message, help) }
     }
@@ -105,12 +104,11 @@ fn has_odd_curve(der: &[u8]) -> bool {
 pub(super) fn warn_of_hidden(places: &[usize], r: &mut Reporter<'_>) {
     let Some(first) = places.first() else { return };
     let message = format!(
-        "this file has \"hidden:\" placeholders instead of password hashes ({} in total)",
+        "the VPN password hashes in this file were replaced with \"hidden:...\" on export ({} in total)",
         places.len()
     );
-    let help = "`tidegate policy apply` and `tidegate policy reload` fill in the real hashes from the \
-                active policy. If a node loads this file at startup, it has no active policy yet, and \
-                these passwords will not work";
+    let help = "you can use this file with `tidegate policy apply` or `tidegate policy reload`, which \
+        restore the hashes. Do not start a node from this file: these VPN passwords would not work";
     r.warn(*first, message, help.to_string());
 }
 

@@ -63,7 +63,9 @@ pub(super) fn aging(root: &Section<'_>, applications: &IndexByName, r: &mut Repo
             r.error(
                 at,
                 "two entries of the `early` list in [aging] apply to the same sessions",
-                "remove one of the two entries".to_string(),
+                "remove one of the two entries: aggressive ageing can use only one `cutoff` for these \
+                 sessions"
+                    .to_string(),
             );
         }
         s.early.push(entry);
@@ -197,7 +199,9 @@ pub(super) fn critical(section: &Section<'_>, action: Option<Action>, r: &mut Re
         r.error(
             at(value),
             message,
-            "remove the key: a rule that denies or rejects traffic creates no sessions".to_string(),
+            "remove `critical`. It lets a rule create sessions when the session table is nearly full, but a \
+             deny or reject rule creates no sessions"
+                .to_string(),
         );
     }
     critical
@@ -216,8 +220,8 @@ pub(super) fn check(root: &Section<'_>, file: &PolicyFile, r: &mut Reporter<'_>)
         r.error(
             place("early"),
             message,
-            "remove entries from the list, or use fewer rules, applications or [[session_ttl.port]] \
-             entries"
+            "remove entries from the list. The limit is about 16000 divided by the total number of rules, \
+             applications and [[session_ttl.port]] entries"
                 .to_string(),
         );
     }
@@ -243,8 +247,8 @@ pub(super) fn check(root: &Section<'_>, file: &PolicyFile, r: &mut Reporter<'_>)
             place("early_ageout"),
             message,
             format!(
-                "set `early_ageout` to less than {seconds} s, or give these sessions a smaller `cutoff` in \
-                 the `early` list of [aging]"
+                "set `early_ageout` to less than {seconds} s. To subtract less from this timeout only, add \
+                 an entry to the `early` list in [aging]"
             ),
         );
     }

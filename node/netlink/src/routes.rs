@@ -157,7 +157,8 @@ fn forwarding(
         RouteKind::Prohibit => Ok(Route::Prohibit),
         RouteKind::Throw => Ok(Route::Throw),
         RouteKind::Local => {
-            Err("local and broadcast routes are supported only as host routes in the `local` table")
+            Err("it is a local or broadcast route, and Tidegate supports those only for a single address in \
+                `table local`")
         }
         RouteKind::NotFollowed(why) => Err(why),
         RouteKind::Unicast => {

@@ -85,8 +85,8 @@ pub const LOST_BELOW: [(&str, &str, &str); 6] = [
     (
         "port_other_device",
         "drop_other_device",
-        "The packet arrived on an underlying device, such as a bond member, where Tidegate has no AF_XDP \
-         socket to receive it.",
+        "The packet arrived through another device, such as a bond member, that Tidegate cannot receive \
+         from. This should stop once the daemon switches the interface to generic XDP.",
     ),
     (
         "port_transmit_full",

@@ -242,7 +242,7 @@ fn replication(settings: &ReplicationSettings) -> [(&'static str, String); 8] {
         min_age_s,
     } = settings;
     let parking = match park_ms {
-        None => "unset (derived from the round-trip time, 20 to 200 ms)".to_owned(),
+        None => "unset (packets wait up to 20-200 ms for their session)".to_owned(),
         Some(0) => "0 ms (off)".to_owned(),
         Some(ms) => format!("{ms} ms"),
     };

@@ -54,8 +54,8 @@ impl Server {
     pub fn start(listen: SocketAddr, denied: &[u16]) -> Result<Server, VerbFailure> {
         if denied.contains(&listen.port()) {
             return Err(VerbFailure::usage(format!(
-                "port {} cannot be both the listening port and a denied port\n  \
-                 help: use another port for `--denied`",
+                "`--listen` and `--denied` both use port {}\n  \
+                 help: give `--denied` a different port, one that the firewall should block",
                 listen.port()
             )));
         }

@@ -119,8 +119,8 @@ impl<'t> Restrictions<'t> {
         let label: String = format!("{} over {} (zone {})", service.name, self.family.name(), zone.name);
         let obstacle: Option<Doubt> = if allowing.len() < lists.len() {
             let reason: String = format!(
-                "only some interfaces or secondary IPs of zone {} list this service in `set {key}`. Tidegate \
-                 cannot allow a service on only part of a zone, so the service is blocked for the whole zone",
+                "the service below is now blocked in all of zone {}. FortiOS allowed it on only some \
+                 interfaces or addresses of the zone (`set {key}`), and Tidegate cannot do that",
                 zone.name
             );
             Some(Doubt::new(first.line_of(key), reason))
@@ -185,9 +185,9 @@ impl<'t> Restrictions<'t> {
             is_for_zone && denied.iter().flat_map(|one| &one.terms).any(|one| one.common(term).is_some())
         })?;
         let reason: String = format!(
-            "entry {} of `config {}` may deny access to the firewall itself. To be safe, the import blocks \
-             every management service that the entry could match. To allow a service, add it to the zone's \
-             `services` with its permitted source addresses",
+            "the management service below is now blocked, because FortiOS may have restricted it (entry {} \
+             of `config {}`). To allow the service, add it and its permitted source addresses to the zone's \
+             `services`",
             deny.entry.name, deny.table
         );
         Some(Doubt::new(deny.entry.line, reason))

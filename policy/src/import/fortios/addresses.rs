@@ -204,7 +204,7 @@ impl<'t> Addresses<'t> {
             _ if name == "none" => Address::exact(name, Vec::new()),
             _ => {
                 let doubt =
-                    Doubt::new(line, format!("address or address group {name} is not defined in the file"));
+                    Doubt::new(line, format!("address or address group `{name}` is not defined in the file"));
                 Address::unknown(vec![family.all()], [doubt])
             }
         };

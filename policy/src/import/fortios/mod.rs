@@ -42,7 +42,7 @@ use std::collections::BTreeSet;
 use tables::{Tables, Vdom};
 
 const ONLY_TTL: &str =
-    "the file has no firewall policies, so the import reads only `config system session-ttl`";
+    "only the session timeouts were imported from this file, because it has no firewall policies";
 const OTHER: &str = "the import does not use this line. It converts only the firewall policies, their \
     objects and the session timeouts of one VDOM";
 /// Groups within groups, at most.

@@ -61,7 +61,8 @@ impl<'t> Pool<'t> {
             Doubt::new(it.line, format!("{}; the pool is imported as `type overload`", it.reason))
         }));
         if policy.list("poolname").len() > 1 {
-            missing.push(Doubt::new(line, "the policy has several IP pools; only the first is used"));
+            missing
+                .push(Doubt::new(line, "this FortiOS policy has several IP pools; only the first is used"));
         }
         Ok(Pool { entry, range })
     }
@@ -90,8 +91,8 @@ impl WrittenPools {
         if self.all.len() == NAT_TABLES_MAX || used + range.span() as usize >= NAT_ADDRESSES_MAX {
             let said = format!(
                 "IP pool {} is not imported: Tidegate allows at most {NAT_TABLES_MAX} pools and \
-                 {NAT_ADDRESSES_MAX} pool addresses in total. The pool's flows are translated to the \
-                 interface address instead",
+                 {NAT_ADDRESSES_MAX} pool addresses in total. Connections that used this pool now use the \
+                 interface address",
                 entry.name
             );
             out.lacks(&Doubt::new(entry.line, said));

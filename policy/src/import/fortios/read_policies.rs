@@ -330,8 +330,8 @@ impl<'t, 'o> PolicyReader<'t, 'o> {
         } else if entry.is_on("match-vip") && !self.vips.all.is_empty() && !policy.destination.is_empty() {
             found.doubts.push(at(
                 "match-vip",
-                "this accept policy no longer permits traffic to VIPs that are not in its `dstaddr`. \
-                 Tidegate ignores `set match-vip` in accept policies",
+                "`set match-vip` is not imported for accept policies. If this policy should permit traffic \
+                 to a VIP, add the VIP to its `dstaddr` and import again",
             ));
         }
         match entry.word("session-ttl").filter(|ttl| *ttl != "0").map(|ttl| time(ttl, 1)).transpose() {
@@ -383,7 +383,8 @@ impl Found {
         if !policy.matches_flows() {
             out.pass_over(&Doubt::new(
                 policy.entry.line,
-                "the policy would match no traffic after the import",
+                "this FortiOS policy is skipped: its interfaces, addresses or services are empty or cannot \
+                 be imported",
             ));
         }
     }

@@ -198,8 +198,9 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
         if !live.is_empty() {
             let servers = live.iter().flat_map(|(_, target)| target.servers.nets()).collect();
             let destination = self.out.addresses(&[Prefixes::new("vip-servers", servers)]);
-            let said = "The imported policy lets internal hosts reach a VIP (hairpin NAT) only if the VIP \
-                has `set extintf any` and a FortiOS policy from the hosts' zone names the VIP";
+            let said = "Internal hosts may be unable to reach a VIP (hairpin NAT). If they need to, give \
+                the VIP `set extintf any` in FortiOS. Then add a FortiOS policy from their zone to the VIP, \
+                and import again";
             self.out.report.remarks.push(said.to_owned());
             let said = "this rule denies all VIP traffic that the rules above do not permit";
             self.push(DraftRule {

@@ -167,9 +167,9 @@ fn of_pair<'t>(
     }
     if let Some((table, _)) = own[..own.len() - alike].get(COMPARED_MAX) {
         let said = format!(
-            "too many policies from zone {from} to zone {to} have different source NAT settings. From \
-             policy {} onwards, all of them use the source NAT setting of the final policy between these \
-             zones",
+            "some traffic from zone {from} to zone {to} may get the wrong source NAT address. These zones \
+             have too many FortiOS policies to import each NAT setting. Check the source NAT for policy {} \
+             and later policies",
             table.name
         );
         out.lacks(&Doubt::new(table.line, said));
@@ -202,9 +202,8 @@ fn with_vips<'t>(
                 for to in into.iter().filter(|_| addresses::hold(&table.source, &server)) {
                     if room == 0 {
                         let said = format!(
-                            "the limit of {NAT_TABLES_MAX} source NAT rules is reached. Some servers \
-                             behind VIP {} use their policy's ordinary source NAT for outbound traffic, \
-                             instead of the VIP's address",
+                            "some servers behind VIP {} no longer use the VIP's address for outbound \
+                             connections. The import reached the limit of {NAT_TABLES_MAX} source NAT rules",
                             vip.entry.name
                         );
                         out.lacks(&Doubt::new(vip.entry.line, said));
@@ -257,9 +256,9 @@ fn of_interface(table: &Table<'_>, zones: &Zones<'_>, pools: &WrittenPools, out:
     };
     if range.span() > 0 || fixed.len() > 1 {
         let said = format!(
-            "source NAT from zone {} to zone {} may now use any address in IP pool `{pool}`. FortiOS used \
-             only the interface address. The cause is that the pool contains the interface address; remove \
-             it from the pool and import again",
+            "source NAT from zone {} to zone {} may now use any address in IP pool `{pool}`, not just the \
+             interface address. The pool overlaps the interface address. To fix this, remove the overlap in \
+             FortiOS and import again",
             table.from, table.to
         );
         out.lacks(&Doubt::new(table.line, said));

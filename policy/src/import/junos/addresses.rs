@@ -151,8 +151,8 @@ impl<'a, 't> Books<'a, 't> {
                 return match object.doubts.first() {
                     Some(doubt) => Err(doubt.reason.clone()),
                     None if object.surely.is_empty() => Err(format!(
-                        "address {name} is empty, or has only IPv6 prefixes although the Junos \
-                         configuration does not enable IPv6"
+                        "address {name} has no usable prefixes (IPv6 prefixes count only if IPv6 is enabled \
+                         in Junos)"
                     )),
                     None => Ok(object.surely.clone()),
                 };

@@ -266,17 +266,17 @@ impl<'a, 't> JunosApplications<'a, 't> {
         }
         if !releases.is_empty() {
             let why = format!(
-                "application {name} has additional ports in some Junos releases: imported deny rules \
-                 include the additional ports, but imported permit rules do not"
+                "the ports of application {name} vary between Junos releases. To be safe, permit rules \
+                 allow only the ports common to all releases, and deny rules block the ports of every release"
             );
             app.doubts.push(UnknownPart { is_minor: true, ..UnknownPart::new(0, why) });
             app.possibly.insert(Wider::Terms(format!("{name}-other-releases"), releases));
         }
         if !rpc.is_empty() {
             let why = format!(
-                "application {name} uses dynamic RPC ports, which Tidegate cannot track. Imported permit \
-                 rules do not open these ports. Imported deny rules block all TCP or UDP ports instead. In \
-                 the Junos policy, replace the application with fixed ports"
+                "application {name} uses dynamic RPC ports, which Tidegate cannot track. Replace it with \
+                 fixed ports in Junos, and import again. Until then, permit rules do not allow these ports, \
+                 and deny rules block all TCP or UDP ports"
             );
             app.doubts.push(UnknownPart::new(0, why));
             app.possibly.extend(rpc.into_iter().map(|term| Wider::Protocol(term.protocol)));

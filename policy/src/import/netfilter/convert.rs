@@ -106,8 +106,8 @@ fn filter(
         let further = pass(walker, packets, hooks)?;
         for place in closing(&list, &further, view.work)? {
             let why = format!(
-                "the {what} of some accepted flows are dropped here. Tidegate cannot permit only part of a \
-                 flow, so it now denies these flows from the first packet"
+                "this rule lets some connections start, but drops their {what}. The imported policy denies \
+                 these connections completely"
             );
             walker.report.finding(place, &why, Effect::DeniesMore, Some(walker.ruleset.name(place)));
         }
@@ -157,8 +157,8 @@ fn open_families(walker: &mut Walker<'_>, hook: Hook, known: &[IpFamily]) -> Ran
     for (family, name, program) in [(IpFamily::V4, "IPv4", "iptables"), (IpFamily::V6, "IPv6", "ip6tables")] {
         let why = if !known.contains(&family) {
             format!(
-                "no input file contains {name} rules, so the imported policy denies {name}. To import the \
-                 rules, add the output of `{program}-save` as another input file"
+                "the imported policy denies all {name} traffic, because the input has no {name} ruleset. If \
+                 you use {name}, import again and include the output of `{program}-save`"
             )
         } else if family == IpFamily::V6
             && !is_filtered(family)

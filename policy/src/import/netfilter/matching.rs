@@ -13,9 +13,9 @@ use std::rc::Rc;
 
 pub(super) const OWN_UNKNOWN: &str =
     "the rule depends on the router's own addresses; specify them with `--address`";
-const EVERY_ADDRESS: &str = "the rule matches on the destination address, but a zone's `services` list \
-    always applies to all of the router's addresses. If the rule covers all of them, import again and list \
-    them with `--address`";
+const EVERY_ADDRESS: &str = "Tidegate cannot limit a service to only some of the firewall's addresses. If \
+    this rule is meant for every address of the firewall, import again and list those addresses with \
+    `--address`";
 const BEFORE_DNAT: &str = "the rule matches on the destination before DNAT, but Tidegate rules see only the \
     translated address and port";
 

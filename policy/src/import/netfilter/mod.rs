@@ -106,9 +106,9 @@ fn advise(draft: &Draft, zones: &Zones, options: &Options<'_>, report: &mut Impo
         }
     }
     if !draft.nat_pool.is_empty() && zones.own().is_none() {
-        let said = "If a [[nat_pool]] contains one of the router's own addresses, import again and specify \
-            that address with `--address`. Otherwise, NAT may take source ports on that address away from \
-            the node's own connections";
+        let said = "Check whether a [[nat_pool]] contains one of the firewall's own addresses. If so, NAT \
+            may disrupt the firewall's own connections. To prevent this, import again and list the \
+            firewall's addresses with `--address`";
         report.remarks.push(said.to_owned());
     }
     if nat::says_interface(draft) {

@@ -6,7 +6,8 @@ use super::ruleset::{End, REVERSE_PATH, SEGMENTS, Test};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
-const HIDDEN_NAME: &str = "the `nft -j` output does not show the wildcards in this interface set; write a separate rule for each wildcard";
+const HIDDEN_NAME: &str = "wildcard interface names (such as `eth*`) cannot be imported from a set. Write a \
+    separate nftables rule for each wildcard, and import again";
 
 /// Bits of `ct state` and `ct status`.
 const CT_STATES: [(&str, u128); 5] =

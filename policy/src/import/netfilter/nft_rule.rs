@@ -59,8 +59,8 @@ pub(super) fn read<'j>(
                 for (test, verdict) in objects.map(body, &mut rule.missing)? {
                     let target: Target = match self::verdict(verdict) {
                         Target::Continue if index + 1 < statements.len() => Target::Unknown(
-                            "the import cannot convert the statements after this rule's verdict map \
-                             (`vmap`). To be safe, it treats `continue` in the map as `drop`"
+                            "the part of this rule after `vmap` cannot be imported. Traffic that would \
+                             reach that part is now denied"
                                 .into(),
                         ),
                         target => target,

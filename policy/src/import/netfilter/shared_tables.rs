@@ -12,9 +12,9 @@ use std::collections::BTreeSet;
 
 const MISMATCH: &str = "this chain differs between the nftables JSON and the iptables-save output, so the \
     import cannot merge the two files";
-const MISMATCH_HELP: &str = "the rules may have changed between the exports: run `nft -j list ruleset`, \
-    `iptables-nft-save -c` and `ip6tables-nft-save -c` again. If the error persists, move the rules that \
-    were created with nft into a table of their own";
+const MISMATCH_HELP: &str = "export the rules again with `nft -j list ruleset`, `iptables-nft-save -c` and \
+    `ip6tables-nft-save -c`. If the error persists, nft and iptables may both be writing to this table. \
+    Move the nft rules to a separate table";
 
 /// Replaces each rule that JSON hides with the rule at the same position in `iptables-save`, and discards the rest of
 /// that copy of the table. Tables of iptables-legacy filter independently, so they stay.

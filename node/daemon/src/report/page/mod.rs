@@ -151,7 +151,7 @@ fn past(facts: &Facts<'_>) -> String {
             format!("<p>Last passed drill: {}, {}</p>\n", escaped(&it.name), when(&it.started_at))
         }
         None => format!(
-            "<p class=\"muted\">No passed drill is recorded on node {}.</p>\n",
+            "<p class=\"muted\">Node {} has no record of a successful failover drill.</p>\n",
             escaped(&facts.status.node)
         ),
     };

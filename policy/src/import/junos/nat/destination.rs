@@ -131,7 +131,7 @@ impl NatWriter<'_, '_, '_, '_> {
         let is_own = rule.flows.destination.nets.iter().all(|net| self.answers.is_own(*net));
         let like = DraftRule {
             widened: true,
-            ..guard(rule.kind, "this rule denies the traffic of a Junos NAT rule that could not be imported")
+            ..guard(rule.kind, "a Junos NAT rule could not be imported, so its traffic is denied here")
         };
         let name = format!("nat-{}", rule.name);
         let is_denied = !is_own && self.deny((&name, self.tree.line(rule.id)), &rule.flows, like)?;

@@ -338,5 +338,5 @@ fn or_all<T: Default>(read: Result<T, Unsaid>, doubts: &mut Vec<Unsaid>) -> T {
 }
 
 fn no_match(field: &str) -> Unsaid {
-    format!("the rule matches on {field}, which Tidegate does not support here")
+    format!("Tidegate cannot match on {field} in this kind of NAT rule")
 }

@@ -196,12 +196,12 @@ impl<'w, 'a> NatWriter<'w, 'a, '_, '_> {
                     if pools.holding(Ipv4Net::from(*address).into()).is_none() {
                         continue;
                     }
-                    "has an address, but it is reserved for a NAT pool"
+                    "cannot use its own address, which belongs to a NAT pool"
                 }
             };
             let what = format!(
-                "flows that leave through interface {name} will be dropped, because they have no public \
-                 address ({name} {why}). Add a virtual address for this interface to a [[group]]"
+                "interface {name} {why}. Outgoing connections there have no address to translate to, and \
+                 will be dropped. Give the interface a virtual address in a [[group]]"
             );
             self.differs(rule, rule.id, &what);
         }

@@ -69,7 +69,7 @@ impl NatWriter<'_, '_, '_, '_> {
                 if let IpNet::V4(_) = outside {
                     let rest = left.checked_sub(size(outside));
                     left = rest.ok_or(format!(
-                        "a Tidegate policy can have at most {NAT_ADDRESSES_MAX} static NAT addresses"
+                        "it exceeds Tidegate's limit of {NAT_ADDRESSES_MAX} static NAT addresses"
                     ))?;
                 }
                 Ok((outside, inside))
@@ -167,10 +167,7 @@ impl NatWriter<'_, '_, '_, '_> {
         if is_v6 && one.has_inside(outside)
             || others.any(|other| other.has_outside(outside) || clashes(other))
         {
-            return Err(
-                "this rule's addresses overlap with each other or with those of another static NAT rule"
-                    .to_owned(),
-            );
+            return Err("it uses an address that static NAT already uses, in this rule or another".to_owned());
         }
         if is_v6 {
             return Ok(());
@@ -264,8 +261,8 @@ impl NatWriter<'_, '_, '_, '_> {
             }
         };
         if has_ports {
-            let what = "the port mapping applies only to inbound flows; outbound flows from the mapped port \
-                 get the same source NAT as the host's other flows";
+            let what = "only inbound connections use the mapped port. The server's outbound connections use \
+                ordinary source NAT";
             self.differs(rule, rule.id, what);
         }
         for (seen, own) in hosts(outside).zip(hosts(inside)) {
