@@ -93,15 +93,15 @@ pub(super) fn members(
     for (i, (section, name)) in sections.into_iter().enumerate() {
         let group = reader.auth_group(&section, or_unnamed(name), r);
         if section.get("ca").is_none() && !inhabited.contains(&(i as u32)) {
-            let message = format!("{} has no users", section.label);
-            let help = "add `ca` to accept client certificates, or add a [[user]] with `group` set to this \
-                        auth group";
+            let message = format!("{} has no users: no VPN client can log in to it", section.label);
+            let help = "add a [[user]] whose `group` names this auth_group. Or, to let clients log in with \
+                        a certificate, set `ca` to the certificate of their CA";
             r.missing(section.at, message, help.to_string());
         }
         if let Some(other) = groups.iter().find(|other| group.ca.is_some() && other.ca == group.ca) {
             let message = format!("{} has the same `ca` as auth_group `{}`", section.label, other.name);
-            let help = "give each auth group its own CA: the VPN gateway chooses a client's auth group by \
-                the CA that issued the client's certificate";
+            let help = "give each group of VPN users its own CA. The CA of a client's certificate decides \
+                        which group the client belongs to";
             r.error(section.get("ca").map_or(section.at, at), message, help.to_string());
         }
         groups.push(group);
@@ -124,8 +124,9 @@ fn check_addresses(
     let Some(group) = groups.get(usize::from(user.group)) else { return };
     for (at, address) in places {
         if !group.pool.iter().any(|pool| pool.contains(address)) {
-            let message = format!("address {address} is not in any pool of auth_group `{}`", group.name);
-            r.error(*at, message, "use an address from the auth group's `pool`".to_string());
+            let message =
+                format!("the VPN user's address {address} is not in any pool of auth_group `{}`", group.name);
+            r.error(*at, message, "give the user an address from that group's `pool`".to_string());
         }
     }
 }
@@ -153,11 +154,12 @@ fn search(section: &Section<'_>, r: &mut Reporter<'_>) -> Vec<Arc<str>> {
     let texts = section.strings("search", r).unwrap_or_default();
     too_many(section, "search", texts.get(SEARCH_MAX), SEARCH_MAX, r);
     if let Some(value) = section.get("search").filter(|_| section.get("dns").is_none()) {
-        let message = format!("`search` in {} has no effect without `dns`", section.label);
+        let message =
+            format!("the DNS search list (`search`) in {} has no effect without `dns`", section.label);
         r.warn(
             at(value),
             message,
-            "add dns = [\"...\"], the DNS servers that resolve these domains".to_string(),
+            "add dns = [\"...\"], the DNS servers that these VPN clients should use".to_string(),
         );
     }
     let mut names = Vec::new();
@@ -200,13 +202,9 @@ impl AuthReader<'_, '_> {
     fn auth_group(&mut self, section: &Section<'_>, name: Arc<str>, r: &mut Reporter<'_>) -> AuthGroup {
         let full_tunnel = section.boolean("full_tunnel", r).unwrap_or(false);
         if section.get("targets").is_none() && !full_tunnel {
-            let message = format!(
-                "clients of {} cannot reach any destination: the auth group has neither `targets` nor \
-                 `full_tunnel`",
-                section.label
-            );
-            let help = "add targets = [\"192.0.2.0/24\"], or set full_tunnel = true to let clients reach \
-                        every destination that the rules permit";
+            let message = format!("the VPN clients in {} cannot reach any destination", section.label);
+            let help = "list the networks that they may reach, such as targets = [\"192.0.2.0/24\"]. Or \
+                        set full_tunnel = true to allow every destination that the rules permit";
             r.missing(section.at, message, help.to_string());
         }
         for key in ["crl", "dns", "search"] {
@@ -313,7 +311,8 @@ impl AuthReader<'_, '_> {
         }
         if targets.len() > TARGETS_MAX {
             let message = format!(
-                "{} has {} prefixes in `targets`; at most {TARGETS_MAX} are allowed",
+                "{} gives its VPN clients access to too many networks: it has {} prefixes in `targets`; at \
+                 most {TARGETS_MAX} are allowed",
                 section.label,
                 targets.len()
             );

@@ -45,8 +45,7 @@ pub(super) fn static_nat(
     {
         section.description(r);
         let zone = objects.zone(&section, "zone", r).map(|(_, zone)| zone);
-        let outside =
-            required(&section, "outside", "the public address at which clients in `zone` reach the host", r);
+        let outside = required(&section, "outside", "the host's public address", r);
         let inside = required(&section, "inside", "the host's real address", r);
         let (Some(name), Some(zone), Some(outside), Some(inside)) = (name, zone, outside, inside) else {
             continue;
@@ -321,7 +320,7 @@ fn ports(section: &Section<'_>, r: &mut Reporter<'_>) -> (Vec<u8>, Vec<PortRange
             r.error(
                 at(value),
                 message,
-                "add destination_port = 8443 (for example), where 8443 is the port that clients connect to"
+                "add destination_port = 8443 (for example) as the public port. `port` is the server's port"
                     .to_string(),
             );
         }

@@ -42,7 +42,7 @@ pub(super) fn gateway(
     let Some((start, table)) = root.table("gateway", r) else {
         for key in ["auth_group", "user", "radius"] {
             if let Some(value) = root.get(key).filter(|_| root.get("gateway").is_none()) {
-                let message = format!("[[{key}]] has no effect: there is no [gateway]");
+                let message = format!("[[{key}]] is a VPN setting and has no effect: there is no [gateway]");
                 r.warn(at(value), message, "add [gateway] to accept VPN clients".to_string());
             }
         }

@@ -88,8 +88,8 @@ pub(super) fn check_sources(file: &PolicyFile, places: &[usize], r: &mut Reporte
             );
         } else if nat.address == NatAddress::Group && !has_free {
             let message = format!(
-                "source_nat `{}` translates to a group's virtual address, but all IPv4 virtual addresses \
-                 are reserved for NAT pools or [[static_nat]]. Matching traffic is dropped",
+                "source_nat `{}` has no public address to use, so its traffic is dropped. Every IPv4 \
+                 virtual address is already used by a NAT pool or [[static_nat]]",
                 nat.name
             );
             r.warn(

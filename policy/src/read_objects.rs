@@ -243,7 +243,8 @@ fn terms(section: &Section<'_>, r: &mut Reporter<'_>) -> Vec<Term> {
     }
     if let Some((at, _)) = tables.get(TERMS_MAX) {
         let help = "merge adjacent ports into ranges, or split the application";
-        r.error(*at, format!("{} has more than {TERMS_MAX} terms", section.label), help.to_string());
+        let message = format!("{} has more than {TERMS_MAX} [[application.term]] entries", section.label);
+        r.error(*at, message, help.to_string());
     }
     let mut terms = Vec::new();
     for (at, table) in tables.into_iter().take(TERMS_MAX) {

@@ -215,12 +215,12 @@ fn held(written: &dyn Fn(&str) -> Option<usize>, s: &ReplicationSettings, r: &mu
     if s.setup_ack_on_timeout == OnTimeout::Drop && timeout_ms <= detection_ms {
         let message = format!(
             "`setup_ack_timeout_ms` is {timeout_ms}, but detecting a failed peer takes {detection_ms} ms. \
-             During that time, new flows that wait for the failed peer to confirm their replication will \
-             time out and be dropped"
+             If a node fails, new connections that use `setup_ack` may time out and be dropped until the \
+             failure is detected"
         );
         let help = format!(
             "set `setup_ack_timeout_ms` above {detection_ms}, or set setup_ack_on_timeout = \"release\" \
-             to forward such flows after the timeout"
+             to forward them after the timeout"
         );
         r.warn(place, message, help);
     }

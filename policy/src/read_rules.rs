@@ -360,12 +360,12 @@ impl PolicyObjects<'_> {
                 r.warn(at, message, None);
             } else if found.contains(&ApplicationRef::Any) {
                 let message = format!(
-                    "application {} comes after `any` in {}, so its settings (such as its timeout) are \
-                     ignored: its traffic matches `any` first",
+                    "{} comes after `any` in the `application` list of {}. The first match wins, so the \
+                     timeout and other settings of this application are ignored",
                     quote(text),
                     section.label
                 );
-                r.warn(at, message, "move it before `any`".to_string());
+                r.warn(at, message, "put `any` last in the list".to_string());
             }
             found.push(application);
         }

@@ -269,9 +269,9 @@ impl PeerReader<'_, '_> {
             Err(_) if hidden::is_hidden(text) => self.hidden_at.push(at(value)),
             Err(_) if hidden::is_sealed(text) && is_agreed => {}
             Err(_) if hidden::is_sealed(text) => refuse(
-                "the key is encrypted, because it was copied from a cluster's internal copy of the policy",
-                "write the unencrypted key here. Or, if the file is for the same cluster, start from the \
-                 output of `tidegate policy export`"
+                "the key is encrypted",
+                "write the original key, as `wg genpsk` printed it. To keep the key that the cluster \
+                 already has, edit the output of `tidegate policy export` instead"
                     .into(),
             ),
             Err(why) => {

@@ -152,8 +152,8 @@ impl<'t> Section<'t> {
             if text == "never" {
                 let message =
                     format!("the timeout in {} is `never`: idle sessions will not expire", self.label);
-                let help = "prefer a long timeout. `never` is honoured for at most 10% of the session \
-                    table; further firewall sessions get a timeout of 32 days (2764800 s) instead";
+                let help = "prefer a long timeout. Sessions that never expire may fill only 10% of the \
+                            session table. Above that limit, new ones expire after 32 idle days (2764800 s)";
                 r.warn(at(value), message, help.to_string());
                 return Some(Ttl::Never);
             }

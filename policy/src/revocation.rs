@@ -80,12 +80,12 @@ pub(super) fn read(
             Ok(true) => {
                 let message =
                     format!("`crl` in {} contains a delta CRL, which lists only changes", section.label);
-                r.error_if_new(at, message, "replace it with the CA's full revocation list".to_string());
+                r.error_if_new(at, message, "use the full CRL of the VPN clients' CA".to_string());
             }
             Err(what) => {
-                let help = "paste the whole PEM file between triple quotes (\"\"\"), from -----BEGIN X509 \
-                            CRL----- to -----END X509 CRL-----; `openssl crl -inform DER -in FILE` converts \
-                            a binary CRL to PEM";
+                let help = "paste the CRL of the VPN clients' CA. Put the whole PEM file between triple \
+                            quotes (\"\"\"), from -----BEGIN X509 CRL----- to -----END X509 CRL-----; \
+                            `openssl crl -inform DER -in FILE` converts a binary CRL to PEM";
                 r.error(at, format!("`crl` in {} is invalid: {what}", section.label), help.to_string());
                 return Default::default();
             }

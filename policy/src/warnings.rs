@@ -72,8 +72,7 @@ fn forwards(file: &PolicyFile, r: &mut Reporter<'_>) {
     {
         let message = format!(
             "rule `{}` never matches: `translated = true` matches only traffic whose destination was \
-             changed by NAT, but the policy has no [[destination_nat]], no [[static_nat]] and no \
-             [[nat_pool]] with `full_cone`",
+             changed by NAT. This policy has no such NAT",
             rule.name
         );
         r.warn(rule.at, message, "remove `translated`, or add a [[destination_nat]]".to_string());

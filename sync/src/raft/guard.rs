@@ -63,8 +63,8 @@ pub enum StepError {
     Foreign,
     /// Something must be written first; the message counts as lost.
     #[error(
-        "the sender asked this node to take over as Raft leader, but this node is still writing its Raft \
-         log. No action is needed"
+        "the sender asked this node to take over as Raft leader, but this node is busy saving changes to \
+         disk. No action is needed"
     )]
     Busy,
     /// The store failed before.

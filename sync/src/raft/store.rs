@@ -53,12 +53,12 @@ pub struct StoreBatch<'a> {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum StoreError {
     /// Reading, writing or syncing failed.
-    #[error("the Raft store failed: {0}")]
+    #[error("a disk error occurred in the cluster database (Raft store): {0}")]
     Io(String),
     /// No space is left.
-    #[error("the Raft store's file system is full: {0}")]
+    #[error("the disk with the cluster database (Raft store) is full: {0}")]
     Full(String),
     /// What is there is not what was written.
-    #[error("the Raft store is damaged: {0}")]
+    #[error("the cluster database (Raft store) is damaged: {0}")]
     Corrupt(String),
 }

@@ -83,8 +83,8 @@ pub(super) async fn advertise(shared: Arc<MemberShared>) {
         match propose::propose(&shared, command, "the cluster", WITHIN).await {
             Ok(Outcome::Refused(refusal)) => {
                 tracing::warn!(
-                    "node {} cannot register its new addresses with the cluster, and will retry. The \
-                     cluster answered: {}",
+                    "the cluster refused the new addresses of this node (node {}). Tidegate will retry. \
+                     Reason: {}",
                     shared.id,
                     tidegate_sync::cluster::display_text(&refusal.to_string())
                 );

@@ -74,7 +74,9 @@ async fn offer_to(shared: &Arc<MemberShared>, id: NodeId, offer: CaOffer) -> Res
 pub(crate) fn hold(shared: &MemberShared, offer: &CaOffer) -> Result<(), String> {
     let certificate = CaCertificate::from_der(&offer.certificate).map_err(|e| e.to_string())?;
     if certificate.cluster() != shared.cluster {
-        return Err("the new CA belongs to a different cluster".to_owned());
+        return Err(
+            "the CA certificate that it received has the wrong cluster ID (internal error)".to_owned()
+        );
     }
     if offer.keys.is_some() != (shared.role == Role::Node) {
         return Err(format!(

@@ -25,7 +25,7 @@ pub(crate) fn check_name(name: &str) -> Result<(), String> {
 pub(crate) fn check_addresses(addresses: &[SocketAddr]) -> Result<(), String> {
     if addresses.is_empty() || addresses.len() > ADDRESSES {
         return Err(format!(
-            "a member must have 1 to {ADDRESSES} cluster addresses, not {}",
+            "a member must have 1 to {ADDRESSES} addresses on the sync network, not {}",
             addresses.len()
         ));
     }

@@ -80,7 +80,7 @@ fn failed(peer: &DialledPeer, shared: &MemberShared, purpose: &Purpose, error: S
     // The same again is told at the gate's rate, something new at once.
     let held = shared.may_log(&format!("dial {}{words} {error}", peer.id));
     if let Some(held) = held.or_else(|| is_new.then(String::new)) {
-        tracing::warn!("node {} is unreachable{words}: {error}{held}", peer.id);
+        tracing::warn!("cannot connect to node {}{words}: {error}{held}", peer.id);
     }
 }
 
@@ -96,10 +96,8 @@ async fn dial_at<T, F: Future<Output = Result<T, DialError>>>(
     address: SocketAddr,
     meet: impl Fn(Connection) -> F,
 ) -> Result<T, DialError> {
-    let endpoints = shared
-        .endpoints
-        .get()
-        .ok_or_else(|| DialError::Failed("cluster networking has not started yet".to_owned()))?;
+    let endpoints =
+        shared.endpoints.get().ok_or_else(|| DialError::Failed("this node is still starting".to_owned()))?;
     let endpoint = endpoints.to(address).map_err(DialError::Failed)?;
     let config = (purpose.config)(&shared.tls.load()).clone();
     let name = pki::node_name(shared.cluster, peer);
@@ -199,8 +197,8 @@ fn check(shared: &Arc<MemberShared>, peer: NodeId, version: u16, it: &Hello) -> 
     match shared.known_members().get(&peer).is_some_and(|m| m.store == it.store) {
         true => Ok(()),
         false => wrong(&format!(
-            "node {peer} has a different Raft store from the one it joined with (the store was wiped or \
-             replaced): remove node {peer} from the cluster and join it again"
+            "node {peer} has lost its cluster data (the Raft store was wiped or replaced). Remove node \
+             {peer} from the cluster and join it again"
         )),
     }
 }

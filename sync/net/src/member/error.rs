@@ -153,8 +153,8 @@ pub enum RotateError {
     NotAMember(ProposeError),
     /// It is in use here, but the cluster did not take note of it.
     #[error(
-        "this node is using its new certificate, but the cluster state may still list the old one. The \
-         update failed ({}). To retry, run `tidegate cluster rotate`",
+        "this node has a new certificate, but the cluster did not confirm that it registered the \
+         certificate ({}). Run `tidegate cluster rotate` again",
         .0.reason()
     )]
     NotRecorded(ProposeError),
@@ -232,7 +232,7 @@ impl std::fmt::Display for MembershipState {
             MembershipState::Fenced { own, now } => write!(
                 f,
                 "this node is fenced (excluded) and denies all traffic, because `tidegate cluster recover` \
-                 rebuilt the cluster without it (cluster generation {now} replaced generation {own}). Move \
+                 rebuilt the cluster without it (recovery generation {now}; this node has {own}). Move \
                  this node's cluster directory aside and join again with a new token"
             ),
             MembershipState::StoreFailed { message } => write!(f, "Raft has stopped on this node: {message}"),

@@ -182,8 +182,8 @@ fn judge(shared: &Arc<MemberShared>, id: NodeId, hello: &Hello) -> Result<(), He
             false => no(
                 HelloCode::Identity,
                 format!(
-                    "node {id} claims that `tidegate cluster recover` rebuilt the cluster without node {0}. \
-                     Node {0} ignores the claim, because node {id} is not a known firewall node",
+                    "node {id} says that it belongs to a cluster rebuilt by `tidegate cluster recover`. \
+                     Node {0} does not trust this, because it does not list node {id} as a firewall node",
                     shared.id
                 ),
             ),

@@ -16,8 +16,7 @@ const PLACES: usize = 64;
 /// How long a handshake may take, and the first message after it.
 pub(crate) const HANDSHAKE: Duration = Duration::from_secs(5);
 /// Why a caller lost its place.
-pub(crate) const CROWDED: &str =
-    "too many handshakes are pending on the cluster's UDP port, so this unfinished connection was dropped";
+pub(crate) const CROWDED: &str = "too many handshakes are pending on the cluster's UDP port";
 
 /// The places.
 #[derive(Default)]

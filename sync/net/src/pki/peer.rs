@@ -83,9 +83,9 @@ pub enum PeerError {
     },
     /// The certificate is good from later on only.
     #[error(
-        "the certificate of node {node} is not valid until {}, and was rejected by a peer whose clock says \
-         {}. Check the clocks of both nodes, and correct the clock that is wrong. Node {node} then \
-         reissues its certificate automatically if necessary",
+        "the certificate of node {node} is not valid until {}, but the node that checked it has the time \
+         {}. Check the clocks of both nodes, and correct the wrong one. Node {node} then reissues its \
+         certificate automatically if necessary",
         date(*.not_before_unix_s), date(*.now_unix_s)
     )]
     NotYetValid {
@@ -136,7 +136,7 @@ pub enum PeerError {
     /// Another node answered than was dialled.
     #[error(
         "the wrong node answered (node {answered} answered at the address of node {dialled}). Check the \
-         cluster addresses of both nodes"
+         sync network addresses of both nodes"
     )]
     OtherNode {
         /// The one that was dialled.

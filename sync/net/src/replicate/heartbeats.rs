@@ -240,11 +240,11 @@ pub(super) fn bind(listening: &[SocketAddr]) -> std::io::Result<Vec<UdpSocket>> 
             Some(Ok((socket, _))) => socket,
             _ => {
                 let (socket, bound) = endpoint::bind_early(SocketAddr::new(address.ip(), 0))?;
-                let port = bound.port();
+                let (port, usual) = (bound.port(), u32::from(address.port()) + 1);
                 tracing::warn!(
-                    "cannot bind the usual heartbeat port, which is one above the port of cluster address \
-                     {address}. Heartbeats use UDP port {port} instead: check that packet filters between \
-                     the nodes allow this port"
+                    "cannot bind UDP port {usual} on {} for heartbeats. Heartbeats use port {port} \
+                     instead. Check that packet filters between the nodes allow this port",
+                    address.ip()
                 );
                 socket
             }

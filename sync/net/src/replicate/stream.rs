@@ -161,7 +161,7 @@ pub(super) async fn read_records(
                 let number = usize::from(records_head(&mut stream).await?);
                 let Some(intake) = intakes.get_mut(number).and_then(Option::take) else {
                     return Err(StreamEnd::Violation(format!(
-                        "the peer opened replication stream {number}, but that number is a duplicate or out of range"
+                        "the peer sent an invalid QUIC stream number ({number})"
                     )));
                 };
                 readers.spawn(read(stream, Use::Records(0), intake, Meter::batches_in(&counters)));
@@ -186,7 +186,7 @@ async fn head(stream: &mut RecvStream) -> Result<[u8; 4], StreamEnd> {
         Ok(read) => read.map_err(MessageError::from)?,
         Err(_) => {
             return Err(StreamEnd::Violation(
-                "timed out waiting for the header of a replication stream".to_owned(),
+                "the peer did not finish setting up the link in time".to_owned(),
             ));
         }
     }

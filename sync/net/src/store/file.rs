@@ -45,7 +45,7 @@ pub fn remedy(error: &StoreError) -> &'static str {
         StoreError::Io(_) => "check the disk, then restart the daemon",
         StoreError::Corrupt(_) => {
             "remove this node (run `tidegate cluster remove` on another node), move its cluster directory \
-             aside and join again with a new token"
+             (`cluster.directory` in node.toml) aside, and join again with a new token"
         }
     }
 }

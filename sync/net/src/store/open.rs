@@ -33,7 +33,7 @@ impl RaftStore {
             let below = below.clone();
             move |e: std::io::Error| below.fail(storage::classify(what, &e))
         };
-        if below.whole_len().map_err(io("get the size of the Raft store"))? != 0 {
+        if below.whole_len().map_err(io("read the file size"))? != 0 {
             return Err(StoreError::Io("the newly created file unexpectedly contains data".to_owned()));
         }
         below.found(id).map_err(io("create the Raft store"))?;
@@ -86,7 +86,7 @@ fn open_checked(
     cache: usize,
 ) -> Result<(Database, StoreId, StoredLog, Mark), StoreError> {
     let (id, mark) = below.read_header()?;
-    let len = below.whole_len().map_err(|e| storage::classify("get the size of the Raft store", &e))?;
+    let len = below.whole_len().map_err(|e| storage::classify("read the file size", &e))?;
     if len <= HEADER {
         // redb would begin a new store here.
         return Err(StoreError::Corrupt("the file is truncated after its header".to_owned()));
@@ -109,7 +109,7 @@ fn check(
     check_tables(below, &transaction)?;
     let state = read_state(below, &transaction)?;
     if state.store != Some(id) {
-        return corrupt("the file's header and data belong to different Raft stores");
+        return corrupt("the file's header does not match its contents");
     }
     if state.seq < mark.seq {
         return corrupt(format!(

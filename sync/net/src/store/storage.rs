@@ -79,7 +79,7 @@ impl GuardedStorage {
 
     /// Length of the whole storage, our header included.
     pub(super) fn whole_len(&self) -> Result<u64, Error> {
-        self.at("get the size of the Raft store", |s| s.len())
+        self.at("read the file size", |s| s.len())
     }
 
     /// Writes the header of a new store.
@@ -115,7 +115,7 @@ impl GuardedStorage {
     /// Writes a mark, in turn to one of two places.
     pub(super) fn write_mark(&self, id: StoreId, mark: &Mark) -> Result<(), Error> {
         let at = MARKS[(mark.count % 2) as usize];
-        self.at("write to the Raft store's file", |s| s.write(at, &seal_mark(id, mark)))
+        self.at("write to the file", |s| s.write(at, &seal_mark(id, mark)))
     }
 
     /// Everything written so far is on the medium.

@@ -124,7 +124,7 @@ pub enum BatchReadError {
     #[error("received a reply for session table shard {0}, which does not exist on this node")]
     Shard(u16),
     /// More questions at once than any node asks.
-    #[error("received {0} session idle-time queries in one request; the limit is {QUESTIONS_MAX}")]
+    #[error("the peer asked about {0} sessions in one request; the limit is {QUESTIONS_MAX}")]
     Questions(usize),
     /// A name's kind or number is beyond what any node has.
     #[error("the peer sent an invalid ID ({kind}/{number}) for a zone, rule or application")]
