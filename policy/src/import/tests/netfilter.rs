@@ -81,7 +81,7 @@ fn a_flow_without_answers_is_denied() {
     let rules = "-A FORWARD -i a0 -j ACCEPT\n-A FORWARD -i b0 -p tcp --sport 80 ! --syn -j ACCEPT";
     let imported = iptables(&filter(rules).replace(REPLIES, ""));
     assert_eq!(ports(&imported), [80]);
-    assert!(says(&imported, "the replies of some accepted flows are dropped here"));
+    assert!(says(&imported, "lets some connections start, but drops their replies"));
 }
 
 /// Red when a zone gets what only one of its interfaces has.

@@ -97,7 +97,7 @@ fn what_json_hides_opens_nothing() {
     let imported = nft(&ruleset(&[], &rules), &[]).unwrap();
     assert_eq!(ports(&imported), [80]);
     assert!(
-        says(&imported, "handle 2: the `nft -j` output does not show")
+        says(&imported, "handle 2: wildcard interface names")
             && says(&imported, "handle 3: the `nft -j` output does not show")
     );
 

@@ -126,7 +126,7 @@ fn certificates_that_are_not_let_in() {
     refused_both_ways(&one, &two, "of node 2 is not valid until 2");
     // The time by which that was judged, too.
     let why = dial(&one, &two).err().unwrap().1;
-    assert!(why.contains(&format!("a peer whose clock says {}", &peer::date(now())[..10])), "{why}");
+    assert!(why.contains(&format!("checked it has the time {}", &peer::date(now())[..10])), "{why}");
     refused_both_ways(&one, &credentials(&ours, 4), "node 4 (node4) was removed");
     refused_both_ways(&one, &credentials(&ours, 9), "node 9 is not a member");
     refused_both_ways(&one, &self_signed(), "self-signed");

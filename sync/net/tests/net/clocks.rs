@@ -97,7 +97,7 @@ fn while_one_clock_is_wrong_both_times_are_told() {
     set(&nodes[..2], 0);
     restart(&mut nodes);
     let told = |text: String| {
-        text.contains("node 3 is not valid until ") && text.contains("a peer whose clock says ")
+        text.contains("node 3 is not valid until ") && text.contains("checked it has the time ")
     };
     until("a text with both times", || told(last_error(&nodes[0], 3)) && told(last_error(&nodes[2], 1)));
     nodes[0].apply("by two");

@@ -266,7 +266,7 @@ fn a_wiped_store_does_not_come_back_under_its_old_id() {
     until("the others to refuse it", || last_error(&nodes[2], 1).contains("wiped or replaced"));
     until("the member's line", || logged(&["was refused", "a different Raft store from the one"]));
     until("the other direction too", || {
-        last_error(&nodes[0], 3).contains("node 3 has a different Raft store")
+        last_error(&nodes[0], 3).contains("node 3 has lost its cluster data")
     });
     nodes[0].apply("next");
     assert_eq!(nodes[2].revision(), 0);

@@ -106,7 +106,7 @@ fn what_is_not_known_narrows_a_permit_and_widens_a_deny() {
         ("lan wan all site ALL", "type fqdn"),
         ("lan wan all site ALL; dstaddr-negate enable", "type fqdn"),
         ("lan wan all most ALL", "type fqdn"),
-        ("lan wan all nowhere ALL", "address group nowhere is not defined"),
+        ("lan wan all nowhere ALL", "address group `nowhere` is not defined"),
         ("lan wan all all nothing", "service group nothing is not defined"),
         (
             "lan wan all - -; internet-service enable; internet-service-name Some-Cloud",
