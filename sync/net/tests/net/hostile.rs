@@ -136,7 +136,7 @@ fn what_a_mad_member_says_is_refused_and_the_cluster_goes_on() {
             "the hello message is from node 2 of cluster 0101",
         ),
         (mad.hello(it.cluster, NodeId(1), 1, it.store), "the hello message is from node 1"),
-        (mad.hello(it.cluster, it.node, 0, it.store), "fenced"),
+        (mad.hello(it.cluster, it.node, 0, it.store), "rebuilt the cluster without node 2"),
         (mad.hello(it.cluster, it.node, 1, StoreId([9; 16])), "a different Raft store"),
         (vec![9, 0, 9, 0], "no common protocol version"),
         ([&spoken()[..], &[255, 255]].concat(), "not a valid message"),
