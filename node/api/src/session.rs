@@ -371,7 +371,6 @@ pub struct SessionSummary {
 
 /// `session summary` of one node; the names are those of [`SessionSummary`].
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[allow(missing_docs, reason = "described at SessionSummary")]
 pub struct NodeSummary {
     pub node: String,
     pub node_id: u16,

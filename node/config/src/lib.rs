@@ -267,7 +267,6 @@ pub enum ExpressMode {
 
 /// `log.level`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[allow(missing_docs, reason = "the names are the documentation")]
 pub enum LogLevel {
     Error,
     Warn,

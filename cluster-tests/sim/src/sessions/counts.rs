@@ -1,7 +1,5 @@
 //! What is counted in a simulation. The number beside each is the least that 200 seeds must come to.
 // One line says what several of them are.
-#![allow(missing_docs)]
-
 use crate::tally::counts;
 
 counts! {

@@ -1,7 +1,7 @@
 //! A client, a node and a server in network namespaces of their own, joined by veth pairs, and a
 //! plain two-port router to run in the workers.
 
-#![allow(dead_code, unreachable_pub, missing_docs)]
+#![allow(dead_code, unreachable_pub)]
 
 pub mod traffic;
 
