@@ -1,72 +1,69 @@
-//! Capsules (RFC 9297 section 3.2) that CONNECT-IP sends beside the packets (RFC 9484 section 4.7), and one of our own.
+//! Encoding and decoding of capsules (RFC 9297 section 3.2): the CONNECT-IP control messages (RFC 9484
+//! section 4.7) and one Tidegate extension.
 //!
-//! Unknown capsules are skipped, however long they are. Known ones have at most [`CAPSULE_BYTES_MAX`].
+//! Unknown capsules of any length are skipped. The value of a known capsule is limited to
+//! [`CAPSULE_BYTES_MAX`] bytes.
 
 use crate::token::{FederationId, Seed};
 use ipnet::{IpNet, Ipv4Subnets, Ipv6Subnets};
 use std::net::IpAddr;
 
-/// Longest value of a capsule that is read, in bytes.
+/// Maximum length of the value of a received capsule.
 pub const CAPSULE_BYTES_MAX: usize = 65_536;
 
 const DATAGRAM: u64 = 0x00;
 const ADDRESS_ASSIGN: u64 = 0x01;
 const ADDRESS_REQUEST: u64 = 0x02;
 const ROUTE_ADVERTISEMENT: u64 = 0x03;
-/// Ours: "tide" in ASCII, which no registry has.
+/// Tidegate's own capsule type, "tide" in ASCII. The value is not registered.
 const RECONNECT_SEED: u64 = 0x7469_6465;
 
-/// What the two ends of a tunnel tell each other.
+/// A message that the endpoints of a tunnel exchange on the request stream.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Capsule {
-    /// An HTTP datagram, on the stream because it did not go otherwise.
+    /// An HTTP datagram that is carried on the stream because it could not be sent as a QUIC datagram.
     Datagram(Vec<u8>),
-    /// All addresses that the receiver has from now on.
+    /// The complete list of addresses assigned to the receiver. It replaces any earlier list.
     AddressAssign(Vec<Address>),
-    /// Addresses that the sender would like.
+    /// Addresses that the sender requests.
     AddressRequest(Vec<Address>),
-    /// All that can be reached through the sender from now on.
+    /// The complete list of ranges reachable through the sender. It replaces any earlier list.
     RouteAdvertisement(Vec<Route>),
-    /// By what the receiver may come back (B7).
+    /// A seed from which the receiver can derive reconnect tokens (B7).
     Seed {
-        /// Its federation.
         federation: FederationId,
-        /// The federation's secret.
         seed: Seed,
     },
 }
 
-/// An address, assigned or asked for.
+/// An assigned or requested address.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Address {
-    /// The request that it answers; 0: none.
+    /// The request ID, or 0 for an assignment that does not answer a request.
     pub request: u64,
-    /// The address, and how many of its bits are given.
     pub prefix: IpNet,
 }
 
-/// A range of addresses.
+/// An inclusive range of addresses in a route advertisement.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Route {
-    /// The first.
     pub first: IpAddr,
-    /// The last, of the same family.
+    /// Must be of the same address family as `first`.
     pub last: IpAddr,
-    /// The only IP protocol that passes; 0: every one.
+    /// The IP protocol to which the route is limited, or 0 for all protocols.
     pub protocol: u8,
 }
 
-/// A capsule that breaks its format.
+/// A malformed capsule.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("received an invalid tunnel control message (type {kind:#x}): {why}")]
 pub struct BadCapsule {
-    /// Its type.
+    /// The capsule type.
     pub kind: u64,
-    /// What is wrong.
     pub why: &'static str,
 }
 
-/// Ranges for these prefixes, in the order that RFC 9484 section 4.7.3 asks for, and none in another.
+/// Converts prefixes to non-overlapping ranges, in the order that RFC 9484 section 4.7.3 requires.
 pub fn routes_to(prefixes: &[IpNet]) -> Vec<Route> {
     let mut prefixes = IpNet::aggregate(&prefixes.to_vec());
     prefixes.sort_by_key(|prefix| (prefix.addr().is_ipv6(), prefix.network()));
@@ -75,7 +72,7 @@ pub fn routes_to(prefixes: &[IpNet]) -> Vec<Route> {
 }
 
 impl Route {
-    /// The prefixes that make up the range.
+    /// Returns the prefixes that exactly cover the range.
     pub fn prefixes(&self) -> Vec<IpNet> {
         match (self.first, self.last) {
             (IpAddr::V4(first), IpAddr::V4(last)) => {
@@ -90,7 +87,7 @@ impl Route {
 }
 
 impl Capsule {
-    /// Appends the capsule.
+    /// Appends the encoded capsule to `out`.
     pub fn write(&self, out: &mut Vec<u8>) {
         let mut value = Vec::new();
         let kind = match self {
@@ -126,7 +123,7 @@ impl Capsule {
         out.append(&mut value);
     }
 
-    /// `None`: of a type that is not known.
+    /// Decodes a capsule's value. Returns `None` if the type is unknown.
     fn read(kind: u64, mut value: &[u8]) -> Result<Option<Capsule>, BadCapsule> {
         let bad = |why| BadCapsule { kind, why };
         let short = bad("the message is truncated");
@@ -179,26 +176,26 @@ impl Address {
     }
 }
 
-/// Reads capsules from a stream of bytes, cut anyhow.
+/// An incremental capsule decoder. The input may be split at any byte.
 #[derive(Debug, Default)]
 pub struct CapsuleReader {
     buffer: Vec<u8>,
-    /// Bytes still to come of a capsule that is skipped.
+    /// Number of bytes that remain to be skipped in an unknown capsule.
     skip: u64,
 }
 
 impl CapsuleReader {
-    /// Adds what came next. To be called again only once [`CapsuleReader::next`] has returned `None`.
+    /// Appends received bytes. Do not call this again until [`CapsuleReader::next`] has returned `None`.
     pub fn push(&mut self, bytes: &[u8]) {
         let skipped = self.skip.min(bytes.len() as u64);
         self.skip -= skipped;
         self.buffer.extend_from_slice(&bytes[skipped as usize..]);
     }
 
-    /// The next known capsule; `None` until more came.
+    /// Returns the next capsule of a known type, or `None` if more input is needed.
     ///
     /// # Errors
-    /// A capsule breaks its format. The stream is of no use any more.
+    /// Fails if a capsule is malformed or too long. The stream is unusable afterwards.
     #[allow(clippy::should_implement_trait)]
     pub fn next(&mut self) -> Result<Option<Capsule>, BadCapsule> {
         loop {
@@ -229,13 +226,14 @@ impl CapsuleReader {
         }
     }
 
-    /// Whether no capsule has begun that has not ended.
+    /// Returns true if the reader is at a capsule boundary, with no partial capsule pending.
     pub fn is_between(&self) -> bool {
         self.buffer.is_empty() && self.skip == 0
     }
 }
 
-/// Reads an integer of variable length (RFC 9000 section 16), and moves `bytes` behind it; `None` if it is not all there.
+/// Reads a variable-length integer (RFC 9000 section 16) and advances `bytes` past it. Returns `None` if the
+/// integer is incomplete.
 pub fn read_varint(bytes: &mut &[u8]) -> Option<u64> {
     let first = *bytes.first()?;
     let (integer, rest) = bytes.split_at_checked(1 << (first >> 6))?;
@@ -243,7 +241,7 @@ pub fn read_varint(bytes: &mut &[u8]) -> Option<u64> {
     Some(integer[1..].iter().fold(u64::from(first & 0x3f), |sum, byte| sum << 8 | u64::from(*byte)))
 }
 
-/// Appends an integer of variable length, which must be below 2^62.
+/// Appends a variable-length integer. `value` must be less than 2^62.
 pub fn write_varint(out: &mut Vec<u8>, value: u64) {
     debug_assert!(value < 1 << 62, "{value} has no encoding");
     match value {
@@ -308,7 +306,7 @@ mod tests {
         ]
     }
 
-    /// Reads all, with the stream cut after every `step` bytes.
+    /// Decodes all capsules, feeding the reader `step` bytes at a time.
     fn read(bytes: &[u8], step: usize) -> Result<Vec<Capsule>, BadCapsule> {
         let (mut reader, mut capsules) = (CapsuleReader::default(), Vec::new());
         for part in bytes.chunks(step) {
@@ -323,14 +321,14 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig { cases: 200, failure_persistence: None, ..ProptestConfig::default() })]
 
-        /// Red when a field is written and read differently, or when what stands between capsules is not skipped whole.
+        /// Fails if a field does not round-trip, or if an unknown capsule is not skipped completely.
         #[test]
         fn capsules_pass_in_pieces_and_unknown_ones_are_skipped(
             capsules in proptest::collection::vec(capsule(), 0..5), greased in 0..300usize, step in 1..200usize
         ) {
             let mut bytes = Vec::new();
             for capsule in &capsules {
-                // 0x29 * N + 0x17 is kept free for this (RFC 9297 section 5.4).
+                // Types of the form 0x29 * N + 0x17 are reserved for greasing (RFC 9297 section 5.4).
                 write_varint(&mut bytes, 0x29 * greased as u64 + 0x17);
                 write_varint(&mut bytes, greased as u64);
                 bytes.resize(bytes.len() + greased, 0xff);
@@ -339,7 +337,7 @@ mod tests {
             prop_assert_eq!(read(&bytes, step), Ok(capsules));
         }
 
-        /// Red when any bytes make it panic, or when the result depends on where they were cut.
+        /// Fails if arbitrary input causes a panic, or if the result depends on how the input is split.
         #[test]
         fn any_bytes_are_read_or_refused(
             kind in 0..4u8, value in proptest::collection::vec(any::<u8>(), 0..60), step in 1..20usize
@@ -351,7 +349,7 @@ mod tests {
 
     #[test]
     fn what_breaks_the_format_is_refused() {
-        // Take a check out of `Capsule::read` and its line passes.
+        // Each case fails if the corresponding check is removed from the decoder.
         for (bytes, why) in [
             (&[1, 7, 0, 4, 10, 0, 0, 1, 33][..], "invalid prefix length"),
             (&[1, 7, 0, 5, 10, 0, 0, 1, 32], "missing or invalid IP address"),
@@ -365,7 +363,7 @@ mod tests {
 
     #[test]
     fn routes_are_in_order_and_come_back_as_prefixes() {
-        // Without the order a strict client ends the tunnel (RFC 9484 section 4.7.3).
+        // A strict client closes the tunnel if the routes are out of order (RFC 9484 section 4.7.3).
         let prefixes: Vec<IpNet> =
             ["::/0", "10.9.0.0/16", "10.1.0.0/16", "10.1.2.0/24"].map(|text| text.parse().unwrap()).into();
         let back: Vec<IpNet> = routes_to(&prefixes).iter().flat_map(Route::prefixes).collect();

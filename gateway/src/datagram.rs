@@ -1,4 +1,5 @@
-//! UDP datagrams with their IP headers: how the gateway's own packets look to the dataplane.
+//! Parsing and building of IP and UDP headers. The gateway exchanges its own traffic with the dataplane as
+//! complete IP packets.
 
 use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
@@ -8,24 +9,23 @@ use tidegate_dataplane::packet::checksum;
 const UDP: usize = 8;
 const IPV4: usize = 20;
 const IPV6: usize = 40;
-/// Longest header that [`DatagramHead::write`] writes.
+/// Maximum number of header bytes that [`DatagramHead::write`] writes.
 pub const HEADER_MAX: usize = IPV6 + UDP;
 const TTL: u8 = 64;
 
-/// All that matters of the headers.
+/// The IP and UDP header fields that the gateway uses.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct DatagramHead {
-    /// Who sends it.
     pub src: SocketAddr,
-    /// To whom.
     pub dst: SocketAddr,
-    /// Explicit congestion notification, two bits (RFC 3168).
+    /// The two ECN bits (RFC 3168).
     pub ecn: u8,
 }
 
 impl DatagramHead {
-    /// Reads an IP packet that the dataplane has checked already, and says where its payload is. `None`: it is no UDP datagram,
-    /// or has IPv6 extension headers.
+    /// Parses an IP packet that the dataplane has already validated, and returns the header fields and the
+    /// byte range of the UDP payload. Returns `None` if the packet is not UDP, is truncated or has IPv6
+    /// extension headers.
     pub fn read(packet: &[u8]) -> Option<(DatagramHead, Range<usize>)> {
         let (src, dst, ecn, udp) = if packet.first()? >> 4 == 4 {
             let header = packet.first_chunk::<IPV4>()?;
@@ -46,8 +46,8 @@ impl DatagramHead {
         Some((DatagramHead { src, dst, ecn }, payload))
     }
 
-    /// Writes the headers of a datagram with that payload, and says how long they are. `None`: it is too long, or source and
-    /// destination are of two families.
+    /// Writes the IP and UDP headers for `payload` to `out`, and returns their length. Returns `None` if the
+    /// payload is too long, or if the source and destination have different address families.
     pub fn write(&self, payload: &[u8], out: &mut [u8; HEADER_MAX]) -> Option<usize> {
         let length = u16::try_from(UDP + payload.len()).ok()?;
         let ip = match (self.src.ip(), self.dst.ip()) {
@@ -56,7 +56,7 @@ impl DatagramHead {
                 header.fill(0);
                 (header[0], header[1]) = (0x45, self.ecn & 3);
                 header[2..4].copy_from_slice(&length.checked_add(IPV4 as u16)?.to_be_bytes());
-                // Never to be fragmented: QUIC finds out what the path carries (RFC 9000 section 14).
+                // Set DF, because QUIC does its own path MTU discovery (RFC 9000 section 14).
                 (header[6], header[8], header[9]) = (0x40, TTL, proto::UDP);
                 header[12..16].copy_from_slice(&src.octets());
                 header[16..].copy_from_slice(&dst.octets());
@@ -84,13 +84,13 @@ impl DatagramHead {
         let (src, dst) = (Addr::from(self.src.ip()), Addr::from(self.dst.ip()));
         let pseudo = checksum::pseudo_header(src, dst, proto::UDP, length.into());
         let sum = checksum::finish(pseudo + checksum::sum(header) + checksum::sum(payload));
-        // 0 would say that there is none (RFC 768).
+        // Zero means "no checksum", so it is sent as all ones (RFC 768).
         header[6..].copy_from_slice(&if sum == 0 { u16::MAX } else { sum }.to_be_bytes());
         Some(ip + UDP)
     }
 }
 
-/// Source and destination of an IP packet.
+/// Returns the source and destination addresses of an IP packet.
 #[inline]
 pub fn addresses(packet: &[u8]) -> Option<(IpAddr, IpAddr)> {
     match packet.first()? >> 4 {
@@ -108,7 +108,8 @@ pub fn addresses(packet: &[u8]) -> Option<(IpAddr, IpAddr)> {
     }
 }
 
-/// An IP packet without the padding behind it; `None`: it is shorter than it says.
+/// Strips trailing padding from an IP packet. Returns `None` if the packet is shorter than its length field
+/// states.
 #[inline]
 pub fn without_padding(padded: &[u8]) -> Option<&[u8]> {
     let number =
@@ -124,7 +125,7 @@ mod tests {
 
     #[test]
     fn what_is_written_is_read_again_and_the_dataplane_takes_it() {
-        // Red when a field or a checksum is wrong: clients' kernels would drop every packet in silence.
+        // Fails if a field or checksum is wrong. A client's kernel would silently drop every packet.
         for (src, dst) in
             [("192.0.2.1:443", "198.51.100.7:5000"), ("[2001:db8::1]:443", "[2001:db8::2]:5000")]
         {

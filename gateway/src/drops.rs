@@ -1,34 +1,34 @@
-//! Why the gateway drops a packet.
+//! Drop reasons of the VPN gateways.
 
-/// Why a packet of a tunnel, or a message of WireGuard, was dropped.
+/// The reason why a tunnel packet or a WireGuard message was dropped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TunnelDrop {
-    /// A client sent it from an address that is not its own (B1).
+    /// The source address is not assigned to the client that sent the packet (B1).
     ForeignSource,
-    /// An app tunnel does not reach its destination (B1).
+    /// The destination is not among the targets of the app tunnel (B1).
     NoTarget,
-    /// It is no IP packet, or no message of WireGuard.
+    /// The data is not a valid IP packet or WireGuard message.
     Malformed,
-    /// The workers did not keep up.
+    /// The queue to the workers was full.
     WorkerFull,
-    /// No client with its destination is connected.
+    /// No connected client has the destination address.
     NoTunnel,
-    /// The path to the client carries only shorter ones.
+    /// The packet exceeds the MTU of the path to the client.
     TooBig,
-    /// It is damaged, or made with other keys.
+    /// Authentication failed: the message is corrupt or was encrypted with other keys.
     Unauthentic,
-    /// It has come before.
+    /// The message is a replay.
     Replayed,
-    /// It belongs to a handshake or to keys that this node does not have.
+    /// The message refers to a handshake or to session keys that this node does not have.
     NoKeys,
-    /// An initiation by a key that the policy does not name.
+    /// The handshake initiation came from a public key that is not in the policy.
     UnknownPeer,
-    /// A handshake among too many.
+    /// The handshake message was dropped because too many are arriving.
     UnderLoad,
 }
 
 impl TunnelDrop {
-    /// All, in the order of their numbers.
+    /// All variants, in discriminant order.
     pub const ALL: [TunnelDrop; 11] = [
         TunnelDrop::ForeignSource,
         TunnelDrop::NoTarget,
@@ -43,7 +43,7 @@ impl TunnelDrop {
         TunnelDrop::UnderLoad,
     ];
 
-    /// In reports and metrics.
+    /// Returns the name used in reports and metrics.
     pub fn name(self) -> &'static str {
         match self {
             TunnelDrop::ForeignSource => "foreign_source",

@@ -1,4 +1,5 @@
-//! One federation: all apps of one user's device that come and go together.
+//! State of one federation: a group of apps on one user's device that share a login and are logged out
+//! together.
 
 use crate::login::Login;
 use crate::record::{AppRecord, Authentication, FederationRecord, Identity};
@@ -8,39 +9,38 @@ use std::collections::BTreeMap;
 use tidegate_dataplane::time::Now;
 use tidegate_rules::{AuthGroup, GatewaySettings};
 
-/// Number of a tunnel, as who runs the gateway counts them.
+/// A tunnel ID, assigned by the caller that runs the gateway.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct TunnelId(pub u64);
 
 /// An app and its tunnel.
 #[derive(Clone, Debug, Default)]
 pub struct App {
-    /// What other nodes hear of it.
+    /// The state that is replicated to other nodes.
     pub record: AppRecord,
-    /// Its tunnel, if it has one here, and whether that is up.
+    /// The app's tunnel on this node, if any, and whether that tunnel is up.
     pub tunnel: Option<(TunnelId, bool)>,
 }
 
-/// A federation.
+/// A login shared by one or more apps on a device.
 #[derive(Clone, Debug)]
 pub struct Federation {
-    /// Whose it is.
     pub identity: Identity,
-    /// Where it is in its life.
+    /// Lifecycle state.
     pub stage: Stage,
-    /// Its apps, by name.
+    /// Apps, keyed by name.
     pub apps: BTreeMap<String, App>,
-    /// When something passed last, as far as it was told.
+    /// Time of the last reported tunnel traffic.
     pub last_packet: Now,
-    /// Since when it is dormant.
+    /// Time at which the federation became dormant, or `None` if it is not dormant.
     pub(crate) dormant_since: Option<Now>,
     pub(crate) last: Moment,
     pub(crate) before: Option<Moment>,
-    /// The change that others must hear of.
+    /// Sequence number of the latest change that must be replicated.
     pub(crate) change: u64,
 }
 
-/// A full authentication, by this node's clock.
+/// A full authentication, with its time on this node's clock.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Moment {
     pub(crate) number: u32,
@@ -67,25 +67,29 @@ impl Moment {
 }
 
 impl Federation {
-    /// Whether policy would still let in by what it has logged in by.
+    /// Returns true if the policy still accepts the credentials of the last login.
     pub(crate) fn may_stay(&self, settings: &GatewaySettings) -> bool {
         Login::still_holds(self.last.login, (&self.identity.user, &self.identity.group), settings)
     }
 
-    /// When its apps must authenticate again, whatever they do; `None`: never (B6).
+    /// Returns the time at which the login expires, regardless of activity, or `None` if it never expires
+    /// (B6).
     pub fn ends_at(&self, group: &AuthGroup) -> Option<Now> {
         let by_group_s = (group.max_duration_min > 0).then_some(group.max_duration_min * 60);
         let limit_s = by_group_s.into_iter().chain(self.last.timeout_s).min()?;
         Some(Now(self.last.at.0 + u64::from(limit_s) * 1_000))
     }
 
-    /// When it is over if nobody comes back; `None`: it is not dormant (B6).
+    /// Returns the time at which the dormant timeout destroys the federation, or `None` if the federation is
+    /// not dormant (B6).
     pub fn destroyed_at(&self, group: &AuthGroup) -> Option<Now> {
         self.dormant_since.map(|since| Now(since.0 + u64::from(group.dormant_timeout_s) * 1_000))
     }
 
-    /// The number of the authentication whose seed signed an app's token, if that seed holds for it: the last one's, or
-    /// the one before for an app that has not shown the last one yet (B7).
+    /// Verifies an app's token, and returns the number of the authentication whose seed signed it (B7).
+    ///
+    /// The latest seed is always accepted. The previous seed is accepted only if the app has not used the
+    /// latest one yet, and only within the dormant timeout after the latest authentication.
     pub(crate) fn signed_by(
         &self,
         app: &AppRecord,
@@ -100,7 +104,7 @@ impl Federation {
         seeds.into_iter().find(|moment| moment.signed(token, exporter)).map(|moment| moment.number)
     }
 
-    /// Its tunnels here.
+    /// Returns the federation's tunnels on this node.
     pub fn tunnels(&self) -> impl Iterator<Item = TunnelId> {
         self.apps.values().filter_map(|app| app.tunnel.map(|(tunnel, _)| tunnel))
     }

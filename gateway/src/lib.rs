@@ -1,20 +1,22 @@
-//! The tunnel gateway's logic: who may come in, who may come back without credentials, which address an app has, and
-//! what other nodes know when the gateway's node dies.
+//! Logic of the VPN gateways: admission of clients, reconnects without credentials, address assignment, and
+//! the state that is replicated for a failover.
 //!
-//! No socket, clock, file or randomness: time (`now`) and seeds are arguments.
+//! The crate uses no sockets, clocks, files or random number generators. The caller passes in the time
+//! (`now`) and random seeds. Start at [`federations::Federations`] for the HTTP/3 tunnel gateway, and at
+//! [`wireguard`] for WireGuard.
 //!
-//! | module | holds |
+//! | Module | Contents |
 //! |---|---|
-//! | [`federations`] | all federations: admission, deadlines, copies on other nodes |
-//! | [`federation`], [`stage`] | one of them, and its life as a table (B4 to B6) |
-//! | [`token`] | reconnect seeds, and the tokens that apps derive from them (B7) |
-//! | [`record`] | what nodes tell each other of a federation, and how copies merge (B8) |
-//! | [`capsule`], [`datagram`] | what the two ends of a tunnel tell each other beside its packets; UDP datagrams with their IP headers |
-//! | [`radius`] | questions to servers that know users |
-//! | [`login`] | what somebody logged in by, and whether policy still lets that in |
-//! | [`wireguard`] | peers with stock WireGuard |
-//! | [`too_big`], [`drops`] | packets that do not go into a tunnel; why one is dropped |
-//! | `pool`, [`tally`] | addresses for clients; numbers |
+//! | [`federations`] | The table of federations (shared logins): admission, expiry and replication |
+//! | [`federation`], [`stage`] | A single federation and its state machine (B4 to B6) |
+//! | [`token`] | Reconnect seeds and the tokens that apps derive from them (B7) |
+//! | [`record`] | Replication records of federations, and their merge rules (B8) |
+//! | [`capsule`], [`datagram`] | Tunnel control messages; IP and UDP headers |
+//! | [`radius`] | RADIUS requests and responses |
+//! | [`login`] | The credentials of a login, and their revalidation against the policy |
+//! | [`wireguard`] | The gateway for standard WireGuard peers |
+//! | [`too_big`], [`drops`] | Fragmentation and ICMP errors; drop reasons |
+//! | `pool`, [`tally`] | Client address allocation; counters |
 #![forbid(unsafe_code)]
 
 pub mod capsule;

@@ -1,54 +1,56 @@
-//! What a federation has logged in by, and whether policy still lets that in.
+//! The credentials with which a federation logged in, and their revalidation against the policy.
 //!
-//! It is remembered for as long as the federation lives, because a policy may take it back while nobody looks: at each
-//! policy, and at each token, it is compared with what is in force then.
+//! A federation remembers its credentials for its entire lifetime, because a later policy may revoke them.
+//! They are checked against the active policy on every policy change and whenever a token is presented.
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use std::net::Ipv4Addr;
 use tidegate_rules::{CertificateId, GatewaySettings};
 
-/// Tells one secret or CA from another without holding it.
+/// A truncated SHA-256 hash that identifies a secret or a CA without storing it.
 pub type Fingerprint = [u8; 16];
 
-/// CAs above a client's certificate whose revocation ends its tunnels at once. A higher one refuses its next login.
+/// Number of issuing CAs recorded for a client certificate. Revoking one of them closes the client's tunnels
+/// immediately. Revoking a CA higher in the chain takes effect at the next login.
 pub const CAS_ABOVE_MAX: usize = 4;
 
-/// What a client has shown.
+/// The credentials that a client logged in with.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub enum Login {
-    /// The password that has this hash in the policy.
+    /// A password, identified by the fingerprint of its hash in the policy.
     Password(Fingerprint),
-    /// A certificate.
+    /// A client certificate.
     Certificate {
-        /// Of the group's CA.
+        /// Fingerprint of the authentication group's CA.
         ca: Fingerprint,
-        /// The client's own.
+        /// ID of the client's own certificate.
         id: CertificateId,
-        /// The CAs above it, the nearest first. Nodes of earlier releases do not say.
+        /// The issuing CAs, nearest first. Absent in records from earlier releases.
         #[serde(default)]
         above: [Option<CertificateId>; CAS_ABOVE_MAX],
     },
-    /// What a RADIUS server has accepted: it says nothing when it changes its mind.
+    /// Credentials that a RADIUS server accepted. The server does not report a later revocation.
     Radius,
 }
 
-/// What a RADIUS server grants with a login.
+/// Attributes that a RADIUS server grants for a login.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Grant {
-    /// `Session-Timeout`: the login ends after so many seconds, unless `max_duration` ends it sooner.
+    /// `Session-Timeout`: the login expires after this many seconds, unless `max_duration` is shorter.
     pub timeout_s: Option<u32>,
-    /// `Framed-IP-Address`: the client gets it if it is a free one of its group's pool.
+    /// `Framed-IP-Address`: assigned to the client if the address is free and in its group's pool.
     pub address: Option<Ipv4Addr>,
 }
 
-/// The fingerprint of a text in the policy.
+/// Returns the fingerprint of a password hash or CA certificate, as written in the policy.
 pub fn fingerprint(text: &str) -> Fingerprint {
     Sha256::digest(text.as_bytes()).first_chunk().copied().unwrap_or_default()
 }
 
 impl Login {
-    /// Whether these settings would let the same in again. `None`: a node of an earlier release has not said what it was.
+    /// Returns true if `settings` would still accept this login. `login` is `None` if the record came from an
+    /// earlier release, which did not replicate it.
     pub(crate) fn still_holds(
         login: Option<Login>,
         (user, group): (&str, &str),
@@ -66,7 +68,7 @@ impl Login {
                 group.ca.as_deref().map(fingerprint) == Some(ca)
                     && !chain.any(|id| group.revoked.contains(&id))
             }
-            // A user of that name in the policy comes before the servers.
+            // A user of the same name in the policy takes precedence over RADIUS.
             Some(Login::Radius) => !settings.radius.is_empty() && settings.user(user).is_none(),
         }
     }

@@ -1,22 +1,22 @@
-//! Addresses for clients, out of the pools of their group (B1).
+//! Allocation of client addresses from the pools of an authentication group (B1).
 
 use ipnet::IpNet;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// Addresses that nobody has had yet are given away first, as long as not more than so many wait to be given again.
+/// Never-used addresses are preferred until more than this many freed addresses are waiting for reuse.
 const FREED_MAX: usize = 65_536;
 
-/// Which addresses are taken. One that is free again goes to somebody else as late as possible: connections of whoever had it
-/// may still be open.
+/// An address allocator. It reuses a freed address as late as possible, because connections of the previous
+/// owner may still be open.
 #[derive(Clone, Debug)]
 pub(crate) struct TakenAddresses<Owner> {
     taken: BTreeMap<IpAddr, Owner>,
-    /// By pool: the first one that nobody has had; `None`: somebody has had each.
+    /// The next never-used address of each pool, or `None` if the pool has none left.
     next: BTreeMap<IpNet, Option<u128>>,
-    /// Those that are free again, the one free longest first.
+    /// Freed addresses, keyed by a sequence number so that the oldest comes first.
     freed: BTreeMap<u64, IpAddr>,
-    /// Their places there.
+    /// Reverse index of `freed`.
     freed_at: BTreeMap<IpAddr, u64>,
     count: u64,
 }
@@ -34,7 +34,7 @@ impl<Owner> Default for TakenAddresses<Owner> {
 }
 
 impl<Owner: PartialEq + Clone> TakenAddresses<Owner> {
-    /// Takes a free address of these pools that the owner may have; `None`: there is none.
+    /// Allocates a free address from `pools` that satisfies `may_have`. Returns `None` if there is none.
     pub(crate) fn take(
         &mut self,
         pools: &[IpNet],
@@ -52,7 +52,7 @@ impl<Owner: PartialEq + Clone> TakenAddresses<Owner> {
         self.claim(found, owner).then_some(found)
     }
 
-    /// The next address that nobody has had.
+    /// Returns the pool's next never-used address that satisfies `may_have`, and advances the cursor past it.
     fn unused(&mut self, pool: IpNet, may_have: &impl Fn(&IpAddr) -> bool) -> Option<IpAddr> {
         let (first, last) = hosts(&pool);
         let mut candidate = self.next.get(&pool).copied().unwrap_or(Some(first));
@@ -65,12 +65,13 @@ impl<Owner: PartialEq + Clone> TakenAddresses<Owner> {
                 return Some(address);
             }
         }
-        // Those that are kept for somebody count as had: they may be given to nobody else before they are free again.
+        // Skipped reserved addresses count as used. No other client can get one until it has been claimed and
+        // freed.
         self.next.insert(pool, None);
         None
     }
 
-    /// Takes that very address; whether the owner has it now.
+    /// Allocates a specific address if it is free. Returns true if `owner` now has the address.
     pub(crate) fn claim(&mut self, address: IpAddr, owner: &Owner) -> bool {
         if let Some(place) = self.freed_at.remove(&address) {
             self.freed.remove(&place);
@@ -78,7 +79,7 @@ impl<Owner: PartialEq + Clone> TakenAddresses<Owner> {
         self.taken.entry(address).or_insert_with(|| owner.clone()) == owner
     }
 
-    /// Gives it back.
+    /// Releases the address if it belongs to `owner`.
     pub(crate) fn free(&mut self, address: IpAddr, owner: &Owner) {
         if self.taken.get(&address) == Some(owner) {
             self.taken.remove(&address);
@@ -88,7 +89,7 @@ impl<Owner: PartialEq + Clone> TakenAddresses<Owner> {
         }
     }
 
-    /// How many of a pool's addresses are taken, and how many it has.
+    /// Returns the number of allocated addresses in `pool`, and the pool's size.
     pub(crate) fn use_of(&self, pool: &IpNet) -> (u64, u128) {
         let (first, last) = hosts(pool);
         let taken = self.taken.range(address(pool, first)..=address(pool, last)).count();
@@ -96,8 +97,9 @@ impl<Owner: PartialEq + Clone> TakenAddresses<Owner> {
     }
 }
 
-/// The first and the last address that a host can have, as numbers. The ends of an IPv4 network are no hosts, nor is the
-/// first address of an IPv6 one (RFC 4291 section 2.6.1).
+/// Returns the first and last usable host addresses as integers. Excludes the IPv4 network and broadcast
+/// addresses, and the IPv6 Subnet-Router anycast address (RFC 4291 section 2.6.1), unless the pool has only
+/// one or two addresses.
 fn hosts(pool: &IpNet) -> (u128, u128) {
     match pool {
         IpNet::V4(net) => {
@@ -124,7 +126,8 @@ mod tests {
 
     #[test]
     fn hosts_get_every_address_once_and_the_oldest_free_one_first() {
-        // Red when an end of the network is given away, one address twice, or a free one at once to the next client.
+        // Fails if the network or broadcast address is allocated, an address is allocated twice, or the most
+        // recently freed address is reused first.
         let pool: IpNet = "10.99.0.0/29".parse().unwrap();
         let mut taken = TakenAddresses::default();
         let take = |owner: u8, taken: &mut TakenAddresses<u8>| {
@@ -143,7 +146,8 @@ mod tests {
 
     #[test]
     fn an_address_rests_as_long_as_possible_and_one_that_is_kept_for_good() {
-        // Red when the address that was given back last goes to the next client, whose packets then belong to old connections.
+        // Fails if a just-freed address goes to the next client, whose packets would then match the previous
+        // client's connections.
         let (pool, mut taken) = (["10.99.0.0/29".parse().unwrap()], TakenAddresses::default());
         let ip = |n: u8| IpAddr::from([10, 99, 0, n]);
         assert_eq!(taken.take(&pool, &1u8, |it| *it != ip(1)), Some(ip(2)), "kept for another user");

@@ -1,7 +1,7 @@
-//! Questions to a RADIUS server, and its answers (RFC 2865, RFC 2869 section 5.14).
+//! Encoding of RADIUS requests and verification of responses (RFC 2865, RFC 2869 section 5.14).
 //!
-//! Only what a login by password needs. Each answer must carry a Message-Authenticator: without one, who sits on the path can
-//! turn a refusal into a welcome (CVE-2024-3596).
+//! Only password authentication is supported. Every response must carry a Message-Authenticator. Without one,
+//! an on-path attacker can turn an Access-Reject into an Access-Accept (CVE-2024-3596).
 
 use crate::login::Grant;
 use hmac::{Hmac, Mac};
@@ -24,51 +24,52 @@ const CALLING_STATION_ID: u8 = 31;
 const NAS_IDENTIFIER: u8 = 32;
 const MESSAGE_AUTHENTICATOR: u8 = 80;
 
-/// Services that a tunnel is (RFC 2865 section 5.6): Login, Framed, Outbound, Authenticate Only. A right to administer
-/// something is none to come in here.
+/// Service-Type values that permit a tunnel (RFC 2865 section 5.6): Login, Framed, Outbound and Authenticate
+/// Only. Administrative access does not imply VPN access.
 const TUNNEL_SERVICES: [u32; 4] = [1, 2, 5, 8];
 
-/// From here on a `Framed-IP-Address` leaves the choice to gateway or client (section 5.8).
+/// A `Framed-IP-Address` at or above this value leaves the choice of address to the gateway or the client
+/// (section 5.8).
 const ANY_ADDRESS: u32 = 0xffff_fffe;
 
-/// Code, identifier, length, authenticator.
+/// Header length in bytes: code, identifier, length and authenticator.
 const HEADER: usize = 20;
-/// Longest packet (RFC 2865 section 3).
+/// Maximum packet length in bytes (RFC 2865 section 3).
 pub const PACKET_MAX: usize = 4_096;
-/// Longest password (section 5.2).
+/// Maximum password length in bytes (section 5.2).
 const PASSWORD_MAX: usize = 128;
-/// Longest value of an attribute.
+/// Maximum length of an attribute value in bytes.
 const VALUE_MAX: usize = 253;
-/// Where the value of the Message-Authenticator is: it comes first.
+/// Offset of the Message-Authenticator value in a request, where it is the first attribute.
 const SIGNATURE_AT: usize = HEADER + 2;
 
-/// Who wants to log in, from where.
+/// A login attempt to be checked by a RADIUS server.
 #[derive(Clone, Copy, Debug)]
 pub struct Candidate<'a> {
-    /// User.
     pub user: &'a str,
-    /// Password.
     pub password: &'a str,
-    /// The client's address.
+    /// The client's address, sent as Calling-Station-Id.
     pub source: &'a str,
-    /// What the server may call this gateway.
+    /// The gateway's name, sent as NAS-Identifier.
     pub gateway: &'a str,
 }
 
-/// What a server says.
+/// A verified response from a RADIUS server.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Answer {
-    /// It knows the user. Names that may be of a group, the most telling first; and what else it says.
+    /// Access-Accept, with the granted attributes and candidate group names in order of preference (Class,
+    /// then Filter-Id).
     Accepted(Vec<String>, Grant),
-    /// It does not, or the password is wrong.
+    /// Access-Reject: the user is unknown or the password is wrong.
     Rejected,
-    /// It wants to know more than a password.
+    /// Access-Challenge: the server requires more than a password.
     Challenge,
-    /// It knows the user, and permits another service than a tunnel: by this number.
+    /// Access-Accept with this Service-Type, which does not permit a tunnel.
     OtherService(u32),
 }
 
-/// A question; `None`: no server takes such a name or password.
+/// Builds an Access-Request. Returns `None` if the user name is empty, or if the name or the password is too
+/// long for RADIUS.
 pub fn request(who: Candidate<'_>, secret: &[u8], id: u8, authenticator: [u8; 16]) -> Option<Vec<u8>> {
     if who.password.len() > PASSWORD_MAX || who.user.len() > VALUE_MAX || who.user.is_empty() {
         return None;
@@ -91,7 +92,7 @@ pub fn request(who: Candidate<'_>, secret: &[u8], id: u8, authenticator: [u8; 16
     Some(packet)
 }
 
-/// RFC 2865 section 5.2.
+/// Obfuscates a password for the User-Password attribute (RFC 2865 section 5.2).
 fn hidden(password: &[u8], secret: &[u8], authenticator: [u8; 16]) -> Vec<u8> {
     let mut padded = password.to_vec();
     padded.resize(password.len().max(1).next_multiple_of(16), 0);
@@ -105,21 +106,22 @@ fn hidden(password: &[u8], secret: &[u8], authenticator: [u8; 16]) -> Vec<u8> {
 }
 
 fn signature(packet: &[u8], secret: &[u8]) -> [u8; 16] {
-    // A key of any length is one.
+    // HMAC accepts keys of any length.
     let mac = <Hmac<Md5> as Mac>::new_from_slice(secret).unwrap_or_else(|_| unreachable!());
     mac.chain_update(packet).finalize().into_bytes().into()
 }
 
-/// Why a packet is no answer to rely on.
+/// The reason why a response cannot be trusted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Doubtful {
-    /// It is none, answers something else, or comes from somebody with another secret.
+    /// The packet is malformed, answers a different request, or was signed with a different secret.
     #[error(
         "the RADIUS server sent an invalid reply; check that `radius_secret` matches the server's \
          shared secret"
     )]
     Foreign,
-    /// Whoever is on the way could have changed it (RFC 2869 section 5.14).
+    /// The response has no Message-Authenticator, so an on-path attacker could have modified it (RFC 2869
+    /// section 5.14).
     #[error(
         "the RADIUS reply has no Message-Authenticator; configure the server to include this attribute in \
          its replies"
@@ -127,10 +129,7 @@ pub enum Doubtful {
     Unsigned,
 }
 
-/// Reads an answer to that question.
-///
-/// # Errors
-/// It is not to be relied on.
+/// Verifies and parses the response to `request`.
 pub fn answer(packet: &[u8], request: &[u8], secret: &[u8]) -> Result<Answer, Doubtful> {
     read_answer(packet, request, secret).unwrap_or(Err(Doubtful::Foreign))
 }
@@ -159,7 +158,7 @@ fn read_answer(packet: &[u8], request: &[u8], secret: &[u8]) -> Option<Result<An
             CLASS => names[0].extend(name_of(value)),
             FILTER_ID => names[1].extend(name_of(value)),
             SERVICE_TYPE => other_service = Some(number()?).filter(|it| !TUNNEL_SERVICES.contains(it)),
-            // Servers write 0 for no limit.
+            // Servers send 0 to mean "no limit".
             SESSION_TIMEOUT => grant.timeout_s = Some(number()?).filter(|s| *s > 0),
             FRAMED_IP_ADDRESS => {
                 grant.address = Some(number()?).filter(|it| *it < ANY_ADDRESS).map(Ipv4Addr::from);
@@ -180,7 +179,8 @@ fn read_answer(packet: &[u8], request: &[u8], secret: &[u8]) -> Option<Result<An
     }
 }
 
-/// As servers are set up for firewalls of other makes: `OU=staff;` is `staff`.
+/// Extracts a group name from an attribute value. Accepts the form `OU=staff;` for `staff`, which servers use
+/// when they are configured for other vendors' firewalls.
 fn name_of(value: &[u8]) -> Option<String> {
     let text = std::str::from_utf8(value).ok()?.trim();
     let text = text.strip_prefix("OU=").or_else(|| text.strip_prefix("ou=")).unwrap_or(text);
@@ -195,7 +195,7 @@ mod tests {
     const WHO: Candidate<'_> =
         Candidate { user: "nemo", password: "arctangent", source: "10.0.0.1", gateway: "edge" };
 
-    /// What a server would say.
+    /// Builds a server's response to `request`.
     fn reply(code: u8, request: &[u8], attributes: &[u8], is_signed: bool) -> Vec<u8> {
         let signature_of = |packet: &[u8]| signature(packet, SECRET);
         let mut body = if is_signed { [&[80, 18][..], &[0; 16]].concat() } else { Vec::new() };
@@ -212,7 +212,7 @@ mod tests {
 
     #[test]
     fn a_password_is_hidden_as_the_rfc_shows() {
-        // RFC 2865 section 7.1.
+        // Test vector from RFC 2865 section 7.1.
         let authenticator =
             [0x0f, 0x40, 0x3f, 0x94, 0x73, 0x97, 0x80, 0x57, 0xbd, 0x83, 0xd5, 0xcb, 0x98, 0xf4, 0x22, 0x7a];
         let wanted =
@@ -224,7 +224,7 @@ mod tests {
 
     #[test]
     fn only_signed_answers_to_this_very_question_count() {
-        // Each line is red without its check.
+        // Each assertion fails if the corresponding check is removed.
         let asked = request(WHO, SECRET, 7, [3; 16]).unwrap();
         let class = [&[25, 11][..], b"OU=staff;", &[11, 8], b"guests"].concat();
         let accepted = reply(2, &asked, &class, true);

@@ -1,8 +1,9 @@
-//! What nodes tell each other of a federation, and how two copies of it become one (B8).
+//! Replication records of federations, and the rules for merging them (B8).
 //!
-//! Only the node that holds the gateway's group changes federations, but two may take themselves for it for a moment, and
-//! one that comes back brings what it knew. So copies merge, in any order and any number of times, to the same result:
-//! the end of a federation is for good, counters only grow, and of two authentications the later one counts.
+//! Normally only the active node of the gateway's redundancy group modifies federations. However, two nodes
+//! may briefly both be active, and a returning node brings its old state. The merge is therefore commutative,
+//! associative and idempotent: a tombstone always wins, counters only increase, and the later of two
+//! authentications wins.
 
 use crate::login::Login;
 use crate::token::{FederationId, Seed};
@@ -10,68 +11,69 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-/// Whose a federation is. Never changes.
+/// The owner of a federation. It never changes.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct Identity {
-    /// The user, or the subject of the client's certificate.
+    /// The user name, or the subject of the client's certificate.
     pub user: String,
-    /// Its `[[auth_group]]`.
+    /// Name of the user's `[[auth_group]]`.
     pub group: String,
-    /// `Tidegate-Device`.
+    /// Value of the `Tidegate-Device` header.
     pub device: Option<String>,
-    /// `Tidegate-Federation`.
+    /// Value of the `Tidegate-Federation` header.
     pub federation: Option<String>,
 }
 
-/// A full authentication, and the seed that it brought.
+/// A full authentication and the seed that was issued for it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Authentication {
-    /// The first is 1.
+    /// Sequence number within the federation, starting at 1.
     pub number: u32,
-    /// What apps come back by; `None`: they may not.
+    /// The reconnect seed, or `None` if apps cannot reconnect with a token.
     pub seed: Option<Seed>,
-    /// When, in ms before the record was made.
+    /// Age of the authentication when the record was created.
     pub age_ms: u64,
-    /// By what; nodes of earlier releases do not say.
+    /// The credentials that were used. Absent in records from earlier releases.
     #[serde(default)]
     pub login: Option<Login>,
-    /// For how many seconds a RADIUS server has granted it; nodes of earlier releases do not say.
+    /// The RADIUS `Session-Timeout`, if any. Absent in records from earlier releases.
     #[serde(default)]
     pub timeout_s: Option<u32>,
 }
 
-/// An app of a federation.
+/// The replicated state of one app in a federation.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct AppRecord {
-    /// IPv4 and IPv6 address.
+    /// The assigned IPv4 and IPv6 addresses, in that order.
     pub addresses: [Option<IpAddr>; 2],
-    /// Whether it is a full tunnel.
+    /// True if the app has a full tunnel.
     pub full: bool,
-    /// Highest counter of a token that it has used, of those by the newest seed.
+    /// The highest token counter that the app has used with the seed identified by `seed_of`.
     pub counter: u64,
-    /// The authentication that this seed is of.
+    /// Number of the authentication that issued the newest seed that the app has used.
     pub seed_of: u32,
 }
 
-/// All that other nodes need to go on with a federation.
+/// All state that another node needs to take over a federation.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FederationRecord {
-    /// Its number.
     pub id: FederationId,
-    /// Whose it is; `None`: it is over.
+    /// The owner, or `None` if the record is a tombstone.
     pub identity: Option<Identity>,
-    /// The last full authentication.
+    /// The latest full authentication.
     pub last: Authentication,
-    /// The one before: apps that have not got the later seed yet still come back by its one.
+    /// The previous authentication. Apps that have not received the latest seed can still reconnect with this
+    /// one's seed.
     pub before: Option<Authentication>,
-    /// For how long it has been dormant, if it is.
+    /// Time for which the federation has been dormant, or `None` if it is not dormant.
     pub dormant_ms: Option<u64>,
-    /// Its apps, by name.
+    /// Apps, keyed by name.
     pub apps: BTreeMap<String, AppRecord>,
 }
 
 impl Authentication {
-    /// Which of two counts. Ages of one and the same differ by the time that it was on its way.
+    /// Returns the later of two authentications. Two records of the same authentication can differ in age
+    /// because of transit delay, and the greater age is kept.
     fn later(self, other: Authentication) -> Authentication {
         let rank = |it: &Authentication| (it.number, it.seed.map(|seed| seed.0));
         match rank(&self).cmp(&rank(&other)) {
@@ -89,9 +91,10 @@ impl Authentication {
 
 impl AppRecord {
     fn merged(self, other: AppRecord) -> AppRecord {
-        // Each seed has counters of its own, from 1 on. Whoever has let the app in last knows what it has now.
+        // Each seed has its own counter, starting at 1. The node that admitted the app last has its current
+        // state.
         let entered = |it: &AppRecord| (it.seed_of, it.counter);
-        // One of the two has to change its address; which one does not matter, but all nodes must say the same.
+        // If the addresses conflict, either one may win, but all nodes must choose the same one.
         let of_family = |mine: Option<IpAddr>, theirs: Option<IpAddr>| mine.into_iter().chain(theirs).min();
         match entered(&self).cmp(&entered(&other)) {
             std::cmp::Ordering::Less => other,
@@ -106,7 +109,7 @@ impl AppRecord {
 }
 
 impl FederationRecord {
-    /// Both copies in one.
+    /// Merges two records of the same federation.
     pub fn merged(self, other: FederationRecord) -> FederationRecord {
         let identity = match (self.identity, other.identity) {
             (Some(mine), Some(theirs)) => Some(mine.min(theirs)),
@@ -128,13 +131,13 @@ impl FederationRecord {
             identity,
             last,
             before: before.reduce(Authentication::later),
-            // Somebody has seen it awake.
+            // The federation is dormant only if both records say so.
             dormant_ms: self.dormant_ms.zip(other.dormant_ms).map(|(mine, theirs)| mine.min(theirs)),
             apps,
         }
     }
 
-    /// What is left of a federation that is over.
+    /// Returns a tombstone for an ended federation.
     pub fn over(id: FederationId, number: u32) -> FederationRecord {
         let last = Authentication { number, seed: None, age_ms: 0, login: None, timeout_s: None };
         FederationRecord { id, identity: None, last, before: None, dormant_ms: None, apps: BTreeMap::new() }
@@ -191,7 +194,7 @@ mod tests {
 
         #[test]
         fn copies_merge_in_any_order_and_number_to_the_same(a in record(), b in record(), c in record()) {
-            // Red when any part of a record prefers its own side.
+            // Fails if the merge of any field depends on the order of its operands.
             let both = |a: &FederationRecord, b: &FederationRecord| a.clone().merged(b.clone());
             let (ab, abc) = (both(&a, &b), both(&both(&a, &b), &c));
             prop_assert_eq!(&ab, &both(&b, &a));
@@ -202,7 +205,8 @@ mod tests {
 
     #[test]
     fn what_has_ended_does_not_come_back() {
-        // Keep an identity that one side has given up, and whoever was logged out is let in again by the other node.
+        // Fails if a live record overrides a tombstone. The other node would then readmit a user who was
+        // logged out.
         let id = FederationId([1; 16]);
         let identity = Identity { user: "a".into(), group: "g".into(), device: None, federation: None };
         let last =

@@ -1,4 +1,4 @@
-//! The text of a reconnect token, which clients keep across upgrades of the gateway.
+//! Snapshot test of the reconnect token encoding, which clients continue to use across gateway upgrades.
 
 use crate::token::{FederationId, Seed, Token};
 use tidegate_snapshots::Snapshot;

@@ -1,48 +1,47 @@
-//! The life of a federation, as a table (B4 to B6, B9).
+//! The lifecycle state machine of a federation (B4 to B6, B9).
 
-/// Where a federation is in its life.
+/// The lifecycle state of a federation.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Stage {
-    /// Its first tunnel is not up yet.
+    /// The first tunnel is not up yet.
     ShortLived,
-    /// Packets pass, or did a moment ago.
+    /// The federation is active: its tunnels carry traffic, or did so recently.
     Cached,
-    /// It has no tunnel, or nothing passes through them.
+    /// The federation has no tunnels, or all of them are idle.
     Dormant,
-    /// It is over: its apps must authenticate again.
+    /// The federation has ended, and its apps must authenticate again.
     Destroyed,
 }
 
-/// What happens to it.
+/// An event in the lifecycle of a federation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Turn {
-    /// A tunnel of it is up.
+    /// A tunnel came up.
     TunnelUp,
-    /// Its last tunnel is gone.
+    /// The last tunnel closed.
     LastTunnelGone,
-    /// A packet passed.
+    /// A tunnel carried a packet.
     Packet,
-    /// Nothing passed for `inactivity`.
+    /// No tunnel carried traffic for the `inactivity` timeout.
     Quiet,
-    /// It was dormant for `dormant_timeout`.
+    /// The federation has been dormant for `dormant_timeout`.
     DormantTooLong,
-    /// Its last full authentication is `max_duration` ago.
+    /// The last full authentication is older than `max_duration`.
     TooOld,
-    /// An operator or its user ended it.
+    /// The federation was ended explicitly, for example by an operator or its user.
     Cleared,
 }
 
 impl Stage {
-    /// All of them.
     pub const ALL: [Stage; 4] = [Stage::ShortLived, Stage::Cached, Stage::Dormant, Stage::Destroyed];
 
-    /// What it is after that.
+    /// Returns the state that follows the event `turn`.
     pub fn after(self, turn: Turn) -> Stage {
         use Stage::{Cached, Destroyed, Dormant, ShortLived};
         match (self, turn) {
             (Destroyed, _) | (_, Turn::Cleared | Turn::TooOld) => Destroyed,
             (_, Turn::TunnelUp) => Cached,
-            // Nobody has got anything of it by which to come back.
+            // No client has received a seed yet, so none could reconnect.
             (ShortLived, Turn::LastTunnelGone) => Destroyed,
             (ShortLived, _) => ShortLived,
             (Cached | Dormant, Turn::Packet) => Cached,
@@ -52,7 +51,7 @@ impl Stage {
         }
     }
 
-    /// As it is printed.
+    /// Returns the name shown to operators.
     pub fn name(self) -> &'static str {
         match self {
             Stage::ShortLived => "short-lived",
@@ -69,10 +68,10 @@ mod tests {
 
     #[test]
     fn every_turn_of_every_stage_is_as_the_rows_say() {
-        // Each cell is red when its transition is another one.
+        // Checks every transition of the state machine.
         use Stage::{Cached as C, Destroyed as X, Dormant as D, ShortLived as S};
         let table = [
-            // turn, and what becomes of a short-lived, cached, dormant and destroyed federation
+            // The event, and the next state from short-lived, cached, dormant and destroyed.
             (Turn::TunnelUp, [C, C, C, X]),
             (Turn::LastTunnelGone, [X, D, D, X]),
             (Turn::Packet, [S, C, C, X]),

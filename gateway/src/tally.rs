@@ -1,43 +1,39 @@
-//! How many there are, were at most, and ever have been (B4).
+//! Current, peak and cumulative counts of federations (B4).
 
 use crate::stage::Stage;
 
-/// Current number, highest so far, and all that there ever were.
+/// A gauge that also tracks its peak value and the total number of increments.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Tally {
-    /// Now.
     pub current: u64,
-    /// At most at one time.
     pub peak: u64,
-    /// So far.
     pub total: u64,
 }
 
 impl Tally {
-    /// One more.
+    /// Increments the current count and the total, and updates the peak.
     pub fn add(&mut self) {
         self.current += 1;
         self.total += 1;
         self.peak = self.peak.max(self.current);
     }
 
-    /// One less.
+    /// Decrements the current count.
     pub fn take(&mut self) {
         self.current = self.current.saturating_sub(1);
     }
 }
 
-/// Federations in numbers.
+/// Federation counts per lifecycle state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct StageTallies {
-    /// Cached ones.
     pub cached: Tally,
-    /// Dormant ones.
     pub dormant: Tally,
 }
 
 impl StageTallies {
-    /// One of them is in another stage from now on.
+    /// Records a state transition of one federation. `None` means that the federation does not exist before
+    /// or after the transition.
     pub(crate) fn step(&mut self, from: Option<Stage>, to: Option<Stage>) {
         if from == to {
             return;

@@ -1,6 +1,7 @@
 //! Reconnect seeds, and the tokens that apps derive from them (B7).
 //!
-//! A token is good for one connection: what signs it covers a value that only the two ends of that connection know.
+//! A token is valid for only one connection, because its signature covers a TLS exporter value that only the
+//! two endpoints know.
 
 use data_encoding::BASE64URL_NOPAD;
 use hmac::{Hmac, Mac};
@@ -8,17 +9,17 @@ use serde::{Deserialize, Serialize};
 use sha2::Sha256;
 use std::fmt;
 
-/// Label of the TLS exporter (RFC 8446 section 7.5) whose value a token is bound to; its context is empty.
+/// Label of the TLS exporter (RFC 8446 section 7.5) to which tokens are bound. The exporter context is empty.
 pub const EXPORTER_LABEL: &[u8] = b"EXPORTER-tidegate-reconnect";
-/// Longest name of an app, a federation or a device, in bytes.
+/// Maximum length of an app, federation or device name.
 pub const NAME_BYTES_MAX: usize = 63;
 
 type HmacSha256 = Hmac<Sha256>;
 
-/// What ties a token to its connection.
+/// The TLS exporter value that binds a token to its connection.
 pub type Exporter = [u8; 32];
 
-/// Number of a federation, random.
+/// A randomly generated federation ID.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct FederationId(pub [u8; 16]);
 
@@ -34,7 +35,7 @@ impl fmt::Debug for FederationId {
     }
 }
 
-/// A secret that all apps of a federation share with the gateway. Never shown.
+/// A secret that all apps of a federation share with the gateway. The `Debug` output omits it.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Seed(pub [u8; 32]);
 
@@ -44,38 +45,38 @@ impl fmt::Debug for Seed {
     }
 }
 
-/// What an app shows in place of credentials.
+/// A reconnect token, which an app presents instead of credentials.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Token {
-    /// Its federation.
     pub federation: FederationId,
-    /// The app; empty for a client that names none.
+    /// The app name, or an empty string if the client has none.
     pub app: String,
-    /// Higher than in every token that the app has used before.
+    /// Replay counter. It must be higher than in any token that the app has used with the same seed.
     pub counter: u64,
     signature: [u8; 32],
 }
 
-/// Text that is no token.
+/// The error returned for a malformed token.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("malformed reconnect token")]
 pub struct NoToken;
 
 impl Token {
-    /// A token for the connection with this exporter value.
+    /// Creates and signs a token for the connection that has this exporter value.
     pub fn new(seed: &Seed, federation: FederationId, app: &str, counter: u64, exporter: &Exporter) -> Token {
         let mut token = Token { federation, app: app.to_owned(), counter, signature: [0; 32] };
         token.signature = token.mac(seed, exporter).finalize().into_bytes().into();
         token
     }
 
-    /// Whether the seed's holder made it for this very connection. Takes the same time for every wrong one.
+    /// Returns true if the token was signed with `seed` for the connection that has this exporter value. The
+    /// comparison runs in constant time.
     pub fn is_signed(&self, seed: &Seed, exporter: &Exporter) -> bool {
         self.mac(seed, exporter).verify_slice(&self.signature).is_ok()
     }
 
     fn mac(&self, seed: &Seed, exporter: &Exporter) -> HmacSha256 {
-        // A key of any length is one.
+        // HMAC accepts keys of any length.
         let mut mac = <HmacSha256 as Mac>::new_from_slice(&seed.0).unwrap_or_else(|_| unreachable!());
         mac.update(&self.federation.0);
         mac.update(&self.counter.to_be_bytes());
@@ -84,10 +85,7 @@ impl Token {
         mac
     }
 
-    /// Reads what [`fmt::Display`] writes.
-    ///
-    /// # Errors
-    /// It is something else.
+    /// Parses the text form that [`fmt::Display`] produces. Does not verify the signature.
     pub fn parse(text: &str) -> Result<Token, NoToken> {
         let bytes = BASE64URL_NOPAD.decode(text.as_bytes()).map_err(|_| NoToken)?;
         let (federation, rest) = bytes.split_first_chunk::<16>().ok_or(NoToken)?;
@@ -121,7 +119,7 @@ mod tests {
 
     #[test]
     fn a_token_is_good_for_its_app_counter_and_connection() {
-        // Leave any of them out of the signature, and a token that was seen once serves somebody else.
+        // Fails if the signature omits a field, which would let an observed token be reused.
         let (seed, exporter) = (Seed([1; 32]), [2; 32]);
         let token = Token::new(&seed, FEDERATION, "mail", 5, &exporter);
         assert!(token.is_signed(&seed, &exporter));

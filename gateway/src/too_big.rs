@@ -1,17 +1,18 @@
-//! Packets that do not go into a tunnel, and what their sender is told or gets done instead (RFC 9484 section 10.1).
+//! Fragmentation and ICMP errors for packets that cannot be sent into a tunnel (RFC 9484 section 10.1).
 //!
-//! The packet path knows frames. Packets of tunnels have no link header, so they get one here, and what comes out loses it.
+//! The dataplane's packet functions work on Ethernet frames. Tunnel packets have no link header, so this
+//! module adds a dummy header and strips it from the result.
 
 use tidegate_dataplane::addr::{Addr, Mac};
 use tidegate_dataplane::packet::build::{ErrorKind, icmp_error, ipv4_fragments};
 use tidegate_dataplane::packet::{self, Packet, ParseOptions};
 
-/// Length of the link header, without VLAN.
+/// Length of an Ethernet header without a VLAN tag.
 const LINK: usize = 14;
 const ETHERTYPES: [[u8; 2]; 2] = [[0x08, 0x00], [0x86, 0xdd]];
-/// Longest frame that is made here: an ICMP error has at most 1,280 bytes.
+/// Maximum length of a generated ICMP error frame. The IP packet is at most 1,280 bytes.
 const ERROR_MAX: usize = LINK + 1_280;
-/// Nobody's; neither is looked at.
+/// Placeholder for both MAC addresses of the dummy header. Its value is irrelevant.
 const HOST: Mac = Mac([2, 0, 0, 0, 0, 1]);
 
 fn framed(packet: &[u8]) -> Option<(Vec<u8>, Packet)> {
@@ -21,17 +22,19 @@ fn framed(packet: &[u8]) -> Option<(Vec<u8>, Packet)> {
     Some((frame, parsed))
 }
 
-/// Says that nothing leads to a packet's destination; `None`: no error may be sent about it.
+/// Builds an ICMP "network unreachable" error for `packet`. Returns `None` if no ICMP error may be sent for
+/// it.
 pub fn no_route(packet: &[u8]) -> Option<Vec<u8>> {
     error_about(packet, ErrorKind::NetUnreachable)
 }
 
-/// Says that the peer which has a packet's destination is gone; `None`: no error may be sent about it.
+/// Builds an ICMP "host unreachable" error for a packet whose destination peer is down. Returns `None` if no
+/// ICMP error may be sent for it.
 pub fn host_unreachable(packet: &[u8]) -> Option<Vec<u8>> {
     error_about(packet, ErrorKind::HostUnreachable)
 }
 
-/// As from the packet's destination.
+/// Builds an ICMP error whose source address is the destination of `packet`.
 fn error_about(packet: &[u8], kind: ErrorKind) -> Option<Vec<u8>> {
     let (frame, parsed) = framed(packet)?;
     let mut out = vec![0; ERROR_MAX];
@@ -40,18 +43,19 @@ fn error_about(packet: &[u8], kind: ErrorKind) -> Option<Vec<u8>> {
     Some(out.get(LINK..length)?.to_vec())
 }
 
-/// What becomes of a packet that is longer than the tunnel carries.
+/// The result of handling a packet that exceeds the tunnel's MTU.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum TooLong {
-    /// It goes in pieces.
+    /// IPv4 fragments to send instead of the packet.
     Pieces(Vec<Vec<u8>>),
-    /// Its sender is told how long it may be.
+    /// An ICMP error that reports the MTU to the packet's sender.
     Told(Vec<u8>),
-    /// It is lost, and nobody may be told.
+    /// The packet is dropped, and no ICMP error may be sent.
     Lost,
 }
 
-/// IPv4 packets are cut where that is allowed, like on any link.
+/// Handles a packet that exceeds the MTU `longest`. Fragments an IPv4 packet if that is allowed, as on any
+/// link, and otherwise builds an ICMP error.
 pub fn too_long(packet: &[u8], longest: usize) -> TooLong {
     let mtu = u16::try_from(longest).unwrap_or(u16::MAX);
     let pieces = || {
@@ -74,14 +78,14 @@ pub fn too_long(packet: &[u8], longest: usize) -> TooLong {
 mod tests {
     use super::*;
 
-    /// A UDP packet over IPv4, its checksum right.
+    /// Builds an IPv4 UDP packet with a valid header checksum.
     fn udp(payload: usize, dont_fragment: bool) -> Vec<u8> {
         let length = (28 + payload) as u16;
         let mut packet = vec![0x45, 0, 0, 0, 0, 7, if dont_fragment { 0x40 } else { 0 }, 0, 64, 17, 0, 0];
         packet[2..4].copy_from_slice(&length.to_be_bytes());
         packet.extend([10, 0, 0, 1, 10, 0, 0, 2, 0, 9, 0, 9]);
         packet.extend((8 + payload as u16).to_be_bytes());
-        // UDP without a checksum.
+        // Zero disables the UDP checksum.
         packet.extend([0, 0]);
         packet.extend(vec![7; payload]);
         let sum: u32 = packet[..20].chunks(2).map(|it| u32::from(u16::from_be_bytes([it[0], it[1]]))).sum();
@@ -92,7 +96,8 @@ mod tests {
 
     #[test]
     fn packets_are_cut_or_their_sender_is_told() {
-        // Drop them in silence, and a download stands still on a path of 1300 bytes.
+        // Fails if oversized packets are dropped silently, which would stall a download on a path with a
+        // 1300-byte MTU.
         let TooLong::Pieces(pieces) = too_long(&udp(1_200, false), 1_000) else { panic!("not cut") };
         assert!(pieces.len() == 2 && pieces.iter().all(|piece| piece.len() <= 1_000));
         let TooLong::Told(error) = too_long(&udp(1_200, true), 1_000) else { panic!("nobody is told") };

@@ -1,4 +1,5 @@
-//! What the server asks of who runs it: may this client have a tunnel, and where do its packets go.
+//! The interface through which the server asks the application whether to admit a client and where to deliver
+//! its packets.
 
 use crate::packets::InnerPackets;
 use crate::tunnel::{GivenSeed, TunnelHandle};
@@ -10,7 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidegate_gateway::token::Exporter;
 
-/// The address, or the first half of an IPv6 one: a host has all of it.
+/// Returns the address that identifies the host: an IPv4 address, or the /64 prefix of an IPv6 address,
+/// because one host can use an entire /64.
 pub fn host_of(source: IpAddr) -> IpAddr {
     match source.to_canonical() {
         IpAddr::V6(v6) => Ipv6Addr::from(u128::from(v6) >> 64 << 64).into(),
@@ -18,97 +20,96 @@ pub fn host_of(source: IpAddr) -> IpAddr {
     }
 }
 
-/// By what a client wants to be let in.
+/// The credentials that a client presents.
 #[derive(Clone, Debug)]
 pub enum Proof {
-    /// It has shown nothing.
+    /// The client presented no credentials.
     Nothing,
-    /// HTTP Basic.
+    /// HTTP Basic authentication.
     Password {
-        /// User.
         user: String,
-        /// Password.
         password: String,
     },
-    /// A reconnect token (B7), not looked at yet.
+    /// A reconnect token (B7), not yet parsed or verified.
     Token(String),
-    /// The certificates that it has shown in the handshake, its own first; it has the key. Who signed them was not looked
-    /// at.
+    /// The certificate chain from the TLS handshake, leaf first. The client has proved possession of the
+    /// private key, but the chain has not been verified.
     Certificate(Vec<CertificateDer<'static>>),
 }
 
-/// What a tunnel is for.
+/// The scope of a tunnel.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TunnelKind {
-    /// One app: it reaches the targets of its group.
+    /// A tunnel for one app, which can reach only the targets of its authentication group.
     App,
-    /// A whole device: it reaches whatever policy permits.
+    /// A tunnel for an entire device, which can reach everything that the policy permits.
     Full,
 }
 
 /// A request for a tunnel. Names are at most [`tidegate_gateway::token::NAME_BYTES_MAX`] printable bytes.
 #[derive(Debug)]
 pub struct TunnelRequest {
-    /// Where the client is.
+    /// The client's address and port.
     pub source: SocketAddr,
-    /// By what it wants to be let in.
+    /// The client's credentials.
     pub proof: Proof,
-    /// `Tidegate-App`.
+    /// Value of the `Tidegate-App` header.
     pub app: Option<String>,
-    /// `Tidegate-Federation`.
+    /// Value of the `Tidegate-Federation` header.
     pub federation: Option<String>,
-    /// `Tidegate-Device`.
+    /// Value of the `Tidegate-Device` header.
     pub device: Option<String>,
-    /// `Tidegate-Tunnel`: `app` or `full`.
+    /// Value of the `Tidegate-Tunnel` header.
     pub kind: Option<TunnelKind>,
-    /// Whether it can come back by a seed.
+    /// True if the client supports reconnect seeds.
     pub takes_seed: bool,
-    /// Whether it wants to know DNS servers.
+    /// True if the client requests DNS settings.
     pub asks_dns: bool,
-    /// What a token must be bound to.
+    /// The connection's TLS exporter value, to which a reconnect token must be bound.
     pub exporter: Exporter,
-    /// The tunnel, should it come to be.
+    /// Handle of the tunnel, for use if the request is accepted.
     pub tunnel: TunnelHandle,
 }
 
-/// What a client gets that is let in.
+/// The tunnel parameters for an admitted client.
 pub struct Opening {
-    /// Its own addresses, a host prefix for each family.
+    /// Addresses assigned to the client, as one host prefix per address family.
     pub addresses: Vec<IpNet>,
-    /// What it reaches by the tunnel.
+    /// Prefixes that are reachable through the tunnel.
     pub routes: Vec<IpNet>,
-    /// It is to be heard of at least so often (B5).
+    /// Dead peer detection timeout: the tunnel is closed if the client is silent for this long (B5).
     pub dpd: Duration,
-    /// DNS servers behind the tunnel, for a client that asks.
+    /// DNS servers behind the tunnel, if the client requested them.
     pub dns: Vec<IpAddr>,
-    /// Domains in which it may look for short names.
+    /// DNS search domains.
     pub search: Vec<Arc<str>>,
-    /// To come back by.
+    /// The seed from which the client derives reconnect tokens.
     pub seed: Option<GivenSeed>,
-    /// Takes its packets.
+    /// Sink for the packets that the client sends.
     pub inner: Box<dyn InnerPackets>,
 }
 
-/// Why a client is not let in.
+/// The reason for rejecting a tunnel request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Refusal {
-    /// 401, always the same answer.
+    /// HTTP 401. The response is the same whatever the cause.
     Unauthorized,
-    /// 403, with a sentence for people: it is known, and may not have that.
+    /// HTTP 403 with a human-readable message: the client is authenticated but not authorized.
     NotAllowed(String),
-    /// 429: too many have failed.
+    /// HTTP 429: too many login attempts have failed.
     TooMany {
-        /// When to try again.
         retry_after: Duration,
     },
-    /// 503, with a sentence for people.
+    /// HTTP 503 with a human-readable message.
     Unavailable(String),
 }
 
-/// Decides who comes in.
+/// Authenticates and authorizes tunnel requests.
 pub trait Gatekeeper: Send + Sync + 'static {
-    /// Answers a request, however long that takes; dropped if the client goes away.
+    /// Accepts or rejects a request. The future may be slow to complete, and is dropped if the client
+    /// disconnects.
     fn admit(&self, request: TunnelRequest) -> BoxFuture<'static, Result<Opening, Refusal>>;
-    /// The client has its addresses: the tunnel is up.
+    /// Notifies the application that the tunnel is up, which means that the client has received its
+    /// addresses.
     fn is_up(&self, tunnel: &TunnelHandle);
 }

@@ -1,15 +1,19 @@
-//! CONNECT-IP over HTTP/3 (RFC 9484, RFC 9297): the tunnel gateway's server, and a client.
+//! CONNECT-IP over HTTP/3 (RFC 9484, RFC 9297): the server and client of the tunnel gateway.
 //!
-//! | module | holds |
+//! To run a server, implement [`gatekeeper::Gatekeeper`] and pass it to [`server::GatewayServer::start`]. To
+//! run a client, call [`client::Client::start`], read events with [`client::Client::change`], and send
+//! packets through [`client::Client::sender`].
+//!
+//! | Module | Contents |
 //! |---|---|
-//! | [`client`] | the client: gets a tunnel, and gets it back when it is lost |
-//! | [`gatekeeper`] | what the server asks of who runs it: may this client have a tunnel, and where do its packets go |
-//! | [`server`] | the server |
-//! | [`tunnel`] | the server's end of one tunnel |
-//! | [`packets`] | packets in HTTP datagrams |
-//! | `h3`, `transport` | what both ends share |
+//! | [`client`] | The client, which establishes a tunnel and reconnects when it is lost |
+//! | [`gatekeeper`] | The interface through which the application admits clients and receives their packets |
+//! | [`server`] | The server |
+//! | [`tunnel`] | The server-side handle of a tunnel |
+//! | [`packets`] | IP packets in HTTP datagrams |
+//! | `h3`, `transport` | HTTP/3 and QUIC code shared by the client and the server |
 #![forbid(unsafe_code)]
-// A shell: it reads clocks, and gives them to the pure crates as arguments.
+// This is an I/O crate: it reads the clock and passes the time to the sans-I/O crates.
 #![allow(clippy::disallowed_methods)]
 
 pub mod client;

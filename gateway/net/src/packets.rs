@@ -1,22 +1,22 @@
-//! IP packets in HTTP datagrams (RFC 9484 section 6), for both ends.
+//! IP packets in HTTP datagrams (RFC 9484 section 6), shared by the client and the server.
 
 use bytes::{BufMut, BytesMut};
 use futures::FutureExt;
 use quinn::{Connection, ConnectionError, SendDatagramError, StreamId};
 use tidegate_gateway::capsule::{read_varint, write_varint};
 
-/// Most packets that are handed on before the rest of the tunnel has its turn.
+/// Maximum number of packets to deliver before the tunnel's other work gets to run.
 const BURST_PACKETS: usize = 64;
-/// The context of IP packets; others are for extensions that we have none of.
+/// Context ID of IP packets. Other IDs belong to extensions, none of which are implemented.
 const CONTEXT_PACKET: u64 = 0;
 
-/// The datagrams of one request.
+/// Sends and receives the HTTP datagrams of one request.
 #[derive(Clone, Debug)]
 pub(crate) struct PacketLink {
     connection: Connection,
-    /// The request's number, which stands before each of its datagrams (RFC 9297 section 2.1).
+    /// The request's Quarter Stream ID, which precedes each of its datagrams (RFC 9297 section 2.1).
     request: u64,
-    /// The same with the context, as it is sent.
+    /// The encoded Quarter Stream ID and context ID, which are prepended to each packet.
     prefix: Vec<u8>,
 }
 
@@ -33,22 +33,23 @@ impl PacketLink {
         &self.connection
     }
 
-    /// The longest packet that goes now, in bytes.
+    /// Returns the tunnel's current MTU in bytes.
     pub(crate) fn longest(&self) -> usize {
         self.connection.max_datagram_size().unwrap_or(0).saturating_sub(self.prefix.len())
     }
 
-    /// Sends a packet. The oldest that wait are dropped if there is no room.
+    /// Sends an IP packet. If the send queue is full, the oldest queued packets are dropped.
     pub(crate) fn send(&self, packet: &[u8]) -> Result<(), NotSent> {
         self.send_with(&self.prefix, packet)
     }
 
-    /// Makes the peer answer, and says nothing: it drops datagrams of a context that it does not know (RFC 9484 section 6).
+    /// Sends an empty datagram to elicit a QUIC acknowledgement. The peer discards the datagram because its
+    /// context ID is unknown (RFC 9484 section 6).
     pub(crate) fn send_keep_alive(&self) {
         let mut prefix = Vec::new();
         write_varint(&mut prefix, self.request);
         write_varint(&mut prefix, 2);
-        // Closed: whoever reads notices.
+        // If the connection is closed, the receive path reports it.
         let _ = self.send_with(&prefix, &[]);
     }
 
@@ -62,7 +63,8 @@ impl PacketLink {
         })
     }
 
-    /// Waits for packets, and hands on what is there. May be dropped while it waits.
+    /// Waits for a datagram, then delivers a burst of the available packets to `inner` and flushes it.
+    /// Cancel-safe.
     pub(crate) async fn receive(&self, inner: &mut dyn InnerPackets) -> Result<(), ConnectionError> {
         let mut datagram = self.connection.read_datagram().await?;
         for _ in 0..BURST_PACKETS {
@@ -72,7 +74,7 @@ impl PacketLink {
             }
             match self.connection.read_datagram().now_or_never() {
                 Some(Ok(next)) => datagram = next,
-                // An end is found again by the next call.
+                // A connection error is reported by the next call.
                 _ => break,
             }
         }
@@ -81,27 +83,27 @@ impl PacketLink {
     }
 }
 
-/// Hands on the payload of an HTTP datagram if it is a packet.
+/// Delivers the payload of an HTTP datagram to `inner` if it contains an IP packet.
 pub(crate) fn take(mut payload: &[u8], inner: &mut dyn InnerPackets) {
     if read_varint(&mut payload) == Some(CONTEXT_PACKET) && !payload.is_empty() {
         inner.take(payload);
     }
 }
 
-/// Takes the packets of one client. The tunnel has ended when it is dropped.
+/// Sink for the packets received from one tunnel. The server drops the sink when the tunnel ends.
 pub trait InnerPackets: Send + 'static {
-    /// An IP packet, as the client sent it. Must not block.
+    /// Receives one IP packet, exactly as the peer sent it. Must not block.
     fn take(&mut self, packet: &[u8]);
-    /// No further one is there at the moment.
+    /// Marks the end of a burst of packets.
     fn flush(&mut self);
 }
 
-/// Why a packet did not go into a tunnel.
+/// The reason why a packet could not be sent into a tunnel.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum NotSent {
-    /// Longer than the path to the client carries.
+    /// The packet exceeds the tunnel's MTU.
     TooLarge {
-        /// The longest that goes, in bytes.
+        /// The tunnel's current MTU in bytes.
         longest: usize,
     },
     /// The tunnel has ended.

@@ -1,23 +1,25 @@
-//! How both ends use QUIC.
+//! QUIC transport settings shared by the client and the server.
 
 use quinn::{AckFrequencyConfig, TransportConfig, VarInt};
 
-/// The name of HTTP/3 in a TLS handshake.
+/// ALPN protocol ID of HTTP/3.
 pub(crate) const ALPN: &[u8] = b"h3";
 
-/// First guess at the longest UDP payload: a packet of 1280 bytes, which IPv6 may rely on, passes at once.
+/// Initial maximum UDP payload size. It lets the tunnel carry 1280-byte packets, the IPv6 minimum MTU, from
+/// the start.
 const INITIAL_MTU: u16 = 1350;
-/// Packets that wait, each way, in bytes: 40 ms at 200 Mbit/s. Memory is used only for what waits.
+/// Size of the datagram queue in each direction: 40 ms at 200 Mbit/s. Only queued datagrams use memory.
 const DATAGRAM_BUFFER_BYTES: usize = 1 << 20;
-/// What a peer may send on a stream before it is read. Streams carry a few hundred bytes.
+/// Per-stream receive window in bytes. Streams carry only a few hundred bytes.
 const STREAM_WINDOW: VarInt = VarInt::from_u32(16_384);
-/// Bytes of all streams that are sent and not acknowledged.
+/// Maximum number of unacknowledged bytes across all streams.
 pub(crate) const SEND_WINDOW: u64 = 65_536;
 
-/// The settings that both ends share.
+/// Returns the transport configuration for both the client and the server.
 pub(crate) fn transport() -> TransportConfig {
     let mut ack_frequency = AckFrequencyConfig::default();
-    // Every packet of a download that is acknowledged costs both ends; losses are still told at once.
+    // ACKs are costly for both endpoints during a download, so send fewer. Loss is still reported
+    // immediately.
     ack_frequency.ack_eliciting_threshold(VarInt::from_u32(10));
     let mut transport = TransportConfig::default();
     transport
@@ -28,11 +30,11 @@ pub(crate) fn transport() -> TransportConfig {
         .stream_receive_window(STREAM_WINDOW)
         .receive_window(VarInt::from_u32(4 * 16_384))
         .send_window(SEND_WINDOW)
-        // A request that is refused, the next one, and one too many, which is told so.
+        // Allows a rejected request, its retry, and one excess request that gets an error response.
         .max_concurrent_bidi_streams(VarInt::from_u32(3))
-        // Control, two of QPACK, and a few of kinds that nobody knows.
+        // Allows the control stream, two QPACK streams and a few streams of unknown types.
         .max_concurrent_uni_streams(VarInt::from_u32(8))
-        // The server looks after silent clients by itself (B5), the client after a silent gateway.
+        // The server (B5) and the client each run their own dead peer detection.
         .max_idle_timeout(None);
     transport
 }

@@ -1,4 +1,4 @@
-//! The server's end of one tunnel.
+//! The server-side handle of a tunnel.
 
 use crate::h3::Code;
 use crate::packets::{NotSent, PacketLink};
@@ -8,9 +8,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tidegate_gateway::token::{FederationId, Seed};
 use tokio::sync::watch;
 
-/// The server's hold on one tunnel. Cheap to clone; equal to its clones only.
+/// A handle to one tunnel on the server. It is cheap to clone, and compares equal only to its clones.
 ///
-/// Part of the connection's memory is kept until the last clone is dropped.
+/// Part of the connection's memory stays allocated until the last clone is dropped.
 #[derive(Clone, Debug)]
 pub struct TunnelHandle(Arc<Tunnel>);
 
@@ -18,7 +18,7 @@ pub struct TunnelHandle(Arc<Tunnel>);
 struct Tunnel {
     id: u64,
     link: PacketLink,
-    /// The newest seed, which is the only one that counts.
+    /// The latest reconnect seed, which supersedes any seed that has not been sent yet.
     seed: watch::Sender<Option<GivenSeed>>,
 }
 
@@ -29,41 +29,44 @@ impl TunnelHandle {
         TunnelHandle(Arc::new(Tunnel { id, link, seed: watch::Sender::new(None) }))
     }
 
-    /// A number that no other tunnel of this process has had.
+    /// Returns an ID that is unique for the lifetime of this process.
     pub fn id(&self) -> u64 {
         self.0.id
     }
 
-    /// Where the client is now.
+    /// Returns the client's current address and port.
     pub fn remote(&self) -> SocketAddr {
         self.0.link.connection().remote_address()
     }
 
-    /// The longest packet that goes now, in bytes. Grows in the first seconds, as the path is probed.
+    /// Returns the tunnel's current MTU in bytes. It grows during the first seconds, as path MTU discovery
+    /// proceeds.
     pub fn longest(&self) -> usize {
         self.0.link.longest()
     }
 
-    /// Sends an IP packet to the client. Never blocks: if the path is slower, the oldest packets that wait are dropped.
+    /// Sends an IP packet to the client without blocking. If the send queue is full, the oldest queued
+    /// packets are dropped.
     ///
     /// # Errors
-    /// Why it did not go.
+    /// Fails if the packet exceeds the MTU or the tunnel has ended.
     pub fn send(&self, packet: &[u8]) -> Result<(), NotSent> {
         self.0.link.send(packet)
     }
 
-    /// Gives the client a new seed, in the background.
+    /// Sends a new reconnect seed to the client asynchronously.
     pub fn give_seed(&self, seed: GivenSeed) {
         self.0.seed.send_replace(Some(seed));
     }
 
-    /// Ends the tunnel; the client is told why.
+    /// Closes the tunnel, and sends `why` to the client as the reason.
     pub fn close(&self, why: &str) {
         self.0.link.connection().close(Code::None.into(), why.as_bytes());
     }
 
-    /// Ends the tunnel for another one of the same app. A client that did not ask for that one itself stops: two machines
-    /// that call themselves alike would take the tunnel from each other for ever.
+    /// Closes the tunnel because a newer tunnel of the same app replaces it. A client that did not request
+    /// the newer tunnel stops reconnecting. Otherwise, two machines with the same names would take the tunnel
+    /// from each other forever.
     pub fn replace(&self) {
         self.0
             .link
@@ -88,11 +91,9 @@ impl PartialEq for TunnelHandle {
 
 impl Eq for TunnelHandle {}
 
-/// A seed, as a client gets it.
+/// A reconnect seed and the ID of its federation, as sent to a client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct GivenSeed {
-    /// Of this federation.
     pub federation: FederationId,
-    /// The seed.
     pub seed: Seed,
 }

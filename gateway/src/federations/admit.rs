@@ -1,4 +1,4 @@
-//! Letting clients in: by a full authentication, or by a token.
+//! Admission of clients, by full authentication or by reconnect token.
 
 use super::{APPS_MAX, FEDERATIONS_MAX, Federations, place};
 use crate::federation::{Federation, Moment, TunnelId};
@@ -12,60 +12,58 @@ use std::net::IpAddr;
 use tidegate_dataplane::time::Now;
 use tidegate_rules::{AuthGroup, GatewaySettings};
 
-/// Random values for one admission.
+/// Random values that the caller generates for one admission.
 #[derive(Clone, Copy, Debug)]
 pub struct Fresh {
-    /// For a new federation.
+    /// The ID to use if a new federation is created.
     pub id: FederationId,
-    /// For a new authentication.
+    /// The seed for the new authentication.
     pub seed: Seed,
 }
 
-/// A client whose credentials were right, or who shows a token.
+/// A tunnel request from a client that has valid credentials or presents a token.
 #[derive(Clone, Debug)]
 pub struct Arrival {
-    /// Its app; empty if it names none.
+    /// The app name, or an empty string if the client sent none.
     pub app: String,
-    /// Whether it wants a full tunnel.
+    /// True if the client requests a full tunnel.
     pub full: bool,
-    /// Whether the path carries packets of 1280 bytes, as IPv6 asks for (RFC 8200 section 5).
+    /// True if the tunnel can carry 1280-byte packets, as IPv6 requires (RFC 8200 section 5).
     pub carries_v6: bool,
-    /// Whether it can come back by a seed.
+    /// True if the client supports reconnect seeds.
     pub takes_seed: bool,
-    /// The tunnel that it comes by.
     pub tunnel: TunnelId,
-    /// What a RADIUS server has granted it just now.
+    /// Attributes that a RADIUS server granted for this login.
     pub grant: Grant,
 }
 
-/// What it gets.
+/// The result of a successful admission.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Entry {
-    /// Its federation.
     pub federation: FederationId,
-    /// IPv4 and IPv6 address.
+    /// The assigned IPv4 and IPv6 addresses, in that order.
     pub addresses: [Option<IpAddr>; 2],
-    /// To come back by.
+    /// The reconnect seed to send to the client.
     pub seed: Option<Seed>,
-    /// An earlier tunnel of the same app, which ends.
+    /// An earlier tunnel of the same app, which the caller must close.
     pub replaces: Option<TunnelId>,
-    /// Tunnels of other apps that get the seed, which is new.
+    /// Tunnels of the federation's other apps, to which the caller must send the new seed.
     pub tell: Vec<TunnelId>,
 }
 
-/// Why a client whose credentials were right gets no tunnel.
+/// The reason why a client with valid credentials gets no tunnel.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum NoEntry {
-    /// The policy has changed meanwhile.
+    /// A policy change removed the authentication group during the login.
     #[error("the user's authentication group is no longer in the policy")]
     NoGroup,
-    /// So has what the client has logged in by.
+    /// A policy change invalidated the credentials during the login.
     #[error("the policy changed during the login, and no longer accepts these credentials")]
     Withdrawn,
-    /// The pools of the group are empty.
+    /// The group's address pools are exhausted.
     #[error("the authentication group's address pool is exhausted")]
     NoAddress,
-    /// [`FEDERATIONS_MAX`] or [`APPS_MAX`].
+    /// [`FEDERATIONS_MAX`] or [`APPS_MAX`] has been reached.
     #[error(
         "too many VPN clients are logged in. The gateway allows {FEDERATIONS_MAX} logins, with up to \
          {APPS_MAX} tunnels each"
@@ -73,27 +71,26 @@ pub enum NoEntry {
     Full,
 }
 
-/// Why a token is refused (B7). The client is not told.
+/// The reason why a token was rejected (B7). It is not disclosed to the client.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum TokenRefusal {
-    /// It is no token, or there is no such federation, or app in it: it is over, or was never there.
+    /// The token is malformed, or its federation or app has ended or never existed.
     Unknown,
-    /// It is not signed for this connection.
+    /// The signature is not valid for this connection.
     Forged,
-    /// It was used before, or a later one was.
+    /// This token or a later one has already been used.
     Used,
-    /// The last full authentication is too long ago.
+    /// The last full authentication has expired.
     Expired,
-    /// Policy has taken back what it logged in by.
+    /// The policy no longer accepts the credentials of the original login.
     Withdrawn,
-    /// The group lets nobody come back.
+    /// Reconnect tokens are disabled for the authentication group.
     Off,
     /// The group has no free address.
     NoAddress,
 }
 
 impl TokenRefusal {
-    /// All of them.
     pub const ALL: [TokenRefusal; 7] = [
         TokenRefusal::Unknown,
         TokenRefusal::Forged,
@@ -104,7 +101,7 @@ impl TokenRefusal {
         TokenRefusal::NoAddress,
     ];
 
-    /// As metrics name it.
+    /// Returns the label used in metrics.
     pub fn name(self) -> &'static str {
         match self {
             TokenRefusal::Unknown => "unknown",
@@ -119,10 +116,11 @@ impl TokenRefusal {
 }
 
 impl Federations {
-    /// Lets a client in by a full authentication (B2, B3). It may belong to a federation that is there.
+    /// Admits a client after a full authentication (B2, B3). The client joins a matching federation if one
+    /// exists, and otherwise gets a new one.
     ///
     /// # Errors
-    /// There is no room for it.
+    /// Fails if a limit has been reached, no address is free, or the policy no longer accepts the login.
     pub fn enter(
         &mut self,
         (identity, login): (Identity, Login),
@@ -132,7 +130,7 @@ impl Federations {
         now: Now,
     ) -> Result<Entry, NoEntry> {
         let group = settings.auth_group(&identity.group).ok_or(NoEntry::NoGroup)?;
-        // It may have been checked for a while.
+        // The policy may have changed while the credentials were being verified.
         if !Login::still_holds(Some(login), (&identity.user, &identity.group), settings) {
             return Err(NoEntry::Withdrawn);
         }
@@ -146,7 +144,7 @@ impl Federations {
         }
         let addresses =
             self.address(id, arrival, &identity.user, (settings, group), now).ok_or(NoEntry::NoAddress)?;
-        // Of a federation that several apps know by name, another one may want it.
+        // Even if this client cannot use a seed, another app may find the federation by name and need one.
         let is_wanted = arrival.takes_seed || place(&identity, &arrival.app).is_some();
         let seed = (group.reconnect_enable && is_wanted).then_some(fresh.seed);
         let federation = self.all.entry(id).or_insert_with(|| Federation {
@@ -174,10 +172,10 @@ impl Federations {
         Ok(Entry { federation: id, addresses, seed, replaces, tell })
     }
 
-    /// Lets an app in by a token (B7). Does not extend what a full authentication allows.
+    /// Admits an app that presents a reconnect token (B7). This does not extend the lifetime of the login.
     ///
     /// # Errors
-    /// Why not: for counters, not for the client.
+    /// The rejection reason is for counters only, and must not be sent to the client.
     pub fn come_back(
         &mut self,
         token: &Token,
@@ -194,7 +192,7 @@ impl Federations {
         }
         let app = match federation.apps.get(&token.app) {
             Some(app) => app.record.clone(),
-            // Apps of a federation log in once for all of them.
+            // The apps of a named federation share one login, so a new app may join with a token.
             None if federation.identity.federation.is_some() && federation.apps.len() < APPS_MAX => {
                 AppRecord::default()
             }
@@ -210,7 +208,7 @@ impl Federations {
             return Err(TokenRefusal::Withdrawn);
         }
         let seed_of = federation.signed_by(&app, token, exporter, group, now).ok_or(TokenRefusal::Forged)?;
-        // Each seed has counters of its own.
+        // Each seed has its own counter sequence.
         if (seed_of, token.counter) <= (app.seed_of, app.counter) {
             return Err(TokenRefusal::Used);
         }
@@ -225,7 +223,9 @@ impl Federations {
         Ok(Entry { federation: id, addresses, seed, replaces, tell: Vec::new() })
     }
 
-    /// The addresses that are kept for its user or granted to it, or that the app had, or new ones; `None`: there is none for it.
+    /// Assigns the app an address of each family. In order of preference, uses the user's reserved address,
+    /// the address granted by RADIUS, the app's previous address, or a free address from the pool. Returns
+    /// `None` if no address of either family is available.
     fn address(
         &mut self,
         id: FederationId,
@@ -264,7 +264,8 @@ impl Federations {
         found.iter().any(Option::is_some).then_some(found)
     }
 
-    /// Ends whatever other federation has been without a tunnel for longest, and has an address of these pools.
+    /// Frees an address in `pools` by ending the longest-dormant federation, other than `except`, that has
+    /// such an address and no tunnel. Returns false if there is no such federation.
     fn make_room(&mut self, pools: &[IpNet], except: FederationId, now: Now) -> bool {
         let has_one = |it: &Federation| {
             let mut addresses = it.apps.values().flat_map(|app| app.record.addresses).flatten();
@@ -275,7 +276,7 @@ impl Federations {
         idle.inspect(|(_, id)| drop(self.turn(*id, Turn::Cleared, now))).is_some()
     }
 
-    /// Gives an app its new tunnel; returns the one that it had.
+    /// Attaches the new tunnel to its app, and returns the app's previous tunnel.
     fn seat(&mut self, id: FederationId, arrival: &Arrival) -> Option<TunnelId> {
         let app = self.all.get_mut(&id)?.apps.get_mut(&arrival.app)?;
         let before = app.tunnel.replace((arrival.tunnel, false)).map(|(tunnel, _)| tunnel);

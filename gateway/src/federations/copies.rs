@@ -1,4 +1,5 @@
-//! Copies on other nodes: what they are told, and what becomes of theirs here (B8).
+//! Replication of federations: sending changes to other nodes and merging the records received from them
+//! (B8).
 
 use super::{APPS_MAX, FEDERATIONS_MAX, Federations};
 use crate::federation::{Federation, Moment, TunnelId};
@@ -8,11 +9,12 @@ use std::collections::BTreeMap;
 use tidegate_dataplane::time::Now;
 use tidegate_rules::GatewaySettings;
 
-/// A node that only has a copy waits so much longer before it takes a federation for over.
+/// Extra time for which a standby node keeps a replica after the federation has expired.
 const COPY_MARGIN_MS: u64 = 60_000;
 
 impl Federations {
-    /// What has changed after that change, for other nodes; and the number of the last one.
+    /// Returns records for all federations that changed or ended after sequence number `change`, and the
+    /// latest sequence number.
     pub fn changes_after(&self, change: u64, now: Now) -> (Vec<FederationRecord>, u64) {
         let live = self.all.iter().filter(|(_, it)| it.change > change).map(|(id, it)| it.record(*id, now));
         let ended = self.ended.iter().filter(|(_, it)| it.change > change);
@@ -20,7 +22,7 @@ impl Federations {
         (live.chain(ended).collect(), self.changes)
     }
 
-    /// Takes in what another node says; returns tunnels that end by it.
+    /// Merges a record from another node. Returns the local tunnels that the caller must close as a result.
     pub fn learn(&mut self, record: FederationRecord, now: Now) -> Vec<TunnelId> {
         let id = record.id;
         if self.ended.contains_key(&id) {
@@ -48,7 +50,8 @@ impl Federations {
         let Some(federation) = self.all.get_mut(&id) else { return replaced };
         (federation.last, federation.before) = (last, before);
         if !federation.has_tunnel() {
-            // Here is the gateway: who has no tunnel here has none.
+            // On the active node, a federation without a local tunnel has no tunnel anywhere, so it is
+            // dormant.
             let since = merged.dormant_ms.or(self.is_holder.then_some(0));
             let since = since.map(|ms| Now(now.0.saturating_sub(ms)));
             let stage = if since.is_some() { Stage::Dormant } else { Stage::Cached };
@@ -62,7 +65,8 @@ impl Federations {
         replaced
     }
 
-    /// Takes over what apps have. If two nodes gave one address away, an app gets another one when it comes back.
+    /// Applies the app records, and returns the tunnels of apps whose addresses changed. If two nodes
+    /// assigned the same address, one app gets a different address when it reconnects.
     fn learn_apps(&mut self, record: &FederationRecord) -> Vec<TunnelId> {
         let Some(federation) = self.all.get_mut(&record.id) else { return Vec::new() };
         let mut replaced = Vec::new();
@@ -81,7 +85,8 @@ impl Federations {
         replaced
     }
 
-    /// This node has the gateway from now on: whoever was connected to another one has lost its tunnel.
+    /// Makes this node the active gateway. Federations without a local tunnel become dormant, because their
+    /// tunnels to the previous node are lost.
     pub fn take_over(&mut self, now: Now) {
         self.is_holder = true;
         for federation in self.all.values_mut().filter(|it| it.stage != Stage::Dormant && !it.has_tunnel()) {
@@ -90,12 +95,13 @@ impl Federations {
         }
     }
 
-    /// Another node has the gateway from now on.
+    /// Marks this node as a standby, because another node now runs the gateway.
     pub fn let_go(&mut self) {
         self.is_holder = false;
     }
 
-    /// Forgets what nobody speaks of any more. Whoever has the gateway decides about the rest.
+    /// Removes replicas that expired at least `COPY_MARGIN_MS` ago, without writing tombstones. All other
+    /// expiry is left to the active node.
     pub(super) fn age_copies(&mut self, settings: &GatewaySettings, now: Now) {
         let earlier = Now(now.0.saturating_sub(COPY_MARGIN_MS));
         let is_over = |it: &Federation| {
@@ -108,7 +114,7 @@ impl Federations {
     }
 }
 
-/// Whether something in the second is not in the first: what others have to hear of as well.
+/// Returns true if `merged` differs from `known` in a way that must be replicated to other nodes.
 fn says_more(known: &FederationRecord, merged: &FederationRecord) -> bool {
     let seed = |it: &FederationRecord| (it.last.number, it.last.seed);
     seed(known) != seed(merged) || known.apps != merged.apps

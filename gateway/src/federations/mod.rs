@@ -1,6 +1,7 @@
-//! All federations of a gateway: who may come in, by which address, and until when (B3 to B9).
+//! The gateway's table of federations: admission, address assignment and expiry (B3 to B9).
 //!
-//! The node that holds the gateway's group changes them; the others keep copies and take over.
+//! The active node of the gateway's redundancy group modifies the federations. The other nodes keep replicas
+//! so that they can take over.
 
 mod admit;
 mod copies;
@@ -21,43 +22,51 @@ use std::net::IpAddr;
 use tidegate_dataplane::time::Now;
 use tidegate_rules::{AuthGroup, GatewaySettings};
 
-/// Most federations of a gateway, those included that other nodes told of.
+/// Maximum number of federations, including replicas from other nodes.
 pub const FEDERATIONS_MAX: usize = 100_000;
-/// Most apps of a federation.
+/// Maximum number of apps per federation.
 pub const APPS_MAX: usize = 64;
-/// The end of a federation is remembered for so long, that no node brings it back: longer than it could have lived
-/// without an authentication.
+/// Lifetime of a tombstone, which prevents other nodes from resurrecting an ended federation. This is longer
+/// than the federation could have lived without a new authentication.
 const ENDED_FOR_MS: u64 = 8 * 24 * 3_600_000;
 
-/// Most ends that are remembered; beyond it the older half is forgotten.
+/// Maximum number of tombstones. Above this limit, the older half is discarded.
 const ENDED_MAX: usize = 200_000;
 
-/// A federation that is over.
+/// Tombstone of an ended federation.
 #[derive(Clone, Copy, Debug)]
 struct Ended {
     at: Now,
-    /// Of its last authentication.
+    /// Number of the federation's last authentication.
     number: u32,
     change: u64,
 }
 
-/// All of them.
+/// The table of all federations (logins) of a gateway.
+///
+/// Admit a client with [`Federations::enter`] or [`Federations::come_back`], and report the state of its
+/// tunnel with [`Federations::up`], [`Federations::pass`] and [`Federations::down`]. Call
+/// [`Federations::age`] about once a second, and [`Federations::go_by`] when the policy changes. Replicate
+/// with [`Federations::changes_after`] and [`Federations::learn`].
 #[derive(Debug, Default)]
 pub struct Federations {
     all: BTreeMap<FederationId, Federation>,
     ended: BTreeMap<FederationId, Ended>,
-    /// Where an app belongs that comes by itself.
+    /// Index for finding the federation of an app that logs in with credentials. `place` computes the key.
     by_identity: BTreeMap<(Identity, String), FederationId>,
     by_tunnel: BTreeMap<TunnelId, (FederationId, String)>,
     addresses: TakenAddresses<(FederationId, String)>,
     tallies: StageTallies,
     changes: u64,
-    /// Whether the gateway is on this node.
+    /// True if this node is the gateway's active node.
     is_holder: bool,
 }
 
-/// By what an app finds its federation. One that names neither device nor federation has one by itself: nothing tells it
-/// from another device of the same user. One that names no federation shares none with other apps (B3).
+/// Returns the key by which an app finds its federation in `by_identity`.
+///
+/// Returns `None` if the client sent neither a device name nor a federation name. Such a client always gets a
+/// new federation, because it cannot be distinguished from the user's other devices. Without a federation
+/// name, the key includes the app name, so that apps do not share a login (B3).
 fn place(identity: &Identity, app: &str) -> Option<(Identity, String)> {
     let own = if identity.federation.is_some() { String::new() } else { app.to_owned() };
     (identity.device.is_some() || identity.federation.is_some()).then(|| (identity.clone(), own))
@@ -76,7 +85,7 @@ impl Federations {
         }
     }
 
-    /// The client has its addresses: the tunnel is up.
+    /// Marks a tunnel as up. Call this when the client has received its addresses.
     pub fn up(&mut self, tunnel: TunnelId, now: Now) {
         let Some((id, name)) = self.by_tunnel.get(&tunnel).cloned() else { return };
         let Some(federation) = self.all.get_mut(&id) else { return };
@@ -87,7 +96,7 @@ impl Federations {
         self.turn(id, Turn::TunnelUp, now);
     }
 
-    /// A tunnel is gone, and all that belonged to it (B5).
+    /// Removes a closed tunnel (B5). If it was the last one, the federation becomes dormant or ends.
     pub fn down(&mut self, tunnel: TunnelId, now: Now) {
         let Some((id, name)) = self.by_tunnel.remove(&tunnel) else { return };
         let Some(federation) = self.all.get_mut(&id) else { return };
@@ -95,13 +104,13 @@ impl Federations {
             app.tunnel = None;
         }
         if !federation.has_tunnel() {
-            // Without a name nothing leads back to it but a seed.
+            // A federation with neither a lookup key nor a seed can never be resumed, so end it now.
             let is_findable = place(&federation.identity, &name).is_some() || federation.last.seed.is_some();
             self.turn(id, if is_findable { Turn::LastTunnelGone } else { Turn::Cleared }, now);
         }
     }
 
-    /// Something passed through a tunnel at that time.
+    /// Records that a tunnel carried traffic at time `at`.
     pub fn pass(&mut self, tunnel: TunnelId, at: Now) {
         let Some(id) = self.by_tunnel.get(&tunnel).map(|(id, _)| *id) else { return };
         let Some(federation) = self.all.get_mut(&id).filter(|it| at > it.last_packet) else { return };
@@ -109,7 +118,7 @@ impl Federations {
         self.turn(id, Turn::Packet, at);
     }
 
-    /// Ends what is over by now, and returns the tunnels that go with it. To be called about once a second.
+    /// Applies timeouts, and returns the tunnels that the caller must close. Call this about once a second.
     pub fn age(&mut self, settings: &GatewaySettings, now: Now) -> Vec<TunnelId> {
         self.ended.retain(|_, it| now.since(it.at) < ENDED_FOR_MS);
         if !self.is_holder {
@@ -132,7 +141,8 @@ impl Federations {
         turns.into_iter().flat_map(|(id, turn)| self.turn(id, turn, now)).collect()
     }
 
-    /// Ends federations at once (B9), and returns their tunnels, and how many federations it were.
+    /// Immediately ends the federations that match `wanted` (B9). Returns the tunnels to close and the number
+    /// of federations ended.
     pub fn clear(
         &mut self,
         wanted: impl Fn(&FederationId, &Federation) -> bool,
@@ -143,8 +153,10 @@ impl Federations {
         (ids.into_iter().flat_map(|id| self.turn(id, Turn::Cleared, now)).collect(), count)
     }
 
-    /// Goes by other settings from now on: whoever they would not let in again is out, and who has what they do not give must
-    /// come back for something else. Returns the tunnels that end.
+    /// Applies new settings, and returns the tunnels that the caller must close.
+    ///
+    /// Ends the federations whose credentials the settings no longer accept. An app whose addresses or tunnel
+    /// parameters are no longer valid loses only its tunnel, and must reconnect to get new ones.
     pub fn go_by(
         &mut self,
         settings: &GatewaySettings,
@@ -152,7 +164,7 @@ impl Federations {
         now: Now,
     ) -> Vec<TunnelId> {
         let is_out = |it: &Federation| !it.may_stay(settings);
-        // Whoever has the gateway decides: another node may go by an older policy for a moment.
+        // Only the active node ends federations, because another node may briefly have an older policy.
         let is_holder = self.is_holder;
         let (mut ended, _) = self.clear(|_, it| is_holder && is_out(it), now);
         let changed = |group: &AuthGroup| {
@@ -177,7 +189,7 @@ impl Federations {
         ended
     }
 
-    /// Moves a federation on in its life; returns the tunnels that end with it.
+    /// Applies a lifecycle event to a federation. Returns the tunnels to close if the federation ends.
     fn turn(&mut self, id: FederationId, turn: Turn, now: Now) -> Vec<TunnelId> {
         let Some(federation) = self.all.get_mut(&id) else { return Vec::new() };
         let stage = federation.stage.after(turn);
@@ -194,7 +206,7 @@ impl Federations {
         Vec::new()
     }
 
-    /// A federation is over, for all nodes and for good.
+    /// Ends a federation permanently on all nodes by writing a tombstone. Returns the tunnels to close.
     fn end(&mut self, id: FederationId, number: u32, now: Now) -> Vec<TunnelId> {
         self.changes += 1;
         self.ended.insert(id, Ended { at: now, number, change: self.changes });
@@ -229,28 +241,26 @@ impl Federations {
         }
     }
 
-    /// Whose a tunnel is, and of which app.
+    /// Returns the identity and the app name to which a tunnel belongs.
     pub fn owner(&self, tunnel: TunnelId) -> Option<(&Identity, &str)> {
         let (id, app) = self.by_tunnel.get(&tunnel)?;
         Some((&self.all.get(id)?.identity, app))
     }
 
-    /// One of them.
     pub fn get(&self, id: &FederationId) -> Option<&Federation> {
         self.all.get(id)
     }
 
-    /// All of them.
     pub fn all(&self) -> impl Iterator<Item = (&FederationId, &Federation)> {
         self.all.iter()
     }
 
-    /// Cached and dormant ones in numbers.
+    /// Returns the counts of cached and dormant federations.
     pub fn tallies(&self) -> StageTallies {
         self.tallies
     }
 
-    /// How many of a pool's addresses are taken, and how many it has.
+    /// Returns the number of assigned addresses in `pool`, and the pool's size.
     pub fn use_of(&self, pool: &IpNet) -> (u64, u128) {
         self.addresses.use_of(pool)
     }

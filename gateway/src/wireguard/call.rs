@@ -1,66 +1,69 @@
-//! A call: the initiations that a peer is sent until it answers (section 6.4).
+//! Retransmission of handshake initiations until the peer responds (WireGuard paper, section 6.4).
 
 use super::noise::Initiated;
 use super::record::Ends;
 use tidegate_dataplane::time::Now;
 
-/// Between two initiations, and up to a third of a second more.
+/// Delay before retransmitting a handshake initiation. Up to 333 ms of jitter is added.
 const AGAIN_MS: u64 = 5_000;
-/// The same for the first ones after a takeover: routers and switches may not know the new holder yet.
+/// Shorter delays for the first retransmissions after a takeover, when routers and switches may not have
+/// learned the new active node yet.
 const SOON_AGAIN_MS: [u64; 4] = [200, 400, 800, 1_600];
-/// After one to where a peer may have moved.
+/// Retransmission delay after an initiation to an address to which the peer may have moved.
 const AFTER_MOVED_MS: u64 = 500;
-/// How long a peer is called after it was last needed.
+/// Initiations continue for this long after the peer last needed new keys.
 const NEEDED_MS: u64 = 90_000;
-/// How long after a takeover, if nobody needs it.
+/// Initiations continue for this long after a takeover, if no traffic needs the peer.
 const TAKEOVER_MS: u64 = 10_000;
 
-/// Where the next initiation waits for its turn.
+/// The priority queue in which a pending initiation waits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Line {
-    /// Of peers that have traffic.
+    /// High priority, for peers that have traffic.
     First,
     Later,
 }
 
 pub(super) struct Call {
-    /// Initiations so far.
+    /// Number of initiations attempted so far.
     pub(super) tries: usize,
     is_takeover: bool,
-    /// When the next one is due.
+    /// Time at which the next initiation is due.
     due: Now,
     until: Now,
-    /// Where that one waits.
+    /// The queue that holds the next initiation, or `None` if it is not queued.
     pub(super) line: Option<Line>,
-    /// It goes there, and not to where the peer was.
+    /// If set, the next initiation goes to this endpoint instead of the peer's last known one.
     pub(super) moved_to: Option<Ends>,
-    /// The last one, with its index.
+    /// Sender index and handshake state of the last initiation.
     pub(super) sent: Option<(u32, Box<Initiated>)>,
 }
 
 impl Call {
-    /// Of a peer that is needed.
+    /// Starts a handshake attempt for a peer that needs new keys.
     pub(super) fn new(now: Now) -> Call {
         let until = Now(now.0 + NEEDED_MS);
         Call { tries: 0, is_takeover: false, due: now, until, line: None, moved_to: None, sent: None }
     }
 
-    /// Of one whose keys another node had.
+    /// Starts a handshake attempt for a peer whose session keys were on another node.
     pub(super) fn at_takeover(now: Now) -> Call {
         Call { is_takeover: true, until: Now(now.0 + TAKEOVER_MS), ..Call::new(now) }
     }
 
-    /// The peer is needed still.
+    /// Extends the attempt's deadline, because the peer still needs new keys.
     pub(super) fn go_on(&mut self, now: Now) {
         self.until = Now(now.0 + NEEDED_MS);
     }
 
-    /// Whether the peer is called where it was, and not at its `endpoint` in turn.
+    /// Returns true during the fast retries after a takeover. These go only to the peer's last known address,
+    /// instead of alternating with its configured `endpoint`.
     pub(super) fn is_hasty(&self) -> bool {
         self.is_takeover && self.tries <= SOON_AGAIN_MS.len()
     }
 
-    /// An initiation has left, or could not. `jitter` is a random number.
+    /// Counts an initiation, whether or not it could be sent, and schedules the next one. `jitter` is a
+    /// random number.
     pub(super) fn tried(&mut self, now: Now, jitter: u32) {
         let soon = SOON_AGAIN_MS.get(self.tries).copied().filter(|_| self.is_takeover);
         let pause = match self.moved_to.take() {
@@ -70,7 +73,7 @@ impl Call {
         (self.tries, self.due) = (self.tries + 1, Now(now.0 + pause));
     }
 
-    /// The next one is worth sending at once.
+    /// Makes the next initiation due immediately.
     pub(super) fn hurry(&mut self, now: Now) {
         self.due = now;
     }

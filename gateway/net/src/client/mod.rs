@@ -1,16 +1,16 @@
-//! The client: gets a tunnel, and gets it back when it is lost.
+//! The tunnel client, which establishes a tunnel and reconnects when the tunnel is lost.
 //!
-//! A gateway that dies says nothing. The node that takes over its address answers the next packet with a reset, and the
-//! client comes back by a token (B7, B8).
+//! A gateway that crashes cannot close its connections. The node that takes over its address answers the
+//! client's next packet with a QUIC stateless reset, and the client then reconnects with a token (B7, B8).
 //!
-//! | module | holds |
+//! | Module | Contents |
 //! |---|---|
-//! | [`config`] | what the client is told |
-//! | [`connect`] | one attempt to get a tunnel |
-//! | [`device`] | the host's end of it |
-//! | [`kept_seed`] | the reconnect seed, in memory and in a file |
-//! | [`pauses`] | how long it waits before it tries again |
-//! | [`session`] | a tunnel while it is up |
+//! | [`config`] | Client configuration |
+//! | [`connect`] | A single connection attempt |
+//! | [`device`] | The tunnel's network device on the host |
+//! | [`kept_seed`] | Storage of the reconnect seed, in memory and in a file |
+//! | [`pauses`] | Backoff between connection attempts |
+//! | [`session`] | Handling of an established tunnel |
 
 mod config;
 mod connect;
@@ -40,89 +40,89 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
-/// A tunnel that lived so long is looked for at once when it is lost.
+/// If a tunnel was up for at least this long, its loss resets the backoff and the client reconnects
+/// immediately.
 const STEADY: Duration = Duration::from_secs(5);
-/// Longest attempt, and longest question to the DNS. A gateway may take its time to check a password.
+/// Timeout of a connection attempt. It is long because a gateway may be slow to check a password.
 const ATTEMPT_MAX: Duration = Duration::from_secs(30);
 const RESOLVE_MAX: Duration = Duration::from_secs(5);
-/// Addresses of a name that are tried.
+/// Maximum number of resolved addresses to try.
 const ADDRESSES_MAX: usize = 8;
-/// Pause after an answer that was no gateway's, or one with a wrong certificate, where a gateway has been.
+/// Minimum retry delay after a TLS failure or a response from a server that is not a gateway. Applies only if
+/// the client has reached the gateway before; otherwise these errors are fatal.
 const MENDED_AFTER: Duration = Duration::from_secs(5);
-/// Changes that wait to be read; the tunnel waits when there are more.
+/// Capacity of the queue of `Change` events. The tunnel stalls while the queue is full.
 const CHANGES_MAX: usize = 64;
-/// Of the UDP socket: a burst of some thousand packets.
+/// Size of the UDP socket's send and receive buffers, enough for a burst of a few thousand packets.
 const SOCKET_BUFFER_BYTES: usize = 4 << 20;
-/// Longest wait for the gateway to hear of our leaving.
+/// Maximum time to wait for the connection close to reach the gateway.
 const LEAVE_MAX: Duration = Duration::from_secs(1);
 
-/// What happens to a client's tunnel.
+/// A change in the state of the client's tunnel.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Change {
-    /// It is up. Addresses and routes replace those before.
+    /// The tunnel is up. The addresses and routes replace any that were reported earlier.
     Up {
-        /// The gateway.
         gateway: SocketAddr,
-        /// The client's own addresses.
+        /// Addresses assigned to the client.
         addresses: Vec<IpNet>,
-        /// What it reaches.
+        /// Prefixes that are reachable through the tunnel.
         routes: Vec<IpNet>,
-        /// It came back by a token.
+        /// True if the client authenticated with a reconnect token.
         by_token: bool,
-        /// For how long it was lost; `None`: it is the first.
+        /// Time since the previous tunnel was lost. `None` for the first tunnel, and for updates to an
+        /// established one.
         away: Option<Duration>,
-        /// DNS servers behind it, if they were asked for.
+        /// DNS servers behind the tunnel, if the client requested them.
         dns: Vec<IpAddr>,
-        /// Domains in which short names are looked for.
+        /// DNS search domains.
         search: Vec<String>,
     },
-    /// It is lost. The client looks for it at once.
+    /// The tunnel was lost. The client reconnects automatically.
     Lost {
-        /// Why.
         why: String,
     },
-    /// An attempt has failed.
+    /// A connection attempt failed, and the client will retry.
     Waiting {
-        /// Why.
         why: String,
-        /// Until the next one.
+        /// Delay before the next attempt.
         pause: Duration,
     },
-    /// The client has given up. The last change.
+    /// The client has given up. No further events follow.
     Denied(Denied),
 }
 
-/// Why a client gives up.
+/// A fatal error, after which the client stops reconnecting.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Denied {
-    /// User and password, or the certificate.
+    /// The gateway rejected the user name and password, or the client certificate.
     #[error("the gateway rejected the credentials")]
     Credentials,
-    /// Known, and not let in.
+    /// The client is authenticated but not authorized.
     #[error("the gateway's policy does not allow this tunnel: {0}")]
     NotAllowed(String),
-    /// Something else is there.
+    /// The server is not a tunnel gateway.
     #[error("cannot use this server as a tunnel gateway: {0}")]
     NoGateway(String),
-    /// Somebody else has it now.
+    /// Another client has taken over the tunnel.
     #[error(
         "another client with the same user, device and app has taken over the tunnel; give this client a \
          different device name (`--device`), or stop the other client"
     )]
     Replaced,
-    /// Its certificate is not trusted, or it does not trust ours.
+    /// The client does not trust the gateway's certificate, or the gateway does not trust the client's.
     #[error("TLS handshake failed: {0}")]
     Tls(String),
 }
 
-/// Why an attempt has failed.
+/// The reason why a connection attempt failed.
 enum Failure {
     Final(Denied),
     Later {
         why: String,
         at_least: Duration,
     },
-    /// It takes no further handshake at the moment.
+    /// The gateway is not accepting more handshakes at the moment.
     Busy,
 }
 
@@ -132,7 +132,7 @@ impl Failure {
     }
 }
 
-/// A client with one tunnel. It leaves when it is dropped.
+/// A client that maintains one tunnel. Dropping the client closes the connection.
 pub struct Client {
     endpoint: Endpoint,
     task: JoinHandle<()>,
@@ -141,10 +141,11 @@ pub struct Client {
 }
 
 impl Client {
-    /// Begins to look for the tunnel. Its packets go to `inner`. To be called within a Tokio runtime.
+    /// Spawns a task that connects to the gateway and passes received packets to `inner`. Must be called
+    /// within a Tokio runtime.
     ///
     /// # Errors
-    /// The configuration cannot be used.
+    /// Fails if the configuration is invalid or the UDP socket cannot be opened.
     pub fn start(config: ClientConfig, inner: Box<dyn InnerPackets>) -> Result<Client, BadClientConfig> {
         let names = [("app", &config.app), ("federation", &config.federation), ("device", &config.device)];
         if let Some((what, _)) =
@@ -167,22 +168,23 @@ impl Client {
         Ok(Client { endpoint, task: tokio::spawn(keeper.run()), changes: changed, link: current })
     }
 
-    /// The next change; `None` after the last. To be read all the time: the tunnel waits if too many are not. May be
-    /// dropped and called again.
+    /// Waits for the next state change, or returns `None` after the last one. Cancel-safe.
+    ///
+    /// Call this continuously: the tunnel stalls if too many changes are unread.
     pub async fn change(&mut self) -> Option<Change> {
         self.changes.recv().await
     }
 
-    /// What sends packets into the tunnel.
+    /// Returns a handle for sending packets into the tunnel.
     pub fn sender(&self) -> PacketSender {
         PacketSender { link: self.link.clone() }
     }
 
-    /// Leaves, and waits a moment until the gateway knows.
+    /// Closes the connection, and waits briefly for the close to reach the gateway.
     pub async fn close(self) {
         self.task.abort();
         self.endpoint.close(crate::h3::Code::None.into(), b"the client is disconnecting");
-        // A gateway that does not answer finds out by itself (B5).
+        // If the close does not arrive, the gateway's dead peer detection ends the tunnel (B5).
         let _ = timeout(LEAVE_MAX, self.endpoint.wait_idle()).await;
     }
 }
@@ -194,40 +196,42 @@ impl Drop for Client {
     }
 }
 
-/// Sends packets into a client's tunnel, also after it came back.
+/// A handle for sending packets into a client's tunnel. It remains valid across reconnects.
 #[derive(Clone)]
 pub struct PacketSender {
     link: watch::Receiver<Option<PacketLink>>,
 }
 
 impl PacketSender {
-    /// Sends an IP packet. Never blocks: if the path is slower, the oldest packets that wait are dropped.
+    /// Sends an IP packet without blocking. If the send queue is full, the oldest queued packets are dropped.
     ///
     /// # Errors
-    /// Why it did not go. [`NotSent::Closed`]: the tunnel is lost at the moment.
+    /// Fails if the packet is too large, or with [`NotSent::Closed`] while the tunnel is down.
     pub fn send(&self, packet: &[u8]) -> Result<(), NotSent> {
         self.link.borrow().as_ref().ok_or(NotSent::Closed)?.send(packet)
     }
 
-    /// Has the gateway hear of us: after a change of the network it learns at once where we are.
+    /// Sends a keepalive, so that the gateway immediately learns the client's new address after a network
+    /// change.
     pub fn call(&self) {
         self.link.borrow().as_ref().inspect(|link| link.send_keep_alive());
     }
 
-    /// The longest packet that goes now, in bytes; `None` without a tunnel.
+    /// Returns the tunnel's current MTU in bytes, or `None` while the tunnel is down.
     pub fn longest(&self) -> Option<usize> {
         self.link.borrow().as_ref().map(PacketLink::longest)
     }
 }
 
-/// Looks for the tunnel, again and again.
+/// State of the background task that connects, runs the tunnel and reconnects.
 struct Keeper {
     dialler: Dialler,
     seed: KeptSeed,
     inner: Box<dyn InnerPackets>,
     changes: mpsc::Sender<Change>,
     link: watch::Sender<Option<PacketLink>>,
-    /// Where the gateway was last, and whether it still is, as far as is known.
+    /// The gateway's last known address. While `is_there` is true, the next attempt uses it without a DNS
+    /// lookup.
     remote: Option<SocketAddr>,
     is_there: bool,
     lost_at: Option<Instant>,
@@ -257,7 +261,7 @@ impl Keeper {
                 Err(failure) => failure,
             };
             let (why, pause) = match failure {
-                // It was the right one before: somebody will mend it.
+                // This gateway has worked before, so assume a misconfiguration that will be fixed.
                 Failure::Final(Denied::Tls(why) | Denied::NoGateway(why)) if self.dialler.is_known => {
                     (why, pauses.after_failure().max(MENDED_AFTER))
                 }
@@ -275,7 +279,7 @@ impl Keeper {
     async fn attempt(&mut self) -> Result<connect::Granted, Failure> {
         let remotes = match self.remote {
             Some(remote) if self.is_there => vec![remote],
-            // The way to the DNS may lead through the lost tunnel.
+            // Fall back to the last known address: the route to the DNS server may use the lost tunnel.
             known => self.resolve().await.or_else(|failure| known.map(|it| vec![it]).ok_or(failure))?,
         };
         self.is_there = false;
@@ -318,19 +322,19 @@ impl Keeper {
     }
 
     async fn tell(&mut self, change: Change) {
-        // Nobody listens any more: the client is about to be dropped.
+        // The send fails only if the `Client` is being dropped.
         let _ = self.changes.send(change).await;
     }
 }
 
-/// A socket for both families, or for IPv4 where there is no IPv6.
+/// Opens a dual-stack UDP socket, or an IPv4 socket if IPv6 is unavailable.
 fn open_socket() -> io::Result<UdpSocket> {
     let open = |domain, address: SocketAddr| {
         let socket = Socket::new(domain, Type::DGRAM, Some(Protocol::UDP))?;
         if domain == Domain::IPV6 {
             socket.set_only_v6(false)?;
         }
-        // The system may allow less, which costs speed only.
+        // Smaller buffers only reduce throughput, so errors are ignored.
         let _ = socket.set_recv_buffer_size(SOCKET_BUFFER_BYTES);
         let _ = socket.set_send_buffer_size(SOCKET_BUFFER_BYTES);
         socket.bind(&address.into())?;

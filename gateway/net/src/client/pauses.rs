@@ -1,19 +1,20 @@
-//! How long a client waits before it tries again.
+//! Exponential backoff with jitter for connection attempts.
 //!
-//! All clients of a gateway lose their tunnels at the same moment, and must not all come back at the same moment.
+//! All clients of a gateway lose their tunnels at the same moment. The jitter keeps them from reconnecting
+//! all at once.
 
 use rand::Rng;
 use std::time::Duration;
 
-/// After the first attempt that fails; each further pause is twice as long.
+/// Backoff after the first failed attempt. It doubles with each further failure.
 const FAILED_MIN: Duration = Duration::from_millis(100);
 const FAILED_MAX: Duration = Duration::from_secs(30);
-/// Refused clients come back spread over this time; each further time it is twice as long. The longest is what a gateway
-/// needs for some thousand of them.
+/// Initial window over which refused clients spread their retries. It doubles with each refusal, up to
+/// `REFUSED_MAX`, which is the time that a gateway needs to accept a few thousand clients.
 const REFUSED_MIN: Duration = Duration::from_secs(1);
 const REFUSED_MAX: Duration = Duration::from_secs(8);
 
-/// The pauses since the last tunnel that lived.
+/// Backoff state. The client resets it after a tunnel has been stable.
 pub(super) struct Pauses {
     failed: Duration,
     refused: Duration,
@@ -26,14 +27,16 @@ impl Default for Pauses {
 }
 
 impl Pauses {
-    /// The gateway does not answer, or cannot give a tunnel now.
+    /// Returns the delay before the next attempt, and doubles the backoff. Used when the gateway does not
+    /// respond or cannot provide a tunnel at the moment.
     pub(super) fn after_failure(&mut self) -> Duration {
         let pause = self.failed.mul_f64(rand::rng().random_range(0.5..1.0));
         self.failed = (self.failed * 2).min(FAILED_MAX);
         pause
     }
 
-    /// The gateway is there, and has more handshakes to do than it takes at a time.
+    /// Returns the delay before the next attempt, and doubles the retry window. Used when the gateway is
+    /// reachable but has hit its limit on concurrent handshakes.
     pub(super) fn after_refusal(&mut self) -> Duration {
         let pause = self.refused.mul_f64(rand::rng().random_range(0.0..1.0));
         self.refused = (self.refused * 2).min(REFUSED_MAX);
@@ -45,7 +48,8 @@ impl Pauses {
 mod tests {
     use super::*;
 
-    /// Goes red when refused clients come back together, or wait as long as for a gateway that is gone.
+    /// Fails if refused clients retry simultaneously, or back off as far as they do for an unreachable
+    /// gateway.
     #[test]
     fn refused_clients_spread_and_soon_come_back() {
         let mut clients: Vec<Pauses> = (0..1_000).map(|_| Pauses::default()).collect();

@@ -1,4 +1,4 @@
-//! A tunnel while it is up, as the client sees it.
+//! Client-side handling of an established tunnel.
 
 use super::connect::Granted;
 use super::kept_seed::KeptSeed;
@@ -14,22 +14,23 @@ use tidegate_gateway::capsule::{Capsule, Route};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-/// How often the client looks whether the gateway answers.
+/// Interval between checks that the gateway is responding.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// A gateway that has not answered for so long is taken for dead.
+/// The gateway is considered dead after it has not responded for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 
-/// What a session needs of the client.
+/// The client state that a running tunnel uses.
 pub(super) struct Client<'a> {
     pub(super) inner: &'a mut dyn InnerPackets,
     pub(super) seed: &'a mut KeptSeed,
     pub(super) changes: &'a mpsc::Sender<Change>,
     pub(super) link: &'a watch::Sender<Option<PacketLink>>,
-    /// When the last tunnel was lost.
+    /// Time at which the previous tunnel was lost.
     pub(super) lost_at: Option<Instant>,
 }
 
-/// Carries packets until the tunnel is lost, and says why it is; or why it is not to be looked for again.
+/// Runs the tunnel until it ends. Returns `Ok` with the reason if the client should reconnect, or `Err` if it
+/// must not.
 pub(super) async fn run(granted: Granted, client: Client<'_>) -> Result<String, Denied> {
     let link = granted.link.clone();
     let why = match carry(granted, &client.link.clone(), client).await {
@@ -81,7 +82,7 @@ async fn carry(
             Some(Capsule::AddressAssign(assigned)) => {
                 addresses = Some(assigned.iter().map(|address| address.prefix).collect::<Vec<_>>());
             }
-            // Routes for one protocol are none that a host could follow.
+            // Ignore routes that are limited to one IP protocol, because a host cannot install them.
             Some(Capsule::RouteAdvertisement(ranges)) => {
                 let all = ranges.iter().filter(|range| range.protocol == 0).flat_map(Route::prefixes);
                 routes = Some(all.collect::<Vec<IpNet>>());
@@ -108,18 +109,18 @@ async fn carry(
                 dns: granted.dns.clone(),
                 search: granted.search.clone(),
             };
-            // Nobody listens any more: the client is about to be dropped.
+            // The send fails only if the client is being dropped.
             let _ = client.changes.send(up).await;
         }
     }
 }
 
-/// Finds out whether the gateway answers, and has it hear of us (B5).
+/// Detects a dead gateway, and sends keepalives for the gateway's own dead peer detection (B5).
 struct Pulse {
     keep_alive: Duration,
     sent: (u64, Instant),
     received: u64,
-    /// Since when something was sent and nothing has come.
+    /// Time at which a check first found that datagrams were sent but none were received.
     unanswered: Option<Instant>,
 }
 
@@ -144,8 +145,8 @@ impl Pulse {
             self.received = stats.udp_rx.datagrams;
             self.unanswered = None;
         } else if let Some(since) = self.unanswered {
-            // What was sent may have wanted no answer. This does; and who has taken over the address answers it with a
-            // reset.
+            // The earlier datagrams may not have been ack-eliciting, but a keepalive is. A node that has
+            // taken over the gateway's address answers it with a stateless reset.
             link.send_keep_alive();
             return now - since >= SILENCE_MAX;
         } else if has_sent {

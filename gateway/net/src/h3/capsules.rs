@@ -1,17 +1,17 @@
-//! Capsules on the stream of a request (RFC 9297 section 3).
+//! Capsules on a request stream (RFC 9297 section 3).
 
 use super::frames::{DATA, Frame, FrameReader, write_frame};
 use super::{Code, H3Error};
 use tidegate_gateway::capsule::{Capsule, CapsuleReader};
 
-/// Appends capsules, as one frame.
+/// Appends the capsules to `out` as a single DATA frame.
 pub(crate) fn write_capsules(out: &mut Vec<u8>, capsules: &[Capsule]) {
     let mut payload = Vec::new();
     capsules.iter().for_each(|capsule| capsule.write(&mut payload));
     write_frame(out, DATA, &payload);
 }
 
-/// Reads the capsules behind the header fields.
+/// Reader for the capsules that follow the HEADERS frame.
 pub(crate) struct CapsuleStream {
     frames: FrameReader,
     capsules: CapsuleReader,
@@ -22,7 +22,7 @@ impl CapsuleStream {
         CapsuleStream { frames, capsules: CapsuleReader::default() }
     }
 
-    /// The next capsule that is known; `None` at the end of the stream. May be dropped and called again.
+    /// Returns the next capsule of a known type, or `None` at the end of the stream. Cancel-safe.
     pub(crate) async fn next(&mut self) -> Result<Option<Capsule>, H3Error> {
         loop {
             let capsule = self.capsules.next();
@@ -38,7 +38,7 @@ impl CapsuleStream {
                         "the HTTP/3 stream ended in the middle of a tunnel control message (capsule)",
                     ));
                 }
-                // Trailers, which say nothing.
+                // Trailers are ignored.
                 Some(Frame::Headers(_)) => {}
                 Some(Frame::Settings(_)) => {
                     return Err(H3Error::ended(

@@ -5,7 +5,7 @@ use super::{Code, H3Error};
 use std::collections::BTreeMap;
 use wtransport_proto::qpack::{Decoder, Encoder};
 
-/// The fields of a request or of an answer.
+/// The header fields of a request or response.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Fields(BTreeMap<String, String>);
 
@@ -18,12 +18,12 @@ impl Fields {
         self.0.get(name).map(String::as_str)
     }
 
-    /// Appends them as a frame. Those that begin with a colon come first, as they must.
+    /// Appends the fields to `out` as a HEADERS frame. Pseudo-headers come first, as HTTP/3 requires.
     pub(crate) fn write(&self, out: &mut Vec<u8>) {
         write_frame(out, HEADERS, &Encoder::encode(&self.0));
     }
 
-    /// Reads the payload of such a frame.
+    /// Decodes the payload of a HEADERS frame.
     pub(crate) fn read(section: &[u8]) -> Result<Fields, H3Error> {
         let bad = || H3Error::ended(Code::QpackDecompression, "cannot decode the HTTP/3 header fields");
         check_integers(section).ok_or_else(bad)?;
@@ -31,8 +31,8 @@ impl Fields {
     }
 }
 
-/// Whether every integer of a field section (RFC 9204 section 4.5) is short enough for the decoder, whose shift overflows
-/// otherwise.
+/// Checks that every integer in a field section (RFC 9204 section 4.5) is short enough not to overflow a
+/// shift in the QPACK decoder. Returns `None` if an integer is too long or the section is malformed.
 fn check_integers(mut section: &[u8]) -> Option<()> {
     integer(&mut section, 8)?;
     integer(&mut section, 7)?;
@@ -47,7 +47,7 @@ fn check_integers(mut section: &[u8]) -> Option<()> {
                 string(&mut section, 3)?;
                 string(&mut section, 7)?;
             }
-            // Of a dynamic table, which we have announced none of.
+            // A reference to the dynamic table, for which we advertise a capacity of zero.
             _ => return None,
         }
     }
@@ -60,7 +60,7 @@ fn string(section: &mut &[u8], prefix_bits: u32) -> Option<()> {
     Some(())
 }
 
-/// An integer with a prefix (RFC 7541 section 5.1) of at most three bytes more.
+/// Reads a prefixed integer (RFC 7541 section 5.1) with at most three continuation bytes.
 fn integer(section: &mut &[u8], prefix_bits: u32) -> Option<usize> {
     let (first, mut rest) = section.split_first()?;
     let full = (1 << prefix_bits) - 1;
@@ -87,10 +87,10 @@ mod tests {
         fields.set("tidegate-app", "mail");
         let mut frame = Vec::new();
         fields.write(&mut frame);
-        // Type in one byte, length in two.
+        // Skip the frame header: one byte of type and two bytes of length.
         assert_eq!(Fields::read(&frame[3..]), Ok(fields));
 
-        // Without `check_integers` the first panics where overflows are checked.
+        // Without `check_integers`, the first section causes a panic in builds with overflow checks.
         let endless = [&[0, 0, 0x27][..], &[0xff; 12], &[0]].concat();
         for section in [&endless[..], &[0, 0, 0x27], &[0, 0, 0x80], &[0, 0, 0x51, 9, 1], &[]] {
             assert!(Fields::read(section).is_err(), "{section:?}");

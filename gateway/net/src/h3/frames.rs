@@ -1,21 +1,21 @@
-//! Frames of a stream (RFC 9114 section 7).
+//! HTTP/3 framing (RFC 9114 section 7).
 
 use super::{Code, H3Error};
 use bytes::{Buf, Bytes, BytesMut};
 use quinn::RecvStream;
 use tidegate_gateway::capsule::{read_varint, write_varint};
 
-/// Longest field section or list of settings that is read, in bytes.
+/// Maximum payload size of a received HEADERS or SETTINGS frame.
 pub(crate) const PAYLOAD_BYTES_MAX: u64 = 16_384;
 pub(crate) const DATA: u64 = 0x0;
 pub(crate) const HEADERS: u64 = 0x1;
 pub(crate) const SETTINGS: u64 = 0x4;
-/// Of a kind that everybody skips (section 7.2.8), and empty.
+/// An empty frame of a reserved (GREASE) type, which every receiver ignores (section 7.2.8).
 pub(crate) const GREASED: [u8; 2] = [0x21, 0];
 
 const READ_BYTES: usize = 4096;
 
-/// A frame, or a part of one with data.
+/// A complete HEADERS or SETTINGS frame, or a chunk of a DATA frame.
 #[derive(PartialEq, Eq, Debug)]
 pub(crate) enum Frame {
     Headers(Bytes),
@@ -23,21 +23,20 @@ pub(crate) enum Frame {
     Data(Bytes),
 }
 
-/// Appends a frame.
 pub(crate) fn write_frame(out: &mut Vec<u8>, kind: u64, payload: &[u8]) {
     write_varint(out, kind);
     write_varint(out, payload.len() as u64);
     out.extend_from_slice(payload);
 }
 
-/// Reads the frames of a stream; unknown ones are skipped.
+/// Reads frames from a QUIC stream, and skips frames of unknown types.
 pub(crate) struct FrameReader {
     stream: RecvStream,
     buffer: BytesMut,
     rest: Rest,
 }
 
-/// What is still to come of the frame that has begun.
+/// The number of payload bytes that remain in the current frame, and whether to deliver or skip them.
 #[derive(Clone, Copy)]
 enum Rest {
     None,
@@ -50,7 +49,7 @@ impl FrameReader {
         FrameReader { stream, buffer: BytesMut::new(), rest: Rest::None }
     }
 
-    /// The next frame; `None` at the end of the stream. May be dropped and called again.
+    /// Returns the next frame, or `None` at the end of the stream. Cancel-safe.
     pub(crate) async fn next(&mut self) -> Result<Option<Frame>, H3Error> {
         loop {
             if let Some(frame) = self.take()? {
@@ -115,7 +114,7 @@ impl FrameReader {
                     _ => Frame::Settings(payload),
                 }));
             }
-            // Of HTTP/2 (section 7.2.8).
+            // HTTP/2 frame types, which are reserved in HTTP/3 (section 7.2.8).
             0x2 | 0x6 | 0x8 | 0x9 => {
                 return Err(H3Error::ended(
                     Code::FrameUnexpected,

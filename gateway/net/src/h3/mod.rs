@@ -1,11 +1,11 @@
-//! The parts of HTTP/3 (RFC 9114) that a tunnel needs, for both ends.
+//! The subset of HTTP/3 (RFC 9114) that tunnels need, shared by the client and the server.
 //!
-//! | module | holds |
+//! | Module | Contents |
 //! |---|---|
-//! | [`capsules`] | capsules on the stream of a request |
-//! | [`fields`] | header fields |
-//! | [`frames`] | frames of a stream |
-//! | [`streams`] | the streams beside the requests: settings |
+//! | [`capsules`] | Capsules on a request stream |
+//! | [`fields`] | Header fields |
+//! | [`frames`] | Framing |
+//! | [`streams`] | Unidirectional streams and the exchange of settings |
 
 pub(crate) mod capsules;
 pub(crate) mod fields;
@@ -14,7 +14,7 @@ pub(crate) mod streams;
 
 use quinn::{ConnectionError, ReadError, ReadExactError, VarInt, WriteError};
 
-/// Application errors of HTTP/3 (RFC 9114 section 8.1, RFC 9297 section 5.2).
+/// HTTP/3 error codes (RFC 9114 section 8.1, RFC 9297 section 5.2).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Code {
     None = 0x100,
@@ -27,7 +27,7 @@ pub(crate) enum Code {
     MissingSettings = 0x10a,
     MessageError = 0x10e,
     QpackDecompression = 0x200,
-    /// Ours: another client has the tunnel.
+    /// Tidegate extension: another client has taken over the tunnel.
     Replaced = 0x7469,
 }
 
@@ -37,16 +37,16 @@ impl From<Code> for VarInt {
     }
 }
 
-/// Why a connection does not go on.
+/// The reason why a connection or stream ended.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum H3Error {
-    /// We end it: the peer breaks a rule, or there is nothing more to do.
+    /// This endpoint closes the connection, because the peer violated the protocol or the connection is no
+    /// longer needed.
     #[error("{why}")]
     Ended { code: Code, why: String },
-    /// It is gone.
+    /// The QUIC connection was lost.
     #[error("{0}")]
     Lost(ConnectionError),
-    /// The peer has given up a stream.
     #[error("the peer aborted the stream")]
     Stopped,
 }

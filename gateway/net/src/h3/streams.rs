@@ -1,5 +1,5 @@
-//! The streams beside the requests: each end opens one for control, which begins with its settings (RFC 9114
-//! section 6.2).
+//! HTTP/3 unidirectional streams. Each endpoint opens a control stream, which starts with a SETTINGS frame
+//! (RFC 9114 section 6.2).
 
 use super::frames::{Frame, FrameReader, PAYLOAD_BYTES_MAX, SETTINGS, write_frame};
 use super::{Code, H3Error};
@@ -18,14 +18,15 @@ const CONTROL: u64 = 0x0;
 const QPACK_ENCODER: u64 = 0x2;
 const QPACK_DECODER: u64 = 0x3;
 
-/// What the peer's settings say.
+/// The capabilities announced in the peer's SETTINGS frame.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct PeerSettings {
-    /// It takes requests for tunnels (RFC 9220), and sends packets as datagrams (RFC 9297).
+    /// True if the peer supports both extended CONNECT (RFC 9220) and HTTP datagrams (RFC 9297).
     pub(crate) tunnels: bool,
 }
 
-/// Opens our control stream, which must stay open as long as the connection.
+/// Opens the local control stream and sends SETTINGS. The stream must stay open for the lifetime of the
+/// connection.
 pub(crate) async fn open_control(connection: &Connection) -> Result<SendStream, H3Error> {
     let settings = Settings::builder()
         .qpack_max_table_capacity(VarInt::from_u32(0))
@@ -40,13 +41,14 @@ pub(crate) async fn open_control(connection: &Connection) -> Result<SendStream, 
     Ok(stream)
 }
 
-/// Reads the streams that the peer opens beside the requests, for as long as the connection lives.
+/// Reads the peer's unidirectional streams, and publishes the peer's settings to `settings`. Returns only
+/// when the connection is lost or must be closed.
 pub(crate) async fn read_beside(
     connection: &Connection,
     settings: &watch::Sender<Option<PeerSettings>>,
 ) -> H3Error {
     let has_control = AtomicBool::new(false);
-    // As many as the transport lets the peer open.
+    // Bounded by the QUIC limit on concurrent unidirectional streams.
     let mut streams = FuturesUnordered::new();
     loop {
         let ended = tokio::select! {
@@ -81,13 +83,13 @@ async fn read_one(
             }
             read_control(FrameReader::new(stream), settings).await
         }
-        // They have nothing to say to us: our table has no room.
+        // Discard the contents: the QPACK dynamic table has a capacity of zero.
         QPACK_ENCODER | QPACK_DECODER => {
             while stream.read_chunk(PAYLOAD_BYTES_MAX as usize, true).await?.is_some() {}
             Err(H3Error::ended(Code::ClosedCriticalStream, "the peer closed a QPACK stream"))
         }
         _ => {
-            // Already ended: nothing to stop.
+            // This fails only if the stream has already ended.
             let _ = stream.stop(Code::StreamCreation.into());
             Ok(())
         }

@@ -1,4 +1,4 @@
-//! What the tasks of one connection share, and what all connections do.
+//! Per-connection and server-wide shared state.
 
 use super::silence::Watch;
 use crate::gatekeeper::Gatekeeper;
@@ -8,18 +8,19 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 use tokio::sync::Mutex;
 
-/// What all connections share.
+/// State shared by all connections.
 pub(super) struct Shared {
     pub(super) gatekeeper: Arc<dyn Gatekeeper>,
     pub(super) watch: Watch,
     pub(super) up_within: Duration,
 }
 
-/// One connection, for the tasks of its requests.
+/// State shared by the request tasks of one connection.
 pub(super) struct Client {
     pub(super) connection: Connection,
     pub(super) shared: Arc<Shared>,
     pub(super) is_up: AtomicBool,
-    /// Held by the request that has a tunnel, or may get one.
+    /// Locked by the request that has a tunnel or is awaiting admission, so that a connection has at most one
+    /// tunnel.
     pub(super) tunnel: Arc<Mutex<()>>,
 }

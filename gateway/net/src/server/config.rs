@@ -1,4 +1,4 @@
-//! What the server is told, and what quinn gets of it.
+//! Server configuration, and its conversion to quinn's configuration types.
 
 use super::connection_ids::ConnectionIds;
 use crate::transport::{ALPN, transport};
@@ -12,38 +12,40 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Packets of unknown connections are answered at most once in this time.
+/// Minimum interval between stateless resets, which answer packets for unknown connections.
 const RESET_INTERVAL: Duration = Duration::from_micros(100);
 
 /// Settings of a [`super::GatewayServer`].
 pub struct ServerConfig {
-    /// The gateway's certificate, and those that lead to its CA. From PEM by [`rustls::pki_types::pem::PemObject`].
+    /// The gateway's certificate chain, leaf first. Use [`rustls::pki_types::pem::PemObject`] to parse it
+    /// from PEM.
     pub certificates: Vec<CertificateDer<'static>>,
     /// The certificate's private key.
     pub key: PrivateKeyDer<'static>,
-    /// CAs whose certificates clients may show. Without any, none is asked for.
+    /// CAs for client certificates. If this is empty, the server does not request a client certificate.
     pub client_cas: Vec<CertificateDer<'static>>,
-    /// The same on all nodes of a cluster: each can end the connections of a dead one (B8).
+    /// A secret shared by all nodes of a cluster, so that any node can send stateless resets for the
+    /// connections of a failed node (B8).
     pub secret: [u8; 32],
-    /// Most connections at a time; further ones are refused.
+    /// Maximum number of concurrent connections. Further connections are refused.
     pub connections_max: usize,
-    /// Most handshakes at a time; further ones are refused. From half of them on a client has to show first that it gets
-    /// what is sent to its address.
+    /// Maximum number of concurrent handshakes. Further connections are refused. Above half of this limit,
+    /// clients must first validate their address with a QUIC Retry.
     pub handshakes_max: usize,
     /// A connection whose tunnel is not up after this time is closed (B4: 30 s).
     pub up_within: Duration,
 }
 
-/// A configuration that cannot be used.
+/// An error in the server configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum BadConfig {
-    /// Certificate and key.
+    /// The certificate or the key is invalid, or they do not match.
     #[error(
         "`gateway.certificate` in the policy and `gateway.key` in node.toml do not match, or one of them is \
          invalid ({0})"
     )]
     Certificate(rustls::Error),
-    /// A certificate in `client_cas`.
+    /// A certificate in `client_cas` is invalid.
     #[error("`ca` in one of the policy's `[[auth_group]]` entries is not a usable CA certificate ({0})")]
     ClientCa(rustls::Error),
 }
@@ -74,7 +76,7 @@ pub(super) fn server_config(config: &ServerConfig) -> Result<quinn::ServerConfig
         .with_single_cert(config.certificates.clone(), config.key.clone_key())
         .map_err(BadConfig::Certificate)?;
     tls.alpn_protocols = vec![ALPN.to_vec()];
-    // Who comes back has a token; a ticket would only take memory.
+    // Clients reconnect with a token, so TLS session tickets would only waste memory.
     tls.send_tls13_tickets = 0;
     let tls = QuicServerConfig::try_from(tls)
         .map_err(|e| BadConfig::Certificate(rustls::Error::General(e.to_string())))?;
@@ -84,7 +86,8 @@ pub(super) fn server_config(config: &ServerConfig) -> Result<quinn::ServerConfig
     Ok(server)
 }
 
-/// Takes the certificate of everybody who has its key: who may sign it depends on the group, which the gatekeeper knows.
+/// A verifier that accepts any client certificate if the client proves possession of its private key. The
+/// gatekeeper verifies the chain later, because the trusted CA depends on the authentication group.
 #[derive(Debug)]
 struct AnyHolder {
     cas: Vec<DistinguishedName>,

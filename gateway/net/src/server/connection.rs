@@ -1,4 +1,4 @@
-//! One connection, from its handshake on.
+//! Server-side handling of one connection, from the handshake until the close.
 
 use super::client::{Client, Shared};
 use super::handshakes::Handshake;
@@ -21,17 +21,18 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tracing::debug;
 
-/// Longest handshake: several lost packets. Who stays silent must not keep others out for longer.
+/// Handshake timeout. It allows for several lost packets, but limits how long a silent client can occupy a
+/// handshake slot.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(5);
 
-/// How a request ended.
+/// The outcome of a request.
 enum Served {
     Refused,
-    /// Its tunnel is over.
+    /// The request established a tunnel, which has now ended.
     Over,
 }
 
-/// Serves a connection until it ends. `handshake` is given back once the handshake is done.
+/// Serves a connection until it ends. Releases the `handshake` slot as soon as the handshake completes.
 pub(super) async fn serve(incoming: Incoming, handshake: Handshake, shared: Arc<Shared>) {
     let up_by = Instant::now() + shared.up_within;
     let source = incoming.remote_address();
@@ -64,11 +65,11 @@ async fn run(client: &Arc<Client>, up_by: Instant) -> H3Error {
         Ok(stream) => stream,
         Err(e) => return e,
     };
-    // What the client can do shows in its transport parameters.
+    // The client's SETTINGS are not used. Its QUIC transport parameters show whether it supports datagrams.
     let settings = watch::Sender::new(None);
     let beside = streams::read_beside(connection, &settings);
     tokio::pin!(beside);
-    // Ends them all when this function returns.
+    // Dropping the set aborts all request tasks.
     let mut requests = JoinSet::new();
     loop {
         tokio::select! {
@@ -84,7 +85,7 @@ async fn run(client: &Arc<Client>, up_by: Instant) -> H3Error {
                 Err(_) => return H3Error::ended(Code::None, "internal error"),
             },
             () = sleep_until(up_by), if !client.is_up.load(Ordering::Relaxed) => {
-                // It may have come up since the branch was armed.
+                // The tunnel may have come up since `select!` evaluated the precondition.
                 if !client.is_up.load(Ordering::Relaxed) {
                     return H3Error::ended(Code::None, "timed out waiting for a tunnel to be established");
                 }
@@ -125,14 +126,14 @@ async fn serve_request(
             let request = to_gatekeeper(&client, asked, tunnel.clone())?;
             let admitted = tokio::select! {
                 admitted = client.shared.gatekeeper.admit(request) => admitted,
-                // The client has given the request up.
+                // The client cancelled the request.
                 _ = send.stopped() => return Ok(Served::Refused),
             };
             match admitted {
                 Ok(opening) => {
                     return match tunnel_task::run(&client, (tunnel, takes_seed), opening, send, frames).await
                     {
-                        // A client may also end it by giving up the stream.
+                        // A client may also end the tunnel by aborting the stream.
                         Ok(()) | Err(H3Error::Stopped) => Ok(Served::Over),
                         Err(e) => Err(e),
                     };
@@ -143,7 +144,7 @@ async fn serve_request(
     };
     debug!(source = %client.connection.remote_address(), status = denial.status, "request refused");
     send.write_all(&denial.write()).await?;
-    // Stopped already: nobody waits for the end.
+    // This fails only if the client has already stopped the stream.
     let _ = send.finish();
     Ok(Served::Refused)
 }

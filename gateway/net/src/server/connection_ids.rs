@@ -1,7 +1,8 @@
-//! Connection ids that every node of a cluster knows as the cluster's.
+//! QUIC connection IDs that every node of the cluster can validate.
 //!
-//! quinn's own generator draws only three bytes of each id. Among the clients of a dead node a few in a thousand would have
-//! the id of another client of the survivor, and never hear that their connection is gone.
+//! quinn's default generator has only three random bytes per ID. After a node failure, a few in a thousand of
+//! its clients would have the same ID as a client of the surviving node, and would never receive a stateless
+//! reset.
 
 use quinn::{ConnectionId, ConnectionIdGenerator};
 use quinn_proto::InvalidCid;
@@ -10,10 +11,10 @@ use ring::hmac;
 use std::time::Duration;
 
 const RANDOM_BYTES: usize = 6;
-/// Enough to keep quiet towards packets that are not QUIC.
+/// Long enough to avoid sending stateless resets in response to non-QUIC packets.
 const SIGNATURE_BYTES: usize = 2;
 
-/// Makes ids, and knows those that were made with the same key.
+/// Generates connection IDs, and validates IDs that were generated with the same key.
 #[derive(Clone)]
 pub(super) struct ConnectionIds {
     key: hmac::Key,

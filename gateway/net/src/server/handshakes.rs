@@ -1,14 +1,15 @@
-//! Handshakes at the same time: bounded for all, and for each host, so that nobody takes all places.
+//! Limits on concurrent handshakes, in total and per host, so that one host cannot occupy all slots.
 
 use crate::gatekeeper::host_of;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-/// One host has at most this part of the places: many clients may share its address.
+/// One host may use at most 1/`SHARE` of the slots. The fraction is large because many clients may share an
+/// address.
 const SHARE: usize = 4;
 
-/// Those that are not finished.
+/// Counts the handshakes in progress.
 pub(super) struct Handshakes {
     most: usize,
     by_host: Mutex<BTreeMap<IpAddr, usize>>,
@@ -19,7 +20,8 @@ impl Handshakes {
         Arc::new(Handshakes { most, by_host: Mutex::default() })
     }
 
-    /// A place for a handshake with that address; `None`: there is none.
+    /// Reserves a handshake slot for `source`. Returns `None` if the total or per-host limit has been
+    /// reached.
     pub(super) fn begin(self: &Arc<Self>, source: IpAddr) -> Option<Handshake> {
         let host = host_of(source);
         let mut by_host = self.by_host();
@@ -31,7 +33,7 @@ impl Handshakes {
         Some(Handshake { all: self.clone(), host })
     }
 
-    /// Whether more than half of the places are taken.
+    /// Returns true if more than half of the slots are in use.
     pub(super) fn are_many(&self) -> bool {
         self.by_host().values().sum::<usize>() > self.most / 2
     }
@@ -41,7 +43,7 @@ impl Handshakes {
     }
 }
 
-/// A place that is given back when this is dropped.
+/// A handshake slot, which is released on drop.
 pub(super) struct Handshake {
     all: Arc<Handshakes>,
     host: IpAddr,
@@ -65,7 +67,7 @@ mod tests {
 
     #[test]
     fn one_host_leaves_places_for_others() {
-        // Bound all of them together alone, and one machine that never finishes keeps everybody out.
+        // With only a total limit, one host that never completes its handshakes would lock out all others.
         let all = Handshakes::new(8);
         let begin = |source: &str| all.begin(source.parse().unwrap());
         let held: Vec<_> = (0..8).filter_map(|n| begin(&format!("2001:db8::{n}"))).collect();

@@ -1,15 +1,15 @@
-//! The server: gives tunnels to clients that its gatekeeper lets in.
+//! The tunnel server, which provides tunnels to the clients that its gatekeeper admits.
 //!
-//! | module | holds |
+//! | Module | Contents |
 //! |---|---|
-//! | `client` | what the tasks of one connection share, and what all connections do |
-//! | [`config`] | what the server is told, and what quinn gets of it |
-//! | [`connection`] | one connection, from its handshake on |
-//! | [`connection_ids`] | ids that all nodes of a cluster know |
-//! | `handshakes` | how many at a time, of whom |
-//! | [`request`] | what a client asks for, and how it is refused |
-//! | [`silence`] | dead-peer detection |
-//! | [`tunnel_task`] | a tunnel while it lives |
+//! | `client` | Per-connection and server-wide shared state |
+//! | [`config`] | Server configuration and its conversion for quinn |
+//! | [`connection`] | Handling of one connection |
+//! | [`connection_ids`] | Connection IDs that every node of the cluster can validate |
+//! | `handshakes` | Total and per-host limits on concurrent handshakes |
+//! | [`request`] | Request parsing and error responses |
+//! | [`silence`] | Dead peer detection |
+//! | [`tunnel_task`] | Handling of an established tunnel |
 
 mod client;
 mod config;
@@ -31,27 +31,25 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-/// A running server. Its connections end when it is dropped.
+/// A running server. Dropping it closes all connections.
 pub struct GatewayServer {
     endpoint: Endpoint,
 }
 
-/// Why a server does not start.
+/// An error that prevents the server from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// Its configuration cannot be used.
     #[error(transparent)]
     Config(#[from] BadConfig),
-    /// Its socket cannot be used.
     #[error("cannot use the tunnel gateway's socket: {0}")]
     Socket(#[from] io::Error),
 }
 
 impl GatewayServer {
-    /// Serves clients on this socket. To be called within a Tokio runtime.
+    /// Starts serving clients on `socket`. Must be called within a Tokio runtime.
     ///
     /// # Errors
-    /// The configuration or the socket cannot be used.
+    /// Fails if the configuration is invalid or the socket is unusable.
     pub fn start(
         socket: Arc<dyn AsyncUdpSocket>,
         config: ServerConfig,
@@ -69,25 +67,22 @@ impl GatewayServer {
         Ok(GatewayServer { endpoint })
     }
 
-    /// Ends all tunnels, tells their clients, and takes no new ones.
+    /// Closes all tunnels, notifies their clients, and stops accepting connections.
     pub fn close(&self) {
         self.endpoint.close(Code::None.into(), b"the gateway is shutting down");
     }
 
-    /// Waits until all clients know, or cannot be reached.
+    /// Waits until every connection has finished closing or has timed out.
     pub async fn closed(&self) {
         self.endpoint.wait_idle().await;
     }
 
-    /// Where it listens.
-    ///
-    /// # Errors
-    /// The socket does not know.
+    /// Returns the address on which the server listens.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         self.endpoint.local_addr()
     }
 
-    /// Connections, those that are on their way in or out included.
+    /// Returns the number of connections, including those that are being established or closed.
     pub fn connections(&self) -> usize {
         self.endpoint.open_connections()
     }
@@ -116,7 +111,7 @@ async fn accept(endpoint: Endpoint, connections_max: usize, handshakes_max: usiz
     }
 }
 
-/// Has the client show that it gets what is sent to its address (RFC 9000 section 8.1.2).
+/// Sends a Retry packet to validate the client's address (RFC 9000 section 8.1.2).
 fn retry(incoming: Incoming) {
     if let Err(e) = incoming.retry() {
         e.into_incoming().refuse();

@@ -1,4 +1,4 @@
-//! What a client asks for, and how it is refused.
+//! Parsing of tunnel requests, and encoding of error responses.
 
 use crate::gatekeeper::{Proof, Refusal, TunnelKind};
 use crate::h3::fields::Fields;
@@ -7,10 +7,10 @@ use data_encoding::BASE64;
 use rustls::pki_types::CertificateDer;
 use tidegate_gateway::token::NAME_BYTES_MAX;
 
-/// Where tunnels are asked for (RFC 9484 section 3); target and protocol follow.
+/// Path prefix of tunnel requests (RFC 9484 section 3). The target and the IP protocol follow it.
 const PATH: &str = "/.well-known/masque/ip/";
 
-/// A request for a tunnel.
+/// A parsed tunnel request.
 #[derive(Debug)]
 pub(super) struct Asked {
     pub(super) proof: Proof,
@@ -18,19 +18,20 @@ pub(super) struct Asked {
     pub(super) federation: Option<String>,
     pub(super) device: Option<String>,
     pub(super) kind: Option<TunnelKind>,
-    /// Whether it is of a client that knows what is ours. Others may take an unknown capsule for an error.
+    /// True if the client sent a header that shows support for Tidegate's extensions. Other clients get no
+    /// seed, because they may treat an unknown capsule as an error.
     pub(super) takes_seed: bool,
-    /// `Tidegate-DNS`.
+    /// True if the client requested DNS settings with the `Tidegate-DNS` header.
     pub(super) asks_dns: bool,
 }
 
-/// An answer that gives no tunnel.
+/// An HTTP error response to a request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Denial {
     pub(super) status: u16,
-    /// One more header field.
+    /// An additional header, as name and value.
     field: Option<(&'static str, String)>,
-    /// For people.
+    /// Human-readable message for the response body.
     sentence: String,
 }
 
@@ -43,7 +44,7 @@ impl Denial {
         Denial { field: Some((name, value.into())), ..self }
     }
 
-    /// The whole answer.
+    /// Encodes the complete response as a HEADERS frame and a DATA frame.
     pub(super) fn write(&self) -> Vec<u8> {
         let mut fields = Fields::default();
         fields.set(":status", self.status.to_string());
@@ -65,7 +66,7 @@ impl From<Refusal> for Denial {
                 .with("www-authenticate", "Basic realm=\"tidegate\""),
             Refusal::NotAllowed(sentence) => Denial::new(403, sentence),
             Refusal::TooMany { retry_after } => {
-                // Rounded up: a client that comes too early counts again.
+                // Round up, because a retry that comes too early counts as another attempt.
                 let seconds = retry_after.as_secs() + u64::from(retry_after.subsec_nanos() > 0);
                 Denial::new(429, "too many failed login attempts").with("retry-after", seconds.to_string())
             }
@@ -74,7 +75,7 @@ impl From<Refusal> for Denial {
     }
 }
 
-/// Reads a request. `chain`: the certificates that the client has shown.
+/// Parses and validates a request. `chain` is the client's certificate chain from the TLS handshake.
 pub(super) fn read(fields: &Fields, chain: Option<Vec<CertificateDer<'static>>>) -> Result<Asked, Denial> {
     check_target(fields)?;
     let proof = match (fields.get("authorization"), chain) {
@@ -128,7 +129,7 @@ fn check_target(fields: &Fields) -> Result<(), Denial> {
     if fields.get(":protocol") != Some("connect-ip") {
         return Err(Denial::new(501, "only the connect-ip protocol is supported"));
     }
-    // Whoever has configured another path has chosen it for the whole gateway.
+    // Any other path is treated as a request for an unrestricted tunnel.
     let Some(scope) = scope else { return Ok(()) };
     match scope.replace("%2A", "*").replace("%2a", "*").as_str() {
         "*/*/" => Ok(()),
@@ -149,7 +150,7 @@ fn read_authorization(text: &str) -> Result<Proof, Denial> {
         return Ok(Proof::Token(rest.to_owned()));
     }
     if !scheme.eq_ignore_ascii_case("basic") {
-        // Another scheme proves nothing here; the answer says which one does.
+        // Treat other schemes as missing credentials. The 401 response names the supported scheme.
         return Ok(Proof::Nothing);
     }
     let decoded = BASE64.decode(rest.as_bytes()).ok().and_then(|bytes| String::from_utf8(bytes).ok());
@@ -183,7 +184,7 @@ mod tests {
 
     #[test]
     fn requests_are_read_or_refused_with_a_status() {
-        // Take out a check and its line is let through, or gets another status.
+        // Fails if a check is missing, so that its request is accepted or gets a different status.
         let long = "a".repeat(64);
         for (name, value, status) in [
             (":path", "/.well-known/masque/ip/10.0.0.1/*/", 501),
@@ -202,7 +203,7 @@ mod tests {
         }
         let page = read(&request(&[(":method", "GET"), (":path", "/")]), None);
         assert_eq!(page.map(|_| ()).map_err(|denial| denial.status), Err(404));
-        // A client that takes one URL without variables.
+        // Some clients support only a fixed URL without template variables.
         let plain = read(&request(&[(":path", "/vpn")]), Some(Vec::new())).unwrap();
         assert!(!plain.takes_seed && !plain.asks_dns);
         let fields = request(&[

@@ -1,4 +1,4 @@
-//! Dead-peer detection (B5): one task looks after all tunnels.
+//! Dead peer detection (B5). A single task monitors all tunnels.
 
 use crate::h3::Code;
 use quinn::Connection;
@@ -6,36 +6,36 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-/// New tunnels that wait for the task. Whoever brings one waits when there are more.
+/// Capacity of the queue of new tunnels for the monitor task. `Watch::add` waits while the queue is full.
 const WAITING_MAX: usize = 1024;
-/// Longest time between two looks, which is how late a silence may be found.
+/// Maximum interval between checks, which bounds the delay in detecting a silent client.
 const LOOK_EVERY_MAX: Duration = Duration::from_secs(1);
 const LOOK_EVERY_MIN: Duration = Duration::from_millis(10);
 
-/// Where tunnels are handed over that are up.
+/// A handle for registering established tunnels with the monitor task.
 #[derive(Clone)]
 pub(super) struct Watch(mpsc::Sender<Watched>);
 
 struct Watched {
     connection: Connection,
     dpd: Duration,
-    /// Received when it was last looked at.
+    /// Number of UDP datagrams received as of the last check.
     datagrams: u64,
     heard: Instant,
 }
 
 impl Watch {
-    /// Starts the task. It ends with the last clone of the result.
+    /// Spawns the monitor task, which exits when the last clone of the returned handle is dropped.
     pub(super) fn start() -> Watch {
         let (sender, receiver) = mpsc::channel(WAITING_MAX);
         tokio::spawn(look_after(receiver));
         Watch(sender)
     }
 
-    /// Closes this connection once nothing has come from its client for `dpd`.
+    /// Registers a connection, which will be closed if nothing is received from its client for `dpd`.
     pub(super) async fn add(&self, connection: Connection, dpd: Duration) {
         let watched = Watched { connection, dpd, datagrams: 0, heard: Instant::now() };
-        // The task lives as long as this sender.
+        // The send cannot fail, because the task runs as long as a sender exists.
         let _ = self.0.send(watched).await;
     }
 }

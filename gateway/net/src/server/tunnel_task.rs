@@ -1,4 +1,4 @@
-//! A tunnel while it lives.
+//! Server-side handling of an established tunnel.
 
 use super::client::Client;
 use crate::gatekeeper::Opening;
@@ -18,10 +18,10 @@ use std::time::Duration;
 use tidegate_gateway::capsule::{Address, Capsule, routes_to};
 use tokio::sync::mpsc;
 
-/// Requests for addresses that wait to be answered; further ones are not.
+/// Maximum number of queued responses to ADDRESS_REQUEST capsules. Further requests go unanswered.
 const REQUESTS_WAITING_MAX: usize = 4;
 
-/// Serves a tunnel until it ends, and drops what takes its packets.
+/// Serves a tunnel until it ends, and then drops its packet sink.
 pub(super) async fn run(
     client: &Client,
     (tunnel, takes_seed): (TunnelHandle, bool),
@@ -45,16 +45,16 @@ pub(super) async fn run(
                     inner.flush();
                 }
                 Some(Capsule::AddressRequest(asked)) => {
-                    // Full: the client asks faster than it reads.
+                    // The queue is full only if the client sends requests faster than it reads the responses.
                     let _ = requests.try_send(answer_request(&addresses, &asked));
                 }
-                // What it reaches is not our business.
+                // Ignore other capsules, such as routes that the client advertises.
                 Some(_) => {}
                 None => return Ok(()),
             },
             written = &mut writes => return written,
         }
-        // Packets may come without a pause: other tunnels have their turn.
+        // Yield periodically, so that a continuous stream of packets cannot starve other tunnels.
         tokio::task::consume_budget().await;
     }
 }
@@ -83,8 +83,9 @@ fn list(all: &[impl ToString]) -> String {
     all.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
-/// The addresses that the client has anyway, as answers to what it asked; for a family of which it has none, the address
-/// that means a refusal (RFC 9484 section 4.7.2).
+/// Builds the response to an ADDRESS_REQUEST from the addresses already assigned to the client. If the client
+/// has no address of a requested family, the response has the all-zero address, which signals a refusal (RFC
+/// 9484 section 4.7.2).
 fn answer_request(addresses: &[IpNet], asked: &[Address]) -> Vec<Address> {
     let is_v4 = |prefix: &IpNet| prefix.addr().is_ipv4();
     let answers = asked.iter().map(|asked| {
@@ -100,7 +101,7 @@ fn answer_request(addresses: &[IpNet], asked: &[Address]) -> Vec<Address> {
     answers.chain(unasked.map(|prefix| Address { request: 0, prefix: *prefix })).collect()
 }
 
-/// What is written on the stream of the request.
+/// Writes the response and all later capsules to the request stream.
 struct Writer<'a> {
     client: &'a Client,
     tunnel: &'a TunnelHandle,
@@ -127,7 +128,7 @@ impl Writer<'_> {
         self.client.shared.gatekeeper.is_up(self.tunnel);
         loop {
             tokio::select! {
-                // The sender is in the handle, which lives longer.
+                // `changed` cannot fail: the sender is in the tunnel handle, which outlives this loop.
                 _ = seeds.changed(), if self.takes_seed => {
                     let seed = *seeds.borrow_and_update();
                     if let Some(seed) = seed {
@@ -150,8 +151,11 @@ impl Writer<'_> {
     }
 }
 
-/// Returns when the client has all that was written. quinn does not tell; but with room for one byte the next one goes
-/// only once everything before it is acknowledged. It belongs to a frame that says nothing.
+/// Waits until the client has acknowledged everything written so far.
+///
+/// quinn has no API for this. However, with a send window of one byte, a write completes only after all
+/// earlier data has been acknowledged. The byte written here is part of a GREASE frame, which the client
+/// ignores.
 async fn acknowledged(connection: &Connection, send: &mut SendStream) -> Result<(), H3Error> {
     connection.set_send_window(1);
     let written = send.write_all(&GREASED[..1]).await;
@@ -166,7 +170,7 @@ mod tests {
 
     #[test]
     fn each_request_for_an_address_is_answered_also_with_a_refusal() {
-        // Leave a family without an answer, and a client that asks for both waits for ever.
+        // Fails if one address family gets no response. A client that requests both would wait forever.
         let own: IpNet = "10.99.0.1/32".parse().unwrap();
         let asked = |request, prefix: &str| Address { request, prefix: prefix.parse().unwrap() };
         let answers = answer_request(&[own], &[asked(1, "0.0.0.0/32"), asked(2, "::/128")]);

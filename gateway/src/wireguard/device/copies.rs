@@ -1,15 +1,15 @@
-//! What other nodes hear of peers, and tell.
+//! Replication of WireGuard peer state between nodes.
 
 use super::super::peer::INDEXES_MAX;
 use super::super::record::PeerNews;
 use super::{Device, PeerId};
 use tidegate_dataplane::time::Now;
 
-/// Records in one line of news.
+/// Maximum number of peer records per replication message.
 const RECORDS_MAX: usize = 128;
 
 impl Device {
-    /// This node knows something new of a peer.
+    /// Marks a peer's record as modified locally: advances its write timestamp and queues it for replication.
     pub(super) fn write_record(&mut self, id: PeerId, now: Now) {
         let unix_ms = self.floor.unix_ms(now).unwrap_or(0);
         let Some(peer) = self.peer(id) else { return };
@@ -24,12 +24,13 @@ impl Device {
         self.by_change.insert(self.changes, id);
     }
 
-    /// The number of the newest change.
+    /// Returns the sequence number of the latest change.
     pub fn changes(&self) -> u64 {
         self.changes
     }
 
-    /// The gateway's time, and some of what has changed after that number; with the number to go on from.
+    /// Returns a replication message and the sequence number to pass to the next call. The message contains
+    /// the gateway's clock and up to `RECORDS_MAX` records that changed after sequence number `told`.
     pub fn news_after(&self, told: u64, now: Now) -> (PeerNews, u64) {
         let mut changes = self.by_change.range(told.saturating_add(1)..);
         let ids = changes.by_ref().take(RECORDS_MAX);
@@ -38,7 +39,9 @@ impl Device {
         (PeerNews { floor_ms: self.floor.unix_ms(now), peers }, told)
     }
 
-    /// Takes what another node tells. If this one serves, a peer that the other has heard later is called: it has its keys.
+    /// Merges a replication message from another node. If this node is active and a peer's record is newer
+    /// than the local one, starts a handshake with that peer, because the other node has the peer's current
+    /// keys.
     pub fn learn(&mut self, news: PeerNews, now: Now) {
         if let Some(unix_ms) = news.floor_ms {
             self.floor.learn(unix_ms, now);
@@ -52,7 +55,8 @@ impl Device {
             }
             peer.timestamp = peer.timestamp.max(record.timestamp);
             if is_later {
-                // Keys here need a place to send to.
+                // If the record has no endpoint, keep the local one as long as there are session keys to send
+                // with.
                 let own = peer.ends.filter(|_| peer.keys.current().is_some());
                 (peer.written_ms, peer.ends) = (record.written_ms, record.ends.or(own));
                 record.indexes.truncate(INDEXES_MAX);

@@ -1,4 +1,5 @@
-//! Handshakes. Each step costs as much as a hundred packets, so the caller asks for one at a time, between packets.
+//! Handshake processing. One step costs as much as a hundred data packets, so the caller runs one step at a
+//! time between packets.
 
 use super::super::keys::Keys;
 use super::super::message::{INITIATION, INITIATION_NOISE, Kind, RESPONSE, RESPONSE_NOISE, index};
@@ -7,21 +8,23 @@ use super::{Device, PeerId, Wires};
 use crate::drops::TunnelDrop;
 use tidegate_dataplane::time::Now;
 
-/// An initiator renews keys of this age (section 6.2), or up to so much sooner: after a takeover all have the same age.
+/// An initiator rekeys when its keys reach this age (REKEY_AFTER_TIME, section 6.2), or up to
+/// `RENEW_SPREAD_MS` earlier. The jitter is needed because all keys have the same age after a takeover.
 const RENEW_MS: u64 = 120_000;
 const RENEW_SPREAD_MS: u32 = 30_000;
-/// Between two answers to the initiations of one peer.
+/// Minimum interval between handshake responses to one peer.
 const RESPONSE_EVERY_MS: u64 = 20;
 
 impl Device {
-    /// Whether [`Device::work`] has something to do.
+    /// Returns true if [`Device::work`] has a handshake step to run.
     pub fn has_work(&self) -> bool {
         !(self.responses.is_empty()
             && self.initiations.is_empty()
             && self.lines.iter().all(|line| line.is_empty()))
     }
 
-    /// Does one step of a handshake. Answers to our calls come first, so nobody is called faster than they are read.
+    /// Runs one handshake step. Responses to this node's initiations have priority, so that initiations are
+    /// never sent faster than their responses are processed.
     pub fn work(&mut self, now: Now, wires: &mut impl Wires) {
         if let Some((ends, response)) = self.responses.pop_front() {
             return self.finish(ends, &response, now, wires).unwrap_or_else(|why| wires.dropped(why));
@@ -43,7 +46,7 @@ impl Device {
     fn next_to_call(&mut self) -> Option<PeerId> {
         loop {
             let id = self.lines.iter_mut().find_map(|line| line.pop_front())?;
-            // It may have answered meanwhile, or had its turn in the other line.
+            // Skip stale entries: the peer may have responded, or may have been served from the other queue.
             if self.peer(id).and_then(|peer| peer.call.as_mut()?.line.take()).is_some() {
                 return Some(id);
             }
@@ -56,7 +59,8 @@ impl Device {
         bytes
     }
 
-    /// A random one: by one that stays, observers could follow a phone from network to network.
+    /// Returns a random unused session index. A fixed index would let observers track a roaming device across
+    /// networks.
     fn free_index(&mut self) -> u32 {
         let mut index = u32::from_le_bytes(self.draw());
         while self.by_index.contains_key(&index) {
@@ -85,7 +89,8 @@ impl Device {
         self.settle(id, now);
     }
 
-    /// Reads the response to a call. It is no replay, so the peer is where it comes from.
+    /// Processes a handshake response. A valid response cannot be a replay, so its source address becomes the
+    /// peer's endpoint.
     fn finish(
         &mut self,
         ends: Ends,
@@ -104,13 +109,14 @@ impl Device {
         peer.keys.initiated(keys.ok_or(TunnelDrop::Unauthentic)?);
         peer.heard(ends, false, now);
         self.counts.calls_answered += 1;
-        // The peer sends with the new keys only when it has got something with them.
+        // The responder does not send with the new keys until it has received a message that uses them.
         self.keep_alive(id, now, wires);
         self.begin_with_keys(id, now, wires);
         Ok(())
     }
 
-    /// Answers an initiation where it came from. The peer is not taken to be there: somebody may have kept it back.
+    /// Sends a response to the source address of an initiation. Does not update the peer's endpoint, because
+    /// an attacker may have captured and delayed the initiation.
     fn respond(
         &mut self,
         ends: Ends,
