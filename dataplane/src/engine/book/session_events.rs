@@ -1,8 +1,8 @@
-//! What becomes of sessions, told to whoever watches, and to the log where a rule asks for it.
+//! Session lifecycle events, for watchers and for rule logging.
 //!
-//! A session's birth, each change of its state and its end make one [`SessionEvent`] while somebody
-//! watches ([`Book::set_watched`]); its birth and end also when its rule has `log = true`. Otherwise
-//! nothing is done: the packet path asks one bit.
+//! While a watcher is attached ([`Book::set_watched`]), every creation, state change and deletion produces a
+//! [`SessionEvent`]. Creation and deletion also produce one if the session's rule has `log = true`. Otherwise
+//! the packet path only tests a flag.
 
 use crate::addr::Tuple;
 use crate::engine::book::filter::{Detail, Outline};
@@ -15,61 +15,55 @@ use crate::session::{EndReason, State};
 use crate::table::SlotId;
 use crate::time::Now;
 
-/// What happened to a session.
+/// The kind of a session event.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Happened {
-    /// It was set up.
     Created,
-    /// Its state is another one.
+    /// The session changed state.
     Changed {
-        /// The state before.
+        /// The previous state.
         from: State,
     },
-    /// It is gone.
     Ended(EndReason),
 }
 
-/// One event in a session's life, with what is known of the session at that moment.
+/// A session lifecycle event, with a snapshot of the session at that time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SessionEvent {
-    /// What happened.
     pub what: Happened,
-    /// When.
     pub at: Now,
-    /// Whether the session's rule wants it logged.
+    /// True if the session's rule has `log = true`.
     pub logged: bool,
-    /// Identity.
     pub id: SessionId,
-    /// First direction.
+    /// Tuple of the original direction.
     pub tuple: Tuple,
-    /// What it leaves with, where it is translated.
+    /// Addresses and ports after NAT, if the session is translated.
     pub outside: Option<TranslatedEnds>,
-    /// Ingress zone of each wing.
+    /// Ingress zone, per direction.
     pub zones: [ZoneId; 2],
-    /// Port that the first direction comes in by, and the one that it leaves by, where known.
+    /// Ingress and egress interface of the original direction, if known.
     pub ports: [Option<PortId>; 2],
-    /// Derived state; of an ended session the last one.
+    /// The derived state. For an ended session, its last state.
     pub state: State,
-    /// Rule that permits it.
+    /// The rule that permits the session.
     pub rule: RuleId,
-    /// Application that it matched as.
+    /// The application that the session matched.
     pub application: AppId,
-    /// Whether a helper opened it (J12).
+    /// True if an ALG opened the session (J12).
     pub is_child: bool,
-    /// Policy revision that rule and timeout come from.
+    /// The policy revision that supplied the rule and the timeout.
     pub revision: u32,
-    /// Packets forwarded, of each wing.
+    /// Packets forwarded, per direction.
     pub packets: [u64; 2],
-    /// Bytes forwarded (IP length), of each wing.
+    /// Bytes forwarded (IP length), per direction.
     pub bytes: [u64; 2],
-    /// When it was set up.
     pub created: Now,
-    /// Milliseconds until it ages out; `None` for `never`.
+    /// Milliseconds until the session expires, or `None` if its timeout is `never`.
     pub remaining_ms: Option<u64>,
 }
 
 impl SessionFilter {
-    /// Whether an event is about a session that the filter means.
+    /// Returns true if the event's session matches the filter, before or after NAT.
     pub fn fits_event(&self, e: &SessionEvent) -> bool {
         let detail = Detail {
             id: e.id,
@@ -89,17 +83,18 @@ impl SessionFilter {
 }
 
 impl Book {
-    /// Starts or stops telling of every session, not only of those that are logged.
+    /// Enables or disables events for all sessions, in addition to those whose rule logs them.
     pub fn set_watched(&mut self, watched: bool) {
         self.watched = watched;
     }
 
-    /// Whether it tells of every session.
+    /// Returns true if events are generated for all sessions.
     pub fn is_watched(&self) -> bool {
         self.watched
     }
 
-    /// A session was set up and its first packet counted.
+    /// Emits the creation event if the session is watched or logged. Call this after counting the first
+    /// packet.
     #[inline]
     pub(in crate::engine) fn report_created(&mut self, slot: SlotId) {
         if self.watched || self.is_logged(slot) {
@@ -107,7 +102,7 @@ impl Book {
         }
     }
 
-    /// A packet was taken into a session whose state was `before`.
+    /// Emits a state change event if a watcher is attached and the session's state differs from `before`.
     #[inline]
     pub(in crate::engine) fn report_change(&mut self, slot: SlotId, before: u8) {
         if self.watched && self.sessions.hot(slot).state != before {
@@ -115,7 +110,7 @@ impl Book {
         }
     }
 
-    /// A session is about to leave the table.
+    /// Emits the end event if the session is watched or logged. Call this before removing the session.
     #[inline]
     pub(in crate::engine) fn report_end(&mut self, slot: SlotId, reason: EndReason) {
         // The mass expiry of dummy sessions would push the events of real ones out of the queue.
@@ -124,7 +119,7 @@ impl Book {
         }
     }
 
-    /// Notes whether the rule that lets a session in wants its end logged.
+    /// Records whether the rule that permits the session has logging enabled.
     pub(in crate::engine) fn set_logged(&mut self, slot: SlotId, logged: bool) {
         let hot = self.sessions.hot_mut(slot);
         hot.flags = if logged { hot.flags | hot_flag::LOG } else { hot.flags & !hot_flag::LOG };
@@ -137,7 +132,7 @@ impl Book {
     fn report(&mut self, slot: SlotId, what: Happened) {
         let (hot, cold, now) = (self.sessions.hot(slot), self.sessions.cold(slot), self.clock);
         let [_, came_back] = self.sessions.seen_ports(slot);
-        // Only what is at hand: no route is looked up to tell of a session.
+        // Use only the cached egress. An event never triggers a route lookup.
         let egress = match hot.egress_generation == self.routes.generation() {
             true => self.routes.egress(EgressId(hot.egress[0])).map(|e| e.port),
             false => None,

@@ -1,4 +1,4 @@
-//! What a packet does to its session: facts, state, timeout class, counters.
+//! Connection tracking: updates a session's flags, state, timeout class and counters for each packet.
 
 use crate::addr::proto;
 use crate::drops::DropReason;
@@ -13,21 +13,21 @@ use crate::table::SlotId;
 use crate::time::Now;
 use tidegate_rules::{NEVER_SHARE_PERCENT, TimeWait};
 
-/// What became of the session.
+/// The result of tracking a packet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::engine) enum Track {
-    /// It goes on (or has just reached its end, see [`Book::end_if_over`]).
+    /// The packet was accepted. It may have finished the session: see [`Book::end_if_over`].
     Continues,
-    /// The same, and a helper reads it (J12).
+    /// The packet was accepted, and an ALG must inspect it (J12).
     Read,
-    /// A SYN begins a new connection with the same tuple; nothing was counted (J6).
+    /// A SYN starts a new connection with the same tuple. The packet was not counted (J6).
     NewConnection,
-    /// A check refuses it: nothing was counted or changed (J7).
+    /// A check rejected the packet. Nothing was counted or changed (J7).
     Refused(DropReason),
 }
 
 impl Book {
-    /// Takes a packet of wing `wing` into its session.
+    /// Updates the session for a packet in direction `wing`.
     #[inline]
     pub(in crate::engine) fn track(&mut self, slot: SlotId, wing: usize, w: &Work, now: Now) -> Track {
         match &w.packet.l4_info {
@@ -68,8 +68,9 @@ impl Book {
         let bits = cold.wings.map(|f| f.bits);
         let is_further = cold.wings[wing].seq_max != sent;
         if self.sessions.express.holds(slot) {
-            // After a segment that is not in place the other wing may be elsewhere too. And the lane judges the
-            // acknowledgement of a SYN or a FIN by the very number of that.
+            // Remove the session from the fast path after a segment that does not fit the window, because the
+            // other direction may have moved too. Also remove it if the sequence number of a SYN or FIN may
+            // have changed, because the XDP program matches their acknowledgements exactly.
             let moves_end =
                 tcp::in_handshake(before[0], before[1]) || is_further && before[wing] & fact::FIN != 0;
             if observation != Observation::Taken
@@ -94,7 +95,7 @@ impl Book {
                 self.counters.tcp_relearned += 1;
                 true
             }
-            // Without the check any packet restarts the timer (J2).
+            // With the sequence check disabled, any packet restarts the timer (J2).
             Observation::OutOfWindow => {
                 self.counters.tcp_ignored += 1;
                 true
@@ -128,8 +129,8 @@ impl Book {
         Track::Continues
     }
 
-    /// A later fragment of a segment changes no fact. It keeps the session alive as far as its state
-    /// lets data do that.
+    /// Tracks a non-first TCP fragment. It changes no TCP state, and restarts the idle timer only if data
+    /// would do so in the current state.
     fn track_tcp_fragment(&mut self, slot: SlotId, wing: usize, now: Now) {
         let bits = self.sessions.cold(slot).wings.map(|f| f.bits);
         let half_close = self.policy.as_ref().is_some_and(|p| p.tcp().half_close_time_wait);
@@ -140,8 +141,8 @@ impl Book {
         }
     }
 
-    /// A query that was answered waits `timeouts.icmp_reply`; the next query of the same identifier
-    /// has the full timeout again (J2).
+    /// Tracks an ICMP query or reply. After a reply, the session times out after `timeouts.icmp_reply`. The
+    /// next query with the same identifier restores the full timeout (J2).
     fn track_icmp_query(&mut self, slot: SlotId, wing: usize, now: Now) {
         if wing == 0 && self.sessions.is_shared(slot) {
             self.send_query(slot, now);
@@ -167,7 +168,8 @@ impl Book {
         }
     }
 
-    /// The reply's wing was seen: the one fact that a session without TCP gains.
+    /// Records and replicates that the reply direction has been seen, which is the only state flag that a
+    /// non-TCP session gains.
     #[cold]
     fn note_reply(&mut self, slot: SlotId) {
         let bits = &mut self.sessions.cold_mut(slot).wings[1].bits;
@@ -177,7 +179,7 @@ impl Book {
         }
     }
 
-    /// Chooses the timeout class from state, service and policy (J2, J4, J6).
+    /// Selects the session's timeout class from its state, its service and the policy (J2, J4, J6).
     pub(in crate::engine) fn set_class(&mut self, slot: SlotId) {
         let service = self.sessions.cold(slot).service_class;
         let hot = self.sessions.hot(slot);
@@ -194,14 +196,15 @@ impl Book {
         self.sessions.hot_mut(slot).class = class;
     }
 
-    /// The class that a connection has in a state without resets.
+    /// Returns the timeout class that the TCP session would have in `base`, a state derived without regard to
+    /// RSTs.
     pub(super) fn tcp_class_in(&self, slot: SlotId, base: State) -> ClassId {
         let service = self.sessions.cold(slot).service_class;
         self.policy.as_ref().map_or(service, |p| p.class_like(tcp_class(p.tcp(), base, service), service))
     }
 
-    /// Ends a session that a valid RST (J5) or the completed close (J6) has finished, when the policy
-    /// wants that; the packet that did it has been forwarded.
+    /// Ends a session after a valid RST (J5) or a completed close (J6), if the policy requires that. Call
+    /// this after forwarding the packet.
     pub(in crate::engine) fn end_if_over(&mut self, slot: SlotId) {
         let hot = self.sessions.hot(slot);
         let Some(policy) = &self.policy else { return };
@@ -213,7 +216,8 @@ impl Book {
         self.end(slot, reason);
     }
 
-    /// Notes the class of the service, within the cap of `never` (F6).
+    /// Sets the timeout class of the session's service. If the class is `never` and the cap on such sessions
+    /// has been reached, uses the fallback class instead (F6).
     pub(in crate::engine) fn set_service_class(&mut self, slot: SlotId, wanted: ClassId) {
         let is_never = self.sessions.expiry.timeout_ms(wanted) == u32::MAX;
         let counted = self.sessions.hot(slot).flags & hot_flag::NEVER != 0;
@@ -240,8 +244,8 @@ fn is_icmp(protocol: u8) -> bool {
     matches!(protocol, proto::ICMP | proto::ICMPV6)
 }
 
-/// Whether a segment carries payload and leaves the handshake undone (J7 `strict_syn_check`). The one
-/// that completes it may carry some.
+/// Returns true if the segment carries payload but does not complete the handshake (J7 `strict_syn_check`).
+/// The segment that completes the handshake may carry payload.
 fn is_early(cold: &Cold, claims: Option<&Claims>, wing: usize, t: &Tcp, now: Now) -> bool {
     if t.payload_len == 0 || !tcp::in_handshake(cold.wings[0].bits, cold.wings[1].bits) {
         return false;

@@ -1,4 +1,4 @@
-//! Where a packet leads.
+//! Route lookup for forwarded packets.
 
 use crate::addr::Tuple;
 use crate::drops::DropReason;
@@ -8,16 +8,17 @@ use crate::route::{Egress, EgressId, Resolution, RouteKey};
 use crate::session::record::mark;
 use crate::table::SlotId;
 
-/// Why there is no way out now.
+/// The reason why a packet cannot be forwarded now.
 pub(in crate::engine) enum NoWay {
-    /// The next hop's MAC is missing.
+    /// The next hop's MAC address is not resolved yet.
     Await(Verdict),
-    /// Nothing leads there.
+    /// There is no usable route.
     Drop(DropReason),
 }
 
 impl Book {
-    /// What the way of a session's packet depends on: the ends that the hosts have themselves.
+    /// Returns the route lookup key for a packet of the session. With NAT, the key has the real addresses of
+    /// the hosts.
     pub(in crate::engine) fn route_key_of(&self, slot: SlotId, wing: usize, w: &Work) -> RouteKey {
         if self.sessions.cold(slot).marks & mark::TRANSLATED == 0 {
             return w.route_key();
@@ -27,7 +28,7 @@ impl Book {
         RouteKey { src, dst, input: Some(w.port) }
     }
 
-    /// Where a packet leads.
+    /// Looks up the egress for `key` and marks its next hop as in use.
     pub(in crate::engine) fn resolve(&self, key: &RouteKey, hash: u64) -> Result<(EgressId, Egress), NoWay> {
         match self.routes.resolve(key, hash) {
             Resolution::Way { egress: Some(id), .. } => {

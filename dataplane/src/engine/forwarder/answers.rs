@@ -1,4 +1,4 @@
-//! What the engine tells the sender of a packet that goes no further: ICMP errors and TCP resets, at a bounded rate.
+//! Generates rate-limited ICMP errors and TCP resets for the senders of dropped packets.
 
 use crate::addr::Mac;
 use crate::drops::DropReason;
@@ -10,7 +10,7 @@ use crate::route::PortId;
 use crate::time::Now;
 
 impl Forwarder {
-    /// Tells the sender of a flow that `reject` refused: TCP RST, or ICMP unreachable (J1).
+    /// Answers a packet denied by a `reject` rule with a TCP RST or an ICMP unreachable (J1).
     pub(in crate::engine) fn send_refusal(&mut self, book: &mut Book, data: &[u8], w: &Work, now: Now) {
         if !matches!(w.packet.l4_info, L4::Tcp(_)) {
             let kind = if w.packet.l4_info == L4::Udp {
@@ -25,15 +25,15 @@ impl Forwarder {
             return;
         }
         let Some((own, peer)) = self.macs(book, data, w.port) else { return };
-        // With the ends that it came with.
+        // Parse the frame again to get the addresses and ports as received.
         let Some(came) = as_it_came(book, data, w.port) else { return };
         if self.outbox.push(w.port, |out| build::tcp_reset(out, &came, own, peer)) {
             book.counters.resets_sent += 1;
         }
     }
 
-    /// A frame that waited for a neighbour in vain: counted, and its sender told that the host is
-    /// unreachable (RFC 1812 section 5.2.7.1). The worker frees the frame.
+    /// Counts a frame whose neighbour resolution failed, and sends ICMP host unreachable to its sender (RFC
+    /// 1812 section 5.2.7.1). The worker frees the frame.
     pub fn neighbour_failed<F: Frame>(&mut self, book: &mut Book, frame: &F, now: Now) {
         book.count_drop(DropReason::NeighbourUnresolved);
         self.tap_drop(book, frame, DropReason::NeighbourUnresolved);
@@ -42,8 +42,8 @@ impl Forwarder {
         }
     }
 
-    /// Sends an ICMP error back by the port that the packet came in by, to the neighbour that sent it,
-    /// at a bounded rate (RFC 1812 section 4.3.2.8, RFC 4443 section 2.4 f).
+    /// Sends a rate-limited ICMP error out of the packet's ingress interface, to the neighbour that sent the
+    /// packet (RFC 1812 section 4.3.2.8, RFC 4443 section 2.4 f).
     pub(in crate::engine) fn send_icmp(
         &mut self,
         book: &mut Book,
@@ -64,7 +64,7 @@ impl Forwarder {
         }
     }
 
-    /// Source and destination MAC of an answer to a received frame.
+    /// Returns the source and destination MAC addresses for a reply to a received frame.
     fn macs(&self, book: &Book, data: &[u8], port: PortId) -> Option<(Mac, Mac)> {
         let own = book.routes.port(port)?.mac;
         let peer = data.get(6..12)?.try_into().ok()?;
@@ -72,7 +72,7 @@ impl Forwarder {
     }
 }
 
-/// A packet as its sender wrote it.
+/// Parses a frame as it was received, without reversing NAT.
 fn as_it_came(book: &Book, data: &[u8], port: PortId) -> Option<Packet> {
     let partial_checksums = book.routes.port(port).is_some_and(|port| port.partial_checksums);
     packet::parse(data, ParseOptions { partial_checksums }).ok()

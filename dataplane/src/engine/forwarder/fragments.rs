@@ -1,11 +1,12 @@
-//! Fragments on their way through the engine.
+//! Steers IP fragments to the worker that handles their flow.
 //!
-//! A later fragment has no ports, so it cannot say whose its flow is. Each datagram has a *home*, the
-//! worker that a keyed hash of its addresses and identification names; there every fragment of it is
-//! checked against the others and learns the ports of the first. These are noted on the frame, and with
-//! the note it goes the way of any packet of its flow, at the flow's own worker. A frame without a note
-//! goes to its home and nowhere else, one with a note to its flow's worker and nowhere else: no
-//! hand-over can loop.
+//! A non-first fragment has no ports, so its flow is unknown. Each datagram therefore has a *home* worker,
+//! chosen by a keyed hash of its addresses and IP identification. The home worker checks each fragment
+//! against the others and annotates the frame with the ports of the first fragment. The frame is then
+//! processed like any other packet, by the flow's worker.
+//!
+//! A frame without an annotation is handed only to its home worker, and an annotated frame only to its flow's
+//! worker, so handovers cannot loop.
 
 use crate::addr::{Key, Tuple};
 use crate::drops::DropReason;
@@ -20,7 +21,8 @@ use crate::time::Now;
 use tidegate_rules::Action;
 
 impl Forwarder {
-    /// The tuple of the datagram that a fragment belongs to, or what else is to be done with it.
+    /// Returns the tuple of the fragment's datagram, or the verdict if the fragment must be handed over,
+    /// queued or dropped.
     #[cold]
     pub(in crate::engine) fn fragment_tuple<F: Frame>(
         &mut self,
@@ -75,8 +77,9 @@ impl Forwarder {
         }
     }
 
-    /// A later fragment whose flow has no session: its first one waits for a neighbour, and so does it,
-    /// or the first was not forwarded. It is neither logged nor counted for a rule: the first was.
+    /// Handles a non-first fragment that has no session. If the first fragment is waiting for neighbour
+    /// resolution, this one waits too. Otherwise it is parked or dropped. It is not logged or counted as a
+    /// rule hit, because the first fragment was.
     pub(in crate::engine) fn stray_fragment<F: Frame>(
         &mut self,
         book: &mut Book,
@@ -98,13 +101,13 @@ impl Forwarder {
         if permitted { verdict } else { untracked }
     }
 
-    /// Takes one datagram whose waiting fragments may go on, or must be dropped. To be asked after each
-    /// batch until there is none.
+    /// Returns the next datagram whose queued fragments can now be forwarded or must be dropped. After each
+    /// batch, call this until it returns `None`.
     pub fn next_settled(&mut self) -> Option<Settled> {
         self.fragments.next_settled()
     }
 
-    /// The fragment cache, for its numbers.
+    /// Returns the fragment cache, for statistics.
     pub fn fragments(&self) -> &FragmentCache {
         &self.fragments
     }

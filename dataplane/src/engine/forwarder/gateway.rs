@@ -1,5 +1,6 @@
-//! The tunnel gateway's own packets (B1, B8): clients reach it at the addresses of its group, on the node that holds the
-//! group. They belong to no session, and no rule is asked: whoever may come in is for the gateway to say.
+//! Handles packets to and from the tunnel gateway itself (B1, B8). Clients reach the gateway at the virtual
+//! addresses of its redundancy group, on the active node. These packets have no session and bypass the rules,
+//! because the gateway does its own access control.
 
 use crate::addr::{Addr, proto};
 use crate::drops::DropReason;
@@ -13,11 +14,11 @@ use crate::time::Now;
 use std::net::IpAddr;
 use tidegate_rules::GatewayPlace;
 
-/// Where the link header ends.
+/// Length of the Ethernet header.
 const ETHERNET: usize = 14;
 
-/// Whether another node hands a packet over that is for a tunnel here. It has looked where the packet came from: here it
-/// comes by the port between the nodes.
+/// Returns true if another node handed this packet over for a tunnel that terminates here. That node has
+/// already checked the source zone. Here the packet arrives on the interface between the nodes.
 #[cold]
 pub(super) fn is_handed_over(book: &Book, w: &Work, out_zone: ZoneId) -> bool {
     let zone = || book.routes.zone_behind(TUNNEL_PORT, w.packet.tuple.dst);
@@ -25,7 +26,7 @@ pub(super) fn is_handed_over(book: &Book, w: &Work, out_zone: ZoneId) -> bool {
 }
 
 impl Forwarder {
-    /// What becomes of a packet to the gateway; `None`: it is to somebody else.
+    /// Returns the verdict for a packet addressed to the gateway, or `None` for any other packet.
     #[inline]
     pub(in crate::engine) fn give_to_gateway(&self, packet: &Packet, now: Now) -> Option<Verdict> {
         let (place, tuple) = (self.gateway?, &packet.tuple);
@@ -44,7 +45,8 @@ impl Forwarder {
         })
     }
 
-    /// Sends a packet of the gateway on its way to a client. Only the group's holder speaks from its addresses.
+    /// Routes a packet from the gateway to a client. Only the group's active node may send from the virtual
+    /// addresses.
     pub(in crate::engine) fn send_for_gateway<F: Frame>(
         &mut self,
         book: &mut Book,
@@ -66,12 +68,13 @@ impl Forwarder {
             Err(NoWay::Drop(reason)) => return Verdict::Drop(reason),
         };
         if egress.port == TUNNEL_PORT && frame.port() == WIREGUARD_PORT {
-            // A peer seems to be behind a tunnel, perhaps its own: the packet would go round.
+            // The WireGuard peer's endpoint is routed through a tunnel, possibly its own, so the packet would
+            // loop.
             return Verdict::Drop(DropReason::NoRoute);
         }
         let data = frame.data_mut();
         if data.len() - ETHERNET > egress.mtu as usize {
-            // A probe for a longer path (RFC 8899): its loss says that there is none.
+            // This is a path MTU probe (RFC 8899). Dropping it shows the sender that the size is too large.
             return Verdict::Drop(DropReason::TooBig);
         }
         data[..6].copy_from_slice(&egress.dst_mac.0);
@@ -80,7 +83,7 @@ impl Forwarder {
     }
 }
 
-/// Source and destination of an IP packet in a frame.
+/// Returns the source and destination IP addresses of an Ethernet frame.
 fn ends(frame: &[u8]) -> Option<(Addr, Addr)> {
     let packet = frame.get(ETHERNET..)?;
     if packet.first()? >> 4 == 4 {

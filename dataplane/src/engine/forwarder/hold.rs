@@ -1,10 +1,12 @@
-//! First packets that wait until peers hold their session (`setup_ack = "one"` or `"all"`).
+//! Holds a session's first packet until peers have acknowledged the session (`setup_ack = "one"` or `"all"`).
 //!
-//! The session is set up and replicated at once; its packet is copied and waits until the number of that news is
-//! acknowledged, by one connected peer or by all. What comes of the flow meanwhile queues behind it. When the
-//! time is over instead, the policy chooses: the packets go on, or they are dropped and the session ends
-//! everywhere, so that none is left half made. With no peer connected nothing waits, and a flow whose
-//! policy does not ask for it pays nothing: established ones are known by one bit of the hot line.
+//! The session is created and replicated immediately. Its packet is copied and held until one or all
+//! connected peers acknowledge the log sequence number of the creation. Later packets of the flow queue
+//! behind it. On timeout, the policy decides: either the packets are forwarded, or they are dropped and the
+//! session is deleted on all nodes, so that no partly replicated session remains.
+//!
+//! Nothing is held while no peer is connected. Flows that do not use `setup_ack` pay no extra cost, because a
+//! held session is identified by one flag in its hot line.
 
 use crate::addr::Key;
 use crate::drops::DropReason;
@@ -17,25 +19,25 @@ use crate::table::SlotId;
 use crate::time::Now;
 use tidegate_rules::{OnTimeout, SetupAck};
 
-/// What is known of a packet that waits here.
+/// Metadata of a held packet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(in crate::engine) struct HeldPacket {
-    /// The first packet of its flow here: the others go with it.
+    /// True for the flow's first queued packet. The flow's other packets are released with it.
     leads: bool,
-    /// It may go, but the outbox had no room.
+    /// The packet has been released, but the outbox was full.
     released: bool,
     ack: SetupAck,
-    /// The change whose acknowledgement it waits for.
+    /// The log sequence number that peers must acknowledge.
     number: u64,
     session: SessionId,
 }
 
-/// The first packets, and what queues behind them.
+/// Queue of held first packets and the later packets of their flows.
 pub(in crate::engine) struct SetupQueue {
     room: Room<HeldPacket>,
-    /// As [`Learned::held_by`](crate::engine::book::Learned::held_by), when it was heeded last.
+    /// The last processed value of [`Learned::held_by`](crate::engine::book::Learned::held_by).
     held_by: (u64, u64),
-    /// An acknowledgement came, or the outbox was full: there may be something to let go.
+    /// Set if packets may be ready for release, because an acknowledgement arrived or the outbox was full.
     stirred: bool,
 }
 
@@ -58,7 +60,8 @@ impl SetupQueue {
 }
 
 impl Forwarder {
-    /// Peers hold more than they did, or others are connected.
+    /// Releases held packets if peers have acknowledged more changes or the set of connected peers has
+    /// changed.
     pub(in crate::engine) fn acknowledged(&mut self, book: &mut Book, now: Now) {
         let Some(hold) = &mut self.hold else { return };
         if hold.held_by != book.learned.held_by {
@@ -68,8 +71,9 @@ impl Forwarder {
         }
     }
 
-    /// Holds the first packet of a session that was set up just now, if its rule asks for that and peers are
-    /// there to wait for. `None`: it goes on.
+    /// Holds the first packet of a new session until peers acknowledge the session as `ack` requires. Returns
+    /// `None` if the packet should be forwarded now. If the queue is full, applies `setup_ack_on_timeout`
+    /// immediately.
     #[cold]
     pub(in crate::engine) fn hold_first<F: Frame>(
         &mut self,
@@ -107,7 +111,8 @@ impl Forwarder {
         }
     }
 
-    /// A further packet of a flow whose first one waits. `None`: it is the one that goes on just now.
+    /// Queues a packet behind the held first packet of its flow. Returns `None` if the packet is the one
+    /// currently being released.
     #[cold]
     pub(in crate::engine) fn queue_behind<F: Frame>(
         &mut self,
@@ -127,7 +132,8 @@ impl Forwarder {
         }
     }
 
-    /// Lets go what is acknowledged, and what has waited long enough. Part of the sweep.
+    /// Releases the flows that have been acknowledged, and handles those that have timed out. Part of the
+    /// sweep.
     pub(in crate::engine) fn tend_hold(&mut self, book: &mut Book, now: Now) {
         let Some(hold) = &mut self.hold else { return };
         let Some(oldest) = hold.room.oldest() else { return };
@@ -135,7 +141,7 @@ impl Forwarder {
             return;
         }
         hold.stirred = false;
-        // Taken out of the forwarder: what is decided meanwhile does not wait again.
+        // Take the queue out of the forwarder, so that released packets are not held again.
         let Some(mut hold) = self.hold.take() else { return };
         let mut next = Some(oldest);
         while let Some(place) = next {
@@ -150,7 +156,7 @@ impl Forwarder {
                 break;
             }
             let timed_out = !held.released && !hold.is_acknowledged(held.ack, held.number);
-            // What goes with it is younger: the older one stays where it is.
+            // Releasing the flow removes only this entry and newer ones, so the preceding entry stays valid.
             let older = hold.room.older(place);
             if !self.let_go_flow(book, &mut hold, place, timed_out, now) {
                 break;
@@ -161,7 +167,8 @@ impl Forwarder {
         self.hold = Some(hold);
     }
 
-    /// Sends a flow's packets on in their order, or drops them with their session. `false`: the outbox is full.
+    /// Forwards a flow's held packets in order, or drops them with their session. Returns false if the outbox
+    /// is full.
     fn let_go_flow(
         &mut self,
         book: &mut Book,
@@ -183,7 +190,8 @@ impl Forwarder {
         }
         while let Some(place) = hold.room.first_of(&key, hash) {
             if session.is_none() {
-                // It ended while its first packet waited: this must not set it up anew.
+                // The session ended while the packet was held. Forwarding the packet would recreate the
+                // session.
                 book.count_drop(DropReason::SetupUnacknowledged);
                 self.tap_drop(book, &hold.room.take_out(place), DropReason::SetupUnacknowledged);
             } else if self.outbox.room() == 0 {
@@ -202,8 +210,8 @@ impl Forwarder {
         true
     }
 
-    /// Whether a session whose peers did not acknowledge it in time is to end: policy says so, it is the very
-    /// one, and no other node has reported packets of it.
+    /// Returns true if a session that was not acknowledged in time must be ended: the policy says to drop,
+    /// the slot still holds session `id`, and no other node has reported packets for it.
     fn is_to_be_dropped(&self, book: &Book, slot: SlotId, id: SessionId) -> bool {
         let drops = |p: &std::sync::Arc<tidegate_rules::Policy>| {
             p.replication().setup_ack_on_timeout == OnTimeout::Drop

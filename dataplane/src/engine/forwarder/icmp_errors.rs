@@ -1,4 +1,4 @@
-//! ICMP errors that pass along a session.
+//! Forwards ICMP errors that relate to an existing session.
 
 use super::gateway::is_handed_over;
 use crate::addr::proto;
@@ -12,14 +12,14 @@ use crate::session::tcp::seq_le;
 use crate::table::SlotId;
 use crate::time::Now;
 
-/// Bytes in front of the highest sequence number that an ICMP error may be about, when no window of
-/// the other side is known: the largest window without scaling.
+/// The largest unscaled TCP window. An ICMP error may quote a sequence number this far below the highest one
+/// sent, even if the receiver's window is unknown.
 const UNSCALED_WINDOW: u32 = 65_535;
 
 impl Forwarder {
-    /// An ICMP error follows the session of the packet that it is about, against that packet's
-    /// direction (RFC 5508 section 4). It restarts no timer and changes no fact: it may be forged. The
-    /// one exception is J9.
+    /// Forwards an ICMP error using the session of the packet that it quotes, in the opposite direction to
+    /// that packet (RFC 5508 section 4). The error may be forged, so it restarts no timer and changes no
+    /// session state. The only exception is J9.
     pub(in crate::engine) fn pass_icmp_error<F: Frame>(
         &mut self,
         book: &mut Book,
@@ -35,7 +35,7 @@ impl Forwarder {
             return if parked { Verdict::Consumed } else { unmatched };
         };
         let hot = book.sessions.hot(slot);
-        // The wing that sent the offending packet, and the one along which the error travels.
+        // `offender` is the direction of the quoted packet, and `back` the direction of the error.
         let offender = usize::from(hot.first_forward() != w.forward);
         let back = 1 - offender;
         let out_zone = hot.zone[offender];
@@ -54,8 +54,7 @@ impl Forwarder {
         if book.needs_judging(slot) && !self.judge_for_packet(book, slot) {
             return Verdict::Drop(DropReason::PolicyRevoked);
         }
-        // The error's destination is the end of the session that this wing leads to, so the way is
-        // the wing's own.
+        // The error goes to the endpoint that direction `back` leads to, so it uses that direction's route.
         let egress = match self.way(book, slot, back, w) {
             Ok(egress) => egress,
             Err(NoWay::Await(verdict)) => {
@@ -75,7 +74,7 @@ impl Forwarder {
         }
         let ends = book.new_ends_of_error(slot, back, w);
         let verdict = self.send(book, frame, w, &egress, ends.as_ref());
-        // A host keeps its outside port: the other side may be about to listen (RFC 4787, REQ-12).
+        // Keep a source NAT mapping, because the remote host may be about to listen (RFC 4787, REQ-12).
         let is_shared =
             book.outside_ends(slot).is_some_and(|ends| ends.src != book.sessions.first_tuple(slot).src);
         if offender == 0 && closes(w, e) && !is_shared {
@@ -84,9 +83,12 @@ impl Forwarder {
         verdict
     }
 
-    /// Whether a wing can have sent a segment with that sequence number: an off-path forger has to guess it. Where the
-    /// wing runs through another node, what the other wing acknowledges and grants is known here. Where the connection has
-    /// just come here from another node, its last segment is.
+    /// Returns true if direction `wing` can have sent sequence number `seq`, which an off-path attacker would
+    /// have to guess.
+    ///
+    /// If that direction passes through another node, the check uses the acknowledgements and window of the
+    /// opposite direction. If the connection has just moved here from another node, it uses the last
+    /// unconfirmed segment.
     fn was_sent(&self, book: &Book, slot: SlotId, wing: usize, seq: u32) -> bool {
         let wings = &book.sessions.cold(slot).wings;
         let (own, other) = (&wings[wing], &wings[1 - wing]);
@@ -99,9 +101,9 @@ impl Forwarder {
     }
 }
 
-/// Whether an error about the first direction ends its session (J9): the host that a UDP session leads
-/// to says itself that nobody listens. Only that host can know, so a router's word passes and ends
-/// nothing; TCP has its own way to close.
+/// Returns true if an ICMP error about the original direction ends the session (J9): the destination host of
+/// a UDP session itself reports port or protocol unreachable. Only that host can know this, so the same error
+/// from a router is forwarded without ending the session. TCP has its own close mechanism.
 fn closes(w: &Work, e: &IcmpError) -> bool {
     let nobody_listens = matches!((w.packet.v4, e.kind, e.code), (true, 3, 2 | 3) | (false, 1, 4));
     nobody_listens && e.embedded.protocol == proto::UDP && w.packet.tuple.src == e.embedded.dst

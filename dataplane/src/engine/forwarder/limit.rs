@@ -1,18 +1,17 @@
-//! A token bucket over `now`: bounds what the engine writes by itself.
+//! A token bucket that limits the packets that the engine generates. The caller supplies the time.
 
 use crate::time::Now;
 
-/// At most `per_s` in any second, with a burst of a tenth of that (at least one).
+/// Allows `per_s` events per second, with a burst of one tenth of that (at least one).
 #[derive(Clone, Copy, Debug)]
 pub struct RateLimit {
     per_s: u64,
-    /// Tokens in thousandths.
     milli_tokens: u64,
     last: Now,
 }
 
 impl RateLimit {
-    /// A full bucket. `per_s` 0 allows nothing.
+    /// Creates a full bucket. A rate of 0 allows nothing.
     pub fn new(per_s: u32) -> Self {
         let per_s = u64::from(per_s);
         RateLimit { per_s, milli_tokens: Self::burst(per_s), last: Now(0) }
@@ -22,7 +21,7 @@ impl RateLimit {
         if per_s == 0 { 0 } else { (per_s * 100).max(1000) }
     }
 
-    /// Takes a token, if there is one.
+    /// Consumes a token. Returns false if none is available.
     pub fn take(&mut self, now: Now) -> bool {
         let refill = now.since(self.last).saturating_mul(self.per_s);
         self.last = self.last.max(now);
@@ -41,7 +40,7 @@ mod tests {
 
     #[test]
     fn the_rate_is_bounded_over_any_stretch() {
-        // Red when `take` always allows, or the burst is not capped after a long pause.
+        // Fails if `take` always succeeds, or if the burst is not capped after a long pause.
         let mut l = RateLimit::new(100);
         let mut taken = 0;
         for ms in 0..10_000 {

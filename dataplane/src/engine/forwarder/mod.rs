@@ -1,23 +1,23 @@
-//! What becomes of packets, by the [`Book`](super::Book).
+//! Packet processing, using the per-shard state in [`Book`](super::Book).
 //!
-//! | file | holds |
+//! | Module | Responsibility |
 //! |---|---|
-//! | `process` | the batch pipeline and the way of an established session's packet |
-//! | `setup` | a flow's first packet: route, policy, session |
-//! | `way`, `send` | where a packet leaves, and how: with a new header, whole or in fragments |
-//! | `translate`, `port_order` | packets to outside addresses, and the outside ends of new flows |
-//! | `icmp_errors` | ICMP errors that pass along a session |
-//! | `multicast` | packets to groups: a template and its leaves |
-//! | `fragments` | fragments: whose they are, and with which ports |
-//! | `answers`, `resets`, `limit` | what is written here: ICMP errors, and resets for both ends of a connection |
-//! | `recent` | the last drops, for whoever asks why a flow fails |
-//! | `tap` | copies of packets for a capture, and notes of drops for whoever follows them |
-//! | `rejudge` | sessions that policy does not permit any more |
-//! | `sweep` | the hand that passes the table: it ages sessions, and has them judged |
-//! | `park`, `hold`, `room` | packets that wait: for a session from another node, for others to hold one |
-//! | `virtual_addresses` | ARP, neighbour discovery and ping for addresses of groups that the node holds |
-//! | `relist` | sessions of addresses that lists have gained or lost |
-//! | `gateway` | packets from and to the tunnel gateway |
+//! | `process` | The batch pipeline and the path for established sessions |
+//! | `setup` | A flow's first packet: route lookup, policy evaluation and session creation |
+//! | `way`, `send` | Egress selection, header rewriting and fragmentation |
+//! | `translate`, `port_order` | Packets to public addresses, and NAT allocation for new flows |
+//! | `icmp_errors` | ICMP errors related to a session |
+//! | `multicast` | Multicast template sessions and their leaves |
+//! | `fragments` | Steering fragments to their flow's worker |
+//! | `answers`, `resets`, `limit` | Generated ICMP errors and TCP resets, and their rate limit |
+//! | `recent` | Recent drops, for diagnosing failing flows |
+//! | `tap` | Packet capture and drop notifications |
+//! | `rejudge` | Re-evaluating sessions after a policy change |
+//! | `sweep` | The periodic table scan that expires and re-evaluates sessions |
+//! | `park`, `hold`, `room` | Queues of packets waiting for a replicated session or a peer's acknowledgement |
+//! | `virtual_addresses` | ARP, neighbour discovery and ping for the active node's virtual addresses |
+//! | `relist` | Re-evaluating sessions after an address list changes |
+//! | `gateway` | Packets to and from the tunnel gateway |
 
 mod answers;
 mod fragments;
@@ -53,20 +53,27 @@ use crate::engine::forwarder::virtual_addresses::HeldAddresses;
 use crate::engine::{EngineConfig, EngineError, Outbox};
 use crate::fragment::FragmentCache;
 
-/// Decides about packets, by the [`Book`](super::Book).
+/// Decides the verdict for each packet, using the per-shard state in [`Book`](super::Book).
+///
+/// Call [`Forwarder::process`] for each batch of frames. Call [`Forwarder::sweep`] after each batch, and
+/// every few milliseconds while idle. After either call, transmit the generated packets in
+/// [`Forwarder::outbox`].
 pub struct Forwarder {
-    /// Others forward new flows, by a newer policy.
+    /// True if this node's policy is older than the cluster's, so new flows are left to other nodes.
     pub(in crate::engine) is_behind: bool,
     pub(in crate::engine) gateway: Option<tidegate_rules::GatewayPlace>,
     list_walk: Option<relist::ListWalk>,
-    /// Early packets; none while the node does not replicate, and while one of them is decided about.
+    /// Packets that arrived before their session was replicated here. `None` if replication is disabled, and
+    /// temporarily while a parked packet is processed.
     pub(in crate::engine) park: Option<Box<Park>>,
-    /// First packets that wait for peers; none likewise.
+    /// First packets waiting for peers to acknowledge their session. `None` if replication is disabled, and
+    /// temporarily while held packets are released.
     pub(in crate::engine) hold: Option<Box<SetupQueue>>,
     pub(in crate::engine) virtual_addresses: HeldAddresses,
     pub(in crate::engine) hits: RuleHits,
     pub(in crate::engine) recent: RecentDrops,
-    /// None while nobody looks on, and while a packet is decided about for them.
+    /// Packet captures and drop watchers. `None` if there are none, and temporarily while a tapped packet is
+    /// processed.
     pub(in crate::engine) taps: Option<Box<Taps>>,
     pub(in crate::engine) icmp_limit: RateLimit,
     pub(in crate::engine) fragments: FragmentCache,
@@ -95,18 +102,19 @@ impl Forwarder {
         })
     }
 
-    /// Whether to refuse new flows, because the policy in force is not the one that was agreed on. Live sessions go on.
+    /// Sets whether to refuse new flows because this node's active policy is not the one that the cluster
+    /// committed. Existing sessions are not affected.
     pub fn set_behind(&mut self, is_behind: bool) {
         self.is_behind = is_behind;
     }
 
-    /// Whether it refuses new flows for that reason.
+    /// Returns true if new flows are refused because the active policy is out of date.
     pub fn is_behind(&self) -> bool {
         self.is_behind
     }
 
-    /// Packets that the engine wrote during the last `process` or `sweep`; the worker sends them and
-    /// clears the box.
+    /// Returns the packets generated by the last `process` or `sweep` call. The worker must send them and
+    /// clear the outbox.
     pub fn outbox(&mut self) -> &mut Outbox {
         &mut self.outbox
     }

@@ -1,8 +1,10 @@
-//! Packets to groups (J13): one template session, and a leaf for each way out that policy permits.
+//! Multicast forwarding (J13). Each stream has one *template* session, and one *leaf* for each egress
+//! interface that the policy permits.
 //!
-//! The template is a session of the table like any other. Its leaves are a set of ports beside it, worked out again
-//! whenever policy or routes change: they have no timeout of their own and go with the template. Every node of a cluster
-//! receives the packets, and the template's owner alone sends them on (`docs/internals/multicast.md`).
+//! The template is an ordinary entry in the session table. Its leaves are stored as a set of interfaces,
+//! which is recomputed when the policy or the routes change. Leaves have no timeout of their own and end with
+//! the template. Every node of a cluster receives the packets, but only the template's owner forwards them
+//! (`docs/internals/multicast.md`).
 
 use crate::addr::{Mac, Tuple, proto};
 use crate::drops::DropReason;
@@ -17,13 +19,15 @@ use crate::session::EndReason;
 use crate::table::SlotId;
 use crate::time::Now;
 
-/// How long a node that is not to begin a stream waits for the template of the one that is. That one may have no way for
-/// the group, or not receive it.
+/// Time that a node waits for the designated node to create a stream's template before creating it itself.
+/// The designated node may have no route for the group, or may not receive the stream.
 const BEGIN_WAIT_MS: u64 = 1_000;
-/// Streams that are waited for at once. When two share a place, the later one takes it, and the other begins anew.
+/// Number of streams that can be waited for at once. On a collision, the later stream takes the entry and the
+/// other stream's wait restarts.
 const WAITED_MAX: usize = 64;
 
-/// Streams without a template here that another node is to begin: the hash of each, and since when its packets come.
+/// Streams whose template another node is expected to create. Each entry has the flow hash and the time of
+/// the first packet.
 pub(in crate::engine) struct WaitingStreams([(u64, Now); WAITED_MAX]);
 
 impl Default for WaitingStreams {
@@ -37,7 +41,7 @@ impl WaitingStreams {
         &mut self.0[(stream % WAITED_MAX as u64) as usize]
     }
 
-    /// Whether a stream has been waited for long enough.
+    /// Starts the stream's wait if necessary, and returns true once `BEGIN_WAIT_MS` has elapsed.
     fn is_over(&mut self, stream: u64, now: Now) -> bool {
         let place = self.place(stream);
         if place.0 != stream {
@@ -46,7 +50,7 @@ impl WaitingStreams {
         now.since(place.1) >= BEGIN_WAIT_MS
     }
 
-    /// Its template has come.
+    /// Stops waiting for a stream whose template now exists.
     fn forget(&mut self, stream: u64) {
         let place = self.place(stream);
         if place.0 == stream {
@@ -56,7 +60,8 @@ impl WaitingStreams {
 }
 
 impl Forwarder {
-    /// A frame to another MAC than the port's own: a group's, or somebody else's.
+    /// Handles a frame that is not addressed to the interface's own MAC address. Forwards routed multicast
+    /// and drops everything else.
     #[inline(never)]
     pub(in crate::engine) fn take_for_group<F: Frame>(
         &mut self,
@@ -70,7 +75,7 @@ impl Forwarder {
             Err(verdict) => return verdict,
         };
         if w.packet.ttl <= 1 {
-            // Nobody is told of what becomes of packets to groups (RFC 1122 section 3.2.2).
+            // No ICMP errors are sent for multicast packets (RFC 1122 section 3.2.2).
             return Verdict::Drop(DropReason::TtlExpired);
         }
         let leaves = match self.template(book, frame, &w, &way, now) {
@@ -80,7 +85,8 @@ impl Forwarder {
         self.send_to_leaves(book, frame, &w, leaves)
     }
 
-    /// Parses the frame and finds out where it leads, and whose it is.
+    /// Parses and validates a multicast frame and looks up its route. Returns a verdict as `Err` if the frame
+    /// must be dropped, queued or handed to another shard.
     fn classify_to_group<F: Frame>(
         &mut self,
         book: &mut Book,
@@ -113,7 +119,7 @@ impl Forwarder {
             L4::IcmpError(_) | L4::IcmpOther { .. } => {
                 return Err(Verdict::Drop(DropReason::IcmpErrorUnmatched));
             }
-            // RFC 9293 section 3.9.2.3: a connection has two ends.
+            // TCP is unicast only (RFC 9293 section 3.9.2.3).
             _ if packet.tuple.protocol == proto::TCP => return Err(Verdict::Drop(DropReason::Martian)),
             _ => {}
         }
@@ -142,8 +148,8 @@ impl Forwarder {
         ))
     }
 
-    /// Counts a packet for its template, found or made, and says which leaves that has; or why the packet goes no further
-    /// here.
+    /// Finds or creates the packet's template session and counts the packet. Returns the leaves, or the
+    /// reason why this node drops the packet.
     fn template<F: Frame>(
         &mut self,
         book: &mut Book,
@@ -168,8 +174,8 @@ impl Forwarder {
         self.begin_stream(book, frame, w, way, now)
     }
 
-    /// Whether this node sends on what belongs to a template. What policy keeps to its node has an owner on each, so
-    /// there the one that is to begin the stream does.
+    /// Returns true if this node forwards the template's packets. Normally the owner does. An unreplicated
+    /// template has an owner on every node, so the stream's designated node forwards instead.
     fn sends_on(&self, book: &Book, slot: SlotId, tuple: &Tuple) -> bool {
         if book.sessions.is_unsynced(slot) { self.is_first_for(book, tuple) } else { book.is_mine(slot) }
     }
@@ -178,14 +184,15 @@ impl Forwarder {
         book.view.as_ref().is_none_or(|view| view.first_for(tuple.src, tuple.dst) == view.me)
     }
 
-    /// The leaves of a live template. `None`: none is left, and the template has ended.
+    /// Returns the template's leaves, recomputing them after a policy or route change. Returns `None` if the
+    /// template has ended because it is no longer permitted or has no leaves.
     fn leaves_now(&mut self, book: &mut Book, slot: SlotId, w: &Work, way: &MulticastWay) -> Option<PortSet> {
         let judge = book.needs_judging(slot);
         let known = KeptLeaves::of(&book.sessions.cold(slot).wings[0]);
         if !judge && known.generation == book.routes.generation() {
             return Some(known.ports);
         }
-        // It is judged like any session, by the zone of the leaf that was its first.
+        // Re-evaluate the template like any session, using the zone of its original first leaf.
         if judge && !self.judge_for_packet(book, slot) {
             return None;
         }
@@ -198,7 +205,7 @@ impl Forwarder {
         Some(ports)
     }
 
-    /// Notes a template's leaves and the timeout that they share.
+    /// Stores the template's leaves and sets their common timeout class.
     fn set_leaves(&mut self, book: &mut Book, slot: SlotId, ports: PortSet, class: ClassId) {
         let leaves = KeptLeaves { ports, generation: book.routes.generation() };
         leaves.keep(&mut book.sessions.cold_mut(slot).wings[0]);
@@ -206,7 +213,8 @@ impl Forwarder {
         book.set_class(slot);
     }
 
-    /// A packet that no template here claims: this node makes one if policy permits a leaf, and if it is the one to do so.
+    /// Creates the template for a new stream, if the policy permits at least one leaf and this node is
+    /// responsible for the stream. Returns the leaves.
     fn begin_stream<F: Frame>(
         &mut self,
         book: &mut Book,
@@ -226,7 +234,7 @@ impl Forwarder {
             return Err(DropReason::MulticastOtherNode);
         }
         let Leaves { ports, first } = book.leaves(&w.tuple, w.zone, way);
-        // What policy keeps to its node others never hear of: only one of them may begin it.
+        // Other nodes never learn of an unreplicated template, so only the designated node may create one.
         if !is_first && first.is_none_or(|(_, judgement)| !judgement.sync) {
             return Err(DropReason::MulticastOtherNode);
         }
@@ -241,7 +249,7 @@ impl Forwarder {
         book.sessions.cold_mut(slot).marks |= marks_of(&w.tuple);
         self.set_leaves(book, slot, ports, judgement.class);
         book.log_birth(slot, None);
-        // However young: until others know it, they wait for it.
+        // Ignore `min_age_s`, because the other nodes are waiting for this template.
         book.send_at_once(slot);
         self.waited.forget(w.hash);
         book.track(slot, 0, w, now);
@@ -249,14 +257,15 @@ impl Forwarder {
         Ok(ports)
     }
 
-    /// Whether the node that is to begin a stream has had its time. Only who holds all templates can know that one is
-    /// missing.
+    /// Returns true if this node should create the template because the designated node has not done so in
+    /// time. Only a node that is in sync can know that a template is missing.
     fn stands_in(&mut self, book: &mut Book, stream: u64, now: Now) -> bool {
         let holds_all = book.view.as_ref().is_none_or(|view| view.owners().contains(&view.me));
         holds_all && self.waited.is_over(stream, now)
     }
 
-    /// Counts and logs what policy says of each leaf, as for any first packet; returns why none is permitted, if so.
+    /// Evaluates the policy for each leaf, counting and logging as for any first packet. Returns the drop
+    /// reason to use if no leaf is permitted.
     fn judge_leaves<F: Frame>(
         &mut self,
         book: &mut Book,
@@ -277,8 +286,8 @@ impl Forwarder {
         refusal
     }
 
-    /// Sends a packet out by every leaf. The frame itself leaves by the last one that takes it whole; the worker makes the
-    /// copies for the others.
+    /// Sends the packet to every leaf. The original frame goes to the last leaf that needs no fragmentation,
+    /// and the worker makes copies for the others.
     fn send_to_leaves<F: Frame>(
         &mut self,
         book: &mut Book,
@@ -320,8 +329,8 @@ impl Forwarder {
         }
     }
 
-    /// A packet that is too big for one leaf leaves there in fragments, or not at all. What the others do with it is their
-    /// own.
+    /// Fragments a packet that exceeds one leaf's MTU, or counts a drop if it must not be fragmented. Other
+    /// leaves are not affected.
     fn send_in_pieces<F: Frame>(&mut self, book: &mut Book, frame: &mut F, w: &Work, egress: &Egress) {
         if w.packet.dont_fragment {
             return book.count_drop(DropReason::TooBig);

@@ -1,20 +1,20 @@
-//! Replication, the engine's part: what changed here and must be replicated, and what others send
-//! (`docs/internals/replication.md`).
+//! The engine's side of session replication: logs local changes for peers and applies the records that peers
+//! send (`docs/internals/replication.md`).
 //!
-//! | file | holds |
+//! | Module | Responsibility |
 //! |---|---|
-//! | `log`, `tombs` | the change log and the tombstones, two bounded rings |
-//! | `side` | what is known of a session beside the table's lines |
-//! | `sending` | what is logged, and how it is read out again |
-//! | `apply`, `collide`, `ends` | what peers send: copies, two births of one tuple, ends |
-//! | `rights` | whether a session that is not here may be taken from the node that sends it |
-//! | `early` | words that come before the birth that they belong to |
-//! | `kept` | timeouts that sessions keep from an earlier policy |
-//! | `ageing` | who ends what when nobody sends any more, and the question before |
-//! | `resync` | walks: what this node owns, what vanished there, the last records of a dead peer |
-//! | `verify` | what copies must agree in, as sums and as fields |
+//! | `log`, `tombs` | The change log and the tombstones, both bounded rings |
+//! | `side` | Per-session replication metadata, stored outside the session table |
+//! | `sending` | Logging local changes and reading them back for transmission |
+//! | `apply`, `collide`, `ends` | Applying received sessions, tuple collisions and deletions |
+//! | `rights` | Deciding whether a peer may introduce an unknown session |
+//! | `early` | Buffering records that arrive before the session creation they depend on |
+//! | `kept` | Timeouts that sessions retain from an earlier policy |
+//! | `ageing` | Expiry of replicated sessions, and the idle query that precedes it |
+//! | `resync` | Table scans for resync, and relaying the last records of a dead peer |
+//! | `verify` | Digests and fields for comparing replicas between nodes |
 //!
-//! Nothing here encodes, sends or waits; names are numbers of this process.
+//! This module does no encoding or I/O and never blocks. Names are represented by IDs local to this process.
 
 mod ageing;
 mod apply;
@@ -51,31 +51,33 @@ use side::Sides;
 use std::sync::Arc;
 use tombs::Tombs;
 
-/// A peer's place in this process, `0..PEERS_MAX`: given out by the node, stays with one node number.
+/// Process-local index of a peer, in `0..PEERS_MAX`. The node assigns it, and it stays bound to one node ID.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Peer(pub u8);
 
-/// An age that was sent is older by the way that it took: closer than this, two are the same packet.
+/// Allowance for the network delay that a reported idle time does not include. Two last-seen times closer
+/// than this are treated as the same packet.
 const TRANSIT_MARGIN_MS: u32 = 250;
 
-/// Most peers: all nodes of a cluster but this one.
+/// Maximum number of peers: every node of the cluster except this one.
 pub const PEERS_MAX: usize = crate::session::owner::NODES_MAX - 1;
 
 impl Peer {
-    /// Its bit in a set of peers.
+    /// Returns this peer's bit in a peer bitmask.
     fn bit(self) -> u16 {
         1u16.checked_shl(u32::from(self.0)).unwrap_or(0)
     }
 }
 
-/// Sizes of what replication keeps, and when it sends. A 0 is filled in.
+/// Buffer sizes and timing for replication. A field set to 0 gets its default.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ReplicationConfig {
-    /// Entries of the change log, 4 bytes each. A peer that falls further behind gets a resync.
+    /// Capacity of the change log, in entries of 4 bytes. A peer that falls further behind gets a resync.
     pub log_entries: u32,
-    /// Tombstones of this node's decisions, and as many of others', about 112 bytes each.
+    /// Capacity of each of the two tombstone rings (local and received deletions). A tombstone takes about
+    /// 112 bytes.
     pub tombstones: u32,
-    /// A session that has been quiet for so long may stay so: others hear what it did last.
+    /// Idle time after which a session's latest state is sent to peers, since no further packet may follow.
     pub quiet_ms: u32,
 }
 
@@ -90,22 +92,17 @@ impl ReplicationConfig {
     }
 }
 
-/// Memory beside the session table that replication needs.
+/// Per-slot memory that replication needs in addition to the session table.
 pub struct ReplicationMemory(Sides);
 
 impl ReplicationMemory {
-    /// For a table of that capacity.
-    ///
-    /// # Errors
-    /// When the system does not have it.
+    /// Allocates the memory for a table of `capacity` slots. Fails if the system is out of memory.
     pub fn new(capacity: u32) -> Result<ReplicationMemory, TableError> {
         Ok(ReplicationMemory(Sides::try_new(capacity)?))
     }
 
-    /// The same, resident. That takes a while: no worker should wait for it, nor later for each page.
-    ///
-    /// # Errors
-    /// Likewise.
+    /// Like [`ReplicationMemory::new`], but also faults in the pages so that workers do not take page faults
+    /// later. This is slow, so do not call it on a worker thread.
     pub fn resident(capacity: u32) -> Result<ReplicationMemory, TableError> {
         let memory = ReplicationMemory::new(capacity)?;
         memory.0.make_resident()?;
@@ -113,16 +110,16 @@ impl ReplicationMemory {
     }
 }
 
-/// What the log says next.
+/// An entry read from the change log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Change {
-    /// A session of this slot has news: [`Book::copy`] reads it.
+    /// The session in this slot has changed. Read it with [`Book::copy`].
     Session(SlotId),
-    /// A session ended. Its age is counted to now.
+    /// A session was deleted. The idle time in the record is relative to the time of reading.
     End(EndNote),
 }
 
-/// The reader's cursor is older than the log: it needs a resync.
+/// The reader's cursor precedes the oldest log entry, so the reader needs a resync.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
     "the peer needs a resync: it has fallen behind, and the session change log no longer contains the \
@@ -130,44 +127,45 @@ pub enum Change {
 )]
 pub struct FellOut;
 
-/// What became of something that a peer has sent.
+/// The result of applying a record from a peer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Applied {
-    /// A session (or its end) that was not known here.
+    /// The session, or its deletion, was not known on this node.
     New,
-    /// It added to what was known.
+    /// The record updated an existing session.
     Merged,
-    /// It was known, or of no use.
+    /// The record was a duplicate or irrelevant.
     Unchanged,
-    /// It is not allowed: no effect.
+    /// The record was rejected and had no effect.
     Refused(Refusal),
-    /// The table is full: the peer's sessions are not all here.
+    /// The table is full, so this node is missing some of the peer's sessions.
     NoRoom,
-    /// This node knows better: its own copy, or the end, is logged for everybody.
+    /// This node has newer information, and logged its own state of the session, or its deletion, for all
+    /// peers.
     Answered,
 }
 
-/// Why something that a peer has sent is not taken.
+/// The reason for rejecting a record from a peer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Refusal {
-    /// A session that its origin, which is there, will tell itself.
+    /// The session was created by a third node that is alive and will replicate the session itself.
     BirthOfAnother,
-    /// A session of this very boot that was never made here.
+    /// The session ID names this node's current incarnation, which never created that session.
     NeverMade,
-    /// Values that no honest node sends.
+    /// The record contains values that a correct node never sends.
     Absurd(&'static str),
-    /// An end by age from a node that does not own the session.
+    /// An expiry was reported by a node that does not own the session.
     NotOwner,
-    /// A session of another shard of this node.
+    /// The session belongs to another shard of this node.
     WrongShard,
-    /// A session that the policy in force here keeps to its node.
+    /// The local active policy excludes the session from replication.
     NotSynced,
-    /// Replication is off.
+    /// Replication is disabled.
     NotReplicating,
 }
 
 impl Refusal {
-    /// The stable name, for counters.
+    /// Returns the stable name used for counters.
     pub fn name(self) -> &'static str {
         match self {
             Refusal::BirthOfAnother => "birth_of_another",
@@ -181,52 +179,53 @@ impl Refusal {
     }
 }
 
-/// All that an engine holds for replication once it is on.
+/// Replication state of one engine. Exists only while replication is enabled.
 pub(in crate::engine) struct SessionReplication {
     log: ChangeLog,
-    /// Ends that others sent, so that a late copy cannot bring the dead back.
+    /// Tombstones for deletions received from peers, so that a delayed update cannot resurrect a session.
     foreign: Tombs,
     sides: Sides,
     questions: Vec<(SlotId, SessionId)>,
     echo: Option<LastChanges>,
     early: Early,
-    /// Peers whose present boot is alive in the view.
+    /// Bitmask by peer index: set if the peer's current incarnation is alive.
     alive: u16,
-    /// Sessions younger than this are not sent (`[replication] min_age_s`).
+    /// Sessions younger than this are not replicated (`[replication] min_age_s`).
     min_age_ms: u64,
     /// See [`ReplicationConfig::quiet_ms`].
     quiet_ms: u32,
-    /// Peers that sent births of others that were alive then, and whose.
+    /// Sessions rejected because their origin was still alive, as (sending peer, origin) pairs. If the origin
+    /// dies, a resync with that peer is requested.
     refused: arrayvec::ArrayVec<(Peer, Boot), REFUSED_MAX>,
     wishes: u16,
-    /// Something was logged that the sweep of an earlier resync must not take for vanished.
+    /// For each peer, the mark of its latest resync and the log head when that resync began. Mark-and-sweep
+    /// must not remove a session that was logged after that point.
     marks: [Option<(u32, u64)>; PEERS_MAX],
 }
 
 impl SessionReplication {
-    /// Packets and bytes of each wing that other nodes forwarded.
+    /// Returns the packets and bytes that other nodes forwarded, per direction.
     pub(in crate::engine) fn others(&self, slot: SlotId) -> ([u64; 2], [u64; 2]) {
         self.sides.others(slot)
     }
 
-    /// What segments of a TCP session claim that fitted nothing.
+    /// Returns the session's unconfirmed TCP state, taken from segments that did not fit the known windows.
     pub(in crate::engine) fn claims(&self, slot: SlotId) -> &Claims {
         self.sides.claims(slot)
     }
 
-    /// The same, writable.
     #[inline]
     pub(super) fn claims_mut(&mut self, slot: SlotId) -> &mut Claims {
         self.sides.claims_mut(slot)
     }
 }
 
-/// Refused births that are remembered, by teller and origin.
+/// Maximum number of (sending peer, origin) pairs remembered for rejected sessions.
 const REFUSED_MAX: usize = 32;
 
 impl Book {
-    /// Turns replication on, once: from here on changes are logged, and side lines exist. Sessions that
-    /// are there already are sent by the next resync. `memory` is for a table of this capacity.
+    /// Enables replication, so that changes are logged from now on. Later calls have no effect. Existing
+    /// sessions are sent by the next resync. `memory` must have been allocated for this table's capacity.
     pub(in crate::engine) fn enable_replication(
         &mut self,
         config: ReplicationConfig,
@@ -258,29 +257,31 @@ impl Book {
         self.set_min_age();
     }
 
-    /// Whether replication is on.
     pub fn is_replicating(&self) -> bool {
         self.replication.is_some()
     }
 
-    /// Whether all nodes of the cluster understand what came after release 0.1.0. Until then none of it is sent: a data
-    /// connection that FTP announced ends with its node, and who joins does not learn which timeouts sessions keep.
+    /// Sets whether all nodes understand the records added after release 0.1.0. Until they do, those records
+    /// are not sent: an FTP data connection is lost if its node fails, and a joining node does not learn the
+    /// timeouts that sessions retain from earlier policies.
     pub fn set_peers_read_format_1(&mut self, understood: bool) {
         self.peers_read_format_1 = understood;
     }
 
-    /// Whether a node of the cluster takes every ICMP query for a ping, as release 0.2.0 does. Until none does, sessions of
-    /// other queries are this node's alone: a node that knows them by another key could neither keep nor end them.
+    /// Sets whether any node treats every ICMP query as an echo request, as release 0.2.0 does. While one
+    /// does, sessions for other ICMP queries are not replicated: that node would store them under a different
+    /// key and could neither refresh nor delete them.
     pub fn set_peers_know_pings_alone(&mut self, alone: bool) {
         self.peers_know_pings_alone = alone;
     }
 
-    /// Whether they do.
+    /// Returns true if all nodes understand the records added after release 0.1.0.
     pub fn peers_read_format_1(&self) -> bool {
         self.peers_read_format_1
     }
 
-    /// Believes this of who is there from now on. A takeover is nothing more: no session is touched.
+    /// Installs a new view of which nodes are alive. Ownership is computed from the view, so a takeover
+    /// modifies no session.
     pub fn set_view(&mut self, view: Arc<ClusterView>) {
         self.translate_by(&view);
         if let Some(r) = &mut self.replication {
@@ -294,23 +295,25 @@ impl Book {
         self.set_detection();
     }
 
-    /// Copies of others are kept for longer than a timeout: until their owner's death would be known.
+    /// Passes the failure detection time to expiry. Replicas outlive their timeout until the owner's failure
+    /// would have been detected.
     fn set_detection(&mut self) {
         let detection_ms = self.view.as_ref().map_or(0, |view| view.detection_ms);
         self.sessions.expiry.set_detection(self.replication.is_some().then_some(detection_ms));
     }
 
-    /// What it believes of who is there.
+    /// Returns the current view of which nodes are alive.
     pub fn view(&self) -> Option<&Arc<ClusterView>> {
         self.view.as_ref()
     }
 
-    /// Whether this node decides a session's fate: by its view, or because it knows of no other node.
+    /// Returns true if this node owns the session according to the cluster view, or if there is no view.
     pub(in crate::engine) fn is_mine(&self, slot: SlotId) -> bool {
         self.view.as_ref().is_none_or(|v| v.is_mine(self.sessions.cold(slot).id()))
     }
 
-    /// A slot is about to be free.
+    /// Clears the slot's replication metadata and schedules a retry of the records waiting for its tuple.
+    /// Call this before freeing the slot.
     #[inline]
     pub(super) fn forget_side(&mut self, slot: SlotId) {
         self.look_again(slot);
@@ -319,7 +322,7 @@ impl Book {
         }
     }
 
-    /// Live tombstones: of this node's decisions, and of others'.
+    /// Returns the number of live tombstones for (local, received) deletions.
     pub fn tombstones(&self) -> (u32, u32) {
         self.replication.as_ref().map_or((0, 0), |r| (r.log.tombs.live(), r.foreign.live()))
     }

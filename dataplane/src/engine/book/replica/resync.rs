@@ -1,5 +1,5 @@
-//! Walks over the table for a peer that lacks much: what this node owns, what vanished there meanwhile, and what a
-//! dead peer sent last.
+//! Table scans for resync: finding the sessions and deletions to send, removing sessions that a peer no
+//! longer has, and relaying the last records of a dead peer.
 
 use super::side::side_flag;
 use super::tombs::Tomb;
@@ -13,28 +13,29 @@ use crate::session::record::SessionId;
 use crate::table::SlotId;
 use crate::time::Now;
 
-/// How far back the last records of a dead peer are passed on, in ms, beside twice the detection.
+/// A dead peer's records are relayed if they were received within this time plus twice the failure detection
+/// time.
 const ECHO_MS: u64 = 2_000;
-/// How long the walk over the table takes that finds them, in ms: a takeover must not wait for it.
+/// The scan for those records is spread over this time, so that it does not delay a takeover.
 const ECHO_PASS_MS: u64 = 500;
-/// Slots that are looked at when it begins.
+/// Number of slots scanned immediately when relaying starts.
 const ECHO_FIRST: u32 = 1_024;
 
-/// The last records of dead peers, which are being passed on.
+/// Progress of the scan that relays the last records of dead peers.
 pub(super) struct LastChanges {
     peers: u16,
-    /// Said since then.
+    /// Records received at or after this time are relayed.
     since: Now,
-    /// Slot to go on with, then the tombstone; `None` behind the last one.
+    /// Next slot to scan. `None` once the table is done, after which the scan continues with the tombstones.
     slot: Option<u32>,
     tomb: u32,
-    /// Slots that the time since the last slice is worth, times [`ECHO_PASS_MS`].
+    /// Scan budget accrued since the last step, in slots multiplied by [`ECHO_PASS_MS`].
     debt: u64,
 }
 
 impl Book {
-    /// Calls `each` for the sessions that this node owns and that others are to have, among the next
-    /// `scan_max` slots from `cursor`. Returns the cursor to go on with, or `None` at the end of the table.
+    /// Calls `each` for every replicated session that this node owns, in up to `scan_max` slots from
+    /// `cursor`. Returns the next cursor, or `None` at the end of the table.
     pub fn scan_owned(&self, cursor: u32, scan_max: u32, each: &mut dyn FnMut(SlotId)) -> Option<u32> {
         let (end, next) = self.sessions.slice(cursor, scan_max);
         for slot in (cursor..end).map(SlotId) {
@@ -45,8 +46,9 @@ impl Book {
         next
     }
 
-    /// The same, and with them the sessions of others of which something that this node observed was logged under
-    /// `since` or later: for a peer that may not have heard of that, as its owner may not have when it sent the session.
+    /// Like [`Book::scan_owned`], but also includes other nodes' sessions that this node logged at sequence
+    /// number `since` or later. The peer may have missed those updates, and the owner may not have had them
+    /// yet when it sent the session.
     pub fn scan_to_send(
         &self,
         cursor: u32,
@@ -65,9 +67,11 @@ impl Book {
         next
     }
 
-    /// Calls `each` for the ends that this node logged under `since` or later, among the next `scan_max` tombstones from
-    /// `cursor`: the log may have forgotten them before the peer had them, and it may be that nobody else sends it,
-    /// for a session that has ended has another owner when the view changes. Returns the cursor to go on with.
+    /// Calls `each` for every deletion logged at sequence number `since` or later, in up to `scan_max`
+    /// tombstones from `cursor`. Returns the next cursor, or `None` at the end.
+    ///
+    /// The log may have dropped these entries before the peer read them. Possibly no other node sends them,
+    /// because a view change also changes the owner of a deleted session.
     pub fn scan_ends(
         &self,
         cursor: u32,
@@ -83,8 +87,9 @@ impl Book {
         (end < tombs.len()).then_some(end)
     }
 
-    /// Sessions that leave with one of these ports and that others know nothing of, among the next `scan_max` slots from
-    /// `cursor`: how many there are, or with `end` none any more. Returns the cursor to go on with, too.
+    /// Counts the unreplicated sessions whose translated source port is in `ports`, in up to `scan_max` slots
+    /// from `cursor`. If `end` is set, closes those sessions instead and counts 0. Returns the count and the
+    /// next cursor.
     pub fn scan_unknown(
         &mut self,
         ports: PortBlocks,
@@ -112,7 +117,7 @@ impl Book {
         (unknown, next)
     }
 
-    /// Whether a slot holds a session that others are to have.
+    /// Returns true if the slot holds a session that is eligible for replication.
     pub(super) fn is_sendable(&self, slot: SlotId) -> bool {
         let young = |r: &super::SessionReplication| r.sides.line(slot).has(side_flag::YOUNG);
         self.sessions.hot(slot).in_use()
@@ -120,7 +125,8 @@ impl Book {
             && self.replication.as_deref().is_some_and(|r| !young(r))
     }
 
-    /// A resync of that mark begins: what is sent to others from here on cannot have vanished before it.
+    /// Records the log head at the start of the peer's resync `mark`. Mark-and-sweep spares sessions logged
+    /// after this point, since the resync cannot have included them.
     pub fn resync_begins(&mut self, peer: Peer, mark: u32) {
         let Some(r) = &mut self.replication else { return };
         let head = r.log.head();
@@ -131,11 +137,15 @@ impl Book {
         }
     }
 
-    /// Mark and sweep after a resync of `peer`: among the next `scan_max` slots from `cursor`, a session that it owns
-    /// and has sent in this boot (mark `boot_mark` or later), but not since `since_mark`, is gone there and
-    /// ends here too, without a tombstone; one that it owns and never sent is sent to it. Never what was
-    /// sent from here since the resync began; and what this node itself saw lately is sent to the peer, which
-    /// answers, and not ended. Returns the cursor to go on with, or `None` at the end of the table.
+    /// Runs mark-and-sweep after a resync from `peer`, over the sessions that the peer owns in up to
+    /// `scan_max` slots from `cursor`. Returns the next cursor, or `None` at the end of the table.
+    ///
+    /// - A session that the peer sent in its current incarnation (`boot_mark` or later), but not since
+    ///   `since_mark`, no longer exists there. It is removed without a tombstone.
+    /// - If the latest packet of such a session was not reported by that peer, the session is instead sent to
+    ///   the peer, which replies with its own state.
+    /// - A session that the peer's current incarnation never sent is also sent to the peer.
+    /// - A session that this node logged since the resync began is left alone.
     #[expect(clippy::too_many_arguments)]
     pub fn sweep_unmarked(
         &mut self,
@@ -171,7 +181,8 @@ impl Book {
         if sent_since || mark.is_some_and(|mark| mark >= since_mark) {
             return;
         }
-        // Its newest packet was sent by nobody else: the owner knew all that is known here.
+        // Remove the session only if the owner itself reported the latest packet. The owner then knew
+        // everything that this node knows.
         let side = r.sides.line(slot);
         let heard = side.has(side_flag::HEARD) && side.heard_ms == self.sessions.hot(slot).last_seen_ms;
         if mark.is_some() && heard && side.heard_from == peer.0 {
@@ -182,16 +193,16 @@ impl Book {
         }
     }
 
-    /// A peer died: what it sent lately may not have reached everybody, so it is passed on as this node's own, a
-    /// slice with each call of the sweep.
+    /// Marks a peer's incarnation as dead and starts relaying its recent records, which may not have reached
+    /// every node. The records are logged as local changes, a few on each call of the sweep.
     pub fn peer_died(&mut self, peer: Peer, it: Boot, now: Now) {
         let Some(r) = &mut self.replication else { return };
         r.sides.died(peer, it);
         self.relay_last_changes(peer, now);
     }
 
-    /// The link to a peer's boot has ended. Of one that never seemed alive here nobody will say that it died, so what it
-    /// sent is passed on now, as after a death.
+    /// Handles the loss of the connection to a peer's incarnation. If that incarnation never appeared alive
+    /// in the view, no death will be reported for it, so its recent records are relayed now.
     pub fn link_ended(&mut self, peer: Peer, it: Boot, now: Now) {
         let is_alive = self.view.as_ref().is_none_or(|view| view.is_alive(it));
         let is_dead = self.replication.as_deref().is_none_or(|r| r.sides.is_dead(peer, it));
@@ -210,7 +221,7 @@ impl Book {
         self.echo_slice(ECHO_FIRST, now);
     }
 
-    /// Tells on what a dead peer said of a session or its end: that was on its way when it died.
+    /// Relays a session update or deletion that was still in flight when its sender died.
     #[cold]
     pub(super) fn relay(&mut self, id: SessionId, tuple: &Tuple) {
         let foreign = |r: &super::SessionReplication| {
@@ -229,7 +240,7 @@ impl Book {
         self.counters.replication.echoed += u64::from(received);
     }
 
-    /// Tells on as much of the last words of dead peers as the time since the last call is worth.
+    /// Advances the relaying of dead peers' last records, in proportion to `elapsed_ms`.
     pub(in crate::engine) fn echo(&mut self, elapsed_ms: u64, now: Now) {
         let slots = u64::from(self.sessions.slots_used().max(ECHO_FIRST));
         let Some(echo) = self.replication.as_mut().and_then(|r| r.echo.as_mut()) else { return };
@@ -275,7 +286,7 @@ impl Book {
         }
     }
 
-    /// Whether a dead peer sent a session lately.
+    /// Returns true if one of the dead peers in `echo` recently sent this session.
     fn is_last_change(&self, slot: SlotId, echo: &LastChanges, now: Now) -> bool {
         let Some(r) = &self.replication else { return false };
         let senders = r.sides.line(slot).senders & echo.peers;
@@ -287,8 +298,9 @@ impl Book {
         senders != 0 && self.is_sendable(slot) && (0..super::PEERS_MAX as u8).map(Peer).any(lately)
     }
 
-    /// Peers that sent births of others while those still seemed to be there, and now are not: what was refused
-    /// is lacked here, so a resync with each of them is due. Empties the list.
+    /// Calls `each` for every peer with which a resync is needed, and clears the list. Such a peer sent
+    /// sessions that were rejected because their origin seemed alive. The origin has since died, so this node
+    /// is missing those sessions.
     pub fn take_resync_wishes(&mut self, mut each: impl FnMut(Peer)) {
         let Some(r) = &mut self.replication else { return };
         let wishes = std::mem::take(&mut r.wishes);

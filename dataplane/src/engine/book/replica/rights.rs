@@ -1,5 +1,5 @@
-//! Whether a session that is not here may be taken from the node that sends it (`docs/internals/replication.md#who-decides`
-//! and `docs/internals/replication.md#ends`).
+//! Decides whether to accept an unknown session from the peer that sent it
+//! (`docs/internals/replication.md#who-decides` and `docs/internals/replication.md#ends`).
 
 use super::apply::ReceivedCopy;
 use super::tombs::KnownEnd;
@@ -10,7 +10,9 @@ use crate::session::owner::Boot;
 use crate::session::record::SessionId;
 
 impl Book {
-    /// Whether a session that is not here may be taken from that teller; otherwise what is done instead.
+    /// Checks whether an unknown session may be inserted. Returns `Ok` with the state flags from its
+    /// tombstone, if it had one. Otherwise rejects, ignores or answers the record, and returns that outcome
+    /// as `Err`.
     pub(super) fn may_insert(&mut self, received: &ReceivedCopy<'_>) -> Result<KnownEnd, Applied> {
         let ReceivedCopy { peer, sender, copy, .. } = *received;
         let id = copy.birth.id;
@@ -25,7 +27,8 @@ impl Book {
         let known: KnownEnd = end.map(|(_, bits)| bits);
         if let Some((claim, _)) = end {
             lives_on = !self.is_over(id, copy);
-            // The same packet is younger by the way that its record took: the owner knows better.
+            // Network delay makes a reported packet look newer than it is. Allow for that unless the sender
+            // or this node is the owner.
             let me = self.view.as_ref().map(|v| v.me);
             let margin_ms = if owner == me || owner == Some(sender) { 0 } else { TRANSIT_MARGIN_MS };
             if claim.is_some_and(|age_ms| copy.age_ms.saturating_add(margin_ms) < age_ms) {
@@ -34,7 +37,7 @@ impl Book {
                 return Ok(known);
             }
             if !lives_on {
-                // A claim is sent by its owner; what is final is sent by whoever knows it.
+                // Only the node that decided an expiry may send it. Any node may send a final deletion.
                 let is_told = claim.is_none()
                     || self.replication.as_ref().is_some_and(|r| r.log.tombs.find(id).is_some());
                 return match is_told.then(|| self.answer_end(id)) {
@@ -45,7 +48,8 @@ impl Book {
             }
         }
         if own && !lives_on && owner.is_none_or(|o| o == origin) && !self.is_aged_only(id) {
-            // What it owns and no longer has is over, even if the tombstone is gone by now.
+            // A session that this node created and owns, but no longer has, has ended, even if its tombstone
+            // has been overwritten.
             return Err(self.bury_unknown(copy));
         }
         if self.is_revoked(id) {
@@ -53,7 +57,8 @@ impl Book {
         }
         let sent_by_origin = own || sender == origin || owner != Some(origin);
         if sent_by_origin || self.is_won(copy) {
-            // It may have lost its tuple by mistake, and whoever may tell it has found that out.
+            // The session may have been superseded by mistake, and an authorized sender has found that it is
+            // still alive.
             self.forget_tombstone(id);
             return Ok(known);
         }
@@ -67,9 +72,12 @@ impl Book {
         Err(Applied::Refused(Refusal::BirthOfAnother))
     }
 
-    /// Whether a session that this node made and has no more can have ended by age alone: no tombstone of an end for
-    /// good was overwritten since it was made. That somebody has used it since says nothing: what an operator cleared is
-    /// used on where that is not known yet. An end by age that is forgotten is none for who has seen packets since.
+    /// Returns true if a missing session created by this node can only have expired, because no tombstone of
+    /// a final deletion that could be its own has been overwritten since its creation.
+    ///
+    /// Recent traffic proves nothing here: a session that an operator cleared stays in use on nodes that have
+    /// not yet received the deletion. A forgotten expiry, in contrast, does not apply to a node that has seen
+    /// later packets.
     fn is_aged_only(&self, id: SessionId) -> bool {
         let Some(r) = &self.replication else { return false };
         let lost_ms = r.log.tombs.final_lost_ms(id).max(r.foreign.final_lost_ms(id));
@@ -77,8 +85,8 @@ impl Book {
         made_ms > lost_ms || lost_ms == 0
     }
 
-    /// Whether it was cleared or denied, as far as that is remembered beyond its tombstone. Nobody uses it rightly, whatever
-    /// a node tells that had not heard of it.
+    /// Returns true if the session is known to have been cleared or denied although its tombstone has been
+    /// overwritten. Such a session must not be accepted from a peer that missed the deletion.
     fn is_revoked(&self, id: SessionId) -> bool {
         self.replication
             .as_ref()

@@ -1,4 +1,5 @@
-//! What is replicated: this node's own observations, logged once each, and read out as copies.
+//! Outbound replication: logs this node's own observations once each, and reads them back as records for
+//! peers.
 
 use super::log::LogEntry;
 use super::side::side_flag;
@@ -13,27 +14,29 @@ use crate::table::{HotLine, SlotId};
 use crate::time::Now;
 use tidegate_rules::Judgement;
 
-/// Entries that one call of [`Book::next_change`] looks at, at most.
+/// Maximum number of log entries that one call of [`Book::next_change`] examines.
 const LOOK_MAX: u32 = 512;
 
-/// Queries of one session that follow closer than this are not sent.
+/// Minimum interval between updates triggered by ICMP queries of one session.
 const QUERY_MS: u32 = 1_000;
 
-/// Added to the age of the last copy of a session that was never sent: overdue, whatever its class.
+/// Subtracted from a session's last-sent time to make a refresh overdue in every timeout class.
 pub(super) const OVERDUE_MS: u32 = 1 << 30;
 
 impl Book {
-    /// The number that the next change gets; the first is 1.
+    /// Returns the sequence number that the next change will get. Numbers start at 1.
     pub fn log_head(&self) -> u64 {
         self.replication.as_ref().map_or(1, |r| r.log.head())
     }
 
-    /// The next change from `cursor` on (the number of the entry to look at; behind it afterwards). What a newer
-    /// change covers is skipped. `None`: nothing more, or nothing in a bounded look; there is nothing
-    /// more when the cursor has come to [`Book::log_head`].
+    /// Returns the next change at or after sequence number `cursor`, and advances `cursor` past it. Entries
+    /// superseded by a newer change are skipped.
+    ///
+    /// The work per call is bounded, so `None` means that the log is drained only if `cursor` has reached
+    /// [`Book::log_head`].
     ///
     /// # Errors
-    /// When the log no longer holds all that this reader lacks.
+    /// Returns [`FellOut`] if the log has already dropped entries that this reader needs.
     pub fn next_change(&self, cursor: &mut u64, now: Now) -> Result<Option<Change>, FellOut> {
         let Some(r) = &self.replication else { return Ok(None) };
         *cursor = (*cursor).max(1);
@@ -58,7 +61,8 @@ impl Book {
         Ok(None)
     }
 
-    /// This node's copy of the session in a slot, as it is now.
+    /// Builds the replication record for the session's current state. Returns `None` if the slot is empty or
+    /// the session's NAT mapping predates joining the cluster.
     pub fn copy(&self, slot: SlotId, now: Now) -> Option<SessionCopy> {
         let is_there = self.sessions.hot_lines().get(slot.0 as usize).is_some_and(|hot| hot.in_use());
         if !is_there || self.is_void(slot) {
@@ -87,12 +91,14 @@ impl Book {
         })
     }
 
-    /// The facts of a session as they are sent: without TCP only which wing was seen.
+    /// Returns the per-direction state as sent to peers. For protocols other than TCP, it only says whether
+    /// the direction has been seen.
     pub(super) fn facts(&self, slot: SlotId) -> [WingFacts; 2] {
         facts_sent(self.sessions.hot(slot), self.sessions.cold(slot))
     }
 
-    /// Notes whether policy lets others know of a session. `true`: it did not, and does now.
+    /// Records whether the policy replicates the session. Returns true if the session was local-only and is
+    /// now replicated.
     pub(in crate::engine) fn set_synced(&mut self, slot: SlotId, synced: bool) -> bool {
         let synced = synced && self.may_send_child(slot) && self.may_send_query(slot);
         let hot = self.sessions.hot_mut(slot);
@@ -101,7 +107,8 @@ impl Book {
         synced && !before
     }
 
-    /// Whether all nodes know a session's ICMP query for what it is.
+    /// Returns false if the session is an ICMP query other than echo and some node would mistake it for an
+    /// echo.
     fn may_send_query(&self, slot: SlotId) -> bool {
         let is_icmp = || matches!(self.sessions.hot(slot).protocol, proto::ICMP | proto::ICMPV6);
         if !self.peers_know_pings_alone || !is_icmp() {
@@ -111,7 +118,8 @@ impl Book {
         [src_port, dst_port].contains(&ICMP_ECHO_PORT)
     }
 
-    /// Policy was changed, and no packet came since: others hear of what was this node's alone.
+    /// Applies a new policy's replication setting to a session that has seen no packet since the change. If
+    /// this node owns the session and it was local-only until now, logs it for peers.
     pub(in crate::engine) fn follow_sync(&mut self, slot: SlotId, judgement: &Judgement) {
         if self.replication.is_some() && self.set_synced(slot, judgement.sync) && self.is_mine(slot) {
             self.note_judgement(slot, judgement);
@@ -119,20 +127,20 @@ impl Book {
         }
     }
 
-    /// Whether the last packet that is known of a session came by here.
+    /// Returns true if the session's latest known packet passed through this node.
     pub(in crate::engine) fn saw_last_packet(&self, slot: SlotId) -> bool {
         let Some(r) = &self.replication else { return true };
         let side = r.sides.line(slot);
         !side.has(side_flag::HEARD) || side.heard_ms != self.sessions.hot(slot).last_seen_ms
     }
 
-    /// Whether other nodes are to hear of a session later (`min_age_s`).
+    /// Returns true if the session is too young to be replicated (`min_age_s`).
     pub(in crate::engine) fn is_too_young(&self, slot: SlotId, now: Now) -> bool {
         let min_age_ms = self.replication.as_ref().map_or(0, |r| r.min_age_ms);
         min_age_ms > 0 && self.sessions.cold(slot).age_ms(now) < min_age_ms
     }
 
-    /// The age from which sessions are sent, as the policy in force says.
+    /// Loads the minimum session age for replication from the active policy.
     pub(in crate::engine) fn set_min_age(&mut self) {
         let min_age_s = self.policy.as_ref().map_or(0, |p| p.replication().min_age_s);
         if let Some(r) = &mut self.replication {
@@ -140,8 +148,8 @@ impl Book {
         }
     }
 
-    /// Sends a session that was set up just now, whatever its age; the number of that news. `None` when it is
-    /// not for others.
+    /// Logs a new session immediately, ignoring `min_age_s`. Returns the sequence number of its log entry, or
+    /// `None` if the session is not replicated.
     pub(in crate::engine) fn send_at_once(&mut self, slot: SlotId) -> Option<u64> {
         let r = self.replication.as_mut()?;
         let side = r.sides.line_mut(slot);
@@ -152,7 +160,8 @@ impl Book {
         self.replication.as_ref().map(|r| r.sides.line(slot).newest).filter(|number| *number != 0)
     }
 
-    /// A session was set up here.
+    /// Initializes the replication metadata of a locally created session and logs the session. Logging is
+    /// deferred if `min_age_s` is set.
     pub(in crate::engine) fn log_birth(&mut self, slot: SlotId, supersedes: Option<SessionId>) {
         let now = self.clock;
         let unsynced = self.sessions.is_unsynced(slot);
@@ -171,7 +180,8 @@ impl Book {
         self.log_slot(slot);
     }
 
-    /// Facts grew here, or else something happened that others must know at once.
+    /// Logs a change that peers need immediately, such as new TCP state flags, and schedules a retry of the
+    /// records waiting for the session's tuple.
     #[cold]
     pub(in crate::engine) fn log_change(&mut self, slot: SlotId) {
         if self.replication.is_some() {
@@ -180,7 +190,7 @@ impl Book {
         }
     }
 
-    /// The first packet of a copy came by here: its owner hears of that at once.
+    /// Logs a replica on its first local packet, so that the owner learns of the traffic immediately.
     pub(in crate::engine) fn note_seen(&mut self, slot: SlotId) {
         let Some(r) = &mut self.replication else { return };
         let side = r.sides.line_mut(slot);
@@ -190,7 +200,8 @@ impl Book {
         }
     }
 
-    /// A further query of a session whose answers come by another node: that forgets it soon after each answer.
+    /// Logs a repeated ICMP query, at most once per `QUERY_MS`. The replies may pass through another node,
+    /// which expires the session soon after each reply.
     pub(in crate::engine) fn send_query(&mut self, slot: SlotId, now: Now) {
         let sent_ms = self.replication.as_ref().map_or(0, |r| r.sides.sent_ms()[slot.0 as usize]);
         if now.ms32().wrapping_sub(sent_ms) >= QUERY_MS {
@@ -199,8 +210,9 @@ impl Book {
         }
     }
 
-    /// A TCP wing that was not seen here of late is seen again: others that saw it before must not hold it to the window
-    /// that they know. At once, or with the sweep when that was sent a moment ago.
+    /// Reports that this node sees a TCP direction again after a gap, so that nodes that saw it earlier stop
+    /// enforcing their stale window. The report is logged immediately, or by the sweep if another was sent
+    /// recently.
     #[cold]
     pub(in crate::engine) fn send_sight(&mut self, slot: SlotId) {
         let (seen, now) = (self.sessions.hot(slot).last_seen_ms, self.clock);
@@ -212,7 +224,7 @@ impl Book {
         }
     }
 
-    /// Logs a session's present state. `false` when it is not for others (yet).
+    /// Logs the session's current state. Returns false if the session is not replicated, or not yet.
     pub(super) fn log_slot(&mut self, slot: SlotId) -> bool {
         let (seen, now) = (self.sessions.hot(slot).last_seen_ms, self.clock);
         let age_ms = self.sessions.cold(slot).age_ms(now);
@@ -232,8 +244,8 @@ impl Book {
         true
     }
 
-    /// This node is about to leave: reports all packets that others have not heard of, in at most `max` slots from `place`
-    /// on. Where to go on; `None` at the end.
+    /// Logs every session with unreported packets, in up to `max` slots from index `place`. Used before this
+    /// node shuts down. Returns the next index, or `None` at the end of the table.
     pub fn send_unsent(&mut self, place: u32, max: u32, now: Now) -> Option<u32> {
         self.clock = now;
         let end = place.saturating_add(max).min(self.sessions.slots_used());
@@ -248,11 +260,12 @@ impl Book {
         (end < self.sessions.slots_used()).then_some(end)
     }
 
-    /// A session is about to end by a decision of this node: a tombstone is written and logged.
+    /// Writes and logs a tombstone for a session that this node is about to end.
     pub(in crate::engine) fn log_end(&mut self, slot: SlotId, reason: EndReason) {
         let Some(r) = &self.replication else { return };
         let side = r.sides.line(slot);
-        // What policy keeps here by now others may hold from before: they would go on with it.
+        // A session that is now local-only may have been replicated earlier. Peers then need the deletion, or
+        // they would keep forwarding its packets.
         if side.has(side_flag::YOUNG) || self.sessions.is_unsynced(slot) && side.newest == 0 {
             return;
         }
@@ -260,7 +273,7 @@ impl Book {
         self.bury_and_log(&note);
     }
 
-    /// How a session ends, as peers hear it.
+    /// Builds the deletion record for a session.
     pub(super) fn end_note(&self, slot: SlotId, reason: EndReason) -> EndNote {
         EndNote {
             id: self.sessions.cold(slot).id(),
@@ -271,7 +284,7 @@ impl Book {
         }
     }
 
-    /// Writes a tombstone of a decision of this node, or one that it passes on, and logs it.
+    /// Writes and logs a tombstone for a deletion that this node decided or is relaying.
     pub(super) fn bury_and_log(&mut self, note: &EndNote) {
         let now = self.clock;
         let Some(r) = &mut self.replication else { return };
@@ -295,8 +308,8 @@ impl Book {
         self.counters.replication.logged += 1;
     }
 
-    /// Changes below that number are known to every connected peer: their tombstones may be overwritten without
-    /// anybody missing them. They are kept as long as there is room.
+    /// Records that every connected peer has the changes below sequence number `below`, so overwriting their
+    /// tombstones loses nothing. The tombstones are still kept until the space is needed.
     pub fn release_tombstones(&mut self, below: u64) {
         if let Some(r) = &mut self.replication {
             r.log.release(below);

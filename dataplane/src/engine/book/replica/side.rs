@@ -1,7 +1,8 @@
-//! What replication knows of a session beside the table's lines: one side line a slot, 4 bytes that the sweep
-//! reads, 24 for TCP windows that are learned, and one line for each peer that ever sent any.
+//! Per-session replication metadata, stored outside the session table. Each slot has one cache line of
+//! metadata, a 4-byte timestamp read by the sweep, 24 bytes for relearning TCP windows, and one entry for
+//! each peer that has ever sent a session.
 //!
-//! The packet path of an established session touches none of it.
+//! The packet path of an established session does not touch this memory.
 
 use super::{PEERS_MAX, Peer};
 use crate::session::owner::Boot;
@@ -12,54 +13,57 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 /// Bits of [`SideLine::flags`].
 pub(super) mod side_flag {
-    /// A copy that no packet of this node has touched: the first one is sent at once.
+    /// The replica has seen no local packet yet. The first one is reported immediately.
     pub(in crate::engine::book::replica) const UNSEEN: u8 = 1;
-    /// A question about it is out.
+    /// An idle query for the session is outstanding.
     pub(in crate::engine::book::replica) const ASKED: u8 = 1 << 1;
-    /// Its last packet as others tell it is in `heard_ms`.
+    /// `heard_ms` is valid.
     pub(in crate::engine::book::replica) const HEARD: u8 = 1 << 2;
-    /// It took the place of another one.
+    /// The session superseded another session.
     pub(in crate::engine::book::replica) const SUPERSEDES: u8 = 1 << 3;
-    /// The policy changed, and its timeout follows with the next packet that any node sees (F7).
+    /// The policy changed. The timeout is recomputed on the next packet seen by any node (F7).
     pub(in crate::engine::book::replica) const RECLASS: u8 = 1 << 4;
-    /// Not replicated yet: it is younger than the policy wants sessions to be.
+    /// Not replicated yet, because the session is younger than `min_age_s`.
     pub(in crate::engine::book::replica) const YOUNG: u8 = 1 << 5;
 }
 
-/// One session's side line.
+/// Replication metadata of one session.
 #[derive(Clone, Copy, Debug, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C, align(64))]
 pub(super) struct SideLine {
-    /// Number of its newest entry in the log; 0 without one.
+    /// Sequence number of the session's newest log entry, or 0 if it was never logged.
     pub newest: u64,
-    /// What peers forwarded, of each wing, as far as they have sent that.
+    /// Packets that peers reported forwarding, per direction.
     packets: [u64; 2],
-    /// The same in bytes.
+    /// Bytes that peers reported forwarding, per direction.
     bytes: [u64; 2],
     superseded_counter: u64,
     superseded_boot: u32,
-    /// When the last packet came that only others know of, in this node's time.
+    /// Time of the latest packet reported by a peer, on the local clock.
     pub heard_ms: u32,
     superseded_origin: u16,
-    /// Peers that sent it: their lines of this slot are valid.
+    /// Bitmask of the peers that have sent this session. Only their `PeerLine` for this slot is valid.
     pub senders: u16,
-    /// Who reported the packet at `heard_ms`.
+    /// Index of the peer that reported the packet at `heard_ms`.
     pub heard_from: u8,
     /// Bits of [`side_flag`].
     pub flags: u8,
-    /// When this node last reported at once that it sees a wing again, in units of [`SIGHT_UNIT_MS`].
+    /// Time of the last immediate report that a direction is seen locally again, in units of
+    /// [`SIGHT_UNIT_MS`].
     sight_sent: u16,
 }
 
 const _: () = assert!(size_of::<SideLine>() == 64);
 
-/// Unit of the time between two reports of a sight.
+/// Resolution of `sight_sent`.
 const SIGHT_UNIT_MS: u32 = 128;
-/// So many of them lie between two: two nodes that see one wing in turn must not tell each other for every packet.
+/// Minimum interval between those reports, in units of `SIGHT_UNIT_MS`. Without it, two nodes that
+/// alternately see one direction would send a report for every packet.
 const SIGHT_UNITS_MIN: u16 = 8;
 
 impl SideLine {
-    /// Whether a sight may be sent at once: if so, the next may not be for about a second.
+    /// Rate-limits reports that a direction is seen locally again. Returns true at most about once per
+    /// second, and restarts the interval when it does.
     pub(super) fn may_send_sight(&mut self, now_ms32: u32) -> bool {
         let now = (now_ms32 / SIGHT_UNIT_MS) as u16;
         let due = now.wrapping_sub(self.sight_sent) >= SIGHT_UNITS_MIN;
@@ -77,7 +81,7 @@ impl SideLine {
         self.flags = if on { self.flags | flag } else { self.flags & !flag };
     }
 
-    /// The session that it took the place of.
+    /// Returns the ID of the session that this one superseded.
     pub(super) fn supersedes(&self) -> Option<SessionId> {
         self.has(side_flag::SUPERSEDES).then_some(SessionId {
             origin: self.superseded_origin,
@@ -93,42 +97,44 @@ impl SideLine {
     }
 }
 
-/// What one peer has sent of one session.
+/// The latest report from one peer about one session.
 #[derive(Clone, Copy, Debug, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub(super) struct PeerLine {
-    /// Low bits of its counts of each wing: they tell how much they have grown since.
+    /// Low 32 bits of the peer's packet counters, per direction. Used to compute the increase in the next
+    /// report.
     packets: [u32; 2],
     bytes: [u32; 2],
     bytes_high: [u16; 2],
-    /// Resync epoch in which it last sent it.
+    /// Resync mark under which the peer last sent the session.
     pub mark: u32,
-    /// When it last sent it, in this node's time.
+    /// Time at which the peer's last report was received, on the local clock.
     pub sent_ms: u32,
 }
 
 const _: () = assert!(size_of::<PeerLine>() == 28);
 
-/// How much a count has grown, of which only the low `bits` are known. Reports can overtake each other: then not at all.
+/// Returns the increase from `known` to `now`, comparing only the low `bits` bits. Returns 0 if `now` is
+/// older, because reports can be reordered.
 fn grown(now: u64, known: u64, bits: u32) -> u64 {
     let unused = u64::BITS - bits;
     let difference = now.wrapping_sub(known) << unused;
     if difference as i64 > 0 { difference >> unused } else { 0 }
 }
 
-/// A peer as this shard knows it.
+/// Per-shard state for one peer.
 #[derive(Default)]
 pub(super) struct PeerState {
-    /// The boot that it last spoke as.
+    /// The incarnation from which the peer last sent a session.
     pub boot: Option<Boot>,
-    /// First mark of that boot: what bears a lower one was sent by an earlier one.
+    /// First resync mark of that incarnation. Entries with a lower mark came from an earlier incarnation.
     pub first_mark: u32,
-    /// The boot of it that died last.
+    /// The peer's most recently failed incarnation.
     died: Option<Boot>,
     lines: Option<ZeroedArray<PeerLine>>,
 }
 
-/// All side lines of a table.
+/// Replication metadata for all slots of a session table.
 pub(super) struct Sides {
     lines: ZeroedArray<SideLine>,
     sent_ms: ZeroedArray<u32>,
@@ -149,7 +155,7 @@ impl Sides {
         })
     }
 
-    /// Makes them resident, but for what peers send.
+    /// Faults in the per-slot arrays, except the per-peer ones.
     pub(super) fn make_resident(&self) -> Result<(), TableError> {
         self.lines.make_resident()?;
         self.sent_ms.make_resident()?;
@@ -164,7 +170,8 @@ impl Sides {
         &mut self.lines.all_mut()[slot.0 as usize]
     }
 
-    /// When each session was last sent, or received: what is younger is news.
+    /// Returns, per slot, the last-seen time most recently sent to or received from peers. Later packets have
+    /// not been reported yet.
     #[inline]
     pub(super) fn sent_ms(&self) -> &[u32] {
         self.sent_ms.all()
@@ -174,18 +181,17 @@ impl Sides {
         self.sent_ms.all_mut()[slot.0 as usize] = ms32;
     }
 
-    /// What segments of the session claim.
+    /// Returns the session's unconfirmed TCP state, taken from segments that did not fit the known windows.
     pub(super) fn claims(&self, slot: SlotId) -> &Claims {
         &self.claims.all()[slot.0 as usize]
     }
 
-    /// The same, writable.
     #[inline]
     pub(super) fn claims_mut(&mut self, slot: SlotId) -> &mut Claims {
         &mut self.claims.all_mut()[slot.0 as usize]
     }
 
-    /// Forgets all about a slot.
+    /// Resets the slot's metadata and unconfirmed TCP state.
     pub(super) fn clear(&mut self, slot: SlotId) {
         *self.line_mut(slot) = SideLine::default();
         *self.claims_mut(slot) = Claims::default();
@@ -195,12 +201,13 @@ impl Sides {
         self.peers.get(usize::from(peer.0))
     }
 
-    /// The peers that ever sent anything, with their boots.
+    /// Returns the peers that have sent sessions, each with its latest incarnation.
     pub(super) fn boots(&self) -> impl Iterator<Item = (Peer, Boot)> {
         (0u8..).zip(&self.peers).filter_map(|(n, p)| p.boot.map(|boot| (Peer(n), boot)))
     }
 
-    /// Notes who speaks; `false` when there is no such place, or no memory for what it sends.
+    /// Allocates the peer's per-slot array on first use and, if `mark` is given, records the sender's
+    /// incarnation. Returns false if the peer index is out of range or the allocation fails.
     pub(super) fn hear(&mut self, peer: Peer, sender: Boot, mark: Option<u32>) -> bool {
         let Some(state) = self.peers.get_mut(usize::from(peer.0)) else { return false };
         if let Some(mark) = mark
@@ -215,33 +222,35 @@ impl Sides {
         state.lines.is_some()
     }
 
-    /// A peer's boot is dead.
+    /// Marks the peer's incarnation `it` as dead.
     pub(super) fn died(&mut self, peer: Peer, it: Boot) {
         if let Some(state) = self.peers.get_mut(usize::from(peer.0)) {
             state.died = Some(it);
         }
     }
 
-    /// Who was taken for dead, and is alive after all.
+    /// Clears the dead mark of incarnations that turn out to be alive.
     pub(super) fn revive(&mut self, is_alive: impl Fn(Boot) -> bool) {
         for state in &mut self.peers {
             state.died = state.died.filter(|it| !is_alive(*it));
         }
     }
 
-    /// Whether that boot of a peer is dead: what comes of it now was on its way.
+    /// Returns true if the peer's incarnation `it` is marked dead. Any record still arriving from it was
+    /// already in flight.
     pub(super) fn is_dead(&self, peer: Peer, it: Boot) -> bool {
         self.peers.get(usize::from(peer.0)).is_some_and(|state| state.died == Some(it))
     }
 
-    /// What a peer has sent of a session in its present boot or an earlier one.
+    /// Returns the peer's latest report about the session, from any of its incarnations.
     pub(super) fn sent_line(&self, slot: SlotId, peer: Peer) -> Option<&PeerLine> {
         let received = self.line(slot).senders & peer.bit() != 0;
         let lines = self.peer(peer).and_then(|p| p.lines.as_ref()).filter(|_| received)?;
         lines.all().get(slot.0 as usize)
     }
 
-    /// Takes a peer's counts of a session: they only grow within one boot of it.
+    /// Adds the increase in a peer's packet and byte counters to the session's totals, and records the mark
+    /// and time of the report. The counters are monotonic within one incarnation of the peer.
     pub(super) fn count(
         &mut self,
         slot: SlotId,
@@ -257,7 +266,7 @@ impl Sides {
         let line = &mut lines.all_mut()[slot.0 as usize];
         let is_first = side.senders & peer.bit() == 0;
         side.senders |= peer.bit();
-        // A new boot counts from 0 again.
+        // A new incarnation restarts its counters at 0.
         let counts_anew = is_first || line.mark < first_mark;
         for w in 0..2 {
             let known_bytes = u64::from(line.bytes_high[w]) << 32 | u64::from(line.bytes[w]);
@@ -278,7 +287,7 @@ impl Sides {
         line.sent_ms = now_ms32;
     }
 
-    /// Packets and bytes of each wing that other nodes forwarded, as far as they have sent that.
+    /// Returns the packets and bytes that other nodes reported forwarding, per direction.
     pub(super) fn others(&self, slot: SlotId) -> ([u64; 2], [u64; 2]) {
         let SideLine { packets, bytes, .. } = *self.line(slot);
         (packets, bytes)
@@ -289,7 +298,8 @@ impl Sides {
 mod tests {
     use super::*;
 
-    // Red when counts are lost where they wrap around, count twice after a late report, or begin anew with each report.
+    // Fails if counts are lost on wraparound, counted twice after a reordered report, or restarted by each
+    // report.
     #[test]
     fn a_peers_counts_add_up_over_its_boots() {
         let (mut sides, slot, peer) = (Sides::try_new(4).unwrap(), SlotId(1), Peer(0));

@@ -1,4 +1,5 @@
-//! Tombstones: ends by identity, in a bounded ring of their own. The oldest is overwritten first.
+//! Tombstones: records of deleted sessions, indexed by session ID and stored in a bounded ring. The oldest is
+//! overwritten first.
 
 use crate::addr::{Tuple, proto};
 use crate::session::copy::EndNote;
@@ -7,32 +8,36 @@ use crate::session::{EndReason, State, tcp};
 use crate::time::Now;
 
 const NONE: u32 = u32::MAX;
-/// Places for what is remembered of final ends that had to go: most identities have one of their own.
+/// Size of the hash tables that summarize overwritten tombstones of final deletions. Large enough that most
+/// session IDs do not collide.
 const LOST_PLACES: usize = 1 << 16;
 
-/// Fact bits of a session that had ended here, if it had: who brings it back may know less of it.
+/// The per-direction state flags from a session's tombstone, if it has one. A peer that revives the session
+/// may not know all of them.
 pub(super) type KnownEnd = Option<[u8; 2]>;
 
-/// Whether a session with these facts may lose its tuple to a new one, whatever else comes to be known of it. Without TCP nothing
-/// but the lower identity takes a tuple, and that for good.
+/// Returns true if a session with these state flags may lose its tuple to a new session, regardless of later
+/// updates. For protocols other than TCP this is always true: the lower session ID wins the tuple
+/// permanently.
 pub(super) fn is_over_for_good(protocol: u8, bits: [u8; 2]) -> bool {
     protocol != proto::TCP || State::is_closing(tcp::derive(bits[0], bits[1]))
 }
 
-/// One end.
+/// The tombstone of one deleted session.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Tomb {
     pub id: SessionId,
     pub tuple: Tuple,
     pub reason: EndReason,
     pub bits: [u8; 2],
-    /// When its last packet came, as far as the decider knew; before this process, it may be.
+    /// Time of the last packet known to the node that deleted the session. Negative if it precedes the start
+    /// of this process.
     seen_ms: i64,
-    /// When the end was heard of here, as it stands.
+    /// Time at which this node recorded the current `reason`.
     pub decided_ms: u64,
-    /// Number in the log; 0 when it is not sent.
+    /// Sequence number in the change log, or 0 if the tombstone is not logged.
     pub number: u64,
-    /// Peer that sent it; `None` when it was decided here.
+    /// Index of the peer that sent the deletion, or `None` if it was decided locally.
     pub from: Option<u8>,
     next: u32,
     live: bool,
@@ -81,22 +86,24 @@ fn lost_place(id: SessionId) -> usize {
     (mixed(id) >> 20) as usize % LOST_PLACES
 }
 
-/// What tells identities of one place apart.
+/// Returns a non-zero fingerprint that distinguishes session IDs in the same hash slot.
 fn fingerprint(id: SessionId) -> u32 {
     (mixed(id) >> 32) as u32 | 1
 }
 
-/// A ring of tombstones with an index by identity. Grows to its bound, never beyond.
+/// A bounded ring of tombstones with a hash index by session ID.
 pub(super) struct Tombs {
     ring: Vec<Tomb>,
     max: usize,
-    /// Where the next one goes once the ring is full.
+    /// Next index to overwrite once the ring is full.
     at: usize,
     heads: Box<[u32]>,
     live: u32,
-    /// By a hash of the identity: when the latest of the final ends was decided that had to go; 0 while none had to.
+    /// Indexed by a hash of the session ID: the `decided_ms` of the latest final deletion whose tombstone was
+    /// overwritten, or 0 if none.
     finals_lost_ms: Box<[u64]>,
-    /// By the same hash: fingerprint of the latest identity that was cleared or denied; 0 while there is none.
+    /// Indexed by the same hash: the fingerprint of the latest cleared or denied session whose tombstone was
+    /// overwritten, or 0 if none.
     revoked_lost: Box<[u32]>,
 }
 
@@ -114,12 +121,14 @@ impl Tombs {
         }
     }
 
-    /// If the end of that identity was final and was decided later, it is here.
+    /// Returns the time of the latest overwritten final deletion in the hash slot of `id`, or 0. A final
+    /// deletion of `id` recorded after that time still has its tombstone.
     pub(super) fn final_lost_ms(&self, id: SessionId) -> u64 {
         self.finals_lost_ms[lost_place(id)]
     }
 
-    /// Whether that very identity was cleared or denied, and its tombstone had to go. It may be forgotten, too.
+    /// Returns true if the session was cleared or denied and its tombstone has been overwritten. False
+    /// negatives are possible, because a later session can replace the fingerprint.
     pub(super) fn is_revoked_lost(&self, id: SessionId) -> bool {
         self.revoked_lost[lost_place(id)] == fingerprint(id)
     }
@@ -128,7 +137,7 @@ impl Tombs {
         self.live
     }
 
-    /// Places that were ever used.
+    /// Returns the number of ring entries ever used, including removed tombstones.
     pub(super) fn len(&self) -> u32 {
         self.ring.len() as u32
     }
@@ -151,7 +160,8 @@ impl Tombs {
         }
     }
 
-    /// Takes a second word about an end: what is final beats what is not, and the younger packet counts.
+    /// Merges another deletion record into a tombstone. A final reason is never replaced, the later last-seen
+    /// time wins, and the state flags are combined.
     pub(super) fn strengthen(&mut self, at: u32, note: &EndNote, now: Now) {
         let Some(tomb) = self.get_mut(at) else { return };
         if !tomb.reason.is_final() {
@@ -161,7 +171,8 @@ impl Tombs {
         tomb.bits = [tomb.bits[0] | note.bits[0], tomb.bits[1] | note.bits[1]];
     }
 
-    /// Takes fact bits of a session that is superseded: they say whether rightly so.
+    /// Adds state flags to the session's tombstone. They determine whether the session was correctly
+    /// superseded.
     pub(super) fn learn(&mut self, id: SessionId, bits: [u8; 2]) {
         if let Some(tomb) = self.find(id).and_then(|at| self.get_mut(at)) {
             tomb.bits = [tomb.bits[0] | bits[0], tomb.bits[1] | bits[1]];
@@ -179,7 +190,8 @@ impl Tombs {
         None
     }
 
-    /// Puts one in; the identity must not be there. Returns its place, and the one that had to go.
+    /// Inserts a tombstone, whose session ID must not be present yet. Returns its index and the tombstone
+    /// that it overwrote, if any.
     pub(super) fn push(&mut self, mut tomb: Tomb) -> (u32, Option<Tomb>) {
         let bucket = self.bucket(tomb.id);
         let (at, gone) = if self.ring.len() < self.max {
@@ -208,7 +220,7 @@ impl Tombs {
         (at as u32, gone)
     }
 
-    /// Takes one out: its session lives again.
+    /// Removes and returns the tombstone of a session that is being revived.
     pub(super) fn remove(&mut self, id: SessionId) -> Option<Tomb> {
         let at = self.find(id)?;
         self.unlink(at);

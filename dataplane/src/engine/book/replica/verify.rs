@@ -1,5 +1,5 @@
-//! What two nodes' copies must agree in once nothing changes: as sums over many sessions, and as fields of one
-//! (`session verify`).
+//! Support for `session verify`: the fields on which replicas must agree once they have converged, as digests
+//! over many sessions and as values for a single session.
 
 use super::Book;
 use crate::addr::{Tuple, proto};
@@ -9,13 +9,13 @@ use crate::session::tcp::fact;
 use crate::table::SlotId;
 use crate::time::Now;
 
-/// Sessions are summed up in so many buckets, by identity.
+/// Number of digest buckets. Sessions are assigned to buckets by a hash of their ID.
 pub const VERIFY_BUCKETS: usize = 1024;
 
-/// For each bucket the sum of its sessions' digests, and how many they are. Sums of shards add up.
+/// Per-bucket digests of a session table. The results of several shards can be added together.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct VerifySums {
-    /// Digest and number of sessions by bucket.
+    /// The wrapping sum of the session digests and the session count, per bucket.
     pub buckets: Vec<(u64, u32)>,
 }
 
@@ -26,43 +26,42 @@ impl Default for VerifySums {
 }
 
 impl VerifySums {
-    /// Adds another walk's sums.
+    /// Adds the results of another scan.
     pub fn add(&mut self, other: &VerifySums) {
         for (mine, theirs) in self.buckets.iter_mut().zip(&other.buckets) {
             *mine = (mine.0.wrapping_add(theirs.0), mine.1.wrapping_add(theirs.1));
         }
     }
 
-    /// Buckets in which two nodes differ.
+    /// Returns the indices of the buckets that differ.
     pub fn differing<'a>(&'a self, other: &'a VerifySums) -> impl Iterator<Item = usize> + 'a {
         let pairs = self.buckets.iter().zip(&other.buckets).enumerate();
         pairs.filter(|(_, (a, b))| a != b).map(|(bucket, _)| bucket)
     }
 }
 
-/// The fields of a session in which all copies must agree.
+/// The fields of a session on which all replicas must agree.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SessionFields {
-    /// Identity.
     pub id: SessionId,
-    /// First direction.
+    /// Tuple of the original direction.
     pub tuple: Tuple,
-    /// Ingress zone of each wing.
+    /// Ingress zone, per direction.
     pub zones: [ZoneId; 2],
-    /// Fact bits of each wing.
+    /// State flags, per direction.
     pub bits: [u8; 2],
-    /// MSS option of each wing's SYN.
+    /// MSS option of the SYN, per direction.
     pub mss: [u16; 2],
-    /// Window scale of each wing's SYN plus one.
+    /// Window scale of the SYN plus one, per direction. 0 if the option is absent.
     pub scale: [u8; 2],
-    /// The session that it took the place of.
+    /// The session that this one superseded.
     pub supersedes: Option<SessionId>,
-    /// What its first direction leaves with, where that is translated.
+    /// Tuple of the original direction after NAT, if the session is translated.
     pub outside: Option<Tuple>,
 }
 
 impl SessionFields {
-    /// Every field with a stable name and a value that compares between nodes.
+    /// Returns every field as a stable name and a value that is comparable between nodes.
     pub fn list(&self, zone: &dyn Fn(ZoneId) -> String) -> Vec<(&'static str, String)> {
         let mut fields = vec![("id", self.id.to_string()), ("protocol", self.tuple.protocol.to_string())];
         fields.push(("source", self.tuple.src.to_string()));
@@ -89,7 +88,7 @@ impl SessionFields {
         fields
     }
 
-    /// A fixed hash over all fields, zones by the hash of their names.
+    /// Returns a deterministic hash of all fields. `zone` must return a hash of the zone's name.
     fn digest(&self, zone: &dyn Fn(ZoneId) -> u64) -> u64 {
         let (t, other) = (&self.tuple, self.supersedes.unwrap_or_default());
         let words = [
@@ -108,7 +107,7 @@ impl SessionFields {
             u64::from(other.origin) << 32 | u64::from(other.boot),
             other.counter,
         ];
-        // Of others it is as before there was translation: releases agree.
+        // Untranslated sessions add nothing here, so their digest matches that of releases without NAT.
         let addresses = |t: Tuple| t.src.0 as u64 ^ (t.dst.0 as u64).rotate_left(32);
         let outside =
             self.outside.map(|t| [addresses(t), u64::from(t.src_port) << 16 | u64::from(t.dst_port)]);
@@ -124,7 +123,6 @@ fn mix(mut x: u64) -> u64 {
     x ^ (x >> 31)
 }
 
-/// The bucket of a session.
 fn bucket(id: SessionId) -> usize {
     let identity = mix(u64::from(id.origin) << 32 | u64::from(id.boot)) ^ id.counter;
     (mix(identity) % VERIFY_BUCKETS as u64) as usize
@@ -144,9 +142,9 @@ fn fact_names(bits: u8) -> String {
 }
 
 impl Book {
-    /// Adds the digests of the sessions that others are to have, among the next `scan_max` slots from `cursor`. What
-    /// is idle beyond its timeout is left out: its copies go one by one. `zone` is a hash of a zone's
-    /// name. Returns the cursor to go on with, or `None` at the end of the table.
+    /// Adds the digests of the replicated sessions in up to `scan_max` slots from `cursor` to `sums`.
+    /// Sessions idle beyond their timeout are skipped, because nodes remove them at different times. `zone`
+    /// must return a hash of the zone's name. Returns the next cursor, or `None` at the end of the table.
     pub fn verify_sums(
         &self,
         cursor: u32,
@@ -165,8 +163,9 @@ impl Book {
         })
     }
 
-    /// Appends the fields of the sessions of one bucket, likewise; to `idle` those that are left out, for they are here
-    /// all the same: how long one was idle may be known a little later here than elsewhere.
+    /// Like [`Book::verify_sums`], but appends the fields of the sessions in bucket `wanted` to `out`.
+    /// Sessions idle beyond their timeout go to `idle` instead: they are still present, and this node may
+    /// learn of their latest packet slightly later than other nodes.
     pub fn verify_bucket(
         &self,
         wanted: usize,
@@ -201,7 +200,8 @@ impl Book {
         next
     }
 
-    /// Whether policy wants others to have a session, although the sweep has not come by to tell them.
+    /// Returns true if the active policy replicates the session but the sweep has not re-evaluated the
+    /// session yet.
     fn is_to_be_sent(&self, slot: SlotId) -> bool {
         let hot = self.sessions.hot(slot);
         hot.in_use() && hot.judged_by != self.stamp && self.judge_live(slot).is_some_and(|j| j.sync)
@@ -223,27 +223,27 @@ impl Book {
     }
 }
 
-/// A field that a test may falsify in one session (feature `corrupt`).
+/// A session field that a test can corrupt (feature `corrupt`).
 #[cfg(feature = "corrupt")]
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Corruption {
-    /// A counter of the identity.
+    /// The counter in the session ID.
     Id,
-    /// The zone of a wing.
+    /// The zone of the given direction.
     Zone(usize),
-    /// The fact bits of a wing.
+    /// The state flags of the given direction.
     Facts(usize),
-    /// The MSS of a wing.
+    /// The MSS of the given direction.
     Mss(usize),
-    /// The window scale of a wing.
+    /// The window scale of the given direction.
     Scale(usize),
-    /// The session that it took the place of.
+    /// The ID of the superseded session.
     Supersedes,
 }
 
 #[cfg(feature = "corrupt")]
 impl Corruption {
-    /// The field of that name, as [`SessionFields::list`] has it.
+    /// Parses a field name as returned by [`SessionFields::list`].
     pub fn named(name: &str) -> Option<Corruption> {
         Some(match name {
             "id" => Corruption::Id,
@@ -263,7 +263,7 @@ impl Corruption {
 
 #[cfg(feature = "corrupt")]
 impl Book {
-    /// Falsifies one field of one session in this node's memory. `false` when it is not here.
+    /// Corrupts one field of a session in this node's memory. Returns false if the session is not found.
     pub fn corrupt(&mut self, id: SessionId, what: Corruption) -> bool {
         let all = (0..self.sessions.slots_used()).map(SlotId);
         let is_it = |slot: &SlotId| self.sessions.hot(*slot).in_use() && self.sessions.cold(*slot).id() == id;

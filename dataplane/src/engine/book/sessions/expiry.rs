@@ -1,10 +1,11 @@
-//! How long sessions may idle, as policy, the fill of the cluster's tables and the other nodes have it.
+//! Effective idle timeouts, derived from the policy, cluster-wide table occupancy and replication.
 //!
-//! Ageing has no list of who is to go: lookups and the sweep ask for the idle time that a timeout class allows, and
-//! that gets shorter while ageing is aggressive (J21) or handshakes are too many.
+//! There is no expiry queue. Lookups and the sweep compare a session's idle time with the effective timeout
+//! of its class. That timeout shrinks during aggressive ageing (J21) or while there are too many half-open
+//! connections.
 //!
-//! It gets longer again no faster than time passes. So what was over stays over, though the sweep may not have been there
-//! yet; and what was not gets the longer time.
+//! The timeout grows back no faster than time passes. An expired session therefore stays expired even if the
+//! sweep has not removed it yet, while all other sessions get the longer timeout.
 
 use super::half_open::{CUTOFF_MIN_MS, HalfOpen};
 use crate::engine::book::counters::Reaped;
@@ -14,46 +15,47 @@ use crate::time::Now;
 use tidegate_rules::Policy;
 use tidegate_rules::timeouts::{TimeoutClass, TimeoutSource};
 
-/// Classes from here on are kept timeouts, below `UNCLASSED` of `replica`.
+/// First class ID for timeouts retained from earlier policies. The range ends below `UNCLASSED` in `replica`.
 const KEPT_FIRST: u16 = ClassId::END;
-/// Most different ones that an engine knows. One more counts as the longest of them.
+/// Maximum number of distinct retained timeouts. Any further timeout is mapped to the longest one stored.
 const KEPT_MAX: usize = (u16::MAX - KEPT_FIRST) as usize;
 
-/// The longest that a packet stays untold, whatever the timeout.
+/// Upper bound on the refresh interval, whatever the timeout.
 const REFRESH_MAX_MS: u32 = 30_000;
-/// What the sweep that finds a refresh due, and the way to the peer, may take.
+/// Allowance for the sweep to find that a refresh is due and for the refresh to reach the peer.
 const SWEEP_SLACK_MS: u32 = 1_500;
 
-/// After so long the sweep has ended all that was over: what is left of the difference, which for `never` has no end, is
-/// given at once.
+/// After growing for this long, timeouts jump to their target, because the sweep has removed all expired
+/// sessions by then. A timeout of `never` would otherwise never be reached.
 const RISE_MAX_MS: u64 = 600_000;
 
-/// How much older than its last telling a session's last packet may get before it is told again.
+/// Returns the refresh interval: how far a session's last-seen time may advance beyond the value last sent to
+/// peers before it is sent again.
 pub fn refresh_ms(timeout_ms: u32) -> u32 {
     (timeout_ms / 4).min(REFRESH_MAX_MS)
 }
 
-/// How much longer than its timeout a replica keeps a session of which it hears nothing: what its owner may leave
-/// untold, and the time that a death takes to be noticed.
+/// Returns how long a replica is kept beyond its timeout when no updates arrive. This covers the owner's
+/// refresh interval and the failure detection time.
 pub fn staleness_bound_ms(timeout_ms: u32, detection_ms: u32) -> u32 {
     refresh_ms(timeout_ms).saturating_add(detection_ms).saturating_add(SWEEP_SLACK_MS)
 }
 
-/// How long sessions of a class may idle, in milliseconds; `u32::MAX` is for good.
+/// The configured idle timeouts of one class, in milliseconds. `u32::MAX` means never.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct ClassAge {
     timeout_ms: u32,
     aggressive_ms: u32,
     refresh_ms: u32,
-    /// The class of an unfinished handshake.
+    /// True for the class of half-open TCP connections.
     is_initial: bool,
-    /// It has a cutoff of its own (`aging.early`).
+    /// True if the class has its own aggressive ageing timeout (`aging.early`).
     has_cutoff: bool,
 }
 
 impl ClassAge {
     fn new(class: &TimeoutClass, early_ageout_s: u32) -> Self {
-        // Timeouts end at 32 days (J2), so milliseconds fit; `never` is no timeout at all (F6).
+        // Timeouts are at most 32 days (J2), so milliseconds fit in a `u32`. `never` means no timeout (F6).
         let ms = |t: Option<u64>| t.map_or(u32::MAX, |ms| u32::try_from(ms).unwrap_or(u32::MAX - 1));
         let timeout_ms = ms(class.timeout_ms);
         ClassAge {
@@ -66,37 +68,37 @@ impl ClassAge {
     }
 }
 
-/// Idle times on their way to what policy and epoch allow.
+/// Tracks effective timeouts while they grow back to their target values.
 #[derive(Clone, Copy, Default)]
 struct Rise {
-    /// How much they have gained.
+    /// Total increase so far.
     gained_ms: u64,
-    /// Aggressive ageing has ended meanwhile.
+    /// True if the timeouts are growing because aggressive ageing has ended.
     after_epoch: bool,
 }
 
-/// The timeouts of all classes as they are now.
+/// The current effective timeouts of all classes.
 #[derive(Default)]
 pub(in crate::engine) struct ExpiryTimes {
-    /// Of the policy's classes, by number.
+    /// Configured timeouts, indexed by class ID.
     ages: Vec<ClassAge>,
-    /// How long their sessions may idle now, likewise.
+    /// Effective idle timeouts, indexed by class ID.
     allowed_ms: Vec<u32>,
-    /// When lookups take a session for expired, likewise: one of this node alone, and one that is shared.
+    /// Idle time after which lookups treat a session as expired, indexed by class ID, as `[local, shared]`.
     expiries_ms: Vec<[u32; 2]>,
-    /// Timeouts of earlier policies that other nodes have told.
+    /// Timeouts of earlier policies, received from other nodes.
     kept_ms: Vec<u32>,
-    /// Idle times get longer.
+    /// Set while any effective timeout is still growing.
     rise: Option<Rise>,
-    /// When time passed here last.
+    /// Time of the last `pass_time` call.
     now: Now,
     early_ageout_s: u32,
     is_aggressive: bool,
     is_held: bool,
-    /// Some sessions may idle for a shorter time than a moment ago. Unfinished handshakes do not count: see
+    /// Set when an effective timeout shrinks. The half-open class is excluded: see
     /// [`ExpiryTimes::handshake_lane_ms`].
     is_shortened: bool,
-    /// How long another node's death may go unnoticed; `None` while nothing is replicated.
+    /// Failure detection time of the cluster, or `None` if replication is disabled.
     detection_ms: Option<u32>,
     pub(super) half_open: HalfOpen,
 }
@@ -108,7 +110,7 @@ impl ExpiryTimes {
         self.ages.extend(policy.classes().iter().map(|class| ClassAge::new(class, self.early_ageout_s)));
     }
 
-    /// Whether ageing is aggressive, and how many handshakes may be unfinished.
+    /// Sets the ageing mode and the maximum number of half-open connections (0 for no limit).
     pub(super) fn set_limits(&mut self, is_aggressive: bool, half_open_max: u32) {
         let after_epoch = self.is_aggressive && !is_aggressive;
         self.is_aggressive = is_aggressive;
@@ -119,13 +121,14 @@ impl ExpiryTimes {
         }
     }
 
-    /// Others have copies, and notice within that time when this node or another dies.
+    /// Sets the failure detection time, which extends the expiry of shared sessions. `None` means that
+    /// replication is disabled.
     pub(in crate::engine) fn set_detection(&mut self, detection_ms: Option<u32>) {
         self.detection_ms = detection_ms;
         self.set_expiries();
     }
 
-    /// Nothing ages while it is held.
+    /// Suspends or resumes ageing. No session expires while `is_held` is true.
     pub(in crate::engine) fn hold(&mut self, is_held: bool) {
         self.is_held = is_held;
         self.set_expiries();
@@ -135,7 +138,7 @@ impl ExpiryTimes {
         self.is_held
     }
 
-    /// Time passes: idle times that were shorter get longer by as much.
+    /// Advances the clock. Timeouts that are growing back increase by the elapsed time.
     #[inline]
     pub(in crate::engine) fn pass_time(&mut self, now: Now) {
         let step_ms = now.since(std::mem::replace(&mut self.now, now));
@@ -154,7 +157,7 @@ impl ExpiryTimes {
         self.set_expiries();
     }
 
-    /// Follows what has changed: shorter at once, longer by and by.
+    /// Recomputes the effective timeouts. A decrease applies immediately, and an increase gradually.
     fn set_expiries(&mut self) {
         let (mut allowed_ms, mut is_rising) = (std::mem::take(&mut self.allowed_ms), false);
         allowed_ms.truncate(self.ages.len());
@@ -184,81 +187,86 @@ impl ExpiryTimes {
         self.is_shortened |= is_shortened;
     }
 
-    /// Whether that has happened since the last call.
+    /// Returns true if an effective timeout has shrunk since the last call, and clears the flag.
     #[inline]
     pub(in crate::engine) fn take_shortened(&mut self) -> bool {
         std::mem::take(&mut self.is_shortened)
     }
 
     fn expiry_of(&self, age: &ClassAge, allowed_ms: u32) -> [u32; 2] {
-        // Others tell of their packets as seldom as ever, however short an epoch makes the timeout (J21): a replica of
-        // what is alive elsewhere must not vanish meanwhile.
+        // Peers keep their normal refresh interval during aggressive ageing (J21). Base the staleness bound
+        // on the normal timeout, so that the replica of a session that is active elsewhere does not expire.
         let stale_ms = self.detection_ms.map_or(0, |detection| staleness_bound_ms(age.timeout_ms, detection));
         if self.is_held { [u32::MAX; 2] } else { [allowed_ms, allowed_ms.saturating_add(stale_ms)] }
     }
 
-    /// What policy and epoch allow.
+    /// Returns the target timeout of a class, given the ageing mode and the half-open cutoff.
     fn allowed_by(&self, age: &ClassAge) -> u32 {
         let by_epoch = if self.is_aggressive { age.aggressive_ms } else { age.timeout_ms };
         if age.is_initial { by_epoch.min(self.half_open.cutoff_ms()) } else { by_epoch }
     }
 
-    /// The ages of a class: of the policy, or one that others have told.
+    /// Returns the configured timeouts of a policy class or of a retained timeout class.
     #[inline]
     fn age(&self, class: ClassId) -> Option<ClassAge> {
         self.ages.get(usize::from(class.0)).copied().or_else(|| self.kept_age(class))
     }
 
-    /// The timeout of a class.
+    /// Returns the configured timeout of a class, or 0 if the class is unknown.
     #[inline]
     pub(in crate::engine) fn timeout_ms(&self, class: ClassId) -> u32 {
         self.age(class).map_or(0, |age| age.timeout_ms)
     }
 
-    /// How long its sessions may idle as things are.
+    /// Returns the current effective timeout of a class, or 0 if the class is unknown.
     pub(in crate::engine) fn allowed_ms(&self, class: ClassId) -> u32 {
         let known = self.allowed_ms.get(usize::from(class.0)).copied();
         known.or_else(|| self.kept_age(class).map(|age| self.allowed_by(&age))).unwrap_or(0)
     }
 
-    /// How much older than its last telling their last packet may get; `None` for a class of no policy here.
+    /// Returns the refresh interval of a class, or `None` if the class is not in the local policy.
     #[inline]
     pub(in crate::engine) fn refresh_ms(&self, class: ClassId) -> Option<u32> {
         self.ages.get(usize::from(class.0)).map(|age| age.refresh_ms)
     }
 
-    /// How much longer idle times are than they were when time last passed here.
+    /// Returns how much growing timeouts have increased since the last `pass_time` call, or 0 if none is
+    /// growing.
     #[inline]
     pub(in crate::engine) fn lead_ms(&self, now: Now) -> u32 {
         if self.rise.is_none() { 0 } else { u32::try_from(now.since(self.now)).unwrap_or(u32::MAX) }
     }
 
-    /// When lookups take its sessions for expired: one of this node alone, and one that is shared.
+    /// Returns the idle time after which lookups treat a session of this class as expired, as `[local,
+    /// shared]`.
     #[inline]
     pub(in crate::engine) fn expiry_ms(&self, class: ClassId) -> [u32; 2] {
         let known = self.expiries_ms.get(usize::from(class.0));
         known.copied().unwrap_or_else(|| self.foreign_expiry_ms(class))
     }
 
-    /// For how long the express lane may wait for the end of a handshake: a time that neither a flood nor an epoch can
-    /// shorten. `None` while unfinished handshakes are too many.
+    /// Returns how long the XDP fast path may wait for a TCP handshake to complete. The value is short enough
+    /// that neither a flood nor aggressive ageing can undercut it. Returns `None` while the half-open cutoff
+    /// is active.
     pub(in crate::engine) fn handshake_lane_ms(&self, class: ClassId) -> Option<u32> {
         (!self.half_open.is_cut_off()).then(|| self.expiry_ms(class)[0].min(CUTOFF_MIN_MS))
     }
 
-    /// When lookups take the sessions of each class of the policy for expired.
+    /// Returns the `[local, shared]` expiry times of all policy classes.
     pub(in crate::engine) fn expiries_ms(&self) -> &[[u32; 2]] {
         &self.expiries_ms
     }
 
-    /// Of a class that no policy here has ever set: if others have told nothing of it, its sessions age by nothing but
-    /// what their owner says, until a policy says more.
+    /// Returns the expiry times of a class that no local policy has defined. Unless it is a retained timeout
+    /// received from a peer, its sessions do not expire locally: only their owner ends them, until a policy
+    /// assigns a class.
     #[cold]
     fn foreign_expiry_ms(&self, class: ClassId) -> [u32; 2] {
         self.kept_age(class).map_or([u32::MAX; 2], |age| self.expiry_of(&age, self.allowed_by(&age)))
     }
 
-    /// A session was idle for so long when it ended by age: counts what ended it if that was not its timeout.
+    /// If a session that expired after `idle_ms` did so before its normal timeout, counts the cause in
+    /// `reaped`.
     pub(in crate::engine) fn count_reaped(&self, class: ClassId, idle_ms: u32, reaped: &mut Reaped) {
         let by_epoch = self.is_aggressive || self.rise.is_some_and(|rise| rise.after_epoch);
         match self.age(class) {
@@ -270,7 +278,8 @@ impl ExpiryTimes {
         }
     }
 
-    /// The class of a timeout that a session keeps from an earlier policy.
+    /// Returns the class for a timeout that a session retains from an earlier policy, allocating one if
+    /// needed.
     pub(in crate::engine) fn keep(&mut self, timeout_ms: u32) -> ClassId {
         let known = self.kept_ms.iter().position(|ms| *ms == timeout_ms);
         let place = known.unwrap_or_else(|| {
@@ -284,7 +293,7 @@ impl ExpiryTimes {
         ClassId(KEPT_FIRST + place as u16)
     }
 
-    /// The timeout of such a class, as shown.
+    /// Returns the description of a retained timeout class, or `None` for any other class.
     #[cold]
     pub(in crate::engine) fn kept_class(&self, class: ClassId) -> Option<TimeoutClass> {
         let ms = *self.kept_ms.get(usize::from(class.0.checked_sub(KEPT_FIRST)?))?;
@@ -297,7 +306,7 @@ impl ExpiryTimes {
         self.kept_class(class).map(|class| ClassAge::new(&class, self.early_ageout_s))
     }
 
-    /// The sweep has passed the whole table.
+    /// Updates the half-open cutoff. Call this after each complete pass of the sweep.
     pub(in crate::engine) fn end_pass(&mut self) {
         if self.half_open.end_pass() {
             self.set_expiries();

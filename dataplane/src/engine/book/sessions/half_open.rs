@@ -1,24 +1,25 @@
-//! Unfinished handshakes, kept to a share of the table: beyond it the oldest go (`limits.half_open_percent`).
+//! Limits half-open TCP connections to a share of the table (`limits.half_open_percent`) by expiring the
+//! oldest.
 //!
-//! There is no list of them. The sweep counts them by how long they have been idle; after each pass the idle time is known
-//! beyond which those lie that are too many, and what is older than that counts as expired.
+//! There is no list of half-open connections. The sweep builds a histogram of their idle times. After each
+//! pass, the histogram yields a cutoff, and half-open connections idle for longer count as expired.
 
 use crate::session::State;
 use crate::table::HotLine;
 
-/// Width of a step of idle time, as a power of two of milliseconds.
+/// Log2 of the histogram bucket width in milliseconds.
 const STEP_BITS: u32 = 8;
-/// Steps; the last one holds all that is older.
+/// Number of histogram buckets. The last bucket also holds all longer idle times.
 const STEPS: usize = 64;
-/// No cutoff is shorter.
+/// The shortest possible cutoff.
 pub(super) const CUTOFF_MIN_MS: u32 = 1 << STEP_BITS;
-/// No cutoff.
+/// Sentinel for no cutoff.
 const NONE: u32 = u32::MAX;
 
-/// What the sweep knows of unfinished handshakes.
+/// The idle time histogram of half-open connections, and the cutoff derived from it.
 #[derive(Debug)]
 pub(in crate::engine) struct HalfOpen {
-    /// Most that there may be; 0 is no limit.
+    /// Maximum number of half-open connections, or 0 for no limit.
     max: u32,
     by_idle: [u32; STEPS],
     cutoff_ms: u32,
@@ -42,18 +43,18 @@ impl HalfOpen {
         self.max > 0
     }
 
-    /// Idle time beyond which an unfinished handshake is over.
+    /// Returns the idle time after which a half-open connection expires, or `u32::MAX` if there is no cutoff.
     #[inline]
     pub(in crate::engine) fn cutoff_ms(&self) -> u32 {
         self.cutoff_ms
     }
 
-    /// Whether they are too many, or were a moment ago.
+    /// Returns true while a cutoff applies, that is, if the limit is or was recently exceeded.
     pub(in crate::engine) fn is_cut_off(&self) -> bool {
         self.cutoff_ms != NONE
     }
 
-    /// The sweep passes a session.
+    /// Adds a session to the histogram if it is half-open.
     #[inline]
     pub(in crate::engine) fn pass(&mut self, hot: &HotLine, now_ms32: u32) {
         if matches!(State::from_u8(hot.state), State::SynSent | State::SynReceived) {
@@ -62,7 +63,8 @@ impl HalfOpen {
         }
     }
 
-    /// The sweep has passed them all. Returns whether the cutoff is another one now.
+    /// Recomputes the cutoff after a complete pass of the sweep, and resets the histogram. Returns true if
+    /// the cutoff changed.
     pub(in crate::engine) fn end_pass(&mut self) -> bool {
         let by_idle = std::mem::replace(&mut self.by_idle, [0; STEPS]);
         if !self.is_limited() {
@@ -78,9 +80,10 @@ impl HalfOpen {
         });
         let before = self.cutoff_ms;
         self.cutoff_ms = match too_old {
-            // Those of the first step have just begun: one step is theirs in any case.
+            // Connections in the first bucket have only just started, so always allow at least one bucket
+            // width.
             Some(step) => (step.max(1) as u32) << STEP_BITS,
-            // Enough have gone. Room comes back by and by, or the flood would fill it at once.
+            // Back under the limit. Relax the cutoff gradually, or the flood would refill the table at once.
             None if before < (STEPS as u32) << STEP_BITS => before * 2,
             None => NONE,
         };
@@ -103,19 +106,20 @@ mod tests {
 
     #[test]
     fn the_oldest_go_and_room_comes_back() {
-        // Cut by another end, or count sessions that are established, and the numbers are others.
+        // Fails if the cutoff is computed from the wrong end of the histogram, or if established sessions are
+        // counted.
         let mut half_open = HalfOpen::default();
         pass(&mut half_open, 0..10_000);
         assert_eq!(half_open.cutoff_ms(), NONE, "no limit, no cutoff");
         half_open.set_max(1_000);
         pass(&mut half_open, 0..900);
         assert_eq!(half_open.cutoff_ms(), NONE);
-        // One a millisecond: a thousand are those of the last second.
+        // At one connection per millisecond, the limit of 1,000 corresponds to the last second.
         pass(&mut half_open, 0..10_000);
         assert_eq!(half_open.cutoff_ms(), 768);
         pass(&mut half_open, 0..768);
         assert_eq!(half_open.cutoff_ms(), 1_536);
-        // All at once: what has just begun may go on.
+        // Even in a burst, connections that have just started are spared.
         pass(&mut half_open, std::iter::repeat_n(0, 5_000));
         assert_eq!(half_open.cutoff_ms(), 256);
         for _ in 0..8 {

@@ -1,7 +1,7 @@
-//! What the express lane means for the sessions of the table (`docs/internals/express-lane.md`).
+//! Keeps the session table consistent with the XDP fast path (`docs/internals/express-lane.md`).
 //!
-//! A session in the lane goes on without its engine. So whoever looks one up first takes over what the lane has counted, and
-//! whoever changes one takes it out.
+//! Packets of an offloaded session bypass the engine. Code that reads such a session must first merge the
+//! fast path's counters and state, and code that modifies it must first remove it from the fast path.
 
 use super::Sessions;
 use crate::express::{LaneNews, LanePosition};
@@ -12,7 +12,7 @@ use crate::session::tcp::{max_fast_path_lag, phase, phase_of};
 use crate::table::{HotLine, SlotId};
 
 impl Sessions {
-    /// Takes over what the lane has counted of a session.
+    /// Merges the fast path's counters and state into the session, if it is offloaded.
     #[inline]
     pub(in crate::engine) fn catch_up(&mut self, slot: SlotId) {
         if self.express.holds(slot) {
@@ -20,7 +20,7 @@ impl Sessions {
         }
     }
 
-    /// The same for a range of slots.
+    /// Like `catch_up`, for every offloaded session in `slots`.
     pub(in crate::engine) fn catch_up_all(&mut self, slots: std::ops::Range<u32>) {
         let mut from = slots.start;
         while let Some(slot) = self.express.next_held(from, slots.end) {
@@ -37,7 +37,7 @@ impl Sessions {
         }
     }
 
-    /// Takes a session out of the lane: its packets come to the engine again.
+    /// Removes the session from the fast path and merges its counters. Its packets go to the engine again.
     #[inline]
     pub(in crate::engine) fn leave_lane(&mut self, slot: SlotId) {
         if self.express.holds(slot) {
@@ -56,12 +56,13 @@ impl Sessions {
         })
     }
 
-    /// Packets that were on their way by a lane while its session left it.
+    /// Accounts for packets that the XDP program was still forwarding when their session was removed from the
+    /// fast path.
     #[inline]
     pub(in crate::engine) fn settle_left(&mut self) {
         while let Some((slot, id)) = self.express.next_left() {
             if self.express.holds(slot) {
-                // What it has counted is of the session that has it now.
+                // The slot has been offloaded again, so the counters belong to its current session.
                 continue;
             }
             let is_there = self.table.hot(slot).in_use() && self.table.cold(slot).id() == id;
@@ -75,7 +76,7 @@ impl Sessions {
         }
     }
 
-    /// A session as it is, with what the lane has counted of it. For who only looks.
+    /// Returns a snapshot of the session that includes the fast path's counters and state. Modifies nothing.
     pub(in crate::engine) fn as_seen(&self, slot: SlotId) -> (HotLine, Cold) {
         let (mut hot, mut cold) = (*self.table.hot(slot), *self.table.cold(slot));
         if let Some(news) = self.express.look(slot) {
@@ -84,35 +85,38 @@ impl Sessions {
         (hot, cold)
     }
 
-    /// A packet restarts the idle timer.
+    /// Restarts the session's idle timer without removing it from the fast path.
     #[inline]
     pub(in crate::engine) fn see(&mut self, slot: SlotId, now_ms32: u32) {
         self.table.hot_mut(slot).last_seen_ms = now_ms32;
     }
 
-    /// A session gets the state and the class that the facts of its lane lead to. It stays in the lane.
+    /// Sets the state and timeout class derived from the TCP flags that the fast path saw. The session stays
+    /// offloaded.
     pub(in crate::engine) fn follow(&mut self, slot: SlotId, state: State, class: ClassId) {
         let hot = self.table.hot_mut(slot);
         (hot.state, hot.class) = (state as u8, class);
     }
 
-    /// The lines that packets are counted in, and where the wings of a connection are.
+    /// Returns the session's cold data for per-packet updates (counters and TCP sequence state), without
+    /// removing the session from the fast path.
     #[inline]
     pub(in crate::engine) fn counted_mut(&mut self, slot: SlotId) -> &mut Cold {
         self.table.cold_mut(slot)
     }
 
-    /// Where a wing is, as the lane goes on from it.
+    /// Returns the TCP sequence state of direction `wing`, from which the fast path continues.
     pub(in crate::engine) fn position(&self, slot: SlotId, wing: usize) -> LanePosition {
         let (hot, cold) = (self.table.hot(slot), self.table.cold(slot));
         let facts = &cold.wings[wing];
-        // Only of TCP it matters which wing it was.
+        // Only TCP keeps a last-seen time per direction.
         let seen_ms = if cold.tcp_seen_ms[wing] == 0 { hot.last_seen_ms } else { cold.tcp_seen_ms[wing] };
         let phase = phase_of(facts, &cold.wings[1 - wing]);
         LanePosition {
             seen_ms,
             sent: facts.seq_max,
-            // What it has not said yet will be just this.
+            // If this side has not acknowledged the other side's SYN yet, use the acknowledgement number that
+            // it will send.
             acked: if phase & phase::OWES_ACK == 0 { facts.ack_max } else { cold.wings[1 - wing].seq_max },
             edge: facts.edge_max,
             window: facts.window_max,

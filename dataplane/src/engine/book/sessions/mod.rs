@@ -1,11 +1,11 @@
-//! The sessions of a shard: where they are, whose they are, how long they may idle, and who still gets a new one.
+//! A shard's session table, with ownership counts, idle timeouts and admission control.
 //!
-//! | file | holds |
+//! | Module | Responsibility |
 //! |---|---|
-//! | `lanes` | what the express lane counted, and who leaves it |
-//! | `expiry` | how long the sessions of each class may idle as things are |
-//! | `half_open` | unfinished handshakes: how many there are, and from which idle time on they are too many |
-//! | `origins`, `sources` | how many sessions each node made, and each source has |
+//! | `lanes` | Merging XDP fast path counters, and removing sessions from the fast path |
+//! | `expiry` | The effective idle timeout of each class |
+//! | `half_open` | The limit on half-open connections |
+//! | `origins`, `sources` | Session counts per originating node and per source address |
 
 mod expiry;
 mod half_open;
@@ -31,21 +31,28 @@ use std::ops::{Deref, Range};
 use std::sync::Arc;
 use tidegate_rules::{LimitSettings, Policy};
 
-/// Who had a packet within this time uses its way: two passes of the sweep.
+/// A session with a packet within this time (two passes of the sweep) counts as using its next hop.
 const LATELY_MS: u32 = 2_000;
 
-/// What the cluster's tables ask of an engine.
+/// Cluster-wide session table pressure, as it applies to one engine.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Pressure {
-    /// Sessions age aggressively (J21).
+    /// Aggressive ageing is active (J21).
     pub aggressive: bool,
-    /// The node is in a cluster: sessions of others must find room here.
+    /// The node is in a cluster, so its table must leave space for other nodes' sessions.
     pub clustered: bool,
-    /// Another live node has no more than its reserve left: what is made here would take that.
+    /// Another live node has only its reserve left. Sessions created here would consume that reserve when
+    /// replicated.
     pub crowded: bool,
 }
 
-/// The table, with what it does not know of its sessions. Whatever reads a table reads these.
+/// The session table together with its timeouts, XDP fast path state and admission limits. Dereferences to
+/// [`Table`] for reading.
+///
+/// To create a session, call [`Sessions::refuse_new`], [`Sessions::insert`] and [`Sessions::begin`], in that
+/// order. Check the result of a lookup with [`Sessions::is_expired`]. Modify a session through
+/// [`Sessions::hot_mut`] or [`Sessions::cold_mut`], which remove it from the fast path, and delete it with
+/// [`Sessions::free`].
 pub(in crate::engine) struct Sessions {
     table: Table,
     pub(in crate::engine) expiry: ExpiryTimes,
@@ -54,7 +61,7 @@ pub(in crate::engine) struct Sessions {
     sources: Arc<Sources>,
     limits: LimitSettings,
     pressure: Pressure,
-    /// Sessions in the table from which on only `critical` rules make new ones.
+    /// Session count at or above which only `critical` rules may create sessions.
     reserve_from: u32,
 }
 
@@ -106,17 +113,18 @@ impl Sessions {
         self.expiry.set_limits(pressure.aggressive, share(self.limits.half_open_percent));
     }
 
-    /// Whether nothing is left but the reserve.
+    /// Returns true if only the reserve is left.
     pub(in crate::engine) fn is_full(&self) -> bool {
         self.table.len() >= self.reserve_from
     }
 
-    /// Whether that is so on another live node.
+    /// Returns true if another live node has only its reserve left.
     pub(in crate::engine) fn is_crowded(&self) -> bool {
         self.pressure.crowded
     }
 
-    /// Why a new session finds no room although the table has some.
+    /// Returns the drop reason if the reserve or the per-source limit forbids a new session. A completely
+    /// full table is not reported here.
     #[inline]
     pub(in crate::engine) fn refuse_new(&self, source: Addr, critical: bool) -> Option<DropReason> {
         let (used, capacity) = (self.table.len(), self.table.capacity());
@@ -128,39 +136,38 @@ impl Sessions {
         is_full.then_some(DropReason::SourceLimit)
     }
 
-    /// How many sessions of a source count against `limits.sessions_per_source`; 0 while nobody asks for a limit.
+    /// Returns the source's session count for `limits.sessions_per_source`, or 0 if there is no limit.
     pub(in crate::engine) fn count_of(&self, source: Addr) -> u32 {
         if self.limits.sessions_per_source > 0 { self.sources.count_of(source) } else { 0 }
     }
 
-    /// As [`Table::hot_mut`]. Whoever changes a session takes it out of the express lane; for what each packet changes there
-    /// are [`Sessions::see`] and [`Sessions::counted_mut`].
+    /// Like [`Table::hot_mut`], but first removes the session from the XDP fast path. For per-packet updates,
+    /// use [`Sessions::see`] and [`Sessions::counted_mut`] instead.
     #[inline]
     pub(in crate::engine) fn hot_mut(&mut self, slot: SlotId) -> &mut HotLine {
         self.leave_lane(slot);
         self.table.hot_mut(slot)
     }
 
-    /// As [`Table::cold_mut`]; see [`Sessions::hot_mut`].
+    /// Like [`Table::cold_mut`], but first removes the session from the XDP fast path.
     #[inline]
     pub(in crate::engine) fn cold_mut(&mut self, slot: SlotId) -> &mut Cold {
         self.leave_lane(slot);
         self.table.cold_mut(slot)
     }
 
-    /// As [`Table::both_mut`].
     #[cfg(feature = "corrupt")]
     pub(in crate::engine) fn both_mut(&mut self, slot: SlotId) -> (&mut HotLine, &mut Cold) {
         self.table.both_mut(slot)
     }
 
-    /// Takes a slot for a session that is not here; [`Sessions::begin`] is next.
+    /// Allocates a slot for a key that is not in the table. The caller must call [`Sessions::begin`] next.
     pub(in crate::engine) fn insert(&mut self, key: &Key, hash: u64) -> Result<SlotId, InsertError> {
         self.table.insert(key, hash)
     }
 
-    /// Writes the cold lines of a session whose slot was taken just now; returns its hot line, for the rest. `forward`:
-    /// its first direction is the forward one of its key.
+    /// Initializes the cold data of a newly allocated slot, and returns its hot line for the caller to fill
+    /// in. `forward` is true if the original direction is the forward direction of the key.
     pub(in crate::engine) fn begin(&mut self, slot: SlotId, forward: bool, cold: Cold) -> &mut HotLine {
         self.origins.enter(cold.id());
         let (hot, lines) = self.table.both_mut(slot);
@@ -171,7 +178,7 @@ impl Sessions {
         hot
     }
 
-    /// Counts a session among those of its source, once, while policy has a limit.
+    /// Counts the session against its source's limit, if the policy has one. Idempotent.
     pub(in crate::engine) fn count_source(&mut self, slot: SlotId) {
         if self.limits.sessions_per_source == 0 || self.table.cold(slot).marks & mark::COUNTED != 0 {
             return;
@@ -180,7 +187,8 @@ impl Sessions {
         self.table.cold_mut(slot).marks |= mark::COUNTED;
     }
 
-    /// The sweep has passed these slots: counts the unfinished handshakes among them, if there may be only so many.
+    /// Adds the half-open connections in `slots` to the histogram, if the policy limits them. Called by the
+    /// sweep.
     pub(in crate::engine) fn count_half_open(&mut self, slots: Range<u32>, now_ms32: u32) {
         let half_open = &mut self.expiry.half_open;
         if half_open.is_limited() {
@@ -188,7 +196,8 @@ impl Sessions {
         }
     }
 
-    /// The same: notes where the packets of these sessions go, so that their next hops are confirmed.
+    /// Marks the next hops of recently active sessions in `slots` as in use, so that their neighbour entries
+    /// are confirmed. Called by the sweep.
     pub(in crate::engine) fn note_ways(&self, slots: Range<u32>, routes: &Snapshot, now_ms32: u32) {
         let generation = routes.generation();
         live(&self.table, slots)
@@ -196,7 +205,7 @@ impl Sessions {
             .for_each(|hot| hot.egress.iter().for_each(|way| routes.note_use(EgressId(*way))));
     }
 
-    /// Takes a session out.
+    /// Removes the session from the table, the fast path and the origin and source counts.
     pub(in crate::engine) fn free(&mut self, slot: SlotId) {
         self.leave_lane(slot);
         let cold = self.table.cold(slot);
@@ -207,14 +216,14 @@ impl Sessions {
         self.table.remove(slot);
     }
 
-    /// How many of them this node owns.
+    /// Returns the number of sessions that this node owns.
     pub(in crate::engine) fn owned(&self, view: Option<&ClusterView>) -> u32 {
         self.origins.owned(view)
     }
 
-    /// Whether a session is idle beyond what its class allows: lookups and the sweep ask the same question, so ageing takes
-    /// effect at once and the sweep merely collects. What is shared with other nodes matches for the staleness bound
-    /// longer: another may have seen a packet.
+    /// Returns true if the session has exceeded its effective timeout. Lookups and the sweep both use this
+    /// test, so expiry takes effect immediately and the sweep only reclaims slots. A shared session gets the
+    /// staleness bound in addition, because another node may have seen a packet.
     #[inline]
     pub(in crate::engine) fn is_expired(&self, slot: SlotId, now: Now) -> bool {
         let hot = self.table.hot(slot);
@@ -223,38 +232,38 @@ impl Sessions {
         hot.idle_ms(now.ms32()) > allowed_ms && self.as_seen(slot).0.idle_ms(now.ms32()) > allowed_ms
     }
 
-    /// Whether others hold a session too, as far as this node knows.
+    /// Returns true if another node is known to have the session too.
     #[inline]
     pub(in crate::engine) fn is_shared(&self, slot: SlotId) -> bool {
         self.table.hot(slot).flags & hot_flag::SHARED != 0
     }
 
-    /// Whether a session is kept to this node by policy.
+    /// Returns true if the session is excluded from replication.
     #[inline]
     pub(in crate::engine) fn is_unsynced(&self, slot: SlotId) -> bool {
         self.table.hot(slot).flags & hot_flag::UNSYNCED != 0
     }
 
-    /// The first direction's tuple of a session.
+    /// Returns the tuple of the session's original direction.
     pub(in crate::engine) fn first_tuple(&self, slot: SlotId) -> Tuple {
         let hot = self.table.hot(slot);
         hot.key().tuple(hot.first_forward())
     }
 
-    /// The port that the last packet of each wing came in by.
+    /// Returns the ingress interface of the last packet in each direction.
     pub(in crate::engine) fn seen_ports(&self, slot: SlotId) -> [Option<PortId>; 2] {
         self.table.cold(slot).ingress.map(|port| port.checked_sub(1).map(PortId))
     }
 
-    /// The session of that identity, by its tuple.
+    /// Looks up a session by tuple, and returns its slot only if the ID matches.
     pub(in crate::engine) fn find_id(&self, id: SessionId, tuple: &Tuple) -> Option<SlotId> {
         let (key, _) = tuple.canonical();
         let slot = self.table.find(&key, self.table.hash(&key))?;
         (self.table.cold(slot).id() == id).then_some(slot)
     }
 
-    /// The next slots of a walk over the table: from `cursor` to the first number returned, and where it goes on, if it
-    /// does.
+    /// Computes one step of a table scan from `cursor`. Returns the exclusive end of the step and the next
+    /// cursor, which is `None` at the end of the table.
     pub(in crate::engine) fn slice(&self, cursor: u32, scan_max: u32) -> (u32, Option<u32>) {
         let touched = self.table.slots_used();
         let end = cursor.saturating_add(scan_max.max(1)).min(touched).max(cursor);
@@ -262,7 +271,7 @@ impl Sessions {
     }
 }
 
-/// The sessions in these slots.
+/// Returns the hot lines of the occupied slots in `slots`.
 fn live(table: &Table, slots: Range<u32>) -> impl Iterator<Item = &HotLine> {
     let lines = table.hot_lines().get(slots.start as usize..slots.end as usize);
     lines.unwrap_or_default().iter().filter(|hot| hot.in_use())

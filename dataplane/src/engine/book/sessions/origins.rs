@@ -1,22 +1,23 @@
-//! How many sessions of the table each node made: so every session of a cluster is counted once, by who owns it.
+//! Session counts per originating node, used to count each session in the cluster exactly once, at its owner.
 
 use crate::session::owner::{Boot, ClusterView};
 use crate::session::record::SessionId;
 use arrayvec::ArrayVec;
 
-/// Boots that are told apart. Sessions of more (a cluster whose nodes start anew all the time) count together.
+/// Maximum number of node incarnations counted separately. Sessions of any further incarnations (if nodes
+/// restart constantly) share one counter.
 const BOOTS_MAX: usize = 64;
 
-/// What a boot has made of a table's sessions.
+/// The session count of one node incarnation.
 #[derive(Clone, Copy, Debug)]
 struct Made {
     by: Boot,
     sessions: u32,
-    /// When it made the newest, in seconds since 1970 by its clock.
+    /// Creation time of its newest session, in Unix seconds on the originating node's clock.
     newest_s: u64,
 }
 
-/// Sessions of a table by the boot that made them.
+/// Session counts by the node incarnation that created the sessions.
 #[derive(Debug, Default)]
 pub(in crate::engine) struct Origins {
     made: ArrayVec<Made, BOOTS_MAX>,
@@ -29,7 +30,7 @@ impl Origins {
         self.made.iter().position(|made| made.by == it)
     }
 
-    /// A session comes into the table.
+    /// Counts a session that is added to the table.
     #[inline]
     pub(in crate::engine) fn enter(&mut self, id: SessionId) {
         let place = self.find(id).or_else(|| {
@@ -50,7 +51,7 @@ impl Origins {
         }
     }
 
-    /// One leaves it.
+    /// Stops counting a session that is removed from the table.
     #[inline]
     pub(in crate::engine) fn leave(&mut self, id: SessionId) {
         match self.find(id).map(|place| &mut self.made[place].sessions) {
@@ -59,8 +60,9 @@ impl Origins {
         }
     }
 
-    /// How many of them this node owns. What a dead one left is shared out evenly among those who were there then
-    /// ([`ClusterView::owner`]): by that share. Without any it is the first who came.
+    /// Returns the number of sessions that this node owns. The sessions of a dead node are estimated as split
+    /// evenly among the nodes that were running when they were created ([`ClusterView::owner`]). If there is
+    /// no such node, they count for the node that started first.
     pub(in crate::engine) fn owned(&self, view: Option<&ClusterView>) -> u32 {
         let total = || self.made.iter().map(|made| made.sessions).sum::<u32>() + self.others;
         let Some(view) = view else { return total() };
@@ -87,7 +89,7 @@ mod tests {
 
     #[test]
     fn each_session_is_counted_by_one_node() {
-        // Count what a dead node left nowhere, or everywhere, and the sum is another one.
+        // Fails if a dead node's sessions are counted by no node, or by every node.
         let boots = [1, 2, 3].map(|node| Boot { node, boot: 7 });
         let mut origins = Origins::default();
         for (boot, n) in boots.iter().zip([10, 5, 8]) {
@@ -105,7 +107,7 @@ mod tests {
 
     #[test]
     fn what_a_dead_node_left_counts_for_those_who_were_there() {
-        // Red when who came later counts as its owner too.
+        // Fails if a node that started later is also counted as an owner of the dead node's sessions.
         let [dead, heir, late] = [(1, 100), (2, 110), (3, 900)].map(|(node, boot)| Boot { node, boot });
         let mut origins = Origins::default();
         for number in 0..20 {

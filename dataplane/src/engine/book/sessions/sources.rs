@@ -1,18 +1,19 @@
-//! How many sessions each source has: two rows of counters by keyed hash, shared by all shards of a node, because a
-//! source's flows are spread over them.
+//! Session counts per source address, in a count-min sketch with two rows and a keyed hash. All shards of a
+//! node share the sketch, because a source's flows are spread across them.
 //!
-//! A source's number is the smaller of its two counters. It is never too low; it is too high only when others share
-//! both places (Cormode and Muthukrishnan, "An improved data stream summary: the count-min sketch").
+//! The estimate is the smaller of the source's two counters. It is never too low, and is too high only if
+//! other sources collide in both rows (Cormode and Muthukrishnan, "An improved data stream summary: the
+//! count-min sketch").
 
 use crate::addr::Addr;
 use siphasher::sip::SipHasher13;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
-/// Counters of a row: a place for each source of a table of a million sessions.
+/// Counters per row: one per source for a table of a million sessions.
 const ROW: usize = 1 << 20;
 
-/// Sessions by source. Takes memory (8 MiB) only once a policy limits them.
+/// Session counts per source address. The memory (8 MiB) is allocated only once a policy sets a limit.
 #[derive(Debug)]
 pub struct Sources {
     key: SipHasher13,
@@ -20,17 +21,18 @@ pub struct Sources {
 }
 
 impl Sources {
-    /// Counts nothing yet. The key must be random for each boot.
+    /// Creates an inactive sketch. `hash_key` must be chosen at random on every start.
     pub fn new(hash_key: [u64; 2]) -> Self {
         Sources { key: SipHasher13::new_with_keys(hash_key[0], hash_key[1]), rows: OnceLock::new() }
     }
 
-    /// Begins to count, if it does not yet.
+    /// Allocates the counters and starts counting. Idempotent.
     pub(in crate::engine) fn open(&self) {
         self.rows.get_or_init(|| (0..2 * ROW).map(|_| AtomicU32::new(0)).collect());
     }
 
-    /// Both counters of a source. IPv6 hosts have a whole /64 to take addresses from, so it counts as one.
+    /// Returns the source's two counters, or `None` before `open`. An IPv6 /64 counts as one source, because
+    /// a host can use any address in it.
     fn places(&self, source: Addr) -> Option<[&AtomicU32; 2]> {
         let rows = self.rows.get()?;
         let network = if source.is_v4() { source.0 } else { source.0 >> 64 << 64 };
@@ -39,7 +41,7 @@ impl Sources {
         Some([&rows[first], &rows[ROW + second]])
     }
 
-    /// Sessions of that source, or a few more.
+    /// Returns the source's session count, which may be slightly too high.
     pub(in crate::engine) fn count_of(&self, source: Addr) -> u32 {
         self.places(source).map_or(0, |[a, b]| a.load(Relaxed).min(b.load(Relaxed)))
     }
@@ -60,7 +62,7 @@ mod tests {
 
     #[test]
     fn sources_are_told_apart_and_a_64_counts_as_one() {
-        // Count whole addresses, and one IPv6 host has as many sources as it likes.
+        // Fails if IPv6 sources are counted by full address, which would let one host evade the limit.
         let sources = Sources::new([1, 2]);
         let ip = |s: &str| Addr::from(s.parse::<IpAddr>().unwrap());
         sources.add(ip("10.0.0.1"));

@@ -1,14 +1,15 @@
-//! Network address translation of sessions.
+//! Per-session NAT state.
 //!
-//! A session's key is its original tuple, so the book finds it as any other. Its *outside ends* are the addresses and ports with
-//! which the original direction leaves, so they are the reply tuple, reversed. They stand in the [`ReplyIndex`], which all
-//! workers share, and are replicated with the session, so that every node translates it alike.
+//! A session is keyed by its original tuple, so it is looked up like any other session. Its *NAT tuple* is
+//! the tuple of the original direction after translation, which is the reply tuple reversed. NAT tuples are
+//! stored in the [`ReplyIndex`], which all workers share. They are replicated with the session, so that every
+//! node translates it identically.
 //!
-//! | file | holds |
+//! | Module | Responsibility |
 //! |---|---|
-//! | here | ends that sessions have |
-//! | `quarantine` | when others may have them |
-//! | `tables` | what the tables of a policy say of live sessions |
+//! | This module | Reserving, assigning and looking up NAT tuples |
+//! | `quarantine` | Delaying the reuse of NAT tuples |
+//! | `tables` | Checking live sessions against a policy's NAT rules |
 
 mod quarantine;
 mod tables;
@@ -30,20 +31,22 @@ use quarantine::Quarantine;
 use std::sync::Arc;
 use tidegate_rules::{Nat, Policy, RealDestination};
 
-/// What a shard knows of translation.
+/// Per-shard NAT state.
 pub(in crate::engine) struct Translation {
     nat: Option<Arc<Nat>>,
     replies: Arc<ReplyIndex>,
     quarantine: Quarantine,
     /// Ports that this node may allocate.
     allocatable: PortBlocks,
-    /// Whether it has been in sync since it is a member: others may hold sessions with its ports.
+    /// True once the node has been in sync since joining. Until then, peers may have sessions that use its
+    /// ports without its knowledge.
     was_in_sync: bool,
-    /// Others give out what sessions of before then were given here.
+    /// Mappings that this node created before this time are invalid, because their ports now belong to other
+    /// nodes.
     void_before: Now,
 }
 
-/// Ends that were taken for a new flow.
+/// A NAT tuple reserved for a new flow.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::engine) struct OutsideEnds {
     ends: Tuple,
@@ -51,7 +54,8 @@ pub(in crate::engine) struct OutsideEnds {
     place: EntryPlace,
 }
 
-/// Of two sessions that were given the same ends the one with the greater number keeps them, on every node.
+/// Returns the tie-breaker for two sessions with the same NAT tuple. On every node, the session with the
+/// greater value keeps the tuple.
 fn birth_order(id: SessionId) -> u64 {
     id.made_s() << 32 | u64::from(id.origin) << 16 | id.counter & 0xffff
 }
@@ -79,13 +83,14 @@ impl Translation {
 }
 
 impl Book {
-    /// Shares the index of reply tuples with the other workers of the node. To be called before the first policy.
+    /// Sets the reply index shared with the node's other workers. Call this before installing the first
+    /// policy.
     pub fn share_reply_index(&mut self, replies: Arc<ReplyIndex>) {
         self.translation.replies = replies;
     }
 
-    /// The ports that this node may allocate from now on. One that may allocate none gives up those of its sessions: it has joined a
-    /// cluster, where they are another node's.
+    /// Sets the ports that this node may allocate. An empty set also invalidates the node's existing
+    /// mappings: it has joined a cluster in which those ports belong to other nodes.
     pub fn set_allocatable_ports(&mut self, ports: PortBlocks) {
         if ports.is_empty() {
             self.translation.void_before = self.clock;
@@ -93,8 +98,8 @@ impl Book {
         self.translation.allocatable = ports;
     }
 
-    /// The ports that new sessions get with an address; `None`: none yet. `is_held`: no other node uses that address, so all
-    /// ports are this one's.
+    /// Returns the ports available to new sessions on a public address, or `None` if the node may not
+    /// allocate any yet. `is_held` means that only this node uses the address, so all ports are available.
     pub(in crate::engine) fn ports_to_allocate(&self, is_held: bool) -> Option<PortBlocks> {
         let Translation { allocatable, was_in_sync, .. } = self.translation;
         if is_planted(Fault::ForeignPortsDrawn) {
@@ -105,7 +110,7 @@ impl Book {
         (is_ready && !ports.is_empty()).then_some(ports)
     }
 
-    /// The members that this node hears have changed.
+    /// Updates the NAT state for a new cluster view. Call this before replacing `self.view`.
     pub(in crate::engine) fn translate_by(&mut self, view: &ClusterView) {
         let has_lost = |old: &ClusterView| old.alive().iter().any(|boot| !view.is_alive(*boot));
         let is_quieter = self.view.as_deref().is_none_or(has_lost);
@@ -113,32 +118,32 @@ impl Book {
         self.translation.quarantine.heed(is_quieter, view.lacks_members, self.clock);
     }
 
-    /// Translation by the policy in force.
+    /// Returns the NAT rules of the active policy.
     #[inline]
     pub(in crate::engine) fn nat(&self) -> Option<&Arc<Nat>> {
         self.translation.nat.as_ref()
     }
 
-    /// Whether flows may leave with that address.
+    /// Returns true if `address` may be the source address of a translated flow.
     #[inline]
     pub(in crate::engine) fn gives_out(&self, address: Addr) -> bool {
         self.nat().is_some_and(|nat| nat.gives_out(address)) || self.shares(address)
     }
 
-    /// Whether translated flows have that address beside programs of this node.
+    /// Returns true if `address` is a local address that translated flows share with the node's own sockets.
     #[inline]
     pub(in crate::engine) fn shares(&self, address: Addr) -> bool {
         self.nat().is_some_and(|nat| nat.shares_interfaces()) && self.routes.is_local(address)
     }
 
-    /// Whether a packet that answers these ends, or is an error about them, may be of a translated session.
+    /// Returns true if a reply to `answered`, or an ICMP error about it, may belong to a translated session.
     #[inline]
     pub(in crate::engine) fn may_be_translated(&self, answered: &Tuple) -> bool {
         self.gives_out(answered.src) || self.nat().is_some_and(|nat| nat.leads_to(answered.dst))
     }
 
-    /// Whether a packet without a session may be a reply to one that another node has translated and not replicated yet. `real`: where
-    /// it leads if it does not.
+    /// Returns true if a packet without a session may be a reply to a flow that another node has translated
+    /// but not yet replicated. `real` is the destination NAT that would apply to the packet as a new flow.
     pub(in crate::engine) fn may_answer_unknown(&self, w: &Work, real: Option<&RealDestination>) -> bool {
         let Some(nat) = self.nat().filter(|_| !w.is_restored) else { return false };
         let Tuple { src, dst, src_port, protocol, .. } = w.tuple;
@@ -146,58 +151,61 @@ impl Book {
             || nat.is_forwarded_to(src, src_port, protocol)
     }
 
-    /// Where a new flow really leads, if that is not where it says.
+    /// Returns the destination of a new flow after destination NAT, or `None` if it is not translated.
     pub(in crate::engine) fn real_destination(&self, w: &Work, now: Now) -> Option<RealDestination> {
         self.nat().filter(|_| w.packet.v4 && !w.is_restored)?;
         self.announced_destination(w, now).or_else(|| self.destination(w.zone, &w.tuple))
     }
 
-    /// The shard and the slot of the session that leaves with these ends.
+    /// Returns the shard and slot of the session with the NAT tuple `ends`.
     pub(in crate::engine) fn find_outside(&self, ends: &Tuple) -> Option<(u16, SlotId)> {
         self.translation.replies.find(self.sessions.hash(&ends.canonical().0), ends)
     }
 
-    /// Takes ends for a new flow `of` a host, unless another one may have them.
+    /// Reserves the NAT tuple `ends` for the new flow `of`. Returns `None` if the tuple may be in use by
+    /// another flow.
     pub(in crate::engine) fn take_ends(&self, of: &Tuple, ends: Tuple) -> Option<OutsideEnds> {
         let hash = self.sessions.hash(&ends.canonical().0);
         let place = self.translation.replies.take(hash, self.host_hash(of))?;
         Some(OutsideEnds { ends, hash, place })
     }
 
-    /// Tells the ports of hosts apart. Keyed: nobody can choose one like another host's.
+    /// Hashes a flow's source address, source port and protocol. The hash is keyed, so that a host cannot
+    /// force a collision with another host.
     fn host_hash(&self, of: &Tuple) -> u64 {
         let Tuple { src, src_port, protocol, .. } = *of;
         self.sessions.hash(&Key { low: src, high: src, low_port: src_port, high_port: 0, protocol })
     }
 
-    /// Whether a program of this node waits at a UDP port.
+    /// Returns true if a local program is listening on this UDP port.
     pub(in crate::engine) fn is_of_program(&self, port: u16) -> bool {
         self.translation.replies.is_of_program(port)
     }
 
-    /// The outside port that a flow's host has in a pool where everybody may call it back.
+    /// Returns the existing full-cone mapping (public address and port) of the flow's source.
     pub(in crate::engine) fn cone_mapping(&self, of: &Tuple) -> Option<PortAt> {
         self.translation.replies.cones.outside(&PortAt::source(of)?)
     }
 
-    /// Whether everybody reaches another host by that port.
+    /// Returns true if the source address and port of `ends` already have a full-cone mapping.
     pub(in crate::engine) fn is_mapped(&self, ends: &Tuple) -> bool {
         PortAt::source(ends).is_some_and(|outside| self.translation.replies.cones.host(&outside).is_some())
     }
 
-    /// Takes them from a session that is about to end, for the one in its place.
+    /// Transfers the NAT tuple of session `old`, which is about to end, to a reservation for the session that
+    /// replaces it.
     pub(in crate::engine) fn inherit_ends(&self, old: SlotId, ends: Tuple) -> Option<OutsideEnds> {
         let hash = self.sessions.hash(&ends.canonical().0);
         let place = self.translation.replies.take_from(hash, self.home(old))?;
         Some(OutsideEnds { ends, hash, place })
     }
 
-    /// The flow got no session.
+    /// Cancels the reservation of a flow for which no session was created.
     pub(in crate::engine) fn give_back(&self, outside: &OutsideEnds) {
         self.translation.replies.give_back(outside.place);
     }
 
-    /// A session has these from now on.
+    /// Assigns a reserved NAT tuple to the session.
     pub(in crate::engine) fn set_outside_ends(&mut self, slot: SlotId, outside: &OutsideEnds) {
         let OutsideEnds { ends, hash, place } = outside;
         let born = birth_order(self.sessions.cold(slot).id());
@@ -206,7 +214,7 @@ impl Book {
         self.join_cone(slot);
     }
 
-    /// Another node has translated a session whose slot was taken just now.
+    /// Assigns the NAT tuple chosen by another node to a newly inserted replica.
     pub(in crate::engine) fn take_outside_ends(&mut self, slot: SlotId, ends: &Tuple) {
         let (hash, born) =
             (self.sessions.hash(&ends.canonical().0), birth_order(self.sessions.cold(slot).id()));
@@ -215,7 +223,8 @@ impl Book {
         self.join_cone(slot);
     }
 
-    /// Everybody reaches the hosts of a session by their outside ports, if these are of such a pool.
+    /// Registers the session's full-cone mappings, if its public addresses are in a full-cone pool. Any
+    /// remote host can then reach the inside host through them.
     pub(in crate::engine) fn join_cone(&mut self, slot: SlotId) {
         let Some(nat) = self.nat().filter(|nat| nat.has_full_cone()).cloned() else { return };
         if self.sessions.cold(slot).marks & (mark::FULL_CONE | mark::TRANSLATED) != mark::TRANSLATED {
@@ -229,7 +238,7 @@ impl Book {
         }
     }
 
-    /// A session that was so is over.
+    /// Releases the session's full-cone mappings, if it has any.
     fn leave_cone(&mut self, slot: SlotId) {
         if self.sessions.cold(slot).marks & mark::FULL_CONE != 0 {
             let ports = self.cone_ports(slot).into_iter().flatten();
@@ -238,7 +247,8 @@ impl Book {
         }
     }
 
-    /// The outside ports of a translated session, each with the host's own: of who began it, and of who was called.
+    /// Returns the (public, inside) endpoint pairs of the session's initiator and responder. An entry is
+    /// `None` if that side's address is not translated.
     fn cone_ports(&self, slot: SlotId) -> [Option<(PortAt, PortAt)>; 2] {
         let Some(outside) = self.outside_ends(slot) else { return [None; 2] };
         let first = self.sessions.first_tuple(slot);
@@ -250,12 +260,13 @@ impl Book {
         [caller, called]
     }
 
-    /// Whether there may be translated sessions.
+    /// Returns true if translated sessions may exist.
     pub(in crate::engine) fn has_translated(&self) -> bool {
         self.translation.replies.is_open()
     }
 
-    /// Whether there is memory for the ends of sessions that others translate, whatever policy says here by now.
+    /// Allocates the reply index if necessary, and returns false if that fails. Replicas of translated
+    /// sessions need the index even if the local policy has no NAT.
     pub(in crate::engine) fn has_room_for_ends(&self) -> bool {
         self.translation.replies.open()
     }
@@ -264,7 +275,8 @@ impl Book {
         (self.config.shard, slot)
     }
 
-    /// The ends that the first direction of a session leaves with, if they are not its own.
+    /// Returns the session's NAT tuple (the original direction after translation), or `None` if the session
+    /// is not translated.
     #[inline]
     pub(in crate::engine) fn outside_ends(&self, slot: SlotId) -> Option<Tuple> {
         match self.sessions.cold(slot).marks & mark::TRANSLATED {
@@ -273,17 +285,19 @@ impl Book {
         }
     }
 
-    /// Where a flow from a zone leads by the policy in force, if that is not where it says.
+    /// Applies the active policy's destination NAT to a flow from zone `from`. Returns `None` if the
+    /// destination is not translated.
     pub(in crate::engine) fn destination(&self, from: ZoneId, tuple: &Tuple) -> Option<RealDestination> {
         self.destination_by(self.nat()?, from, tuple)
     }
 
-    /// A flow from a zone as it is between the hosts themselves.
+    /// Returns the flow's tuple after destination NAT, that is, with the real addresses of both hosts.
     pub(in crate::engine) fn real_flow(&self, from: ZoneId, tuple: Tuple) -> Tuple {
         self.destination(from, &tuple).map_or(tuple, |real| real.tuple)
     }
 
-    /// The first direction of a session between the hosts themselves: rules and routes go by it.
+    /// Returns the tuple of the original direction with the real addresses of both hosts. Rules and route
+    /// lookups use this tuple.
     #[inline]
     pub(in crate::engine) fn real_tuple(&self, slot: SlotId) -> Tuple {
         let first = self.sessions.first_tuple(slot);
@@ -293,7 +307,8 @@ impl Book {
         }
     }
 
-    /// What a packet of a session leaves with, if not with what it came with.
+    /// Returns the addresses and ports to write into a packet in direction `wing`, or `None` if the session
+    /// is not translated.
     #[inline]
     pub(in crate::engine) fn new_ends(&self, slot: SlotId, wing: usize) -> Option<NewEnds> {
         let outside = self.outside_ends(slot)?;
@@ -301,8 +316,8 @@ impl Book {
         Some(NewEnds { ends, quoted: None })
     }
 
-    /// The same of an ICMP error about a session, which travels as the packets of the wing `back`. Nobody hears of an address
-    /// that is hidden from him, not even a router's.
+    /// Like `new_ends`, for an ICMP error that travels in direction `back`. If NAT hides the addresses on the
+    /// sender's side, the error's source address is rewritten too, even if it is a router's.
     pub(in crate::engine) fn new_ends_of_error(
         &self,
         slot: SlotId,
@@ -318,8 +333,8 @@ impl Book {
         Some(NewEnds { ends: Tuple { src, dst, ..w.packet.tuple }, quoted: Some(quoted) })
     }
 
-    /// Whether a reply came to other ends than those that its session leaves with: past the translation, or through it though
-    /// there is none.
+    /// Returns true if a reply bypassed the session's NAT mapping, or was translated although the session has
+    /// no mapping. The caller must drop the packet.
     #[inline]
     pub(in crate::engine) fn passes_translation_by(&self, slot: SlotId, wing: usize, w: &Work) -> bool {
         let is_translated = self.sessions.cold(slot).marks & mark::TRANSLATED != 0;

@@ -1,8 +1,8 @@
-//! When outside ends are for others again.
+//! Delays the reuse of NAT tuples.
 //!
-//! Packets of a session may be on their way when it ends, and a member that is silent may go on with it. So its ends are in quarantine: until
-//! then only the host that had them may have them again. A connection that was reset or closed stays listed for its timeout
-//! (J5), and gives its ends back long before.
+//! When a session ends, its packets may still be in flight, and an unreachable member may still be forwarding
+//! it. Its NAT tuple is therefore quarantined, and only the same host may reuse it during that time. A reset
+//! or closed connection stays in the table until its timeout (J5), but releases its NAT tuple much earlier.
 
 use crate::addr::Tuple;
 use crate::engine::Book;
@@ -14,25 +14,29 @@ use crate::table::SlotId;
 use crate::time::Now;
 use std::collections::VecDeque;
 
-/// For how long: packets may still be on their way.
+/// Normal quarantine period, which covers packets still in flight.
 const QUARANTINE_MS: u64 = 1_000;
-/// The same once a member is back that was silent: by then it has heard what is over.
+/// Quarantine period after an unreachable member returns, long enough for that member to receive the
+/// deletions.
 const QUARANTINE_AFTER_SILENCE_MS: u64 = 10_000;
-/// How long a connection that was reset or closed keeps its ends without a packet.
+/// Idle time after which a reset or closed connection releases its NAT tuple.
 const OVER_MS: u32 = 10_000;
-/// Most ends in quarantine, and most connections that will give theirs back. Beyond it the oldest ones do so early.
+/// Limit on quarantined tuples, and separately on finished connections waiting to release theirs. Beyond the
+/// limit, the oldest are released early.
 const QUARANTINED_MAX: usize = 65_536;
 
-/// Ends of sessions that are over.
+/// NAT tuples of finished sessions that cannot be reused yet.
 #[derive(Default)]
 pub(super) struct Quarantine {
-    /// Those that leave it then.
+    /// Quarantined tuples with their release times.
     until: VecDeque<(Now, QuarantinedEnds)>,
-    /// Of sessions that a silent member may go on with.
+    /// Tuples of sessions that an unreachable member may still be forwarding. They wait until all members are
+    /// back.
     awaiting: VecDeque<QuarantinedEnds>,
-    /// Since when no more members have fallen silent. Of younger sessions they know nothing.
+    /// Time at which a member last became unreachable. Unreachable members do not know sessions created
+    /// later.
     silence_since: Now,
-    /// Connections that were reset or closed, and when to look whether they have been silent since.
+    /// Reset or closed connections, each with the time at which to check whether it has stayed idle.
     over: VecDeque<(Now, SlotId)>,
 }
 
@@ -42,11 +46,12 @@ impl Quarantine {
         self.over.reserve(QUARANTINED_MAX.saturating_sub(self.over.len()));
     }
 
-    /// The members that this node hears have changed.
+    /// Handles a change of the cluster view. `is_quieter` means that a member has just become unreachable,
+    /// and `lacks_members` that at least one member is unreachable.
     pub(super) fn heed(&mut self, is_quieter: bool, lacks_members: bool, now: Now) {
         if is_quieter {
             self.silence_since = now;
-            // It may have fallen silent a little earlier.
+            // The member may have become unreachable slightly earlier and missed these deletions.
             self.awaiting.extend(self.until.drain(..).map(|(_, ends)| ends));
         }
         if !lacks_members {
@@ -57,7 +62,8 @@ impl Quarantine {
 }
 
 impl Book {
-    /// A session is about to leave the table.
+    /// Releases the session's full-cone mappings and quarantines its NAT tuple. Call this before removing the
+    /// session.
     #[inline]
     pub(in crate::engine) fn quarantine_outside_ends(&mut self, slot: SlotId) {
         if let Some(ends) = self.outside_ends(slot) {
@@ -77,7 +83,7 @@ impl Book {
         let replies = &self.translation.replies;
         let Some(place) = replies.quarantine(hash, home, host) else { return };
         if !was_allocated || is_planted(Fault::PortsNeverRest) {
-            // Whoever comes with the same ends again gets them.
+            // The tuple was not allocated dynamically, so any flow that maps to it may reuse it immediately.
             return replies.release(place);
         }
         let quarantine = &mut self.translation.quarantine;
@@ -93,7 +99,8 @@ impl Book {
         }
     }
 
-    /// The state of a connection has changed.
+    /// Schedules the release of the NAT tuple if the connection is now reset or closed. Call this after a
+    /// state change.
     #[inline]
     pub(in crate::engine) fn note_if_over(&mut self, slot: SlotId) {
         if self.has_finished(slot) && self.sessions.cold(slot).marks & mark::TRANSLATED != 0 {
@@ -111,7 +118,8 @@ impl Book {
         matches!(State::from_u8(self.sessions.hot(slot).state), State::Closed | State::Reset)
     }
 
-    /// The use of a connection's ends has ended, if it is over and idle for that long. Otherwise: how much longer it will take.
+    /// Releases the NAT tuple of a reset or closed connection that has been idle for `idle_ms`. Returns the
+    /// remaining milliseconds if the connection has not been idle that long, and `None` otherwise.
     fn give_up_ends(&mut self, slot: SlotId, idle_ms: u32) -> Option<u32> {
         let (hot, marks) = (self.sessions.hot(slot), self.sessions.cold(slot).marks);
         if !hot.in_use()
@@ -129,8 +137,8 @@ impl Book {
         Some(left).filter(|left| *left > 0)
     }
 
-    /// Whether a session has the ends that its packets leave with. One that has given them up takes them again if they are
-    /// free: a reset may have been forged.
+    /// Reacquires the session's NAT address and port if they were released after a RST, which may have been
+    /// forged. Returns false if they are no longer available.
     pub(in crate::engine) fn has_its_ends(&mut self, slot: SlotId) -> bool {
         if self.sessions.cold(slot).marks & mark::ENDS_RELEASED == 0 {
             return true;
@@ -145,7 +153,8 @@ impl Book {
         taken.is_some()
     }
 
-    /// Ends sessions whose outside ends a later one has, that another node made: the two did not hear each other.
+    /// Ends sessions that lost their NAT tuple to a newer session from another node. This happens when two
+    /// nodes allocate the same tuple while they cannot reach each other.
     #[inline]
     pub(in crate::engine) fn end_displaced(&mut self) {
         for slot in self.translation.replies.take_displaced(self.config.shard) {
@@ -163,7 +172,8 @@ impl Book {
         }
     }
 
-    /// Ends whose quarantine is over are for all, and connections that are over give up theirs.
+    /// Frees the NAT tuples whose quarantine has expired, and releases those of finished connections that
+    /// have been idle long enough.
     #[inline]
     pub(in crate::engine) fn release_quarantined_ends(&mut self) {
         while let Some((until, ends)) = self.translation.quarantine.until.front()

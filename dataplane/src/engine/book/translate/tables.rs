@@ -1,4 +1,4 @@
-//! What the tables of a policy say of live sessions, and of flows that may lead elsewhere.
+//! Evaluates a policy's NAT rules for new flows and live sessions.
 
 use crate::addr::{Tuple, proto};
 use crate::engine::Book;
@@ -10,13 +10,14 @@ use crate::table::SlotId;
 use tidegate_rules::{Action, Judgement, Nat, NatAddress, Policy, RealDestination};
 
 impl Book {
-    /// Where a flow from a zone leads by these tables, if that is not where it says.
+    /// Applies the destination NAT of `nat`, or a full-cone mapping, to a flow from zone `from`. Returns
+    /// `None` if the destination is not translated.
     pub(super) fn destination_by(&self, nat: &Nat, from: ZoneId, tuple: &Tuple) -> Option<RealDestination> {
         let is_own = nat.shares_interfaces() && self.routes.is_local(tuple.dst);
         nat.destination(from, tuple, is_own).or_else(|| self.cone_host(nat, tuple))
     }
 
-    /// The host that everybody reaches by an outside port.
+    /// Returns the inside host if the flow's destination is a full-cone mapping.
     fn cone_host(&self, nat: &Nat, tuple: &Tuple) -> Option<RealDestination> {
         let outside = PortAt::destination(tuple).filter(|outside| nat.is_full_cone(outside.address))?;
         let host = self.translation.replies.cones.host(&outside)?;
@@ -24,7 +25,7 @@ impl Book {
         Some(RealDestination { tuple, is_shared: true })
     }
 
-    /// Where a child of a helper really leads, if its parent does not lead where it says.
+    /// Returns the real destination of an ALG child connection whose parent is subject to destination NAT.
     pub(in crate::engine) fn real_child(
         &self,
         nat: &Nat,
@@ -37,8 +38,8 @@ impl Book {
         Some(RealDestination { tuple: Tuple { dst: server, ..*child }, is_shared: false })
     }
 
-    /// What becomes of a live session that the rules judge so: it ends, and both ends of a connection hear of it, once the policy
-    /// in force translates it otherwise.
+    /// Changes a permit decision to reject if the session's NAT mapping is no longer valid under the active
+    /// policy. The session then ends, and both endpoints of a TCP connection are notified.
     pub(in crate::engine) fn unless_address_is_lost(&self, slot: SlotId, judgement: Judgement) -> Judgement {
         let is_lost =
             || self.is_void(slot) || self.is_translated_otherwise(slot, self.nat().map(|nat| &**nat));
@@ -48,13 +49,14 @@ impl Book {
         }
     }
 
-    /// The same by a policy that is not in force.
+    /// Returns true if the session's NAT mapping would be invalid under the `candidate` policy.
     pub(in crate::engine) fn would_lose_address(&self, slot: SlotId, candidate: &Policy) -> bool {
         self.is_translated_otherwise(slot, candidate.nat().map(|nat| &**nat))
     }
 
-    /// Whether these tables lead a session to another server, or give its outside address to nobody. A connection goes on
-    /// otherwise; what begins anew with its next packet also ends when that would leave with another address.
+    /// Returns true if `nat` would send the session to a different server, or no longer uses its public
+    /// address. A TCP connection survives any other change. A connectionless unicast flow, which its next
+    /// packet recreates, also counts as changed if it would get a different source address.
     fn is_translated_otherwise(&self, slot: SlotId, nat: Option<&Nat>) -> bool {
         let (hot, first, outside) =
             (self.sessions.hot(slot), self.sessions.first_tuple(slot), self.outside_ends(slot));
@@ -83,7 +85,8 @@ impl Book {
             return leaving.src != own;
         }
         match nat.source(from, to, &real) {
-            // Where a server is reached by two names, or by its neighbour, an address of the node may stand for the client.
+            // The client may be source-translated without a rule if the server is reachable by two addresses,
+            // or from its own network (hairpin NAT).
             NatAddress::Keep => leaving.src != first.src && dnat.is_none() && !nat.is_server(&real),
             NatAddress::Interface => !is_own,
             NatAddress::Pool(pool) => nat.pool(pool).is_none_or(|pool| !pool.holds(leaving.src)),
@@ -93,8 +96,8 @@ impl Book {
         }
     }
 
-    /// Whether this node translated a session before it joined the cluster, where the port is another node's. Such a session is not
-    /// replicated.
+    /// Returns true if this node translated the session before it joined the cluster, so that the port now
+    /// belongs to another node. Such a session is not replicated.
     pub(in crate::engine) fn is_void(&self, slot: SlotId) -> bool {
         let cold = self.sessions.cold(slot);
         cold.marks & mark::TRANSLATED != 0
