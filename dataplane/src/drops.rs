@@ -1,4 +1,4 @@
-//! Why a packet was not forwarded: every reason, each with a counter. `tidegate drops` prints them.
+//! Drop reasons and their counters, as printed by `tidegate drops`.
 
 macro_rules! drop_reasons {
     ($($(#[doc = $doc:literal])+ $variant:ident = $name:literal,)+) => {

@@ -1,4 +1,4 @@
-//! What another policy would do to live sessions.
+//! Dry run of a candidate policy against the live sessions.
 
 use crate::engine::Book;
 use crate::engine::book::leaves::is_template;
@@ -8,19 +8,19 @@ use crate::time::Now;
 use std::collections::BTreeMap;
 use tidegate_rules::{Action, Policy};
 
-/// Live sessions, and those of them that another policy would end.
+/// Result of a policy dry run: counts of the live sessions and of those that the candidate policy would end.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PolicyTrial {
-    /// Sessions that the policy in force lets go on; copies of other nodes' count too.
+    /// Sessions that the active policy permits, including replicas of other nodes' sessions.
     pub sessions: u64,
-    /// The same by the rule that has let them in.
+    /// Breakdown of `sessions` by the rule that permitted each session.
     pub by_rule: BTreeMap<RuleId, u64>,
-    /// Those that would end, likewise.
+    /// Sessions that the candidate policy would end, by the rule that permitted them.
     pub ends: BTreeMap<RuleId, u64>,
 }
 
 impl PolicyTrial {
-    /// Adds another part of the table.
+    /// Adds the counts from another part of the session table.
     pub fn add(&mut self, part: PolicyTrial) {
         self.sessions += part.sessions;
         for (sum, part) in [(&mut self.by_rule, part.by_rule), (&mut self.ends, part.ends)] {
@@ -30,8 +30,9 @@ impl PolicyTrial {
 }
 
 impl Book {
-    /// Judges the sessions among the next `scan_max` slots from `cursor` by a policy that is not in force, which must have been
-    /// compiled with the names of this process. Returns the cursor to go on with, or `None` at the end of the table.
+    /// Evaluates the sessions in up to `scan_max` slots from `cursor` against `candidate`, and adds the
+    /// results to `found`. The candidate must have been compiled with this process's name-to-ID mapping.
+    /// Returns the next cursor, or `None` at the end of the table.
     pub fn try_policy(
         &self,
         cursor: u32,

@@ -1,18 +1,19 @@
-//! What the control side has yet to hear of: bounded, so that nothing waits for it.
+//! Queue of events for the control plane. The queue is bounded and drops events when full, so the dataplane
+//! never blocks on it.
 
 use crate::engine::{Book, Event};
 
-/// Most events that wait for the worker; further ones are left out and counted. What one pass of a
-/// worker can make: four commands that end 1,024 sessions each, a call of the sweep, a batch.
+/// Capacity of the event queue. Further events are dropped and counted. The size covers one worker iteration:
+/// four commands that end 1,024 sessions each, one sweep call and one packet batch.
 pub(in crate::engine) const EVENTS_MAX: usize = 5_504;
-/// Of these, places that events about sessions and flows leave free for others.
+/// Queue entries that session and flow events may not use, so that other events still fit.
 pub(in crate::engine) const EVENTS_RESERVED: usize = 128;
 
-/// Events that wait for the worker.
+/// Events that the worker has not collected yet.
 pub(in crate::engine) struct EventQueue {
-    /// Allocated once with room for [`EVENTS_MAX`]; never longer.
+    /// Preallocated for [`EVENTS_MAX`] entries, and never grows beyond that.
     events: Vec<Event>,
-    /// Events about sessions and flows left out since the worker last asked.
+    /// Session and flow events dropped since the last call to `take_events`.
     about_sessions_left_out: u64,
 }
 
@@ -23,7 +24,8 @@ impl Default for EventQueue {
 }
 
 impl Book {
-    /// Hands over every waiting event, and says first how many about sessions had to be left out.
+    /// Drains the queue into `each`. If session or flow events were dropped, first passes an `Event::LeftOut`
+    /// with their number.
     pub fn take_events(&mut self, mut each: impl FnMut(Event)) {
         let EventQueue { events, about_sessions_left_out } = &mut self.events;
         if *about_sessions_left_out > 0 {
@@ -36,7 +38,8 @@ impl Book {
         self.push_up_to(EVENTS_MAX, event);
     }
 
-    /// One about a session or a flow, of which there may be many.
+    /// Queues a session or flow event. These events can be numerous, so they may not use the reserved
+    /// entries.
     pub(in crate::engine) fn push_session_event(&mut self, event: Event) {
         let is_in = self.push_up_to(EVENTS_MAX - EVENTS_RESERVED, event);
         self.events.about_sessions_left_out += u64::from(!is_in);

@@ -1,5 +1,5 @@
-//! Who may go by the express lane (`docs/internals/express-lane.md`): sessions of which the next plain packet is
-//! certain to be forwarded, and how.
+//! Decides which sessions are offloaded to the XDP fast path (`docs/internals/express-lane.md`). A session
+//! qualifies only if the engine is certain to forward its next ordinary packet, and knows how.
 
 use crate::addr::proto;
 use crate::engine::packet_context::Work;
@@ -12,28 +12,31 @@ use crate::session::tcp::{LEARN_AFTER_MS, plain_shifts};
 use crate::table::SlotId;
 
 impl Book {
-    /// Opens the express lane, once, before the first packet. Nobody goes by it before there are ports.
+    /// Attaches the shared memory of the XDP fast path. Call this once, before the first packet. No session
+    /// is offloaded until `set_express_ports` has enabled interfaces.
     pub fn open_express(&mut self, memory: ExpressMemory) {
         let (shard, shards) = (self.config.shard, self.config.shards);
         self.sessions.express = ExpressShard::new(memory, shard, shards, self.sessions.capacity());
     }
 
-    /// Replaces the ports between which packets may go by the lane. Takes effect for the next packet.
+    /// Replaces the set of interfaces between which the fast path may forward. Takes effect with the next
+    /// packet.
     pub fn set_express_ports(&mut self, ports: PortSet) {
         self.sessions.express.set_ports(ports);
     }
 
-    /// What went by the lane, by port.
+    /// Returns the fast path's traffic counters for each interface.
     pub fn express_traffic(&self) -> impl Iterator<Item = (PortId, PortTraffic)> {
         self.sessions.express.by_port()
     }
 
-    /// Sessions that have a lane.
+    /// Returns the number of offloaded sessions.
     pub fn express_sessions(&self) -> u32 {
         self.sessions.express.held_total()
     }
 
-    /// At the begin of each pass: what the lanes forwarded since the last one counts as forwarded.
+    /// Synchronizes with the XDP fast path at the start of each worker iteration: renews the lease, applies
+    /// TCP state changes, and adds the traffic forwarded since the last call to the counters.
     #[inline]
     pub(in crate::engine) fn tend_express(&mut self) {
         if self.sessions.expiry.take_shortened() {
@@ -51,7 +54,8 @@ impl Book {
         self.counters.express_bytes += bytes;
     }
 
-    /// A packet of a session leaves as a whole, `gap_ms` after the one before: the next may go by the lane.
+    /// Tries to offload the session after one of its packets was forwarded without being fragmented. `gap_ms`
+    /// is the time since the session's previous packet.
     #[inline]
     pub(in crate::engine) fn offer_lane(&mut self, slot: SlotId, w: &Work, egress: &Egress, gap_ms: u32) {
         if self.sessions.express.joins(w.port, egress.port) {
@@ -77,7 +81,8 @@ impl Book {
         }
     }
 
-    /// Where a wing leaves now. The other one's packets may be rare: since the last change of routes none may have come.
+    /// Returns the current egress for one direction of the session. Falls back to a route lookup, because a
+    /// quiet direction may have had no packet to refresh its cached egress since the routes last changed.
     fn way_of(&self, slot: SlotId, wing: usize) -> Option<Egress> {
         let hot = self.sessions.hot(slot);
         let cached = EgressId(hot.egress[wing]);
@@ -90,10 +95,11 @@ impl Book {
         self.resolve(&key, self.sessions.hash(&hot.key())).ok().map(|(_, way)| way)
     }
 
-    /// What a session goes by the lane with; `None` while its next packet may need the engine.
+    /// Returns the parameters for offloading the session, or `None` if its next packet may need the engine.
     fn lane_admission(&self, slot: SlotId) -> Option<LaneAdmission> {
         let (hot, cold, now_ms) = (self.sessions.hot(slot), self.sessions.cold(slot), self.clock.ms32());
-        // Then the segments of a wing that has closed restart no timer (J6), and all of the lane do.
+        // With this option, segments from a closed direction must not restart the idle timer (J6), but every
+        // fast path packet restarts it.
         let no_fins = self.policy.as_ref()?.tcp().half_close_time_wait;
         let (expiry, state) = (&self.sessions.expiry, State::from_u8(hot.state));
         let idle_ms = match (hot.protocol, state) {
@@ -105,13 +111,14 @@ impl Book {
             _ => return None,
         };
         let lately = |seen: u32| seen != 0 && now_ms.wrapping_sub(seen) as i32 <= LEARN_AFTER_MS;
-        // The lane counts the idle time from when it has seen a wing: no later than the timer was restarted.
+        // The fast path measures idle time from when each direction was last seen, which must not be later
+        // than the last restart of the idle timer.
         let is_seen = || cold.tcp_seen_ms.into_iter().all(lately) && hot.last_seen_ms == now_ms;
         let shifts =
             if state == State::Replied { [0; 2] } else { plain_shifts(&cold.wings).filter(|_| is_seen())? };
         let is_read = cold.marks & (mark::CONTROL | mark::MULTICAST | mark::LEAVING) != 0;
         let is_judged = hot.judged_by == self.stamp && hot.flags & (hot_flag::REJUDGE | hot_flag::HELD) == 0;
-        // Another prefix is written by the engine.
+        // Only the engine performs IPv6 prefix translation.
         let is_plain = || hot.low.is_v4() || self.nat().is_none_or(|nat| !nat.has_prefixes());
         if is_read || !is_judged || self.routes.depends_on_input() || !is_plain() {
             return None;

@@ -15,10 +15,10 @@ use std::ops::Range;
 use tidegate_rules::Policy;
 use tidegate_rules::timeouts::TimeoutClass;
 
-/// Where they lead to; their sources are in the same /64.
+/// Destination address of all dummy sessions. Their source addresses are in the same /64.
 const DISCARDED: Addr = Addr(0x0100 << 112);
 
-/// Which sessions these are.
+/// Returns a filter that matches the dummy sessions.
 pub fn filled() -> SessionFilter {
     SessionFilter { source: IpNet::new(DISCARDED.to_ip(), 64).ok(), ..SessionFilter::default() }
 }
@@ -49,8 +49,8 @@ fn dummy_tuple(number: u64, src_port: u16) -> Tuple {
 }
 
 impl Book {
-    /// Creates up to `count` dummy sessions that have been idle for `idle_ms`, until `until` slots are in use. Returns how
-    /// many it created, which is none without a policy.
+    /// Creates up to `count` dummy sessions that have already been idle for `idle_ms`, and stops when `until`
+    /// slots are in use. Returns the number created, which is 0 if no policy is loaded.
     pub fn fill(&mut self, until: u32, count: u32, idle_ms: u32, now: Now) -> u32 {
         self.clock = now;
         let missing = until.saturating_sub(self.sessions.len());
@@ -87,13 +87,13 @@ impl Book {
         true
     }
 
-    /// A flow of this shard that there was none of before.
+    /// Returns a tuple that is unique to `number` and hashes to this shard.
     fn fill_tuple(&self, number: u64) -> Tuple {
         let of_port = |src_port: u16| dummy_tuple(number, src_port);
         let is_here = |tuple: &Tuple| {
             shard_of(self.sessions.hash(&tuple.canonical().0), self.config.shards) == self.config.shard
         };
-        // One in as many as there are shards is of this one.
+        // With N shards, about one source port in N hashes to this shard.
         (1..=u16::MAX).map(of_port).find(is_here).unwrap_or_else(|| of_port(0))
     }
 }

@@ -1,7 +1,7 @@
-//! Which sessions an operator means: one filter for list, summary, clear and watch (J10, J11).
+//! The session filter shared by the list, summary, clear and watch commands (J10, J11).
 //!
-//! A filter is asked in two steps, so that a walk over the table reads a session's cold lines only
-//! when the hot one fits: [`SessionFilter::fits_outline`], then [`SessionFilter::fits_detail`].
+//! Matching has two stages, [`SessionFilter::fits_outline`] and then [`SessionFilter::fits_detail`], so that
+//! a table scan reads a session's cold cache lines only if its hot cache line matches.
 
 use crate::addr::{Addr, Tuple};
 use crate::engine::Book;
@@ -17,12 +17,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use tidegate_rules::Judgement;
 
-/// Ports from `first` to `last`, both included.
+/// An inclusive range of transport-layer ports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PortFilter {
-    /// Lowest port.
     pub first: u16,
-    /// Highest port.
     pub last: u16,
 }
 
@@ -32,12 +30,10 @@ impl PortFilter {
     }
 }
 
-/// A number within bounds, both included; what is `None` is not asked.
+/// An inclusive numeric range. A bound of `None` is not checked.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Bounds {
-    /// Smallest.
     pub min: Option<u64>,
-    /// Largest.
     pub max: Option<u64>,
 }
 
@@ -51,117 +47,109 @@ impl Bounds {
     }
 }
 
-/// Whose sessions are meant.
+/// Selects sessions by owner.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub enum Whose {
-    /// Anybody's.
+    /// Sessions of any owner.
     #[default]
     Anybodys,
-    /// What this node owns, as it believes.
+    /// Sessions that this node owns according to its own cluster view.
     Own,
-    /// What this node (the view's `me`) owns as another one believes: so several nodes answer by one view.
+    /// Sessions that this node (the view's `me`) owns according to another node's cluster view. This lets
+    /// several nodes answer a query from the same view.
     OwnBy(Arc<ClusterView>),
 }
 
-/// Whether sessions that a helper opened are meant (J10, J12).
+/// Specifies how a filter treats child sessions, which the FTP ALG opens (J10, J12).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Children {
-    /// Like any other session.
+    /// Children match like any other session.
     #[default]
     Included,
-    /// Only they.
+    /// Only children match.
     Only,
-    /// Only with their parents: a clear that ends a parent ends its children.
+    /// Children do not match, but clearing a parent also ends its children.
     WithParent,
-    /// Not at all: a clear that ends a parent lets its children go on.
+    /// Children do not match, and clearing a parent leaves its children running.
     LeftAlone,
 }
 
-/// What a session must be; what is `None` is not asked. All that is asked must hold. Addresses and
-/// ports are those of the first direction, all before its translation or all behind it.
+/// Criteria for selecting sessions. A session must meet all criteria, and `None` matches anything. Addresses
+/// and ports refer to the original direction, and must match either all before NAT or all after NAT.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct SessionFilter {
-    /// Just this session.
     pub id: Option<SessionId>,
     /// Upper-layer protocol number.
     pub protocol: Option<u8>,
-    /// IPv4 (`true`) or IPv6.
+    /// `true` selects IPv4 and `false` selects IPv6.
     pub v4: Option<bool>,
-    /// Source of the first direction.
     pub source: Option<IpNet>,
-    /// Destination of the first direction.
     pub destination: Option<IpNet>,
-    /// Source port of the first direction.
     pub source_port: Option<PortFilter>,
-    /// Destination port of the first direction.
     pub destination_port: Option<PortFilter>,
-    /// Either zone.
+    /// Matches the source zone or the destination zone.
     pub zone: Option<ZoneId>,
-    /// Derived state.
     pub state: Option<State>,
-    /// Either wing comes in or leaves by this port.
+    /// Matches the ingress or egress interface of either direction.
     pub port: Option<PortId>,
-    /// Any of these rules. An empty list matches nothing.
+    /// Matches any of these rules. An empty list matches nothing.
     pub rules: Option<Vec<RuleId>>,
-    /// Any of these applications. An empty list matches nothing.
+    /// Matches any of these applications. An empty list matches nothing.
     pub applications: Option<Vec<AppId>>,
-    /// Milliseconds since it was set up.
+    /// Time since the session was created.
     pub duration_ms: Bounds,
-    /// Milliseconds until it ages out; `never` is longer than any bound.
+    /// Time until the session expires. The timeout `never` counts as `u64::MAX`.
     pub remaining_ms: Bounds,
-    /// Packets of both wings.
+    /// Total packets in both directions.
     pub packets: Bounds,
-    /// Bytes of both wings.
+    /// Total bytes in both directions.
     pub bytes: Bounds,
-    /// Whether sessions that a helper opened are meant.
     pub children: Children,
-    /// Whose they are. Not asked of events.
+    /// Selects by session owner. Ignored when filtering events.
     pub whose: Whose,
 }
 
-/// What the first step of a filter asks about.
+/// The session fields that the first stage of a filter checks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Outline {
-    /// First direction.
+    /// Tuple of the original direction.
     pub tuple: Tuple,
-    /// Ingress zone of each wing.
+    /// Ingress zone of each direction.
     pub zones: [ZoneId; 2],
-    /// Derived state.
     pub state: State,
 }
 
-/// What the second step of a filter asks about.
+/// The session fields that the second stage of a filter checks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Detail {
-    /// Identity.
     pub id: SessionId,
-    /// Rule that permits it.
+    /// The rule that permits the session.
     pub rule: RuleId,
-    /// Application that it matched as.
+    /// The application that the session matched.
     pub application: AppId,
-    /// Whether a helper opened it.
+    /// True if the FTP ALG opened the session.
     pub is_child: bool,
-    /// Every port that it is known to come in or leave by.
+    /// The known ingress and egress interfaces of both directions.
     pub ports: [Option<PortId>; 4],
-    /// Milliseconds since it was set up.
+    /// Time since the session was created.
     pub duration_ms: u64,
-    /// Milliseconds until it ages out; `None` for `never`.
+    /// Time until the session expires, or `None` for the timeout `never`.
     pub remaining_ms: Option<u64>,
-    /// Packets of both wings.
+    /// Total packets in both directions.
     pub packets: u64,
-    /// Bytes of both wings.
+    /// Total bytes in both directions.
     pub bytes: u64,
 }
 
-/// What a filter can ask of a packet that has no session.
+/// The fields that a filter can check on a packet that has no session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::engine) struct StrayPacket {
-    /// `None`: it is not IP.
+    /// `None` for a non-IP packet.
     pub(in crate::engine) tuple: Option<Tuple>,
-    /// Where it comes from, and where it was to go if that is known.
+    /// Source and destination zone, if known.
     pub(in crate::engine) zones: [Option<ZoneId>; 2],
     pub(in crate::engine) ports: [Option<PortId>; 2],
-    /// The rule that refused it, and as what.
+    /// The rule that denied the packet. `application` is the application that the packet matched.
     pub(in crate::engine) rule: Option<RuleId>,
     pub(in crate::engine) application: Option<AppId>,
 }
@@ -174,13 +162,13 @@ fn within(net: &IpNet, addr: Addr) -> bool {
     }
 }
 
-/// What is not asked holds.
+/// Returns the result of an optional check. An unset criterion (`None`) passes.
 fn asked(wanted: Option<bool>) -> bool {
     wanted.unwrap_or(true)
 }
 
 impl SessionFilter {
-    /// Whether everything that is asked of the outline holds.
+    /// Returns true if the session meets all first-stage criteria: tuple, state and zone.
     pub fn fits_outline(&self, o: &Outline) -> bool {
         self.fits_tuple(&o.tuple)
             && asked(self.state.map(|s| s == o.state))
@@ -196,12 +184,14 @@ impl SessionFilter {
             && asked(self.destination_port.map(|r| r.holds(t.dst_port)))
     }
 
-    /// Whether a session may come to be meant, or cease to be, while it lives.
+    /// Returns true if the filter checks times or counters, so that a session can start or stop matching
+    /// during its lifetime.
     pub fn changes_with_time(&self) -> bool {
         [self.duration_ms, self.remaining_ms, self.packets, self.bytes].iter().any(|b| b.is_asked())
     }
 
-    /// Whether a packet without a session is meant: never by what only a session has.
+    /// Returns true if the filter matches a packet that has no session. A filter on any session-only field
+    /// never matches.
     pub(in crate::engine) fn fits_stray(&self, p: &StrayPacket) -> bool {
         let asks_session = self.id.is_some() || self.state.is_some() || self.children == Children::Only;
         let asks_ends = self.source.is_some() || self.destination.is_some() || self.v4.is_some();
@@ -215,7 +205,7 @@ impl SessionFilter {
             && asked(self.applications.as_ref().map(|a| p.application.is_some_and(|app| a.contains(&app))))
     }
 
-    /// Whether anything beyond the outline is asked.
+    /// Returns true if the filter has second-stage criteria.
     pub fn needs_detail(&self) -> bool {
         self.id.is_some()
             || self.port.is_some()
@@ -225,7 +215,7 @@ impl SessionFilter {
             || self.changes_with_time()
     }
 
-    /// Whether everything that is asked of the detail holds.
+    /// Returns true if the session meets all second-stage criteria.
     pub fn fits_detail(&self, d: &Detail) -> bool {
         asked(self.id.map(|id| id == d.id))
             && asked(self.port.map(|p| d.ports.contains(&Some(p))))
@@ -244,7 +234,7 @@ impl SessionFilter {
 }
 
 impl Book {
-    /// Whether the session in a slot is one that the filter means.
+    /// Returns true if the session in `slot` matches the filter.
     pub(in crate::engine) fn matches(&self, slot: SlotId, f: &SessionFilter, now: Now) -> bool {
         let hot = self.sessions.hot(slot);
         let outline = Outline {
@@ -262,7 +252,8 @@ impl Book {
                 && self.is_of(slot, &f.whose)
                 && (!f.needs_detail() || f.fits_detail(&detail()))
         };
-        // A stream is found by each zone that it leads to, and by the rule that lets it in there (J13).
+        // A multicast stream matches on each of its egress zones, together with the rule that permits the
+        // stream into that zone (J13).
         let leads_to =
             |to, leaf: &Judgement| fits(&Outline { zones: [outline.zones[0], to], ..outline }, Some(leaf));
         let translated =
@@ -278,7 +269,7 @@ impl Book {
         }
     }
 
-    /// The ports are looked up only when the filter asks for one.
+    /// Collects the second-stage fields. Resolves the interfaces only if the filter specifies one.
     fn detail(&self, slot: SlotId, f: &SessionFilter, now: Now) -> Detail {
         let (_, cold) = self.sessions.as_seen(slot);
         let (packets, bytes) = self.others(slot);

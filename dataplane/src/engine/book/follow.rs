@@ -1,17 +1,19 @@
-//! Connections that open and close in the express lane (`docs/internals/express-lane.md#opening-and-closing`): state, timeout,
-//! watchers and other nodes follow the facts that the lane has added, as they follow a segment in `track`.
+//! Tracks TCP connections that open and close in the XDP fast path
+//! (`docs/internals/express-lane.md#opening-and-closing`). The handshake and FIN flags that the fast path
+//! records update the session's state and timeout, and are reported to watchers and peers, as `track` does
+//! for a segment.
 
 use crate::engine::Book;
 use crate::session::{State, tcp};
 use crate::table::SlotId;
 use crate::time::Now;
 
-/// The states that the lane leads a connection to. It leaves out none of them.
+/// The TCP states that a connection can reach in the fast path, in order. The fast path never skips one.
 const STEPS: [State; 4] = [State::Established, State::HalfClosed, State::TimeWait, State::Closed];
 
 impl Book {
-    /// Follows all connections that the lane has marked. The sweep does so once in a millisecond; whoever is about to look at
-    /// sessions or to change the policy does it first.
+    /// Applies the TCP state changes of all sessions that the fast path has marked. The sweep calls this at
+    /// most once per millisecond. Call it before inspecting sessions or changing the policy.
     pub fn follow_lanes(&mut self, now: Now) {
         (self.clock, self.followed_at) = (now, now);
         self.sessions.settle_left();
@@ -23,7 +25,8 @@ impl Book {
         });
     }
 
-    /// Takes over all that the lane knows of a session. That may end it (J6 `fin_invalidate`).
+    /// Merges the fast path's counters and TCP state into the session. This may end the session (J6
+    /// `fin_invalidate`).
     #[inline]
     pub(in crate::engine) fn follow_lane(&mut self, slot: SlotId) {
         self.sessions.catch_up(slot);
@@ -33,7 +36,8 @@ impl Book {
         }
     }
 
-    /// Draws the conclusions from the facts that the lane has added to a session, short of ending it.
+    /// Updates the session's state and timeout from the TCP flags that the fast path recorded, and notifies
+    /// watchers and peers. Does not end the session.
     #[cold]
     pub(super) fn follow_facts(&mut self, slot: SlotId) {
         let cold = self.sessions.counted_mut(slot);
@@ -41,7 +45,7 @@ impl Book {
         let [first, reply] = cold.wings.map(|wing| wing.bits);
         let (state, base) = (tcp::derive(first, reply), tcp::derive_base(first, reply));
         let before = State::from_u8(self.sessions.hot(slot).state);
-        // Only a watcher needs the states in between.
+        // Only a watcher needs the intermediate states.
         let last = if self.watched { base } else { before };
         for step in STEPS.into_iter().filter(|step| before < *step && *step <= last) {
             let from = self.sessions.hot(slot).state;

@@ -1,4 +1,5 @@
-//! List, show, summary and clear: what the control side asks between batches, in bounded slices.
+//! Session list, show, summary and clear operations for the control plane. They run between packet batches,
+//! and each call scans a bounded number of slots.
 
 use crate::addr::{Addr, Tuple, proto};
 use crate::engine::book::leaves::is_template;
@@ -12,103 +13,101 @@ use crate::table::SlotId;
 use crate::time::Now;
 use tidegate_rules::timeouts::TimeoutClass;
 
-/// One direction of a session, as shown.
+/// One direction of a session, for display.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WingView {
-    /// Addresses and ports that it comes with. Where the session is translated, the reply comes to outside ends.
+    /// Addresses and ports on arrival. With NAT, the reply direction has the translated tuple, reversed.
     pub tuple: Tuple,
-    /// Zone that it comes in from.
+    /// Ingress zone.
     pub zone: ZoneId,
-    /// Port that its last packet came in by; `None` before the first.
+    /// Ingress interface of the most recent packet, or `None` before the first packet.
     pub ingress: Option<PortId>,
-    /// Port that it leaves by, where there is a way now.
+    /// Current egress interface, or `None` if there is no route.
     pub egress: Option<PortId>,
-    /// Packets forwarded, by this node and by others as far as they told.
+    /// Packets forwarded by this node, plus those that peers have reported.
     pub packets: u64,
-    /// Bytes forwarded (IP length), likewise.
+    /// Bytes (IP length) forwarded by this node, plus those that peers have reported.
     pub bytes: u64,
-    /// TCP facts (all zero for other protocols).
+    /// TCP state of this direction. All zero for other protocols.
     pub facts: WingFacts,
 }
 
-/// A session as `session list` and `session show` see it (J11). Numbers of zones, rules and
-/// applications; the control side has the names.
+/// A snapshot of a session for `session list` and `session show` (J11). Zones, rules and applications are
+/// numeric IDs, which the control plane resolves to names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SessionView {
-    /// Identity.
     pub id: SessionId,
-    /// Derived state.
     pub state: State,
-    /// First direction (0) and reply (1).
+    /// The original direction (0) and the reply direction (1).
     pub wings: [WingView; 2],
-    /// Rule that permits it.
+    /// The rule that permits the session.
     pub rule: RuleId,
-    /// Application that it matched as.
+    /// The application that the session matched.
     pub application: AppId,
-    /// Policy revision that rule and timeout come from.
+    /// The policy revision that determined the rule and the timeout.
     pub revision: u32,
-    /// Timeout in force and what set it (F5).
+    /// The effective timeout and the setting that it comes from (F5).
     pub timeout: Option<TimeoutClass>,
-    /// Milliseconds since the last packet.
+    /// Time since the last packet.
     pub idle_ms: u64,
-    /// Milliseconds until it ages out; `None` for `never`.
+    /// Time until the session expires, or `None` for the timeout `never`.
     pub remaining_ms: Option<u64>,
-    /// Milliseconds since it was set up.
+    /// Time since the session was created.
     pub duration_ms: u64,
-    /// The session that announced it to a helper (J12).
+    /// For an FTP data connection, the control session that announced it (J12).
     pub parent: Option<SessionId>,
-    /// The node that decides its fate, by this node's view; `None` without one.
+    /// The session owner according to this node's cluster view, or `None` if there is no view.
     pub owner: Option<Boot>,
-    /// Whether another node holds it too, as far as it told or made it.
+    /// True if another node is known to have the session, because that node created or reported it.
     pub shared: bool,
-    /// Packets of each wing that other nodes forwarded, as far as they told; part of the wings' counts.
+    /// Packets that peers have reported forwarding, per direction. The counts in `wings` include them.
     pub others_packets: [u64; 2],
-    /// The same in bytes.
+    /// Bytes that peers have reported forwarding, per direction. The counts in `wings` include them.
     pub others_bytes: [u64; 2],
-    /// Of a multicast template the ports that it leads to; `None` for every other session (J13).
+    /// The egress interfaces of a multicast template, or `None` for any other session (J13).
     pub leaves: Option<PortSet>,
 }
 
-/// The table of one shard in numbers (J11).
+/// Statistics of one shard's session table (J11).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Summary {
-    /// Slots.
+    /// Capacity in slots.
     pub maximum: u64,
-    /// Slots taken, expired ones that wait for the sweep included.
+    /// Occupied slots, including expired sessions that the sweep has not removed yet.
     pub in_use: u64,
-    /// Of these, sessions that this node owns.
+    /// The subset of `in_use` that this node owns.
     pub owned: u64,
-    /// Sessions set up since the start.
+    /// Sessions created since startup.
     pub created: u64,
     /// New sessions refused because the table was full (J14).
     pub failed: u64,
-    /// Now there is no room for any that is not critical, here...
+    /// True if only the slots reserved for critical sessions are free.
     pub is_full: bool,
-    /// ...or on another node.
+    /// True if the table of another live node has only reserved slots free.
     pub is_crowded: bool,
 }
 
-/// Sessions of a walk over the table, counted (J11). Every session in the table that the filter means
-/// is in exactly one of `valid`, `pending`, `invalidated`, `in_drop`.
+/// Session counts from a table scan (J11). Every session that matches the filter is counted in exactly one of
+/// `valid`, `pending`, `invalidated` and `in_drop`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tally {
     /// Live sessions by state.
     pub by_state: [u64; State::ALL.len()],
     /// Live sessions by protocol number.
     pub by_protocol: [u64; 256],
-    /// Sessions that forward.
+    /// Live sessions that are neither pending nor denied.
     pub valid: u64,
     /// TCP sessions whose handshake is not complete.
     pub pending: u64,
-    /// Expired sessions that wait for the sweep; they match nothing.
+    /// Expired sessions that the sweep has not removed yet. They match no packets.
     pub invalidated: u64,
-    /// Live multicast templates; part of the others.
+    /// Live multicast templates. These are also included in the other counts.
     pub multicast: u64,
-    /// Sessions that the policy in force denies; their next packet is dropped, and the sweep ends them.
+    /// Sessions that the active policy denies. Their next packet is dropped, and the sweep ends them.
     pub in_drop: u64,
-    /// Live sessions that policy keeps to this node.
+    /// Live sessions that the policy excludes from replication.
     pub kept_by_policy: u64,
-    /// Live sessions that other nodes are not told of yet.
+    /// Live sessions that are not replicated yet because they are younger than `min_age_s`.
     pub too_young: u64,
 }
 
@@ -129,12 +128,12 @@ impl Default for Tally {
 }
 
 impl Tally {
-    /// Live sessions: all but the invalidated ones.
+    /// Returns the number of live sessions, which excludes `invalidated`.
     pub fn live(&self) -> u64 {
         self.valid + self.pending + self.in_drop
     }
 
-    /// Adds another walk's counts.
+    /// Adds the counts from another scan.
     pub fn add(&mut self, other: &Tally) {
         let Tally { by_state, by_protocol, valid, pending, invalidated, multicast, in_drop, .. } = other;
         self.kept_by_policy += other.kept_by_policy;
@@ -150,12 +149,13 @@ impl Tally {
 }
 
 impl Book {
-    /// How many sessions of a source count against its limit; 0 while policy has none.
+    /// Returns the number of sessions that count against the per-source limit of `source`, or 0 if the policy
+    /// sets no such limit.
     pub fn sessions_of(&self, source: Addr) -> u32 {
         self.sessions.count_of(source)
     }
 
-    /// The table in numbers.
+    /// Returns the statistics of this shard's session table.
     pub fn summary(&self) -> Summary {
         Summary {
             maximum: u64::from(self.sessions.capacity()),
@@ -168,9 +168,9 @@ impl Book {
         }
     }
 
-    /// Appends the live sessions that match among the next `scan_max` slots from `cursor`. Returns the
-    /// cursor to go on with, or `None` at the end of the table. A session that is made or moved
-    /// meanwhile may be missed; none is listed twice.
+    /// Appends to `out` the matching live sessions in up to `scan_max` slots from `cursor`. Returns the next
+    /// cursor, or `None` at the end of the table. A session that is created or moved between calls may be
+    /// missed, but no session is listed twice.
     pub fn list(
         &self,
         cursor: u32,
@@ -182,7 +182,8 @@ impl Book {
         self.list_some(cursor, scan_max, usize::MAX, filter, now, out)
     }
 
-    /// The same, but ends after `found_max` sessions: looking at one costs more than passing one over.
+    /// Lists sessions like `list`, but stops after `found_max` matches, because building a view costs more
+    /// than skipping a slot.
     pub fn list_some(
         &self,
         cursor: u32,
@@ -206,8 +207,8 @@ impl Book {
         next
     }
 
-    /// Counts the sessions that match among the next `scan_max` slots from `cursor`. Returns the cursor
-    /// to go on with, or `None` at the end of the table.
+    /// Adds to `sum` the matching sessions in up to `scan_max` slots from `cursor`. Returns the next cursor,
+    /// or `None` at the end of the table.
     pub fn tally(
         &self,
         cursor: u32,
@@ -245,8 +246,8 @@ impl Book {
         next
     }
 
-    /// Ends the live sessions that match, and that this node owns, among the next `scan_max` slots from
-    /// `cursor` (J10). Returns the cursor to go on with, and how many were cleared.
+    /// Ends the matching live sessions that this node owns in up to `scan_max` slots from `cursor` (J10).
+    /// Returns the next cursor (`None` at the end of the table) and the number of sessions cleared.
     pub fn clear(
         &mut self,
         cursor: u32,
@@ -314,7 +315,7 @@ impl Book {
         }
     }
 
-    /// Packets and bytes of each wing that other nodes forwarded.
+    /// Returns the packets and bytes that other nodes forwarded for the session, per direction.
     pub(in crate::engine) fn others(&self, slot: SlotId) -> ([u64; 2], [u64; 2]) {
         self.replication.as_ref().map_or_else(Default::default, |r| r.others(slot))
     }
@@ -325,13 +326,14 @@ impl Book {
         own.or_else(|| self.sessions.expiry.kept_class(class))
     }
 
-    /// Milliseconds until a session ages out; `None` for `never`.
+    /// Returns the time until the session expires, or `None` for the timeout `never`.
     pub(in crate::engine) fn remaining_ms(&self, slot: SlotId, now: Now) -> Option<u64> {
         let idle_ms = u64::from(self.sessions.as_seen(slot).0.idle_ms(now.ms32()));
         self.timeout(slot)?.timeout_ms.map(|t| t.saturating_sub(idle_ms))
     }
 
-    /// Every port that a session came in by or would leave by now.
+    /// Returns the last ingress interface of each direction, followed by the current egress interface of each
+    /// direction.
     pub(in crate::engine) fn ports_of(&self, slot: SlotId) -> [Option<PortId>; 4] {
         let [a, b] = self.sessions.seen_ports(slot);
         let real = self.real_tuple(slot);

@@ -1,4 +1,4 @@
-//! What policy says of live sessions.
+//! Evaluates live sessions against the policy.
 
 use crate::addr::{Tuple, proto};
 use crate::engine::Book;
@@ -8,12 +8,12 @@ use crate::names::ZoneId;
 use crate::table::SlotId;
 use tidegate_rules::{Action, Judgement, Policy};
 
-/// What rules judge a live session by.
+/// The inputs for evaluating a live session against the rules.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::engine) struct JudgedFlow {
     pub(in crate::engine) zones: [ZoneId; 2],
     pub(in crate::engine) tuple: Tuple,
-    /// Whether it came to an outside address, from which a table led it on.
+    /// True if the flow was addressed to a public address and translated by destination NAT.
     pub(in crate::engine) is_dnat: bool,
 }
 
@@ -24,7 +24,8 @@ impl JudgedFlow {
 }
 
 impl Book {
-    /// The zones and the first direction by which policy judges a live session: a child by those of its parent.
+    /// Returns the zones and the original-direction tuple on which the policy evaluates the session. An FTP
+    /// data connection is evaluated as its control session.
     #[inline]
     pub(in crate::engine) fn judged_flow(&self, slot: SlotId) -> JudgedFlow {
         let (zones, tuple) = (self.sessions.hot(slot).zone, self.real_tuple(slot));
@@ -42,7 +43,9 @@ impl Book {
         }
     }
 
-    /// Whether a flow came to an outside address. One of IPv6 does not say: a host with another prefix outside is called there.
+    /// Returns true if the flow was addressed to a public address. With IPv6 prefix translation the tuples do
+    /// not show this, so a destination that has a translated prefix in zone `from` is assumed to have been
+    /// reached through that prefix.
     fn was_dnat(&self, from: ZoneId, first: &Tuple, real: &Tuple) -> bool {
         let has_prefix =
             || self.nat().is_some_and(|nat| nat.has_prefixes() && nat.outward(from, first.dst).is_some());
@@ -55,19 +58,21 @@ impl Book {
         hot.judged_by != self.stamp || hot.flags & hot_flag::REJUDGE != 0
     }
 
-    /// What the policy in force says of a live session, by its recorded zones and first direction; `None`: it does not
-    /// permit it.
+    /// Evaluates the session against the active policy, using its recorded zones and original direction.
+    /// Returns `None` unless the policy permits the session.
     pub(in crate::engine) fn judge_live(&self, slot: SlotId) -> Option<Judgement> {
         self.judgement_of(slot).filter(|j| j.action == Action::Permit)
     }
 
-    /// The same, whatever it is. `None`: there is no policy.
+    /// Returns the active policy's decision for the session, whatever the action. Returns `None` if no policy
+    /// is loaded.
     pub(in crate::engine) fn judgement_of(&self, slot: SlotId) -> Option<Judgement> {
         Some(self.unless_address_is_lost(slot, self.judged_flow(slot).judged_by(self.policy.as_ref()?)))
     }
 
-    /// Whether a session that the policy in force does not permit waits for the one before. One that has lost only its outside
-    /// address does not, unless it is a connection: its next packet begins it anew.
+    /// Returns true if a session that the active policy no longer permits must be kept, because the policy is
+    /// awaiting confirmation and may be rolled back. Multicast templates are never kept. Neither is a non-TCP
+    /// session that has lost only its NAT address, because its next packet creates a new session.
     pub(in crate::engine) fn waits_for_trial(&self, slot: SlotId) -> bool {
         let Some(policy) = self.policy.as_ref().filter(|_| self.is_on_trial) else { return false };
         let hot = self.sessions.hot(slot);
@@ -75,7 +80,7 @@ impl Book {
         !is_template(hot) && (hot.protocol == proto::TCP || is_denied())
     }
 
-    /// Notes by which rule of the policy in force a session goes on.
+    /// Records the matching rule, the application and the active policy revision in the session.
     pub(in crate::engine) fn note_judgement(&mut self, slot: SlotId, judgement: &Judgement) {
         let revision = self.revision();
         let cold = self.sessions.cold_mut(slot);
@@ -84,27 +89,31 @@ impl Book {
         cold.revision = revision;
     }
 
-    /// Whether a session goes by a rule that was found before this node was a member: its policies had other numbers then.
+    /// Returns true if the session was last evaluated before this node joined the cluster. Its revision
+    /// number then refers to a standalone policy, not to a cluster revision.
     pub(in crate::engine) fn has_foreign_revision(&self, slot: SlotId) -> bool {
         let created_ms = self.sessions.cold(slot).created_ms as i64;
         created_ms < self.member_since.0 as i64 && self.needs_judging(slot)
     }
 
-    /// A shortened timeout counts from the packet that finds it, also when that has to wait for its next hop or is too
-    /// big (F7).
+    /// Restarts the idle timer if the session has already exceeded its new, shorter timeout. The new timeout
+    /// counts from the packet that triggered re-evaluation, even if that packet must wait for neighbour
+    /// resolution or exceeds the MTU (F7).
     pub(in crate::engine) fn restart_shortened(&mut self, slot: SlotId) {
         if self.has_idled_out(slot) {
             self.sessions.hot_mut(slot).last_seen_ms = self.clock.ms32();
         }
     }
 
-    /// Whether a session has idled for longer than it may, whoever is still to be asked about it.
+    /// Returns true if the session has exceeded its idle timeout, without the grace period that replicated
+    /// sessions get.
     pub(in crate::engine) fn has_idled_out(&self, slot: SlotId) -> bool {
         let hot = self.sessions.hot(slot);
         hot.idle_ms(self.clock.ms32()) > self.sessions.expiry.expiry_ms(hot.class)[0]
     }
 
-    /// Notes that a session was judged, but not for a packet: its next one is judged in any case.
+    /// Records that the session was re-evaluated without a packet. Sets `REJUDGE`, so that the next packet is
+    /// still evaluated.
     pub(in crate::engine) fn judged_without(&mut self, slot: SlotId) {
         let stamp = self.stamp;
         let hot = self.sessions.hot_mut(slot);

@@ -1,4 +1,5 @@
-//! The leaves of a multicast template (J13): the ways out that policy permits, and what they share.
+//! Computes the leaves of a multicast template (J13), which are the egress interfaces that the policy
+//! permits, and the timeout and options that they share. A template is the session of a multicast stream.
 
 use crate::addr::Tuple;
 use crate::engine::Book;
@@ -9,18 +10,19 @@ use crate::table::{HotLine, SlotId};
 use tidegate_rules::timeouts::{TimeoutClass, TimeoutSource};
 use tidegate_rules::{Action, Judgement, Policy};
 
-/// What policy makes of a group's way.
+/// The result of applying the policy to a multicast route.
 pub(in crate::engine) struct Leaves {
     pub(in crate::engine) ports: PortSet,
-    /// What it says of the first leaf, with the timeout that all share, and the zone of that leaf.
+    /// The zone and policy decision of the first permitted leaf, with the timeout, `log` and `sync` combined
+    /// over all leaves. `None` if no leaf is permitted.
     pub(in crate::engine) first: Option<(ZoneId, Judgement)>,
 }
 
-/// A template's leaves as its session keeps them. There is no TCP to groups, so they stand where a connection has the numbers of its
-/// first direction; those are neither replicated nor shown.
+/// The leaves cached in a multicast template. Multicast is never TCP, so the cache reuses the TCP sequence
+/// fields of the original direction. For a template, those fields are neither replicated nor displayed.
 pub(in crate::engine) struct KeptLeaves {
     pub(in crate::engine) ports: PortSet,
-    /// Of the routes by which they were found.
+    /// Generation of the route snapshot from which the leaves were computed.
     pub(in crate::engine) generation: u32,
 }
 
@@ -36,24 +38,28 @@ impl KeptLeaves {
     }
 }
 
-/// Whether a session leads to a group. Groups are above all addresses that packets come from, so they are the high end.
+/// Returns true if the session's destination is a multicast group. Group addresses sort above all valid
+/// source addresses, so the group is always the key's `high` address.
 #[inline]
 pub(in crate::engine) fn is_template(hot: &HotLine) -> bool {
     hot.high.is_multicast()
 }
 
-/// Bits of [`crate::session::record::Cold::marks`] that follow from the first direction alone.
+/// Returns the bits of [`crate::session::record::Cold::marks`] that depend only on the original-direction
+/// tuple.
 pub(in crate::engine) fn marks_of(tuple: &Tuple) -> u8 {
     if tuple.dst.is_multicast() { mark::MULTICAST } else { 0 }
 }
 
 impl Book {
-    /// The zone of a port that can be a leaf now.
+    /// Returns the zone of a candidate egress interface, or `None` if the interface is unknown, is down or
+    /// has no zone.
     pub(in crate::engine) fn leaf_zone(&self, port: PortId) -> Option<ZoneId> {
         self.routes.port(port).filter(|info| info.up)?.zone
     }
 
-    /// The leaves that policy permits now, with their zones and what it says of each.
+    /// Iterates over the egress interfaces that the active policy permits, with the zone and policy decision
+    /// of each.
     fn permitted<'a>(
         &'a self,
         tuple: &'a Tuple,
@@ -71,7 +77,8 @@ impl Book {
         })
     }
 
-    /// Whether something is true of any leaf of a template; of another session it never is.
+    /// Returns true if `fits` accepts any permitted leaf of the session. Always false if the session is not a
+    /// multicast template.
     pub(in crate::engine) fn any_leaf(
         &self,
         slot: SlotId,
@@ -86,7 +93,7 @@ impl Book {
         way.is_some_and(|way| self.permitted(&tuple, hot.zone[0], way).any(|(_, to, leaf)| fits(to, &leaf)))
     }
 
-    /// The leaves that policy permits now, with the timeout that they share.
+    /// Returns the leaves that the active policy permits, with their shared timeout.
     pub(in crate::engine) fn leaves(&self, tuple: &Tuple, from: ZoneId, way: &MulticastWay) -> Leaves {
         let mut leaves = Leaves { ports: PortSet::default(), first: None };
         let Some(policy) = &self.policy else { return leaves };
@@ -103,7 +110,8 @@ impl Book {
         leaves
     }
 
-    /// The timeout of a session by the rule that permits it; of a template the one that its leaves share here.
+    /// Returns the timeout class for a session whose rule specifies `class`. For a multicast template, this
+    /// is the longest applicable timeout among its leaves on this node. For any other session, it is `class`.
     pub(in crate::engine) fn shared_class(&self, hot: &HotLine, tuple: &Tuple, class: ClassId) -> ClassId {
         let Some(policy) = self.policy.as_ref().filter(|_| is_template(hot)) else { return class };
         let recorded = longer(policy, policy.protocol_class(tuple.protocol), class);
@@ -112,7 +120,8 @@ impl Book {
         first.map_or(recorded, |(_, judgement)| longer(policy, recorded, judgement.class))
     }
 
-    /// The leaves of a template as this node has them; `None` for every other session.
+    /// Returns the template's current leaves on this node, or `None` if the session is not a multicast
+    /// template.
     pub(in crate::engine) fn shown_leaves(&self, slot: SlotId) -> Option<PortSet> {
         let hot = self.sessions.hot(slot);
         if !is_template(hot) {
@@ -123,19 +132,20 @@ impl Book {
         Some(way.map_or_else(PortSet::default, |way| self.leaves(&tuple, hot.zone[0], way).ports))
     }
 
-    /// A port that a filter asks for, if it is a leaf.
+    /// Returns `wanted`, the interface specified by a filter, if that interface is a leaf of the session.
     pub(in crate::engine) fn leaf_named(&self, slot: SlotId, wanted: Option<PortId>) -> Option<PortId> {
         wanted.filter(|port| self.shown_leaves(slot).is_some_and(|leaves| leaves.contains(*port)))
     }
 }
 
-/// The longer one of a shared timeout and a leaf's; of a leaf only that of its application counts (J13).
+/// Returns the longer of the shared timeout and a leaf's timeout. The leaf's timeout counts only if it comes
+/// from an application (J13).
 fn longer(policy: &Policy, shared: ClassId, leaf: ClassId) -> ClassId {
     let class = |id: ClassId| policy.classes().get(usize::from(id.0));
     let is_application = |c: &TimeoutClass| {
         matches!(c.source, TimeoutSource::Application | TimeoutSource::PredefinedApplication)
     };
-    // `never` is longer than any.
+    // The timeout `never` is longer than any other.
     let length = |id: ClassId| class(id).map_or(0, |c| c.timeout_ms.unwrap_or(u64::MAX));
     let counts = class(leaf).is_some_and(is_application) && length(leaf) > length(shared);
     if counts { leaf } else { shared }

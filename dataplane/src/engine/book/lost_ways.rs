@@ -1,4 +1,4 @@
-//! Whether the routes of this node lead where sessions of other nodes go: what it would lack if it had to take them over.
+//! Finds the routes that this node would be missing if it had to take over the sessions of other nodes.
 
 use crate::addr::Addr;
 use crate::drops::DropReason;
@@ -8,19 +8,19 @@ use crate::route::{Resolution, RouteKey};
 use crate::table::SlotId;
 use crate::time::Now;
 
-/// Sessions of other nodes for which no route leads into a zone.
+/// A zone into which this node cannot route some sessions that other nodes own.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LostWay {
-    /// The zone.
     pub zone: ZoneId,
-    /// How many.
+    /// Number of affected sessions.
     pub sessions: u64,
-    /// A host there.
+    /// An example of an unreachable host in the zone.
     pub host: Addr,
 }
 
 impl Book {
-    /// Looks at the next `scan_max` slots from `cursor`. Returns what is missing, and where to go on; `None`: at the end.
+    /// Checks the routes for the replicas in up to `scan_max` slots from `cursor`. Returns the zones with
+    /// missing routes and the next cursor, which is `None` at the end of the table.
     pub fn scan_ways(&self, cursor: u32, scan_max: u32, now: Now) -> (Vec<LostWay>, Option<u32>) {
         let mut lost: Vec<LostWay> = Vec::new();
         if self.routes.depends_on_input() {
@@ -45,7 +45,8 @@ impl Book {
         (lost, next)
     }
 
-    /// A port that is down is a matter of its own, and a zone without a port may be that of tunnels.
+    /// Returns true if the route to `dst` is missing or does not lead into `zone`. Ignores an interface that
+    /// is down, which is a separate fault, and a zone without interfaces, which may be a tunnel zone.
     fn has_lost(&self, zone: ZoneId, src: Addr, dst: Addr) -> bool {
         if !self.routes.ports().any(|port| port.zone == Some(zone)) {
             return false;

@@ -1,28 +1,27 @@
-//! The book of a shard's sessions: who they are, what policy says of them, how long they live, and who is told.
+//! Per-shard state: the session table, active policy, routes, NAT and replication state.
 //!
-//! Two have it in their hands, and do not know each other: the [`Forwarder`](super::Forwarder), for packets, and the exchange
-//! with other nodes, for what they tell ([`replica`]). What the one waits for of the other stands in [`Awaited`] and
-//! [`Learned`].
+//! The [`Forwarder`](super::Forwarder) updates this state for packets, and replication ([`replica`]) updates
+//! it for records from peers. Neither calls the other. They communicate through [`Awaited`] and [`Learned`].
 //!
-//! | file | holds |
+//! | Module | Responsibility |
 //! |---|---|
-//! | `sessions` | the session table, how long sessions may idle, and who still gets a new one |
-//! | `judge`, `leaves` | what policy says of live sessions, and of the leaves of a multicast template |
-//! | `track` | what a packet does to its session's state and timeout |
-//! | `translate` | sessions whose packets leave with other ends than they come with |
-//! | `way`, `express` | where a packet leads, and who may go by the express lane |
-//! | `follow` | what becomes of connections that open and close in the express lane |
-//! | `lost_ways` | sessions of other nodes that this one has no route for |
-//! | `helper` | data connections that FTP announces |
-//! | `inspect`, `filter` | list, show, summary, clear |
-//! | `candidate` | what another policy would do to live sessions |
-//! | `numbers` | which numbers of names and timeouts live sessions have |
-//! | `fill` | sessions of nobody, with which a drill fills the table |
-//! | `replica` | what is told to other nodes, and what they tell |
-//! | `counters` | what is counted |
-//! | `hand` | where the sweep is, and what it may do |
-//! | `unanswered` | the last flows that got no answer |
-//! | `events`, `session_events` | what the control side hears of: missing neighbours, sessions that are watched or logged |
+//! | `sessions` | Session table, idle timeouts and admission limits |
+//! | `judge`, `leaves` | Policy evaluation for live sessions and multicast egress interfaces |
+//! | `track` | Per-packet updates of session state and timeout |
+//! | `translate` | NAT |
+//! | `way`, `express` | Egress resolution and offload to the XDP fast path |
+//! | `follow` | TCP connections that open and close in the fast path |
+//! | `lost_ways` | Detection of replicas for which this node has no route |
+//! | `helper` | FTP ALG |
+//! | `inspect`, `filter` | Session list, show, summary and clear |
+//! | `candidate` | Dry run of a candidate policy |
+//! | `numbers` | Name and timeout class IDs that sessions still use |
+//! | `fill` | Dummy sessions for drills |
+//! | `replica` | Records sent to and received from peers |
+//! | `counters` | Statistics |
+//! | `hand` | Position and rate limits of the ageing sweep |
+//! | `unanswered` | Recent flows that got no reply |
+//! | `events`, `session_events` | Control plane events: unresolved neighbours, and watched or logged sessions |
 
 pub(super) mod candidate;
 pub(in crate::engine) mod counters;
@@ -65,65 +64,81 @@ use std::sync::Arc;
 use tidegate_rules::{ListedAddresses, Policy};
 use unanswered::UnansweredFlows;
 
-/// Sessions that have arrived and are noted for packets that wait. Who waits for one more goes on when its time is over.
+/// Maximum number of newly arrived replicas recorded for parked packets. If the list is full, the affected
+/// packets stay parked until their timeout.
 const ARRIVED_MAX: usize = 1024;
 
-/// What packets wait for, as the forwarder says it.
+/// Flags that the forwarder sets to show what its queued packets are waiting for.
 #[derive(Clone, Copy, Default)]
 pub(in crate::engine) struct Awaited {
-    /// Sessions from other nodes.
+    /// Packets are parked until their sessions arrive from peers.
     pub(in crate::engine) sessions: bool,
-    /// Peers that are to hold a session.
+    /// First packets are held until peers acknowledge their sessions.
     pub(in crate::engine) peers: bool,
-    /// Sessions from other nodes that any worker may get.
+    /// Replies are parked for sessions that a peer may replicate to any worker.
     pub(in crate::engine) replies: bool,
 }
 
-/// What replication has learned that lets packets go on, until the forwarder takes it.
+/// Replication progress that may release queued packets. The forwarder consumes it.
 pub(in crate::engine) struct Learned {
-    /// Sessions that are here now and were not, by key and its hash.
+    /// Key and key hash of each newly inserted replica.
     pub(in crate::engine) arrived: Vec<(Key, u64)>,
-    /// Changes below these numbers are held by one connected peer, and by all of them. With no peer connected that is every
-    /// number.
+    /// Change log sequence numbers below which all changes are acknowledged by at least one connected peer
+    /// (first) and by all connected peers (second). Both are `u64::MAX` if no peer is connected.
     pub(in crate::engine) held_by: (u64, u64),
-    /// The round trip to the farthest connected peer, once it is measured.
+    /// Round-trip time to the slowest connected peer, or `None` until it is measured.
     pub(in crate::engine) round_trip_us: Option<u64>,
 }
 
-/// The sessions of one shard, and all that decides about them.
+/// The state of one shard: its session table, and the policy, routes, NAT and replication state that govern
+/// the sessions.
+///
+/// [`Engine::new`](crate::engine::Engine::new) creates this state. To use it:
+///
+/// - Before the first policy and the first packet, attach node-wide state with `share_sources`,
+///   `share_helpers` and `open_express`.
+/// - Load a policy with `Engine::set_policy`, and supply changes with `set_routes`, `set_lists` and
+///   `set_view`.
+/// - Call `Engine::process` for each packet batch and then `Engine::sweep`. Collect events with
+///   `take_events`.
+/// - With replication enabled, pass records from peers to `apply_copy` and `apply_end`, and read local
+///   changes with `next_change`.
+/// - Between batches, serve the control plane with `list`, `tally` and `clear`.
 pub struct Book {
     pub(in crate::engine) config: EngineConfig,
     pub(in crate::engine) sessions: Sessions,
     pub(in crate::engine) policy: Option<Arc<Policy>>,
-    /// What the lists of this policy and the next ones hold.
+    /// Current contents of the address lists. They persist across policy changes.
     listed: Arc<ListedAddresses>,
-    /// Policies put in force, or taken away, so far.
+    /// Number of times a policy has been activated or withdrawn. `stamp` is derived from it.
     pub(in crate::engine) policies: u32,
     pub(in crate::engine) stamp: PolicyStamp,
-    /// The policy before may come back: sessions that this one denies wait for that.
+    /// True while the policy is awaiting confirmation. Sessions that it denies are kept in case it is rolled
+    /// back.
     pub(in crate::engine) is_on_trial: bool,
-    /// Another policy may be in force by now.
+    /// True if the policy may be stale because the cluster may have committed a newer one.
     is_policy_doubtful: bool,
     pub(in crate::engine) replication: Option<Box<SessionReplication>>,
-    /// Whether all nodes of the cluster read what came with format 1: gates, children, kept timeouts.
+    /// True if all nodes support cluster format 1, which added FTP gates, child sessions and retained
+    /// timeouts.
     pub(in crate::engine) peers_read_format_1: bool,
-    /// Whether a node of the cluster refuses sessions of ICMP queries other than pings.
+    /// True if some node refuses sessions for ICMP queries other than echo.
     pub(in crate::engine) peers_know_pings_alone: bool,
     pub(in crate::engine) helper: Helper,
     pub(in crate::engine) translation: Translation,
     pub(in crate::engine) view: Option<Arc<ClusterView>>,
     pub(in crate::engine) routes: Arc<Snapshot>,
     pub(in crate::engine) counters: Counters,
-    /// Sessions that it has numbered.
+    /// Number of session IDs that this shard has allocated.
     pub(in crate::engine) sessions_made: u64,
     pub(in crate::engine) events: EventQueue,
-    /// When it became a member.
+    /// Time at which this node joined the cluster.
     pub(in crate::engine) member_since: Now,
-    /// Whether every session is told of.
+    /// True if events are reported for every session.
     pub(in crate::engine) watched: bool,
-    /// The `now` of the running call.
+    /// The `now` argument of the call in progress.
     pub(in crate::engine) clock: Now,
-    /// When it last took the marks of the express lane.
+    /// Time at which TCP state changes were last collected from the XDP fast path.
     followed_at: Now,
     pub(in crate::engine) hand: SweepHand,
     pub(in crate::engine) awaited: Awaited,
@@ -164,7 +179,7 @@ impl Book {
         })
     }
 
-    /// Puts a policy in force, for good; returns the one before.
+    /// Activates a policy that needs no confirmation. Returns the previous policy.
     pub(in crate::engine) fn set_policy(&mut self, policy: Arc<Policy>) -> Option<Arc<Policy>> {
         self.is_on_trial = false;
         self.sessions.set_policy(&policy);
@@ -175,20 +190,21 @@ impl Book {
         before
     }
 
-    /// New flows go by these addresses from now on; live ones once [`Forwarder::judge_sessions_of`](crate::engine::Forwarder) has come by.
-    /// Returns those before, to be freed elsewhere.
+    /// Replaces the contents of the address lists. New flows use them immediately, and live sessions once
+    /// [`Forwarder::judge_sessions_of`](crate::engine::Forwarder) has re-evaluated them. Returns the previous
+    /// lists, so that the caller can free them outside the worker.
     pub fn set_lists(&mut self, listed: Arc<ListedAddresses>) -> Arc<ListedAddresses> {
         self.policy = self.policy.as_ref().map(|policy| Arc::new(policy.with_lists(&listed)));
         std::mem::replace(&mut self.listed, listed)
     }
 
-    /// A session is to be judged as after a new policy.
+    /// Removes the session from the fast path and marks it for re-evaluation, as after a policy change.
     pub(in crate::engine) fn unjudge(&mut self, slot: SlotId) {
         self.sessions.leave_lane(slot);
         self.sessions.hot_mut(slot).judged_by = PolicyStamp::from(self.policies.wrapping_sub(1));
     }
 
-    /// Takes it away.
+    /// Deactivates the policy and returns it.
     pub(in crate::engine) fn withdraw_policy(&mut self) -> Option<Arc<Policy>> {
         self.is_on_trial = false;
         self.next_stamp();
@@ -204,50 +220,50 @@ impl Book {
         }
     }
 
-    /// Whether it waits for that.
+    /// Returns true while forwarding is suspended because the policy may be stale.
     #[inline]
     pub fn doubts_policy(&self) -> bool {
         self.is_policy_doubtful
     }
 
-    /// A session of another node is here: packets may wait for it.
+    /// Records that a replica was inserted, so that the forwarder can release packets parked for it.
     pub(in crate::engine) fn note_arrival(&mut self, key: Key, hash: u64) {
         if self.awaited.sessions && self.learned.arrived.len() < ARRIVED_MAX {
             self.learned.arrived.push((key, hash));
         }
     }
 
-    /// Changes numbered below `by_one` are held by at least one connected peer, those below `by_all` by every connected one.
-    /// `u64::MAX` for both when none is connected: then nothing waits.
+    /// Records that at least one connected peer has acknowledged all changes below `by_one`, and every
+    /// connected peer all changes below `by_all`. If no peer is connected, pass `u64::MAX` for both, so that
+    /// no packet is held.
     pub fn acknowledged(&mut self, by_one: u64, by_all: u64) {
         self.learned.held_by = (by_one, by_all);
     }
 
-    /// Whether first packets wait for acknowledgements.
+    /// Returns true if first packets are held until peers acknowledge their sessions.
     pub fn holds_packets(&self) -> bool {
         self.awaited.peers
     }
 
-    /// Whether packets wait for sessions from other nodes.
+    /// Returns true if packets are parked until their sessions arrive from peers.
     pub fn awaits_sessions(&self) -> bool {
         self.awaited.sessions
     }
 
-    /// Whether it must look every few moments for sessions that other workers get.
+    /// Returns true if parked replies require this worker to poll for sessions that are replicated to other
+    /// workers.
     pub fn looks_for_replies(&self) -> bool {
         self.awaited.replies
     }
 
-    /// What the round trip to the farthest connected peer takes, the maximum while nobody knows: the time that early packets
-    /// wait follows it where the policy does not set one.
+    /// Sets the round-trip time to the slowest connected peer. Pass the maximum while it is unknown. Unless
+    /// the policy sets a parking time, this value determines how long a packet waits for its session.
     pub fn set_peer_round_trip_us(&mut self, us: u64) {
         self.learned.round_trip_us = Some(us);
     }
 
-    /// Makes the session table resident (J14), so that no packet waits for memory.
-    ///
-    /// # Errors
-    /// When the system does not have it.
+    /// Prefaults the session table (J14), so that no packet incurs a page fault. Fails if the system does not
+    /// have enough memory.
     pub fn make_resident(&self) -> Result<(), TableError> {
         self.sessions.make_resident()
     }
@@ -258,49 +274,50 @@ impl Book {
         self.sessions.express.outdate();
     }
 
-    /// The node is a member of a cluster, with this number in the ids of sessions from now on.
+    /// Records that the node has joined a cluster. New session IDs contain `node_id`.
     pub fn set_node_id(&mut self, node_id: u16) {
         self.config.node_id = node_id;
         self.member_since = self.clock;
     }
 
-    /// The policy in force.
+    /// Returns the active policy.
     pub fn policy(&self) -> Option<&Arc<Policy>> {
         self.policy.as_ref()
     }
 
-    /// Its revision; 0 without one.
+    /// Returns the revision of the active policy, or 0 if there is none.
     pub(in crate::engine) fn revision(&self) -> u32 {
         self.policy.as_ref().map_or(0, |p| p.revision())
     }
 
-    /// Puts a route snapshot in force. Its generation must differ from the one before.
+    /// Activates a route snapshot and invalidates the fast path entries. The snapshot's generation must
+    /// differ from the previous one.
     pub fn set_routes(&mut self, routes: Arc<Snapshot>) {
         self.routes = routes;
         self.sessions.express.outdate();
     }
 
-    /// Counts a drop that the worker decided (full rings, neighbours).
+    /// Counts a packet that the worker dropped outside the engine, for example because of a full ring or an
+    /// unresolved neighbour.
     pub fn count_drop(&mut self, reason: DropReason) {
         self.counters.drops.count(reason);
     }
 
-    /// Everything that this engine counted.
     pub fn counters(&self) -> &Counters {
         &self.counters
     }
 
-    /// Sessions in the table, and how many it has room for.
+    /// Returns the number of sessions in the table and the table's capacity.
     pub fn occupancy(&self) -> (u32, u32) {
         (self.sessions.len(), self.sessions.capacity())
     }
 
-    /// What this engine was made with.
     pub fn config(&self) -> &EngineConfig {
         &self.config
     }
 
-    /// Ends a session: counted, and its slot is free at once.
+    /// Ends a session: counts the removal, reports it to peers, watchers and the log, and frees the slot
+    /// immediately.
     pub(in crate::engine) fn end(&mut self, slot: SlotId, reason: EndReason) {
         self.sessions.leave_lane(slot);
         if self.sessions.cold(slot).unfollowed != 0 {
@@ -318,7 +335,8 @@ impl Book {
         self.free(slot);
     }
 
-    /// Takes a session out of the table. Who only does this has not decided anything.
+    /// Removes the session locally and releases its NAT, ALG and replication state. Unlike `end`, this does
+    /// not count the removal or report it to peers.
     pub(in crate::engine) fn free(&mut self, slot: SlotId) {
         self.counters.never_sessions -= u64::from(self.sessions.hot(slot).flags & hot_flag::NEVER != 0);
         self.forget_helped(slot);
@@ -327,17 +345,18 @@ impl Book {
         self.sessions.free(slot);
     }
 
-    /// Goes by this from now on: the next packet of a session that is over by it finds none.
+    /// Sets the cluster's session table pressure. The change is immediate: a session that has expired under
+    /// the new timeouts does not match its next packet.
     pub fn set_pressure(&mut self, pressure: Pressure) {
         self.sessions.set_pressure(pressure);
     }
 
-    /// What it goes by.
+    /// Returns the session table pressure that this shard currently applies.
     pub fn pressure(&self) -> Pressure {
         self.sessions.pressure()
     }
 
-    /// Counts the sessions of each source together with the other shards of the node. To be called before the first
+    /// Shares the per-source session counts with the node's other shards. Call this before loading the first
     /// policy.
     pub fn share_sources(&mut self, sources: Arc<Sources>) {
         self.sessions.set_sources(sources);

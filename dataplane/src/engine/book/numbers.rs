@@ -1,12 +1,12 @@
-//! Which numbers of names and timeouts live sessions have.
+//! Finds the zone, rule, application and timeout class IDs that sessions still use.
 
 use crate::engine::Book;
 use crate::table::SlotId;
 use tidegate_rules::used_numbers::{NumberKind, UsedNumbers};
 
 impl Book {
-    /// Notes those of the sessions among the next `scan_max` slots from `cursor`. Returns the cursor to go on with, or `None` at
-    /// the end of the table.
+    /// Adds to `found` the IDs used by the sessions in up to `scan_max` slots from `cursor`. Returns the next
+    /// cursor, or `None` at the end of the table.
     pub fn note_numbers(&self, cursor: u32, scan_max: u32, found: &mut UsedNumbers) -> Option<u32> {
         let (end, next) = self.sessions.slice(cursor, scan_max);
         for slot in (cursor..end).map(SlotId) {

@@ -1,4 +1,5 @@
-//! Children: data connections that came through a gate, and what ties them to their parents.
+//! Child sessions: FTP data connections admitted through a gate (pinhole), and their links to the parent
+//! control sessions.
 
 use super::gates::{Gate, GatePlace};
 use super::parents::{LOOK_MAX, SeenChild};
@@ -15,23 +16,25 @@ use crate::time::Now;
 use arrayvec::ArrayVec;
 use tidegate_rules::{Action, Judgement, RealDestination, SetupAck};
 
-/// A flow's first packet that a gate lets through.
+/// The open gate that matches the first packet of a data connection.
 pub(in crate::engine) struct Passage {
     place: GatePlace,
     gate: Gate,
-    /// What policy says of the parent.
+    /// The policy decision for the parent control session.
     pub(in crate::engine) judgement: Judgement,
 }
 
 impl Passage {
-    /// The address that the client expects its server to connect from.
+    /// For active FTP, returns the address from which the client expects the server to connect. Returns
+    /// `None` for passive FTP.
     pub(in crate::engine) fn source(&self) -> Option<Addr> {
         self.gate.parent.reversed.then_some(self.gate.control.dst)
     }
 }
 
 impl Book {
-    /// The gate that is open for a flow's first packet, if its parent is permitted.
+    /// Returns the open gate that matches the first packet of a flow, provided that the policy still permits
+    /// the parent session.
     #[inline]
     pub(in crate::engine) fn find_gate(&self, w: &Work, to: ZoneId, now: Now) -> Option<Box<Passage>> {
         if self.helper.shared.gates.is_empty() { None } else { self.look_for_gate(w, to, now) }
@@ -39,7 +42,7 @@ impl Book {
 
     #[cold]
     fn look_for_gate(&self, w: &Work, to: ZoneId, now: Now) -> Option<Box<Passage>> {
-        // Only a SYN begins a connection, also where `tcp.syn_check` is off.
+        // Only a SYN may use a gate, even if `tcp.syn_check` is off.
         if !opens(w) {
             return None;
         }
@@ -60,7 +63,8 @@ impl Book {
         Some(Box::new(Passage { place, gate, judgement }))
     }
 
-    /// The server that an announced connection really leads to: that of its control session, if that names an outside address.
+    /// Returns the real server for an announced data connection whose control session uses destination NAT.
+    /// The data connection goes to the same server as the control session.
     #[inline]
     pub(in crate::engine) fn announced_destination(&self, w: &Work, now: Now) -> Option<RealDestination> {
         if self.helper.shared.gates.is_empty() || !opens(w) {
@@ -72,16 +76,16 @@ impl Book {
         self.real_child(self.nat()?, &gate.parent, w.zone, &w.tuple)
     }
 
-    /// The first direction of a child's parent, as the client sent it.
+    /// Returns the original-direction tuple of the child's control session, as the client sent it.
     pub(in crate::engine) fn control_of(&self, slot: SlotId, parent: &Parent) -> Tuple {
         let first = self.sessions.first_tuple(slot);
-        // A server that connects back is seen by the client with the address that this one knows.
+        // In active FTP, the server address that the client knows is the child's source address after NAT.
         let seen = if parent.reversed { self.outside_ends(slot).unwrap_or(first) } else { first };
         parent.tuple(&seen)
     }
 
-    /// The session that was set up for such a packet becomes a child. `false`: another connection was faster, and the
-    /// session is gone.
+    /// Marks the gate as used and makes the new session a child of the control session. If another connection
+    /// used the gate first, removes the session and returns false.
     pub(in crate::engine) fn pass_gate(&mut self, slot: SlotId, passage: &Passage) -> bool {
         let parent = passage.gate.parent;
         if !self.helper.shared.gates.pass(&passage.place, parent.id) {
@@ -95,7 +99,7 @@ impl Book {
         true
     }
 
-    /// A copy of a child came from another node: its gate is used.
+    /// Registers a child session replicated from a peer, and marks its gate as used.
     pub(in crate::engine) fn adopt_copy(&mut self, slot: SlotId, parent: Parent) {
         self.helper.shared.gates.pass(&GatePlace::of(&self.sessions.first_tuple(slot)), parent.id);
         self.adopt(slot, parent);
@@ -115,27 +119,28 @@ impl Book {
         }
     }
 
-    /// Whose child a session is.
+    /// Returns the session's parent, or `None` if the session is not a child.
     #[inline]
     pub(in crate::engine) fn parent_of(&self, slot: SlotId) -> Option<Parent> {
         self.helper.children.get(&slot).copied()
     }
 
-    /// Whether other nodes may hear of a session as far as helpers are concerned: not of a child that some would take
-    /// for an ordinary session, and deny.
+    /// Returns false if the session is a child and some nodes do not support cluster format 1. Such a session
+    /// must not be replicated, because those nodes would treat it as an ordinary session and deny it.
     #[inline]
     pub(in crate::engine) fn may_send_child(&self, slot: SlotId) -> bool {
         self.peers_read_format_1 || self.parent_of(slot).is_none()
     }
 
-    /// A parent was cleared: its children end too, in whichever shards they are.
+    /// Marks a parent as cleared, so that every shard ends the parent's children.
     pub(in crate::engine) fn clear_children(&self, parent: SlotId) {
         if !self.helper.shared.parents.is_empty() {
             self.helper.shared.parents.clear(self.sessions.cold(parent).id());
         }
     }
 
-    /// Says when children were seen, and ends those whose parent was cleared.
+    /// Publishes the last-seen times of the next batch of children, and ends children whose parent was
+    /// cleared.
     pub(super) fn tend_children(&mut self) {
         let from = SlotId(self.helper.next_child);
         let seen = |(slot, parent): (&SlotId, &Parent)| -> SeenChild {
@@ -153,8 +158,9 @@ impl Book {
         }
     }
 
-    /// A transfer leaves its control session silent: that lives as long as packets of the transfer come. One that is
-    /// closing goes, and the transfer goes on.
+    /// Refreshes the idle timers of control sessions from the activity of their children, because a control
+    /// connection is idle during a transfer. A closing control session is not refreshed: it expires while the
+    /// transfer continues.
     pub(super) fn tend_parents(&mut self) {
         let mut last = self.helper.last_parent;
         let parents = self.helper.shared.parents.parents(self.config.shard, &mut last);

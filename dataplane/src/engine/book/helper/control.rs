@@ -1,4 +1,5 @@
-//! Control sessions: their lines are read, and what they announce becomes gates, here and on other nodes.
+//! Parses FTP control connections and opens gates (pinholes) for the data connections that they announce, on
+//! this node and on its peers.
 
 use super::gates::{Gate, GatePlace};
 use super::{HelperRefusal, Sieve};
@@ -18,28 +19,30 @@ use crate::table::SlotId;
 use crate::time::Now;
 use arrayvec::ArrayVec;
 
-/// How long an announced connection may take to come: a server begins it when it has found the file.
+/// Lifetime of a gate. This allows time for the server to find the file before it opens the data connection.
 const GATE_MS: u32 = 60_000;
-/// How long what is before an early segment may take to come, in ms, and for how long it is looked at whether other nodes forward
-/// such a session. A data connection that comes meanwhile waits for longer than the first of them.
+/// Time to wait for the data that precedes an out-of-order segment, if other nodes also forward the session.
+/// `EARLY_MS_MAX` limits how long the engine keeps checking whether they do. A data connection that arrives
+/// in the meantime is parked for longer than `EARLY_MS`.
 const EARLY_MS: u64 = 4;
 const EARLY_MS_MAX: u64 = 100;
-/// Control sessions that an engine reads. What was said in one takes 1.4 kB.
+/// Maximum number of control sessions that one engine parses. Each parser takes 1.4 kB.
 const TALKS_MAX: usize = 16_384;
-/// Announcements of one segment. Clients wait for an answer to each.
+/// Maximum number of announcements accepted from one segment. Real clients wait for a reply to each.
 const SAID_MAX: usize = 4;
-/// What lines said, with their direction, and the sequence number behind each.
+/// Parsed announcements, each with its sender and the sequence number that follows its line.
 type SaidLines = ArrayVec<(Speaker, u32, Said), SAID_MAX>;
-/// Below it services listen, and nobody waits for data.
+/// Lowest port allowed for a data connection. Lower ports belong to well-known services.
 const PORT_MIN: u16 = 1_024;
 
-/// How far each wing has acknowledged the other, as far as that is known.
+/// Returns the highest acknowledgement number sent in each direction, or `None` if it is unknown.
 fn acknowledged(wings: &[WingFacts; 2]) -> [Option<u32>; 2] {
     wings.map(|facts| Some(facts.ack_max).filter(|ack| *ack != 0))
 }
 
 impl Book {
-    /// Marks a session as one whose data is read, or takes the mark away. A child is none: what it carries is files.
+    /// Sets or clears the flag that makes the FTP ALG parse the session. Clearing the flag also closes the
+    /// session's gates. A child carries file data, so it never becomes a control session.
     pub(in crate::engine) fn set_control(&mut self, slot: SlotId, is_control: bool) {
         let was_control = self.sessions.cold(slot).marks & mark::CONTROL != 0;
         if is_control == was_control || is_control && self.parent_of(slot).is_some() {
@@ -63,8 +66,8 @@ impl Book {
         self.hosts_hash(hot.low.min(hot.high), hot.low.max(hot.high), 0)
     }
 
-    /// Whether a packet without a session may be of a data connection whose gate or session another node has, and has not
-    /// told of yet.
+    /// Returns true if a packet without a session may belong to an FTP data connection whose gate or session
+    /// a peer has not replicated yet.
     pub(in crate::engine) fn may_be_announced(&self, w: &Work) -> bool {
         let Tuple { src, dst, dst_port, protocol, .. } = w.tuple;
         self.peers_read_format_1
@@ -73,7 +76,8 @@ impl Book {
             && self.helper.shared.controls.may_hold(self.hosts_hash(src.min(dst), src.max(dst), 0))
     }
 
-    /// A packet of a control session is about to be forwarded: before it leaves, the gates that it announces are open.
+    /// Parses a packet of a control session and opens the gates that it announces. Runs before the packet is
+    /// forwarded, so that the data connection cannot arrive before its gate.
     #[cold]
     pub(in crate::engine) fn read_control(
         &mut self,
@@ -111,7 +115,7 @@ impl Book {
         let mut heard = SaidLines::new();
         let sender = if wing == 0 { Speaker::Client } else { Speaker::Server };
         talk.take(sender, t.seq, bytes, acked, &mut |wing, number, said| {
-            // More than that in one segment is no client's doing.
+            // No real client exceeds `SAID_MAX` in one segment, so ignore the excess.
             let _ = heard.try_push((wing, number, said));
         });
         if talk.waits() {
@@ -120,8 +124,8 @@ impl Book {
         self.announce_all(slot, heard, now);
     }
 
-    /// Reads what came early in control sessions that use other nodes, too: what is missing there has come by now, or does not
-    /// come here.
+    /// Parses buffered out-of-order segments of control sessions that other nodes also forward. After
+    /// `EARLY_MS`, the missing data is assumed to have passed through another node.
     #[cold]
     pub(super) fn read_early_lines(&mut self, now: Now) {
         let mut waiting = std::mem::take(&mut self.helper.early);
@@ -143,12 +147,13 @@ impl Book {
         self.announce_all(slot, heard, now);
     }
 
-    /// Whether other nodes have forwarded packets of a session, too.
+    /// Returns true if other nodes have also forwarded packets of the session.
     fn is_shared_way(&self, slot: SlotId) -> bool {
         self.replication.as_ref().is_some_and(|r| r.others(slot).0 != [0; 2])
     }
 
-    /// Within how many milliseconds a line is to be read that came early; `None`: there is none.
+    /// Returns the time within which the sweep must run to parse buffered out-of-order segments, or `None` if
+    /// there are none.
     pub fn reads_again_ms(&self) -> Option<u32> {
         (!self.helper.early.is_empty()).then_some(EARLY_MS as u32)
     }
@@ -166,7 +171,7 @@ impl Book {
         }
     }
 
-    /// Opens the gate of an announcement, if it is what it should be. `false`: it was open.
+    /// Validates an announcement and opens its gate. Returns `Ok(false)` if the gate already exists.
     fn announce(
         &self,
         slot: SlotId,
@@ -216,7 +221,8 @@ impl Book {
         self.helper.shared.gates.open(place, gate)
     }
 
-    /// Tells which gates a session has open, if it is a control session: they follow its copy.
+    /// Calls `each` for every open gate of a control session. Replication sends the gates after the session's
+    /// record.
     pub fn gates(&self, slot: SlotId, now: Now, each: &mut dyn FnMut(&GateNote)) {
         let (cold, shared) = (self.sessions.cold(slot), &self.helper.shared);
         if cold.marks & mark::CONTROL == 0 || !self.peers_read_format_1 || shared.gates.is_empty() {
@@ -234,10 +240,12 @@ impl Book {
         }
     }
 
-    /// A peer tells of a gate. What policy says of the control session decides when a connection comes.
+    /// Opens a gate received from a peer. The control session is checked against the policy when the data
+    /// connection arrives.
     pub fn apply_gate(&mut self, note: &GateNote, now: Now) {
         if self.replication.is_some() && note.port >= PORT_MIN {
-            // One more than there may be is missed by its connection, and counted where it was announced.
+            // If the gate table is full, the data connection finds no gate here. Refusals are counted only on
+            // the node that saw the announcement.
             let _ = self.open_gate(note, false, now);
         }
     }
@@ -254,8 +262,8 @@ impl Book {
         }
     }
 
-    /// Where a data connection of a control session comes from and leads to: back to the client (`reversed`), or to the
-    /// server.
+    /// Returns the gate key for a data connection of `control`: from server to client if `reversed` (active
+    /// FTP), otherwise from client to server.
     fn place(&self, control: &Tuple, from: ZoneId, reversed: bool, port: u16) -> GatePlace {
         if reversed {
             return GatePlace { from: self.real_flow(from, *control).dst, to: control.src, port };
@@ -263,8 +271,8 @@ impl Book {
         GatePlace { from: control.src, to: control.dst, port }
     }
 
-    /// A reply of a server leaves for its client: where it names the server's own address, it names the one that the client
-    /// knows from now on.
+    /// Rewrites the server's real address in an outgoing FTP reply to the public address that the client
+    /// connected to.
     #[cold]
     pub(in crate::engine) fn rename_server(&self, data: &mut [u8], w: &Work, slot: SlotId) {
         let (named, real) = (self.sessions.first_tuple(slot).dst, self.real_tuple(slot).dst);

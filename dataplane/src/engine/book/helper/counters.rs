@@ -1,24 +1,25 @@
-//! What helpers count.
+//! FTP ALG counters.
 
-/// Why an announced data connection is not let through.
+/// The reason why the FTP ALG refused to open a gate for an announced data connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum HelperRefusal {
-    /// The address is not the announcer's own: whoever gets such a connection did not ask for it (FTP bounce, RFC
-    /// 2577 section 3).
+    /// The announced address is not the sender's own, so the connection would go to a third party (FTP bounce
+    /// attack, RFC 2577 section 3).
     ThirdParty = 0,
-    /// The port is below 1024: services listen there, and no client or server waits for data.
+    /// The port is below 1024. Such ports belong to well-known services and are not used to accept data
+    /// connections.
     LowPort = 1,
-    /// The line names no address and port.
+    /// The line contains no valid address and port.
     Unclear = 2,
-    /// There are as many gates, or control sessions that are read, as there may be.
+    /// The limit on gates or on parsed control sessions was reached.
     Full = 3,
-    /// The client's address is translated: no server could connect to the one that it names.
+    /// The client is behind source NAT, so the server could not connect to the announced address.
     Translated = 4,
 }
 
 impl HelperRefusal {
-    /// Every reason, by its number.
+    /// All reasons, in discriminant order.
     pub const ALL: [HelperRefusal; 5] = [
         HelperRefusal::ThirdParty,
         HelperRefusal::LowPort,
@@ -27,7 +28,7 @@ impl HelperRefusal {
         HelperRefusal::Translated,
     ];
 
-    /// The stable name.
+    /// Returns the reason's stable external name.
     pub fn name(self) -> &'static str {
         match self {
             HelperRefusal::ThirdParty => "third_party",
@@ -39,23 +40,23 @@ impl HelperRefusal {
     }
 }
 
-/// What became of announced data connections.
+/// Counters of announced FTP data connections, by outcome.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct HelperCounters {
-    /// Gates that were opened for an announcement that came by here.
+    /// Gates opened for announcements that this engine parsed.
     pub opened: u64,
-    /// Connections that a gate let through here, wherever it was announced.
+    /// Connections that this engine admitted through a gate, regardless of which node opened the gate.
     pub used: u64,
-    /// Gates opened here for which no connection came.
+    /// Locally opened gates that were removed without being used.
     pub unused: u64,
-    /// Announcements for which no gate was opened, by [`HelperRefusal`].
+    /// Refused announcements, indexed by [`HelperRefusal`].
     pub refused: [u64; HelperRefusal::ALL.len()],
 }
 
 impl HelperCounters {
     /// Adds another engine's counts.
     pub fn add(&mut self, other: &HelperCounters) {
-        // Destructured in full, so that a new counter cannot be forgotten.
+        // Destructure exhaustively, so that omitting a new counter is a compile error.
         let HelperCounters { opened, used, unused, refused } = other;
         self.opened += opened;
         self.used += used;

@@ -1,8 +1,10 @@
-//! Gates: announced data connections that have not come yet, for all shards of a node.
+//! The gate table, shared by all shards of a node. A gate is a pinhole for an FTP data connection that has
+//! been announced but has not arrived yet.
 //!
-//! The announcing packet and the data connection may come to different workers, so a gate must be seen by all of them
-//! before the packet leaves. A flow's first packet reads one counter for this. While there are gates, the sieve
-//! keeps first packets that none of them is for away from the lock, whoever chooses their addresses.
+//! The announcement and the data connection may reach different workers, so all workers must see a gate
+//! before the announcing packet is forwarded. The first packet of a flow reads one atomic counter to check
+//! whether any gates exist. If so, a counting filter (`Sieve`) keeps most unrelated packets from taking the
+//! lock. The filter's hash is keyed, so chosen addresses cannot defeat it.
 
 use super::counters::HelperRefusal;
 use crate::addr::{Addr, Tuple};
@@ -14,15 +16,16 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Gates of a node, used ones too until their time is over.
+/// Maximum number of gates per node, including used gates that have not expired yet.
 const GATES_MAX: usize = 16_384;
-/// Gates that one control session has open in one direction: the oldest makes room. A client that fetches file after
-/// file needs one at a time.
+/// Maximum number of gates per control session and direction. At the limit, the oldest gate is evicted. A
+/// client that transfers files sequentially needs only one at a time.
 const GATES_OF_ONE_MAX: usize = 4;
-/// How often gates whose time is over are looked for.
+/// Interval between scans for expired gates.
 const EXPIRE_MS: u64 = 1_000;
 
-/// Which connection a gate is for: any source port.
+/// The lookup key of a gate: source address, destination address and destination port. Any source port
+/// matches.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(in crate::engine) struct GatePlace {
     pub(super) from: Addr,
@@ -36,27 +39,29 @@ impl GatePlace {
     }
 }
 
-/// An announced data connection.
+/// A pinhole for one announced data connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::engine) struct Gate {
-    /// Who announced it.
+    /// The control session that announced the connection.
     pub(super) parent: Parent,
-    /// Its first direction, as its client sent it.
+    /// Original-direction tuple of the control session, as the client sent it.
     pub(super) control: Tuple,
-    /// Ingress zones of the connection's wings.
+    /// Ingress zone of each direction of the data connection.
     pub(super) zones: [ZoneId; 2],
-    /// Sequence number behind the announcement: a later one opens the same place anew.
+    /// TCP sequence number that follows the announcement. An announcement with a later number reopens the
+    /// gate.
     pub(super) number: u32,
     pub(super) until: Now,
-    /// Keyed hash of its place.
+    /// Keyed hash of the gate's `GatePlace`.
     pub(super) hash: u64,
-    /// Announced here, not told by another node.
+    /// True if this node parsed the announcement, false if the gate came from a peer.
     pub(super) own: bool,
-    /// The connection has come: what others still tell of the gate does not open it again.
+    /// True once the data connection has arrived. A used gate is kept so that a late record from a peer
+    /// cannot reopen it.
     pub(super) used: bool,
 }
 
-/// How many things there are by keyed hash: 0 says that there is none.
+/// A lock-free counting filter indexed by keyed hash. A zero counter proves that no entry has that hash.
 #[derive(Debug)]
 pub(super) struct Sieve([AtomicU32; 1_024]);
 
@@ -84,11 +89,11 @@ impl Sieve {
     }
 }
 
-/// All gates of a node.
+/// The gate table of a node.
 #[derive(Debug, Default)]
 pub(super) struct Gates {
     count: AtomicU32,
-    /// Gates announced here that went without a connection, since that was last asked for.
+    /// Locally opened gates that were removed unused since the last call to `take_unused`.
     unused: AtomicU64,
     sieve: Sieve,
     book: Mutex<GateBook>,
@@ -101,7 +106,8 @@ struct GateBook {
 }
 
 impl GateBook {
-    /// What a control session has between the two hosts of a place, this way.
+    /// Iterates over the gates of `parent` that have the source and destination address of `place`, on any
+    /// port.
     fn of(&self, parent: SessionId, place: &GatePlace) -> impl Iterator<Item = (&GatePlace, &Gate)> {
         let range = GatePlace { port: 0, ..*place }..=GatePlace { port: u16::MAX, ..*place };
         self.gates.range(range).filter(move |(_, gate)| gate.parent.id == parent)
@@ -114,12 +120,13 @@ impl Gates {
         self.count.load(Ordering::Acquire) == 0
     }
 
-    /// A lock whose holder panicked is still a lock: what it guards is whole after each statement.
+    /// Locks the table. Ignores poisoning, because the table is consistent after every statement.
     fn lock(&self) -> MutexGuard<'_, GateBook> {
         self.book.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Opens a gate. `false`: it is known, or one that was announced later has its place.
+    /// Opens a gate. Returns `Ok(false)` if the same control session already has a gate with this key from
+    /// the same or a later announcement.
     pub(super) fn open(&self, place: GatePlace, gate: Gate) -> Result<bool, HelperRefusal> {
         let mut book = self.lock();
         let is_new = |known: &Gate| {
@@ -144,7 +151,7 @@ impl Gates {
         Ok(true)
     }
 
-    /// The gate that is open for a connection; `hash` is that of its place.
+    /// Returns the unused, unexpired gate for `place`. `hash` must be the keyed hash of `place`.
     pub(super) fn find(&self, place: &GatePlace, hash: u64, now: Now) -> Option<Gate> {
         if !self.sieve.may_hold(hash) {
             return None;
@@ -152,27 +159,29 @@ impl Gates {
         self.lock().gates.get(place).filter(|gate| !gate.used && now < gate.until).copied()
     }
 
-    /// Lets one connection pass. `false`: another one has.
+    /// Marks the gate as used. Returns false if the gate was already used, or if `parent` has no such gate.
     pub(super) fn pass(&self, place: &GatePlace, parent: SessionId) -> bool {
         let mut book = self.lock();
         let gate = book.gates.get_mut(place).filter(|gate| gate.parent.id == parent);
         gate.is_some_and(|gate| !std::mem::replace(&mut gate.used, true))
     }
 
-    /// Gates that a control session has open between the two hosts of a place, this way.
+    /// Returns the unused, unexpired gates of `parent` that have the source and destination address of
+    /// `place`.
     pub(super) fn open_of(&self, parent: SessionId, place: &GatePlace, now: Now) -> Vec<(GatePlace, Gate)> {
         let is_open = |(_, gate): &(&GatePlace, &Gate)| !gate.used && now < gate.until;
         self.lock().of(parent, place).filter(is_open).map(|(place, gate)| (*place, *gate)).collect()
     }
 
-    /// A control session is over, and with it its gates between the two hosts of a place, this way.
+    /// Removes the gates of `parent` that have the source and destination address of `place`. Called when the
+    /// control session closes.
     pub(super) fn close(&self, parent: SessionId, place: &GatePlace) {
         let mut book = self.lock();
         let all: Vec<GatePlace> = book.of(parent, place).map(|(place, _)| *place).collect();
         all.iter().for_each(|place| self.remove(&mut book, place));
     }
 
-    /// Forgets gates whose time is over.
+    /// Removes expired gates, at most once per `EXPIRE_MS`.
     pub(super) fn expire(&self, now: Now) {
         let mut book = self.lock();
         if now.since(book.expired_at) < EXPIRE_MS {
@@ -191,7 +200,7 @@ impl Gates {
         self.unused.fetch_add(u64::from(gate.own && !gate.used), Ordering::Relaxed);
     }
 
-    /// How many gates that were announced here went without a connection since the last call.
+    /// Returns and resets the number of locally opened gates that were removed unused.
     pub(super) fn take_unused(&self) -> u64 {
         self.unused.swap(0, Ordering::Relaxed)
     }
@@ -220,7 +229,8 @@ mod tests {
         }
     }
 
-    /// Red when a gate lets two pass, when an old word opens it again, or a new announcement does not.
+    /// Fails if a gate admits two connections, if a repeated announcement reopens it, or if a new
+    /// announcement does not.
     #[test]
     fn a_gate_lets_one_connection_pass() {
         let gates = Gates::default();
@@ -233,14 +243,15 @@ mod tests {
         assert_eq!(gates.find(&place(5000), 7, Now(0)), None);
         assert_eq!(gates.open(place(5000), gate(11, 200)), Ok(true));
         assert!(gates.find(&place(5000), 7, Now(0)).is_some());
-        // Another connection with the same ends, whatever its sequence numbers.
+        // A different control session replaces the gate, regardless of its sequence numbers.
         let other = SessionId { counter: 2, ..PARENT };
         let its = Gate { parent: Parent { id: other, ..gate(0, 0).parent }, ..gate(3, 200) };
         assert_eq!(gates.open(place(5000), its), Ok(true));
         assert!(!gates.pass(&place(5000), PARENT) && gates.pass(&place(5000), other));
     }
 
-    /// Red when a bound is missing, when what goes stays in the counts, or when a used gate counts as unused.
+    /// Fails if a limit is not enforced, if a removed gate stays in the counters, or if a used gate is
+    /// counted as unused.
     #[test]
     fn gates_are_bounded_and_go() {
         let gates = Gates::default();

@@ -1,15 +1,15 @@
-//! The helper for FTP (J12): it reads control channels and lets the data connections through that they announce
-//! (`docs/internals/helpers.md`).
+//! The FTP application-layer gateway (ALG, J12). It parses control connections and admits the data
+//! connections that they announce (`docs/internals/helpers.md`).
 //!
-//! | file | holds |
+//! | Module | Responsibility |
 //! |---|---|
-//! | `control` | control sessions: what they announce becomes gates |
-//! | `children` | data connections that came through a gate, and what ties them to their parents |
-//! | `gates`, `parents` | what all shards of a node share |
-//! | `counters` | what is counted |
+//! | `control` | Parses control sessions and opens gates (pinholes) for announced connections |
+//! | `children` | Admits data connections through gates and links them to their parent sessions |
+//! | `gates`, `parents` | Tables shared by all shards of a node |
+//! | `counters` | Statistics |
 //!
-//! Packets of other sessions pay nothing: an established one shows by a bit of a line that is written anyway whether it is
-//! a control session, and a flow's first packet reads one counter.
+//! The cost to other traffic is negligible. A packet of an established session tests one bit in a cache line
+//! that is written anyway, and the first packet of a flow reads one counter.
 
 mod children;
 mod control;
@@ -33,43 +33,43 @@ use parents::ParentTable;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// How often children and parents are looked at.
+/// Interval between maintenance scans of child and parent sessions.
 const TEND_MS: u64 = 10;
 
-/// What the helpers of all engines of a node share ([`Book::share_helpers`]).
+/// FTP ALG state shared by all engines of a node (see [`Book::share_helpers`]).
 #[derive(Debug, Default)]
 pub struct SharedHelpers {
     gates: Gates,
     parents: ParentTable,
-    /// Control sessions, by the hash of their two hosts.
+    /// Counting filter of control sessions, indexed by the hash of their two addresses.
     controls: Sieve,
 }
 
-/// An engine's part.
+/// Per-engine state of the FTP ALG.
 #[derive(Default)]
 pub(in crate::engine) struct Helper {
     shared: Arc<SharedHelpers>,
-    /// Sessions here that are marked as control sessions.
+    /// Number of control sessions in this shard.
     controls: u32,
-    /// What was said in those that data came by of.
+    /// Parser state of each control session that has carried data.
     talks: BTreeMap<SlotId, Box<FtpTalk>>,
-    /// Those in which a segment waits for what is before it, and since when.
+    /// Control sessions with a buffered out-of-order segment, and the time at which the wait began.
     early: BTreeMap<SlotId, Now>,
     children: BTreeMap<SlotId, Parent>,
     tended: Now,
-    /// Slot where the next look at the children begins.
+    /// The slot at which the next scan of children starts.
     next_child: u32,
-    /// The parent that was looked at last.
+    /// The last parent visited. The next scan of parents resumes after it.
     last_parent: Option<SessionId>,
 }
 
 impl Book {
-    /// Shares gates with the other engines of the node. To be called before the first packet.
+    /// Shares the FTP ALG state with the node's other engines. Call this before the first packet.
     pub fn share_helpers(&mut self, shared: Arc<SharedHelpers>) {
         self.helper.shared = shared;
     }
 
-    /// A slot is about to be free.
+    /// Releases the FTP ALG state of a session whose slot is about to be freed.
     #[inline]
     pub(in crate::engine) fn forget_helped(&mut self, slot: SlotId) {
         if self.helper.controls != 0 || !self.helper.children.is_empty() {
@@ -78,7 +78,8 @@ impl Book {
         }
     }
 
-    /// What helpers have to do when no packet comes. Part of the sweep.
+    /// Runs the FTP ALG's periodic work as part of the sweep: parses buffered segments, expires gates, and
+    /// updates children and parents.
     pub(in crate::engine) fn tend_helper(&mut self, now: Now) {
         if !self.helper.early.is_empty() {
             self.read_early_lines(now);
@@ -95,7 +96,8 @@ impl Book {
         self.tend_parents();
     }
 
-    /// Keyed, so that nobody can choose which flows are looked at closely.
+    /// Hashes two addresses and a port. The hash is keyed, so that an attacker cannot choose flows that pass
+    /// the counting filters.
     fn hosts_hash(&self, a: Addr, b: Addr, port: u16) -> u64 {
         self.sessions.hash(&Key { low: a, high: b, high_port: port, ..Key::default() })
     }

@@ -1,7 +1,9 @@
-//! Which sessions have children, for all shards of a node: parent and child may be in different ones.
+//! Node-wide table of FTP control sessions (parents) that have data connections (children). A parent and its
+//! children may be in different shards.
 //!
-//! A child's shard says when a packet of it came by; the parent's shard keeps the parent alive by that. When a parent
-//! is cleared, its shard says so, and the others end its children.
+//! A child's shard records the time of the child's last packet here, and the parent's shard uses that time to
+//! keep the parent alive. When a parent is cleared, its shard sets a flag here, and the children's shards end
+//! the children.
 
 use crate::addr::Tuple;
 use crate::session::record::SessionId;
@@ -12,32 +14,33 @@ use std::ops::Bound;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Children, or parents, that one call looks at: so long a lock is held at most.
+/// Maximum number of children or parents processed per call. This bounds the time for which the lock is held.
 pub(super) const LOOK_MAX: usize = 64;
 
-/// A parent that has children.
+/// A control session that has at least one child.
 #[derive(Debug)]
 struct ParentEntry {
-    /// First direction of the parent.
+    /// Original-direction tuple of the parent.
     tuple: Tuple,
-    /// Shard of the parent.
+    /// The shard that stores the parent.
     shard: u16,
-    /// One for each child in the tables of this node.
+    /// Number of children in this node's session tables.
     children: u32,
-    /// When the last packet of a child came by this node, if one did.
+    /// Time at which this node last saw a packet of any child, or `None` if it has seen none.
     seen_ms: Option<u32>,
-    /// The parent was cleared: so are they.
+    /// True if the parent was cleared, so its children must end too.
     is_cleared: bool,
 }
 
-/// All of a node.
+/// The parent entries of all shards of a node.
 #[derive(Debug, Default)]
 pub(super) struct ParentTable {
     count: AtomicU32,
     book: Mutex<BTreeMap<SessionId, ParentEntry>>,
 }
 
-/// Whose child is in a slot, and when the last packet of it came by this node.
+/// A child's slot, its parent's ID, and the time of the child's last packet if that packet passed through
+/// this node.
 pub(super) type SeenChild = (SlotId, SessionId, Option<u32>);
 
 impl ParentTable {
@@ -46,19 +49,19 @@ impl ParentTable {
         self.count.load(Ordering::Acquire) == 0
     }
 
-    /// A lock whose holder panicked is still a lock: what it guards is whole after each statement.
+    /// Locks the table. Ignores poisoning, because the table is consistent after every statement.
     fn lock(&self) -> MutexGuard<'_, BTreeMap<SessionId, ParentEntry>> {
         self.book.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A session has one more child.
+    /// Registers one more child of `parent`, and creates the parent's entry if necessary.
     pub(super) fn join(&self, parent: SessionId, tuple: Tuple, shard: u16) {
         let family = || ParentEntry { tuple, shard, children: 0, seen_ms: None, is_cleared: false };
         self.lock().entry(parent).or_insert_with(family).children += 1;
         self.count.fetch_add(1, Ordering::Release);
     }
 
-    /// A child is gone.
+    /// Unregisters one child of `parent`, and removes the parent's entry with its last child.
     pub(super) fn leave(&self, parent: SessionId) {
         let mut book = self.lock();
         let Some(family) = book.get_mut(&parent) else { return };
@@ -69,14 +72,14 @@ impl ParentTable {
         self.count.fetch_sub(1, Ordering::Release);
     }
 
-    /// A parent was cleared.
+    /// Marks `parent` as cleared.
     pub(super) fn clear(&self, parent: SessionId) {
         if let Some(family) = self.lock().get_mut(&parent) {
             family.is_cleared = true;
         }
     }
 
-    /// Notes when children were seen. Returns those whose parent was cleared.
+    /// Records the last-seen times of `children`. Returns the slots of the children whose parent was cleared.
     pub(super) fn note(&self, children: &[SeenChild]) -> ArrayVec<SlotId, LOOK_MAX> {
         let mut book = self.lock();
         let mut cleared = ArrayVec::new();
@@ -94,8 +97,9 @@ impl ParentTable {
         cleared
     }
 
-    /// The next parents of a shard, and when a child of each was seen. `behind` is the last one that was looked at, and
-    /// `None` again when all were.
+    /// Scans up to `LOOK_MAX` entries and returns the parents in `shard` that have child activity, each with
+    /// the time of the latest child packet. `behind` is the cursor: the last entry visited, or `None` once
+    /// the scan is complete.
     pub(super) fn parents(
         &self,
         shard: u16,
@@ -126,8 +130,8 @@ mod tests {
         SessionId { origin: 1, boot: 1, counter }
     }
 
-    /// Red when one of several children takes the family with it, when an older packet counts for a younger one, or when
-    /// the parents of another shard are named.
+    /// Fails if removing one of several children removes the parent's entry, if an older timestamp overwrites
+    /// a newer one, or if the scan returns parents of another shard.
     #[test]
     fn a_family_lives_as_long_as_a_child() {
         let families = ParentTable::default();
@@ -149,7 +153,7 @@ mod tests {
         assert!(families.is_empty() && families.lock().is_empty());
     }
 
-    /// Red when a walk that is cut into looks misses a parent, or never ends.
+    /// Fails if a scan that is split across calls misses a parent or never finishes.
     #[test]
     fn a_walk_comes_by_all_of_them() {
         let families = ParentTable::default();

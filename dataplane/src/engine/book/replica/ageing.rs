@@ -1,7 +1,8 @@
-//! Who ends what when no packet comes (`docs/internals/replication.md#who-decides`).
+//! Ageing of replicated sessions (`docs/internals/replication.md#who-decides`).
 //!
-//! The owner alone ages: exactly on time what only it has seen, and after a question to the others what
-//! they have reported packets of. A replica waits the staleness bound longer, then lets go without a tombstone.
+//! Only the owner ages a session out. If no peer has reported the session, the owner ends it exactly at its
+//! timeout. Otherwise the owner first sends its peers an idle query. A node that stores a replica waits for
+//! the timeout plus the staleness bound, and then discards the replica, normally without a tombstone.
 
 use super::side::side_flag;
 use super::tombs::is_over_for_good;
@@ -14,49 +15,50 @@ use crate::session::record::SessionId;
 use crate::table::{HotLine, SlotId};
 use crate::time::Now;
 
-/// Questions that wait for the shard; the sweep asks the rest at its next pass.
+/// Maximum number of idle queries waiting to be sent. The sweep queues the rest in its next pass.
 pub(super) const QUESTIONS_MAX: usize = 4096;
 
-/// Ages are whole milliseconds of two clocks: closer than this, two are the same packet.
+/// Ages are measured in integer milliseconds on two different clocks. Two ages within this margin are treated
+/// as the same packet.
 const CLOCK_MARGIN_MS: u32 = 2;
-/// What a session did before it went quiet is not sent more often than this, nor of more than so many sessions in a
-/// millisecond.
+/// Minimum interval between updates for a session that has gone idle. `QUIET_PER_MS` limits the number of
+/// such updates per millisecond across all sessions.
 const QUIET_EVERY_MS: u32 = 5_000;
 pub(in crate::engine) const QUIET_PER_MS: u64 = 10;
 
-/// Whether anybody has seen a packet of a session younger than this.
+/// An idle query: the session owner asks whether any peer has seen a packet more recent than `age_ms`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Question {
-    /// Which session.
     pub id: SessionId,
-    /// Its first direction.
+    /// Tuple of the original direction.
     pub tuple: Tuple,
-    /// Milliseconds since the last packet that the owner knows of.
+    /// Time since the last packet that the owner knows of.
     pub age_ms: u32,
 }
 
-/// Packets of a session that others have not heard of.
+/// The reason why a session's unreplicated activity is due to be sent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum News {
-    /// For longer than its timeout lets them wait.
+    /// The last packet is more than one refresh interval newer than the last update.
     Overdue,
-    /// It went quiet after them.
+    /// The session has gone idle since the unreplicated packets.
     Quiet,
 }
 
 impl Book {
-    /// Nothing ages and nothing is asked until released: a node that stood still first applies what waits.
+    /// Suspends or resumes ageing and idle queries. A node that was paused must apply its backlog of peer
+    /// records before it ages any session.
     pub fn hold_ageing(&mut self, hold: bool) {
         self.sessions.expiry.hold(hold);
     }
 
-    /// Whether ageing is held.
+    /// Returns true while ageing is suspended.
     pub fn holds_ageing(&self) -> bool {
         self.sessions.expiry.is_held()
     }
 
-    /// Whether the sweep has something to do about a session besides judging it: to age it, to ask for it, or to
-    /// tell of its packets.
+    /// Returns true if the sweep must age the session out, query peers about it, or replicate its recent
+    /// activity. Policy re-evaluation is checked separately.
     pub(in crate::engine) fn wants_sweep(&self, slot: SlotId, hot: &HotLine, now: Now) -> bool {
         let [own, shared] = self.sessions.expiry.expiry_ms(hot.class);
         let idle_ms = hot.idle_ms(now.ms32());
@@ -66,7 +68,7 @@ impl Book {
         self.news(slot, hot, now).is_some()
     }
 
-    /// What others have not heard of a session.
+    /// Returns the reason to send an update for the session now, or `None` if no update is due.
     fn news(&self, slot: SlotId, hot: &HotLine, now: Now) -> Option<News> {
         let r = self.replication.as_ref().filter(|_| hot.flags & super::hot_flag::UNSYNCED == 0)?;
         let refresh_ms = self.sessions.expiry.refresh_ms(hot.class)?;
@@ -82,8 +84,9 @@ impl Book {
         is_quiet.then_some(News::Quiet)
     }
 
-    /// Whether the timeout alone ends a session, or raises the question: this node owns it, and whoever may
-    /// have seen younger packets is there to be asked.
+    /// Returns true if this node may end the session or send an idle query as soon as the timeout elapses,
+    /// without waiting for the staleness bound. This node must own the session. If the session is shared, no
+    /// query may be pending, and every node that may have seen newer packets must be alive.
     fn is_owner_done(&self, slot: SlotId) -> bool {
         if !self.sessions.hot(slot).in_use() || !self.is_mine(slot) {
             return false;
@@ -98,13 +101,14 @@ impl Book {
         !side.has(side_flag::ASKED) && side.senders & !r.alive == 0 && origin_there
     }
 
-    /// Whether this very boot of this node made a session.
+    /// Returns true if the current incarnation of this node created the session.
     pub(super) fn is_own(&self, id: SessionId) -> bool {
         let me = self.view.as_ref().map_or(self.config.node_id, |v| v.me.node);
         id.boot == self.config.boot && id.origin == me
     }
 
-    /// The sweep found a session idle beyond its timeout, or its news untold.
+    /// Handles a session that the sweep found expired or due for an update. Depending on ownership, this
+    /// sends the update, ends the session, queues an idle query or discards the replica.
     pub(in crate::engine) fn sweep_one(&mut self, slot: SlotId, now: Now) {
         let hot = *self.sessions.hot(slot);
         let [own, shared] = self.sessions.expiry.expiry_ms(hot.class);
@@ -130,7 +134,7 @@ impl Book {
             return;
         }
         if !self.sessions.is_shared(slot) {
-            // Its slot can wait for the next pass: it matches nothing any more.
+            // The expired session no longer matches packets, so freeing its slot can wait for the next pass.
             if self.hand.may_end() {
                 self.end(slot, EndReason::Aged);
             }
@@ -138,7 +142,7 @@ impl Book {
         }
         let asked = self.replication.as_ref().is_some_and(|r| r.sides.line(slot).has(side_flag::ASKED));
         if asked && idle_ms > shared {
-            // Whoever was to ask has not: the bounded moment is over.
+            // The idle query was not settled within the staleness bound, so stop waiting.
             self.end(slot, EndReason::Aged);
         } else if !asked {
             self.ask(slot);
@@ -155,7 +159,8 @@ impl Book {
         }
     }
 
-    /// A packet found its session expired.
+    /// Removes a session that a lookup found expired. The owner ends the session, and any other node discards
+    /// its replica.
     pub(in crate::engine) fn expire(&mut self, slot: SlotId) {
         if self.replication.is_some() && !self.is_mine(slot) {
             self.let_go(slot);
@@ -164,8 +169,10 @@ impl Book {
         }
     }
 
-    /// Forgets a replica: only its owner can end it, so nothing is sent. But that it was closed perhaps nobody else knows, and
-    /// what was logged of it goes with it: then its end is claimed, and the owner learns why.
+    /// Discards an expired replica. Only the owner may end a session, so normally nothing is sent. The
+    /// exception is a closing TCP session for which this node has logged changes: this node may be the only
+    /// one that saw the close, and removal invalidates the log entries. In that case, logs an `Aged` deletion
+    /// whose TCP flags show the owner that the connection closed.
     fn let_go(&mut self, slot: SlotId) {
         self.counters.replication.let_go += 1;
         let was_seen = self.replication.as_ref().is_some_and(|r| r.sides.line(slot).newest != 0);
@@ -178,7 +185,8 @@ impl Book {
         self.free(slot);
     }
 
-    /// Takes at most `max` questions that the sweep has: each is to be asked of every peer, and settled.
+    /// Takes up to `max` queued idle queries and appends to `out` those whose session is still expired. The
+    /// caller must send each query to every peer and then call `settle`.
     pub fn take_questions(&mut self, max: usize, out: &mut Vec<(SlotId, Question)>) {
         let Some(mut r) = self.replication.take() else { return };
         let n = r.questions.len().min(max);
@@ -198,7 +206,8 @@ impl Book {
         self.replication = Some(r);
     }
 
-    /// A peer asks: the own copy is logged if it is younger, or the end if it is over.
+    /// Answers a peer's idle query. Logs the session if this node knows of a more recent packet, or logs the
+    /// deletion if the session has ended.
     pub fn answer(&mut self, question: &Question, now: Now) {
         self.clock = now;
         let found = self.sessions.find_id(question.id, &question.tuple);
@@ -214,20 +223,22 @@ impl Book {
         }
     }
 
-    /// Logs the end of a session of which a tombstone is here.
+    /// Logs the deletion of a session again, from its tombstone. Returns `None` if there is no tombstone that
+    /// this node may send.
     pub(super) fn answer_end(&mut self, id: SessionId) -> Option<Applied> {
         let now = self.clock;
         let r = self.replication.as_mut()?;
         let note = match r.log.tombs.find(id) {
             Some(at) => r.log.tombs.get(at)?.note(now),
-            // Another's claim is not this node's to tell.
+            // A peer's deletion by ageing is only a claim, which this node must not relay.
             None => r.foreign.get(r.foreign.find(id)?).filter(|tomb| tomb.reason.is_final())?.note(now),
         };
         self.bury_and_log(&note);
         Some(Applied::Answered)
     }
 
-    /// Everybody has answered a question, or has had time to: ends the session if it is still idle.
+    /// Completes an idle query after all peers have answered or the wait has timed out. Ends the session if
+    /// it is still expired and this node still owns it.
     pub fn settle(&mut self, slot: SlotId, id: SessionId, now: Now) {
         self.clock = now;
         let holds = self.sessions.hot_lines().get(slot.0 as usize).is_some_and(|hot| hot.in_use());
@@ -245,8 +256,9 @@ impl Book {
         }
     }
 
-    /// Whether a packet of the session came here after the one that is `age_ms` old. What only others sent
-    /// counts when it was not `sender` and when it is clearly younger.
+    /// Returns true if this node knows of a packet more recent than one that is `age_ms` old. A packet known
+    /// only from a peer's report counts only if that peer is not `sender` and the packet is newer by more
+    /// than `TRANSIT_MARGIN_MS`.
     pub(super) fn is_younger(
         &self,
         slot: SlotId,

@@ -1,4 +1,5 @@
-//! Copies of live sessions that peers send: inserted, merged, refused or answered.
+//! Applies session records from peers. Each record is inserted as a replica, merged, refused, or answered
+//! with this node's own state.
 
 use super::sending::OVERDUE_MS;
 use super::side::side_flag;
@@ -19,44 +20,47 @@ use tidegate_rules::{Action, Judgement};
 
 use super::hot_flag;
 
-/// Class of a copy that came while there was no policy: it does not age before there is one.
+/// Timeout class of a replica that arrived while no policy was loaded. The replica does not age until a
+/// policy is loaded.
 pub(in crate::engine) const UNCLASSED: ClassId = ClassId(u16::MAX);
 
-/// No honest node tells of a session that has been idle for longer.
+/// Maximum plausible idle time in a record. A correctly working peer never reports more.
 const AGE_MS_MAX: u32 = TIMEOUT_S_MAX * 1000 + 86_400_000;
 
-/// When a packet was seen of which a peer tells now. It came some time ago: one that comes here in this very
-/// millisecond is another, and not hearsay (`HEARD` is known by the time alone).
+/// Converts the idle time reported by a peer to a local timestamp at least 1 ms in the past. Local and remote
+/// activity (`HEARD`) are distinguished only by timestamp, so the result must differ from that of a packet
+/// received here right now.
 fn known_ms(age_ms: u32, now: Now) -> u32 {
     now.ms32().wrapping_sub(age_ms.max(1))
 }
 
-/// A copy of a live session from a peer.
+/// A session record from a peer, with its sender and its session table key.
 #[derive(Clone, Copy)]
 pub(super) struct ReceivedCopy<'a> {
     pub(super) peer: Peer,
-    /// The boot that it speaks as.
+    /// The incarnation of the peer that sent the record.
     pub(super) sender: Boot,
-    /// The peer's resync epoch: it grows over its life in this process.
+    /// The peer's resync epoch, which only increases during the lifetime of this process.
     pub(super) mark: u32,
     pub(super) copy: &'a SessionCopy,
-    /// The tuple as the table has it, and whether the first direction is its forward one.
+    /// The canonical table key. `forward` is true if the original direction has the same orientation as the
+    /// key.
     pub(super) key: Key,
     pub(super) forward: bool,
     pub(super) hash: u64,
 }
 
-/// What a merge did to a session's facts.
+/// The result of merging a peer's per-direction state into a session.
 struct Grown {
-    /// Something is new here.
+    /// The local state changed.
     any: bool,
-    /// Both together prove what neither knew alone: others must hear of it.
+    /// The two states together imply TCP flags that neither had alone, so the result must be replicated.
     beyond: bool,
 }
 
 impl Book {
-    /// Takes what `peer`, speaking as `sender`, says of a session. `mark` is the resync epoch of that peer: it grows
-    /// over the peer's life in this process.
+    /// Applies a session record from incarnation `sender` of `peer`, and counts the result. `mark` is the
+    /// peer's resync epoch, which only increases during the lifetime of this process.
     pub fn apply_copy(
         &mut self,
         peer: Peer,
@@ -76,7 +80,8 @@ impl Book {
         applied
     }
 
-    /// What a peer said that is dead by now may have come to nobody else.
+    /// Relays new information from a sender that has since died, because the record may have reached no other
+    /// node.
     #[inline]
     pub(super) fn hear_the_dead(
         &mut self,
@@ -92,7 +97,7 @@ impl Book {
         }
     }
 
-    /// What a peer has sent, with the place that it has in the table.
+    /// Wraps a peer's record together with its table key and hash.
     pub(super) fn received<'a>(
         &self,
         peer: Peer,
@@ -114,7 +119,8 @@ impl Book {
         self.place_copy(received)
     }
 
-    /// Takes a copy that may be sent and makes sense.
+    /// Merges or inserts a record that has already passed the sender and plausibility checks. Resolves a
+    /// collision if another session has the same tuple.
     pub(super) fn place_copy(&mut self, received: &ReceivedCopy<'_>) -> Applied {
         let id = received.copy.birth.id;
         let found = self.sessions.find(&received.key, received.hash);
@@ -135,8 +141,9 @@ impl Book {
         }
     }
 
-    /// A session that had ended here lives on by another's word. What was known of it stays known: if it was closing, it still
-    /// is, and the other hears so: the tombstone that would have told it is gone.
+    /// Restores the TCP flags from the tombstone (`ended`) after a peer's record has revived a session, so
+    /// that a closing connection stays closing. If the peer does not know about the close, replicates the
+    /// session, because the tombstone that would have informed the peer is gone.
     fn remember_how_it_ended(&mut self, received: &ReceivedCopy<'_>, ended: KnownEnd) {
         if let Some(bits) = ended.filter(|_| received.key.protocol == proto::TCP)
             && let Some(slot) = self.sessions.find_id(received.copy.birth.id, &received.copy.birth.tuple)
@@ -150,7 +157,8 @@ impl Book {
         }
     }
 
-    /// Whether somebody may tell anything here, and of this tuple.
+    /// Checks that replication is enabled, that the sender is a valid peer, and that `hash` belongs to this
+    /// shard. Also records the peer's incarnation, liveness and resync epoch.
     pub(super) fn admit(
         &mut self,
         peer: Peer,
@@ -175,7 +183,7 @@ impl Book {
         Ok(())
     }
 
-    /// Another's view of a session that is here too.
+    /// Merges a peer's record into the local session with the same ID.
     fn merge(&mut self, slot: SlotId, received: &ReceivedCopy<'_>) -> Applied {
         let (copy, now) = (received.copy, self.clock);
         if self.sessions.first_tuple(slot) != copy.birth.tuple
@@ -194,12 +202,13 @@ impl Book {
         let grown = self.join_facts(slot, &heard(copy, now));
         let younger = self.hear_of(slot, received.peer, copy.age_ms, now);
         if was_over && self.is_mine(slot) && has_idled_out(self) {
-            // It matches nothing any more, though the sweep has not been there. That somebody else holds it changes nothing.
+            // The session has already expired, although the sweep has not removed it yet. A peer's replica
+            // does not change that.
             self.end(slot, EndReason::Aged);
             return Applied::Answered;
         }
         self.senders(slot, received);
-        // Others may have let it go meanwhile, and take it back from its owner only.
+        // Peers may have discarded their replicas by now, and accept the session again only from its owner.
         let is_revived = was_expired && younger && self.is_mine(slot);
         if grown.beyond || is_revived {
             self.log_slot(slot);
@@ -210,7 +219,8 @@ impl Book {
         if grown.any || younger { Applied::Merged } else { Applied::Unchanged }
     }
 
-    /// Whether policy keeps a session to its node. Who goes by a later revision knows better: that will come here too.
+    /// Returns true if the policy excludes the session from replication. A record from a newer policy
+    /// revision clears the exclusion, because this node will receive that revision too.
     fn is_kept_here(&mut self, slot: SlotId, copy: &SessionCopy) -> bool {
         if self.sessions.is_unsynced(slot) && copy.birth.revision > self.revision() {
             self.sessions.hot_mut(slot).flags &= !hot_flag::UNSYNCED;
@@ -218,7 +228,8 @@ impl Book {
         self.sessions.is_unsynced(slot)
     }
 
-    /// Notes that a peer holds a session, and what it counted.
+    /// Marks the session as shared and records the peer's packet and byte counts. Adopts the peer's creation
+    /// time if it is earlier.
     fn senders(&mut self, slot: SlotId, received: &ReceivedCopy<'_>) {
         let (copy, now) = (received.copy, self.clock);
         self.sessions.hot_mut(slot).flags |= hot_flag::SHARED;
@@ -231,7 +242,8 @@ impl Book {
         }
     }
 
-    /// Takes the age that a peer tells, if it is younger than what is known here.
+    /// Advances the session's last-seen time to the time that a peer reports. Returns false, and changes
+    /// nothing, unless the reported packet is more recent.
     pub(super) fn hear_of(&mut self, slot: SlotId, peer: Peer, age_ms: u32, now: Now) -> bool {
         let heard_ms = known_ms(age_ms, now);
         let hot = self.sessions.hot_mut(slot);
@@ -240,8 +252,10 @@ impl Book {
         }
         let seen_ms = std::mem::replace(&mut hot.last_seen_ms, heard_ms);
         let Some(r) = &mut self.replication else { return true };
-        // What this node has seen and not sent comes back a little younger from the node that was sent it: others lack it yet.
-        // What waited while this node stood still seems younger here than to anybody else.
+        // Treat the new time as already replicated, except in two cases. First, local activity that is not
+        // yet replicated to all peers can be echoed back, slightly newer, by the one peer that received it.
+        // Second, a record that was queued while this node was paused appears newer here than on any other
+        // node.
         let unsent = seen_ms.wrapping_sub(r.sides.sent_ms()[slot.0 as usize]) as i32 > 0;
         if !self.sessions.expiry.is_held() && (!unsent || heard_ms.wrapping_sub(seen_ms) > TRANSIT_MARGIN_MS)
         {
@@ -257,8 +271,9 @@ impl Book {
         true
     }
 
-    /// Merges facts that belong to a session by whatever way; what that proves is sent.
-    /// `sighted`: the wings whose positions count for more than what is known of them.
+    /// Merges per-direction state from any source into the session, and replicates the session if the merge
+    /// implies new TCP flags. `sighted` marks the directions whose sequence numbers were observed directly
+    /// and take precedence over the stored ones.
     pub(super) fn join_facts_of(&mut self, slot: SlotId, facts: &[WingFacts; 2], sighted: [bool; 2]) {
         let heard = PeerFacts { facts, sighted, at_ms: self.clock.ms32() };
         if self.join_facts(slot, &heard).beyond {
@@ -266,7 +281,8 @@ impl Book {
         }
     }
 
-    /// Merges facts into a session's and derives its state again.
+    /// Merges a peer's per-direction state into the session, and recomputes the session's state and timeout
+    /// class.
     fn join_facts(&mut self, slot: SlotId, heard: &PeerFacts<'_>) -> Grown {
         let is_tcp = self.sessions.hot(slot).protocol == proto::TCP;
         let received = heard.facts;
@@ -295,7 +311,7 @@ impl Book {
         Grown { any, beyond: bits != received_bits }
     }
 
-    /// Puts a session in that others have sent.
+    /// Inserts a new replica from a peer's record.
     pub(super) fn insert_copy(&mut self, received: &ReceivedCopy<'_>) -> Applied {
         let (copy, birth, now) = (received.copy, &received.copy.birth, self.clock);
         if birth.outside.is_some() && !self.has_room_for_ends() {
@@ -336,7 +352,8 @@ impl Book {
         }
         let grown = self.join_facts(slot, &heard(copy, now));
         self.set_class(slot);
-        // Whoever owns it tells everybody what it has learned; so does a node that knows more than it was sent.
+        // The owner replicates everything that it learns. Any other node does so only if it now knows more
+        // than the record contained.
         if grown.beyond || self.is_mine(slot) {
             self.log_slot(slot);
         }
@@ -344,13 +361,14 @@ impl Book {
         Applied::New
     }
 
-    /// The side line of a copy that was put in just now.
+    /// Initializes the replication metadata of a newly inserted replica.
     fn note_copy(&mut self, slot: SlotId, received: &ReceivedCopy<'_>, last_seen_ms: u32) {
         let id = received.copy.birth.id;
         let is_by_owner = self.view.as_ref().is_none_or(|view| view.owner(id) == received.sender);
         let Some(r) = &mut self.replication else { return };
         r.sides.clear(slot);
-        // Its owner may have ended it before it sent this node anything. The sweep sends it this copy.
+        // If the record came from another node, the owner may have ended the session without ever sending it
+        // here. Mark the replica as overdue, so that the sweep sends it to the owner.
         let sent_ms = if is_by_owner { last_seen_ms } else { last_seen_ms.wrapping_sub(OVERDUE_MS) };
         r.sides.set_sent_ms(slot, sent_ms);
         let side = r.sides.line_mut(slot);
@@ -361,9 +379,9 @@ impl Book {
         side.set(side_flag::UNSEEN, true);
     }
 
-    /// Looks up what timeout and log a copy has by the policy in force here. Its next packet here is judged
-    /// in any case, so what is denied merely forwards nothing. `longer_only`: a shorter timeout waits
-    /// for the next packet that any node sees (F7).
+    /// Sets a replica's timeout and its logging, replication and ALG flags from the active policy. The next
+    /// local packet is always re-evaluated, so a denied replica is kept but forwards nothing. If
+    /// `longer_only` is true, a shorter timeout is deferred until any node sees another packet (F7).
     pub(in crate::engine) fn classify_copy(&mut self, slot: SlotId, longer_only: bool) {
         let Some(policy) = self.policy.clone() else {
             let none = PolicyStamp::from(self.policies.wrapping_sub(1));
@@ -374,12 +392,13 @@ impl Book {
         };
         let flow = self.judged_flow(slot);
         let cold = self.sessions.cold(slot);
-        // The node that sent it has searched the same policy.
+        // If the sender evaluated the same revision, reuse its rule instead of searching.
         let is_known = cold.revision == policy.revision() && !flow.tuple.dst.is_multicast();
         let known = is_known.then(|| policy.evaluate_by(cold.rule, &flow.tuple)).flatten();
         let j = known.unwrap_or_else(|| flow.judged_by(&policy));
         let j = Judgement { class: self.shared_class(self.sessions.hot(slot), &flow.tuple, j.class), ..j };
-        // What is denied stays unjudged: the sweep comes back to it, in case it is this node's to end by then.
+        // Leave a denied replica marked as unevaluated. The sweep then revisits it, and ends it if this node
+        // has become the owner.
         let denied = PolicyStamp::from(self.policies.wrapping_sub(1));
         let stamp = if j.action == Action::Permit { self.stamp } else { denied };
         let hot = self.sessions.hot_mut(slot);
@@ -402,12 +421,14 @@ impl Book {
     }
 }
 
-/// What a copy says of its TCP wings. Ages are sent, so when the teller last saw them is known in this node's time.
+/// Extracts the per-direction TCP state from a record, and converts the record's idle time to a local
+/// timestamp.
 fn heard(copy: &SessionCopy, now: Now) -> PeerFacts<'_> {
     PeerFacts { facts: &copy.facts, sighted: copy.sighted, at_ms: now.ms32().wrapping_sub(copy.age_ms) }
 }
 
-/// What no honest node sends.
+/// Checks a record for values that a correctly working peer never sends. Returns a label for the failed
+/// check, or `None` if the record is plausible.
 fn absurdity(copy: &SessionCopy) -> Option<&'static str> {
     let t = &copy.birth.tuple;
     let known = fact::ALL | fact::FRAGMENTED;

@@ -1,4 +1,5 @@
-//! Two births of one tuple (`docs/internals/replication.md#collisions`).
+//! Resolves collisions between two sessions that were created for the same tuple
+//! (`docs/internals/replication.md#collisions`).
 
 use super::apply::ReceivedCopy;
 use super::side::side_flag;
@@ -13,7 +14,7 @@ use crate::session::tcp::fact;
 use crate::table::SlotId;
 use crate::time::Now;
 
-/// What this node itself has seen of a flow: it stays with the flow when its session becomes another one.
+/// Local observations of a flow, which are carried over to the winning session after a collision.
 struct Carry {
     id: SessionId,
     facts: [WingFacts; 2],
@@ -22,23 +23,24 @@ struct Carry {
     tcp_seen_ms: [u32; 2],
     ingress: [u8; 2],
     last_seen_ms: u32,
-    /// Whether a packet of it came by here.
+    /// True if a packet of the flow passed through this node.
     seen: bool,
 }
 
-/// Why a session loses its tuple to another one.
+/// The reason why a session loses its tuple to another session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum LostTupleWhy {
-    /// Both are births of one connection.
+    /// Both sessions were created for the same connection.
     SameConnection,
-    /// The other one's identity is lower.
+    /// The sessions are different connections, and the winner has the lower ID.
     Lower,
-    /// It is over, and the other one names it or goes on.
+    /// The connection has finished. The winner either names it as its predecessor or is still active.
     Followed,
 }
 
 impl Book {
-    /// A copy of a session whose tuple another one has here.
+    /// Resolves a collision between a peer's record and the different local session in `slot`, which has the
+    /// same tuple.
     pub(super) fn collide(&mut self, slot: SlotId, received: &ReceivedCopy<'_>) -> Applied {
         let (copy, now) = (received.copy, self.clock);
         let (found, new) = (self.sessions.cold(slot).id(), copy.birth.id);
@@ -46,7 +48,7 @@ impl Book {
         let follows = copy.birth.supersedes == Some(found);
         let followed = self.supersedes(slot) == Some(new);
         if followed && self.is_over(new, copy) {
-            // The one that the session here took the place of, sent by a node that does not know yet.
+            // The record is for the session that the local one superseded. The sender does not know that yet.
             self.log_slot(slot);
             return self.answer_end(new).unwrap_or(Applied::Unchanged);
         }
@@ -60,7 +62,7 @@ impl Book {
         let facts = aligned(copy.facts, copy.birth.tuple == self.sessions.first_tuple(slot));
         let same = is_same_connection(&self.facts(slot), &facts);
         let other = follows || followed || !same;
-        // A connection that is closing does not take the place of another that lives, whoever saw it first.
+        // A closing connection never displaces a different, live connection, regardless of which ID is lower.
         let closes = [self.facts(slot), facts]
             .map(|f| is_over_for_good(copy.birth.tuple.protocol, f.map(|wing| wing.bits)));
         let later = if same || closes != [false; 2] { None } else { self.later(slot, copy, now) };
@@ -71,7 +73,8 @@ impl Book {
         };
         if found_wins {
             if other {
-                // Another connection: it waits, in case the one here is over and nobody has said so yet.
+                // The record is for a different connection. Defer it, in case the local session has ended and
+                // the deletion has not arrived yet.
                 self.keep_early(received);
                 self.log_slot(slot);
                 return Applied::Answered;
@@ -89,9 +92,10 @@ impl Book {
         self.replace(slot, received, why)
     }
 
-    /// Of two connections that both seem to live, whether the one here is the later one: it was answered, and packets of
-    /// it were seen when the other had none any more. Two ends have one connection of a tuple at a time. `None`: who
-    /// knows.
+    /// Determines which of two apparently live connections is the later one, since two hosts can have only
+    /// one connection per tuple at a time. The later connection has completed its handshake and has clearly
+    /// more recent packets. Returns `Some(true)` for the local session, `Some(false)` for the received one,
+    /// and `None` if it is unclear.
     fn later(&self, slot: SlotId, copy: &SessionCopy, now: Now) -> Option<bool> {
         let is_answered = |facts: &[WingFacts; 2]| facts.iter().all(|f| f.has(fact::SYN | fact::SYN_ACKED));
         let (here_ms, there_ms) = (self.sessions.hot(slot).idle_ms(now.ms32()), copy.age_ms);
@@ -100,8 +104,9 @@ impl Book {
         (found || received).then_some(found)
     }
 
-    /// The other session is over, and the node that sent it hears so: it lacks the one that has the tuple here, for it had no
-    /// place for that when it was sent.
+    /// Replicates the local session if the received record was answered with a deletion, and returns `no`
+    /// unchanged. The sender could not insert the local session earlier, because the deleted one still
+    /// occupied the tuple.
     fn send_instead(&mut self, slot: SlotId, no: Applied) -> Applied {
         if no == Applied::Answered {
             self.log_slot(slot);
@@ -109,11 +114,13 @@ impl Book {
         no
     }
 
-    /// The session here wins: it takes the facts of the other one.
+    /// Resolves a collision in favour of the local session: merges the loser's state into it, and logs the
+    /// loser's deletion.
     fn absorb(&mut self, slot: SlotId, copy: &SessionCopy, facts: &[WingFacts; 2], now: Now) -> Applied {
         let before = self.facts(slot);
         self.join_facts_of(slot, facts, [false; 2]);
-        // Whoever holds the loser lacks the winner, or lost what the loser knew: it hears of this one first.
+        // A node that has the loser either does not have the winner or would lose the loser's state, so send
+        // the winner before the deletion.
         self.log_slot(slot);
         let loser = over_by_collision(copy.birth.id, copy.birth.tuple, copy.age_ms, copy.facts);
         self.bury_and_log(&loser);
@@ -125,7 +132,8 @@ impl Book {
         if self.facts(slot) == before { Applied::Unchanged } else { Applied::Merged }
     }
 
-    /// What this node saw of a second birth, before it heard of the first.
+    /// Merges into the winner in `slot` the state that this node saw on a duplicate session before the winner
+    /// arrived. Does nothing unless `copy` is the same connection with a higher ID.
     pub(super) fn absorb_late(&mut self, slot: SlotId, copy: &SessionCopy) {
         let facts = aligned(copy.facts, copy.birth.tuple == self.sessions.first_tuple(slot));
         let before = self.facts(slot);
@@ -144,7 +152,8 @@ impl Book {
         }
     }
 
-    /// The received session wins: what this node has seen goes into it, and others hear of that.
+    /// Resolves a collision in favour of the received session: replaces the local session, carries over this
+    /// node's observations, and replicates them.
     fn replace(&mut self, slot: SlotId, received: &ReceivedCopy<'_>, why: LostTupleWhy) -> Applied {
         let (copy, now) = (received.copy, self.clock);
         let other_connection = why != LostTupleWhy::SameConnection;
@@ -194,7 +203,7 @@ impl Book {
         if other_connection {
             return;
         }
-        // What was seen here goes with the positions that were seen.
+        // The last-seen times must stay consistent with the sequence numbers that this node observed.
         cold.tcp_seen_ms = [0; 2];
         let before = self.facts(slot);
         self.join_facts_of(slot, &carry.facts, carry.tcp_seen_ms.map(|seen| seen != 0));
@@ -214,13 +223,14 @@ impl Book {
         }
     }
 
-    /// The session that the one here took the place of.
+    /// Returns the ID of the session that the one in `slot` superseded, if any.
     fn supersedes(&self, slot: SlotId) -> Option<SessionId> {
         self.replication.as_ref().and_then(|r| r.sides.line(slot).supersedes())
     }
 
-    /// Whether a session that was superseded here was rightly so, by what is known now: it was closing, or only
-    /// one side ever spoke. What a copy says is remembered: all who know the same come to the same answer.
+    /// Returns true if the ended session `id` really is finished. A superseded session is finished only if it
+    /// was closing or had traffic in one direction only. Merges the record's TCP flags into the tombstone, so
+    /// that all nodes with the same information reach the same result.
     pub(super) fn is_over(&mut self, id: SessionId, copy: &SessionCopy) -> bool {
         if let Some(r) = &mut self.replication {
             r.log.tombs.learn(id, copy.facts.map(|f| f.bits));
@@ -236,15 +246,16 @@ impl Book {
         }
     }
 
-    /// Whether a session lets a new one with its tuple take its place, when a teller knows these facts beside.
+    /// Returns true if a new session with the same tuple may replace this one, given the local TCP flags and
+    /// the additional `bits` that a peer reported.
     pub(super) fn gives_way(&self, slot: SlotId, bits: [u8; 2]) -> bool {
         let own = self.facts(slot).map(|f| f.bits);
         is_over(self.sessions.hot(slot).protocol, [own[0] | bits[0], own[1] | bits[1]])
     }
 
-    /// Takes a session out because another has its tuple. That two births were of one connection is plain to
-    /// everybody who knows both, and that it was closing to everybody who knows its facts, so whoever finds it out
-    /// tells; otherwise only the owner does.
+    /// Removes a session that lost its tuple to another session. Any node can verify that two sessions are
+    /// the same connection, or that the loser was closing, so in those cases any node replicates the
+    /// deletion. Otherwise only the owner does.
     fn supersede(&mut self, slot: SlotId, why: LostTupleWhy) {
         let reason = EndReason::Superseded;
         let note = self.end_note(slot, reason);
@@ -254,7 +265,8 @@ impl Book {
         if why == LostTupleWhy::SameConnection || was_closing || mine {
             let note = match why {
                 LostTupleWhy::Followed => note,
-                // The lower identity stays the lower one: this holds for good, whatever facts are still to come.
+                // The order of IDs never changes, so this deletion is final regardless of any TCP state that
+                // arrives later.
                 LostTupleWhy::SameConnection | LostTupleWhy::Lower => {
                     over_by_collision(note.id, note.tuple, note.age_ms, facts)
                 }
@@ -268,8 +280,9 @@ impl Book {
         self.free(slot);
     }
 
-    /// A session of this very boot leaves the table here, and nothing has ended it: what others send of it later must
-    /// not be taken for over.
+    /// Writes a local tombstone of maximum age if this incarnation created the session and is discarding it
+    /// without ending it. Any later record from a peer then revives the session instead of being treated as a
+    /// record of an ended session.
     pub(super) fn remember_unended(&mut self, slot: SlotId) {
         if self.is_own(self.sessions.cold(slot).id()) {
             let note = EndNote { age_ms: u32::MAX, ..self.end_note(slot, EndReason::Aged) };
@@ -277,7 +290,8 @@ impl Book {
         }
     }
 
-    /// Remembers an end that this node does not tell.
+    /// Writes or updates a tombstone without replicating it. `from` is the peer that reported the deletion,
+    /// if any.
     pub(super) fn remember(&mut self, note: &EndNote, from: Option<Peer>) {
         let now = self.clock;
         let Some(r) = &mut self.replication else { return };
@@ -298,7 +312,9 @@ impl Book {
         own.or_else(|| r.foreign.find(id).and_then(|at| r.foreign.get(at)))
     }
 
-    /// The tombstone of that session, if it is here: the evidence's age for a claim, `None` for a final one; and its fact bits.
+    /// Returns the idle time and TCP flags from the session's tombstone, if there is one. The idle time is
+    /// `Some` for a deletion by ageing, which a more recent packet can refute, and `None` for a final
+    /// deletion.
     pub(super) fn tombstone(&self, id: SessionId, now: Now) -> Option<(Option<u32>, [u8; 2])> {
         self.tomb(id).map(|t| ((!t.reason.is_final()).then(|| t.age_ms(now)), t.bits))
     }
@@ -311,18 +327,21 @@ impl Book {
     }
 }
 
-/// Whether a session with these facts may lose its tuple to a new one: it is closing, or one-sided.
+/// Returns true if a session with these flags may lose its tuple to a new session: it is closing, has had no
+/// reply, or is not TCP.
 fn is_over(protocol: u8, bits: [u8; 2]) -> bool {
     let one_sided = bits[1] & (fact::SYN | fact::MID) == 0;
     one_sided || is_over_for_good(protocol, bits)
 }
 
-/// Facts with the wings as a session has them that runs the same way, or the other one.
+/// Swaps the per-direction state unless `same_way` is true, to match a session whose original direction is
+/// the opposite one.
 fn aligned(facts: [WingFacts; 2], same_way: bool) -> [WingFacts; 2] {
     if same_way { facts } else { [facts[1], facts[0]] }
 }
 
-/// The end of the second birth of one connection: its bits say to everybody that it is over.
+/// Builds the deletion record for the loser of a collision. For TCP, sets the RST flag so that every node
+/// accepts that the session is finished.
 fn over_by_collision(id: SessionId, tuple: Tuple, age_ms: u32, facts: [WingFacts; 2]) -> EndNote {
     let bits = match tuple.protocol {
         proto::TCP => [facts[0].bits | fact::RST, facts[1].bits],
@@ -331,7 +350,8 @@ fn over_by_collision(id: SessionId, tuple: Tuple, age_ms: u32, facts: [WingFacts
     EndNote { id, tuple, reason: EndReason::Superseded, age_ms, bits }
 }
 
-/// Whether the one is the second birth of the connection that the other is the first of.
+/// Returns true if both records describe the same connection, with matching zones, and `winner` has the lower
+/// ID.
 pub(super) fn lost_to(loser: &SessionCopy, winner: &SessionCopy) -> bool {
     let same_way = loser.birth.tuple == winner.birth.tuple;
     let [first, second] = loser.birth.zones;
@@ -341,7 +361,8 @@ pub(super) fn lost_to(loser: &SessionCopy, winner: &SessionCopy) -> bool {
         && is_same_connection(&winner.facts, &aligned(loser.facts, same_way))
 }
 
-/// Whether two records can be of one connection: no wing has two first sequence numbers.
+/// Returns true if two records can describe the same connection, because their initial sequence numbers do
+/// not conflict in either direction.
 fn is_same_connection(a: &[WingFacts; 2], b: &[WingFacts; 2]) -> bool {
     let fits = |a: &WingFacts, b: &WingFacts| !a.has(fact::SYN) || !b.has(fact::SYN) || a.isn == b.isn;
     fits(&a[0], &b[0]) && fits(&a[1], &b[1])

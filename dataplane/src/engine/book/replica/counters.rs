@@ -1,66 +1,67 @@
-//! What replication counts in one engine.
+//! Per-engine replication counters.
 
 use super::{Applied, Refusal};
 
-/// Counters of one engine's replication, since its start.
+/// Replication counters of one engine since startup. A record is a session update or a deletion received from
+/// a peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReplicationCounters {
-    /// Changes logged: births, facts, refreshes, answers, ends.
+    /// Change log entries written: new sessions, state changes, refreshes, answers and deletions.
     pub logged: u64,
-    /// Of these, refreshes that the sweep found due.
+    /// The subset of `logged` that consists of refreshes triggered by the sweep.
     pub refreshes: u64,
-    /// Copies and ends of sessions that were not known here.
+    /// Records for sessions that this node did not know.
     pub new: u64,
-    /// Copies and ends that added to what was known.
+    /// Records that added to the local state.
     pub merged: u64,
-    /// Copies and ends that were known already.
+    /// Records that contained nothing new.
     pub unchanged: u64,
-    /// Copies and ends that were answered, because this node knew better.
+    /// Records that this node answered with its own, more accurate state.
     pub answered: u64,
-    /// Copies that found no room in the table.
+    /// Session records not inserted because the table was full.
     pub no_room: u64,
-    /// Refused: births of another that is there itself.
+    /// Records refused because a third node sent a new session whose origin is alive and will send it
+    /// directly.
     pub refused_birth_of_another: u64,
-    /// Refused: births of this boot that it never made.
+    /// Records refused because they name a session of this incarnation that it never created.
     pub refused_never_made: u64,
-    /// Refused: values that no honest node sends.
+    /// Records refused because they contain implausible values.
     pub refused_absurd: u64,
-    /// Refused: sessions that the policy in force here keeps to their node.
+    /// Records refused because the active policy excludes the session from replication.
     pub refused_not_synced: u64,
-    /// Refused: ends by age from a node that does not own the session.
+    /// Deletions by ageing refused because the sender does not own the session.
     pub refused_not_owner: u64,
-    /// Refused: sessions of another shard, or received while replication is off.
+    /// Records refused because they belong to another shard or arrived while replication was off.
     pub refused_misled: u64,
-    /// Two births of one tuple met.
+    /// Records whose tuple was already used by a different session.
     pub collisions: u64,
-    /// Sessions that lived again because a younger copy beat an end by age.
+    /// Sessions revived because a record with a more recent packet overrode a deletion by ageing.
     pub rebirths: u64,
-    /// Ends by age that a younger copy here refused.
+    /// Deletions by ageing refused because this node knew of a more recent packet.
     pub claims_refused: u64,
-    /// Questions whether a shared session is idle everywhere.
+    /// Idle queries raised to check whether a shared session is idle on all nodes.
     pub asked: u64,
-    /// Replicas let go beyond the staleness bound.
+    /// Replicas discarded after exceeding the staleness bound.
     pub let_go: u64,
     /// Sessions removed because their owner no longer has them (mark and sweep).
     pub swept: u64,
-    /// Sessions sent to an owner that lacks them (mark and sweep).
+    /// Sessions sent back to an owner that did not have them (mark and sweep).
     pub returned: u64,
-    /// Sessions and ends passed on after the death of the node that sent them.
+    /// Sessions and deletions relayed after the node that sent them died.
     pub echoed: u64,
-    /// Tombstones overwritten before every connected peer had them.
+    /// Tombstones overwritten before every connected peer had received them.
     pub tombstones_lost: u64,
 }
 
-/// Counters by name, listed once.
+/// Generates `fields` and `fields_mut` from a single list of counter names.
 macro_rules! named {
     ($($name:ident),* $(,)?) => {
-        /// How many counters there are.
         const COUNTERS: usize = [$(stringify!($name)),*].len();
 
         impl ReplicationCounters {
-            /// Every counter with its name.
+            /// Returns the name and value of every counter.
             pub fn fields(&self) -> [(&'static str, u64); COUNTERS] {
-                // Destructured in full, so that a new counter cannot be forgotten.
+                // Destructure exhaustively, so that omitting a new counter is a compile error.
                 let ReplicationCounters { $($name),* } = self;
                 [$((stringify!($name), *$name)),*]
             }

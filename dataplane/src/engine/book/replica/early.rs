@@ -1,7 +1,9 @@
-//! Words about sessions that cannot be taken yet: the birth has not come, or another session has the tuple. They
-//! wait, few and for a while, until it has, or until that one ends.
+//! Defers session records that cannot be applied yet, because the origin's record has not arrived or another
+//! session has the tuple. The queue is bounded in size and time. A record is retried when its session arrives
+//! or when the conflicting session ends.
 //!
-//! Three nodes talk over three connections: what a replica saw can overtake the birth that it belongs to.
+//! Reordering is normal with three nodes, because each pair has its own connection: an update from a replica
+//! can overtake the origin's first record.
 
 use super::apply::ReceivedCopy;
 use super::collide::lost_to;
@@ -15,27 +17,28 @@ use crate::time::Now;
 use hashbrown::HashMap;
 use std::collections::VecDeque;
 
-/// Most words that wait; the oldest goes for a new one.
+/// Maximum number of deferred records. At the limit, the oldest is evicted.
 const EARLY_MAX: usize = 2_048;
-/// For so long one waits, in ms.
+/// Maximum time for which a record is deferred.
 const EARLY_MS: u64 = 60_000;
-/// Words that wait for one tuple: births that meet, times peers that saw packets of them. Hardly ever more than two.
+/// Maximum number of deferred records per tuple. Each colliding session needs one entry per reporting peer,
+/// which is rarely more than two in total.
 const TUPLE_MAX: u8 = 8;
-/// Tuples that one call of the sweep looks at again.
+/// Maximum number of tuples retried per call.
 const STEP: usize = 64;
 
-/// One word.
+/// A deferred session record.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct EarlyCopy {
     peer: Peer,
     sender: Boot,
     mark: u32,
     copy: SessionCopy,
-    /// When it was as old as the copy says.
+    /// The reference time for the ages in `copy`.
     at: Now,
-    /// Since when it waits.
+    /// Time at which the record was first deferred.
     since: Now,
-    /// It is of a session that is over: only the one that won its tuple can use it.
+    /// True if the session has lost a collision. The record is kept only to be merged into the winner.
     over: bool,
 }
 
@@ -45,12 +48,12 @@ impl EarlyCopy {
         name(self) == name(other)
     }
 
-    /// Its copy's age, counted on to now.
+    /// Returns the session's idle time as of `now`.
     fn age_ms(&self, now: Now) -> u32 {
         self.copy.age_ms.saturating_add(u32::try_from(now.since(self.at)).unwrap_or(u32::MAX))
     }
 
-    /// It grows older while it waits.
+    /// Advances the record's idle time and session age to `now`.
     fn count_on_to(&mut self, now: Now) {
         let waited_ms = now.since(self.at);
         self.copy.age_ms = self.age_ms(now);
@@ -59,11 +62,11 @@ impl EarlyCopy {
     }
 }
 
-/// All that wait, by tuple and place.
+/// The deferred records, keyed by tuple and an index below `TUPLE_MAX`.
 pub(super) struct Early {
     entries: HashMap<(Key, u8), EarlyCopy>,
     order: VecDeque<((Key, u8), Now)>,
-    /// Tuples that have become free, or whose session has come to its close.
+    /// Tuples to retry, because they have become free or their session is closing.
     due: Vec<Key>,
 }
 
@@ -84,7 +87,7 @@ impl Early {
                     let mut facts = known.copy.facts;
                     crate::session::tcp::merge(&mut facts, &entry.copy.facts);
                     known.copy.facts = facts;
-                    // Two have sent where a wing is, and neither has to be right.
+                    // The sequence numbers now come from two reports, so neither direction is authoritative.
                     known.copy.sighted = [false; 2];
                     for w in 0..2 {
                         known.copy.packets[w] = known.copy.packets[w].max(entry.copy.packets[w]);
@@ -109,7 +112,8 @@ impl Early {
         self.entries.insert((key, at), entry);
     }
 
-    /// The word at a place of a tuple, its age counted on to now, if it is wanted; it waits no more.
+    /// Removes the record at index `place` of the tuple if `is_wanted` accepts it, and returns it with its
+    /// ages advanced to `now`. An expired record is removed but not returned.
     fn take(
         &mut self,
         key: &Key,
@@ -125,7 +129,7 @@ impl Early {
         (now.since(entry.since) <= EARLY_MS).then_some(entry)
     }
 
-    /// Looks again, at the next call of the sweep, at what waits for a tuple.
+    /// Schedules the tuple's deferred records, if any, for a retry in the next sweep call.
     fn look_again(&mut self, key: Key) {
         let waits = |place| self.entries.get(&(key, place)).is_some_and(|w| !w.over);
         if !self.entries.is_empty() && (0..TUPLE_MAX).any(waits) && self.due.len() < EARLY_MAX {
@@ -135,7 +139,7 @@ impl Early {
 }
 
 impl Book {
-    /// Keeps a word for later.
+    /// Defers a record that cannot be applied yet.
     pub(super) fn keep_early(&mut self, received: &ReceivedCopy<'_>) {
         let (ReceivedCopy { peer, sender, mark, copy, .. }, now) = (*received, self.clock);
         let entry = EarlyCopy { peer, sender, mark, copy: *copy, at: now, since: now, over: false };
@@ -144,7 +148,8 @@ impl Book {
         }
     }
 
-    /// A session lost its tuple to one that is not here yet, which is to have what this node has seen.
+    /// Saves the state of a session that lost its tuple, so that it can be merged into the winner when the
+    /// winner arrives.
     pub(super) fn keep_for_winner(&mut self, slot: SlotId, peer: Peer, sender: Boot) {
         let (key, now) = (self.sessions.hot(slot).key(), self.clock);
         let Some(copy) = self.copy(slot, now) else { return };
@@ -154,8 +159,9 @@ impl Book {
         }
     }
 
-    /// Whether a session is the one that another one here lost its tuple to: both are births of one connection, which
-    /// goes on with it, whichever node sends it. Its origin's own word may be long in coming.
+    /// Returns true if a local session for the same connection has already lost its tuple to this one. The
+    /// winner is then accepted from any peer, because the connection depends on it and the origin's own
+    /// record may be delayed.
     pub(super) fn is_won(&self, copy: &SessionCopy) -> bool {
         let (key, _) = copy.birth.tuple.canonical();
         let Some(r) = &self.replication else { return false };
@@ -164,9 +170,9 @@ impl Book {
             .any(|entry| entry.over && lost_to(&entry.copy, copy))
     }
 
-    /// Takes an end by age of a session that is not here, but that took its tuple from a second birth of the same
-    /// connection: if packets of that one were seen here since, they are the winner's, which goes on with them.
-    /// `false`: it was none, or there were none.
+    /// Handles a deletion by ageing for a collision winner that never reached this node. If this node has
+    /// since seen packets of the losing duplicate, those packets belong to the winner, so the winner is
+    /// reconstructed and inserted. Returns true if it was inserted.
     pub(super) fn go_on_with_winner(&mut self, peer: Peer, sender: Boot, end: &EndNote) -> bool {
         let ((key, _), now) = (end.tuple.canonical(), self.clock);
         let Some(r) = &self.replication else { return false };
@@ -175,7 +181,7 @@ impl Book {
         let mut entries = (0..TUPLE_MAX).filter_map(|place| r.early.entries.get(&(key, place)));
         let Some(loser) = entries.find(lost).map(|entry| entry.copy) else { return false };
         if loser.birth.outside.is_some() {
-            // What the winner leaves with is known to who translated it.
+            // Only the node that translated the winner knows its NAT mapping.
             return false;
         }
         if self.sessions.find(&key, self.sessions.hash(&key)).is_some() {
@@ -185,12 +191,12 @@ impl Book {
         let zones = if loser.birth.tuple == end.tuple { [from, to] } else { [to, from] };
         let birth = Birth { id: end.id, tuple: end.tuple, zones, supersedes: None, ..loser.birth };
         let facts = [WingFacts::default(); 2];
-        // It takes what was seen of the loser as it is put in, and others hear of that.
+        // Insertion merges the loser's saved state into the winner and replicates the result.
         let winner = SessionCopy { birth, facts, age_ms: end.age_ms, ..loser };
         self.insert_copy(&self.received(peer, sender, 0, &winner)) == Applied::New
     }
 
-    /// A session was put in: what came too early about it counts now.
+    /// Applies the deferred records that belong to a newly inserted session.
     pub(super) fn take_early(&mut self, slot: SlotId) {
         let (key, id, now) = (self.sessions.hot(slot).key(), self.sessions.cold(slot).id(), self.clock);
         let is_of_it = |w: &EarlyCopy| w.copy.birth.id == id || w.over;
@@ -208,8 +214,8 @@ impl Book {
         }
     }
 
-    /// A tuple is about to be free, or its session may give way now: what waits for it is looked at by the next call
-    /// of the sweep.
+    /// Schedules a retry of the deferred records for the session's tuple in the next sweep call. Call this
+    /// when the slot is about to be freed, or when the session may have become replaceable.
     pub(super) fn look_again(&mut self, slot: SlotId) {
         let key = self.sessions.hot(slot).key();
         if let Some(r) = &mut self.replication {
@@ -217,7 +223,8 @@ impl Book {
         }
     }
 
-    /// Takes what has waited for tuples that are free now, or whose sessions give way.
+    /// Retries the deferred records for up to `STEP` tuples that have become free or whose sessions can now
+    /// be replaced.
     pub(in crate::engine) fn retry_early(&mut self, now: Now) {
         for _ in 0..STEP {
             let Some(r) = &mut self.replication else { return };
@@ -233,7 +240,8 @@ impl Book {
         }
     }
 
-    /// Takes a word that has waited. Whoever sent it may have died meanwhile, and nobody else have heard it.
+    /// Applies a deferred record. Relays it if the sender has died in the meantime, because no other node may
+    /// have received it.
     fn place_early(&mut self, entry: &EarlyCopy) -> Applied {
         let EarlyCopy { peer, sender, mark, copy, .. } = entry;
         let applied = self.place_copy(&self.received(*peer, *sender, *mark, copy));
@@ -241,7 +249,8 @@ impl Book {
         applied
     }
 
-    /// A session that was sent a while ago is here only now: its owner hears of that, and may know that it is over.
+    /// Replicates a replica that was inserted late, so that its owner can answer with a deletion if the
+    /// session has ended.
     fn confirm_late(&mut self, copy: &SessionCopy) {
         if let Some(slot) = self.sessions.find_id(copy.birth.id, &copy.birth.tuple)
             && !self.is_mine(slot)

@@ -1,4 +1,4 @@
-//! Ends that peers send.
+//! Applies session deletions received from peers.
 
 use super::tombs::is_over_for_good;
 use super::{Applied, Book, Peer, Refusal};
@@ -11,14 +11,16 @@ use crate::table::SlotId;
 use crate::time::Now;
 
 impl Book {
-    /// Takes what `peer`, speaking as `sender`, says of a session's end. What is final is so in every view; an end by
-    /// age is a claim that a younger copy here refuses.
+    /// Applies a deletion from incarnation `sender` of `peer`, and counts the result. A final deletion is
+    /// valid regardless of the cluster view. A deletion by ageing is only a claim, which this node refuses if
+    /// it knows of a more recent packet.
     pub fn apply_end(&mut self, peer: Peer, sender: Boot, end: &EndNote, now: Now) -> Applied {
         self.clock = now;
         let applied = self.take_end(peer, sender, end, now);
         self.counters.replication.count(applied);
         self.hear_the_dead(peer, sender, applied, (end.id, &end.tuple));
-        // Who won the tuple waits for it to be free, and packets do for the winner.
+        // A deferred collision winner may be waiting for this tuple, and parked packets may be waiting for
+        // the winner.
         self.retry_early(now);
         applied
     }
@@ -53,23 +55,26 @@ impl Book {
         }
     }
 
-    /// What the teller of an end knew of the session is so, whatever becomes of the end.
+    /// Merges the deletion's TCP flags into the session. The flags are valid even if the deletion is refused.
     fn learn_from(&mut self, slot: SlotId, end: &EndNote) {
         let facts = end.bits.map(|bits| WingFacts { bits, ..WingFacts::default() });
         self.join_facts_of(slot, &facts, [false; 2]);
     }
 
-    /// The session is not over, by what both know: whoever has taken it for that hears so. If another has its tuple
-    /// all the same, that one's birth decides.
+    /// Refuses a `Superseded` deletion because the combined flags show that the session is still live, and
+    /// replicates the session to correct the sender. If another session does use the tuple, the collision is
+    /// resolved when its record arrives.
     fn refuse_superseded(&mut self, slot: SlotId, end: &EndNote) -> Applied {
         self.learn_from(slot, end);
         self.log_slot(slot);
         Applied::Answered
     }
 
-    /// The session is over, by what both know. The others are sent the end if one of the two could not have concluded it alone:
-    /// whoever that one has the session from may not know better. And if this node has sent them the session: records of one
-    /// node arrive in order, and the last one must be the end.
+    /// Accepts a `Superseded` deletion because the combined flags show that the session is finished.
+    ///
+    /// Relays the deletion if either node could not have concluded that alone, because the peer from which
+    /// that node got the session may not know it either. Also relays it if this node has replicated the
+    /// session: a node's records arrive in order, and its last record must be the deletion.
     fn end_superseded(&mut self, peer: Peer, slot: SlotId, end: &EndNote) -> Applied {
         let own = self.facts(slot).map(|f| f.bits);
         let known = EndNote { bits: [end.bits[0] | own[0], end.bits[1] | own[1]], ..*end };
@@ -82,7 +87,8 @@ impl Book {
     }
 
     fn take_idle_end(&mut self, peer: Peer, sender: Boot, slot: SlotId, end: &EndNote, now: Now) -> Applied {
-        // A connection that closed where this node did not see it has another timeout by now.
+        // If the connection closed on another node, merging the flags gives it the timeout of a closed
+        // connection here too.
         if !is_planted(Fault::ClosedUnseen) {
             self.learn_from(slot, end);
         }

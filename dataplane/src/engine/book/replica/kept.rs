@@ -1,5 +1,6 @@
-//! Timeouts that sessions keep from an earlier policy: a shortened one counts from the next packet (F7). A node that has
-//! started since does not know the longer one, and gets it with the session.
+//! Replicates timeouts that sessions retain from an earlier policy. A shorter timeout takes effect only with
+//! the session's next packet (F7). A node that started after the policy change does not know the longer
+//! timeout, so peers send it with the session.
 
 use super::Book;
 use super::side::side_flag;
@@ -7,8 +8,8 @@ use crate::session::copy::KeptTimeout;
 use crate::table::SlotId;
 
 impl Book {
-    /// The timeout that a session keeps until its next packet, if the policy in force has a shorter one for it. `None`
-    /// while not all nodes understand that.
+    /// Returns the timeout that the session retains until its next packet, if the active policy specifies a
+    /// shorter one. Always returns `None` until all nodes support cluster format 1.
     pub fn kept_timeout(&self, slot: SlotId) -> Option<KeptTimeout> {
         let (hot, cold) = (self.sessions.hot(slot), self.sessions.cold(slot));
         if !self.peers_read_format_1 || !self.needs_judging(slot) {
@@ -24,7 +25,8 @@ impl Book {
         })
     }
 
-    /// A peer sends one, behind the session's copy. It means nothing once a packet was seen here.
+    /// Applies a retained timeout, which a peer sends after the session's record. Ignores it if this node has
+    /// already evaluated a packet of the session under the active policy.
     pub fn apply_kept_timeout(&mut self, kept: &KeptTimeout) {
         let Some(slot) = self.sessions.find_id(kept.id, &kept.tuple) else { return };
         let is_longer =

@@ -1,15 +1,16 @@
-//! The change log: numbered entries in a ring, each naming a slot or a tombstone.
+//! The replication change log: a ring of entries with sequence numbers, each referring to a session slot or a
+//! tombstone.
 //!
-//! An entry whose number is not its session's newest is stale and skipped, so a slow reader gets the newest state
-//! once, whatever happened in between. Whoever falls behind the ring gets a resync.
+//! Readers skip every entry except the newest for each session, so a slow reader gets the latest state once,
+//! regardless of intermediate changes. A reader that falls behind the ring needs a resync.
 
 use super::tombs::Tombs;
 use crate::table::SlotId;
 
-/// An entry that names a tombstone has this bit.
+/// Flag bit of an entry that refers to a tombstone instead of a slot.
 const TOMB: u32 = 1 << 31;
 
-/// What an entry names.
+/// A decoded log entry: a session slot or a tombstone index.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum LogEntry {
     Slot(SlotId),
@@ -18,13 +19,14 @@ pub(super) enum LogEntry {
 
 pub(super) struct ChangeLog {
     ring: Box<[u32]>,
-    /// Number that the next entry gets; the first is 1.
+    /// Sequence number of the next entry. Numbering starts at 1.
     head: u64,
-    /// Tombstones of ends that were decided here, or that are passed on.
+    /// Tombstones for deletions that this node decided or relays.
     pub tombs: Tombs,
-    /// Numbers below this are lost: a tombstone that not everybody has was overwritten.
+    /// Entries below this number are unreadable, because a tombstone was overwritten before every peer had
+    /// received it.
     lost_below: u64,
-    /// Numbers below this are known to everybody who is connected.
+    /// All connected peers have received the entries below this number.
     released_below: u64,
 }
 
@@ -47,12 +49,13 @@ impl ChangeLog {
         (number % self.ring.len() as u64) as usize
     }
 
-    /// Enters a session; returns the number, which the caller notes in its side line.
+    /// Appends an entry for a session. Returns its sequence number, which the caller must store in the
+    /// session's `SideLine`.
     pub(super) fn push_slot(&mut self, slot: SlotId) -> u64 {
         self.push(slot.0)
     }
 
-    /// Enters a tombstone.
+    /// Appends an entry for the tombstone at index `at`, and stores the sequence number in the tombstone.
     pub(super) fn push_tomb(&mut self, at: u32) {
         let number = self.push(at | TOMB);
         self.tombs.set_number(at, number);
@@ -66,7 +69,8 @@ impl ChangeLog {
         number
     }
 
-    /// A tombstone of that number was overwritten; `true` when somebody may lack it.
+    /// Records that the tombstone with this sequence number was overwritten. Returns true if a peer may not
+    /// have received it, in which case readers that have not passed it need a resync.
     pub(super) fn lose(&mut self, number: u64) -> bool {
         let lacked = number != 0 && number >= self.released_below;
         if lacked {
@@ -75,12 +79,12 @@ impl ChangeLog {
         lacked
     }
 
-    /// Numbers below this are known to everybody who is connected.
+    /// Records that all connected peers have received the entries below `below`.
     pub(super) fn release(&mut self, below: u64) {
         self.released_below = self.released_below.max(below.min(self.head));
     }
 
-    /// The entry of that number; `None` when it was overwritten or is not written yet.
+    /// Returns the entry with this sequence number, or `None` if it is no longer readable or not yet written.
     pub(super) fn get(&self, number: u64) -> Option<LogEntry> {
         let known = number < self.head && number >= self.first();
         known.then(|| match self.ring[self.position(number)] {
@@ -89,7 +93,7 @@ impl ChangeLog {
         })
     }
 
-    /// The lowest number that a reader may still ask for.
+    /// Returns the lowest sequence number that is still readable.
     pub(super) fn first(&self) -> u64 {
         self.head.saturating_sub(self.ring.len() as u64).max(self.lost_below).max(1)
     }
