@@ -1,11 +1,16 @@
-//! Who is alive: a small table of states for each peer, and what third nodes say.
+//! Heartbeat failure detector: one state machine per peer, plus indirect reports from third nodes.
 //!
-//! A heartbeat proves little by itself: the way back may be cut. Two nodes are **mutual** when each hears the other and
-//! the workers of both run; a heartbeat names whom its sender hears, so both sides come to the same conclusion within
-//! one detection time and one heartbeat. Alive is whoever is mutual with this node, or mutual with a node that is
-//! mutual with this one, by the word of the latter: so one cut pair among three nodes changes nobody's view. What a
-//! third node says counts only as far as what it heard itself, and by its age, so no rumour lives longer than a detection
-//! time.
+//! A received heartbeat proves little, because the reverse path may be down. Two nodes are **mutually
+//! reachable** if each receives the other's heartbeats and the workers of both are running. A heartbeat lists
+//! the nodes that its sender receives heartbeats from, so both sides reach the same conclusion within one
+//! detection time plus one heartbeat.
+//!
+//! A peer is alive if it is mutually reachable with this node, or if such a peer reports that it is mutually
+//! reachable with it. Among three nodes, a failure between one pair therefore changes no view. Indirect
+//! reports cover only heartbeats that the third node received itself and carry their age, so they expire
+//! within one detection time.
+//!
+//! State transitions (rows are states, columns are inputs):
 //!
 //! | state | Good | NotHeard | Hung | Silence | Reborn |
 //! |---|---|---|---|---|---|
@@ -24,15 +29,15 @@ use tidegate_dataplane::group::GROUPS_MAX;
 use tidegate_dataplane::session::owner::{Boot, NODES_MAX};
 use tidegate_dataplane::time::Now;
 
-/// A peer that wants to be waited for longer than that is not: far above what a policy may say.
+/// Upper bound on the detection time accepted from a peer. It is far above what a policy allows.
 const DETECTION_MS_MAX: u32 = 600_000;
 
-/// When silence is death.
+/// Failure detection timers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct DetectConfig {
-    /// From one heartbeat to the next, in ms.
+    /// Interval between heartbeats.
     pub interval_ms: u32,
-    /// Heartbeats in a row that must be missed.
+    /// Number of consecutive missed heartbeats after which a peer is declared dead.
     pub misses: u32,
 }
 
@@ -43,48 +48,48 @@ impl Default for DetectConfig {
 }
 
 impl DetectConfig {
-    /// How long a silence is a death, in ms.
+    /// Returns the time without heartbeats after which a peer is declared dead.
     pub fn detection_ms(self) -> u32 {
         self.interval_ms.saturating_mul(self.misses).max(1)
     }
 
-    /// The same as heartbeats say it.
+    /// Returns the timers in the form that heartbeats advertise.
     pub fn pace(self) -> Pace {
         Pace { interval_ms: self.interval_ms, detection_ms: self.detection_ms() }
     }
 }
 
-/// What is known of a peer by its own heartbeats.
+/// A peer's state, derived only from its own heartbeats.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum HeartbeatState {
-    /// Nothing was heard of this boot yet.
+    /// No heartbeat has arrived from this incarnation yet.
     Unknown,
-    /// It is heard, but does not hear this node.
+    /// The peer's heartbeats arrive, but the peer does not receive this node's.
     OneWay,
-    /// It is heard, but its workers do not run.
+    /// The peer's heartbeats arrive, but its workers are not running.
     Hung,
-    /// Each hears the other.
+    /// Heartbeats flow in both directions.
     Alive,
-    /// It was heard once.
+    /// The peer's heartbeats have stopped.
     Silent,
 }
 
-/// What happens to that.
+/// An input to the per-peer state machine.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DetectorInput {
-    /// A heartbeat: it hears this node, and its workers run.
+    /// A heartbeat reports that the peer receives this node's heartbeats and that its workers are running.
     Good,
-    /// A heartbeat: it does not hear this node.
+    /// A heartbeat reports that the peer does not receive this node's heartbeats.
     NotHeard,
-    /// A heartbeat: its workers do not run.
+    /// A heartbeat reports that the peer's workers are not running.
     Hung,
-    /// No heartbeat for the time of detection.
+    /// No heartbeat has arrived for the detection time.
     Silence,
-    /// The node has another boot now.
+    /// The peer has a new incarnation.
     Reborn,
 }
 
-/// The table above.
+/// Returns the next state, according to the table in the module documentation.
 pub fn next(state: HeartbeatState, input: DetectorInput) -> HeartbeatState {
     match (state, input) {
         (_, DetectorInput::Reborn) | (HeartbeatState::Unknown, DetectorInput::Silence) => {
@@ -97,29 +102,28 @@ pub fn next(state: HeartbeatState, input: DetectorInput) -> HeartbeatState {
     }
 }
 
-/// What a peer says of itself, by its newest heartbeat.
+/// The state that a peer advertised in its latest heartbeat.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct HeartbeatFacts {
-    /// Whether it is in sync.
     pub in_sync: bool,
-    /// Sessions that it owns.
+    /// Number of sessions that the peer owns.
     pub owned: u32,
-    /// Slots of its table in use.
+    /// Used slots in the peer's session table.
     pub used: u32,
-    /// Slots of its table.
+    /// Total slots in the peer's session table.
     pub capacity: u32,
-    /// Digest of its view.
+    /// Digest of the peer's cluster view.
     pub view: u64,
-    /// Newest policy revision that it knows to be agreed on.
+    /// Newest policy revision that the peer knows to be committed.
     pub policy: u32,
 }
 
-/// What is known of one peer.
+/// Detector state for one peer.
 #[derive(Clone, Debug)]
 struct WatchedPeer {
     boot: u32,
     state: HeartbeatState,
-    /// When its newest heartbeat came.
+    /// Arrival time of the latest heartbeat.
     at: Now,
     facts: HeartbeatFacts,
     heard: ArrayVec<HeardNode, NODES_MAX>,
@@ -127,36 +131,36 @@ struct WatchedPeer {
     pace: Option<Pace>,
 }
 
-/// Everybody's state.
+/// Tracks the liveness of all peers.
 #[derive(Clone, Debug)]
 pub struct Detector {
     me: Boot,
     config: DetectConfig,
     peers: BTreeMap<u16, WatchedPeer>,
-    /// Until then, whoever was alive is not taken for deaf: this process was paused, so nobody heard it.
+    /// End of the grace period after a local stall, during which this node sent no heartbeats. Until then, a
+    /// live peer stays alive even if its heartbeats do not list this node.
     forgiving: Now,
-    /// Heartbeats of boots that are over.
+    /// Number of heartbeats ignored because they came from an old incarnation.
     outdated: u64,
 }
 
 impl Detector {
-    /// Knows nobody.
     pub fn new(me: Boot, config: DetectConfig) -> Self {
         Detector { me, config, peers: BTreeMap::new(), forgiving: Now(0), outdated: 0 }
     }
 
-    /// Another interval or number of misses.
     pub fn configure(&mut self, config: DetectConfig) {
         self.config = config;
     }
 
-    /// What the policy in force here says.
+    /// Returns the timers of the local active policy.
     pub fn config(&self) -> DetectConfig {
         self.config
     }
 
-    /// What it goes by. Another policy comes in force at one node after the other: until it is in force at all that are
-    /// heard, heartbeats are said at the shorter interval, and silence is a death after the longer time.
+    /// Returns the effective timers: the shortest interval and the longest detection time among this node and
+    /// the peers whose heartbeats arrive. The timers differ while a new policy is being activated on one node
+    /// after another.
     pub fn pace(&self) -> Pace {
         let heard = self
             .peers
@@ -172,12 +176,13 @@ impl Detector {
         u64::from(self.pace().detection_ms)
     }
 
-    /// From now on only these are known.
+    /// Forgets the peers for which `member` returns false.
     pub fn retain(&mut self, member: impl Fn(u16) -> bool) {
         self.peers.retain(|node, _| member(*node));
     }
 
-    /// A handshake proved that this boot is the node's present one.
+    /// Records that a handshake proved `it` to be the node's current incarnation. Resets the peer's state if
+    /// the incarnation has changed.
     pub fn is_present(&mut self, it: Boot) {
         let unknown = WatchedPeer {
             boot: it.boot,
@@ -194,7 +199,8 @@ impl Detector {
         }
     }
 
-    /// A heartbeat that is proven to be its sender's, and newer than all of that boot before it.
+    /// Processes a heartbeat. The caller must have authenticated it and checked that it is newer than all
+    /// earlier heartbeats of that incarnation.
     pub fn heard(&mut self, it: &Heartbeat, now: Now) {
         if it.from.node == self.me.node {
             return;
@@ -220,7 +226,7 @@ impl Detector {
         peer.pace = it.pace;
     }
 
-    /// Time passes: who was not heard for too long is silent.
+    /// Marks peers as silent if no heartbeat has arrived from them for the detection time.
     pub fn tick(&mut self, now: Now) {
         let detection = self.detection_ms();
         for peer in self.peers.values_mut().filter(|p| now.since(p.at) >= detection) {
@@ -228,8 +234,8 @@ impl Detector {
         }
     }
 
-    /// This process was paused: whoever was alive before gets one detection time to be heard, and another one to hear
-    /// this node again.
+    /// Starts the grace period after a local stall. Each peer that was alive gets one detection time for its
+    /// heartbeats to arrive, and a second one to list this node again.
     pub fn forgive(&mut self, now: Now) {
         let detection = self.detection_ms();
         self.forgiving = Now(now.0 + 2 * detection);
@@ -238,43 +244,47 @@ impl Detector {
         }
     }
 
-    /// What is known of a node by its own heartbeats: the boot, the state, and the newest heartbeat's age in ms.
+    /// Returns the node's incarnation, its state and the age of its latest heartbeat in ms. Indirect reports
+    /// are not considered.
     pub fn of(&self, node: u16, now: Now) -> Option<(Boot, HeartbeatState, Option<u64>)> {
         let peer = self.peers.get(&node)?;
         let age = (peer.state != HeartbeatState::Unknown).then(|| now.since(peer.at));
         Some((Boot { node, boot: peer.boot }, peer.state, age))
     }
 
-    /// What a node says of itself, while each hears the other.
+    /// Returns the state that the node advertises, or `None` unless it is mutually reachable.
     pub fn facts(&self, node: u16) -> Option<HeartbeatFacts> {
         self.peers.get(&node).filter(|p| p.state == HeartbeatState::Alive).map(|p| p.facts)
     }
 
-    /// Sessions that a node owned by its last word, whatever became of it.
+    /// Returns the number of sessions that `node` owned according to its last heartbeat, even if the node has
+    /// since died.
     pub fn last_owned(&self, node: u16) -> Option<u32> {
         self.peers.get(&node).map(|p| p.facts.owned)
     }
 
-    /// What nodes say of redundancy groups, while each hears the other.
+    /// Returns the redundancy group advertisements of all mutually reachable peers.
     pub fn groups(&self) -> impl Iterator<Item = (u16, &[GroupAdvert])> {
         let alive = self.peers.iter().filter(|(_, p)| p.state == HeartbeatState::Alive);
         alive.map(|(node, peer)| (*node, peer.groups.as_slice()))
     }
 
-    /// The newest policy revision that any node knows to be agreed on, by the heartbeats of those that are heard.
+    /// Returns the newest committed policy revision advertised by an `Alive` or `OneWay` peer, or 0 if there
+    /// is none.
     pub fn newest_policy(&self) -> u32 {
         let heard =
             self.peers.values().filter(|p| matches!(p.state, HeartbeatState::Alive | HeartbeatState::OneWay));
         heard.map(|peer| peer.facts.policy).max().unwrap_or(0)
     }
 
-    /// Nodes that say themselves that their workers do not run: they hang, or end in order.
+    /// Returns the nodes that report that their workers are not running, because of a hang or a graceful
+    /// shutdown.
     pub fn resigned(&self) -> impl Iterator<Item = u16> {
         self.peers.iter().filter(|(_, p)| p.state == HeartbeatState::Hung).map(|(node, _)| *node)
     }
 
-    /// Whether whoever is alive has been heard in the last half of the time of detection, by this node or by another one.
-    /// If not, more than one node is about to fall silent.
+    /// Returns true if there are live peers and a heartbeat of each has reached this node or a third node
+    /// within the last half detection time. Otherwise more than one node is about to time out.
     pub fn is_fresh(&self, now: Now) -> bool {
         let half_ms = self.detection_ms() / 2;
         let direct = || self.peers.iter().filter(|(_, p)| p.state == HeartbeatState::Alive);
@@ -288,12 +298,12 @@ impl Detector {
         !alive.is_empty() && alive.iter().all(|life| is_heard(life.it) || is_told(life.it))
     }
 
-    /// Heartbeats of boots that are over, and were therefore ignored.
+    /// Returns the number of heartbeats ignored because they came from an old incarnation.
     pub fn outdated(&self) -> u64 {
         self.outdated
     }
 
-    /// Whom this node hears: what its own heartbeats say.
+    /// Returns the peers whose heartbeats currently arrive, to be listed in this node's own heartbeats.
     pub fn hearing(&self, now: Now) -> ArrayVec<HeardNode, NODES_MAX> {
         let detection = self.detection_ms();
         let heard = self.peers.iter().filter(|(_, p)| {
@@ -310,7 +320,7 @@ impl Detector {
             .collect()
     }
 
-    /// Who is alive, sorted by node; this node is not among them.
+    /// Returns the peers that are alive, directly or indirectly, sorted by node number. Excludes this node.
     pub fn alive(&self, now: Now) -> ArrayVec<NodeLife, NODES_MAX> {
         let mut alive = ArrayVec::<NodeLife, NODES_MAX>::new();
         for (node, peer) in
@@ -331,8 +341,9 @@ impl Detector {
         alive
     }
 
-    /// Whether a third node's word can make that boot alive. What its own heartbeats say goes first: the present boot,
-    /// and that its workers hang; and nobody but a node itself says that it has another boot.
+    /// Returns true if an indirect report may mark this incarnation as alive. The peer's own heartbeats take
+    /// precedence: a third node can neither override the `Hung` state nor introduce another incarnation of a
+    /// known node.
     fn may_vouch(&self, it: Boot) -> bool {
         it.node != self.me.node
             && match self.peers.get(&it.node) {
@@ -345,7 +356,8 @@ impl Detector {
     }
 }
 
-/// Adds a node by a third one's word. Two words on its being in sync: it is when one says so, for it says so to all.
+/// Adds an indirectly reported node to `alive`. If reports disagree, the node is in sync when any report
+/// shows that, because a node advertises the same state to all peers.
 fn put(alive: &mut ArrayVec<NodeLife, NODES_MAX>, told: &HeardNode) {
     match alive.iter_mut().find(|life| life.it.node == told.it.node) {
         Some(life) if life.it == told.it => life.in_sync |= told.in_sync,

@@ -1,63 +1,53 @@
-//! The envelope of all that streams carry.
+//! Framing of replication streams. Each frame has a header with version, type and body length.
 
 use bincode::error::DecodeError;
 
-/// Version of everything here; another one is not understood.
+/// Replication protocol version. Frames with any other version are rejected.
 pub const VERSION: u8 = 2;
-/// Bytes of an envelope.
+/// Length of the frame header.
 pub const ENVELOPE_BYTES: usize = 6;
-/// Longest body of a frame.
+/// Maximum length of a frame body.
 pub const BODY_BYTES_MAX: usize = 64 * 1024;
 
-/// What a frame holds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum FrameKind {
-    /// A batch of items, on a worker's stream.
+    /// A batch of items, sent on a worker's stream.
     Batch = 1,
-    /// One [`Back`], on the stream of acknowledgements.
+    /// One [`Back`] message, sent on the acknowledgement stream.
     Back = 2,
 }
 
-/// Why a frame cannot be read. Its link is closed.
+/// A frame decoding error. The link that carried the frame is closed.
 #[derive(Debug, thiserror::Error)]
 pub enum FrameError {
-    /// Another version of the protocol.
     #[error(
         "received replication protocol version {0}, but expected version {VERSION}: run the same release on \
          both nodes"
     )]
     Version(u8),
-    /// No such kind of frame.
     #[error("unknown replication frame type {0}")]
     Kind(u8),
-    /// Longer than anything that is sent.
     #[error("a replication frame of {0} bytes exceeds the limit of {BODY_BYTES_MAX} bytes")]
     Length(u32),
-    /// An item of unknown kind.
     #[error("unknown replication record type {0}")]
     Item(u8),
-    /// The bytes end in the middle of an item.
     #[error("a replication frame ends in the middle of a record")]
     Short,
-    /// The bytes are none of such a value.
     #[error("invalid replication record: {0}")]
     Decode(#[from] DecodeError),
-    /// Bytes were left after the value.
     #[error("found {0} unexpected bytes after the end of the replication message")]
     Left(usize),
 }
 
-/// The envelope of a body of that many bytes.
+/// Returns the frame header for a body of `length` bytes.
 pub fn envelope(kind: FrameKind, length: usize) -> [u8; ENVELOPE_BYTES] {
     let [a, b, c, d] = (length as u32).to_le_bytes();
     [VERSION, kind as u8, a, b, c, d]
 }
 
-/// Kind of a frame and length of its body.
-///
-/// # Errors
-/// Another version, kind, or length than what is sent.
+/// Parses a frame header and returns the frame type and body length. Fails on an unknown version or type, or
+/// a length above [`BODY_BYTES_MAX`].
 pub fn read_envelope(bytes: &[u8; ENVELOPE_BYTES]) -> Result<(FrameKind, usize), FrameError> {
     let [version, kind, a, b, c, d] = *bytes;
     if version != VERSION {
@@ -75,10 +65,8 @@ pub fn read_envelope(bytes: &[u8; ENVELOPE_BYTES]) -> Result<(FrameKind, usize),
     Ok((kind, length as usize))
 }
 
-/// A whole frame: its kind and its body.
-///
-/// # Errors
-/// As [`read_envelope`], and when the body has another length than the envelope says.
+/// Parses a complete frame and returns its type and body. Fails like [`read_envelope`], and also if the body
+/// length does not match the header.
 pub fn open(frame: &[u8]) -> Result<(FrameKind, &[u8]), FrameError> {
     let (head, body) = frame.split_first_chunk().ok_or(FrameError::Short)?;
     let (kind, length) = read_envelope(head)?;

@@ -1,29 +1,32 @@
-//! Heartbeats: small packets of a fixed layout that say "this boot of this node is alive", and whom it hears.
+//! Wire format of heartbeats: small fixed-layout packets that announce that a node incarnation is alive and
+//! list the peers whose heartbeats it receives.
 //!
-//! Version 1 ends where this table ends. From version 2 on, which a cluster of format 1 speaks, more may stand before the
-//! seal: readers skip what they do not know, so that a newer release never looks dead.
+//! Version 1 has no fields other than those in the table. From version 2, which is used from cluster format
+//! 1, further fields may precede the authentication tag. Readers skip unknown fields, so that a node with a
+//! newer release never appears dead.
 //!
-//! | bytes | what (little endian) |
+//! | bytes | field (little endian) |
 //! |---|---|
 //! | 1 | version |
-//! | 1 | path: number of the pair of addresses that it takes, as its sender counts them |
-//! | 2 | node |
-//! | 8 | name of the key that the seal is made with |
-//! | 4 | boot |
-//! | 8 | sequence |
-//! | 1 | flags: in sync, workers run |
-//! | 1 | how many nodes it hears |
+//! | 1 | path: index of the address pair, as numbered by the sender |
+//! | 2 | node number |
+//! | 8 | ID of the authentication key |
+//! | 4 | incarnation |
+//! | 8 | sequence number |
+//! | 1 | flags: in sync, workers running |
+//! | 1 | number of peer entries |
 //! | 12 | sessions owned, slots used, capacity |
-//! | 8 | digest of its view |
-//! | 9 each | nodes that it hears: node, boot, age in ms, flags (in sync, mutual) |
-//! | 8 | since format 1: time of the newest event that it knows of, in Unix ms |
-//! | 1 | since format 1: of how many groups it says something |
-//! | 14 each | since format 1: group, number of the claim, holder (node, boot), why and whether by hand, priority, trouble |
-//! | 8 | later in format 1: interval between heartbeats and time of detection by its policy, in ms |
-//! | 4 | since release 0.4.0: newest policy revision that it knows to be agreed on |
-//! | 16 | seal |
+//! | 8 | digest of the cluster view |
+//! | 9 each | peer entries: node number, incarnation, age in ms, flags (in sync, mutually reachable) |
+//! | 8 | since format 1: time of the newest known event, in Unix ms |
+//! | 1 | since format 1: number of group advertisements |
+//! | 14 each | since format 1: group, claim number, active node (number, incarnation), cause and manual flag, priority, health penalty |
+//! | 8 | added later in format 1: heartbeat interval and detection time of the sender's policy, in ms |
+//! | 4 | since release 0.4.0: newest policy revision known to be committed |
+//! | 16 | authentication tag |
 //!
-//! The seal is made and checked where the keys are; here is only the layout. Nothing is allocated.
+//! The code that holds the keys computes and verifies the tag. This module only encodes and decodes, and does
+//! not allocate.
 
 use crate::format::Format;
 use crate::groups::{ADVERT_BYTES, GroupAdvert};
@@ -31,112 +34,114 @@ use arrayvec::ArrayVec;
 use tidegate_dataplane::group::GROUPS_MAX;
 use tidegate_dataplane::session::owner::{Boot, NODES_MAX};
 
-/// Version of the layout in a cluster of format 0: as long as it says.
+/// Heartbeat version in cluster format 0. The packet length must match the contents exactly.
 const VERSION_EXACT: u8 = 1;
-/// Version since format 1: at least as long. Later fields are added before the seal, and none is ever moved.
+/// Heartbeat version from cluster format 1. The packet may be longer than its known fields: new fields are
+/// added before the authentication tag, and existing fields never move.
 const VERSION_OPEN: u8 = 2;
-/// Bytes before the list of nodes.
+/// Length of the fixed fields before the peer list, in bytes.
 const HEAD: usize = 46;
-/// Bytes of one node in the list.
+/// Length of one entry in the peer list, in bytes.
 const HEARD: usize = 9;
-/// Bytes before the list of groups.
+/// Length of the fields between the peer list and the group list, in bytes.
 const GROUPS_HEAD: usize = 9;
-/// Bytes behind the list of groups.
+/// Length of the fields between the group list and the authentication tag, in bytes.
 const TAIL: usize = 12;
-/// Bytes of the seal.
+/// Length of the authentication tag (a truncated HMAC).
 pub const SEAL_BYTES: usize = 16;
-/// Longest heartbeat that is read.
+/// Maximum length of a received heartbeat.
 pub const PACKET_BYTES_MAX: usize = 1_024;
-/// Longest heartbeat that is written.
+/// Maximum length of a heartbeat that this release sends.
 pub const HEARTBEAT_BYTES_MAX: usize =
     HEAD + NODES_MAX * HEARD + GROUPS_HEAD + GROUPS_MAX * ADVERT_BYTES + TAIL + SEAL_BYTES;
-/// Most pairs of addresses between two nodes.
+/// Maximum number of heartbeat paths (address pairs) between two nodes.
 pub const PATHS_MAX: usize = 64;
 
 const IN_SYNC: u8 = 1;
-/// In the heartbeat's flags.
+/// Bit in the heartbeat's own flags.
 const WORKERS_OK: u8 = 2;
-/// In the flags of a node that is heard.
+/// Bit in the flags of a peer entry.
 const MUTUAL: u8 = 2;
 
-/// What the way of a heartbeat needs to know; its content is of no interest there.
+/// The header fields that the transport needs for authentication and replay protection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct HeartbeatCover {
-    /// Which pair of addresses it takes: below [`PATHS_MAX`].
+    /// Index of the address pair, below [`PATHS_MAX`].
     pub path: u8,
-    /// Name of the key.
+    /// ID of the authentication key.
     pub key: u64,
-    /// Grows from each heartbeat of a process to its next; the same on all paths.
+    /// Increases with each heartbeat of a process. A heartbeat has the same number on all paths.
     pub sequence: u64,
 }
 
-/// What a node says of itself many times a second.
+/// The state that a node advertises to its peers many times per second.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Heartbeat {
-    /// Who.
+    /// The sender's node number and incarnation.
     pub from: Boot,
-    /// Whether it holds all that it needs to take over.
+    /// Whether the sender has all the sessions that it would need after a failover.
     pub in_sync: bool,
-    /// Whether all its workers run; if not it is down, whatever else it says.
+    /// Whether all the sender's workers are running. If not, the sender counts as down regardless of the
+    /// other fields.
     pub workers_ok: bool,
-    /// Sessions that it owns.
+    /// Number of sessions that the sender owns.
     pub owned: u32,
-    /// Slots of its table in use.
+    /// Used slots in the sender's session table.
     pub used: u32,
-    /// Slots of its table.
+    /// Total slots in the sender's session table.
     pub capacity: u32,
-    /// Digest of its view.
+    /// Digest of the sender's cluster view.
     pub view: u64,
-    /// Nodes whose own heartbeats it hears, at most one boot of each.
+    /// Peers whose heartbeats the sender receives directly, with at most one incarnation per node.
     pub heard: ArrayVec<HeardNode, NODES_MAX>,
-    /// Time of the newest event that it knows of, in Unix ms; 0: it does not say.
+    /// Time of the newest journal event that the sender knows of, in Unix ms. 0 if not advertised.
     pub latest_ms: u64,
-    /// What it says of redundancy groups.
+    /// Redundancy group advertisements.
     pub groups: ArrayVec<GroupAdvert, GROUPS_MAX>,
-    /// What its policy says of heartbeats; an older release does not tell.
+    /// Heartbeat timers of the sender's policy. `None` from older releases.
     pub pace: Option<Pace>,
-    /// Newest policy revision that it knows to be agreed on; 0: none, or it does not say.
+    /// Newest policy revision that the sender knows to be committed. 0 if there is none or it is not
+    /// advertised.
     pub policy: u32,
 }
 
-/// How often a node's policy has heartbeats said, and how long a silence is a death, both in ms.
+/// The heartbeat timers of a node's policy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Pace {
-    /// From one to the next.
+    /// Interval between heartbeats.
     pub interval_ms: u32,
-    /// The longest silence.
+    /// Time without heartbeats after which a peer is declared dead.
     pub detection_ms: u32,
 }
 
-/// A node that another one hears.
+/// An entry in a heartbeat's peer list: a node whose heartbeats the sender receives.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct HeardNode {
-    /// Which.
+    /// The peer's node number and incarnation.
     pub it: Boot,
-    /// How long ago the newest heartbeat came.
+    /// Time since the sender received the peer's latest heartbeat.
     pub age_ms: u16,
-    /// Its own word.
+    /// Whether the peer advertised that it is in sync.
     pub in_sync: bool,
-    /// Whether it hears the one who tells this, by its own word.
+    /// Whether the peer reported that it also receives the sender's heartbeats.
     pub mutual: bool,
 }
 
-/// Why bytes are no heartbeat.
+/// A heartbeat decoding error.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum HeartbeatError {
-    /// Too short, too long, or not as long as its list says.
+    /// The packet is too short or too long, or its length does not match its peer list.
     #[error("the heartbeat has an invalid length of {0} bytes")]
     Length(usize),
-    /// Another layout.
     #[error("the heartbeat has unknown version {0}")]
     Version(u8),
-    /// A value that cannot be.
+    /// A field has an impossible value.
     #[error("the heartbeat reports {0}")]
     Absurd(&'static str),
 }
 
 impl Heartbeat {
-    /// Of a node that says nothing of itself yet.
+    /// Returns a heartbeat of `from` with all other fields empty.
     pub fn of(from: Boot) -> Heartbeat {
         Heartbeat {
             from,
@@ -154,7 +159,8 @@ impl Heartbeat {
         }
     }
 
-    /// Writes all but the seal, whose place is at the end, for a cluster of that format; the whole length.
+    /// Encodes the heartbeat for the cluster format `agreed`. Returns the packet length, including the
+    /// authentication tag at the end, which the caller must fill in.
     pub fn write(&self, cover: HeartbeatCover, agreed: Format, to: &mut [u8; HEARTBEAT_BYTES_MAX]) -> usize {
         let version = if agreed == Format::FIRST { VERSION_EXACT } else { VERSION_OPEN };
         let mut at = 0;
@@ -191,10 +197,8 @@ impl Heartbeat {
         at + SEAL_BYTES
     }
 
-    /// Reads the cover of a packet: who says that it sent it, by which key and way. Nothing is proven yet.
-    ///
-    /// # Errors
-    /// It is none, or not as long as it says.
+    /// Parses the header of an unauthenticated packet, and returns the claimed sender's node number and the
+    /// transport fields. Fails on an invalid version, length or path number.
     pub fn cover(bytes: &[u8]) -> Result<(u16, HeartbeatCover), HeartbeatError> {
         let length = HeartbeatError::Length(bytes.len());
         if bytes.len() < HEAD + SEAL_BYTES || bytes.len() > PACKET_BYTES_MAX {
@@ -219,10 +223,8 @@ impl Heartbeat {
         Ok((node, HeartbeatCover { path: bytes[1], key, sequence: it.u64() }))
     }
 
-    /// Reads the content of a packet whose cover was read and whose seal is right.
-    ///
-    /// # Errors
-    /// It holds what cannot be.
+    /// Decodes a packet whose authentication tag the caller has verified. Fails if the packet is malformed or
+    /// a field has an impossible value.
     pub fn read(bytes: &[u8]) -> Result<Heartbeat, HeartbeatError> {
         Heartbeat::cover(bytes)?;
         let mut it = Bytes(&bytes[2..]);
@@ -250,7 +252,7 @@ impl Heartbeat {
         }
         let (in_sync, workers_ok) = (flags & IN_SYNC != 0, flags & WORKERS_OK != 0);
         let from = Boot { node, boot };
-        // What an older release does not say reads as 0.
+        // Exclude the tag, so that fields that an older release omits read as 0.
         it.0 = it.0.get(..it.0.len() - SEAL_BYTES).unwrap_or_default();
         let latest_ms = it.u64();
         let groups = read_groups(&mut it)?;
@@ -273,7 +275,7 @@ impl Heartbeat {
         })
     }
 
-    /// Whether it says that it hears that boot.
+    /// Returns true if the heartbeat's peer list contains this incarnation.
     pub fn hears(&self, it: Boot) -> bool {
         self.heard.iter().any(|h| h.it == it)
     }
@@ -296,7 +298,7 @@ fn flags(set: bool, bit: u8) -> u8 {
     if set { bit } else { 0 }
 }
 
-/// Reads numbers from bytes whose length was checked; what is not there reads as 0.
+/// A cursor that reads little-endian integers from a length-checked packet. Reads past the end return 0.
 struct Bytes<'a>(&'a [u8]);
 
 impl Bytes<'_> {
@@ -327,7 +329,7 @@ impl Bytes<'_> {
     }
 }
 
-/// What has come by each path under one key: an old heartbeat said again proves nothing.
+/// Replay protection for one key: the highest sequence number received on each path.
 #[derive(Clone, Debug)]
 pub struct Newest([u64; PATHS_MAX]);
 
@@ -338,7 +340,8 @@ impl Default for Newest {
 }
 
 impl Newest {
-    /// Whether a heartbeat is newer than all before it by that path; and how many in between are missing.
+    /// Accepts a heartbeat that is newer than all earlier ones on its path: records its sequence number and
+    /// returns how many heartbeats were skipped. Returns `None` for a replay or an invalid path.
     pub fn admit(&mut self, cover: HeartbeatCover) -> Option<u64> {
         let newest = self.0.get_mut(usize::from(cover.path))?;
         if cover.sequence <= *newest {
@@ -395,7 +398,7 @@ mod tests {
                 let mut bytes = [0; HEARTBEAT_BYTES_MAX];
                 let length = it.write(COVER, format, &mut bytes);
                 assert_eq!(Heartbeat::cover(&bytes[..length]), Ok((300, COVER)));
-                // Format 0 has no place for groups, nor for what came later.
+                // Format 0 carries neither groups nor the fields added later.
                 let (latest_ms, groups, pace, policy) = match format {
                     Format::FIRST => (0, ArrayVec::new(), None, 0),
                     _ => (it.latest_ms, it.groups.clone(), it.pace, it.policy),
@@ -410,7 +413,8 @@ mod tests {
 
     #[test]
     fn what_a_later_release_adds_is_skipped() {
-        // Demand the exact length, or a known version, and a newer node looks dead.
+        // Fails if the reader requires an exact length or a known version, which would make a newer node
+        // appear dead.
         let it = full();
         let mut bytes = [0; HEARTBEAT_BYTES_MAX];
         let length = it.write(COVER, Format::NEWEST, &mut bytes);
@@ -427,7 +431,7 @@ mod tests {
     fn what_cannot_be_is_refused_and_nothing_panics() {
         let mut bytes = [0; HEARTBEAT_BYTES_MAX];
         let length = full().write(COVER, Format::FIRST, &mut bytes);
-        // Every length but the right one, every first byte but the version.
+        // Any wrong length is rejected, as is an invalid version.
         for short in 0..length {
             assert!(Heartbeat::read(&bytes[..short]).is_err(), "{short}");
         }
@@ -439,9 +443,9 @@ mod tests {
         };
         assert_eq!(changed(0, 0), Err(HeartbeatError::Version(0)));
         assert_eq!(changed(1, 64), Err(HeartbeatError::Absurd("an invalid path number")));
-        // A count that the length does not bear, also one whose product would be huge.
+        // A peer count that does not match the length, even one that implies a huge list.
         assert_eq!(changed(25, 255), Err(HeartbeatError::Length(length)));
-        // owned > used; a node twice; node 0.
+        // Invalid contents: owned > used, a duplicate node, and node 0.
         assert_eq!(changed(26, 9), Err(HeartbeatError::Absurd("more sessions than slots")));
         assert_eq!(changed(HEAD, 2), Err(HeartbeatError::Absurd("an invalid list of nodes")));
         assert_eq!(changed(HEAD, 0), Err(HeartbeatError::Absurd("an invalid list of nodes")));
@@ -454,7 +458,7 @@ mod tests {
         assert_eq!(admit(0, 5), Some(0));
         assert_eq!(admit(0, 5), None);
         assert_eq!(admit(0, 4), None);
-        // The same one by another path is no replay.
+        // The same sequence number on another path is not a replay.
         assert_eq!(admit(1, 5), Some(0));
         assert_eq!(admit(0, 9), Some(3));
         assert_eq!(admit(0, 0), None);

@@ -1,49 +1,53 @@
-//! What replicating nodes say to each other, as bytes: an envelope (version, kind, length), then bincode with
-//! fixed integers and a limit.
+//! Wire format of replication messages: a frame header (version, type, length), then bincode with fixed-width
+//! integers and a size limit.
 //!
-//! A batch is its number, when it was told, and then items to its end. Copies and ends, which are nearly all of
-//! them, are blocks of fixed layout ([`super::record`]): bincode takes several times as long for as many fields.
-//! An item of a kind from 128 on is followed by its length, so that who does not know it skips it: what a later release
-//! adds goes there, and is sent once the cluster has agreed on a format from 1 on ([`crate::format`]).
-//! Names travel once a stream, before their first use, and are numbers from then on. What is read here has a known
-//! *shape* and nothing more: [`super::BatchReader`] judges it.
+//! A batch consists of its number, its send time, and items up to the end of the frame. Nearly all items are
+//! session records and deletions. These use fixed layouts ([`super::record`]), because bincode takes several
+//! times as long for that many fields.
+//!
+//! An item with a tag of 128 or above has a length field, so that a receiver can skip it if the tag is
+//! unknown. Later releases add their items in this range, and send them only once the cluster format is at
+//! least 1 ([`crate::format`]).
+//!
+//! Each name is sent once per stream, before its first use, and is then referred to by number. This module
+//! checks only the syntax. [`super::BatchReader`] validates the contents.
 
 use super::frame::{BODY_BYTES_MAX, FrameError, FrameKind, envelope};
 use super::record::{CopyRecord, EndRecord, GateRecord, KeptRecord, QuestionRecord, block};
 use bincode::{Decode, Encode};
 use zerocopy::IntoBytes;
 
-/// Longest name; a rule's is three names of a policy and two slashes.
+/// Maximum length of a name. A rule's name consists of three policy names and two slashes.
 pub const NAME_BYTES_MAX: usize = 255;
-/// Most questions in one [`WireItem::Ask`].
+/// Maximum number of idle queries in one [`WireItem::Ask`].
 pub const QUESTIONS_MAX: usize = 256;
 
-/// Why a node wants a resync.
+/// The reason for a resync. "Sender" and "receiver" identify the side that detects the need.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Encode, Decode, serde::Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ResyncWhy {
-    /// Sender: the first link to that boot of the peer, or it was away for too long.
+    /// Sender: this is the first link to the peer's incarnation, or the link was down for too long.
     Joined,
-    /// Sender: the peer was so slow that changes left the log before they were told to it.
+    /// Sender: the peer fell so far behind that the change log overwrote entries before they were sent.
     FellOut,
-    /// Sender: the link broke in the middle of a resync.
+    /// Sender: the link broke during a resync.
     Interrupted,
-    /// Receiver: the two nodes did not believe the same of who is in sync, so nothing could be removed.
+    /// Receiver: the two nodes disagreed on which nodes are in sync, so stale sessions could not be removed.
     ViewsDiffered,
-    /// Receiver: births were refused because their origin, who tells them itself, was there; now it is dead.
+    /// Receiver: relayed new sessions were rejected because their origin was alive and should have sent them
+    /// itself. The origin has since died.
     OriginDied,
-    /// Receiver: there was no room for all of the peer's sessions, and now there is.
+    /// Receiver: the table had no capacity for some of the peer's sessions, and now has capacity again.
     RoomReturned,
-    /// Receiver: it stood still, and was taken for dead meanwhile.
+    /// Receiver: the node stalled and was declared dead in the meantime.
     Paused,
-    /// Receiver: it was cut off, with fewer nodes than were on the other side.
+    /// Receiver: the node was on the minority side of a partition.
     CutOff,
-    /// An operator asked for it (`sync resync`).
+    /// An operator ran `sync resync`.
     Operator,
 }
 
 impl ResyncWhy {
-    /// Every reason.
     pub const ALL: [ResyncWhy; 9] = [
         ResyncWhy::Joined,
         ResyncWhy::FellOut,
@@ -56,8 +60,8 @@ impl ResyncWhy {
         ResyncWhy::Operator,
     ];
 
-    /// Whether it is the receiver that misses something: the peer is to send it ([`Back::Wants`]), rather than
-    /// this node.
+    /// Returns true if this node is missing records and must request the resync from the peer
+    /// ([`Back::Wants`]). Returns false if this node must send the resync.
     pub fn asks_peer(self) -> bool {
         use ResyncWhy::*;
         match self {
@@ -66,7 +70,7 @@ impl ResyncWhy {
         }
     }
 
-    /// The stable name.
+    /// Returns the stable name used in status output.
     pub fn name(self) -> &'static str {
         match self {
             ResyncWhy::Joined => "joined",
@@ -82,41 +86,36 @@ impl ResyncWhy {
     }
 }
 
-/// What flows back, on a stream of its own: never queued behind data.
+/// A message from the receiver of batches to their sender. These messages have their own stream, so they
+/// never queue behind session data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub enum Back {
-    /// Every shard here has applied this batch and all before it.
+    /// All the receiver's shards have applied this batch and all earlier batches of the stream.
     Ack {
-        /// Stream of the batch: number of the shard that sent it.
+        /// The batch's stream, which is the index of the shard that sent it.
         stream: u16,
-        /// Its number.
+        /// Batch number.
         number: u64,
     },
-    /// Some of your sessions found no room here.
+    /// The receiver had no capacity for some of the sender's sessions.
     NoRoom,
-    /// A resync of yours was applied, and there was room for all of it.
+    /// The receiver has applied a resync and had capacity for all its sessions.
     Room,
-    /// Send everything that you own.
+    /// The receiver requests a resync.
     Wants {
-        /// Why.
         why: ResyncWhy,
     },
 }
 
 impl Back {
-    /// The frame, envelope included.
-    ///
-    /// # Panics
-    /// Never: the type has a known shape.
+    /// Encodes the message as a frame, including the header.
     pub fn frame(&self) -> Vec<u8> {
         let body = bincode::encode_to_vec(self, config()).expect("the type has a known shape");
         [&envelope(FrameKind::Back, body.len())[..], &body].concat()
     }
 
-    /// Reads the body of a frame of kind [`FrameKind::Back`].
-    ///
-    /// # Errors
-    /// Bytes that are none of these, or more of them than it takes.
+    /// Decodes the body of a [`FrameKind::Back`] frame. Fails if the message is invalid or followed by extra
+    /// bytes.
     pub fn read(body: &[u8]) -> Result<Back, FrameError> {
         let (back, used) = bincode::decode_from_slice(body, config())?;
         if used == body.len() { Ok(back) } else { Err(FrameError::Left(body.len() - used)) }
@@ -127,7 +126,7 @@ pub(super) fn config() -> impl bincode::config::Config {
     bincode::config::standard().with_fixed_int_encoding().with_limit::<BODY_BYTES_MAX>()
 }
 
-/// What a name is of.
+/// The kind of policy object that a name refers to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub(super) enum NameKind {
@@ -140,10 +139,10 @@ impl NameKind {
     pub(super) const ALL: [NameKind; 3] = [NameKind::Zone, NameKind::Rule, NameKind::Application];
 }
 
-/// One item of a batch.
+/// An item of a batch, in its wire representation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum WireItem<'a> {
-    /// From now on `number` means this name on this stream.
+    /// Binds `number` to this name for the rest of the stream.
     Name {
         kind: u8,
         number: u32,
@@ -170,17 +169,18 @@ pub(super) enum WireItem<'a> {
         number: u64,
         count: u32,
     },
-    /// An announced data connection. Since format 1.
+    /// A data connection that a control session has announced. Since format 1.
     Gate(GateRecord),
-    /// The timeout that the session told before keeps. Since format 1.
+    /// The idle timeout that the preceding session keeps from an earlier policy. Since format 1.
     KeptTimeout(KeptRecord),
-    /// Somebody waits until the batch is applied. Since format 1; before, somebody always does.
+    /// The sender is waiting for this batch to be applied. Since format 1. In format 0, every batch is
+    /// treated this way.
     Awaited,
-    /// Of a later release, and skipped.
+    /// An unknown item from a later release, which is skipped.
     Later,
 }
 
-/// Numbers of the items' kinds on the wire.
+/// Wire tags of the item types.
 mod tag {
     pub(super) const NAME: u8 = 1;
     pub(super) const COPY4: u8 = 2;
@@ -194,12 +194,12 @@ mod tag {
     pub(super) const GATE: u8 = 129;
     pub(super) const KEPT_TIMEOUT: u8 = 130;
     pub(super) const AWAITED: u8 = 131;
-    /// This one and all above carry their length (16 bits) before their content.
+    /// Items with this tag or a higher one have a 16-bit length before their content.
     pub(super) const WITH_LENGTH: u8 = 128;
 }
 
 impl WireItem<'_> {
-    /// Appends the item's bytes.
+    /// Appends the encoded item to `to`.
     pub(super) fn write(&self, to: &mut Vec<u8>) {
         match self {
             WireItem::Name { kind, number, text } => put(to, &(tag::NAME, *kind, *number, *text)),
@@ -229,11 +229,11 @@ impl WireItem<'_> {
 }
 
 fn put<T: Encode>(to: &mut Vec<u8>, value: &T) {
-    // A vector takes whatever is written; the types have a known shape.
+    // Writing these types to a `Vec` cannot fail.
     let _ = bincode::encode_into_std_write(value, to, config());
 }
 
-/// Reads the item at the front of `bytes`, and moves on behind it.
+/// Decodes the item at the front of `bytes` and advances the slice past it.
 pub(super) fn read_item<'a>(bytes: &mut &'a [u8]) -> Result<WireItem<'a>, FrameError> {
     let (tag, rest) = bytes.split_first().ok_or(FrameError::Short)?;
     *bytes = rest;
@@ -258,7 +258,7 @@ pub(super) fn read_item<'a>(bytes: &mut &'a [u8]) -> Result<WireItem<'a>, FrameE
         }
         tag::ASK => {
             let (number, count): (_, u32) = take(bytes)?;
-            // As many as there are bytes for, whatever the count says.
+            // `count` is untrusted: decoding stops with an error when the input runs out.
             let questions = (0..count).map(|_| block(bytes)).collect::<Result<_, _>>()?;
             WireItem::Ask { number, questions }
         }
@@ -271,7 +271,7 @@ pub(super) fn read_item<'a>(bytes: &mut &'a [u8]) -> Result<WireItem<'a>, FrameE
             let (mut content, rest) = bytes.split_at_checked(length.into()).ok_or(FrameError::Short)?;
             *bytes = rest;
             match *tag {
-                // A later release may say more behind it.
+                // Ignore trailing bytes, because a later release may append fields.
                 tag::GATE => WireItem::Gate(block(&mut content)?),
                 tag::KEPT_TIMEOUT => WireItem::KeptTimeout(block(&mut content)?),
                 tag::AWAITED => WireItem::Awaited,
@@ -282,7 +282,7 @@ pub(super) fn read_item<'a>(bytes: &mut &'a [u8]) -> Result<WireItem<'a>, FrameE
     })
 }
 
-/// Reads a value at the front of `bytes`, and moves on behind it.
+/// Decodes a bincode value at the front of `bytes` and advances the slice past it.
 pub(super) fn take<T: Decode<()>>(bytes: &mut &[u8]) -> Result<T, FrameError> {
     let (value, used) = bincode::decode_from_slice(bytes, config())?;
     *bytes = &bytes[used..];

@@ -1,17 +1,17 @@
-//! Sessions on more than one node: what is said between nodes, what of it is believed, and which copy goes
-//! where when (`docs/internals/replication.md`).
+//! Session replication between nodes: the wire formats, the validation of received records, and the
+//! scheduling of updates to each peer (`docs/internals/replication.md`).
 //!
-//! | file | holds |
+//! | module | responsibility |
 //! |---|---|
-//! | `message`, `record` | the bytes of streams: envelope, items, acknowledgements |
-//! | `batch_writer` | the sending end of a worker's stream: batches, the dictionary of names |
-//! | `batch_reader` | the receiving end: everything that a peer claims is judged here, once |
-//! | `shard` | beside each book, on its worker: cursors, resyncs, questions, for each peer |
-//! | `heartbeat` | the bytes of a heartbeat |
-//! | `detect` | heartbeats in, who is alive out |
-//! | `coordinator` | views, who is in sync, what follows from a death or a pause |
+//! | `frame`, `message`, `record` | wire format of streams: frame header, items, acknowledgements |
+//! | `batch_writer` | sending end of a worker's stream: batches and the name dictionary |
+//! | `batch_reader` | receiving end: validates all records from a peer, once |
+//! | `shard` | per-worker state for each peer: log cursors, resyncs, idle queries |
+//! | `heartbeat` | wire format of heartbeats |
+//! | `detect` | failure detection from heartbeats |
+//! | `coordinator` | cluster view, sync state, handling of peer deaths and local stalls |
 //!
-//! Nothing here does I/O or knows a clock: bytes go in and out, `now` is an argument.
+//! These modules do no I/O and read no clock. They consume and produce bytes, and take `now` as an argument.
 
 pub mod batch_reader;
 pub mod batch_writer;

@@ -1,7 +1,9 @@
-//! The bulk of what is said, as bytes: sessions, ends and questions in blocks of fixed layout, little-endian.
+//! Fixed-layout, little-endian records for the bulk of replication traffic: sessions, deletions and idle
+//! queries.
 //!
-//! A session is a head, and behind it what its flags say: facts of a wing that has more of them than bits, the
-//! session that it took the place of, the one that announced it, counters in 32 or 64 bits.
+//! A session record has a header and a tuple, followed by optional parts selected by the header's flags: the
+//! TCP state of each direction that has more than flag bits, the superseded session, the parent session and
+//! the NAT tuple. It ends with 32-bit or 64-bit counters.
 
 use super::frame::FrameError;
 use tidegate_dataplane::session::copy::Parent;
@@ -9,7 +11,7 @@ use tidegate_dataplane::session::record::{SessionId, WingFacts};
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-/// Identity of a session.
+/// Wire format of a [`SessionId`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, Unaligned, Immutable, KnownLayout)]
 #[repr(C)]
 pub(super) struct IdRecord {
@@ -30,7 +32,7 @@ impl From<IdRecord> for SessionId {
     }
 }
 
-/// A tuple; `A` is 4 bytes of IPv4 or 16 of IPv6.
+/// Wire format of a 5-tuple. `A` is a 4-byte IPv4 or 16-byte IPv6 address.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, Unaligned, Immutable, KnownLayout)]
 #[repr(C)]
 pub(super) struct TupleRecord<A> {
@@ -41,7 +43,8 @@ pub(super) struct TupleRecord<A> {
     pub(super) protocol: u8,
 }
 
-/// What every session has. Zones, rule and application are numbers of the stream's dictionary.
+/// The fixed header of a session record. Zones, rule and application are indices into the stream's name
+/// dictionary.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, Unaligned, Immutable, KnownLayout)]
 #[repr(C)]
 pub(super) struct Head {
@@ -52,33 +55,35 @@ pub(super) struct Head {
     pub(super) revision: U32,
     pub(super) age_ms: U32,
     pub(super) created_age_ms: U64,
-    /// Fact bits of both wings.
+    /// TCP state bits of the original and reply directions.
     pub(super) bits: [u8; 2],
-    /// What follows, see [`flag`]; [`CopyRecord::write`] fills it in.
+    /// Bitmask of [`flag`] values, filled in by [`CopyRecord::write`].
     pub(super) flags: u8,
 }
 
-/// What follows a head, and what needs no more than a bit.
+/// Header flags of a session record. They mark the optional parts and carry boolean fields.
 mod flag {
-    /// Facts of the first direction.
+    /// The TCP state of the original direction follows.
     pub(super) const FACTS_0: u8 = 1;
-    /// Facts of the reply.
+    /// The TCP state of the reply direction follows.
     pub(super) const FACTS_1: u8 = 2;
-    /// The session that it took the place of.
+    /// The ID of the session that this one superseded follows.
     pub(super) const SUPERSEDES: u8 = 4;
-    /// Counters have 64 bits each.
+    /// The counters have 64 bits instead of 32.
     pub(super) const WIDE: u8 = 8;
-    /// The teller sees the first direction itself.
+    /// The sender sees packets of the original direction itself.
     pub(super) const SIGHTED_0: u8 = 16;
-    /// It sees the reply itself.
+    /// The sender sees packets of the reply direction itself.
     pub(super) const SIGHTED_1: u8 = 32;
-    /// A helper opened it: its parent follows. Since format 1; engines tell of none before.
+    /// An ALG opened the session, and its parent follows. Since format 1: engines do not replicate such
+    /// sessions in format 0.
     pub(super) const CHILD: u8 = 64;
-    /// It is translated: what it leaves with follows. Since format 3; before that no policy translates. No flag is left.
+    /// The session uses NAT, and its translated tuple follows. Since format 3: earlier formats allow no NAT
+    /// policy. This is the last free flag bit.
     pub(super) const TRANSLATED: u8 = 128;
 }
 
-/// Facts of a wing beside its bits.
+/// The TCP state of one direction, except for the state bits, which are in the header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, Unaligned, Immutable, KnownLayout)]
 #[repr(C)]
 struct FactsRecord {
@@ -87,7 +92,7 @@ struct FactsRecord {
     scale_plus_1: u8,
 }
 
-/// [`tidegate_dataplane::session::copy::SessionCopy`].
+/// Wire format of a [`tidegate_dataplane::session::copy::SessionCopy`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct CopyRecord<A> {
     pub(super) head: Head,
@@ -97,11 +102,11 @@ pub(super) struct CopyRecord<A> {
     pub(super) supersedes: Option<SessionId>,
     pub(super) parent: Option<Parent>,
     pub(super) outside: Option<OutsideRecord>,
-    /// Packets of both wings, then bytes of both.
+    /// Packet counts of both directions, then byte counts of both directions.
     pub(super) counts: [u64; 4],
 }
 
-/// What the first direction of a translated session leaves with.
+/// Addresses and ports of the original direction after NAT.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, Unaligned, Immutable, KnownLayout)]
 #[repr(C)]
 pub(super) struct OutsideRecord {
@@ -111,7 +116,7 @@ pub(super) struct OutsideRecord {
     pub(super) dst_port: U16,
 }
 
-/// [`Parent`].
+/// Wire format of a [`Parent`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, Unaligned, Immutable, KnownLayout)]
 #[repr(C)]
 struct ParentRecord {
@@ -120,7 +125,8 @@ struct ParentRecord {
     reversed: u8,
 }
 
-/// [`tidegate_dataplane::session::copy::GateNote`]; IPv4 is mapped, zones are numbers of the stream's dictionary.
+/// Wire format of a [`tidegate_dataplane::session::copy::GateNote`]. IPv4 addresses are IPv4-mapped, and
+/// zones are indices into the stream's name dictionary.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, Unaligned, Immutable, KnownLayout)]
 #[repr(C)]
 pub(super) struct GateRecord {
@@ -133,7 +139,7 @@ pub(super) struct GateRecord {
     pub(super) reversed: u8,
 }
 
-/// [`tidegate_dataplane::session::copy::KeptTimeout`]; IPv4 is mapped.
+/// Wire format of a [`tidegate_dataplane::session::copy::KeptTimeout`]. IPv4 addresses are IPv4-mapped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, Unaligned, Immutable, KnownLayout)]
 #[repr(C)]
 pub(super) struct KeptRecord {
@@ -142,7 +148,7 @@ pub(super) struct KeptRecord {
     pub(super) timeout_ms: U32,
 }
 
-/// [`tidegate_dataplane::session::copy::EndNote`].
+/// Wire format of a session deletion ([`tidegate_dataplane::session::copy::EndNote`]).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, Unaligned, Immutable, KnownLayout)]
 #[repr(C)]
 pub(super) struct EndRecord<A> {
@@ -153,7 +159,7 @@ pub(super) struct EndRecord<A> {
     pub(super) bits: [u8; 2],
 }
 
-/// [`tidegate_dataplane::engine::Question`]; IPv4 is mapped.
+/// Wire format of an idle query ([`tidegate_dataplane::engine::Question`]). IPv4 addresses are IPv4-mapped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, Unaligned, Immutable, KnownLayout)]
 #[repr(C)]
 pub(super) struct QuestionRecord {
@@ -162,7 +168,7 @@ pub(super) struct QuestionRecord {
     pub(super) age_ms: U32,
 }
 
-/// Reads a block at the front of `bytes`, and moves on behind it.
+/// Reads a fixed-layout record from the front of `bytes` and advances the slice past it.
 pub(super) fn block<T: FromBytes>(bytes: &mut &[u8]) -> Result<T, FrameError> {
     let (value, rest) = T::read_from_prefix(bytes).map_err(|_| FrameError::Short)?;
     *bytes = rest;
@@ -170,7 +176,7 @@ pub(super) fn block<T: FromBytes>(bytes: &mut &[u8]) -> Result<T, FrameError> {
 }
 
 impl<A: FromBytes + IntoBytes + Unaligned + Immutable> CopyRecord<A> {
-    /// Appends the tag and the record.
+    /// Appends the tag and the encoded record to `to`.
     pub(super) fn write(&self, tag: u8, to: &mut Vec<u8>) {
         let CopyRecord { head, tuple, facts, sighted, supersedes, parent, outside, counts } = self;
         let has_more = |f: &WingFacts| *f != (WingFacts { bits: f.bits, ..WingFacts::default() });
@@ -209,7 +215,7 @@ impl<A: FromBytes + IntoBytes + Unaligned + Immutable> CopyRecord<A> {
         }
     }
 
-    /// Reads what follows the tag.
+    /// Decodes the record that follows the tag, and advances `bytes` past it.
     pub(super) fn read(bytes: &mut &[u8]) -> Result<Self, FrameError> {
         let head: Head = block(bytes)?;
         let has = |flag: u8| head.flags & flag != 0;
@@ -234,7 +240,7 @@ impl<A: FromBytes + IntoBytes + Unaligned + Immutable> CopyRecord<A> {
 }
 
 impl<A: IntoBytes + Unaligned + Immutable> EndRecord<A> {
-    /// Appends the tag and the record.
+    /// Appends the tag and the encoded record to `to`.
     pub(super) fn write(&self, tag: u8, to: &mut Vec<u8>) {
         to.push(tag);
         to.extend_from_slice(self.as_bytes());

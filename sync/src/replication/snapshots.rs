@@ -1,4 +1,4 @@
-//! The bytes of session batches, acknowledgements and heartbeats.
+//! Snapshot tests for the wire format of session batches, acknowledgements and heartbeats.
 //!
 //! Within a sample, no two fields have the same value, so that swapping two fields changes the bytes.
 

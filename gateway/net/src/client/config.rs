@@ -1,4 +1,4 @@
-//! What the client is told, and what quinn gets of it.
+//! Tunnel client configuration, and the TLS and QUIC settings derived from it.
 
 use crate::gatekeeper::TunnelKind;
 use crate::transport::{ALPN, transport};
@@ -15,58 +15,52 @@ const HTTPS_PORT: u16 = 443;
 
 /// Settings of a [`super::Client`].
 pub struct ClientConfig {
-    /// The gateway.
     pub gateway: GatewayUrl,
-    /// How to be let in.
     pub credentials: Credentials,
-    /// CAs that the gateway's certificate may be from; `None`: those of the system.
+    /// CAs trusted to sign the gateway's certificate. `None` selects the system's trust store.
     pub cas: Option<Vec<CertificateDer<'static>>>,
-    /// The app that the tunnel is for.
+    /// Name of the app that uses the tunnel.
     pub app: Option<String>,
-    /// Apps of one federation share a login.
+    /// Name of the app's federation. All apps of a federation share one login.
     pub federation: Option<String>,
-    /// This device.
+    /// Name of this client device.
     pub device: Option<String>,
-    /// What the tunnel is for.
+    /// Whether the tunnel serves one app or the entire device.
     pub kind: TunnelKind,
-    /// Where the reconnect seed is kept, for a client that is started again.
+    /// File that stores the reconnect seed across client restarts.
     pub state: Option<PathBuf>,
-    /// Whether that file is of the whole federation: all its apps on this machine come back, and come in, by it.
+    /// Whether all of the federation's apps on this machine share the `state` file, and use it both to
+    /// connect and to reconnect.
     pub is_state_shared: bool,
-    /// Whether to ask for DNS servers behind the tunnel.
+    /// Whether to request the DNS servers behind the tunnel from the gateway.
     pub dns: bool,
 }
 
-/// How a client is let in.
+/// The client's authentication method.
 pub enum Credentials {
-    /// User and password.
     Password {
-        /// User.
         user: String,
-        /// Password.
         password: String,
     },
-    /// A certificate, and those that lead to its CA.
+    /// A TLS client certificate.
     Certificate {
-        /// The client's own first.
+        /// Certificate chain, starting with the client's own certificate.
         chain: Vec<CertificateDer<'static>>,
-        /// Its private key.
         key: PrivateKeyDer<'static>,
     },
-    /// None of its own: another app of its federation logs in.
+    /// No credentials. The client relies on the login of another app in its federation.
     Federation,
 }
 
-/// Where a gateway is: `https://HOST[:PORT]`.
+/// The address of a gateway, in the form `https://HOST[:PORT]`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct GatewayUrl {
-    /// A name or an address.
+    /// Host name or IP address.
     pub host: String,
     /// UDP port.
     pub port: u16,
 }
 
-/// Text that names no gateway.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("invalid gateway URL; expected a URL such as https://vpn.example or https://10.0.0.1:8443")]
 pub struct BadUrl;
@@ -104,35 +98,31 @@ impl fmt::Display for GatewayUrl {
     }
 }
 
-/// Why a client does not start.
+/// An error that prevents the client from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum BadClientConfig {
-    /// An app, a federation or a device.
+    /// An invalid app, federation or device name.
     #[error("the {0} name must be 1 to 63 bytes long and contain no control characters")]
     Name(&'static str),
-    /// A user with a colon, which HTTP Basic cannot tell from the password.
+    /// HTTP Basic authentication uses a colon to separate the user name from the password.
     #[error("the user name must not contain a colon")]
     User,
-    /// Certificates of CAs.
     #[error("cannot load the CA certificates: {0}")]
     Cas(String),
-    /// The client's certificate.
     #[error("the client certificate and its private key do not match, or one of them is invalid ({0})")]
     Certificate(String),
-    /// The file for the seed.
+    /// The state file, which stores the reconnect seed, is unusable.
     #[error("{}: {why}", file.display())]
     State {
-        /// The file.
         file: PathBuf,
-        /// What is wrong, and what to do.
+        /// Description of the problem and its fix.
         why: String,
     },
-    /// The UDP socket.
     #[error("cannot open a UDP socket: {0}")]
     Socket(#[from] std::io::Error),
 }
 
-/// The part that is the same for all connections.
+/// Builds the TLS configuration that all connections share.
 pub(super) fn tls(config: &ClientConfig) -> Result<Arc<QuicClientConfig>, BadClientConfig> {
     let bad_cas = |e: rustls::Error| BadClientConfig::Cas(e.to_string());
     let bad_certificate = |e: rustls::Error| BadClientConfig::Certificate(e.to_string());
@@ -140,7 +130,7 @@ pub(super) fn tls(config: &ClientConfig) -> Result<Arc<QuicClientConfig>, BadCli
     match &config.cas {
         Some(cas) => cas.iter().try_for_each(|ca| roots.add(ca.clone())).map_err(bad_cas)?,
         None => {
-            // The system may have one that is not understood.
+            // Skip any system certificate that cannot be parsed.
             roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
         }
     }
@@ -163,13 +153,14 @@ pub(super) fn tls(config: &ClientConfig) -> Result<Arc<QuicClientConfig>, BadCli
         }
     };
     tls.alpn_protocols = vec![ALPN.to_vec()];
-    // The gateway gives none: who comes back has a token.
+    // The gateway issues no session tickets. Clients reconnect with a token instead.
     tls.resumption = Resumption::disabled();
     let tls = QuicClientConfig::try_from(tls).map_err(|e| BadClientConfig::Certificate(e.to_string()))?;
     Ok(Arc::new(tls))
 }
 
-/// Settings for one connection. `rtt`: of the last one, so that a lost first packet is soon sent again.
+/// Builds the QUIC configuration for one connection. `rtt` is the round-trip time of the previous connection,
+/// which lets a lost first packet be retransmitted sooner.
 pub(super) fn quic(tls: Arc<QuicClientConfig>, rtt: Option<Duration>) -> quinn::ClientConfig {
     let mut transport = transport();
     if let Some(rtt) = rtt {
@@ -186,7 +177,7 @@ mod tests {
 
     #[test]
     fn gateways_are_read_and_said_alike() {
-        // Red when a port or an address of either family is read wrongly, or something else passes.
+        // Fails if a port, IPv4 address or IPv6 address is parsed incorrectly, or an invalid URL is accepted.
         for (text, host, port) in [
             ("https://vpn.example", "vpn.example", 443),
             ("https://10.0.0.1:8443", "10.0.0.1", 8443),

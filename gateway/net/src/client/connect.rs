@@ -1,4 +1,4 @@
-//! One attempt to get a tunnel.
+//! A single connection attempt: QUIC handshake, authentication and the CONNECT-IP request.
 
 use super::config::{self, ClientConfig, Credentials};
 use super::kept_seed::KeptSeed;
@@ -22,22 +22,23 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-/// Longest handshake: a few lost packets.
+/// Handshake timeout, long enough to survive a few lost packets.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(4);
-/// Longest sentence of a refusal that is read, in bytes.
+/// Maximum number of bytes read from the body of an error response.
 const SENTENCE_BYTES_MAX: usize = 500;
-/// Pause before the next address of a name is tried beside the one before.
+/// Delay before the gateway's next address is tried in parallel with the previous one.
 const NEXT_ADDRESS: Duration = Duration::from_millis(250);
-/// Seeds that are tried on one connection: a gateway takes three requests.
+/// Maximum number of reconnect seeds tried on one connection. The gateway allows three requests per
+/// connection.
 const SEEDS_TRIED: usize = 2;
-/// How often an app without credentials looks whether its federation is logged in.
+/// Interval at which an app without credentials checks whether its federation has logged in.
 const LOGIN_EVERY: Duration = Duration::from_secs(2);
-/// DNS servers or domains that are taken from a gateway.
+/// Maximum number of DNS servers, and of search domains, accepted from a gateway.
 const LISTED_MAX: usize = 16;
-/// For a gateway that does not say: B5's default.
+/// Dead peer detection timeout if the gateway specifies none. This is the default of B5.
 const DPD_DEFAULT: Duration = Duration::from_secs(60);
 
-/// A tunnel, as the gateway has granted it. Its addresses come as capsules.
+/// A tunnel that the gateway has granted. Its addresses arrive later, in capsules.
 pub(super) struct Granted {
     pub(super) link: PacketLink,
     pub(super) capsules: CapsuleStream,
@@ -45,28 +46,30 @@ pub(super) struct Granted {
     pub(super) by_token: bool,
     pub(super) dns: Vec<IpAddr>,
     pub(super) search: Vec<String>,
-    /// The tunnel ends when they are dropped.
+    /// Dropping these streams closes the tunnel.
     pub(super) _held: (SendStream, Beside),
 }
 
-/// The streams beside the requests: ours, which is to stay open, and the task that reads the gateway's.
+/// The HTTP/3 streams other than requests: the client's control stream, which must stay open, and the task
+/// that reads the gateway's streams.
 pub(super) struct Beside {
     _control: SendStream,
     _reader: JoinSet<()>,
 }
 
-/// What all attempts have in common.
+/// State shared by all connection attempts.
 pub(super) struct Dialler {
     pub(super) endpoint: Endpoint,
     pub(super) tls: Arc<QuicClientConfig>,
     pub(super) config: ClientConfig,
-    /// The gateway has shown once that it gives tunnels.
+    /// Whether the gateway has advertised tunnel support on an earlier connection.
     pub(super) is_known: bool,
     pub(super) rtt: Option<Duration>,
 }
 
 impl Dialler {
-    /// Connects, and asks for a tunnel: by token if there is a seed, then by credentials.
+    /// Connects and requests a tunnel. Authenticates with a reconnect token if there is a seed, and falls
+    /// back to the credentials.
     pub(super) async fn dial(
         &mut self,
         remotes: &[SocketAddr],
@@ -75,7 +78,8 @@ impl Dialler {
         let connection = self.connect(remotes).await?;
         let (beside, mut settings) = open_beside(&connection).await?;
         if !self.is_known {
-            // RFC 9220 section 3. Later ones save the way there and back.
+            // Wait for the server's SETTINGS (RFC 9220 section 3). Later connections skip this to save a
+            // round trip.
             let Ok(peer) = settings.wait_for(Option::is_some).await.map(|peer| *peer) else {
                 return Err(Failure::later("the connection was lost during setup".to_owned()));
             };
@@ -106,7 +110,8 @@ impl Dialler {
         }
     }
 
-    /// Tries one address after the other, each a moment after the one before (RFC 8305), and takes the first that answers.
+    /// Starts staggered connection attempts to the addresses (Happy Eyeballs, RFC 8305), and returns the
+    /// first connection that succeeds.
     async fn connect(&self, remotes: &[SocketAddr]) -> Result<Connection, Failure> {
         let (mut attempts, mut next) = (FuturesUnordered::new(), remotes.iter());
         let mut failure = None;
@@ -115,7 +120,8 @@ impl Dialler {
             tokio::select! {
                 result = attempts.next(), if !attempts.is_empty() => match result {
                     Some(Ok(connection)) => return Ok(connection),
-                    // One that answers says more than one that does not.
+                    // An error from a server that responded is more informative than a timeout, so do not
+                    // overwrite it.
                     Some(Err(why)) if !matches!(failure, Some(Failure::Final(_) | Failure::Busy)) => {
                         failure = Some(why);
                     }
@@ -152,7 +158,8 @@ impl Dialler {
         connection
             .export_keying_material(&mut exporter, EXPORTER_LABEL, b"")
             .map_err(|_| Failure::later("cannot export TLS keying material".to_owned()))?;
-        // Another app of the federation may have logged in anew meanwhile.
+        // After a rejection, retry if another app of the federation has logged in again and stored a new
+        // seed.
         for _ in 0..SEEDS_TRIED {
             let Some(token) = seed.token(&exporter) else { break };
             match self.ask(connection, Some(format!("Tidegate-Token {token}"))).await? {
@@ -176,7 +183,7 @@ impl Dialler {
             match frames.next().await? {
                 Some(Frame::Headers(section)) => {
                     let fields = Fields::read(&section)?;
-                    // Others of 1xx announce the answer.
+                    // Skip 1xx interim responses.
                     if !fields.get(":status").is_some_and(|status| status.starts_with('1')) {
                         break fields;
                     }
@@ -237,7 +244,7 @@ impl Dialler {
     }
 }
 
-/// What may become a line of the resolver's configuration.
+/// Returns true if `name` is safe to write into the resolver's configuration as a domain.
 fn is_domain(name: &str) -> bool {
     let is_fine = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
     (1..=253).contains(&name.len()) && name.chars().all(is_fine) && !name.starts_with('-')
@@ -248,7 +255,7 @@ enum Answer {
     Refused { status: u16, sentence: String, retry_after: Duration },
 }
 
-/// A granted request, still without what else must be held.
+/// A granted request, which becomes a [`Granted`] once the connection's control streams are attached.
 struct Begun {
     link: PacketLink,
     frames: FrameReader,
@@ -290,7 +297,7 @@ async fn read_sentence(frames: &mut FrameReader) -> String {
         text.extend_from_slice(&part);
     }
     text.truncate(SENTENCE_BYTES_MAX);
-    // It goes to a terminal.
+    // Remove control characters, because the text is printed to a terminal.
     let text = String::from_utf8_lossy(&text).replace(char::is_control, " ");
     text.trim().to_owned()
 }
@@ -310,7 +317,7 @@ fn refused(status: u16, sentence: String, retry_after: Duration) -> Failure {
 }
 
 fn handshake_failed(e: ConnectionError) -> Failure {
-    /// Errors of TLS have these codes (RFC 9001 section 4.8).
+    /// QUIC error codes for TLS alerts (RFC 9001 section 4.8).
     const TLS: std::ops::Range<u64> = 0x100..0x200;
     match &e {
         ConnectionError::TransportError(error) if TLS.contains(&u64::from(error.code)) => {

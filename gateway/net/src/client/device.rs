@@ -1,4 +1,4 @@
-//! The network device of a client's host, and the packets that pass it.
+//! The client's TUN device, and packet forwarding between the device and the tunnel.
 
 use super::PacketSender;
 use crate::packets::{InnerPackets, NotSent};
@@ -12,27 +12,28 @@ use tun_rs::{DeviceBuilder, GROTable, IDEAL_BATCH_SIZE, VIRTIO_NET_HDR_LEN};
 
 pub use tun_rs::AsyncDevice;
 
-/// What IPv6 needs: a device with less has none.
+/// Minimum MTU for IPv6. A device with a smaller MTU has no IPv6.
 pub const MTU_V6: u16 = 1280;
-/// What IPv4 needs (RFC 791).
+/// Minimum MTU for IPv4 (RFC 791).
 pub const MTU_MIN: u16 = 576;
-/// Longest packet that is carried; paths are longer only in a data centre.
+/// Maximum packet size in the tunnel. Only data centre paths have a larger MTU.
 pub const MTU_MAX: u16 = 9000;
 
-/// Makes the device. It is gone when the process ends, however it does.
+/// Creates the TUN device. The kernel removes it when the process exits, even after a crash.
 pub fn open(name: Option<&str>) -> io::Result<Arc<AsyncDevice>> {
-    // With offload the kernel hands over up to 64 KiB of a connection at once, and takes as much.
+    // With offload, one read or write can carry up to 64 KiB of a connection.
     let builder = DeviceBuilder::new().offload(true).mtu(MTU_V6);
     let builder = name.into_iter().fold(builder, DeviceBuilder::name);
     Ok(Arc::new(builder.build_async()?))
 }
 
-/// IP families that a tunnel does not carry, though the host's packets of them lead into it: so they do not go around it.
+/// Flags for the IP families (IPv4, IPv6) that the tunnel blocks. The tunnel does not carry them, but they
+/// are still routed into it so that their packets cannot bypass it.
 #[derive(Default)]
 pub struct Barred([AtomicBool; 2]);
 
 impl Barred {
-    /// Bars IPv4 and IPv6, or lets them pass.
+    /// Sets whether IPv4 (index 0) and IPv6 (index 1) are blocked.
     pub fn set(&self, barred: [bool; 2]) {
         self.0.iter().zip(barred).for_each(|(family, barred)| family.store(barred, Ordering::Relaxed));
     }
@@ -43,8 +44,9 @@ impl Barred {
     }
 }
 
-/// Sends what the host sends into the tunnel, until the device fails. What does not go is answered as by a router, so that
-/// programs need not wait.
+/// Forwards packets from the device into the tunnel until the device fails, and returns that error. Blocked
+/// and oversized packets get an ICMP error, as from a router, so that applications need not wait for a
+/// timeout.
 pub async fn carry_out(device: Arc<AsyncDevice>, sender: PacketSender, barred: Arc<Barred>) -> io::Error {
     let mut back = ToHost::new(device.clone());
     let mut read = vec![0; VIRTIO_NET_HDR_LEN + usize::from(u16::MAX)];
@@ -57,7 +59,7 @@ pub async fn carry_out(device: Arc<AsyncDevice>, sender: PacketSender, barred: A
                     send(&packet[..*length], &sender, &barred, &mut back);
                 }
             }
-            // The device is gone.
+            // An OS error means that the device has been removed.
             Err(e) if e.raw_os_error().is_some() => return e,
             Err(e) => debug!("cannot read a packet from the TUN device: {e}"),
         }
@@ -68,12 +70,12 @@ fn send(packet: &[u8], sender: &PacketSender, barred: &Barred, back: &mut ToHost
     let answer = match barred.bars(packet) {
         true => no_route(packet),
         false => match sender.send(packet) {
-            // Lost at the moment: the sender sends it again.
+            // While the tunnel is down, drop the packet silently. The sender will retransmit it.
             Ok(()) | Err(NotSent::Closed) => None,
             Err(NotSent::TooLarge { longest }) => match too_long(packet, longest) {
                 TooLong::Pieces(pieces) => {
                     for piece in &pieces {
-                        // Like any packet, it may be lost.
+                        // A fragment may be dropped like any other packet.
                         let _ = sender.send(piece);
                     }
                     None
@@ -89,7 +91,7 @@ fn send(packet: &[u8], sender: &PacketSender, barred: &Barred, back: &mut ToHost
     }
 }
 
-/// Gives the host what comes out of the tunnel.
+/// Writes packets from the tunnel to the TUN device in batches.
 pub struct ToHost {
     device: Arc<AsyncDevice>,
     packets: Vec<BytesMut>,
@@ -98,7 +100,6 @@ pub struct ToHost {
 }
 
 impl ToHost {
-    /// Through this device.
     pub fn new(device: Arc<AsyncDevice>) -> ToHost {
         ToHost {
             device,
@@ -123,7 +124,8 @@ impl InnerPackets for ToHost {
 
     fn flush(&mut self) {
         let packets = &mut self.packets[..std::mem::take(&mut self.waiting)];
-        // The device's own function, which does not wait: a host that is too slow loses packets, as with any link.
+        // Call the underlying device directly, so that the write does not wait. A host that is too slow loses
+        // packets, as on any link.
         if let Err(e) = (**self.device).send_multiple(&mut self.merged, packets, VIRTIO_NET_HDR_LEN) {
             debug!("cannot write packets to the TUN device: {e}");
         }

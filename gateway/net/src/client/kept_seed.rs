@@ -1,4 +1,4 @@
-//! The reconnect seed (B7), in memory and in a file.
+//! Stores the reconnect seed (B7) in memory and, optionally, in a state file.
 
 use super::config::{BadClientConfig, ClientConfig};
 use crate::tunnel::GivenSeed;
@@ -11,27 +11,28 @@ use std::path::{Path, PathBuf};
 use tidegate_gateway::token::{Exporter, FederationId, Seed, Token};
 use tracing::warn;
 
-/// Longest file that is read.
+/// Maximum number of bytes read from the state file.
 const FILE_BYTES_MAX: u64 = 4096;
 
-/// What makes tokens.
+/// Holds the reconnect seed and generates reconnect tokens from it.
 pub(super) struct KeptSeed {
     file: Option<PathBuf>,
-    /// Whether other apps of the federation write the file too.
+    /// Whether other apps of the federation also write the file.
     is_shared: bool,
     app: String,
     content: Content,
-    /// Of the last token.
+    /// The seed from which the last token was generated.
     used: Option<Seed>,
-    /// Held by each app that uses a shared file: the last one takes it away.
+    /// A file on which every app that uses the shared state file holds a shared lock. The last app to exit
+    /// deletes the state file.
     users: Option<File>,
 }
 
 #[derive(Serialize, Deserialize)]
 struct Content {
-    /// For whom the seed is good.
+    /// URL of the gateway for which the seed is valid.
     gateway: String,
-    /// The app; in a shared file the federation.
+    /// The app's name, or the federation's name in a shared file.
     app: String,
     seed: Option<Numbered>,
 }
@@ -40,21 +41,22 @@ struct Content {
 struct Numbered {
     federation: FederationId,
     seed: Seed,
-    /// Of the last token that was made.
+    /// Counter value of the last token generated.
     counter: u64,
-    /// The same for each app of a shared file.
+    /// Per-app counters, used instead of `counter` in a shared file.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     counters: BTreeMap<String, u64>,
 }
 
-/// Whether a client that keeps its seed there could come in without credentials.
+/// Returns true if the state file contains a seed, with which a client could connect without credentials.
 pub fn is_logged_in(file: &Path) -> bool {
     let content = read(file).ok().and_then(|text| serde_json::from_str::<Content>(&text).ok());
     content.is_some_and(|content| content.seed.is_some())
 }
 
 impl KeptSeed {
-    /// What the file holds; nothing if there is no file yet.
+    /// Loads the state file, or starts without a seed if there is none. Fails if the file is invalid, belongs
+    /// to another tunnel or cannot be written.
     pub(super) fn open(config: &ClientConfig) -> Result<KeptSeed, BadClientConfig> {
         let app = config.app.clone().unwrap_or_default();
         let gateway = config.gateway.to_string();
@@ -93,16 +95,17 @@ impl KeptSeed {
                 File::create(path.with_extension("users")).and_then(|it| it.lock_shared().map(|()| it));
             kept.users = Some(users.map_err(|e| bad(format!("cannot lock the saved VPN login: {e}")))?);
         }
-        // Found out now, not when the gateway dies.
+        // Detect an unwritable file now, rather than when the gateway fails.
         kept.write().map_err(|e| bad(format!("cannot write the state file: {e}")))?;
         Ok(kept)
     }
 
-    /// Changes what is kept; a shared file is read before, and nobody else changes it meanwhile.
+    /// Applies `change` to the state and saves the result. A shared file is locked and reloaded first.
     fn change<T>(&mut self, change: impl FnOnce(&mut Content, &str) -> T) -> T {
         let path = self.file.clone().filter(|_| self.is_shared);
         let lock = path.as_ref().and_then(|path| File::create(path.with_extension("lock")).ok());
-        // Without the lock a number may be used twice, and one of the two apps needs credentials.
+        // If locking fails, a counter value may be used twice, and one of the two apps then needs
+        // credentials.
         let _held = lock.inspect(|lock| drop(lock.lock()));
         if let Some(content) = path.and_then(|path| serde_json::from_str(&read(&path).ok()?).ok()) {
             self.content = content;
@@ -112,10 +115,10 @@ impl KeptSeed {
         changed
     }
 
-    /// Takes the place of the seed before.
+    /// Replaces the stored seed and resets the counters, unless the seed is unchanged.
     pub(super) fn replace(&mut self, given: GivenSeed) {
         self.change(|content, _| match &content.seed {
-            // The gateway has said it again: what was used up stays so.
+            // The gateway sent the same seed again, so keep the counters.
             Some(old) if old.seed == given.seed && old.federation == given.federation => {}
             _ => {
                 let GivenSeed { federation, seed } = given;
@@ -124,16 +127,18 @@ impl KeptSeed {
         });
     }
 
-    /// A refused seed is of no use; another one that came meanwhile is.
+    /// Discards the seed of the last token after the gateway has rejected it. A newer seed stored in the
+    /// meantime is kept.
     pub(super) fn forget(&mut self) {
         let used = self.used;
         self.change(|content, _| content.seed.take_if(|it| Some(it.seed) == used));
     }
 
-    /// A token that was never used before.
+    /// Increments the counter and returns a new token, or `None` if there is no seed.
     pub(super) fn token(&mut self, exporter: &Exporter) -> Option<Token> {
         let is_shared = self.is_shared;
-        // Saved before it is sent: after a crash the number would be used twice, and refused.
+        // Save the counter before the token is sent. Otherwise a crash would cause the value to be reused and
+        // rejected.
         let (token, seed) = self.change(|content, app| {
             let numbered = content.seed.as_mut()?;
             let counter = match is_shared {
@@ -156,13 +161,13 @@ impl KeptSeed {
         }
     }
 
-    /// Whole or not at all, and for nobody else to read.
+    /// Replaces the state file atomically, with mode 0600.
     fn write(&self) -> io::Result<()> {
         let Some(path) = &self.file else { return Ok(()) };
         let mut name = path.file_name().unwrap_or_default().to_owned();
         name.push(".new");
         let new = path.with_file_name(name);
-        // What a crash has left may have other rights.
+        // A temporary file left by a crash may have different permissions.
         match fs::remove_file(&new) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
             _ => {}
@@ -173,13 +178,13 @@ impl KeptSeed {
     }
 }
 
-/// Whoever ends all apps of a federation has logged out.
+/// Deletes the shared state when the federation's last app exits, which logs the user out.
 impl Drop for KeptSeed {
     fn drop(&mut self) {
         let (Some(path), Some(users)) = (&self.file, &self.users) else { return };
         if users.try_lock().is_ok() {
             for extension in ["json", "lock", "users"] {
-                // One that cannot go is of no use without the gateway's consent.
+                // Ignore errors: a leftover seed is useless unless the gateway still accepts it.
                 let _ = fs::remove_file(path.with_extension(extension));
             }
         }
@@ -216,7 +221,8 @@ mod tests {
 
     #[test]
     fn counters_go_on_after_a_restart() {
-        // Saved after the token instead of before, or not at all, and the second one has the first one's number.
+        // Fails if the counter is not saved before the token is used, so that the token after a restart
+        // reuses its value.
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("mail.json");
         let open = |app| KeptSeed::open(&config(&file, app, false));
@@ -235,8 +241,8 @@ mod tests {
 
     #[test]
     fn one_app_logs_in_for_all_of_its_federation() {
-        // Read the file at the start only, and the second app needs a password; forget whatever is there, and the refusal of
-        // an old seed throws away the new one.
+        // Fails if the file is read only at startup, so that the second app needs a password, or if the
+        // rejection of an old seed discards the new seed.
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("work.json");
         let [mut mail, mut maps] =

@@ -1,21 +1,28 @@
-//! What a node believes about the others, and what follows: its view, whether it is in sync itself, whose sessions are
-//! told on after a death, who is to send everything again.
+//! Node-wide replication control. The coordinator computes the cluster view, decides whether this node is in
+//! sync, has the last updates of a dead peer relayed, and schedules resyncs.
 //!
-//! A state machine without I/O: what happens comes in by calls with `now`, what is to be done comes out of
-//! [`Coordinator::poll_order`]. Call it after each batch of calls, and [`Coordinator::tick`] several times in each
-//! heartbeat interval: also a pause of the whole process is noticed by the gap between calls.
+//! [`Coordinator`] is a state machine without I/O. The caller passes in events together with `now`, and after
+//! each batch of calls drains the resulting commands with [`Coordinator::poll_order`]. The caller must also
+//! call [`Coordinator::tick`] several times per heartbeat interval, because a long gap between calls is
+//! treated as a process stall.
 //!
-//! **In sync** is a node's own word, the same to everybody, so that views agree. It says so
-//! - at once, when it is the only full member;
-//! - when every living node in sync has finished a resync to it in its present boot;
-//! - when no living node is in sync, after patience: unreachable members may come yet;
+//! Each node decides for itself whether it is **in sync** and advertises the same state to all peers, so that
+//! their views agree. A node becomes in sync:
 //!
-//! and no longer
-//! - after a pause of its own, until every living node in sync has heard it without interruption, or sent all again;
-//! - when it was cut off with fewer nodes in sync than are on the other side, and its links broke meanwhile;
-//! - while its table has no room for what others own.
+//! - immediately, if it is the only full member;
+//! - when every live in-sync peer has completed a resync to the node's current incarnation;
+//! - after a timeout, if no live peer is in sync. The timeout gives unreachable members time to appear.
 //!
-//! A broken link alone changes nothing while heartbeats go on: nobody is dead, and nothing is gained by a node less.
+//! A node is out of sync:
+//!
+//! - after a stall, until every live in-sync peer has either received the node's heartbeats without
+//!   interruption or completed a resync;
+//! - after a partition, if its side had fewer in-sync nodes than the other side and its replication links
+//!   broke;
+//! - while its session table has no capacity for the sessions that peers own.
+//!
+//! A broken replication link changes nothing by itself while heartbeats continue: no node is dead, and having
+//! one in-sync node fewer would gain nothing.
 
 mod links;
 mod order;
@@ -40,76 +47,81 @@ use std::sync::Arc;
 use tidegate_dataplane::session::owner::{Boot, ClusterView, NODES_MAX};
 use tidegate_dataplane::time::Now;
 
-/// Orders that wait to be taken; a caller that never takes them loses the oldest. Views and deaths in such a number do
-/// not happen between two polls.
+/// Maximum number of queued commands. The oldest is dropped if the caller never polls. View changes and peer
+/// deaths cannot fill the queue between two polls.
 const ORDERS_MAX: usize = 1_024;
-/// A resync to a peer is started at most so often, in ms.
+/// Minimum interval between the starts of two resyncs to the same peer.
 const RESYNC_PAUSE_MS: u64 = 1_000;
-/// A peer's wish may be so much older than its arrival, in ms.
+/// Assumed maximum age of a peer's resync request when it arrives.
 const WISH_MS: u64 = 300;
-/// So long a resync waits until the peer's view is this node's, in ms: by different views nothing can be swept, and all
-/// of it would be sent again.
+/// Maximum time that a resync waits for the peer's view to match the local view. With different views the
+/// peer cannot sweep stale sessions, and the resync has to be repeated.
 const VIEWS_MS: u64 = 1_000;
 
-/// What a coordinator goes by.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CoordinatorConfig {
-    /// When silence is death.
+    /// Failure detection timers.
     pub detect: DetectConfig,
-    /// Number of own shards (workers): each has to apply a resync.
+    /// Number of local shards (one per worker). A resync is complete when all of them have applied it.
     pub shards: u16,
 }
 
-/// What is known of a full member besides its heartbeats.
+/// Link and resync state of a full member. Heartbeat state is in the [`Detector`].
 #[derive(Clone, Default, Debug)]
 struct MemberFacts {
-    /// The boot and number of the link that is up.
+    /// The peer's incarnation and the link number, while a replication link is up.
     link: Option<(u32, u64)>,
-    /// The boot that has sent everything that it owns, and has been heard of since.
+    /// The peer incarnation that completed a resync to this node and has stayed reachable since.
     caught_up: Option<u32>,
-    /// The link by which it did.
+    /// Number of the link that carried that resync.
     by_link: u64,
-    /// A resync of it that some shards have applied: its link and number, and these shards.
+    /// A partly applied resync from the peer: link number, resync number and the shards that have applied it.
     applying: Option<(u64, u64, BTreeSet<u16>)>,
-    /// When it was asked for a resync.
+    /// When this node last requested a resync from the peer.
     asked: Option<Now>,
-    /// When a resync to it was started; and whether another one is wanted.
+    /// When the last resync to the peer started. `wanted` is the time since which another one has been
+    /// pending.
     started: Option<Now>,
     wanted: Option<Now>,
-    /// It said that it has no room for what this node owns.
+    /// The peer reported that it has no capacity for this node's sessions.
     is_full: bool,
-    /// Shards here that have no room for what it owns.
+    /// Local shards that have no capacity for the peer's sessions.
     no_room: BTreeSet<u16>,
 }
 
-/// One node's beliefs.
+/// Tracks peer liveness, the cluster view and this node's sync state.
+///
+/// Configure the membership with `set_members` and `set_witnesses`. Then pass in heartbeats (`heard`), link
+/// changes (`link_up`, `link_down`), shard events (`resync_applied`, `room`, `resync_to`) and the time
+/// (`tick`). After each batch of calls, drain `poll_order`. Use `say` to fill in outgoing heartbeats.
 #[derive(Debug)]
 pub struct Coordinator {
     me: Boot,
     shards: u16,
     detector: Detector,
-    /// All full members but this one, once this one is known to be a member.
+    /// All other full members. Empty until the membership is known.
     members: BTreeMap<u16, MemberFacts>,
-    /// Nodes that have a link and are no full members as far as this one knows: it may hear of that later.
+    /// Nodes that have a link but are not known to be full members. The membership change may arrive later.
     strangers: BTreeMap<u16, MemberFacts>,
-    /// Members that only vote: their heartbeats say who else is alive.
+    /// Members that only vote. Their heartbeats report which other nodes are alive.
     witnesses: BTreeSet<u16>,
-    /// This node and `members`, by number.
+    /// Node numbers of this node and `members`.
     nodes: BTreeSet<u16>,
     is_member: bool,
     standing: SyncState,
     workers_ok: bool,
     occupancy: (u32, u32, u32),
-    /// When anything was called last.
+    /// Time of the latest call, for stall detection.
     last: Now,
     pauses: u64,
-    /// When the last one ended.
+    /// When the last stall ended.
     woke: Option<Now>,
-    /// Whoever is alive, witnesses too.
+    /// All live members, including witnesses. `alive` holds only the full members.
     reach: ArrayVec<NodeLife, NODES_MAX>,
     alive: ArrayVec<NodeLife, NODES_MAX>,
     view: Arc<ClusterView>,
-    /// What the view was made of.
+    /// Inputs of the current view: live peers, local in-sync state, detection time in ms, and whether any
+    /// member is down.
     basis: Option<(ArrayVec<NodeLife, NODES_MAX>, bool, u32, bool)>,
     resyncs: u64,
     orders: VecDeque<CoordinatorOrder>,
@@ -117,7 +129,8 @@ pub struct Coordinator {
 }
 
 impl Coordinator {
-    /// Knows nobody, and is not in sync. The first order is its view.
+    /// Creates a coordinator that has no peers and is not in sync. The initial view is queued as the first
+    /// command.
     pub fn new(me: Boot, config: CoordinatorConfig, now: Now) -> Self {
         let view = Arc::new(ClusterView::new(me, [], [], config.detect.detection_ms()));
         Coordinator {
@@ -145,14 +158,14 @@ impl Coordinator {
         }
     }
 
-    /// Another interval or number of misses: a new policy.
+    /// Applies the heartbeat interval and miss count of a new policy.
     pub fn configure(&mut self, detect: DetectConfig, now: Now) {
         self.pass(now);
         self.detector.configure(detect);
         self.judge(now);
     }
 
-    /// The full members of the cluster, this node included if it is one.
+    /// Sets the full members of the cluster. `nodes` includes this node if it is a member.
     pub fn set_members(&mut self, nodes: &[u16], now: Now) {
         self.pass(now);
         self.is_member = nodes.contains(&self.me.node);
@@ -163,7 +176,8 @@ impl Coordinator {
         detector.retain(|node| members.contains_key(&node) || witnesses.contains(&node));
         for node in nodes.iter().copied().filter(others) {
             let stranger = strangers.remove(&node);
-            // Only of who comes now: of a member, heartbeats may know a newer boot than its link does.
+            // Take the incarnation from the link only for a new member. For an existing member, heartbeats
+            // may already have reported a newer one.
             if let Some((boot, _)) = stranger.as_ref().and_then(|s| s.link) {
                 detector.is_present(Boot { node, boot });
             }
@@ -172,7 +186,7 @@ impl Coordinator {
         self.judge(now);
     }
 
-    /// The members that only vote.
+    /// Sets the members that only vote.
     pub fn set_witnesses(&mut self, nodes: &[u16], now: Now) {
         self.pass(now);
         self.witnesses = nodes.iter().copied().collect();
@@ -181,7 +195,8 @@ impl Coordinator {
         self.judge(now);
     }
 
-    /// A heartbeat came; its seal is right, and it is newer than all of that boot before it.
+    /// Processes a heartbeat. The caller must have authenticated it and checked that it is newer than all
+    /// earlier heartbeats of that incarnation.
     pub fn heard(&mut self, it: &Heartbeat, now: Now) {
         self.pass(now);
         if self.members.contains_key(&it.from.node) {
@@ -195,7 +210,7 @@ impl Coordinator {
         }
     }
 
-    /// One of this node's shards has applied a whole resync of that peer.
+    /// Records that a local shard has applied a complete resync from `node`.
     pub fn resync_applied(&mut self, shard: u16, node: u16, link: u64, number: u64, now: Now) {
         self.pass(now);
         let shards = usize::from(self.shards);
@@ -220,7 +235,7 @@ impl Coordinator {
         self.judge(now);
     }
 
-    /// A shard has (no) room for what that peer owns.
+    /// Records whether a local shard has capacity for the sessions that `node` owns.
     pub fn room(&mut self, shard: u16, node: u16, room: bool, now: Now) {
         self.pass(now);
         let in_range = shard < self.shards;
@@ -233,20 +248,21 @@ impl Coordinator {
         self.judge(now);
     }
 
-    /// That peer says that it has (no) room for what this node owns.
+    /// Records a peer's report of whether it has capacity for the sessions that this node owns.
     pub fn peer_room(&mut self, node: u16, room: bool) {
         if let Some(member) = self.linked(node) {
             member.is_full = !room;
         }
     }
 
-    /// A peer, or an operator, wants this node to send everything that it owns.
+    /// Schedules a resync to `node` at the request of that peer or of an operator.
     pub fn peer_wants(&mut self, node: u16, now: Now) {
         self.resync_to(node, Now(now.0.saturating_sub(WISH_MS)), now);
     }
 
-    /// A shard here knows since then that a peer lacks something. What was started later, and just now, will bring it;
-    /// if it does not, the shard says so again.
+    /// Schedules a resync to `node`, which has been missing records since `since`. The request is ignored if
+    /// a resync started after `since` and within the last `RESYNC_PAUSE_MS`, because that resync should
+    /// deliver the records. If it does not, the shard repeats the request.
     pub fn resync_to(&mut self, node: u16, since: Now, now: Now) {
         self.pass(now);
         if let Some(member) = self.linked(node)
@@ -257,7 +273,8 @@ impl Coordinator {
         self.judge(now);
     }
 
-    /// A worker was stopped for longer than a detection time, though this thread was not.
+    /// Records that a worker stalled for longer than the detection time while the coordinator's thread kept
+    /// running.
     pub fn worker_paused(&mut self, now: Now) {
         self.pass(now);
         self.paused(0, now);
@@ -265,25 +282,26 @@ impl Coordinator {
         self.judge(now);
     }
 
-    /// Whether all workers run; and the table: sessions that this node owns, slots in use, slots.
+    /// Sets the local state that heartbeats advertise: whether all workers are running, the number of
+    /// sessions that this node owns, and the used and total slots of the session table.
     pub fn set_local(&mut self, workers_ok: bool, owned: u32, used: u32, capacity: u32) {
         let used = used.min(capacity);
         self.occupancy = (owned.min(used), used, capacity);
         self.workers_ok = workers_ok;
     }
 
-    /// Time passes.
+    /// Runs the timers.
     pub fn tick(&mut self, now: Now) {
         self.pass(now);
         self.judge(now);
     }
 
-    /// The next thing to do.
+    /// Removes and returns the oldest queued command.
     pub fn poll_order(&mut self) -> Option<CoordinatorOrder> {
         self.orders.pop_front()
     }
 
-    /// What this node says of itself now.
+    /// Fills in this node's current state in an outgoing heartbeat.
     pub fn say(&self, into: &mut Heartbeat, now: Now) {
         into.from = self.me;
         into.in_sync = self.is_in_sync();
@@ -295,28 +313,31 @@ impl Coordinator {
         into.policy = self.agreed_policy();
     }
 
-    /// Whether this node holds all that it needs, also to take over.
+    /// Returns true if this node has all the sessions that it would need after a failover and all its workers
+    /// are running.
     pub fn is_in_sync(&self) -> bool {
         self.standing == SyncState::InSync && self.workers_ok && !self.lacks_room()
     }
 
-    /// Whether there is no room here for what a living peer owns. What a dead one owned is owned by others now.
+    /// Returns true if a local shard has no capacity for the sessions of a live peer. Dead peers do not
+    /// count, because their sessions have new owners.
     fn lacks_room(&self) -> bool {
         let lacks = |life: &NodeLife| self.members.get(&life.it.node).is_some_and(|m| !m.no_room.is_empty());
         self.alive.iter().any(lacks)
     }
 
-    /// This node's present boot.
+    /// Returns this node's current incarnation.
     pub fn me(&self) -> Boot {
         self.me
     }
 
-    /// Sessions that a node owned by its last word, whatever became of it.
+    /// Returns the number of sessions that `node` owned according to its last heartbeat, even if the node has
+    /// since died.
     pub fn last_owned(&self, node: u16) -> Option<u32> {
         self.detector.last_owned(node)
     }
 
-    /// What redundancy groups go by.
+    /// Calls `look` with the membership and liveness state that redundancy group elections use.
     pub fn sight<T>(&self, look: impl FnOnce(&GroupSight<'_>) -> T) -> T {
         let adverts: ArrayVec<(u16, &[GroupAdvert]), NODES_MAX> =
             self.detector.groups().take(NODES_MAX).collect();
@@ -337,17 +358,16 @@ impl Coordinator {
         })
     }
 
-    /// What it believes.
     pub fn view(&self) -> &Arc<ClusterView> {
         &self.view
     }
 
-    /// The interval between heartbeats, in ms.
+    /// Returns the effective heartbeat interval.
     pub fn interval_ms(&self) -> u32 {
         self.detector.pace().interval_ms
     }
 
-    /// Notices a pause of the whole process, before anything else of that moment is believed.
+    /// Advances the clock and detects a process stall. Must run before any other input is processed.
     fn pass(&mut self, now: Now) {
         let gap = now.since(self.last);
         self.last = self.last.max(now);
@@ -365,7 +385,7 @@ impl Coordinator {
         self.orders.push_back(order);
     }
 
-    /// Draws all conclusions from what is known now.
+    /// Recomputes liveness, sync state and the view, and queues the resulting commands.
     fn judge(&mut self, now: Now) {
         self.detector.tick(now);
         self.reach = self.detector.alive(now);
@@ -383,14 +403,14 @@ impl Coordinator {
             self.order(CoordinatorOrder::Event(CoordinatorEvent::Alive { it: life.it }));
         }
         self.see();
-        // After the view without them: what they told is this node's to tell now.
+        // `Died` must follow the view that excludes the dead peers, whose updates this node now has to relay.
         for life in &dead {
             self.order(CoordinatorOrder::Died { it: life.it });
         }
         self.start_resyncs(now);
     }
 
-    /// Publishes the view if it is another one.
+    /// Rebuilds the view and publishes it if it has changed.
     fn see(&mut self) {
         let lacks_members = self.members.len() > self.alive.len();
         let basis = (self.alive.clone(), self.is_in_sync(), self.detector.pace().detection_ms, lacks_members);
@@ -410,7 +430,7 @@ impl Coordinator {
         }
     }
 
-    /// Starts the resyncs that somebody wants, one a peer at a time and not too often.
+    /// Starts the pending resyncs that are due, at most one per peer every `RESYNC_PAUSE_MS`.
     fn start_resyncs(&mut self, now: Now) {
         let digest = self.view.digest();
         let agrees = |node: u16| self.detector.facts(node).is_some_and(|facts| facts.view == digest);
@@ -431,7 +451,7 @@ impl Coordinator {
     }
 }
 
-/// Who is in one list and not in the other.
+/// Returns the incarnations that are in `these` but not in `those`.
 fn without(these: &[NodeLife], those: &[NodeLife]) -> ArrayVec<NodeLife, NODES_MAX> {
     these.iter().filter(|a| those.iter().all(|b| a.it != b.it)).copied().take(NODES_MAX).collect()
 }

@@ -1,75 +1,67 @@
-//! What a coordinator wants done.
+//! Commands and log events that the coordinator emits.
 
 use std::fmt;
 use std::sync::Arc;
 use tidegate_dataplane::session::owner::{Boot, ClusterView};
 use tidegate_dataplane::time::Now;
 
-/// Something to do, in order.
+/// A command from the coordinator. The caller must execute commands in order.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum CoordinatorOrder {
-    /// To all shards: who is there.
+    /// Passes a new cluster view to all shards.
     View(Arc<ClusterView>),
-    /// To all shards: that boot is dead, what it told lately is told on.
+    /// Notifies all shards that a peer incarnation has died, so that they relay its most recent updates.
     Died {
-        /// Which.
         it: Boot,
     },
-    /// To all shards: send that peer everything that this node owns, under this number, which grows from order to
-    /// order.
+    /// Makes all shards send the peer every session that this node owns.
     Resync {
-        /// The peer.
         node: u16,
-        /// Number of the resync.
+        /// Resync number, which increases with each resync.
         number: u64,
     },
-    /// To that peer, by the way back: send everything that you own.
+    /// Requests a resync from the peer, over the acknowledgement stream.
     AskResync {
-        /// The peer.
         node: u16,
-        /// Why.
         why: AskWhy,
     },
-    /// To all shards: ageing may go on.
+    /// Allows all shards to resume session ageing.
     Resume,
-    /// To all shards: the policy that workers go by is the one in force.
+    /// Confirms to all shards that the policy that the workers enforce is current.
     PolicyInForce {
-        /// When that was known.
+        /// When the policy was confirmed.
         at: Now,
     },
-    /// For the log.
+    /// An event to log.
     Event(CoordinatorEvent),
 }
 
-/// Why a node asks a peer to send everything again.
+/// The reason for requesting a resync from a peer.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum AskWhy {
-    /// It was paused, and the peer took it for dead meanwhile.
+    /// This node stalled, and the peer declared it dead in the meantime.
     Paused,
-    /// It was cut off, and fewer nodes were on its side.
+    /// This node was on the minority side of a partition.
     CutOff,
 }
 
-/// Something that an operator wants to find in the log.
+/// An event for the operator's log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CoordinatorEvent {
-    /// A node is alive.
+    /// A peer has come up.
     Alive {
-        /// Which.
         it: Boot,
     },
-    /// A node is alive no more.
+    /// A peer has been declared dead.
     Down {
-        /// Which.
         it: Boot,
     },
-    /// This node is in sync.
+    /// This node is now in sync.
     InSync,
-    /// This node is not in sync any more, because it was cut off with fewer nodes than are on the other side.
+    /// This node is no longer in sync, because it was on the minority side of a partition.
     CutOff,
-    /// This process was stopped for that long.
+    /// This process stalled for `ms` milliseconds.
     Paused {
-        /// How long, in ms.
         ms: u64,
     },
 }

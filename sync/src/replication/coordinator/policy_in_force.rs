@@ -1,24 +1,26 @@
-//! Whether the policy in force here is the cluster's newest, as far as heartbeats say: a node that stood still does not
-//! know, and forwards nothing until it does.
+//! Uses heartbeats to confirm that the active policy is still the cluster's newest after a stall. A stalled
+//! node may have missed a policy change, and forwards nothing until its policy is confirmed.
 
 use super::{Coordinator, CoordinatorOrder};
 use tidegate_dataplane::time::Now;
 
-/// What is known of policies.
+/// Policy revisions and the state of a pending confirmation.
 #[derive(Debug, Default)]
 pub(super) struct PolicySight {
-    /// Newest revision that this node knows to be agreed on, and the one that its workers go by; 0: none.
+    /// Newest revision that this node knows to be committed. `enforced` is the revision that the workers
+    /// enforce. In both, 0 means none.
     agreed: u32,
     enforced: u32,
-    /// Since when a worker waits to hear that its policy is in force.
+    /// When a worker began to wait for confirmation of its policy.
     asked: Option<Now>,
-    /// This process itself stood still until then: what others said meanwhile lies in queues. `None`: a worker alone did, and
-    /// takes the policies that came meanwhile before it takes packets.
+    /// When a stall of the entire process ended. Messages that peers sent during the stall may still be
+    /// queued. `None` if only a worker stalled: a worker loads pending policies before it processes packets.
     woke: Option<Now>,
 }
 
 impl Coordinator {
-    /// The newest policy revision that this node knows to be agreed on, and the one that its workers go by; 0: none.
+    /// Sets the newest policy revision known to be committed (`agreed`) and the revision that the workers
+    /// enforce. In both, 0 means none.
     pub fn set_policy(&mut self, agreed: u32, enforced: u32, now: Now) {
         self.pass(now);
         (self.policy.agreed, self.policy.enforced) = (agreed.max(enforced), enforced);
@@ -29,7 +31,8 @@ impl Coordinator {
         self.policy.agreed
     }
 
-    /// A worker stood still; `whole`: the whole process did.
+    /// Marks the policy as possibly stale after a worker stall. `whole` is true if the entire process
+    /// stalled.
     pub(super) fn doubt_policy(&mut self, whole: bool, now: Now) {
         self.policy.asked = Some(now);
         if whole {
@@ -37,9 +40,11 @@ impl Coordinator {
         }
     }
 
-    /// Tells workers that wait for it that their policy is in force. Others may have agreed on another one while this
-    /// process stood still: the newest heartbeat of each is fresh after a detection time. One that does not come is not
-    /// waited for longer than members are.
+    /// Confirms the policy to waiting workers once it is known to be current.
+    ///
+    /// Peers may have committed a new policy during a process stall, and their latest heartbeats are fresh
+    /// only after a detection time. The wait for a newer policy is limited to `patience_ms`, like the wait
+    /// for unreachable members.
     pub(super) fn confirm_policy(&mut self, now: Now) {
         let Some(asked) = self.policy.asked else { return };
         let detection_ms = u64::from(self.detector.pace().detection_ms);

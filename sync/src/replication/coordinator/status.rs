@@ -1,62 +1,60 @@
-//! What a coordinator shows.
+//! Status reporting for the coordinator.
 
 use super::{Coordinator, SyncState, Waiting};
 use crate::replication::detect::{HeartbeatFacts, HeartbeatState};
 use tidegate_dataplane::session::owner::Boot;
 use tidegate_dataplane::time::Now;
 
-/// One look at a coordinator.
+/// A snapshot of the coordinator's state.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CoordinatorStatus {
-    /// This node.
+    /// This node's current incarnation.
     pub me: Boot,
-    /// Whether it is in sync, as it says to everybody.
+    /// Whether this node advertises that it is in sync.
     pub in_sync: bool,
-    /// What it waits for, if it waits.
+    /// The reason why this node is waiting to become in sync, or `None` if it is not waiting.
     pub waiting: Option<Waiting>,
-    /// Living nodes in sync that have not sent everything yet.
+    /// Live in-sync peers that have not yet completed a resync to this node.
     pub missing: Vec<u16>,
-    /// Whether its table has no room for what others own.
+    /// Whether the session table has no capacity for some sessions that peers own.
     pub no_room: bool,
-    /// Whether all its workers run.
+    /// Whether all local workers are running.
     pub workers_ok: bool,
-    /// How often this process was stopped for longer than a detection time.
+    /// Number of stalls longer than the detection time.
     pub pauses: u64,
-    /// Heartbeats of boots that are over.
+    /// Number of heartbeats ignored because they came from an old incarnation.
     pub outdated: u64,
-    /// All other full members, by node.
+    /// All other full members, sorted by node number.
     pub peers: Vec<PeerReport>,
 }
 
-/// What is believed of one member.
+/// This node's view of one other full member.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PeerReport {
-    /// Its node number.
     pub node: u16,
-    /// Its boot, as far as known.
+    /// The peer's incarnation, if known.
     pub boot: Option<u32>,
-    /// What its own heartbeats say.
+    /// State derived from the peer's own heartbeats.
     pub state: HeartbeatState,
-    /// Whether it is alive, by its own heartbeats or by a third node's word.
+    /// Whether the peer is alive, according to its own heartbeats or those of a third node.
     pub alive: bool,
-    /// Whether only a third node hears it.
+    /// Whether the peer is reachable only from a third node.
     pub indirect: bool,
-    /// Its word on whether it is in sync, while it is alive; `false` also if it has no room for what this node owns.
+    /// Whether the peer is alive, advertises that it is in sync, and has capacity for this node's sessions.
     pub in_sync: bool,
-    /// It said that it has no room for what this node owns.
+    /// Whether the peer reported that it has no capacity for this node's sessions.
     pub is_full: bool,
-    /// The number of the link that is up.
+    /// Number of the replication link, or `None` while the link is down.
     pub link: Option<u64>,
-    /// Whether all that it owns has come.
+    /// Whether the peer's current incarnation has completed a resync to this node.
     pub caught_up: bool,
-    /// What it says of itself, while each hears the other.
+    /// The state that the peer advertises. `None` unless heartbeats flow in both directions.
     pub facts: Option<HeartbeatFacts>,
-    /// Age of its newest heartbeat, in ms.
+    /// Time since the peer's latest heartbeat arrived.
     pub last_heartbeat_age_ms: Option<u64>,
 }
 
 impl Coordinator {
-    /// One look at everything.
     pub fn status(&self, now: Now) -> CoordinatorStatus {
         let waiting = match self.standing {
             SyncState::InSync => None,

@@ -1,4 +1,4 @@
-//! Whether this node is in sync, and how it comes to be.
+//! This node's sync state and its transitions.
 
 use super::{AskWhy, Coordinator, CoordinatorEvent, CoordinatorOrder};
 use crate::life::NodeLife;
@@ -6,33 +6,32 @@ use crate::replication::heartbeat::Heartbeat;
 use tidegate_dataplane::session::owner::Boot;
 use tidegate_dataplane::time::Now;
 
-/// This node's own state.
+/// Whether this node has the sessions of its peers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SyncState {
-    /// It holds all that the others own.
+    /// This node has all sessions that its peers own.
     InSync,
-    /// It does not, or does not know.
+    /// This node is missing sessions, or may be.
     Waiting {
-        /// Since when; patience counts from here.
+        /// Start of the wait, from which timeouts are measured.
         since: Now,
-        /// What for.
         why: Waiting,
     },
 }
 
-/// What a node waits for that is not in sync.
+/// The reason why a node is not in sync.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Waiting {
-    /// It has just started.
+    /// The node has just started.
     Start,
-    /// It was paused.
+    /// The process or a worker stalled.
     Paused,
-    /// It was cut off.
+    /// The node was on the minority side of a partition.
     CutOff,
 }
 
 impl Waiting {
-    /// Its name in JSON.
+    /// Returns the name used in JSON output.
     pub fn name(self) -> &'static str {
         match self {
             Waiting::Start => "start",
@@ -43,26 +42,28 @@ impl Waiting {
 }
 
 impl Coordinator {
-    /// How long unreachable members are waited for, in ms.
+    /// Returns how long to wait for unreachable members: ten detection times, but at least 3 s.
     pub fn patience_ms(&self) -> u64 {
         (10 * u64::from(self.detector.pace().detection_ms)).max(3_000)
     }
 
-    /// This process, or a worker of it, was stopped: others may have taken it for dead, and what they sent since then
-    /// lies in queues.
+    /// Takes this node out of sync after a stall of the process or a worker. Peers may have declared the node
+    /// dead, and their messages may still be queued.
     pub(super) fn paused(&mut self, gap_ms: u64, now: Now) {
         self.pauses += 1;
         self.woke = Some(now);
         self.detector.forgive(now);
         self.standing = match self.standing {
-            // Still the same wait; its clock did not run meanwhile.
+            // Continue the existing wait, without counting the time of the stall.
             SyncState::Waiting { since, why } => SyncState::Waiting { since: Now(since.0 + gap_ms), why },
             SyncState::InSync => SyncState::Waiting { since: now, why: Waiting::Paused },
         };
     }
 
-    /// A peer that does not hear this node while it recovers from a pause took it for dead, and told the others so: what
-    /// it has sent since then is not all.
+    /// Invalidates a peer's completed resync if the peer has restarted, or if its heartbeat does not list
+    /// this node during recovery from a stall. In the second case the peer has declared this node dead and
+    /// advertised that, so the updates that it has sent since are incomplete. `known` is the peer's
+    /// previously known incarnation.
     pub(super) fn note_heartbeat(&mut self, it: &Heartbeat, known: Option<Boot>) {
         let paused = matches!(self.standing, SyncState::Waiting { why: Waiting::Paused, .. });
         if let Some(member) = self.members.get_mut(&it.from.node) {
@@ -75,8 +76,9 @@ impl Coordinator {
         }
     }
 
-    /// Nodes in sync that this one had lost are back. If more of them were together than here, this node is the one that
-    /// missed something, unless its links stood all the time.
+    /// Detects the end of a partition, when in-sync peers that are not in `before` become alive. If they
+    /// outnumber the in-sync nodes on this side, this node goes out of sync, unless its links to them stayed
+    /// up throughout.
     pub(super) fn note_returned(&mut self, before: &[NodeLife], now: Now) {
         if self.standing != SyncState::InSync {
             return;
@@ -90,7 +92,8 @@ impl Coordinator {
         }
     }
 
-    /// Whether something that this boot told may not have come: its link is not the one by which it sent everything.
+    /// Returns true if updates from this incarnation may have been lost, because it has not completed a
+    /// resync over the current link.
     fn has_missed(&self, it: Boot) -> bool {
         self.members
             .get(&it.node)
@@ -105,7 +108,8 @@ impl Coordinator {
         self.order(CoordinatorOrder::Event(CoordinatorEvent::CutOff));
     }
 
-    /// Comes to be in sync, or asks for what is missing.
+    /// Moves this node to the in-sync state if the conditions are met. Otherwise requests the missing
+    /// resyncs.
     pub(super) fn stand(&mut self, now: Now) {
         let SyncState::Waiting { since, why } = self.standing else { return };
         if !self.is_member {
@@ -115,10 +119,10 @@ impl Coordinator {
         let in_sync = self.alive.iter().any(|l| l.in_sync);
         let waited = now.since(since);
         let ready = match (why, in_sync) {
-            // The others have a detection time to show that they took this node for dead.
+            // Allow one detection time for heartbeats to reveal that a peer declared this node dead.
             (Waiting::Paused, true) => missing.is_empty() && waited >= self.detection_ms(),
             (_, true) => missing.is_empty(),
-            // Who is alive has shown it by then.
+            // Every live peer has been detected after three detection times.
             (Waiting::Paused, false) => self.members.is_empty() || waited >= 3 * self.detection_ms(),
             (_, false) => self.members.is_empty() || waited >= self.patience_ms(),
         };
@@ -131,7 +135,7 @@ impl Coordinator {
         }
     }
 
-    /// Living nodes in sync that have not sent everything yet.
+    /// Returns the live in-sync peers that have not yet completed a resync to this node.
     pub(super) fn missing(&self) -> Vec<u16> {
         let is_missing = |life: &&NodeLife| {
             life.in_sync && self.members.get(&life.it.node).is_none_or(|m| m.caught_up != Some(life.it.boot))
@@ -144,7 +148,7 @@ impl Coordinator {
     }
 
     fn ask(&mut self, nodes: &[u16], why: AskWhy, now: Now) {
-        // A resync of a large table takes a while.
+        // Retry slowly, because the resync of a large table takes a while.
         let pause = self.patience_ms();
         for node in nodes {
             let Some(member) = self.members.get_mut(node) else { continue };
@@ -157,7 +161,8 @@ impl Coordinator {
     }
 }
 
-/// After a start peers send everything unasked: the boot is new to them.
+/// Returns the reason to put in a resync request. No request is needed after startup, because peers send a
+/// resync to every new incarnation.
 fn ask_why(why: Waiting) -> Option<AskWhy> {
     match why {
         Waiting::Start => None,

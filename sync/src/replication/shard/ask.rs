@@ -1,4 +1,5 @@
-//! Before a shared session ages, its owner asks the others, and waits a bounded moment
+//! Idle queries. Before the owner expires a session that other nodes have also seen, it asks its peers about
+//! more recent packets and waits a bounded time for their answers
 //! (`docs/internals/replication.md#who-decides`).
 
 use super::Shard;
@@ -8,24 +9,25 @@ use tidegate_dataplane::engine::{Book, Peer, Question};
 use tidegate_dataplane::table::SlotId;
 use tidegate_dataplane::time::Now;
 
-/// Most askings that wait at a time. Sessions beyond stay until there is a place: they forward, and age later.
+/// Maximum number of outstanding query rounds. Further idle sessions keep forwarding, and expire later when a
+/// round is available.
 const ASKINGS_MAX: usize = 64;
 
-/// One asking: the same questions to every peer.
+/// A set of idle queries that is sent to every peer.
 #[derive(Debug)]
 struct QuestionRound {
     number: u64,
     until: Now,
     sessions: Vec<(SlotId, Question)>,
-    /// Answers that are still to come, by peer.
+    /// Number of outstanding answers for each peer.
     missing: Vec<(Peer, u32)>,
-    /// Linked peers that could not be asked yet: what goes to them waits.
+    /// Connected peers that have not been queried yet, because their outgoing batches are backed up.
     unasked: Vec<Peer>,
-    /// A living peer has no link: nothing is settled early.
+    /// A live peer has no link and cannot answer, so the round runs until its deadline.
     unheard: bool,
 }
 
-/// Everything that is asked.
+/// The outstanding rounds of idle queries.
 #[derive(Debug, Default)]
 pub(super) struct Asking {
     asked: VecDeque<QuestionRound>,
@@ -33,12 +35,12 @@ pub(super) struct Asking {
 }
 
 impl Asking {
-    /// Sessions that wait for answers.
+    /// Returns the number of sessions that are waiting for answers.
     pub(super) fn waiting(&self) -> u64 {
         self.asked.iter().map(|asked| asked.sessions.len() as u64).sum()
     }
 
-    /// A peer has answered that many questions of an asking.
+    /// Records that `peer` has answered `count` queries of round `number`.
     pub(super) fn answered(&mut self, peer: Peer, number: u64, count: u32) {
         let Some(asked) = self.asked.iter_mut().find(|asked| asked.number == number) else { return };
         if let Some((_, missing)) = asked.missing.iter_mut().find(|(of, _)| *of == peer) {
@@ -48,8 +50,9 @@ impl Asking {
 }
 
 impl Shard {
-    /// Settles what is answered or has waited long enough, and asks what the engine's sweep wants to know. After a
-    /// pause neither, until what was queued meanwhile is applied.
+    /// Completes the rounds that are fully answered or have timed out, which expires the sessions that are
+    /// still idle. Then starts a round for the sessions that the engine's sweep has found. After a stall,
+    /// does nothing until the queued updates have been applied.
     pub(super) fn ask(&mut self, book: &mut Book, now: Now) {
         if self.held {
             return;
@@ -84,7 +87,8 @@ impl Shard {
         self.ask_the_rest(now);
     }
 
-    /// Asks the peers that what is told to them kept from being asked so far; their time to answer begins now.
+    /// Sends the queries that back-pressure has delayed so far. Sending to a peer restarts the round's
+    /// deadline.
     fn ask_the_rest(&mut self, now: Now) {
         for asked in &mut self.asking.asked {
             let exchange = |peer: &Peer| {

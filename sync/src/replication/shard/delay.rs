@@ -1,30 +1,33 @@
-//! How long it takes until a peer has what it is told: from the first item of a batch to the acknowledgement.
+//! Estimates the replication round-trip time to a peer, from the first item of a batch to its
+//! acknowledgement.
 //!
-//! Early packets wait by it (`Engine::set_peer_round_trip_us`): their sessions take as long on the way here. Too
-//! long a wait costs little, too short a one loses the packet: so it rises at once and falls slowly, a
-//! batch that is still on its way counts, and what was measured long ago counts as unknown.
+//! The estimate determines how long a packet that arrives before its session is held
+//! (`Engine::set_peer_round_trip_us`), because updates take as long in the other direction. Holding a packet
+//! too long costs little, but holding it too briefly loses it. The estimate therefore rises immediately and
+//! decays slowly, includes batches still in flight, and expires if it is not refreshed.
 
 use tidegate_dataplane::time::Now;
 
-/// A measurement older than this says nothing about the way as it is now.
+/// Age after which a measurement no longer reflects the current path.
 const FRESH_MS: u64 = 1_000;
 
-/// The measurement for one peer.
+/// The round-trip estimate for one peer.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Delay {
-    /// Eighths of milliseconds, and when it was measured last.
+    /// The estimate in units of 1/8 ms, and the time of the last sample.
     last: Option<(u64, Now)>,
 }
 
 impl Delay {
-    /// A batch begun then is acknowledged now.
+    /// Adds a sample for a batch that was started at `since` and acknowledged at `now`.
     pub(super) fn take(&mut self, since: Now, now: Now) {
         let ms = now.since(since);
         let eighths = self.last.map_or(0, |(mean, _)| mean - mean / 8 + ms).max(ms * 8);
         self.last = Some((eighths, now));
     }
 
-    /// In microseconds, the oldest batch on its way begun at `waiting`; the maximum while it is not known.
+    /// Returns the estimate in microseconds, or `u64::MAX` if there is no recent sample. `waiting` is the
+    /// start time of the oldest batch in flight, whose age is a lower bound for the result.
     pub(super) fn us(self, waiting: Option<Now>, now: Now) -> u64 {
         match self.last.filter(|(_, at)| now.since(*at) <= FRESH_MS) {
             Some((eighths, _)) => (eighths * 125).max(waiting.map_or(0, |w| now.since(w) * 1000)),
@@ -37,7 +40,8 @@ impl Delay {
 mod tests {
     use super::*;
 
-    /// Red when a way that has grown longer is not noticed at once, or an old measurement goes on counting.
+    /// Fails if a longer round trip does not raise the estimate immediately, or if an old sample never
+    /// expires.
     #[test]
     fn it_rises_at_once_falls_slowly_and_is_forgotten() {
         let mut delay = Delay::default();

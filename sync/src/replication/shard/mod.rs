@@ -1,20 +1,23 @@
-//! Replication's part of a worker: which change goes to which peer when, and what becomes of theirs.
+//! Per-worker replication: schedules local changes for each peer, and applies the changes that peers send.
 //!
-//! A [`Shard`] lives beside the engine on its worker. It is pure: messages come from [`ShardWire::next`], frames go to
-//! [`ShardWire::send`]. In each pass of the worker, in this order: [`Shard::watch`] before anything ages, the engine's
-//! own work, then [`Shard::run`], which is bounded by [`ShardConfig::records_per_run`].
+//! A [`Shard`] runs next to the engine on its worker thread and does no I/O. It reads messages from
+//! [`ShardWire::next`] and writes frames to [`ShardWire::send`]. In each iteration of its loop, the worker:
 //!
-//! | file | holds |
+//! 1. calls [`Shard::watch`], before any session can expire;
+//! 2. runs the engine;
+//! 3. calls [`Shard::run`], whose work is bounded by [`ShardConfig::records_per_run`].
+//!
+//! | module | responsibility |
 //! |---|---|
-//! | `wire` | the border: messages of the node, news for it |
-//! | `peer` | what is kept of one peer |
-//! | `send` | log and resync become batches; back-pressure; acknowledgements |
-//! | `receive` | messages and items are applied; resyncs come in, and what vanished is swept |
-//! | `ask` | questions before a shared session ages |
-//! | `delay` | how long it takes until a peer has what it is told |
-//! | `usual_delay` | how much longer than usual something was on its way here: ages grow by that |
-//! | `recent_heads` | from where on in the log what was observed may not have come to all |
-//! | `status` | what is shown |
+//! | `wire` | interface to the rest of the node: incoming messages and outgoing events |
+//! | `peer` | per-peer state |
+//! | `send` | batches from the change log and resyncs, back-pressure, acknowledgements |
+//! | `receive` | applying messages and items, incoming resyncs, sweeping stale sessions |
+//! | `ask` | idle queries before a shared session expires |
+//! | `delay` | round-trip time estimate |
+//! | `usual_delay` | excess transit delay of a received batch, which is added to its ages |
+//! | `recent_heads` | log position from which local observations may not have reached all nodes |
+//! | `status` | status reporting |
 
 mod ask;
 mod delay;
@@ -42,34 +45,37 @@ use tidegate_dataplane::session::owner::Boot;
 use tidegate_dataplane::time::Now;
 use tidegate_rules::{FLUSH_MS, GATHER_MANY_MS, GATHER_MS};
 
-/// How soon a worker looks again while something is under way.
+/// Polling interval while work is pending.
 const SOON_MS: u64 = 1;
 
-/// What a shard is made with.
+/// Batching, flow control and timeout settings of a [`Shard`].
 #[derive(Clone, Copy, Debug)]
 pub struct ShardConfig {
-    /// Bytes at which a batch is sent at once.
+    /// Size at which a batch is sent immediately.
     pub flush_bytes: usize,
-    /// Time from one batch to the next while somebody waits for them: a peer forwards packets of sessions that are not
-    /// its own, or packets here wait until peers hold their session. What comes after silence is sent at once, what
-    /// follows within this time leaves together at its end.
+    /// Interval between batches while latency matters: a peer is forwarding packets of sessions that it does
+    /// not own, or local packets are held until their sessions are replicated. The first change after an idle
+    /// period is sent immediately. Later changes are sent together at the end of the interval.
     pub flush_ms: u64,
-    /// The same while nobody waits.
+    /// Interval between batches while no packets depend on them.
     pub gather_ms: u64,
-    /// The same while many changes wait.
+    /// Replaces `gather_ms` while many changes are pending.
     pub gather_many_ms: u64,
-    /// Full batches that may gather within that time while nobody waits: they leave together, and wake the peer once.
+    /// Number of full batches that may accumulate during the interval while no packets depend on them. They
+    /// are sent together, so that the peer wakes up only once.
     pub gather_batches: usize,
-    /// Records that one call of [`Shard::run`] takes in, about, and sends to each peer.
+    /// Approximate number of records that one call of [`Shard::run`] receives, and sends to each peer.
     pub records_per_run: usize,
-    /// Batches to a peer that may wait for acknowledgement: beyond, nothing more is sent, and changes wait in the
-    /// log, where a later one takes the place of an earlier one.
+    /// Maximum number of unacknowledged batches per peer. At the limit, sending stops and changes stay in the
+    /// log, where a session's newer entry supersedes its older one.
     pub unacked_max: usize,
-    /// How long the answers of peers are waited for before a shared session ages.
+    /// Timeout for answers to idle queries, before a shared session expires.
     pub answer_ms: u64,
-    /// Time between two passes that counts as a pause of this worker; `None` is the view's detection time.
+    /// Gap between two loop iterations above which the worker counts as stalled. `None` selects the view's
+    /// detection time.
     pub pause_ms: Option<u64>,
-    /// How long tombstones are kept for a peer whose link broke: when it is back sooner, it goes on where it was.
+    /// How long tombstones are kept for a peer whose link is down. A peer that reconnects within this time
+    /// resumes where it left off.
     pub keep_ms: u64,
 }
 
@@ -90,34 +96,36 @@ impl Default for ShardConfig {
     }
 }
 
-/// One worker's end of replication.
+/// The replication state of one worker.
+///
+/// In each iteration of the worker loop, call [`Shard::watch`] first, then run the engine, then call
+/// [`Shard::run`]. Before sleeping, consult [`Shard::has_more`] and [`Shard::again_ms`].
 #[derive(Debug)]
 pub struct Shard {
     config: ShardConfig,
     names: Arc<Names>,
-    /// Every peer that was ever connected, by place.
+    /// State of every peer that has ever connected, by peer index.
     exchanges: [Option<Box<PeerExchange>>; PEERS_MAX],
     asking: Asking,
     recent_heads: RecentLogHeads,
     /// When [`Shard::watch`] was last called.
     last: Option<Now>,
     held: bool,
-    /// Ageing may go on when everything that waits is applied.
+    /// Ageing resumes once all queued messages have been applied.
     resuming: bool,
-    /// When this worker went on after it had stood still, until it is known whether its policy is in force.
+    /// When this worker's last stall ended. `Some` until its policy has been confirmed as current.
     doubts_policy: Option<Now>,
     pauses: u64,
     stale: u64,
-    /// Tombstones below this log number are let go.
+    /// Tombstones below this log sequence number have been released.
     released: u64,
     by_one: u64,
     by_all: u64,
-    /// What the engine was last told of [`delay::Delay`], of the slowest peer.
+    /// The round-trip time ([`delay::Delay`]) of the slowest peer, as last passed to the engine.
     delay_us: Option<u64>,
 }
 
 impl Shard {
-    /// A shard that knows nobody.
     pub fn new(config: ShardConfig) -> Shard {
         Shard {
             config,
@@ -138,9 +146,11 @@ impl Shard {
         }
     }
 
-    /// To be called first in each pass of the worker: after a pause longer than the detection time nothing may
-    /// age until what was queued meanwhile is applied ([`ToShard::Resume`]), and nothing is forwarded before it is known
-    /// which policy is in force ([`ToShard::PolicyInForce`]).
+    /// Detects a worker stall. Must be called first in each iteration of the worker loop.
+    ///
+    /// After a stall longer than the detection time, ageing is suspended until the queued updates have been
+    /// applied ([`ToShard::Resume`]), and forwarding is suspended until the policy is confirmed as current
+    /// ([`ToShard::PolicyInForce`]).
     pub fn watch(&mut self, book: &mut Book, now: Now, wire: &mut dyn ShardWire) {
         let gap = self.last.map_or(0, |last| now.since(last));
         self.last = Some(now);
@@ -156,15 +166,15 @@ impl Shard {
     }
 
     fn know_policy(&mut self, book: &mut Book, at: Now) {
-        // An answer to an earlier doubt says nothing of this one.
+        // Ignore a confirmation that predates the latest stall.
         if self.doubts_policy.is_some_and(|since| since <= at) {
             self.doubts_policy = None;
             book.doubt_policy(false);
         }
     }
 
-    /// Takes in what peers told, and tells them what changed. To be called last in each pass of the worker; an
-    /// engine that does not replicate is left alone.
+    /// Applies updates from peers and sends local changes to them. Must be called last in each iteration of
+    /// the worker loop. Does nothing if the engine is not replicating.
     pub fn run(&mut self, book: &mut Book, now: Now, wire: &mut dyn ShardWire) {
         if !book.is_replicating() {
             return;
@@ -178,39 +188,40 @@ impl Shard {
         self.note_acked(book, now);
     }
 
-    /// Within how many milliseconds the worker is to come again, also when nothing happens: something waits that no
-    /// message brings on, as items for a batch, a frame that found its ring full, a resync, a sweep, an asking.
-    /// `None`: nothing does.
+    /// Returns the time after which the worker must run again even without a wake-up, or `None` if no work is
+    /// pending. Pending work includes unsent items, a frame blocked by a full ring, a resync, a sweep and
+    /// idle queries.
     pub fn again_ms(&self, book: &Book, now: Now) -> Option<u64> {
         let exchanges =
             self.exchanges.iter().flatten().filter_map(|exchange| exchange.again_ms(book, &self.config, now));
         exchanges.chain((self.asking.waiting() > 0).then_some(SOON_MS)).min()
     }
 
-    /// Whether there is more to tell that nothing holds up: [`Shard::run`] is bounded.
+    /// Returns true if more records can be sent immediately, because [`Shard::run`] does only a bounded
+    /// amount of work.
     pub fn has_more(&self, book: &Book, now: Now) -> bool {
         self.exchanges.iter().flatten().any(|exchange| exchange.has_more(book, &self.config, now))
     }
 
-    /// Whether somebody waits for acknowledgements: packets of the book, the end of a resync, batches that may not
-    /// leave before. Where nobody does, they can be taken in with whatever else there is to do.
+    /// Returns true if acknowledgements are urgent, because held packets, the completion of a resync or
+    /// further batches depend on them. Otherwise they can wait until the worker wakes up for another reason.
     pub fn waits_for_acks(&self, book: &Book) -> bool {
         let mut linked = self.exchanges.iter().flatten().filter(|exchange| exchange.link.is_some());
         book.holds_packets() || linked.any(|exchange| exchange.waits_for_acks(&self.config))
     }
 
-    /// Log number below which at least one other node in sync has everything: the maximum while there is none.
+    /// Returns the log sequence number below which at least one in-sync peer has all changes, or `u64::MAX`
+    /// if no peer is in sync.
     pub fn acked_by_one(&self) -> u64 {
         self.by_one
     }
 
-    /// Log number below which every other node in sync has everything: the maximum while there is none. One that
-    /// is not connected, or has no room, holds it back.
+    /// Returns the log sequence number below which every in-sync peer has all changes, or `u64::MAX` if no
+    /// peer is in sync. The result is 0 while such a peer is disconnected or has a full table.
     pub fn acked_by_all(&self) -> u64 {
         self.by_all
     }
 
-    /// What there is to show.
     pub fn status(&self, book: &Book) -> ShardStatus {
         let log_head = book.log_head();
         ShardStatus {
@@ -227,12 +238,12 @@ impl Shard {
         self.exchanges.get_mut(usize::from(peer.0))?.as_deref_mut()
     }
 
-    /// That peer, if this is its present link.
+    /// Returns the peer's state if `link` is its current link.
     fn linked(&mut self, peer: Peer, link: u64) -> Option<&mut PeerExchange> {
         self.exchange(peer).filter(|exchange| exchange.link == Some(link))
     }
 
-    /// Says which resyncs are missing, when it is time to.
+    /// Emits the resync requests that are due.
     fn say_wants(&mut self, book: &Book, now: Now, wire: &mut dyn ShardWire) {
         for exchange in self.exchanges.iter_mut().flatten() {
             let Some(link) = exchange.link else { continue };
@@ -257,7 +268,8 @@ impl Shard {
         }
     }
 
-    /// Lets go of the tombstones that nobody needs, and notes what others certainly have.
+    /// Updates the engine's round-trip time and acknowledged log positions, and releases the tombstones that
+    /// no peer needs.
     fn note_acked(&mut self, book: &mut Book, now: Now) {
         let linked = self.exchanges.iter_mut().flatten().filter(|l| l.link.is_some());
         let slowest_us = linked.map(|l| l.measure(now)).max();
@@ -279,7 +291,8 @@ impl Shard {
             (Some(one.map_or(sure, |one| one.max(sure))), all.min(sure))
         });
         (self.by_one, self.by_all) = (one.unwrap_or(u64::MAX), all);
-        // First packets wait for peers that are connected: for others, which a third node may hear, they would only wait.
+        // Held first packets wait only for connected peers. A peer that is reachable only from a third node
+        // cannot acknowledge, and would only delay them.
         let connected = || others().filter_map(linked).map(|l| sure(l));
         let by_one = connected().max().unwrap_or(u64::MAX);
         let by_all = connected().min().unwrap_or(u64::MAX);

@@ -1,4 +1,4 @@
-//! What a shard keeps of one peer.
+//! A shard's replication state for one peer.
 
 use super::delay::Delay;
 use super::status::{PeerStatus, Received, SentRecords};
@@ -10,24 +10,27 @@ use tidegate_dataplane::engine::{Book, Peer};
 use tidegate_dataplane::session::owner::Boot;
 use tidegate_dataplane::time::Now;
 
-/// So many changes that wait are worth a longer wait, if nobody waits for them: 8,000 a second.
+/// Number of pending changes from which the longer batch interval applies, if no packets depend on them. This
+/// corresponds to 8,000 changes per second.
 const MANY: usize = 64;
-/// Longest pause between two times that a resync is asked for.
+/// Maximum backoff between repeated resync requests.
 const WANT_PAUSE_MS_MAX: u64 = 10_000;
-/// Pause after the first time.
+/// Initial backoff between repeated resync requests.
 const WANT_PAUSE_MS: u64 = 100;
-/// Most askings of a peer whose answers wait to be told; further ones are not answered, and the asker's wait
-/// ends by itself.
+/// Maximum number of a peer's query rounds with unsent answers. Further rounds are not answered, and time out
+/// at the peer.
 const ANSWERS_MAX: usize = 256;
 
-/// Time from one batch that is awaited to the next, at most, while there is something to tell.
+/// Maximum interval between batches that request an immediate acknowledgement, while there are changes to
+/// send.
 const AWAITED_MS: u64 = 100;
-/// About what a record takes.
+/// Approximate size of an encoded record.
 const RECORD_BYTES: usize = 96;
-/// How long a peer that forwarded packets of sessions which are not its own is expected to go on with that.
+/// How long a peer counts as forwarding packets of sessions that it does not own, after its last report of
+/// one.
 const SHARES_MS: u64 = 10_000;
 
-/// A resync that is needed and has not come.
+/// A pending resync request, which is repeated with exponential backoff.
 #[derive(Debug)]
 pub(super) struct Want {
     pub(super) why: ResyncWhy,
@@ -37,17 +40,17 @@ pub(super) struct Want {
 }
 
 impl Want {
-    /// From then on.
+    /// Creates a request that is due at `since`.
     fn new(why: ResyncWhy, since: Now) -> Self {
         Want { why, since, next_at: since, pause_ms: WANT_PAUSE_MS }
     }
 
-    /// Said only after a pause.
+    /// Delays the first request by the initial backoff.
     fn after_pause(self) -> Self {
         Want { next_at: Now(self.since.0 + WANT_PAUSE_MS), ..self }
     }
 
-    /// Whether it is time to say so (again).
+    /// Returns true if the request is due, and in that case schedules the next one and doubles the backoff.
     pub(super) fn is_due(&mut self, now: Now) -> bool {
         let due = now >= self.next_at;
         if due {
@@ -58,63 +61,68 @@ impl Want {
     }
 }
 
-/// A resync that this shard sends.
+/// An outgoing resync.
 #[derive(Debug)]
 pub(super) struct ResyncOut {
     pub(super) number: u64,
-    /// Digest of the view at its beginning; `None` before that was said, and after the view changed.
+    /// Digest of the view when the resync began. `None` before the begin marker is sent, and after a view
+    /// change.
     pub(super) view: Option<u64>,
-    /// What was observed of others' sessions under this log number or later is told too.
+    /// Sessions of other owners are also sent if a local observation was logged for them at or after this
+    /// sequence number.
     pub(super) observed_since: u64,
     pub(super) phase: Phase,
     pub(super) since: Now,
     pub(super) told: u64,
 }
 
-/// How far a [`ResyncOut`] is.
+/// The progress of a [`ResyncOut`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Phase {
-    /// Its beginning is to be said.
+    /// The begin marker has yet to be sent.
     Begin,
-    /// The table is scanned, from this place on.
+    /// Scanning the session table, from this slot.
     Scan(u32),
-    /// The tombstones are scanned, from this place on.
+    /// Scanning the tombstones, from this index.
     Tombstones(u32),
-    /// What changed until the scan was over is told first: log numbers below this one.
+    /// Sending the changes made up to the end of the scan, which are the log entries below this sequence
+    /// number.
     CatchUp(u64),
 }
 
-/// A resync of the peer that is on its way in.
+/// An incoming resync.
 #[derive(Debug)]
 pub(super) struct ResyncIn {
     pub(super) number: u64,
-    /// Mark of what is told since its beginning.
+    /// The mark-and-sweep generation for sessions received since the resync began.
     pub(super) mark: u32,
     pub(super) began: Vec<bool>,
     pub(super) ended: Vec<bool>,
-    /// Whether all views were equal so far.
+    /// Whether the two nodes' views have matched throughout the resync.
     pub(super) agreed: bool,
     pub(super) since: Now,
-    /// Place of the sweep that follows it.
+    /// The next slot to sweep. `None` until all streams have ended the resync.
     pub(super) sweep: Option<u32>,
 }
 
-/// A batch on its way.
+/// A batch that has not been acknowledged.
 #[derive(Debug)]
 pub(super) struct Unacked {
     pub(super) number: u64,
-    /// Log number below which everything is said by it and those before.
+    /// This batch and its predecessors cover all log entries below this sequence number.
     pub(super) cursor: u64,
     pub(super) bytes: usize,
-    /// When its first item was put into it.
+    /// When the first item was added to the batch.
     pub(super) since: Now,
-    /// The resync whose end it holds.
+    /// Number of the resync whose end marker is in this batch.
     pub(super) completes_resync: Option<u64>,
-    /// Its peer applies it at once: how long that takes says how long the way is.
+    /// Whether the peer applies the batch immediately, which makes its acknowledgement a valid round-trip
+    /// sample.
     pub(super) awaited: bool,
 }
 
-/// Questions of a peer that are answered when the log is told up to a number.
+/// A pending answer to a peer's idle queries. It is sent once the log has been sent up to sequence number
+/// `after`.
 #[derive(Debug)]
 pub(super) struct DueAnswer {
     pub(super) after: u64,
@@ -123,7 +131,7 @@ pub(super) struct DueAnswer {
     pub(super) count: u32,
 }
 
-/// One peer.
+/// Send and receive state for one peer.
 #[derive(Debug)]
 pub(super) struct PeerExchange {
     pub(super) peer: Peer,
@@ -131,57 +139,60 @@ pub(super) struct PeerExchange {
     pub(super) link: Option<u64>,
     pub(super) down_at: Now,
 
-    // Telling.
+    // Send state.
     pub(super) writer: BatchWriter,
-    /// When the first item of the waiting batch was put there.
+    /// When the first item was added to the open batch.
     pub(super) first_at: Now,
-    /// When the batch before it was finished.
+    /// When the previous batch was finished.
     pub(super) finished_at: Now,
-    /// When the last batch that is awaited was finished.
+    /// When the last batch that requests an immediate acknowledgement was finished.
     pub(super) awaited_at: Now,
-    /// A finished batch that the ring had no place for.
+    /// A finished batch that did not fit into the ring.
     pub(super) blocked_batch: Option<(Unacked, Vec<u8>)>,
-    /// Log number to go on with.
+    /// Sequence number of the next log entry to send.
     pub(super) cursor: u64,
-    /// The last run could not tell all that there was.
+    /// The last run exhausted its budget before it reached the head of the log.
     pub(super) is_behind: bool,
-    /// Log number below which everything that was sent is acknowledged: where a new link to this boot goes on.
+    /// All sent entries below this sequence number are acknowledged. A new link to the same incarnation
+    /// resumes here.
     pub(super) acked_below: u64,
-    /// Log number below which the peer has everything, for certain.
+    /// The peer is known to have all changes below this sequence number. Does not advance while a resync is
+    /// needed.
     pub(super) complete_below: u64,
-    /// The peer lacks something that only a resync brings.
+    /// The peer is missing records that only a resync can deliver.
     pub(super) needs_resync: bool,
-    /// While it does: log number from which on it may not have heard what was observed here.
+    /// While `needs_resync` is set, the sequence number from which the peer may have missed local
+    /// observations.
     pub(super) unheard_from: u64,
-    /// The peer has no room for all.
+    /// The peer has no capacity for some of this node's sessions.
     pub(super) peer_is_full: bool,
     pub(super) unacked: VecDeque<Unacked>,
     pub(super) unacked_bytes: usize,
     pub(super) delay: Delay,
-    /// Of the newest batch that was acknowledged since it was last measured: when it was begun, and when the
-    /// acknowledgement came.
+    /// Start time and acknowledgement time of the newest round-trip sample that `delay` has not yet consumed.
     pub(super) last_ack: Option<(Now, Now)>,
     pub(super) resync: Option<ResyncOut>,
-    /// The end of that resync is in the waiting batch.
+    /// Number of the resync whose end marker is in the open batch.
     pub(super) completes_resync: Option<u64>,
     pub(super) want_out: Option<Want>,
     pub(super) due_answers: VecDeque<DueAnswer>,
-    /// When the peer last told of a packet of a session that is not its own: it needs to hear of such at once.
+    /// When the peer last reported a packet of a session that it does not own. Such a peer needs updates
+    /// without delay.
     pub(super) shares_at: Option<Now>,
 
-    // Being told.
+    // Receive state.
     pub(super) usual_delay: UsualDelay,
-    /// Newest mark; marks only grow while this process lives.
+    /// The newest mark-and-sweep generation. It only increases during the life of the process.
     pub(super) mark: u32,
-    /// First mark of the peer's present boot.
+    /// The first generation of the peer's current incarnation.
     pub(super) boot_mark: u32,
-    /// Mark of what comes by each stream now.
+    /// The generation assigned to received sessions, by stream.
     pub(super) marks: Vec<u32>,
     pub(super) resync_in: Option<ResyncIn>,
     pub(super) want_in: Option<Want>,
-    /// Sessions that found no room since the latest resync of the peer began.
+    /// Number of sessions dropped for lack of capacity since the peer's latest resync began.
     pub(super) missed: u64,
-    /// Whether the node was told of that.
+    /// Whether the node has been notified that sessions were dropped.
     pub(super) no_room: bool,
 
     pub(super) sent: SentRecords,
@@ -233,7 +244,8 @@ impl PeerExchange {
         }
     }
 
-    /// A boot of the peer that was never connected: it has nothing, and nothing it told before counts.
+    /// Resets the state for a new incarnation of the peer. The peer has no sessions and needs a resync, and
+    /// the marks of its previous incarnation no longer count.
     pub(super) fn begin_boot(&mut self, it: Boot, head: u64, now: Now) {
         self.it = it;
         self.mark += 1;
@@ -245,11 +257,12 @@ impl PeerExchange {
         self.lose(ResyncWhy::Joined, head, now);
     }
 
-    /// A link to the present boot is up: it goes on behind what was acknowledged.
+    /// Starts a link to the current incarnation. Sending resumes after the last acknowledged change.
     pub(super) fn begin_link(&mut self, link: u64, streams: u16, config: &ShardConfig, now: Now) {
         self.end_link(config, now);
         self.link = Some(link);
-        // A guest that was paused may have stood still with its clock: what it says from now on is not late for that.
+        // The clock of a paused VM may have stopped too. Reset the baseline, so that the peer's batches do
+        // not appear late.
         self.usual_delay = UsualDelay::default();
         self.marks = vec![self.mark; usize::from(streams)];
         self.cursor = self.acked_below;
@@ -257,11 +270,11 @@ impl PeerExchange {
             let why = self.want_out.as_ref().map_or(ResyncWhy::Interrupted, |w| w.why);
             self.want_out = Some(Want::new(why, now));
         }
-        // What was only half said is said anew; the sender knows as much.
+        // Discard a partly received resync. The sender knows that it has to start again.
         self.resync_in = self.resync_in.take().filter(|r| r.sweep.is_some());
     }
 
-    /// There is no link.
+    /// Marks the link as down, and discards unsent and unacknowledged batches and any outgoing resync.
     pub(super) fn end_link(&mut self, config: &ShardConfig, now: Now) {
         self.link = None;
         self.down_at = now;
@@ -272,13 +285,14 @@ impl PeerExchange {
         self.due_answers.clear();
     }
 
-    /// The peer lacks what was logged until now: it needs a resync, and goes on from here.
+    /// Records that the peer has missed log entries: requests an outgoing resync and moves the cursor to
+    /// `head`.
     pub(super) fn lose(&mut self, why: ResyncWhy, head: u64, now: Now) {
         self.needs_resync = true;
         self.unheard_from = self.unheard_from.min(self.acked_below);
         (self.cursor, self.acked_below) = (head, head);
         (self.resync, self.completes_resync) = (None, None);
-        // A resync that was on its way did not bring it.
+        // A resync that is already in flight does not cover the missed entries.
         self.unacked.iter_mut().for_each(|batch| batch.completes_resync = None);
         self.blocked_batch.iter_mut().for_each(|(batch, _)| batch.completes_resync = None);
         self.due_answers.clear();
@@ -286,24 +300,25 @@ impl PeerExchange {
         self.want_out = Some(Want::new(why, now));
     }
 
-    /// Only the peer can make it good: it is asked, after a while.
+    /// Schedules a request for a resync from the peer, after a backoff.
     pub(super) fn want_in(&mut self, why: ResyncWhy, now: Now) {
         self.resyncs[why as usize] += 1;
         match &mut self.want_in {
-            // The pause goes on growing.
+            // Keep the current backoff.
             Some(want) => want.why = why,
             None => self.want_in = Some(Want::new(why, now).after_pause()),
         }
     }
 
-    /// Notes an asking of the peer, answered when the log is told up to `after`.
+    /// Queues the answer to a round of idle queries, or drops it if the queue is full.
     pub(super) fn answer(&mut self, answer: DueAnswer) {
         if self.due_answers.len() < ANSWERS_MAX {
             self.due_answers.push_back(answer);
         }
     }
 
-    /// Notes how long the newest acknowledgement took; what they take, in microseconds.
+    /// Updates the round-trip estimate from the newest acknowledgement, and returns the estimate in
+    /// microseconds.
     pub(super) fn measure(&mut self, now: Now) -> u64 {
         if let Some((since, at)) = self.last_ack.take() {
             self.delay.take(since, at);
@@ -311,7 +326,7 @@ impl PeerExchange {
         self.delay.us(self.unacked.iter().find(|b| b.awaited).map(|b| b.since), now)
     }
 
-    /// How long what the log has to tell still waits, so that more leaves together; 0 when it is time.
+    /// Returns how much longer pending changes should be delayed for batching, or 0 if they are due.
     pub(super) fn pause_ms(&self, book: &Book, config: &ShardConfig, now: Now) -> u64 {
         let waiting = book.log_head().saturating_sub(self.cursor) as usize;
         let is_waited_for = self.is_waited_for(book, now);
@@ -327,38 +342,40 @@ impl PeerExchange {
         from_one_to_the_next.saturating_sub(now.since(self.finished_at))
     }
 
-    /// Whether packets wait for what is told, here or there.
+    /// Returns true if packets on this node or on the peer depend on prompt replication.
     fn is_waited_for(&self, book: &Book, now: Now) -> bool {
         self.shares_at.is_some_and(|at| now.since(at) < SHARES_MS) || book.holds_packets()
     }
 
-    /// Whether something here goes on only when the peer has applied what it was told.
+    /// Returns true if progress depends on the peer's acknowledgements: a resync is needed or running, or
+    /// more than half of the allowed batches are unacknowledged.
     pub(super) fn waits_for_acks(&self, config: &ShardConfig) -> bool {
         let ends = self.completes_resync.is_some() || self.resync.is_some();
         ends || self.needs_resync || self.unacked.len() > config.unacked_max / 2
     }
 
-    /// Whether the batch that leaves now is to be applied and acknowledged at once. Others are when the peer's worker comes by;
-    /// but one now and then is awaited in any case, so that the way is measured. A peer of format 0 applies all at once.
+    /// Returns true if the peer should apply and acknowledge the next batch immediately. Other batches wait
+    /// until the peer's worker next runs. Also returns true every `AWAITED_MS`, to measure the round-trip
+    /// time. In cluster format 0, peers apply every batch immediately.
     pub(super) fn is_awaited(&self, book: &Book, config: &ShardConfig, now: Now) -> bool {
         self.is_waited_for(book, now)
             || self.waits_for_acks(config)
             || now.since(self.awaited_at) >= AWAITED_MS
     }
 
-    /// Within how many milliseconds there is something to do, if nothing else happens.
+    /// Returns the time until work for this peer is due, or `None` if no timer is needed.
     pub(super) fn again_ms(&self, book: &Book, config: &ShardConfig, now: Now) -> Option<u64> {
         self.link?;
         if self.blocked_batch.is_some() || self.resync.is_some() || self.resync_in.is_some() {
             return Some(SOON_MS);
         }
         let waits = !self.writer.is_empty() || self.cursor < book.log_head();
-        // Where too many batches are on their way an acknowledgement brings it on.
+        // At the limit of unacknowledged batches, the next acknowledgement resumes sending.
         (waits && self.unacked.len() < config.unacked_max)
             .then(|| self.pause_ms(book, config, now).max(SOON_MS))
     }
 
-    /// Whether there is something that can be told at once.
+    /// Returns true if records can be sent immediately.
     pub(super) fn has_more(&self, book: &Book, config: &ShardConfig, now: Now) -> bool {
         let scans = |r: &ResyncOut| !matches!(r.phase, Phase::CatchUp(_));
         let changes = self.cursor < book.log_head() && self.pause_ms(book, config, now) == 0;
@@ -369,7 +386,8 @@ impl PeerExchange {
             && self.unacked.len() < config.unacked_max
     }
 
-    /// Takes an acknowledgement that came at that time; says which resync's end it covers.
+    /// Processes a cumulative acknowledgement of batch `number`, received at `at`. Returns the number of the
+    /// resync whose end marker it covers, if any.
     pub(super) fn acked(&mut self, number: u64, at: Now) -> Option<u64> {
         let mut ended = None;
         while let Some(batch) = self.unacked.pop_front_if(|b| b.number <= number) {

@@ -1,4 +1,4 @@
-//! Messages and items are applied.
+//! Receive path: applies messages from the node and items from peers.
 
 use super::peer::{DueAnswer, PeerExchange, ResyncIn};
 use super::{Item, ResyncWhy, Shard, ShardNews, ShardWire, ToShard};
@@ -8,15 +8,15 @@ use tidegate_dataplane::engine::{Applied, Book, Peer};
 use tidegate_dataplane::session::owner::{Boot, ClusterView};
 use tidegate_dataplane::time::Now;
 
-/// Since this format nodes tell ICMP queries apart.
+/// First cluster format in which nodes distinguish between the types of ICMP query.
 const ICMP_QUERIES_APART: Format = Format(2);
-/// Messages that one run takes, whatever is in them.
+/// Maximum number of messages processed per run, regardless of their size.
 const MESSAGES_PER_RUN: usize = 256;
-/// Slots that one run sweeps for each peer.
+/// Number of table slots swept per run for each peer.
 const SWEEP_SLOTS: u32 = 4096;
 
 impl Shard {
-    /// Takes messages until there are none, or as many records came as one run may take.
+    /// Processes messages until the queue is empty or the run's budget is exhausted.
     pub(super) fn receive(&mut self, book: &mut Book, now: Now, wire: &mut dyn ShardWire) {
         let mut left = self.config.records_per_run;
         for _ in 0..MESSAGES_PER_RUN {
@@ -24,7 +24,7 @@ impl Shard {
                 return;
             }
             let Some(message) = wire.next() else {
-                // Only now: what was queued when ageing was to go on is applied.
+                // Resume ageing only now that all updates queued before `Resume` have been applied.
                 if std::mem::take(&mut self.resuming) {
                     self.held = false;
                     book.hold_ageing(false);
@@ -101,7 +101,7 @@ impl Shard {
         if !known {
             exchange.begin_boot(it, book.log_head(), now);
         } else if exchange.acked_below < released && !exchange.needs_resync {
-            // Ends that it has not heard of are no longer kept.
+            // Tombstones that the peer has not received have already been released.
             exchange.lose(ResyncWhy::Joined, book.log_head(), now);
         }
         exchange.begin_link(link, streams, &config, now);
@@ -154,7 +154,8 @@ impl Shard {
         }
     }
 
-    /// Goes on sweeping away what vanished at peers whose resync has come to its end.
+    /// Continues the sweep after each fully received resync, which removes the sessions that no longer exist
+    /// on the peer.
     pub(super) fn sweep(&mut self, book: &mut Book, now: Now, wire: &mut dyn ShardWire) {
         for exchange in self.exchanges.iter_mut().flatten() {
             let Some(resync) = &mut exchange.resync_in else { continue };
@@ -248,13 +249,14 @@ impl PeerExchange {
         if resync.agreed {
             resync.sweep = Some(0);
         } else {
-            // Nothing may be removed, and something may be missing.
+            // With different views, sweeping is unsafe and sessions may be missing.
             self.resync_in = None;
             self.want_in(ResyncWhy::ViewsDiffered, now);
         }
     }
 
-    /// All came, all that is gone is swept away.
+    /// Completes an incoming resync after its sweep. Notifies the node, or requests another resync if
+    /// sessions were dropped for lack of capacity.
     fn resync_applied(&mut self, view: u64, now: Now, wire: &mut dyn ShardWire) {
         let (Some(resync), peer) = (self.resync_in.take(), self.peer) else { return };
         if self.missed > 0 {

@@ -1,25 +1,25 @@
-//! From where on in the log what was observed here may not have come to everybody.
+//! Tracks the log position from which local observations may not have reached all nodes.
 //!
-//! Streams keep their order, and nothing keeps it between nodes: what a replica observed may reach the session's owner
-//! only after that has told its copy on.
+//! Each stream is ordered, but there is no ordering between nodes. An update from a replica may reach the
+//! session owner only after the owner has sent the session to another node.
 
 use std::collections::VecDeque;
 use tidegate_dataplane::time::Now;
 
-/// How long it takes at most, in all but hopeless cases, until what was observed here is known to its owner and to
-/// all whom that tells.
+/// Upper bound, in all but extreme cases, on the time that a local observation takes to reach the session
+/// owner and, through the owner, all other nodes.
 const LATELY_MS: u64 = 60_000;
-/// Pause between two samples.
+/// Sampling interval.
 const SAMPLE_MS: u64 = 1_000;
 
-/// Where the log's head was, for the last minute.
+/// Samples of the change log's head position over the last minute.
 #[derive(Debug, Default)]
 pub(super) struct RecentLogHeads {
     heads: VecDeque<(Now, u64)>,
 }
 
 impl RecentLogHeads {
-    /// Notes where the head is.
+    /// Records the head position if a sample is due, and discards samples that are no longer needed.
     pub(super) fn note(&mut self, now: Now, head: u64) {
         if self.heads.back().is_none_or(|(at, _)| now.since(*at) >= SAMPLE_MS) {
             while self.heads.get(1).is_some_and(|(at, _)| now.since(*at) >= LATELY_MS) {
@@ -29,7 +29,7 @@ impl RecentLogHeads {
         }
     }
 
-    /// The first log number of the last minute, or an earlier one.
+    /// Returns a sequence number at or before the first log entry of the last minute.
     pub(super) fn since(&self, now: Now) -> u64 {
         let old = self.heads.iter().take_while(|(at, _)| now.since(*at) >= LATELY_MS).last();
         old.map_or(0, |(_, head)| *head)

@@ -1,4 +1,4 @@
-//! Log and resync become batches.
+//! Send path: builds batches from the change log and from resyncs.
 
 use super::peer::{PeerExchange, Phase, ResyncOut, Unacked};
 use super::usual_delay::USUAL_MS;
@@ -9,13 +9,13 @@ use tidegate_dataplane::names::Names;
 use tidegate_dataplane::table::SlotId;
 use tidegate_dataplane::time::Now;
 
-/// Log entries told, then slots scanned, by turns, while a resync is on its way.
+/// Number of log entries sent, or slots scanned, in one step. The two alternate during a resync.
 const SLICE: usize = 64;
-/// Slots that are scanned for the price of one record: an empty one costs little.
+/// Number of scanned slots that count as one record against the budget. Scanning an empty slot is cheap.
 const SCAN_PRICE: usize = 16;
 
 impl Shard {
-    /// Sends every peer what is due, as far as its ring takes it.
+    /// Sends the records that are due to each connected peer, until its ring is full.
     pub(super) fn send(&mut self, book: &Book, now: Now, wire: &mut dyn ShardWire) {
         for exchange in self.exchanges.iter_mut().flatten() {
             if exchange.link.is_some() {
@@ -24,7 +24,7 @@ impl Shard {
         }
     }
 
-    /// A batch of this shard is applied over there.
+    /// Processes a peer's acknowledgement of a batch, and notifies the node if it completes a resync.
     pub(super) fn acked(&mut self, peer: Peer, link: u64, number: u64, at: Now, wire: &mut dyn ShardWire) {
         if let Some(exchange) = self.linked(peer, link)
             && let Some(number) = exchange.acked(number, at)
@@ -33,7 +33,7 @@ impl Shard {
         }
     }
 
-    /// Everything that this node owns is to be sent.
+    /// Starts sending all sessions that this node owns to `peer`.
     pub(super) fn begin_resync(&mut self, peer: Peer, number: u64, now: Now) {
         let lately = self.recent_heads.since(now);
         if let Some(exchange) = self.exchange(peer).filter(|exchange| exchange.link.is_some()) {
@@ -53,8 +53,9 @@ impl Shard {
 
 impl PeerExchange {
     fn send(&mut self, book: &Book, names: &Names, config: &ShardConfig, now: Now, wire: &mut dyn ShardWire) {
-        // What comes after a while of silence leaves at once; what follows closely leaves together, and is read from the
-        // log only then: of what changes several times meanwhile the newest state is told.
+        // A change after an idle period is sent immediately. Changes that follow closely are batched, and the
+        // log is read only when the batch is due, so a session that changes repeatedly is sent once, in its
+        // latest state.
         let due = self.pause_ms(book, config, now) == 0;
         if !due
             && self.writer.is_empty()
@@ -66,7 +67,8 @@ impl PeerExchange {
         }
         let mut budget = config.records_per_run;
         loop {
-            // The ages in a batch are as of its first item: what waited while this worker stood still leaves alone.
+            // Ages in a batch are relative to the time of its first item, so items from before a worker stall
+            // need their own batch.
             if self.writer.len() >= config.flush_bytes || now.since(self.first_at) > USUAL_MS {
                 self.finish(book, config, now);
             }
@@ -91,12 +93,13 @@ impl PeerExchange {
         }
     }
 
-    /// Whether questions may be put into the waiting batch.
+    /// Returns true if idle queries can be added to the open batch.
     pub(super) fn may_ask(&self) -> bool {
         self.link.is_some() && self.blocked_batch.is_none() && self.writer.len() < FULL_BYTES / 2
     }
 
-    /// Makes the waiting items a batch. Only while none is kept.
+    /// Closes the open batch and stores it in `blocked_batch`. Does nothing if the batch is empty or an
+    /// earlier one is still blocked.
     fn finish(&mut self, book: &Book, config: &ShardConfig, now: Now) {
         if self.blocked_batch.is_some() || self.writer.is_empty() {
             return;
@@ -120,7 +123,8 @@ impl PeerExchange {
         }
     }
 
-    /// Hands the kept batch to the ring; `false` if it is still kept.
+    /// Writes the finished batch, if any, to the ring. Returns false if the ring is full and the batch
+    /// remains blocked.
     fn push(&mut self, wire: &mut dyn ShardWire) -> bool {
         let (Some(link), Some((batch, frame))) = (self.link, self.blocked_batch.take()) else { return true };
         match wire.send(self.peer, link, frame) {
@@ -136,7 +140,7 @@ impl PeerExchange {
         }
     }
 
-    /// Tells a slice of the log.
+    /// Adds up to `SLICE` log entries to the open batch.
     fn send_changes(
         &mut self,
         book: &Book,
@@ -150,7 +154,8 @@ impl PeerExchange {
                 return;
             }
             match book.next_change(&mut self.cursor, now) {
-                // A look ends after so many stale entries. It goes on, and counts.
+                // `next_change` skips a bounded number of stale entries per call. Charge the budget and
+                // continue.
                 Ok(None) if self.cursor < book.log_head() => {}
                 Ok(None) => return,
                 Ok(Some(Change::Session(slot))) => {
@@ -166,14 +171,14 @@ impl PeerExchange {
         }
     }
 
-    /// Says which questions are answered by what was told.
+    /// Adds the answers to idle queries whose related log entries have been sent.
     fn send_answers(&mut self) {
         while let Some(answer) = self.due_answers.pop_front_if(|a| a.after <= self.cursor) {
             self.writer.answered(answer.shard, answer.number, answer.count);
         }
     }
 
-    /// Tells a slice of the table.
+    /// Advances the outgoing resync by one step.
     fn send_resync(
         &mut self,
         book: &Book,
@@ -217,7 +222,7 @@ impl PeerExchange {
                 *budget = budget.saturating_sub((told as usize).max(SLICE / SCAN_PRICE));
             }
             Phase::CatchUp(head) if self.cursor >= head => {
-                // The view has changed: an inverted digest matches none.
+                // If the view has changed, send the inverted digest, which matches no view.
                 let view = resync.view.filter(|view| *view == digest).unwrap_or(!digest);
                 self.writer.resync_end(resync.number, view);
                 self.completes_resync = Some(resync.number);
@@ -227,7 +232,8 @@ impl PeerExchange {
         }
     }
 
-    /// The view has changed: a resync that is on its way may have left something out.
+    /// Prevents the resyncs in progress from causing a sweep, because a view change may have made them omit
+    /// sessions.
     pub(super) fn view_changed(&mut self) {
         if let Some(resync) = &mut self.resync {
             resync.view = None;
@@ -238,7 +244,8 @@ impl PeerExchange {
     }
 }
 
-/// Tells of the session in a slot, of the timeout that it keeps, and of the data connections that it has announced. `false`: there is none.
+/// Writes the session in `slot`, its retained timeout and its announced data connections to the batch.
+/// Returns false if there is no session to send.
 fn tell(writer: &mut BatchWriter, book: &Book, names: &Names, slot: SlotId, now: Now) -> bool {
     let Some(copy) = book.copy(slot, now) else { return false };
     writer.copy(&copy, names);

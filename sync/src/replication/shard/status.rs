@@ -1,98 +1,97 @@
-//! What a shard says of itself and its peers.
+//! Replication status and counters of a shard.
 
 use super::ResyncWhy;
 use tidegate_dataplane::engine::Peer;
 use tidegate_dataplane::session::owner::Boot;
 
-/// Numbers of records by kind.
+/// Counters of the records sent to a peer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct SentRecords {
-    /// Copies told because something changed.
+    /// Session records sent because of a change.
     pub changes: u64,
-    /// Copies told in resyncs.
+    /// Session records sent in resyncs.
     pub resync: u64,
-    /// Ends.
+    /// Session deletions.
     pub ends: u64,
-    /// Questions asked.
+    /// Idle queries.
     pub questions: u64,
-    /// Frames that they were in.
     pub batches: u64,
-    /// Bytes of these frames.
+    /// Total size of the batch frames.
     pub bytes: u64,
 }
 
-/// Numbers of records that came, by what became of them.
+/// Counters of the records received from a peer, by outcome.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Received {
-    /// Sessions that were not here before.
+    /// Session records that created a replica.
     pub new: u64,
-    /// Copies that added something.
+    /// Session records that updated an existing session.
     pub merged: u64,
-    /// Copies and ends that said nothing new.
+    /// Session records and deletions that changed nothing.
     pub unchanged: u64,
-    /// Copies and ends that were answered, because this node knows better.
+    /// Session records and deletions that this node answered with its own, more recent state.
     pub answered: u64,
-    /// Ends that ended a session here.
+    /// Deletions that were applied.
     pub ends: u64,
-    /// Copies that found no room.
+    /// Session records dropped because the table was full.
     pub no_room: u64,
-    /// Copies and ends that the engine refused.
+    /// Session records and deletions that the engine rejected.
     pub refused: u64,
-    /// Questions that were answered.
+    /// Idle queries answered.
     pub questions: u64,
-    /// Batches with a part for this shard.
+    /// Batches delivered to this shard.
     pub batches: u64,
 }
 
-/// What one shard says of one peer.
+/// One shard's replication status for one peer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PeerStatus {
-    /// The peer's place.
+    /// Peer index.
     pub peer: Peer,
-    /// The boot that is, or was last, connected.
+    /// The incarnation that is connected, or was last connected.
     pub it: Boot,
-    /// Number of the link while there is one.
+    /// Link number, or `None` while the link is down.
     pub link: Option<u64>,
     /// Log entries not yet sent.
     pub lag_entries: u64,
-    /// Bytes made, and not yet acknowledged.
+    /// Bytes encoded but not yet acknowledged.
     pub pending_bytes: u64,
-    /// Batches sent, and not yet acknowledged.
+    /// Batches sent but not yet acknowledged.
     pub batches_unacked: u64,
-    /// Log number below which everything is acknowledged.
+    /// The peer has acknowledged all changes below this log sequence number.
     pub acked: u64,
-    /// While this shard sends a resync: its number, when it began (ms of [`tidegate_dataplane::time::Now`]),
-    /// sessions sent so far.
+    /// The outgoing resync, if any: its number, its start time (ms of [`tidegate_dataplane::time::Now`]) and
+    /// the number of sessions sent so far.
     pub resync_out: Option<(u64, u64, u64)>,
-    /// While the peer's resync is on its way in: its number, when it began, whether it is being swept.
+    /// The incoming resync, if any: its number, its start time and whether its sweep has begun.
     pub resync_in: Option<(u64, u64, bool)>,
-    /// Whether this shard waits for a resync, and why.
+    /// The reason for the resync that this shard is waiting for, if any.
     pub wants: Option<ResyncWhy>,
-    /// Whether sessions of the peer lack room here.
+    /// Whether some of the peer's sessions did not fit into the local table.
     pub no_room: bool,
-    /// Sent so far, over all links.
+    /// Totals over all links to this peer.
     pub sent: SentRecords,
-    /// Received so far, over all links.
+    /// Totals over all links from this peer.
     pub received: Received,
-    /// Refused by the book, by the reason's stable name.
+    /// Number of records that the engine rejected, by the stable name of the reason.
     pub refused: Vec<(&'static str, u64)>,
-    /// Resyncs wanted so far, by the reason's number in [`ResyncWhy::ALL`].
+    /// Number of resyncs requested, indexed like [`ResyncWhy::ALL`].
     pub resyncs: [u64; ResyncWhy::ALL.len()],
 }
 
-/// What one shard says of replication.
+/// The replication status of one shard.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ShardStatus {
-    /// Every peer that was ever connected, by place.
+    /// Every peer that has ever connected, in order of peer index.
     pub peers: Vec<PeerStatus>,
-    /// Log number that the next change gets.
+    /// Sequence number of the next log entry.
     pub log_head: u64,
-    /// Whether ageing is held after a pause.
+    /// Whether ageing is suspended after a stall.
     pub held: bool,
-    /// Pauses noticed so far.
+    /// Number of worker stalls detected.
     pub pauses: u64,
-    /// Sessions whose end waits for answers of peers.
+    /// Number of sessions whose expiry is waiting for answers to idle queries.
     pub asking: u64,
-    /// Messages of a link that is no more, left unread.
+    /// Number of batches discarded because their link had closed.
     pub stale: u64,
 }

@@ -1,26 +1,27 @@
-//! How much longer than usual a batch was on its way. The ages in it stood still meanwhile, in queues, on a link that
-//! was cut, or before a node that was stopped; they are counted on here.
+//! Estimates the excess transit delay of a received batch. The ages in a batch do not advance while it waits
+//! in a queue, on a broken link or for a stalled node, so the receiver adds the excess delay to them.
 //!
-//! Two clocks say nothing of each other, but their difference grows by what a batch takes longer than another one. The
-//! least difference is the usual way. It creeps up, because clocks drift and may be set back by a machine that is moved.
+//! The clocks of two nodes are unrelated, but the difference between receive time and send time grows with
+//! the transit delay. The minimum difference is the baseline. The baseline rises slowly, because clocks drift
+//! and may step backwards when a VM is migrated.
 
 use tidegate_dataplane::time::Now;
 
-/// What a batch may take longer than another one without being late: its items are that far apart, and clocks count
-/// whole milliseconds. So an age never grows beyond the true one.
+/// Excess delay that is ignored, because the items of a batch may be this far apart and clocks have
+/// millisecond resolution. This margin ensures that a corrected age never exceeds the true age.
 pub(super) const USUAL_MS: u64 = 20;
-/// The least difference creeps up by one in so many.
+/// The baseline rises by 1 ms in this many milliseconds.
 const CREEP: i64 = 64;
 
-/// The way from one boot of a peer to this shard.
+/// The baseline delay from one peer incarnation to this shard.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct UsualDelay {
-    /// The least difference of the clocks in [`CREEP`]ths of a millisecond, and when it was that.
+    /// The minimum clock difference in units of 1/[`CREEP`] ms, and the time of its last update.
     least: Option<(i64, Now)>,
 }
 
 impl UsualDelay {
-    /// How late a batch is that was told at `sent_at`, by the peer's clock.
+    /// Updates the baseline, and returns the excess delay of a batch sent at `sent_at` on the peer's clock.
     pub(super) fn late_ms(&mut self, sent_at: Now, now: Now) -> u32 {
         let took = (now.0.wrapping_sub(sent_at.0) as i64).saturating_mul(CREEP);
         let crept = |(least, at): (i64, Now)| least.saturating_add_unsigned(now.since(at));
@@ -35,7 +36,7 @@ impl UsualDelay {
 mod tests {
     use super::*;
 
-    /// Red when what waited counts as told just now, or what took its usual way as late.
+    /// Fails if a delayed batch counts as just sent, or a batch with the usual delay counts as late.
     #[test]
     fn late_is_what_takes_longer_than_others_whatever_the_clocks_say() {
         for ahead_ms in [0, 5_000_000] {
@@ -50,7 +51,7 @@ mod tests {
         }
     }
 
-    /// Red when a clock that was set back makes all that its node says late for good.
+    /// Fails if a backward step of the peer's clock makes all its later batches appear late forever.
     #[test]
     fn a_way_that_stays_longer_becomes_the_usual_one() {
         let mut way = UsualDelay::default();

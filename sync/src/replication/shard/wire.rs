@@ -1,4 +1,4 @@
-//! The border between a worker's [`super::Shard`] and the node's I/O side.
+//! The interface between a worker's [`super::Shard`] and the node's I/O tasks.
 
 use crate::format::Format;
 use crate::replication::ResyncWhy;
@@ -10,66 +10,69 @@ use tidegate_dataplane::session::copy::{EndNote, GateNote, KeptTimeout, SessionC
 use tidegate_dataplane::session::owner::{Boot, ClusterView};
 use tidegate_dataplane::time::Now;
 
-/// The worker's side of its rings.
+/// The worker's end of the rings that connect it to the node's I/O tasks.
 pub trait ShardWire {
-    /// The next message of the node.
+    /// Returns the next message from the node, or `None` if the queue is empty.
     fn next(&mut self) -> Option<ToShard>;
 
-    /// Takes a frame (envelope included) for this worker's stream of that link.
+    /// Queues a frame, including its header, on this worker's stream of the given link.
     ///
-    /// # Errors
-    /// The frame itself when the ring is full: the shard keeps it, and with it everything that would follow.
+    /// If the ring is full, returns the frame as the error. The shard then keeps the frame and sends nothing
+    /// after it until a retry succeeds.
     fn send(&mut self, peer: Peer, link: u64, frame: Vec<u8>) -> Result<(), Vec<u8>>;
 
-    /// Takes news for the node. There is at most a handful for each message of [`ShardWire::next`] and each run; the
-    /// other side must have room for them.
+    /// Queues an event for the node. The implementation must have capacity for it. Each run, and each message
+    /// from [`ShardWire::next`], causes at most a handful of events.
     fn tell(&mut self, news: ShardNews);
 }
 
-/// What a peer said, checked by the [`crate::replication::BatchReader`]; this shard's part of it.
+/// An item from a peer that the [`crate::replication::BatchReader`] has validated and assigned to this shard.
 #[derive(Clone, PartialEq, Debug)]
-#[allow(clippy::large_enum_variant)] // Nearly all are copies.
+#[allow(clippy::large_enum_variant)] // Nearly all items are `Copy`.
 pub enum Item {
-    /// Its copy of a session.
+    /// The peer's current state of a session.
     Copy(SessionCopy),
-    /// The end of a session.
+    /// A session deletion.
     End(EndNote),
     /// A data connection that a control session has announced.
     Gate(GateNote),
-    /// The timeout that the session told before keeps.
+    /// The idle timeout that the preceding session keeps from an earlier policy.
     KeptTimeout(KeptTimeout),
-    /// What it owns follows, between this and the end of the same number. For every shard.
+    /// Begins a resync: the sessions that the peer owns follow, up to the `ResyncEnd` with the same number.
+    /// Delivered to every shard.
     ResyncBegin {
-        /// Number of the resync.
+        /// Resync number.
         number: u64,
-        /// Digest of the view by which it chooses what it owns.
+        /// Digest of the view that the peer uses to determine which sessions it owns.
         view: u64,
     },
-    /// All that the stream's sender owns has been said. For every shard.
+    /// Ends a resync on this stream: the sending shard has sent all the sessions that it owns. Delivered to
+    /// every shard.
     ResyncEnd {
-        /// Number of the resync.
+        /// Resync number.
         number: u64,
-        /// Digest of the view, or another number if the view has changed since the beginning.
+        /// Digest of the peer's view, or a non-matching value if the view changed during the resync.
         view: u64,
     },
-    /// Does anybody know younger copies of these? Answered on this shard's own stream.
+    /// Idle queries, which ask whether this node has seen more recent packets of the sessions. The shard
+    /// answers on its own stream.
     Ask {
-        /// Number of the asking.
+        /// Number of the query round.
         number: u64,
-        /// This shard's part of the questions.
+        /// The queries of the round that belong to this shard.
         questions: Vec<Question>,
     },
-    /// This many questions of an asking of this shard are answered: what there was to say came before.
+    /// The peer has answered idle queries from this shard. Any resulting session updates precede this item.
     Answered {
-        /// Number of the asking.
+        /// Number of the query round.
         number: u64,
-        /// How many of its questions.
+        /// Number of queries answered.
         count: u32,
     },
 }
 
 impl Item {
-    /// The ages in it stood still for that long.
+    /// Adds `ms` of transit delay to the item's ages, and subtracts it from any remaining lifetime.
     pub(super) fn grow_older(&mut self, ms: u32) {
         let older = |age_ms: &mut u32| *age_ms = age_ms.saturating_add(ms);
         match self {
@@ -88,159 +91,133 @@ impl Item {
     }
 }
 
-/// What the node tells a shard.
+/// A message from the node to a shard.
 pub enum ToShard {
-    /// Names, before the policy and the items that use them.
+    /// A new name table. It is sent before the policy and the items that use the names.
     Names(Arc<Names>),
-    /// Who is there.
+    /// A new cluster view.
     View(Arc<ClusterView>),
-    /// The format that the cluster has agreed on: before format 1 peers do not understand all that engines can tell.
+    /// The cluster format. In format 0, peers do not understand all the items that the engine can send.
     Format(Format),
-    /// What this node draws for translated flows.
+    /// The port blocks from which this node may allocate NAT ports.
     NatPorts(PortBlocks),
-    /// Ageing may go on after a pause: links are up again, and what was queued has been handed over. It does when
-    /// [`ShardWire::next`] has no more of that.
+    /// Ageing may resume after a stall, because the links are up again and queued updates have been handed
+    /// over. Takes effect once [`ShardWire::next`] has returned all queued messages.
     Resume,
-    /// The policy here was in force at that time: a worker that stood still before may forward again.
+    /// The local policy was current at this time. A worker whose stall had ended by then may forward again.
     PolicyInForce(Now),
-    /// A link to a peer is up; one to the same peer before it is no more.
+    /// A link to a peer is up. It replaces any earlier link to that peer.
     Up {
-        /// Its place.
         peer: Peer,
-        /// The boot of it at the other end.
+        /// The peer's node number and incarnation.
         it: Boot,
-        /// Number of the link, never used twice in this process.
+        /// Link number, unique within this process.
         link: u64,
-        /// How many streams it sends on: its shards.
+        /// Number of streams on which the peer sends, one for each of its shards.
         streams: u16,
-        /// How long that boot has been up.
+        /// Uptime of the peer's incarnation.
         uptime_ms: u64,
     },
-    /// A link is down.
+    /// A link to a peer is down.
     Down {
-        /// The peer's place.
         peer: Peer,
-        /// Number of the link.
         link: u64,
     },
-    /// Send that peer everything that this node owns. Every shard gets this with the same number.
+    /// Starts a resync to the peer. All shards receive this message with the same number.
     Resync {
-        /// The peer's place.
         peer: Peer,
-        /// Number of the resync, growing through the life of this boot.
+        /// Resync number, which increases during the life of this incarnation.
         number: u64,
     },
-    /// This shard's part of a batch that came in by a stream of the peer; may be empty.
+    /// This shard's part of a batch from the peer. May be empty.
     Items {
-        /// The peer's place.
         peer: Peer,
-        /// Number of the link.
         link: u64,
-        /// Number of the stream: the shard at the other end.
+        /// Stream number, which is the index of the sending shard.
         stream: u16,
-        /// Number of the batch.
+        /// Batch number.
         number: u64,
-        /// When it was told, by the peer's clock.
+        /// Send time on the peer's clock.
         sent_at: Now,
-        /// The items.
         items: Vec<Item>,
     },
-    /// This shard's batch of that number was applied by all shards of the peer, and all before it.
+    /// All the peer's shards have applied this shard's batches up to and including `number`.
     Acked {
-        /// The peer's place.
         peer: Peer,
-        /// Number of the link.
         link: u64,
-        /// Number of the batch.
+        /// Batch number.
         number: u64,
-        /// When its word came.
+        /// Arrival time of the acknowledgement.
         at: Now,
     },
-    /// The peer said [`crate::replication::Back::NoRoom`] (`true`) or `Room`: while it has no room, nothing
-    /// counts as acknowledged by it.
+    /// The peer sent [`crate::replication::Back::NoRoom`] (`full` is true) or `Room` (false). While the
+    /// peer's table is full, no change counts as acknowledged by the peer.
     Full {
-        /// The peer's place.
         peer: Peer,
-        /// Number of the link.
         link: u64,
-        /// Whether it lacks room.
         full: bool,
     },
-    /// The peer's boot is dead: what it told lately is told on.
+    /// An incarnation of the peer has died. The shard relays its most recent updates to the other peers.
     Died {
-        /// The peer's place.
         peer: Peer,
-        /// Its boot.
+        /// The dead incarnation.
         it: Boot,
     },
 }
 
-/// What a shard tells the node.
+/// An event that a shard reports to the node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ShardNews {
-    /// This shard's part of a batch is applied ([`ToShard::Items`]). When all shards that got a part say so,
-    /// the batch is acknowledged.
+    /// This shard has applied its part of a batch ([`ToShard::Items`]). The batch is acknowledged when all
+    /// shards that received a part have reported this.
     Applied {
-        /// The peer's place.
         peer: Peer,
-        /// Number of the link.
         link: u64,
         /// Number of the peer's stream.
         stream: u16,
-        /// Number of the batch.
+        /// Batch number.
         number: u64,
     },
-    /// A resync of the peer is applied here in full, and what vanished there is swept away. Said only if all
-    /// views agreed from beginning to end.
+    /// This shard has applied a complete resync from the peer, and has removed the sessions that no longer
+    /// exist there. Reported only if the views matched throughout the resync.
     ResyncApplied {
-        /// The peer's place.
         peer: Peer,
-        /// Number of the link.
         link: u64,
-        /// Number of the resync.
+        /// Resync number.
         number: u64,
-        /// Digest of the view by which it was complete.
+        /// Digest of the view under which the resync completed.
         view: u64,
     },
-    /// A resync by this shard has been applied by the peer, as far as its acknowledgements say.
+    /// The peer has acknowledged all batches of a resync from this shard.
     ResyncSent {
-        /// The peer's place.
         peer: Peer,
-        /// Number of the link.
         link: u64,
-        /// Number of the resync.
+        /// Resync number.
         number: u64,
     },
-    /// A resync is needed: by [`ResyncWhy::asks_peer`] from the peer ([`crate::replication::Back::Wants`]), or
-    /// from this node, all shards of it. Repeated with growing pauses until it has come.
+    /// A resync is needed. If [`ResyncWhy::asks_peer`] is true, the node must request it from the peer
+    /// ([`crate::replication::Back::Wants`]). Otherwise all local shards must send one. The event is repeated
+    /// with exponential backoff until the resync happens.
     WantsResync {
-        /// The peer's place.
         peer: Peer,
-        /// Number of the link.
         link: u64,
-        /// Why.
         why: ResyncWhy,
-        /// Since when.
+        /// When the resync became necessary.
         since: Now,
     },
-    /// A session of the peer found no room; said once, until [`ShardNews::Room`].
+    /// A session from the peer did not fit into the table. Not repeated until after [`ShardNews::Room`].
     NoRoom {
-        /// The peer's place.
         peer: Peer,
-        /// Number of the link.
         link: u64,
     },
-    /// There was room for everything of the peer's latest resync.
+    /// All sessions of the peer's latest resync fitted into the table.
     Room {
-        /// The peer's place.
         peer: Peer,
-        /// Number of the link.
         link: u64,
     },
-    /// This worker was stopped for that long. Nothing ages here until [`ToShard::Resume`], and nothing is forwarded until
-    /// [`ToShard::PolicyInForce`].
+    /// This worker stalled for `ms` milliseconds. Ageing is suspended until [`ToShard::Resume`], and
+    /// forwarding until [`ToShard::PolicyInForce`].
     Paused {
-        /// How long, in milliseconds.
         ms: u64,
     },
 }
