@@ -1,7 +1,8 @@
-//! The engine's border: frames in, verdicts, extra packets and events out.
+//! The engine's inputs (frames) and outputs (verdicts, generated packets and events).
 //!
-//! Order of calls for a worker: [`super::Engine::process`] with a batch, then make its copies, then act on each verdict,
-//! then drain [`Outbox`] and the events, then [`super::Engine::sweep`] with the same `now`.
+//! For each batch, a worker calls [`super::Engine::process`], makes the requested frame copies, acts on each
+//! verdict, drains the [`Outbox`] and the events, and finally calls [`super::Engine::sweep`] with the same
+//! `now`.
 
 use super::SessionEvent;
 use crate::addr::{Addr, Mac, Tuple};
@@ -12,37 +13,35 @@ use crate::route::PortId;
 use crate::session::copy::TranslatedEnds;
 use crate::time::Now;
 
-/// Most frames in one call of `process`.
+/// Maximum number of frames per call to `process`.
 pub const BATCH_MAX: usize = 64;
 
 /// A received Ethernet frame in memory that the engine may rewrite in place. Implemented by the
 /// AF_XDP frame and by [`FrameBuffer`].
 pub trait Frame {
-    /// The port that it came in by.
+    /// Returns the ingress interface.
     fn port(&self) -> PortId;
-    /// The bytes on the wire, from the destination MAC on.
+    /// Returns the frame's bytes, starting at the destination MAC address.
     fn data(&self) -> &[u8];
-    /// The same bytes, writable.
     fn data_mut(&mut self) -> &mut [u8];
-    /// What the check of fragments noted on it; `None` on a frame as received.
+    /// Returns the annotation from fragment tracking, or `None` for a newly received frame.
     fn note(&self) -> Option<FragmentNote>;
-    /// Notes it. It stays with the frame over hand-overs and waiting.
+    /// Sets the fragment annotation, which must stay with the frame across handovers and queueing.
     fn set_note(&mut self, note: FragmentNote);
 }
 
-/// A frame in ordinary memory.
+/// A frame in ordinary memory rather than AF_XDP memory.
 #[derive(Clone, Debug)]
 pub struct FrameBuffer<B = Vec<u8>> {
-    /// The port that it came in by.
+    /// The ingress interface.
     pub port: PortId,
-    /// The bytes on the wire.
     pub bytes: B,
-    /// What the check of fragments noted on it.
+    /// The annotation from fragment tracking, if any.
     pub note: Option<FragmentNote>,
 }
 
 impl<B> FrameBuffer<B> {
-    /// A frame as received.
+    /// Creates a newly received frame, without a fragment annotation.
     pub fn new(port: PortId, bytes: B) -> Self {
         FrameBuffer { port, bytes, note: None }
     }
@@ -66,147 +65,146 @@ impl<B: AsRef<[u8]> + AsMut<[u8]>> Frame for FrameBuffer<B> {
     }
 }
 
-/// What happens to a frame.
+/// The action that the worker must take for a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Send it, as it now is, out of that port.
+    /// Transmit the frame, which is already rewritten, on this interface.
     Transmit(PortId),
-    /// Free it. Already counted.
+    /// Free the frame. The drop is already counted.
     Drop(DropReason),
-    /// Free it: what becomes of it (its fragments) is in the [`Outbox`]. Not a drop.
+    /// Free the frame, which is not a drop. The engine has queued a copy, or put the result (such as
+    /// fragments) in the [`Outbox`].
     Consumed,
-    /// Another worker's shard: hand it over untouched (index of the worker). A fragment goes to the
-    /// worker that checks its datagram, and from there, with a note, to the one of its flow: never on.
+    /// Pass the frame unmodified to the worker with this index. A fragment first goes to the worker that
+    /// tracks its datagram, and then, annotated, to the worker of its flow, but never further.
     Handover(u16),
-    /// A fragment whose ports are not known yet: keep it untouched until [`super::Forwarder::next_settled`]
-    /// names its datagram. The worker's queue is bounded; what does not fit or waits too long is
-    /// dropped through [`super::Book::count_drop`].
+    /// The ports of this fragment are not known yet. Queue it unmodified until
+    /// [`super::Forwarder::next_settled`] returns its datagram. The worker's queue is bounded: on overflow or
+    /// timeout, drop the frame and call [`super::Book::count_drop`].
     AwaitFragment {
-        /// Its datagram.
         datagram: Datagram,
-        /// When waiting ends.
+        /// The deadline for waiting.
         until: Now,
     },
-    /// Keep it untouched until the next hop is known, then process it again; nothing was counted
-    /// or set up for it. The worker's queue is bounded; what does not fit or waits too long is
-    /// dropped through [`super::Book::count_drop`].
+    /// Queue the frame unmodified until the next hop is resolved, then process it again. Nothing has been
+    /// counted or created for it. The worker's queue is bounded: on overflow or timeout, drop the frame and
+    /// call [`super::Book::count_drop`].
     AwaitNeighbour {
-        /// Port of the next hop.
+        /// The interface of the next hop.
         port: PortId,
-        /// Address whose MAC is missing.
+        /// The address to resolve.
         next_hop: Addr,
     },
 }
 
-/// Something that the control side must hear of. Bounded: when the list is full, the event is
-/// left out and counted.
+/// A notification for the control plane. The event queue is bounded: when it is full, new events are
+/// discarded and counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// The MAC of a next hop is missing: ask the kernel to resolve it.
+    /// The MAC address of a next hop is unknown, and the kernel must be asked to resolve it.
     NeighbourMissing {
-        /// Port of the next hop.
+        /// The interface of the next hop.
         port: PortId,
-        /// Address to resolve.
         next_hop: Addr,
     },
     /// A rule with the log flag denied or rejected a first packet.
     Refused(RefusedFlow),
-    /// Something happened to a session that is watched or logged.
+    /// An event on a watched or logged session.
     Session(SessionEvent),
-    /// So many events about sessions and refused flows were left out before those that follow.
+    /// The number of session and refused-flow events that were discarded at this point in the stream.
     LeftOut(u64),
-    /// Somebody else says that a virtual address is its own.
+    /// Another host claims a virtual address.
     HeldElsewhere {
-        /// Port that the word came in by.
+        /// The interface on which the claim arrived.
         port: PortId,
-        /// The address.
         address: Addr,
-        /// Who says so.
+        /// The claimant's MAC address.
         mac: Mac,
-        /// This node answers for it as well.
+        /// True if this node is also active for the address.
         is_contested: bool,
     },
-    /// A new session was refused for want of room (J14).
+    /// A new session was refused because of a capacity limit (J14).
     NoRoom {
-        /// The refused flow's first direction.
+        /// The refused flow's tuple in the original direction.
         tuple: Tuple,
-        /// Whose room: the table, its reserve, or the source's share.
+        /// The limit that was hit: the table size, the table's reserve, or the per-source limit.
         reason: crate::drops::DropReason,
     },
 }
 
-/// A first packet that a rule with the log flag refused, or the default where that is logged.
+/// A log record for a first packet that a rule or the default action refused with logging enabled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RefusedFlow {
-    /// When.
     pub at: Now,
     /// `deny` or `reject`.
     pub action: tidegate_rules::Action,
-    /// First direction.
+    /// The tuple in the original direction.
     pub tuple: Tuple,
-    /// The same with the server that it leads to, where that is another one.
+    /// The tuple after destination NAT, if it differs.
     pub outside: Option<TranslatedEnds>,
-    /// Ingress zone, and the zone that it would have left to.
+    /// The ingress zone and the intended egress zone.
     pub zones: [ZoneId; 2],
-    /// Port that it came in by, and the one that it would have left by, where known.
+    /// The ingress interface and the intended egress interface, if known.
     pub ports: [Option<PortId>; 2],
     /// The rule, or `None` for the default.
     pub rule: Option<RuleId>,
-    /// The application that it matched as.
+    /// The matched application.
     pub application: AppId,
     /// IP length of the packet.
     pub bytes: u16,
 }
 
-/// Bytes for each packet that the engine writes itself: the largest that it ever sends.
+/// Size of an outbox buffer in bytes, and hence of the largest frame that the engine generates.
 pub const OUTBOX_PACKET_MAX: usize = 1792;
-/// Packets that the engine can write during one call of `process`.
+/// Capacity of the outbox: the most packets that the engine can generate in one call to `process`.
 pub const OUTBOX_PACKETS: usize = 64;
 
-/// Copies of frames that one call of `process` can ask for: a whole batch to eight further leaves (J13).
+/// Maximum number of frame copies per call to `process`: enough to multicast a full batch to eight additional
+/// interfaces (J13).
 pub const COPIES_MAX: usize = 8 * BATCH_MAX;
 
-/// A frame of the batch that leaves by one more port.
+/// A request to transmit a frame of the batch on an additional interface.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FrameCopy {
-    /// Its place in the batch.
+    /// The frame's index in the batch.
     pub frame: u8,
-    /// The port.
+    /// The egress interface.
     pub port: PortId,
-    /// Source MAC of the copy; all else is as in the frame once the batch was decided.
+    /// Source MAC address of the copy. All other bytes equal those of the frame after processing.
     pub src_mac: Mac,
 }
 
-/// A received packet that the engine had held back, and cannot send now: its next hop is not known, or another worker has its
-/// session. It is dealt with like any other of that verdict.
+/// A received packet that the engine had queued and now returns to the worker, because its next hop is
+/// unresolved or another worker has its session. The worker treats it like any other frame with that verdict.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Returned {
-    /// The port that it came in by.
+    /// The ingress interface.
     pub came_by: PortId,
-    /// What the check of fragments noted on it.
+    /// The annotation from fragment tracking, if any.
     pub note: Option<FragmentNote>,
     /// [`Verdict::AwaitNeighbour`] or [`Verdict::Handover`].
     pub verdict: Verdict,
 }
 
-/// What becomes of a packet in the [`Outbox`].
+/// The action that the worker must take for a packet in the [`Outbox`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum OutboxFate {
-    /// It leaves, as it is, by that port.
+    /// Transmit the packet unchanged on this interface.
     Leaves(PortId),
-    /// It is not done with.
+    /// The packet needs further handling, according to its verdict.
     Returns(Returned),
 }
 
-/// Packets that the engine writes itself (ICMP errors, RSTs, fragments), and those that it had kept: allocated once,
-/// emptied by the worker after each batch. When it is full, the packet is left out and counted.
+/// Packets that the engine generates (ICMP errors, RSTs, fragments) or releases from its queues. The outbox
+/// is allocated once, and the worker drains it after each batch. When it is full, further packets are
+/// discarded and counted.
 pub struct Outbox {
     buffers: Box<[[u8; OUTBOX_PACKET_MAX]]>,
     meta: arrayvec::ArrayVec<(OutboxFate, u16), OUTBOX_PACKETS>,
     copies: Vec<FrameCopy>,
-    /// A bit for each packet that taps have heard of.
+    /// Bitmask by packet index: set if the packet has been reported to the taps.
     tapped: u64,
-    /// Packets left out because the box was full.
+    /// Number of packets discarded because the outbox was full.
     pub left_out: u64,
 }
 
@@ -223,13 +221,13 @@ impl Default for Outbox {
 }
 
 impl Outbox {
-    /// Lets `write` fill the next buffer; it returns the frame's length, or `None` for no frame.
-    /// Returns whether a frame was queued.
+    /// Calls `write` to fill the next buffer. `write` returns the frame length, or `None` to queue nothing.
+    /// Returns true if a frame was queued.
     pub fn push(&mut self, port: PortId, write: impl FnOnce(&mut [u8]) -> Option<usize>) -> bool {
         self.put(OutboxFate::Leaves(port), write)
     }
 
-    /// Gives a received packet back to the worker, untouched. Returns whether there was room.
+    /// Queues a received packet for return to the worker, unmodified. Returns false if it does not fit.
     pub fn give_back(&mut self, returned: Returned, data: &[u8]) -> bool {
         self.put(OutboxFate::Returns(returned), |out| {
             out.get_mut(..data.len())?.copy_from_slice(data);
@@ -252,7 +250,7 @@ impl Outbox {
         }
     }
 
-    /// Asks for a copy of a frame of this batch; `false` when there is no room for more.
+    /// Requests a copy of a frame in this batch. Returns false if `COPIES_MAX` is reached.
     pub fn copy(&mut self, copy: FrameCopy) -> bool {
         let fits = self.copies.len() < COPIES_MAX;
         if fits {
@@ -261,22 +259,23 @@ impl Outbox {
         fits
     }
 
-    /// The copies that are asked for, in order. To be made before the frames of the batch go anywhere.
+    /// Returns the requested copies in order. The worker must make them before it disposes of the batch's
+    /// frames.
     pub fn copies(&self) -> &[FrameCopy] {
         &self.copies
     }
 
-    /// They are made.
+    /// Clears the copy requests. Call this after making the copies.
     pub fn clear_copies(&mut self) {
         self.copies.clear();
     }
 
-    /// How many more packets fit.
+    /// Returns the number of free packet slots.
     pub fn room(&self) -> usize {
         OUTBOX_PACKETS - self.meta.len()
     }
 
-    /// The packets that leave, with the port that each leaves by.
+    /// Returns the packets to transmit, each with its egress interface.
     pub fn iter(&self) -> impl Iterator<Item = (PortId, &[u8])> {
         self.packets().filter_map(|(fate, data)| match fate {
             OutboxFate::Leaves(port) => Some((port, data)),
@@ -284,30 +283,30 @@ impl Outbox {
         })
     }
 
-    /// All packets, with what becomes of each.
+    /// Returns all packets, including those returned to the worker, each with its action.
     pub fn packets(&self) -> impl Iterator<Item = (OutboxFate, &[u8])> {
         self.meta.iter().zip(&self.buffers).map(|((fate, len), b)| (*fate, &b[..usize::from(*len)]))
     }
 
-    /// Forgets them, and copies that nobody has made.
+    /// Discards all packets and pending copy requests.
     pub fn clear(&mut self) {
         self.copies.clear();
         self.meta.clear();
         self.tapped = 0;
     }
 
-    /// How many packets wait.
     pub fn len(&self) -> usize {
         self.meta.len()
     }
 
-    /// Taps have heard of the packet at that place.
+    /// Marks the packet at index `place` as reported to the taps.
     pub(super) fn mark_tapped(&mut self, place: usize) {
         const { assert!(OUTBOX_PACKETS <= u64::BITS as usize) };
         self.tapped |= 1u64.checked_shl(place as u32).unwrap_or(0);
     }
 
-    /// The packets from that place on that leave, and that taps have not heard of until now.
+    /// Returns the outgoing packets from index `from` onwards that have not been reported to the taps, and
+    /// marks them as reported.
     pub(super) fn take_untapped(&mut self, from: usize) -> impl Iterator<Item = (PortId, &[u8])> {
         let tapped = self.tapped;
         (from..self.len()).for_each(|place| self.mark_tapped(place));
@@ -317,7 +316,6 @@ impl Outbox {
         })
     }
 
-    /// Whether nothing waits.
     pub fn is_empty(&self) -> bool {
         self.meta.is_empty()
     }

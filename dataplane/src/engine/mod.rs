@@ -1,17 +1,19 @@
-//! One shard of the dataplane: batch in, verdicts out.
+//! One shard of the dataplane: takes a batch of frames and returns their verdicts.
 //!
-//! An [`Engine`] is pure: it never blocks, allocates or logs per packet, and knows time only as
-//! `now`. A worker owns one and calls [`Engine::process`], then [`Engine::sweep`]; the control side
-//! reaches it only through closures that the worker runs between batches, each bounded.
+//! An [`Engine`] performs no I/O. It never blocks, does not allocate or log per packet, and gets the time
+//! only through `now`. A worker owns one engine and calls [`Engine::process`], then [`Engine::sweep`]. The
+//! control plane accesses the engine only through closures, each doing bounded work, that the worker runs
+//! between batches.
 //!
-//! | room | holds |
+//! | Module | Contents |
 //! |---|---|
-//! | `book` | the sessions, and all that decides about them |
-//! | `forwarder` | what becomes of packets, by the book |
-//! | `book/replica` | what is told to other nodes, and what they tell: it changes the book, and knows no packet |
-//! | `io`, `packet_context` | the border: frames, verdicts, outbox; a packet on its way through a batch |
+//! | `book` | Shard state: the session table and everything that governs sessions |
+//! | `forwarder` | Packet processing, based on the shard state |
+//! | `book/replica` | Replication to and from peers, which updates the shard state but handles no packets |
+//! | `io` | Inputs and outputs: frames, verdicts and the outbox |
+//! | `packet_context` | The state of a packet during batch processing |
 //!
-//! Forwarder and replica do not know each other. What the one waits for of the other goes through the book.
+//! The forwarder and replication never call each other. They communicate only through the shard state.
 
 mod book;
 mod forwarder;
@@ -44,85 +46,84 @@ use arrayvec::ArrayVec;
 use std::sync::Arc;
 use tidegate_rules::Policy;
 
-/// Bits of the hot line's flags that belong to the engine.
+/// The bits of `HotLine::flags` that the engine defines.
 mod hot_flag {
-    /// The policy changed since the session's rule and timeout were looked up: its next packet does
-    /// that (F7).
+    /// The policy has changed since the session's rule and timeout were looked up. The next packet repeats
+    /// the lookup (F7).
     pub(super) const REJUDGE: u8 = 1 << 2;
-    /// The session counts against the cap of `never` (F6).
+    /// The session counts towards the limit on sessions with the timeout `never` (F6).
     pub(super) const NEVER: u8 = 1 << 3;
-    /// The rule wants the session's end logged.
+    /// The rule requires a log record when the session ends.
     pub(super) const LOG: u8 = 1 << 4;
-    /// Another node holds the session too, as far as it told, or made it.
+    /// A peer created the session, or has reported that it also has the session.
     pub(super) const SHARED: u8 = 1 << 5;
-    /// Policy keeps the session to this node.
+    /// The policy excludes the session from replication.
     pub(super) const UNSYNCED: u8 = 1 << 6;
-    /// Its first packet waits until peers hold it; further ones queue behind.
+    /// The first packet is held until peers acknowledge the session. Later packets queue behind it.
     pub(super) const HELD: u8 = 1 << 7;
 }
 
-/// What an engine is made with.
+/// Parameters for creating an engine.
 #[derive(Clone, Copy, Debug)]
 pub struct EngineConfig {
-    /// Number of this shard, `0..shards`.
+    /// Index of this shard, in `0..shards`.
     pub shard: u16,
-    /// How many shards (workers) the node has, at least 1.
+    /// Number of shards (workers) on the node, at least 1.
     pub shards: u16,
-    /// Sessions that this shard holds at most.
+    /// Maximum number of sessions in this shard.
     pub capacity: u32,
-    /// Key of the tuple hash: random per boot, the same for all shards of a node.
+    /// Key for the tuple hash. It is random per incarnation, and the same for all shards of a node.
     pub hash_key: [u64; 2],
-    /// The node's number, part of session identities.
+    /// The node's ID, used in session IDs.
     pub node_id: u16,
-    /// Boot number of the node, part of session identities.
+    /// The node's incarnation number, used in session IDs.
     pub boot: u32,
-    /// ICMP errors and resets that this shard writes in a second, at most.
+    /// Maximum number of ICMP errors and resets that this shard sends per second.
     pub icmp_errors_per_s: u32,
-    /// Incomplete datagrams that this shard checks the fragments of.
+    /// Settings for tracking the fragments of incomplete datagrams in this shard.
     pub fragments: FragmentConfig,
 }
 
-/// Why an engine cannot be made.
+/// An error from creating an engine.
 #[derive(Debug, thiserror::Error)]
 pub enum EngineError {
-    /// The session table.
     #[error("cannot allocate the session table: {0}")]
     Table(#[from] TableError),
-    /// The fragment cache.
     #[error(
         "cannot allocate the fragment cache for {datagrams} datagrams ({source}): lower \
          `fragments.datagrams`"
     )]
     Fragments {
-        /// Datagrams that it was to hold.
+        /// The requested capacity.
         datagrams: u32,
-        /// What the allocator said.
         source: std::collections::TryReserveError,
     },
 }
 
-/// One shard: the book of its sessions, and what forwards by it.
+/// One shard of the dataplane: the session state and the forwarder that uses it.
+///
+/// Create the engine with [`Engine::new`], install a policy with [`Engine::set_policy`] and, in a cluster,
+/// call [`Engine::enable_replication`] or [`Engine::replicate_with`]. For each batch, call
+/// [`Engine::process`], act on the verdicts, drain the [`Outbox`] and the events, and call [`Engine::sweep`].
 pub struct Engine {
-    /// The sessions, and all that decides about them.
+    /// The session table and all state that governs sessions.
     pub book: Book,
-    /// What is about packets alone.
+    /// State that concerns only packet processing.
     pub forwarder: Forwarder,
 }
 
 impl Engine {
-    /// An engine without a policy: it drops everything (`no_policy`) until it has one.
-    ///
-    /// # Errors
-    /// When the memory of the table or of the fragment cache cannot be had.
+    /// Creates an engine without a policy, which drops all traffic as `no_policy` until one is set. Fails if
+    /// the session table or the fragment cache cannot be allocated.
     pub fn new(config: EngineConfig, routes: Arc<Snapshot>) -> Result<Self, EngineError> {
         Ok(Engine { forwarder: Forwarder::new(&config)?, book: Book::new(config, routes)? })
     }
 
-    /// Puts a policy in force: the next packet, and every packet after it, sees all of it. Live
-    /// sessions are judged again at their next packet, or by the sweep within about a second.
+    /// Activates a policy atomically, starting with the next packet. Live sessions are re-evaluated on their
+    /// next packet, or by the sweep within about a second.
     ///
-    /// Returns the policy before: a large one takes milliseconds to free, which is nothing for a
-    /// worker to do.
+    /// Returns the previous policy so that another thread can drop it. Freeing a large policy takes
+    /// milliseconds, which would stall the worker.
     pub fn set_policy(&mut self, policy: Arc<Policy>) -> Option<Arc<Policy>> {
         self.forwarder.hits.follow(self.book.policy.as_deref(), &policy);
         self.forwarder.gateway = policy.gateway_place();
@@ -131,38 +132,38 @@ impl Engine {
         before
     }
 
-    /// The same for a policy on trial: sessions that it denies forward nothing, and stay. They go on if another policy
-    /// permits them, and end if it is put in force for good.
+    /// Activates a policy that is awaiting confirmation, and returns the previous one. Sessions that it
+    /// denies stop forwarding but are kept. They resume if a later policy permits them, and end if this
+    /// policy is confirmed.
     pub fn set_policy_on_trial(&mut self, policy: Arc<Policy>) -> Option<Arc<Policy>> {
         let before = self.set_policy(policy);
         self.book.is_on_trial = true;
         before
     }
 
-    /// Takes the policy away: from the next packet on everything is dropped, live sessions included.
+    /// Removes the policy. All further packets are dropped, including those of live sessions.
     ///
-    /// Returns the policy before, as [`Engine::set_policy`] does.
+    /// Returns the previous policy, as [`Engine::set_policy`] does.
     pub fn withdraw_policy(&mut self) -> Option<Arc<Policy>> {
         self.forwarder.gateway = None;
         self.book.withdraw_policy()
     }
 
-    /// Turns replication on, once: from here on changes are told, and packets may wait for other nodes.
-    ///
-    /// # Errors
-    /// When the memory is not to be had.
+    /// Enables replication: session changes are sent to peers, and packets may be queued to wait for peers.
+    /// Call this at most once. Fails if the replication state cannot be allocated.
     pub fn enable_replication(&mut self, config: ReplicationConfig) -> Result<(), TableError> {
         self.replicate_with(config, ReplicationMemory::new(self.book.occupancy().1)?);
         Ok(())
     }
 
-    /// The same with memory that was made elsewhere, for [`Book::occupancy`]'s capacity.
+    /// Enables replication with preallocated `memory`, which must be sized for the capacity that
+    /// [`Book::occupancy`] reports.
     pub fn replicate_with(&mut self, config: ReplicationConfig, memory: ReplicationMemory) {
         self.book.enable_replication(config, memory);
         self.forwarder.wait_for_peers(&self.book);
     }
 
-    /// Decides about a batch of frames: see [`Forwarder::process`].
+    /// Processes a batch of frames. See [`Forwarder::process`].
     pub fn process<F: Frame>(
         &mut self,
         frames: &mut [F],
@@ -172,12 +173,13 @@ impl Engine {
         self.forwarder.process(&mut self.book, frames, verdicts, now);
     }
 
-    /// Ages sessions, and lets packets go that have waited long enough: see [`Forwarder::sweep`].
+    /// Ages sessions and releases queued packets that have timed out. See [`Forwarder::sweep`].
     pub fn sweep(&mut self, now: Now) {
         self.forwarder.sweep(&mut self.book, now);
     }
 
-    /// Lets packets go on that waited for what other nodes have told since.
+    /// Releases queued packets whose session or acknowledgement has arrived from a peer. [`Engine::sweep`]
+    /// also does this.
     pub fn go_on(&mut self, now: Now) {
         self.forwarder.heed(&mut self.book, now);
     }

@@ -1,4 +1,4 @@
-//! A packet on its way through a batch, as everything that decides about it sees it.
+//! Per-packet state that the stages of batch processing share.
 
 use crate::addr::{Key, Tuple};
 use crate::names::ZoneId;
@@ -6,29 +6,30 @@ use crate::packet::{L4, Packet, tcp_flags};
 use crate::route::{PortId, RouteKey};
 use tidegate_rules::PrefixPlace;
 
-/// A parsed packet on its way through the batch.
+/// A parsed packet with its session key and ingress metadata.
 pub(super) struct Work {
     pub(super) packet: Packet,
-    /// The tuple that finds the session: the packet's own, or the one embedded in an ICMP error. Of a new flow to an outside
-    /// address the one with the server's own ends, by which rules and routes go.
+    /// The tuple for the session lookup: the packet's own, or the one embedded in an ICMP error. For a new
+    /// flow with destination NAT, this is the tuple with the real server, which rules and routes match.
     pub(super) tuple: Tuple,
     pub(super) key: Key,
     pub(super) forward: bool,
     pub(super) hash: u64,
     pub(super) port: PortId,
     pub(super) zone: ZoneId,
-    /// Where the tuple stands among the policy's prefixes, if it was new when the batch began.
+    /// The result of the policy's prefix lookup, if the flow had no session at the start of the batch.
     pub(super) place: Option<PrefixPlace>,
     pub(super) index: u8,
-    /// It came to an outside address, and has the ends of its session again.
+    /// True if the packet was addressed to a NAT mapping, and `packet` now holds the session's untranslated
+    /// tuple.
     pub(super) is_restored: bool,
-    /// It came to the outside address of a host that has another prefix there.
+    /// True if the destination was restored by IPv6 prefix translation.
     pub(super) by_prefix: bool,
 }
 
 impl Work {
-    /// What its way depends on. An ICMP error goes the way of the session that it is about, so it counts as coming from
-    /// where that one's packets come from.
+    /// Returns the key for the route lookup. An ICMP error follows the route of the session that it refers
+    /// to, so it is routed with the source address of that session's packets.
     pub(super) fn route_key(&self) -> RouteKey {
         let (src, dst) = match &self.packet.l4_info {
             L4::IcmpError(error) => (error.embedded.dst, self.packet.tuple.dst),
@@ -37,23 +38,24 @@ impl Work {
         RouteKey { src, dst, input: Some(self.port) }
     }
 
-    /// The first packet of a flow that really leads to other ends.
+    /// Returns a copy with `tuple`, the result of destination NAT, for the first packet of a flow.
     pub(super) fn leading_to(&self, tuple: Tuple) -> Work {
         Work { tuple, place: None, ..*self }
     }
 
-    /// Whether it is one.
+    /// Returns true if `tuple` differs from the packet's own tuple, as it does after `leading_to`.
     pub(super) fn leads_elsewhere(&self) -> bool {
         self.tuple != self.packet.tuple
     }
 
-    /// Whether it came to an outside address, from which a table led it on.
+    /// Returns true if destination NAT or prefix translation applies to the packet.
     pub(super) fn is_dnat(&self) -> bool {
         self.by_prefix || self.leads_elsewhere()
     }
 }
 
-/// Whether a packet could only open a session: it is no part of one that another node made.
+/// Returns true if the packet is an initial SYN or an ICMP request. Such a packet can only open a session,
+/// and cannot continue one that a peer created.
 pub(super) fn opens(w: &Work) -> bool {
     match &w.packet.l4_info {
         L4::Tcp(t) => t.flags & (tcp_flags::SYN | tcp_flags::ACK | tcp_flags::RST) == tcp_flags::SYN,

@@ -1,32 +1,35 @@
-//! Lanes in which a connection has opened or closed: the XDP program marks them, and their engine takes the marks.
+//! Dirty marks for fast-path entries. The XDP program marks an entry when its TCP connection opens or closes,
+//! and the engine collects the marks.
 //!
-//! A page has a byte for each of 4,096 lanes, and in front of them one for each group of 64. So an engine that finds nothing has read one
-//! cache line of each page. A lane is marked once however often it changes, so there is no bound to reach.
+//! A page has one byte for each of 4,096 entries, preceded by one summary byte per group of 64. When nothing
+//! is marked, the engine reads only one cache line per page. An entry has a single mark however often it
+//! changes, so the marks cannot overflow.
 
 use crate::table::SlotId;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::{Acquire, Relaxed};
 
-/// Lanes of a group, and groups of a page.
+/// Number of entries per group, and of groups per page.
 const MARKS: u32 = 64;
-/// Words that hold so many marks.
+/// Number of 64-bit words that hold `MARKS` marks: one cache line.
 const LINE_WORDS: usize = 8;
-/// Lanes of a page.
+/// Number of fast-path entries that one page covers.
 pub(super) const PAGE_LANES: u32 = MARKS * MARKS;
-/// Words of a page of marks.
+/// Size of a page of marks, in 64-bit words.
 pub const MARK_PAGE_WORDS: usize = (1 + MARKS as usize) * LINE_WORDS;
 
-/// Pages that a shard with so many lanes has.
+/// Returns the number of mark pages for a shard with `lanes` fast-path entries.
 pub fn mark_pages(lanes: u32) -> u32 {
     lanes.div_ceil(PAGE_LANES)
 }
 
-/// The pages of one shard.
+/// The mark pages of one shard.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct LaneMarks(pub(super) &'static [AtomicU64]);
 
 impl LaneMarks {
-    /// Takes the marks of the first so many slots, at least. A lane that changes meanwhile is marked again.
+    /// Clears the marks of at least the first `slots` slots, and calls `each` for every marked slot. An entry
+    /// that changes concurrently is marked again.
     pub(crate) fn take(self, slots: u32, mut each: impl FnMut(SlotId)) {
         for (page, words) in (0..mark_pages(slots)).zip(self.0.chunks_exact(MARK_PAGE_WORDS)) {
             let line = |number: u32| &words[number as usize * LINE_WORDS..][..LINE_WORDS];
@@ -37,7 +40,7 @@ impl LaneMarks {
     }
 }
 
-/// Clears the bytes that are 1, and tells which they were.
+/// Clears the bytes that are set to 1, and calls `each` with the index of each one.
 fn take_line(words: &[AtomicU64], mut each: impl FnMut(u32)) {
     for (first, word) in (0..).step_by(8).zip(words).filter(|(_, word)| word.load(Relaxed) != 0) {
         let mut marks = word.swap(0, Acquire);

@@ -1,63 +1,68 @@
-//! The words that engines and XDP program share. `dataplane/xdp/bpf/express_memory.h` has the same layout as C.
+//! Layout of the memory that the engines share with the XDP program. `dataplane/xdp/bpf/express_memory.h`
+//! declares the same layout in C.
 
 use crate::addr::{Addr, Mac, Tuple};
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 
-// The halves of a word are where the program has them only in this order.
+// The 32-bit halves of each `u64` match the C layout only on little-endian targets.
 const _: () = assert!(cfg!(target_endian = "little"));
 
-/// Words of a bucket of the index. Each is an entry: the upper half of the flow's hash, and the lane's number plus one.
+/// Number of 64-bit words per index bucket. Each one holds the upper half of a flow hash and the fast-path
+/// entry's number plus one, or 0 if free.
 pub const BUCKET_WORDS: usize = 8;
-/// Words of a lane.
+/// Size of a fast-path entry, in 64-bit words.
 pub const LANE_WORDS: usize = 16;
-/// Words of a shard's line: until when its lanes count, its stamp with its time, and where its marks are.
+/// Size of a shard's control block, in 64-bit words. The block holds the lease, the generation stamp, the
+/// current time and the offset of the marks.
 pub const SHARD_WORDS: usize = 8;
 
-/// Words of a lane before those of its wings.
+/// Offset of the per-direction state within an entry, in 64-bit words.
 const WINGS_AT: usize = 8;
-/// Words of a wing.
+/// Size of the state of one direction, in 64-bit words.
 const WING_WORDS: usize = 4;
-/// Where the packets begin in a wing's first word; below them are their bytes.
+/// Bit offset of the packet count in a direction's first 64-bit word. The lower bits hold the byte count.
 const PACKETS_AT: u32 = 38;
 
-/// Memory that a process has for as long as it runs, and the key of the index.
+/// The maps shared with the XDP program, which stay mapped for the life of the process, and the hash key of
+/// the index.
 #[derive(Clone, Copy, Debug)]
 pub struct ExpressMemory {
-    /// Buckets: a power of two.
+    /// Hash index from flows to entries. The number of buckets is a power of two.
     pub index: &'static [AtomicU64],
-    /// Lanes; each shard has as many.
+    /// Fast-path entries, divided equally among the shards.
     pub lanes: &'static [AtomicU64],
-    /// A line for each shard.
+    /// One control block (a cache line) per shard.
     pub shards: &'static [AtomicU64],
-    /// Pages of marks; each shard has as many.
+    /// Pages of dirty marks, divided equally among the shards.
     pub marks: &'static [AtomicU64],
-    /// Random: nobody can choose flows that share a bucket.
+    /// Random hash key, so that an attacker cannot choose flows that collide.
     pub key: [u64; 2],
 }
 
 impl ExpressMemory {
-    /// How many lanes there are.
+    /// Returns the number of fast-path entries in all shards.
     pub fn lanes_total(&self) -> u32 {
         (self.lanes.len() / LANE_WORDS) as u32
     }
 
-    /// What the hash of a flow is cut with to find its bucket.
+    /// Returns the bitmask that maps a flow hash to its bucket.
     pub fn index_mask(&self) -> u32 {
         (self.index.len() / BUCKET_WORDS).saturating_sub(1) as u32
     }
 
-    /// Until when a shard's lanes count, in nanoseconds of `CLOCK_MONOTONIC`. Its worker puts it off again and again.
+    /// Returns the time until which a shard's entries are valid, in nanoseconds of `CLOCK_MONOTONIC`. The
+    /// worker renews this lease continually.
     pub fn lease(&self, shard: u16) -> Option<&'static AtomicU64> {
         self.shards.get(usize::from(shard) * SHARD_WORDS)
     }
 
-    /// The word behind it: stamp and time.
+    /// Returns the shard's generation stamp (lower half) and current time in ms (upper half).
     pub(super) fn stamp(&self, shard: u16) -> Option<&'static AtomicU64> {
         self.shards.get(usize::from(shard) * SHARD_WORDS + 1)
     }
 
-    /// The next word: what is added to the number of a lane to find its mark.
+    /// Returns the offset that the XDP program adds to an entry's number to find its mark.
     pub(super) fn marks_offset(&self, shard: u16) -> Option<&'static AtomicU64> {
         self.shards.get(usize::from(shard) * SHARD_WORDS + 2)
     }
@@ -67,7 +72,8 @@ impl ExpressMemory {
         self.lanes.get(first..first + LANE_WORDS).and_then(|words| words.first_chunk()).map(Lane)
     }
 
-    /// Leads both directions of a flow to a lane. `false`: a bucket is full.
+    /// Adds both directions of a flow to the index, pointing at entry `lane`. Returns false and adds nothing
+    /// if a bucket is full.
     pub(super) fn enter(&self, flow: &LaneFlow, lane: u32) -> bool {
         let is_in = flow.ends().all(|ends| {
             let (bucket, entry) = self.place(ends, lane);
@@ -79,13 +85,13 @@ impl ExpressMemory {
         is_in
     }
 
-    /// Whether the buckets of a flow would be at most half full with it.
+    /// Returns true if the flow's buckets would be at most half full after adding it.
     pub(super) fn has_room_to_spare(&self, flow: &LaneFlow) -> bool {
         let used = |ends| self.place(ends, 0).0.iter().filter(|word| word.load(Relaxed) != 0).count();
         flow.ends().all(|ends| used(ends) < BUCKET_WORDS / 2)
     }
 
-    /// Leads them there no more.
+    /// Removes both directions of a flow from the index.
     pub(super) fn withdraw(&self, flow: &LaneFlow, lane: u32) {
         for ends in flow.ends() {
             let (bucket, entry) = self.place(ends, lane);
@@ -102,7 +108,7 @@ impl ExpressMemory {
         (bucket, hash >> 32 << 32 | u64::from(lane + 1))
     }
 
-    /// The same for both directions of a flow.
+    /// Returns a symmetric hash, equal for both directions of a flow.
     fn hash(&self, flow: &FlowWords) -> u64 {
         let [from_high, from_low, to_high, to_low, rest] = flow.0;
         let from = self.hash_end(from_high, from_low, rest & 0xffff);
@@ -119,17 +125,18 @@ impl ExpressMemory {
     }
 }
 
-/// Odd multipliers whose bits are mixed well.
+/// Odd multipliers with well-mixed bits.
 const SPREAD: [u64; 2] = [0x9e37_79b9_7f4a_7c15, 0xd6e8_feb8_6659_fd93];
 
-/// The first direction of a flow as it stands in a packet's headers: addresses, then ports and protocol.
+/// A flow's original direction in network byte order: the addresses, then the ports and protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct FlowWords([u64; 5]);
 
-/// Ports and protocol in the last of them; the rest of that word is the lane's own.
+/// Mask for the ports and protocol in the last element of `FlowWords`. An entry stores its shard and
+/// interfaces in the remaining bits.
 const FLOW_BITS: u64 = (1 << 40) - 1;
 
-/// The ends of a session's first direction: as its packets come, and as they leave. Replies come to the latter.
+/// The tuples of a session's original direction before and after NAT. Replies match the reverse of `leaving`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct LaneFlow {
     arriving: FlowWords,
@@ -141,7 +148,7 @@ impl LaneFlow {
         LaneFlow { arriving: arriving.into(), leaving: leaving.into() }
     }
 
-    /// Those by which packets are looked up: one pair, or two.
+    /// Returns the lookup keys of the flow: one tuple, or two with NAT.
     fn ends(&self) -> impl Iterator<Item = &FlowWords> {
         let other = Some(&self.leaving).filter(|leaving| **leaving != self.arriving);
         std::iter::once(&self.arriving).chain(other)
@@ -151,7 +158,8 @@ impl LaneFlow {
         self.arriving != self.leaving
     }
 
-    /// As the lane has it. IPv4 leaves the upper words free: translated ends have their place there.
+    /// Packs the flow in the layout of a fast-path entry. IPv4 leaves the upper half of each address unused,
+    /// so the translated addresses and ports are stored there.
     fn words(&self) -> [u64; 5] {
         let ([_, from, _, to, rest], [_, new_from, _, new_to, new_rest]) = (self.arriving.0, self.leaving.0);
         match self.is_translated() {
@@ -178,7 +186,7 @@ impl From<&Tuple> for FlowWords {
     }
 }
 
-/// An IPv4 address is alone in the lower word.
+/// Splits an address into two `u64` values. An IPv4 address occupies only the second.
 fn address_words(addr: Addr) -> [u64; 2] {
     match addr.to_v4() {
         Some(v4) => [0, u64::from(u32::from_ne_bytes(v4))],
@@ -189,53 +197,56 @@ fn address_words(addr: Addr) -> [u64; 2] {
     }
 }
 
-/// All that the program forwards a session's packets by.
+/// The parameters with which the XDP program forwards a session's packets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct LaneRoute {
     pub(super) shard: u16,
-    /// The number of the port that each wing comes in by, plus one. It leaves by the other's.
+    /// Ingress interface number plus one, per direction. Each direction leaves on the other's ingress
+    /// interface.
     pub(super) ports: [u8; 2],
     pub(super) stamp: u32,
     pub(super) idle_ms: u32,
-    /// Largest IP packet of both ways.
+    /// Maximum IP packet size, for both directions.
     pub(super) mtu: u16,
-    /// Next hop of each wing.
+    /// Next-hop MAC address, per direction.
     pub(super) macs: [Mac; 2],
-    /// TCP: by how many bits the windows are scaled that each wing grants.
+    /// TCP window scale of the windows that each direction advertises.
     pub(super) shifts: [u8; 2],
-    /// Wings whose checksums may be left to be completed, a bit for each.
+    /// Bitmask by direction: set if partial checksums are allowed.
     pub(super) partial: u8,
-    /// TCP: a FIN is the engine's.
+    /// True if TCP FINs must go to the engine.
     pub(super) no_fins: bool,
 }
 
-/// What the program notes of a wing, beside its packets.
+/// The per-direction state that the XDP program maintains, apart from the traffic counters.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct LanePosition {
-    /// When its last packet came.
+    /// Arrival time of the last packet.
     pub(crate) seen_ms: u32,
-    /// TCP: number behind the last byte sent.
+    /// TCP sequence number that follows the last byte sent.
     pub(crate) sent: u32,
-    /// TCP: highest acknowledgement.
+    /// Highest TCP acknowledgement number.
     pub(crate) acked: u32,
-    /// TCP: highest number that it lets the other wing send.
+    /// Right edge of the advertised TCP window: the highest sequence number that the other direction may
+    /// send.
     pub(crate) edge: u32,
-    /// TCP: largest window that it granted.
+    /// Largest advertised TCP window.
     pub(crate) window: u32,
-    /// TCP: bits of [`crate::session::tcp::phase`].
+    /// Bitmask of [`crate::session::tcp::phase`] flags.
     pub(crate) phase: u8,
 }
 
-/// One session's lane.
+/// One session's fast-path entry in shared memory.
 #[derive(Clone, Copy)]
 pub(super) struct Lane(&'static [AtomicU64; LANE_WORDS]);
 
-/// The word that is written last: without its stamp a lane counts for nothing.
+/// Index of the `u64` that holds the generation stamp. It is written last, because an entry is invalid
+/// without the current stamp.
 const STAMP_AT: usize = 5;
 
-/// In the last word of a lane's route: its ends are translated.
+/// Flag in the entry's `u64` at index 7: the session uses NAT.
 const TRANSLATED: u64 = 1 << 58;
-/// There too: a FIN is the engine's.
+/// Flag in the entry's `u64` at index 7: FINs must go to the engine.
 const NO_FINS: u64 = 1 << 59;
 
 impl Lane {
@@ -245,12 +256,12 @@ impl Lane {
         LaneFlow::of_words(words, word(7) & TRANSLATED != 0)
     }
 
-    /// What it is put back to when its session leaves: nothing, and when that was.
+    /// Invalidates the entry by zeroing its stamp, and records `now_ms` as the closing time.
     pub(super) fn close(self, now_ms: u32) {
         self.0[STAMP_AT].store(u64::from(now_ms) << 32, Release);
     }
 
-    /// When its last session left it. Only of one that is closed.
+    /// Returns the time at which the entry was closed. Valid only for a closed entry.
     pub(super) fn closed_ms(self) -> u32 {
         (self.0[STAMP_AT].load(Relaxed) >> 32) as u32
     }
@@ -276,26 +287,26 @@ impl Lane {
         self.0[STAMP_AT].store(u64::from(route.stamp) | u64::from(route.idle_ms) << 32, Release);
     }
 
-    /// How long its session may idle. Only of one that is open.
+    /// Returns the session's idle timeout. Valid only for an open entry.
     pub(super) fn idle_ms(self) -> u32 {
         (self.0[STAMP_AT].load(Relaxed) >> 32) as u32
     }
 
-    /// Changes how long its session may idle. Only of one that is open.
+    /// Sets the session's idle timeout. Valid only for an open entry.
     pub(super) fn set_idle(self, idle_ms: u32) {
         self.0[STAMP_AT].store(u64::from(self.stamp()) | u64::from(idle_ms) << 32, Release);
     }
 
-    /// Leaves FINs to the engine, until it is opened again.
+    /// Makes the XDP program pass FINs to the engine until the entry is reopened.
     pub(super) fn refuse_fins(self) {
         let word = self.0[7].load(Relaxed);
-        // Every packet reads this line.
+        // Avoid a needless write, because every packet reads this cache line.
         if word & NO_FINS == 0 {
             self.0[7].store(word | NO_FINS, Release);
         }
     }
 
-    /// As in [`LaneRoute`].
+    /// Returns the ingress interfaces, encoded as in [`LaneRoute`].
     pub(super) fn ports(self) -> [u8; 2] {
         let own = self.0[4].load(Relaxed);
         [(own >> 48) as u8, (own >> 56) as u8]
@@ -305,14 +316,15 @@ impl Lane {
         self.0[STAMP_AT].load(Relaxed) as u32
     }
 
-    /// Packets and bytes of a wing since the last call.
+    /// Returns and resets the packet and byte counts of direction `wing`.
     pub(super) fn take_traffic(self, wing: usize) -> (u64, u64) {
         let word = &self.0[WINGS_AT + wing * WING_WORDS];
-        // Most are read in vain, and a plain read leaves the line with the processor that writes it.
+        // The counter is usually zero, and a plain load does not take the cache line away from the CPU that
+        // writes it.
         split(if word.load(Acquire) == 0 { 0 } else { word.swap(0, Acquire) })
     }
 
-    /// The same, and the next call returns them again.
+    /// Returns the packet and byte counts of direction `wing` without resetting them.
     pub(super) fn traffic(self, wing: usize) -> (u64, u64) {
         split(self.0[WINGS_AT + wing * WING_WORDS].load(Acquire))
     }
@@ -320,7 +332,8 @@ impl Lane {
     pub(super) fn position(self, wing: usize) -> LanePosition {
         let word = |at: usize| self.0[WINGS_AT + wing * WING_WORDS + at].load(Acquire);
         let halves = |word: u64| (word as u32, (word >> 32) as u32);
-        // The phase first: the program writes it last, so the numbers are at least as new.
+        // Read the phase first. The XDP program writes it last, so the sequence numbers are at least as
+        // recent.
         let (window, phase) = halves(word(3));
         let ((seen_ms, sent), (acked, edge)) = (halves(word(1)), halves(word(2)));
         LanePosition { seen_ms, sent, acked, edge, window, phase: phase as u8 }
@@ -342,10 +355,10 @@ fn split(traffic: u64) -> (u64, u64) {
     (traffic >> PACKETS_AT, traffic & ((1 << PACKETS_AT) - 1))
 }
 
-/// What the XDP program does with this memory, for tests that have no kernel.
+/// A model of the XDP program, for tests that run without the kernel.
 #[cfg(test)]
 impl ExpressMemory {
-    /// Room for so many lanes of one shard.
+    /// Allocates and leaks memory for one shard with `lanes` entries.
     pub(crate) fn of_test(lanes: usize) -> ExpressMemory {
         let words =
             |n: usize| -> &'static [AtomicU64] { Box::leak((0..n).map(|_| AtomicU64::new(0)).collect()) };
@@ -359,8 +372,8 @@ impl ExpressMemory {
         }
     }
 
-    /// Forwards a packet of this direction: `false` if that is the engine's job. `segment`: where a TCP segment leaves its
-    /// wing (number behind it, acknowledgement, window as it is scaled).
+    /// Simulates forwarding a packet. Returns false if the packet would go to the engine. For TCP, `segment`
+    /// holds the sequence number after the segment, the acknowledgement number and the scaled window.
     pub(crate) fn forward(&self, tuple: &Tuple, bytes: u64, segment: Option<(u32, u32, u32)>) -> bool {
         let (flow, reply) = (FlowWords::from(tuple), FlowWords::from(&tuple.reversed()));
         let hash = self.hash(&flow);

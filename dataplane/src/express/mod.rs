@@ -1,16 +1,16 @@
-//! The express lane: packets of answered sessions that the XDP program forwards by itself
+//! The XDP fast path, in which the XDP program itself forwards the packets of sessions that have seen a reply
 //! (`docs/internals/express-lane.md`).
 //!
-//! Engines and program share memory. Each session in the first slots of a shard's table has a lane there, with all that
-//! the program needs to forward a packet as the engine would, and with what it counts meanwhile. An index leads from a
-//! flow to its lane. A line for each shard says whether its lanes count at all: one store there sends every packet to the
-//! engine again.
+//! The engines share memory with the XDP program. Each of the first slots of a shard's session table has a
+//! fast-path entry there. The entry holds everything that the program needs to forward a packet as the engine
+//! would, and the program's counters. A hash index maps flows to entries. A control block per shard
+//! determines whether the shard's entries are valid, so a single store sends all packets back to the engine.
 //!
-//! | file | holds |
+//! | Module | Contents |
 //! |---|---|
-//! | `memory` | the words that both sides read and write, as `dataplane/xdp/bpf/express_memory.h` declares them |
-//! | `marks` | the lanes in which a connection has opened or closed since the engine last looked |
-//! | `shard` | the lanes of one engine: who is in, and what was counted |
+//! | `memory` | The shared memory layout, as declared in `dataplane/xdp/bpf/express_memory.h` |
+//! | `marks` | Dirty marks for entries whose connection has opened or closed since the engine last checked |
+//! | `shard` | One engine's entries: the offloaded sessions and their counters |
 
 mod marks;
 mod memory;
@@ -21,21 +21,17 @@ pub(crate) use memory::LanePosition;
 pub use memory::{BUCKET_WORDS, ExpressMemory, LANE_WORDS, SHARD_WORDS};
 pub(crate) use shard::{ExpressShard, LaneAdmission, LaneNews};
 
-/// Packets and bytes (IP length) that came in and went out by a port.
+/// Packet and byte counters of one interface. Bytes are counted as IP length.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PortTraffic {
-    /// Packets that came in.
     pub rx_packets: u64,
-    /// Their bytes.
     pub rx_bytes: u64,
-    /// Packets that went out.
     pub tx_packets: u64,
-    /// Their bytes.
     pub tx_bytes: u64,
 }
 
 impl PortTraffic {
-    /// Adds another engine's counts.
+    /// Adds the counters of another engine.
     pub fn add(&mut self, other: &PortTraffic) {
         let PortTraffic { rx_packets, rx_bytes, tx_packets, tx_bytes } = other;
         self.rx_packets += rx_packets;

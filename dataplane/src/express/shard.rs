@@ -1,4 +1,4 @@
-//! The lanes of one engine.
+//! Manages one engine's entries in the XDP fast path.
 
 use super::PortTraffic;
 use super::marks::{LaneMarks, MARK_PAGE_WORDS, PAGE_LANES, mark_pages};
@@ -10,37 +10,38 @@ use crate::session::tcp::{LEARN_AFTER_MS, phase, seq_max, take_phase};
 use crate::table::{HotLine, SlotId};
 use std::sync::atomic::Ordering::Release;
 
-/// For so long no other session gets a lane that was left: whoever was forwarding by it is done by then.
+/// Grace period before a closed entry is reused for another flow. By then, the XDP program has finished any
+/// packet that used the old contents.
 const REST_MS: u32 = 1_000;
-/// Lanes that were left and may have counted one more packet meanwhile.
+/// Maximum number of closed entries that are remembered, in case they counted one more packet in flight.
 const LEFT_MAX: usize = 1_024;
-/// Numbers in sequence space compare only while less than this was sent since.
+/// Sequence numbers are comparable only if fewer than this many bytes were sent between them.
 const NEAR_BYTES: u64 = 1 << 30;
-/// Most unfinished handshakes that have a lane, and one for so many lanes at most. The others are finished by the engine, and
-/// get theirs then.
+/// At most this many incomplete handshakes are offloaded, and at most one per `LANES_PER_HANDSHAKE` entries.
+/// The engine completes other handshakes itself, and offloads those sessions afterwards.
 const HANDSHAKES_MAX: u32 = 1_024;
 const LANES_PER_HANDSHAKE: u32 = 16;
 
-/// What lets a session into its lane.
+/// The parameters for offloading a session.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LaneAdmission {
-    /// The port that each wing comes in by; it leaves by the other's.
+    /// Ingress interface, per direction. Each direction leaves on the other's ingress interface.
     pub(crate) ports: [PortId; 2],
-    /// Next hop of each wing.
+    /// Next-hop MAC address, per direction.
     pub(crate) macs: [Mac; 2],
-    /// Largest IP packet of both ways.
+    /// Maximum IP packet size, for both directions.
     pub(crate) mtu: u32,
-    /// Ports, by wing, that complete checksums.
+    /// True if the direction's ingress interface allows partial checksums.
     pub(crate) partial: [bool; 2],
-    /// Longer idle it may not be.
+    /// Idle timeout, after which the XDP program passes packets to the engine.
     pub(crate) idle_ms: u32,
-    /// TCP: by how many bits the windows are scaled that each wing grants.
+    /// TCP window scale of the windows that each direction advertises.
     pub(crate) shifts: [u8; 2],
-    /// TCP: a FIN is the engine's.
+    /// True if TCP FINs must go to the engine.
     pub(crate) no_fins: bool,
 }
 
-/// What the lane of a session counted since the engine last looked.
+/// The counter deltas and current TCP state of an offloaded session, read from its fast-path entry.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct LaneNews {
     packets: [u64; 2],
@@ -58,7 +59,8 @@ impl LaneNews {
         })
     }
 
-    /// Adds it to what is known of the session. New facts are noted as [`Cold::unfollowed`].
+    /// Merges the update into the session. Sets [`Cold::unfollowed`] if the TCP handshake or close has
+    /// progressed.
     pub(crate) fn join(&self, hot: &mut HotLine, cold: &mut Cold) {
         let near = self.bytes[0] + self.bytes[1] < NEAR_BYTES;
         let later = |known: u32, lane: u32| if near { seq_max(known, lane) } else { lane };
@@ -80,43 +82,44 @@ impl LaneNews {
     }
 }
 
-/// Which sessions of an engine have a lane, and what the lanes counted. Without memory no session has one.
+/// Tracks an engine's offloaded sessions and their traffic. The default value has no shared memory and
+/// offloads nothing.
 #[derive(Default)]
 pub(crate) struct ExpressShard {
     memory: Option<ExpressMemory>,
     shard: u16,
-    /// The lane of slot 0.
+    /// Number of the fast-path entry for slot 0.
     first: u32,
     lanes: u32,
-    /// A bit for each slot whose session has a lane.
+    /// Bitmap by slot: set if the session is offloaded.
     held: Vec<u64>,
     held_total: u32,
-    /// A bit for each of them whose handshake is unfinished, as far as the engine has followed it.
+    /// Bitmap by slot: set if the offloaded session's handshake was incomplete when the engine last checked.
     handshakes: Vec<u64>,
     handshakes_total: u32,
     marks: LaneMarks,
     left: Vec<(SlotId, SessionId)>,
-    /// Ports whose packets may go by lanes.
+    /// The interfaces on which the fast path is enabled.
     ports: PortSet,
-    /// While no session is let in: whether one was refused.
+    /// `Some` while offloading is blocked. The flag records whether a session was refused.
     bar: Option<bool>,
     stamp: u32,
     now_ms: u32,
-    /// When the engine last had taken all that had come.
+    /// Time at which the engine last had no receive backlog.
     idle_ms: u32,
     packets: u64,
     bytes: u64,
     by_port: Vec<PortTraffic>,
 }
 
-/// After so long without a moment's rest sessions get lanes all the same. The packets that still wait for the engine are
-/// overtaken once; otherwise an engine that is overloaded would stay so.
+/// After the engine has had a backlog for this long, sessions are offloaded regardless. This reorders the
+/// queued packets once, but an overloaded engine could not recover otherwise.
 const PATIENCE_MS: u32 = 50;
-/// A session whose packets come further apart than this has no other one waiting.
+/// A session with at least this gap between packets is assumed to have none queued.
 const GAP_MS: u32 = 5;
 
 impl ExpressShard {
-    /// Opens the lanes of that shard.
+    /// Creates the state for `shard`, which uses its share of `memory`, up to `capacity` entries.
     pub(crate) fn new(memory: ExpressMemory, shard: u16, shards: u16, capacity: u32) -> ExpressShard {
         let each = memory.lanes_total() / u32::from(shards.max(1));
         let lanes = each.min(capacity);
@@ -140,7 +143,8 @@ impl ExpressShard {
         }
     }
 
-    /// A batch begins; `all`: nothing is left behind it.
+    /// Publishes the current time at the start of a batch. `all` is true if the batch drained the receive
+    /// backlog.
     #[inline]
     pub(crate) fn begin(&mut self, now_ms: u32, all: bool) {
         self.now_ms = now_ms;
@@ -158,14 +162,15 @@ impl ExpressShard {
         }
     }
 
-    /// From now on every lane is out of force until its session is let in again: something changed that all depend on.
+    /// Invalidates all entries by advancing the generation stamp. Each session must be offloaded again. Call
+    /// this when state that all entries depend on changes.
     pub(crate) fn outdate(&mut self) {
-        // 0 is the stamp of a lane that is closed.
+        // Skip 0, which marks a closed entry.
         self.stamp = self.stamp.checked_add(1).unwrap_or(1);
         self.publish_stamp();
     }
 
-    /// Replaces the ports whose packets may go by lanes.
+    /// Sets the interfaces on which the fast path is enabled. A change invalidates all entries.
     pub(crate) fn set_ports(&mut self, ports: PortSet) {
         if ports != self.ports {
             self.ports = ports;
@@ -173,34 +178,34 @@ impl ExpressShard {
         }
     }
 
-    /// Whether packets may go by lanes between these ports.
+    /// Returns true if the fast path is enabled on both interfaces.
     #[inline]
     pub(crate) fn joins(&self, a: PortId, b: PortId) -> bool {
         self.ports.contains(a) && self.ports.contains(b)
     }
 
-    /// Whether the session in a slot has a lane.
+    /// Returns true if the session in `slot` has a fast-path entry, even an outdated one.
     #[inline]
     pub(crate) fn holds(&self, slot: SlotId) -> bool {
         self.held.get(slot.0 as usize / 64).is_some_and(|bits| bits >> (slot.0 % 64) & 1 != 0)
     }
 
-    /// Whether the lane of a slot is in force.
+    /// Returns true if the session in `slot` has a fast-path entry with the current stamp.
     pub(crate) fn is_current(&self, slot: SlotId) -> bool {
         self.holds(slot) && self.lane(slot).is_some_and(|lane| lane.stamp() == self.stamp)
     }
 
-    /// How many sessions have one.
+    /// Returns the number of offloaded sessions.
     pub(crate) fn held_total(&self) -> u32 {
         self.held_total
     }
 
-    /// Whether one more unfinished handshake may have one.
+    /// Returns true if another incomplete handshake may be offloaded.
     pub(crate) fn takes_handshake(&self) -> bool {
         self.handshakes_total < HANDSHAKES_MAX.min(self.lanes.div_ceil(LANES_PER_HANDSHAKE))
     }
 
-    /// Notes whether the lane of a slot is that of an unfinished handshake; returns whether it was.
+    /// Sets whether the entry for `slot` has an incomplete handshake, and returns the previous value.
     fn set_handshake(&mut self, slot: SlotId, is_one: bool) -> bool {
         let (bits, bit) = (&mut self.handshakes[slot.0 as usize / 64], 1 << (slot.0 % 64));
         let was_one = *bits & bit != 0;
@@ -209,12 +214,12 @@ impl ExpressShard {
         was_one
     }
 
-    /// Where the program marks the lanes whose phase it has changed.
+    /// Returns the marks that the XDP program sets on entries whose TCP phase it has changed.
     pub(crate) fn marks(&self) -> LaneMarks {
         self.marks
     }
 
-    /// The first slot from `from` on, and before `end`, whose session has one.
+    /// Returns the first slot in `from..end` whose session is offloaded.
     pub(crate) fn next_held(&self, from: u32, end: u32) -> Option<SlotId> {
         let mut at = from as usize / 64;
         let mut bits = self.held.get(at)? >> (from % 64) << (from % 64);
@@ -233,25 +238,26 @@ impl ExpressShard {
         self.memory.as_ref().filter(|_| slot.0 < self.lanes)?.lane(self.first + slot.0)
     }
 
-    /// Whether packets of a session may still wait for the engine, which those of the lane would overtake. Its last one came
-    /// `gap_ms` after the one before.
+    /// Returns true if offloading the session now could reorder its packets, because some may still be queued
+    /// for the engine. `gap_ms` is the time between its last two packets.
     pub(crate) fn would_overtake(&self, gap_ms: u32) -> bool {
         let busy_ms = self.now_ms.wrapping_sub(self.idle_ms);
         gap_ms < GAP_MS && busy_ms > 0 && busy_ms < PATIENCE_MS
     }
 
-    /// No session is let in from now on: a capture wants to see its packets.
+    /// Blocks offloading until `lift_bar` is called, so that a capture sees the packets.
     pub(crate) fn bar(&mut self) {
         self.bar = Some(false);
     }
 
-    /// Sessions are let in again. Returns whether one was refused meanwhile.
+    /// Allows offloading again. Returns true if a session was refused while it was blocked.
     pub(crate) fn lift_bar(&mut self) -> bool {
         self.bar.take() == Some(true)
     }
 
-    /// Lets a session into its lane, or renews what the lane has. Its first direction comes with the one tuple and leaves with the
-    /// other.
+    /// Offloads a session, or refreshes its entry. `arriving` and `leaving` are the tuples of the original
+    /// direction before and after NAT. Does nothing if offloading is blocked, the entry is in its grace
+    /// period, or the index has no space.
     pub(crate) fn admit(
         &mut self,
         slot: SlotId,
@@ -262,7 +268,7 @@ impl ExpressShard {
         let (Some(memory), Some(lane)) = (self.memory, self.lane(slot)) else { return };
         let is_handshake = positions[0].phase & phase::OWES_ACK != 0;
         if let Some(was_refused) = &mut self.bar {
-            // A flood must not use up the places of a capture.
+            // Ignore handshakes, so that a SYN flood cannot exhaust a capture's session limit.
             *was_refused |= !is_handshake;
             return;
         }
@@ -303,7 +309,8 @@ impl ExpressShard {
         self.set_handshake(slot, is_handshake);
     }
 
-    /// The connection in a lane is past its handshake, and may idle for so long now. The program goes on meanwhile.
+    /// Marks an offloaded connection's handshake as complete and sets its new idle timeout. The XDP program
+    /// keeps forwarding during the update.
     pub(crate) fn go_on(&mut self, slot: SlotId, idle_ms: u32) {
         if let Some(lane) = self.lane(slot).filter(|_| self.holds(slot)) {
             lane.set_idle(idle_ms);
@@ -311,7 +318,8 @@ impl ExpressShard {
         }
     }
 
-    /// The engine has taken data that the lane of a slot does not know of. So the program cannot tell whether a FIN is behind all
+    /// Makes the XDP program pass the session's FINs to the engine. Call this when the engine has accepted
+    /// data that the entry does not reflect, because the program then cannot check that a FIN follows all
     /// data.
     pub(crate) fn refuse_fins(&self, slot: SlotId) {
         self.lane(slot).into_iter().for_each(Lane::refuse_fins);
@@ -322,8 +330,9 @@ impl ExpressShard {
         self.lane(slot).map(|lane: Lane| lane.position(wing).sent)
     }
 
-    /// Wakes a lane whose wings, or one of them, have not been seen for so long that the program leaves all packets to the engine.
-    /// While it forwards, only the program says where the wings are: what both wrote would be lost now and then.
+    /// Refreshes the TCP state of an entry if either direction has been idle for so long that the XDP program
+    /// passes all packets to the engine. While the program is forwarding, only the program may write that
+    /// state, because concurrent writes could lose updates.
     pub(crate) fn wake(&self, slot: SlotId, positions: &[LanePosition; 2]) {
         let Some(lane) = self.lane(slot) else { return };
         let sleeps = |w: usize| self.now_ms.wrapping_sub(lane.position(w).seen_ms) as i32 > LEARN_AFTER_MS;
@@ -332,12 +341,12 @@ impl ExpressShard {
         }
     }
 
-    /// Takes a session out of its lane.
+    /// Removes a session from the fast path.
     #[cold]
     pub(crate) fn leave(&mut self, slot: SlotId, id: SessionId) {
         let (Some(memory), Some(lane)) = (self.memory, self.lane(slot)) else { return };
         memory.withdraw(&lane.flow(), self.first + slot.0);
-        // A handshake that nobody has finished has rested since its lane stopped waiting for that.
+        // For an incomplete handshake, the grace period began when the entry's idle timeout expired.
         let seen_ms = seq_max(lane.position(0).seen_ms, lane.position(1).seen_ms);
         let idle_ms = (self.now_ms.wrapping_sub(seen_ms) as i32).max(0) as u32;
         let rested_ms =
@@ -350,7 +359,8 @@ impl ExpressShard {
         }
     }
 
-    /// What the lane of a slot counted since the last call; `None` if it is nothing.
+    /// Returns and resets the counters of the entry for `slot`, and adds them to the shard's totals. Returns
+    /// `None` if no packet was counted.
     pub(crate) fn take(&mut self, slot: SlotId) -> Option<LaneNews> {
         let lane = self.lane(slot)?;
         let news = LaneNews::of(lane, Lane::take_traffic)?;
@@ -358,19 +368,21 @@ impl ExpressShard {
         Some(news)
     }
 
-    /// The same, without taking it: for who only looks.
+    /// Returns the counters of the entry for `slot` without resetting them. Returns `None` if the session is
+    /// not offloaded or no packet was counted.
     pub(crate) fn look(&self, slot: SlotId) -> Option<LaneNews> {
         let lane = self.lane(slot).filter(|_| self.holds(slot))?;
         LaneNews::of(lane, Lane::traffic)
     }
 
-    /// A session that left its lane, and its slot: a packet may have been on its way by it.
+    /// Pops a session that was removed from the fast path. Its entry may since have counted a packet that was
+    /// in flight.
     #[inline]
     pub(crate) fn next_left(&mut self) -> Option<(SlotId, SessionId)> {
         self.left.pop()
     }
 
-    /// Counts what nobody has taken of a lane that gets another session.
+    /// Adds an entry's leftover counters to the shard's totals before the entry is reused.
     fn settle(&mut self, lane: Lane) {
         if let Some(news) = LaneNews::of(lane, Lane::take_traffic) {
             self.count(lane, &news);
@@ -394,13 +406,13 @@ impl ExpressShard {
         }
     }
 
-    /// Packets and bytes that all lanes forwarded since the last call.
+    /// Returns the packets and bytes forwarded by the fast path since the last call.
     #[inline]
     pub(crate) fn take_forwarded(&mut self) -> (u64, u64) {
         (std::mem::take(&mut self.packets), std::mem::take(&mut self.bytes))
     }
 
-    /// What all lanes carried, by port.
+    /// Returns the cumulative fast-path traffic of each interface that has any.
     pub(crate) fn by_port(&self) -> impl Iterator<Item = (PortId, PortTraffic)> {
         let ports = (0u8..).map(PortId).zip(self.by_port.iter().copied());
         ports.filter(|(_, traffic)| *traffic != PortTraffic::default())

@@ -1,12 +1,14 @@
-//! Early packets (`docs/internals/replication.md#early-packets`): what would be dropped for want of a session, of a
-//! flow that policy permits in one of its directions, waits a moment, in case its session was made on another node
-//! and is on its way here.
+//! Parks early packets (`docs/internals/replication.md#early-packets`). A packet that would be dropped for
+//! having no session is queued briefly if the policy permits its flow in either direction, because another
+//! node may have created the session and not replicated it yet.
 //!
-//! When the session comes, its packets go the way of any packet, in the order of their arrival. When it does not,
-//! they are decided as if they had come by then, with the answers that their senders are due. A packet
-//! that policy lets open a session itself never waits. One that policy denies does if it may be announced to a helper (J12):
-//! the gate may be on its way too. The store is bounded ([`crate::engine::forwarder::room`]): when
-//! it is full the oldest packet makes room, and is dropped for what it would have been dropped for.
+//! When the session arrives, its packets are processed normally, in arrival order. On timeout, they are
+//! processed as if they had just arrived, including any reset or ICMP error for the sender. A packet that the
+//! policy allows to create a session is never parked. A packet that the policy denies is parked if it may
+//! belong to a data connection announced to an ALG (J12), because the pinhole may also be in flight.
+//!
+//! The queue ([`crate::engine::forwarder::room`]) is bounded. When it is full, the oldest packet is evicted
+//! and counted under its original drop reason.
 
 use crate::addr::{Key, Tuple};
 use crate::drops::DropReason;
@@ -22,34 +24,35 @@ use crate::time::Now;
 use arrayvec::ArrayVec;
 use tidegate_rules::{Action, Policy};
 
-/// Packets that one call of the sweep lets go for lack of a session; the next call goes on.
+/// Maximum number of timed-out packets that one sweep call releases. The next call continues.
 const EXPIRE_MAX: usize = 128;
-/// Flows whose session has come, but for whose packets the outbox had no room yet.
+/// Maximum number of flows whose session has arrived but whose packets did not fit into the outbox yet.
 const DUE_MAX: usize = 256;
-/// Flows to outside ends that are looked for: packets of more go on when their time is over.
+/// Maximum number of NAT reply flows that are polled for a session. Packets of any further flows are released
+/// on timeout.
 const REPLIES_MAX: usize = 256;
-/// Parking time while nobody has measured the round trip to the peers.
+/// Round-trip time to the peers that is assumed until one has been measured. It determines the parking time.
 const UNMEASURED_US: u64 = 100_000;
 
-/// What became of a packet that waited.
+/// The outcome of processing a queued packet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::engine) enum Onward {
-    /// It is in the outbox: it leaves, or waits for its next hop.
+    /// The packet was consumed or put in the outbox, to be transmitted or returned to the worker.
     Forwarded,
-    /// It is dropped, and counted.
+    /// The packet was dropped and counted.
     Dropped,
 }
 
-/// The early packets of an engine that replicates.
+/// Early packets that wait for their session. Exists only if replication is enabled.
 pub(in crate::engine) struct Park {
     room: Room<DropReason>,
-    /// How long a packet waits; 0: parking is off.
+    /// Parking time in milliseconds. 0 disables parking.
     ms: u64,
-    /// Whether another node is there that may have the session.
+    /// True if a peer is alive, and so may have the session.
     others: bool,
     due: ArrayVec<(Key, u64), DUE_MAX>,
-    /// Outside ends that packets came to while no session here had them, with the flow that the packets wait as. Any worker
-    /// may get the session.
+    /// Translated tuples for which a reply arrived without a session, each with the key and hash under which
+    /// the reply is parked. The session may be replicated to any worker, so these tuples are polled.
     replies: ArrayVec<(Tuple, Key, u64), REPLIES_MAX>,
 }
 
@@ -66,7 +69,7 @@ impl Park {
 }
 
 impl Forwarder {
-    /// Packets may wait for other nodes from now on.
+    /// Allocates the queues for packets that wait on peers, which enables parking and `setup_ack`.
     pub(in crate::engine) fn wait_for_peers(&mut self, book: &Book) {
         if self.park.is_none() {
             self.park = Some(Box::new(Park::new()));
@@ -75,7 +78,8 @@ impl Forwarder {
         self.set_parking(book);
     }
 
-    /// Takes what replication has learned: packets that waited for it go on.
+    /// Applies pending notifications from replication, and releases the packets that were waiting for a
+    /// session or an acknowledgement.
     pub(in crate::engine) fn heed(&mut self, book: &mut Book, now: Now) {
         book.clock = now;
         self.set_parking(book);
@@ -83,18 +87,20 @@ impl Forwarder {
         if !book.learned.arrived.is_empty() {
             let mut arrived = std::mem::take(&mut book.learned.arrived);
             arrived.drain(..).for_each(|(key, hash)| self.deliver_parked(book, key, hash, now));
-            // Its memory serves again.
+            // Reuse the allocation.
             book.learned.arrived = arrived;
         }
     }
 
-    /// Packets that wait here: early ones, and those whose session peers have yet to acknowledge.
+    /// Returns the number of parked packets, and the number of packets held until peers acknowledge their
+    /// session.
     pub fn waiting(&self) -> (u32, u32) {
         let parked = self.park.as_ref().map_or(0, |p| p.room.len());
         (parked, self.hold.as_ref().map_or(0, |h| h.len()))
     }
 
-    /// Policy, view or round trip is another one.
+    /// Recomputes the parking settings. Call this when the policy, the cluster view or the round-trip time
+    /// changes.
     pub(in crate::engine) fn set_parking(&mut self, book: &Book) {
         let Some(park) = &mut self.park else { return };
         park.others = book.view.as_ref().is_some_and(|v| v.alive().len() > 1);
@@ -102,12 +108,14 @@ impl Forwarder {
         park.ms = book.policy.as_ref().map_or(0, |p| p.replication().parking_ms(round_trip_us));
     }
 
-    /// Whether this node may tell a sender that there is no session: it may not while it lacks sessions.
+    /// Returns true if this node may report to a sender that there is no session. A node that is not in sync
+    /// must not, because it may be missing sessions.
     pub(in crate::engine) fn may_answer(&self, book: &Book) -> bool {
         book.view.as_ref().is_none_or(|v| v.in_sync().contains(&v.me))
     }
 
-    /// Parks a packet that is about to be dropped for that reason, if it may be an early one.
+    /// Parks a packet that is about to be dropped for `reason`, if it may be an early packet. Returns true if
+    /// the packet was parked.
     #[cold]
     pub(in crate::engine) fn park<F: Frame>(
         &mut self,
@@ -126,12 +134,13 @@ impl Forwarder {
             return false;
         }
         let source = self.source_hash(book, w);
-        // The bound first: a flood is not to cost two looks at the policy for each packet.
+        // Check the per-source limit first, so that a flood does not cost two policy lookups per packet.
         if park.room.source_is_full(source) {
             book.counters.waiting.park_refused += 1;
             return false;
         }
-        // Who is behind outside ends is not known before the session comes, nor what policy says.
+        // For a reply to a translated tuple, the inside host is unknown until the session arrives, so the
+        // policy cannot be evaluated.
         let answered = answered(&w.packet);
         let is_reply = !w.is_restored && book.may_be_translated(&answered);
         let is_early = |policy| is_reply || self.may_be_early(book, policy, w);
@@ -177,34 +186,35 @@ impl Forwarder {
         false
     }
 
-    /// Keyed, so that nobody can choose whose bound is shared.
+    /// Hashes the source address. The hash is keyed, so an attacker cannot choose which source to share a
+    /// limit with.
     pub(in crate::engine) fn source_hash(&self, book: &Book, w: &Work) -> u64 {
         book.sessions.hash(&Key { low: w.packet.tuple.src, high: w.packet.tuple.src, ..Key::default() })
     }
 
-    /// Whether policy permits, and replicates, sessions of the packet's flow in one of the two directions.
+    /// Returns true if the policy permits and replicates sessions for the packet's flow in either direction.
     fn may_be_early(&self, book: &Book, policy: &Policy, w: &Work) -> bool {
         if book.routes.is_local(w.packet.tuple.dst) {
             return false;
         }
         let Resolution::Way { port, .. } = book.routes.resolve(&w.route_key(), w.hash) else { return false };
         let Some(to) = book.routes.zone_behind(port, w.route_key().dst) else { return false };
-        // An ICMP error runs against the packet that it is about.
+        // An ICMP error travels in the opposite direction to the packet that it quotes.
         let flow = if matches!(w.packet.l4_info, L4::IcmpError(_)) { w.tuple.reversed() } else { w.tuple };
         [(w.zone, to, flow), (to, w.zone, flow.reversed())].iter().any(|(from, to, tuple)| {
-            // Whether it was led there is not known: it may wait in vain.
+            // Assume destination NAT, since it cannot be ruled out. At worst the packet is parked needlessly.
             let judgement = policy.evaluate_dnat(*from, *to, tuple, true);
             judgement.action == Action::Permit && judgement.sync
         })
     }
 
-    /// A session has come from another node: packets that waited for it go on.
+    /// Releases the parked packets of a flow whose session has arrived from a peer.
     fn deliver_parked(&mut self, book: &mut Book, key: Key, hash: u64, now: Now) {
-        // Taken out of the forwarder: what is decided meanwhile is not parked again.
+        // Detach the queue from the forwarder, so that the released packets cannot be parked again.
         let Some(mut park) = self.park.take() else { return };
         while let Some(place) = park.room.first_of(&key, hash) {
             if self.outbox.room() == 0 {
-                // What finds no place in the list goes on when its time is over.
+                // If the list is full, the packets are released on timeout instead.
                 let _ = park.due.try_push((key, hash));
                 break;
             }
@@ -217,7 +227,8 @@ impl Forwarder {
         self.park = Some(park);
     }
 
-    /// What waited for room in the outbox, or for a session that has not come. Part of the sweep.
+    /// Releases packets that were waiting for outbox space or a NAT session, and packets that have timed out.
+    /// Called by the sweep.
     pub(in crate::engine) fn tend_park(&mut self, book: &mut Book, now: Now) {
         let Some(park) = &mut self.park else { return };
         if !park.due.is_empty() {
@@ -245,22 +256,22 @@ impl Forwarder {
         }
     }
 
-    /// Lets packets to outside ends go on whose sessions have come, to whichever worker.
+    /// Releases parked NAT replies whose session has arrived on any worker.
     fn deliver_replies(&mut self, book: &mut Book, now: Now) {
         let Some(park) = self.park.as_mut().filter(|park| !park.replies.is_empty()) else { return };
         for (ends, key, hash) in std::mem::take(&mut park.replies) {
             if book.find_outside(&ends).is_some() {
                 self.deliver_parked(book, key, hash, now);
             } else if let Some(park) = self.park.as_mut().filter(|p| p.room.first_of(&key, hash).is_some()) {
-                // As many as there were.
+                // Cannot overflow: the entry came from this list.
                 let _ = park.replies.try_push((ends, key, hash));
             }
         }
         book.awaited.replies = self.park.as_ref().is_some_and(|park| !park.replies.is_empty());
     }
 
-    /// Decides about a packet that waited, now: the way of any packet. It is forwarded by the outbox,
-    /// which has room.
+    /// Processes a queued packet like a newly received one, and forwards it through the outbox. The caller
+    /// must ensure that the outbox has space, and must remove the packet from the queue.
     pub(in crate::engine) fn go_on<T: Copy>(
         &mut self,
         book: &mut Book,
@@ -279,14 +290,14 @@ impl Forwarder {
                 Onward::Forwarded
             }
             Verdict::Consumed => Onward::Forwarded,
-            // A reply to outside ends is steered once more, by its session.
+            // A NAT reply may be steered again, to the worker that has its session.
             verdict @ (Verdict::AwaitNeighbour { .. } | Verdict::Handover(_)) => {
                 let returned = Returned { came_by: frame.port(), note: frame.note(), verdict };
                 self.outbox.give_back(returned, frame.data());
                 Onward::Forwarded
             }
             Verdict::AwaitFragment { .. } => {
-                // Cannot be: it was noted when it came.
+                // Unreachable: the fragment got its `FragmentNote` on arrival.
                 book.count_drop(DropReason::FragmentUntracked);
                 Onward::Dropped
             }

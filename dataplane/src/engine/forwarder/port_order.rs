@@ -1,18 +1,19 @@
-//! The ports of an outside address that a flow may leave with, best first: the host's own, then others in an order that only host
-//! and port decide. So one port of a host has one outside port towards nearly every server, whichever node translates, and others
-//! can call it back (RFC 4787 section 4.1).
+//! Candidate source ports for NAT, in order of preference: the host's own port, then others in an order that
+//! depends only on the host and port. A given host and port therefore map to the same public port for nearly
+//! every server, whichever node translates, so that other hosts can connect back (RFC 4787 section 4.1).
 
 use crate::addr::{Addr, Tuple, proto};
 use crate::port_blocks::PortBlocks;
 
-/// Other ports that are tried.
+/// Number of alternative ports to try in each range.
 const TRIES_MAX: u64 = 64;
-/// Some servers take only clients below this port for programs of the system. These get another one from there, without those that
-/// stand for well-known services (RFC 4787, REQ-3a).
+/// Some servers trust only clients with a privileged source port, below this value. Such clients get another
+/// privileged port, from `LOW_FIRST` upwards to avoid the well-known services (RFC 4787, REQ-3a).
 const LOW_END: u16 = 1_024;
 const LOW_FIRST: u16 = 512;
 
-/// `flow`: what its host sends. `has_low`: ports below 1024 may be given out beside `ports`.
+/// Returns the candidate ports for `flow`, the tuple before translation. If `has_low` is true, ports below
+/// 1024 may be allocated in addition to `ports`.
 pub(super) fn in_order(flow: &Tuple, ports: PortBlocks, has_low: bool) -> impl Iterator<Item = u16> {
     let own = flow.src_port;
     let wants_low = has_low && own < LOW_END && flow.protocol != proto::ICMP;
@@ -25,17 +26,19 @@ pub(super) fn in_order(flow: &Tuple, ports: PortBlocks, has_low: bool) -> impl I
     keeps.then_some(own).into_iter().chain(low).chain(others)
 }
 
-/// Where a host's port begins, on every node alike.
+/// Returns the seed of the port sequence for the flow's source address, port and protocol. The seed is the
+/// same on every node.
 fn start(flow: &Tuple) -> u64 {
     spread(start_of_host(flow.src) ^ u64::from(flow.src_port) << 8 ^ u64::from(flow.protocol))
 }
 
-/// The same of the addresses of a pool.
+/// Returns a hash of the host address that is the same on every node. It also selects the host's first
+/// address in a NAT pool.
 pub(super) fn start_of_host(host: Addr) -> u64 {
     spread((host.0 >> 64) as u64 ^ host.0 as u64)
 }
 
-/// Numbers that follow each other become far apart (the last step of `SplitMix64`).
+/// Mixes the bits so that consecutive inputs give unrelated outputs (the `SplitMix64` finalizer).
 fn spread(number: u64) -> u64 {
     let x = number.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let x = (x ^ x >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -53,7 +56,8 @@ mod tests {
             .collect()
     }
 
-    // Red when a port is not kept, two hosts try the same ones after it, or a privileged one becomes any.
+    // Fails if the source port is not preserved, two hosts try the same alternatives, or a privileged port
+    // maps to an unprivileged one first.
     #[test]
     fn a_port_is_kept_or_becomes_one_of_its_kind() {
         let all = PortBlocks::ALL;
@@ -64,7 +68,7 @@ mod tests {
         assert!(
             low[0] == 790 && low[1..65].iter().all(|port| (512..1_024).contains(port)) && low[65] >= 1_024
         );
-        // Of two nodes that share an address each has its own, but tries them in this order, too.
+        // Nodes that share an address each have their own port blocks, and apply the same order within them.
         let some: PortBlocks = [15, 200].into_iter().collect();
         assert_eq!(order(1, 4_000, proto::UDP, some)[0], 4_000);
         assert!(

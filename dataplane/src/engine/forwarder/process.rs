@@ -1,4 +1,5 @@
-//! The batch pipeline: parse and hash all, touch all, then decide one after the other.
+//! The batch pipeline: parses and hashes all packets, prefetches their sessions, then processes the packets
+//! one by one.
 
 use super::gateway::is_handed_over;
 use super::translate::restore_prefix;
@@ -16,8 +17,9 @@ use arrayvec::ArrayVec;
 use tidegate_rules::PrefixPlace;
 
 impl Forwarder {
-    /// Decides about a batch of at most [`BATCH_MAX`] frames (more are not looked at): one verdict for
-    /// each, in order. Frames to transmit are rewritten in place; all others are left untouched.
+    /// Processes a batch of frames and fills `verdicts` with one verdict per frame, in order. Frames beyond
+    /// [`BATCH_MAX`] are ignored. Frames are rewritten in place for transmission, whereas frames that must
+    /// wait or go to another worker are not modified.
     pub fn process<F: Frame>(
         &mut self,
         book: &mut Book,
@@ -38,7 +40,7 @@ impl Forwarder {
         for (index, frame) in frames.iter_mut().take(BATCH_MAX).enumerate() {
             match self.classify(book, frame, index as u8, now) {
                 Ok(w) => {
-                    // Until it is decided below.
+                    // Placeholder, overwritten below.
                     verdicts.push(Verdict::Consumed);
                     keys.push(w.key);
                     hashes.push(w.hash);
@@ -67,7 +69,8 @@ impl Forwarder {
         }
     }
 
-    /// The verdict about a frame that belongs to no flow, unless it asks for a virtual address.
+    /// Returns the verdict for a frame that belongs to no flow. This is `verdict`, unless the frame would be
+    /// dropped and concerns a virtual address.
     #[inline]
     pub(in crate::engine) fn unless_answered<F: Frame>(
         &mut self,
@@ -80,7 +83,7 @@ impl Forwarder {
         if is_refused { self.answer_for_virtual_address(book, frame, verdict, now) } else { verdict }
     }
 
-    /// Finds the new flows' places in the policy, so that their misses overlap as well.
+    /// Looks up the policy prefixes for all new flows at once, so that these cache misses also overlap.
     fn place_new(&self, book: &Book, work: &mut [Work], slots: &[Option<SlotId>]) {
         let Some(policy) = &book.policy else { return };
         let is_new = |(_, slot): &(&mut Work, &Option<SlotId>)| slot.is_none();
@@ -106,7 +109,9 @@ impl Forwarder {
         verdict
     }
 
-    /// Parses a frame and finds out whose it is.
+    /// Parses a frame, reverses NAT and computes the session key. Returns `Err` with the verdict if this
+    /// shard has no session lookup to do, for example because the frame is invalid or belongs to another
+    /// shard.
     pub(in crate::engine) fn classify<F: Frame>(
         &mut self,
         book: &mut Book,
@@ -154,7 +159,8 @@ impl Forwarder {
         Ok(Work { packet, tuple, key, forward, hash, port, zone, place: None, index, is_restored, by_prefix })
     }
 
-    /// A slot found at the start of the batch may have been freed or taken by an earlier packet of it.
+    /// Revalidates a lookup from the start of the batch. An earlier packet in the batch may have freed or
+    /// reused the slot, or created the session.
     #[inline]
     fn confirm(&self, book: &Book, w: &Work, slot: Option<SlotId>, made_before: u64) -> Option<SlotId> {
         match slot {
@@ -191,7 +197,7 @@ impl Forwarder {
         }
     }
 
-    /// A packet of a session (J1: both wings use the same one).
+    /// Processes a packet of an existing session (J1: both directions use the same session).
     fn known_session<F: Frame>(
         &mut self,
         book: &mut Book,
@@ -225,7 +231,8 @@ impl Forwarder {
             }
         };
         if wing == 0 && !(self.is_given_out_at(book, slot, egress.port) && book.has_its_ends(slot)) {
-            // Replies would come by another way, or not at all.
+            // Replies to the NAT address would arrive on another interface or not at all, so start a new
+            // session.
             book.end(slot, EndReason::Denied);
             return self.first_packet(book, frame, w, None, now);
         }
@@ -243,7 +250,7 @@ impl Forwarder {
             && tcp::answers_another_syn(&book.sessions.cold(slot).wings, wing, t)
             && self.park(book, frame, w, DropReason::TcpOutOfWindow, now)
         {
-            // It answers a newer connection, whose session is on its way from another node.
+            // The segment answers a newer connection, whose session a peer has yet to replicate.
             return Verdict::Consumed;
         }
         let HotLine { state: before, last_seen_ms, .. } = *book.sessions.hot(slot);

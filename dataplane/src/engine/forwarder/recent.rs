@@ -1,4 +1,4 @@
-//! The last drops, for whoever asks why a flow fails.
+//! A cache of recent drops, for diagnosing why a flow fails.
 
 use crate::addr::{Addr, Tuple};
 use crate::drops::DropReason;
@@ -9,45 +9,44 @@ use crate::route::PortId;
 use crate::time::Now;
 use tidegate_rules::Judgement;
 
-/// Flows whose drops are remembered. Each has one place: one flow that fails often does not push the others out.
+/// Number of cache slots. A flow hashes to a single slot, so a flow with many drops cannot evict all the
+/// others.
 const PLACES: usize = 256;
 
-/// Packets of one flow that were dropped for one reason, in a row.
+/// A run of consecutive packets of one flow that were dropped for the same reason.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RecentDrop {
-    /// As they came.
+    /// The tuple of the dropped packets.
     pub tuple: Tuple,
-    /// The port that the last one came in by.
+    /// The ingress interface of the last packet.
     pub port: PortId,
-    /// Why.
     pub reason: DropReason,
-    /// The rule that refused them, if one did.
+    /// The rule that denied or rejected the packets, if any.
     pub rule: Option<RuleId>,
-    /// How many.
     pub packets: u32,
-    /// When the last one came.
+    /// Arrival time of the last packet.
     pub at: Now,
 }
 
-/// What policy has said of a first packet that it refused.
+/// The policy decision for a first packet that was denied or rejected.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::engine) struct Refusal {
-    /// Of its flow.
+    /// The flow hash.
     hash: u64,
     reason: DropReason,
-    /// Its ends with the server that it leads to.
+    /// The tuple after destination NAT.
     pub(in crate::engine) real: Tuple,
-    /// The zone that it would have left to, and the port.
+    /// The egress zone. `out` is the interface that the packet would have left on.
     pub(in crate::engine) to: ZoneId,
     pub(in crate::engine) out: PortId,
     pub(in crate::engine) rule: Option<RuleId>,
     pub(in crate::engine) application: AppId,
 }
 
-/// The last drops of some flows.
+/// The most recent drop of each cached flow.
 pub(in crate::engine) struct RecentDrops {
     flows: Box<[Option<RecentDrop>]>,
-    /// From policy's word until the drop is noted.
+    /// Set by `refuse`, and consumed when `note` records the drop.
     refusal: Option<Refusal>,
 }
 
@@ -58,7 +57,7 @@ impl Default for RecentDrops {
 }
 
 impl RecentDrops {
-    /// Policy refuses the packet that is being decided about.
+    /// Saves the policy decision that refuses the current packet, for the next call to `note`.
     pub(in crate::engine) fn refuse(
         &mut self,
         w: &Work,
@@ -70,10 +69,10 @@ impl RecentDrops {
         self.refusal = Some(Refusal { hash: w.hash, reason, real: w.tuple, to, out, rule, application });
     }
 
-    /// Returns what policy said, if that is why.
+    /// Records a drop. Returns the policy decision if the policy caused the drop.
     #[cold]
     pub(in crate::engine) fn note(&mut self, w: &Work, reason: DropReason, now: Now) -> Option<Refusal> {
-        // Refusals of packets to groups are never noted, and stay behind.
+        // Refused multicast packets are never recorded, so the saved decision may be stale.
         let refusal = self.refusal.take().filter(|it| (it.hash, it.reason) == (w.hash, reason));
         let (tuple, rule) = (w.packet.tuple, refusal.and_then(|it| it.rule));
         let place = self.flows.get_mut(w.hash as usize % PLACES)?;
@@ -91,7 +90,7 @@ impl RecentDrops {
 }
 
 impl Forwarder {
-    /// What was dropped lately between two hosts, either way, as far as it is remembered.
+    /// Returns the cached drops between two hosts, in either direction.
     pub fn recent_drops(&self, between: [Addr; 2]) -> Vec<RecentDrop> {
         let [a, b] = between;
         let is_theirs =
@@ -99,7 +98,7 @@ impl Forwarder {
         self.recent.flows.iter().flatten().filter(|it| is_theirs(&it.tuple)).copied().collect()
     }
 
-    /// The same from or to one host.
+    /// Returns the cached drops from or to `host`.
     pub fn recent_drops_of(&self, host: Addr) -> Vec<RecentDrop> {
         let is_its = |it: &&RecentDrop| it.tuple.src == host || it.tuple.dst == host;
         self.recent.flows.iter().flatten().filter(is_its).copied().collect()

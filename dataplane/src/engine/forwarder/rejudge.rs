@@ -1,6 +1,7 @@
-//! What policy says of live sessions, and how often its rules decided about new ones.
+//! Re-evaluation of live sessions after a policy change, and per-rule hit counters.
 //!
-//! A session is judged again at its first packet after a change of policy (F7), or by the sweep within about a second.
+//! After a policy change, a session is re-evaluated on its next packet (F7), or by the sweep within about a
+//! second.
 
 use crate::addr::Tuple;
 use crate::engine::book::judge::JudgedFlow;
@@ -13,19 +14,19 @@ use crate::time::Now;
 use arrayvec::ArrayVec;
 use tidegate_rules::{Action, Judgement, Policy, PrefixPlace};
 
-/// First packets that each rule decided about.
+/// Counts the first packets that matched each rule.
 #[derive(Default)]
 pub(in crate::engine) struct RuleHits {
     by_rule: Vec<u64>,
-    /// When each of them did so last, in ms.
+    /// Time of each rule's last hit, in ms.
     last: Vec<u64>,
     by_default: u64,
     names_turn: u32,
 }
 
 impl RuleHits {
-    /// Makes room for the rules of a policy. Their numbers stay theirs from one policy to the next, unless numbers were given out
-    /// again in between.
+    /// Resizes the counters for a new policy. Rule IDs are stable across policies unless IDs were recycled in
+    /// between, in which case the counters of new rules are reset.
     pub(in crate::engine) fn follow(&mut self, before: Option<&Policy>, policy: &Policy) {
         let rules = policy.rule_ids_end();
         self.by_rule.resize(rules.max(self.by_rule.len()), 0);
@@ -54,7 +55,7 @@ impl RuleHits {
 }
 
 impl Forwarder {
-    /// First packets that a rule decided about; `None` is the default deny.
+    /// Returns the number of first packets that matched `rule`. `None` selects the default deny.
     pub fn rule_hits(&self, rule: Option<RuleId>) -> u64 {
         match rule {
             Some(rule) => self.hits.by_rule.get(rule.0 as usize).copied().unwrap_or(0),
@@ -62,27 +63,28 @@ impl Forwarder {
         }
     }
 
-    /// When a rule decided about a first packet last; `None`: it has not yet.
+    /// Returns when a first packet last matched `rule`, or `None` if none has.
     pub fn last_rule_hit(&self, rule: RuleId) -> Option<Now> {
         (self.rule_hits(Some(rule)) > 0)
             .then(|| self.hits.last.get(rule.0 as usize).copied().map(Now))
             .flatten()
     }
 
-    /// Counts a rule's decision about a first packet.
+    /// Counts a rule hit for a first packet, unless the packet was blocklisted.
     pub(in crate::engine) fn hit(&mut self, judgement: &Judgement, now: Now) {
         if !judgement.is_blocked {
             self.hits.count(judgement.rule, now);
         }
     }
 
-    /// Judges a live session for a packet of it: rule and timeout of the policy in force apply from
-    /// here on (F7). Returns whether it is still permitted; if not, it has ended, or waits for the end of a trial.
+    /// Re-evaluates a live session on receipt of a packet, and applies the rule and timeout of the active
+    /// policy (F7). Returns false if the session is no longer permitted. The session is then revoked, unless
+    /// the policy is awaiting confirmation.
     pub(in crate::engine) fn judge_for_packet(&mut self, book: &mut Book, slot: SlotId) -> bool {
         let j = match book.judgement_of(slot) {
             Some(j) if j.action == Action::Permit => j,
             _ if book.waits_for_trial(slot) => {
-                // Both ends are there, and try again.
+                // Keep the session from ageing out: both endpoints are alive and will retry.
                 book.sessions.see(slot, book.clock.ms32());
                 return false;
             }
@@ -98,7 +100,7 @@ impl Forwarder {
         hot.flags &= !hot_flag::REJUDGE;
         book.set_logged(slot, j.log);
         if book.set_synced(slot, j.sync) {
-            // What was this node's alone is for others from now on.
+            // The session was local to this node and must now be replicated.
             book.log_change(slot);
         }
         book.set_control(slot, j.ftp);
@@ -111,7 +113,8 @@ impl Forwarder {
         true
     }
 
-    /// Ends those of at most [`BATCH_MAX`] live sessions that the policy denies; all when there is none.
+    /// Re-evaluates up to [`BATCH_MAX`] live sessions and revokes those that the policy denies. With no
+    /// policy, ends every session that is not shared with a peer.
     pub(in crate::engine) fn judge_again(&mut self, book: &mut Book, slots: &[SlotId]) {
         let Some(policy) = book.policy.clone() else {
             let (shared, own): (ArrayVec<SlotId, BATCH_MAX>, ArrayVec<SlotId, BATCH_MAX>) =
@@ -130,20 +133,22 @@ impl Forwarder {
             let judgement = policy.evaluate_at(from, to, (&tuple, is_dnat), place);
             let judgement = book.unless_address_is_lost(*slot, judgement);
             if judgement.action == Action::Permit {
-                // Judged; rule and timeout follow with its next packet (F7).
+                // Mark the session as evaluated. Its rule and timeout are updated on its next packet (F7).
                 book.judged_without(*slot);
                 book.join_cone(*slot);
                 book.follow_sync(*slot, &judgement);
-                // One that is over gets no other timeout.
+                // Do not extend the timeout of a session that has already idled out.
                 if book.sessions.is_shared(*slot) && !book.has_idled_out(*slot) {
                     book.classify_copy(*slot, true);
                 }
             } else if book.waits_for_trial(*slot) {
-                // Its packets are judged; the sweep looks at it again once the trial is over.
+                // Each packet is still evaluated. The sweep revisits the session once the policy is confirmed
+                // or rolled back.
                 book.judged_without(*slot);
             } else {
-                // Another's forwards nothing here; its owner, perhaps at another revision, ends it. It is looked at again
-                // with each pass, for this node may come to be its owner.
+                // A session that a peer owns stops forwarding here, but only the owner, which may be at
+                // another revision, ends it. Every sweep pass revisits the session, because this node may
+                // become the owner.
                 self.revoke(book, *slot, judgement.action, Found::BySweep);
             }
         }

@@ -1,4 +1,5 @@
-//! Address lists have changed: only sessions with an end in the change are judged again, and leave the express lane.
+//! Handles address list changes. Only sessions with an endpoint among the changed addresses are re-evaluated
+//! and removed from the XDP fast path.
 
 use crate::engine::{BATCH_MAX, Book, Forwarder};
 use crate::table::{HotLine, SlotId};
@@ -6,28 +7,30 @@ use arrayvec::ArrayVec;
 use std::sync::Arc;
 use tidegate_rules::AddressRanges;
 
-/// How long a walk over the table takes, in ms. A change that has just missed one is in force after two.
+/// Duration of one table scan, in ms. A change that just misses a scan takes effect after two.
 const WALK_MS: u64 = 300;
-/// Most slots that one call looks at, so that no batch waits long; and the fewest that are worth a call.
+/// Range for the number of slots scanned per call. The minimum makes a call worthwhile, and the maximum
+/// bounds the delay to the next batch.
 const SLICE: std::ops::RangeInclusive<u64> = 256..=65_536;
-/// Most sessions that one call judges.
+/// Maximum number of sessions re-evaluated per call.
 const FOUND_MAX: usize = 1_024;
 
-/// A walk over the table that is under way.
+/// The state of a table scan in progress.
 pub(in crate::engine) struct ListWalk {
     changed: Arc<AddressRanges>,
     next: u32,
 }
 
 impl Forwarder {
-    /// Has the sessions judged again that have an end among these addresses. `false`: the walk before is not over; ask again.
+    /// Starts a scan that re-evaluates the sessions with an endpoint in `changed`. Returns false if the
+    /// previous scan is still running, in which case the caller must retry.
     pub fn judge_sessions_of(&mut self, changed: Arc<AddressRanges>) -> bool {
         let is_idle = self.list_walk.is_none();
         self.list_walk.get_or_insert(ListWalk { changed, next: 0 });
         is_idle
     }
 
-    /// Goes on by what that time is worth.
+    /// Advances the scan in proportion to `elapsed_ms`.
     #[inline]
     pub(in crate::engine) fn walk_for_lists(&mut self, book: &mut Book, elapsed_ms: u64) {
         if elapsed_ms > 0
@@ -42,7 +45,7 @@ impl Forwarder {
         let slice = slice.clamp(*SLICE.start(), *SLICE.end()) as u32;
         let mut found: ArrayVec<SlotId, FOUND_MAX> = ArrayVec::new();
         let translates = book.nat().is_some();
-        // Rules go by the server that a flow is led to.
+        // Rules match the address after destination NAT, so check that address too.
         let is_concerned = |slot, hot: &HotLine| {
             changed.holds(hot.low)
                 || changed.holds(hot.high)
@@ -51,7 +54,7 @@ impl Forwarder {
         let step = book.sessions.sweep_slice_at(next, slice, is_concerned, &mut found);
         found.iter().for_each(|slot| book.unjudge(*slot));
         for slots in found.chunks(BATCH_MAX) {
-            // A control connection takes its data connections along.
+            // Skip freed slots: ending a control connection also ends its data connections.
             let live: ArrayVec<_, BATCH_MAX> =
                 slots.iter().copied().filter(|slot| book.sessions.hot(*slot).in_use()).collect();
             self.judge_again(book, &live);

@@ -1,5 +1,6 @@
-//! Who hears that a connection is over because policy or this node's table says so (J1, J7): both ends, by resets that
-//! they accept, at the bounded rate of everything that the engine writes.
+//! Sends TCP resets when the policy refuses a connection or this node has no session for it (J1, J7). Both
+//! endpoints get a reset that they will accept. Resets share a rate limit with the ICMP errors that the
+//! engine generates.
 
 use crate::addr::{Tuple, proto};
 use crate::drops::DropReason;
@@ -16,7 +17,7 @@ use crate::table::SlotId;
 use crate::time::Now;
 use tidegate_rules::{Action, Judgement};
 
-/// What came upon a session that policy does not permit any more.
+/// Indicates whether a packet or the sweep found that the policy no longer permits a session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::engine) enum Found {
     ByPacket,
@@ -24,8 +25,8 @@ pub(in crate::engine) enum Found {
 }
 
 impl Forwarder {
-    /// A packet that belongs to no session and can begin none. It waits if its session may still come; otherwise it is
-    /// dropped, and both ends hear of it where policy says so.
+    /// Handles a packet that has no session and cannot create one. Parks the packet if its session may still
+    /// arrive. Otherwise drops it, and resets both endpoints if the policy requires that.
     pub(in crate::engine) fn refuse_sessionless<F: Frame>(
         &mut self,
         book: &mut Book,
@@ -47,8 +48,8 @@ impl Forwarder {
         Verdict::Drop(reason)
     }
 
-    /// A packet to an outside address whose session is over. Who goes on with a connection hears that it is, where policy tells
-    /// anybody; who only tries ports does not.
+    /// Drops a packet to a public NAT address whose session has ended. If the policy answers stray segments,
+    /// a mid-stream TCP segment gets a reset, but a SYN (as in a port scan) does not.
     #[cold]
     pub(in crate::engine) fn refuse_late(
         &mut self,
@@ -66,7 +67,8 @@ impl Forwarder {
         Verdict::Drop(DropReason::NatMismatch)
     }
 
-    /// Tells the sender of a first packet that a rule rejects (J1); of a connection under way the other end too.
+    /// Notifies the sender of a first packet that a rule rejects (J1). For a mid-stream segment, also resets
+    /// the receiver.
     pub(in crate::engine) fn reject_first(&mut self, book: &mut Book, data: &[u8], w: &Work, now: Now) {
         self.send_refusal(book, data, w, now);
         if !opens(w) {
@@ -74,8 +76,9 @@ impl Forwarder {
         }
     }
 
-    /// Whether policy wants the ends of a connection without a session told: `tcp_rst` of a rule that would permit it, or
-    /// `reject`. Either end may be the one that began it.
+    /// Returns true if the policy requires resets for a TCP connection without a session, through either
+    /// `tcp_rst` on a rule that would permit it or a `reject` rule. Checks both directions, because either
+    /// endpoint may be the initiator.
     fn speaks_for(&self, book: &Book, w: &Work) -> bool {
         let L4::Tcp(t) = &w.packet.l4_info else { return false };
         let Some(policy) = book.policy.as_ref().filter(|p| p.tcp().answers_strays) else { return false };
@@ -85,7 +88,7 @@ impl Forwarder {
         }
         let Resolution::Way { port, .. } = book.routes.resolve(&w.route_key(), w.hash) else { return false };
         let Some(to) = book.routes.zone_behind(port, w.route_key().dst) else { return false };
-        // Whether the other end once came by an outside address is not known any more.
+        // It is no longer known whether the reverse direction used destination NAT, so assume that it did.
         let own = policy.evaluate_dnat(w.zone, to, &w.tuple, w.is_dnat());
         let back = || policy.evaluate_dnat(to, w.zone, &w.tuple.reversed(), true);
         let tells = |j: &Judgement| j.action == Action::Permit && j.tcp_rst;
@@ -96,8 +99,9 @@ impl Forwarder {
         }
     }
 
-    /// Resets the receiver of a segment that it does not get, in the name of its sender. One that repeats its SYN has
-    /// other ways to learn. `Err`: there is no way now, or one is to be waited for.
+    /// Sends a reset to the receiver of a dropped segment, on behalf of the sender. Skips segments without
+    /// ACK or with SYN, since a host that retransmits its SYN finds out by other means. Returns `Err(None)`
+    /// if there is no route, and `Err(Some(verdict))` if the next hop must be resolved first.
     fn reset_receiver(&mut self, book: &mut Book, w: &Work, now: Now) -> Result<(), Option<Verdict>> {
         let L4::Tcp(t) = &w.packet.l4_info else { return Ok(()) };
         if t.flags & (tcp_flags::SYN | tcp_flags::ACK) != tcp_flags::ACK {
@@ -107,7 +111,7 @@ impl Forwarder {
         let Some(tuple) = self.known_as(book, w, &egress, now) else { return Ok(()) };
         let reset = Reset { tuple, seq: Some(t.seq), ack: Some(t.ack) };
         self.send_reset(book, &reset, &egress, now);
-        // A keep-alive lies one place before what the receiver expects.
+        // The sequence number of a keep-alive is one less than the receiver expects.
         if t.payload_len <= 1 && t.flags & tcp_flags::FIN == 0 {
             let behind = Reset { seq: Some(t.seq.wrapping_add(1)), ..reset };
             self.send_reset(book, &behind, &egress, now);
@@ -115,10 +119,11 @@ impl Forwarder {
         Ok(())
     }
 
-    /// Ends a live session that policy does not permit any more. Where a rule rejects it, both ends hear of it. It stays
-    /// for one pass of the sweep, and forwards nothing, if the neighbour of an end must be found for that.
+    /// Ends a live session that the policy no longer permits. If `action` is reject, resets both endpoints of
+    /// a TCP connection. If that needs neighbour resolution, the session remains for one more sweep pass but
+    /// forwards nothing.
     pub(in crate::engine) fn revoke(&mut self, book: &mut Book, slot: SlotId, action: Action, by: Found) {
-        // Others may be at another revision: what they own, they end.
+        // Peers may be at another policy revision, so only the owner ends a session.
         if book.replication.is_some() && !book.is_mine(slot) {
             return;
         }
@@ -131,13 +136,14 @@ impl Forwarder {
         book.end(slot, EndReason::Denied);
     }
 
-    /// Resets both ends of a live connection. `false`: a neighbour is being asked for.
+    /// Resets both endpoints of a live connection. Returns false, without sending, if a next hop is being
+    /// resolved and the caller should retry later.
     fn reset_ends(&mut self, book: &mut Book, slot: SlotId, by: Found) -> bool {
         let (hot, cold, first) =
             (*book.sessions.hot(slot), *book.sessions.cold(slot), book.sessions.first_tuple(slot));
         let (hash, real) = (book.sessions.hash(&hot.key()), book.real_tuple(slot));
         let leaving = book.outside_ends(slot).unwrap_or(first);
-        // A reset travels as the packets of the other end do.
+        // Route each reset like a packet from the opposite endpoint.
         let ends = [(1, first.reversed(), real.reversed()), (0, leaving, real)].map(|(wing, tuple, real)| {
             let input = cold.ingress[wing].checked_sub(1).map(PortId);
             (tuple, self.way_on(book, &real, input, hash))

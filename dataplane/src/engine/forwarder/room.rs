@@ -1,8 +1,8 @@
-//! Where packets wait: copies, in memory that is allocated once.
+//! A bounded queue of packet copies in preallocated memory.
 //!
-//! Bounded in packets, bytes, packets of one flow and packets of one source. What a bound means for a
-//! packet is the caller's to decide: [`Room::push`] only says which one it was. Packets of a flow come out in the
-//! order in which they went in. Sources are told apart by a keyed hash, and a few share a bound by chance.
+//! The queue limits the total packets, the total bytes, the packets per flow and the packets per source.
+//! [`Room::push`] only reports which limit was hit, and the caller decides what to do with the packet. Each
+//! flow is FIFO. Sources are identified by a keyed hash, so a few may share a limit by chance.
 
 use crate::addr::Key;
 use crate::engine::{FrameBuffer, OUTBOX_PACKET_MAX};
@@ -10,44 +10,44 @@ use crate::fragment::FragmentNote;
 use crate::route::PortId;
 use crate::time::Now;
 
-/// Bytes of one chunk: most early packets are a SYN-ACK or an ACK, which fit in one.
+/// Chunk size. Most early packets are a SYN-ACK or an ACK, which fit in one chunk.
 const CHUNK_BYTES: usize = 128;
-/// Chunks that the longest packet takes: so many of the oldest may have to make room for it.
+/// Number of chunks in the largest packet, and hence the most evictions that one insertion can need.
 pub(in crate::engine) const CHUNKS_OF_ONE_MAX: usize = OUTBOX_PACKET_MAX.div_ceil(CHUNK_BYTES);
-/// Chunks: 2 MiB, touched as they are needed.
+/// Total number of chunks. The 2 MiB are touched only as needed.
 const CHUNKS: usize = 16_384;
-/// Packets.
+/// Queue capacity in packets.
 const PACKETS: usize = 4_096;
-/// Packets of one flow: three initial windows of TCP (RFC 6928).
+/// Per-flow packet limit: about three TCP initial windows (RFC 6928).
 pub(in crate::engine) const PER_FLOW_MAX: usize = 32;
-/// Packets of one source: a quarter, so that no single one takes the place of all others.
+/// Per-source packet limit: a quarter of the queue, so that one source cannot displace all others.
 pub(in crate::engine) const PER_SOURCE_MAX: u16 = (PACKETS / 4) as u16;
 const FLOW_BUCKETS: usize = 2_048;
 const SOURCE_BUCKETS: usize = 4_096;
 
-/// End of a list.
+/// The null index that terminates a linked list.
 const NONE: u16 = u16::MAX;
 
-/// Names a packet that waits.
+/// A handle to a queued packet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::engine) struct RoomPlace(u16);
 
-/// The bound that a packet meets.
+/// The limit that prevented a packet from being queued.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::engine) enum RoomBound {
-    /// Packets or bytes: there is room again once the oldest has gone.
+    /// The queue is out of entries or bytes. Evicting the oldest packets frees space.
     Room,
     Flow,
     Source,
-    /// Longer than anything that is ever sent.
+    /// The packet is longer than `OUTBOX_PACKET_MAX`, so it could never be sent.
     Length,
 }
 
-/// A packet that is to wait, and what is to be known of it.
+/// A packet to enqueue, with its metadata.
 pub(in crate::engine) struct Arrival<'a, T> {
     pub(in crate::engine) key: Key,
     pub(in crate::engine) hash: u64,
-    /// Keyed hash of its sender.
+    /// Keyed hash of the source address.
     pub(in crate::engine) source: u64,
     pub(in crate::engine) port: PortId,
     pub(in crate::engine) note: Option<FragmentNote>,
@@ -68,13 +68,13 @@ struct RoomEntry<T> {
     source: u16,
     chunk: u16,
     older: u16,
-    /// The next in age; in a free entry the next free one.
+    /// The next newer packet, or the next link of the free list if this entry is free.
     younger: u16,
     flow_before: u16,
     flow_behind: u16,
 }
 
-/// The store. `T` is what its user notes on a packet.
+/// The packet queue. `T` is a tag that the caller attaches to each packet.
 pub(in crate::engine) struct Room<T> {
     entries: Box<[RoomEntry<T>]>,
     free: u16,
@@ -85,15 +85,15 @@ pub(in crate::engine) struct Room<T> {
     next_chunk: Box<[u16]>,
     free_chunk: u16,
     free_chunks: u16,
-    /// First and last packet of each bucket of flows.
+    /// Head and tail of the packet list in each flow hash bucket.
     flows: Box<[(u16, u16)]>,
     sources: Box<[u16]>,
-    /// Where a packet is put together to go on.
+    /// Buffer in which `take_out` reassembles a packet from its chunks.
     scratch: Box<[u8]>,
 }
 
 impl<T: Copy> Room<T> {
-    /// An empty one. `vacant` is noted where no packet is.
+    /// Creates an empty queue. `vacant` is the initial tag of unused entries.
     pub(in crate::engine) fn new(vacant: T) -> Self {
         let entry = |i: usize| RoomEntry {
             key: Key::default(),
@@ -131,12 +131,12 @@ impl<T: Copy> Room<T> {
         u32::from(self.len)
     }
 
-    /// Whether a source has as many packets here as one may have.
+    /// Returns true if the source has reached its packet limit.
     pub(in crate::engine) fn source_is_full(&self, source: u64) -> bool {
         self.sources[source as usize % SOURCE_BUCKETS] >= PER_SOURCE_MAX
     }
 
-    /// Copies a packet in, as the youngest.
+    /// Copies a packet to the tail of the queue.
     pub(in crate::engine) fn push(&mut self, a: Arrival<'_, T>) -> Result<(), RoomBound> {
         let chunks = a.data.len().div_ceil(CHUNK_BYTES).max(1);
         if a.data.len() > OUTBOX_PACKET_MAX {
@@ -188,7 +188,8 @@ impl<T: Copy> Room<T> {
         Ok(())
     }
 
-    /// Writes into free chunks, of which there are enough; returns the first.
+    /// Copies `data` into free chunks and returns the index of the first. The caller must ensure that enough
+    /// chunks are free.
     fn store(&mut self, data: &[u8]) -> u16 {
         let first = self.free_chunk;
         let mut chunk = first;
@@ -215,22 +216,21 @@ impl<T: Copy> Room<T> {
             .filter(move |at| self.entries[usize::from(*at)].key == *key)
     }
 
-    /// The packet of a flow that has waited longest.
+    /// Returns the oldest packet of a flow.
     pub(in crate::engine) fn first_of(&self, key: &Key, hash: u64) -> Option<RoomPlace> {
         self.of_flow(key, hash).next().map(RoomPlace)
     }
 
-    /// The packet that has waited longest.
     pub(in crate::engine) fn oldest(&self) -> Option<RoomPlace> {
         Some(self.oldest).filter(|at| *at != NONE).map(RoomPlace)
     }
 
-    /// The next older one.
+    /// Returns the packet queued just before `place`, in any flow.
     pub(in crate::engine) fn older(&self, place: RoomPlace) -> Option<RoomPlace> {
         Some(self.entries[usize::from(place.0)].older).filter(|at| *at != NONE).map(RoomPlace)
     }
 
-    /// The next younger one.
+    /// Returns the packet queued just after `place`, in any flow.
     pub(in crate::engine) fn younger(&self, place: RoomPlace) -> Option<RoomPlace> {
         Some(self.entries[usize::from(place.0)].younger).filter(|at| *at != NONE).map(RoomPlace)
     }
@@ -252,7 +252,7 @@ impl<T: Copy> Room<T> {
         &mut self.entries[usize::from(place.0)].tag
     }
 
-    /// The packet, to go on. It stays here until it is removed.
+    /// Returns a contiguous copy of the packet. The packet stays queued until `remove` is called.
     pub(in crate::engine) fn take_out(&mut self, place: RoomPlace) -> FrameBuffer<&mut [u8]> {
         let entry = &self.entries[usize::from(place.0)];
         let (mut chunk, len) = (entry.chunk, usize::from(entry.len));
@@ -264,7 +264,7 @@ impl<T: Copy> Room<T> {
         FrameBuffer { port: entry.port, bytes: &mut self.scratch[..len], note: entry.note }
     }
 
-    /// Frees its place.
+    /// Unlinks a packet and frees its entry and chunks.
     pub(in crate::engine) fn remove(&mut self, place: RoomPlace) {
         let entry = self.entries[usize::from(place.0)];
         let link = |list: &mut Box<[RoomEntry<T>]>, at: u16, set: &dyn Fn(&mut RoomEntry<T>)| {
@@ -312,7 +312,7 @@ mod tests {
         let key = Key { low_port: flow, ..Key::default() };
         Arrival {
             key,
-            hash: u64::from(flow % 7), // long chains: flows of one bucket must not mix
+            hash: u64::from(flow % 7), // force collisions: flows must not mix
             source,
             port: PortId(3),
             note: None,
@@ -322,8 +322,8 @@ mod tests {
         }
     }
 
-    /// Red when a list is linked wrongly, chunks leak, or a copy is not what went in: compared with a plain
-    /// queue over thousands of random steps.
+    /// Compares the queue with a simple model over thousands of random operations. Fails if a list is linked
+    /// incorrectly, chunks leak, or packet data is corrupted.
     #[test]
     fn it_is_a_queue_by_age_and_by_flow() {
         let mut room = Room::new(0);
@@ -373,7 +373,7 @@ mod tests {
         assert_eq!((room.len(), usize::from(room.free_chunks)), (0, CHUNKS));
     }
 
-    /// Red when one source can take all places, or its bound outlives its packets.
+    /// Fails if one source can fill the queue, or if removing a packet does not release the source's quota.
     #[test]
     fn a_source_has_a_quarter() {
         let mut room = Room::new(0);

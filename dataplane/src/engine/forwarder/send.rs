@@ -1,4 +1,4 @@
-//! A packet leaves: with its new header, whole or in fragments, unless it has travelled too far or is too big.
+//! Packet egress: header rewriting, MSS clamping, fragmentation, and the TTL and MTU checks.
 
 use super::translate::put_prefixes;
 use crate::drops::DropReason;
@@ -12,8 +12,8 @@ use crate::time::Now;
 use tidegate_rules::TcpPolicy;
 
 impl Forwarder {
-    /// Writes the frame's new header and counts it as forwarded; a packet that is too big for the
-    /// way out and may be fragmented leaves as fragments. `ends`: those that it leaves with, if they are not its own.
+    /// Rewrites the frame's headers and counts it as forwarded. A packet that exceeds the egress MTU is
+    /// fragmented if allowed. `ends` holds the translated addresses and ports, or is `None` without NAT.
     pub(in crate::engine) fn send<F: Frame>(
         &mut self,
         book: &mut Book,
@@ -45,7 +45,7 @@ impl Forwarder {
         if self.is_too_big(w, egress) { Verdict::Consumed } else { Verdict::Transmit(egress.port) }
     }
 
-    /// Sessions show what the other end was offered.
+    /// Stores the clamped MSS in the session, so that the session shows the value that the receiver saw.
     #[cold]
     fn note_mss(&mut self, book: &mut Book, w: &Work, mss: u16) {
         if let Some(slot) = book.sessions.find(&w.key, w.hash) {
@@ -54,7 +54,8 @@ impl Forwarder {
         }
     }
 
-    /// Cuts an IPv4 packet, already rewritten for the way out, into fragments (RFC 791 section 3.2).
+    /// Fragments an IPv4 packet that is already rewritten for egress, and queues the fragments in the outbox
+    /// (RFC 791 section 3.2).
     pub(in crate::engine) fn send_fragments(
         &mut self,
         book: &mut Book,
@@ -79,7 +80,8 @@ impl Forwarder {
         u32::from(w.packet.ip_len()) > egress.mtu
     }
 
-    /// Refuses a packet that is larger than the way out and must not be fragmented (RFC 1191, RFC 8201).
+    /// Drops a packet that exceeds the egress MTU and must not be fragmented, and sends an ICMP error (RFC
+    /// 1191, RFC 8201).
     pub(in crate::engine) fn refuse_too_big(
         &mut self,
         book: &mut Book,
@@ -93,7 +95,8 @@ impl Forwarder {
         Verdict::Drop(DropReason::TooBig)
     }
 
-    /// Refuses a packet whose TTL or hop limit ends here (RFC 1812 section 5.3.1, RFC 4443 section 3.3).
+    /// Sends ICMP Time Exceeded and returns a drop verdict if the TTL or hop limit expires here (RFC 1812
+    /// section 5.3.1, RFC 4443 section 3.3). Otherwise returns `None`.
     #[inline]
     pub(in crate::engine) fn refuse_ttl(
         &mut self,
@@ -110,8 +113,8 @@ impl Forwarder {
     }
 }
 
-/// What a SYN on that way may offer at most (J8). Hosts behind a site's router know nothing of its tunnel, so segments are made
-/// to fit that.
+/// Returns the MSS clamp for a SYN on this path (J8), or `None` if there is none. Hosts behind a site's
+/// router are unaware of its tunnel, so the MSS is also clamped to fit the tunnel MTU.
 fn largest_mss(tcp: &TcpPolicy, routes: &Snapshot, w: &Work, egress: &Egress) -> Option<u16> {
     let (comes_out, goes_in) = (w.port == TUNNEL_PORT, egress.port == TUNNEL_PORT);
     if !comes_out && !goes_in {

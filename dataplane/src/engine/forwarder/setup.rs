@@ -1,4 +1,4 @@
-//! A flow's first packet: route, policy, session.
+//! Handles the first packet of a flow: route lookup, policy evaluation and session creation.
 
 use crate::drops::DropReason;
 use crate::engine::book::helper::Passage;
@@ -20,8 +20,8 @@ use crate::time::Now;
 use tidegate_rules::{Action, Judgement, SetupAck};
 
 impl Forwarder {
-    /// A packet that no session claims: it sets one up if policy permits (J1). `replaces` is the closed
-    /// session whose tuple a new SYN takes (J6); it ends only when the new one begins.
+    /// Handles a packet that matches no session, and creates one if the policy permits (J1). `replaces` is a
+    /// closed session whose tuple a new SYN reuses (J6). That session ends only when the new one is created.
     pub(in crate::engine) fn first_packet<F: Frame>(
         &mut self,
         book: &mut Book,
@@ -34,7 +34,7 @@ impl Forwarder {
         if book.may_answer_unknown(w, real.as_ref())
             && self.park(book, frame, w, DropReason::NatMismatch, now)
         {
-            // Another node may have translated what it answers.
+            // The packet may be a reply to a flow that another node translated.
             return Verdict::Consumed;
         }
         let forwarded = real.map(|real| w.leading_to(real.tuple));
@@ -44,7 +44,8 @@ impl Forwarder {
         }
         let at_group = self.end_at_virtual_address(book, frame, w, now);
         if w.is_restored || book.gives_out(w.tuple.dst) {
-            // A ping of the address, or late: the session that it answers is over. No route leads to where it was meant for.
+            // The packet is either a ping of the NAT address or a late reply whose session has ended. Its
+            // real destination cannot be routed to.
             let is_answered = |verdict: &Verdict| matches!(verdict, Verdict::Transmit(_));
             return at_group
                 .filter(is_answered)
@@ -59,7 +60,7 @@ impl Forwarder {
         if book.routes.is_local(w.tuple.dst) {
             return Verdict::Drop(DropReason::ForThisNode);
         }
-        // A missing neighbour is asked for only once policy has permitted the flow.
+        // Resolve a missing neighbour only after the policy has permitted the flow.
         let (to, out, way) = match book.resolve(&w.route_key(), w.hash) {
             Ok((id, egress)) => (egress.zone, egress.port, Ok((id, egress))),
             Err(NoWay::Await(Verdict::AwaitNeighbour { port, next_hop })) => (
@@ -85,7 +86,7 @@ impl Forwarder {
         if self.is_too_big(w, &egress) && w.packet.dont_fragment {
             return self.refuse_too_big(book, frame.data(), w, &egress, now);
         }
-        // What takes another's place takes no room.
+        // A replacement reuses the old session's capacity, so the limits do not apply.
         if replaces.is_none()
             && let Some(reason) = book.sessions.refuse_new(w.tuple.src, judgement.critical)
         {
@@ -134,11 +135,11 @@ impl Forwarder {
         self.send(book, frame, w, &egress, ends.as_ref())
     }
 
-    /// Packets that can never begin a session.
+    /// Returns the drop reason if the packet cannot create a session, whatever the rules permit.
     pub(in crate::engine) fn refuse_stray(&self, book: &Book, w: &Work) -> Option<DropReason> {
         let Some(policy) = &book.policy else { return Some(DropReason::NoPolicy) };
         match &w.packet.l4_info {
-            // No connection begins with a segment whose checksum nobody can verify here.
+            // The checksum of a fragmented segment cannot be verified here, so it must not create a session.
             L4::Tcp(_) if w.packet.fragment != Fragment::Whole => Some(DropReason::TcpNoSession),
             L4::Tcp(t) => {
                 let syn = t.flags & (tcp_flags::SYN | tcp_flags::ACK | tcp_flags::RST) == tcp_flags::SYN;
@@ -157,8 +158,10 @@ impl Forwarder {
         }
     }
 
-    /// What policy says of a first packet, or of the parent whose gate is open for it (J12); a refusal is counted, logged
-    /// and answered here. It may wait (`may_wait`) where it can be an early packet of a session that is on its way.
+    /// Evaluates the policy for a first packet. If an ALG pinhole matches, returns the parent session's
+    /// decision and the pinhole instead (J12). On refusal, counts the rule hit, logs and answers the packet
+    /// as configured, and returns `Err` with the verdict. If `may_wait` is true, a possible early packet is
+    /// parked instead of refused.
     pub(in crate::engine) fn judge_first<F: Frame>(
         &mut self,
         book: &mut Book,
@@ -254,7 +257,7 @@ impl Forwarder {
         Some(slot)
     }
 
-    /// A new session finds no room (J14).
+    /// Records that a session could not be created because of a capacity limit (J14), and returns `reason`.
     #[cold]
     pub(in crate::engine) fn no_room(&mut self, book: &mut Book, w: &Work, reason: DropReason) -> DropReason {
         book.counters.failed += u64::from(reason != DropReason::SourceLimit);
@@ -262,7 +265,8 @@ impl Forwarder {
         reason
     }
 
-    /// Takes the facts of a session's first segment: a SYN, or (`tcp.syn_check` off) any that acknowledges.
+    /// Initializes TCP tracking from the first segment, and returns the session state. The segment is a SYN,
+    /// or any ACK if `tcp.syn_check` is off.
     fn begin_tcp(&mut self, book: &mut Book, cold: &mut Cold, t: &Tcp, now: Now) -> State {
         let (wings, seen_ms) = (&mut cold.wings, &mut cold.tcp_seen_ms);
         let mut connection = Connection { wings, seen_ms, claims: None, sighted: false };

@@ -1,8 +1,8 @@
-//! Ageing: a hand that passes the whole table about once a second, paced by elapsed time.
+//! Session ageing: a clock hand sweeps the table about once a second, paced by elapsed time.
 //!
-//! A packet only writes `last_seen`; the hand asks the same question that lookups ask and collects
-//! what is expired. It also judges sessions again that no packet has visited since the policy
-//! changed, so that what the policy denies is gone within about a second (see `rejudge`).
+//! Packets only update `last_seen`. The sweep applies the same expiry test as lookups do, and collects the
+//! expired sessions. It also re-evaluates sessions that have seen no packet since the policy changed, so that
+//! denied sessions end within about a second (see `rejudge`).
 
 use crate::engine::book::hand::PASS_MS;
 use crate::engine::{BATCH_MAX, Book, Forwarder};
@@ -11,12 +11,12 @@ use crate::table::{HotLine, SlotId};
 use crate::time::Now;
 use arrayvec::ArrayVec;
 
-/// Most sessions that one call ends or judges; the hand stops there and goes on at the next call.
+/// Maximum number of sessions ended or re-evaluated per call. The next call resumes at the same slot.
 const COLLECT_MAX: usize = 1024;
 
 impl Forwarder {
-    /// Moves the hand by what the time since the last call is worth. To be called after each batch,
-    /// and at least every few milliseconds when none comes.
+    /// Runs periodic maintenance, and advances the sweep in proportion to the time since the last call. Call
+    /// this after each batch, and at least every few milliseconds when idle.
     pub fn sweep(&mut self, book: &mut Book, now: Now) {
         book.clock = now;
         let elapsed_ms = now.since(book.hand.last).min(PASS_MS);

@@ -1,4 +1,5 @@
-//! Translated flows: the ends that a new one leaves with, and packets that answer these.
+//! NAT in the forwarder: chooses the translated tuple for a new flow, and reverses the translation on
+//! replies.
 
 use super::port_order;
 use crate::addr::{Addr, Tuple, proto};
@@ -16,42 +17,45 @@ use crate::time::Now;
 use arrayvec::ArrayVec;
 use tidegate_rules::{Nat, NatAddress};
 
-/// Addresses of a pool that are tried.
+/// Maximum number of pool addresses to try.
 const ADDRESSES_MAX: usize = 4;
 
-/// Protocols without ports here whose checksum covers the addresses: DCCP (RFC 4340) and UDP-Lite (RFC 3828).
+/// Protocols whose ports the engine does not parse but whose checksum covers the IP addresses: DCCP (RFC
+/// 4340) and UDP-Lite (RFC 3828).
 const BOUND_TO_ADDRESSES: [u8; 2] = [33, 136];
 
-/// The source address that a new flow leaves with.
+/// The source address of a new flow after NAT.
 enum NewSource {
-    /// Its own.
+    /// The source address is unchanged.
     Own,
-    /// One that no other host has: ports stay.
+    /// A one-to-one mapping that preserves the ports.
     Fixed(Addr),
-    /// One of those, with a port that is allocated.
+    /// One of these shared addresses, with an allocated port.
     Shared(ArrayVec<Addr, ADDRESSES_MAX>),
 }
 
-/// How a new flow leaves, as far as its ends depend on that.
+/// The properties of a new flow that affect its NAT mapping: egress zone and interface, ALG address and
+/// replaced session.
 pub(in crate::engine) struct Leaving {
     pub(in crate::engine) to: ZoneId,
     pub(in crate::engine) port: PortId,
-    /// The address that a helper's announcement gives its source.
+    /// The source address that an ALG pinhole assigns to the flow.
     pub(in crate::engine) announced: Option<Addr>,
-    /// The session whose place it takes.
+    /// The session that the new flow replaces.
     pub(in crate::engine) replaces: Option<SlotId>,
 }
 
 impl Forwarder {
-    /// Gives a packet that answers a translated flow the ends that its session has here. `Err`: another worker has the
-    /// session.
+    /// Reverses NAT in the parsed headers of a reply or ICMP error, so that the packet matches its session.
+    /// Returns true if the packet belongs to a translated session, and `Err` with a handover if another
+    /// worker has that session.
     #[inline]
     pub(in crate::engine) fn restore_ends(&self, book: &Book, packet: &mut Packet) -> Result<bool, Verdict> {
         if book.nat().is_none() || matches!(packet.l4_info, L4::IcmpOther { .. }) {
             return Ok(false);
         }
         let outside = answered(packet);
-        // Errors come to who sent the packet.
+        // An ICMP error must be addressed to the sender of the quoted packet.
         let is_to_sender = !matches!(packet.l4_info, L4::IcmpError(_)) || packet.tuple.dst == outside.src;
         if !is_to_sender || !book.may_be_translated(&outside) {
             return Ok(false);
@@ -74,7 +78,8 @@ impl Forwarder {
         Ok(true)
     }
 
-    /// Takes the ends that a new flow leaves with; `None`: its own, and nobody else can have them.
+    /// Chooses and reserves the translated tuple for a new flow. Returns `None` if the flow is not translated
+    /// and no translated flow can collide with it.
     pub(in crate::engine) fn leaving_ends(
         &self,
         book: &mut Book,
@@ -84,7 +89,8 @@ impl Forwarder {
     ) -> Result<Option<OutsideEnds>, DropReason> {
         let Some(nat) = book.nat().filter(|_| w.packet.v4) else { return Ok(None) };
         let source = self.new_source(book, nat, w, leaving, now)?;
-        // The server would answer its neighbour directly.
+        // Hairpin NAT also needs source NAT, or the server would reply directly to the client on the same
+        // link.
         let is_hairpin = w.leads_elsewhere() && leaving.port == w.port;
         let kept = match &source {
             NewSource::Own if !w.leads_elsewhere() && !nat.is_server(&w.tuple) => return Ok(None),
@@ -105,11 +111,13 @@ impl Forwarder {
         }
         let addresses = match source {
             NewSource::Shared(addresses) => addresses,
-            // Where the server is, or another flow has the same ends there, one of this node's addresses stands for the client.
+            // The flow is a hairpin, or its tuple collides with another flow. Translate the client to one of
+            // this node's addresses.
             _ => [self.address_at(book, nat, leaving.port, now)?].into_iter().collect(),
         };
         if !matches!(w.tuple.protocol, proto::TCP | proto::UDP | proto::ICMP) {
-            // One host at a time has such a protocol towards a server. What comes to an address of the node is the node's own.
+            // Without ports, only one host at a time can use a public address for a given protocol and
+            // server. Skip interface addresses, because such traffic to them belongs to the kernel.
             let mut own = addresses.into_iter().filter(|address| !book.shares(*address));
             let taken = own.find_map(|src| book.take_ends(&w.tuple, Tuple { src, ..w.tuple }));
             return taken.map(Some).ok_or(DropReason::NatNoPorts);
@@ -139,8 +147,8 @@ impl Forwarder {
         Err(refusal)
     }
 
-    /// What a packet that belongs to no session would leave with: as that, the other end knows its host. `None`: with what
-    /// another session has, or with nothing.
+    /// Returns the tuple that NAT would give a packet without a session, which is how the receiver knows the
+    /// sender. Reserves nothing. Returns `None` if there is no such tuple or another session uses it.
     pub(in crate::engine) fn known_as(
         &self,
         book: &Book,
@@ -179,7 +187,7 @@ impl Forwarder {
         }
         let is_hairpin = w.leads_elsewhere() && leaving.port == w.port;
         Ok(match nat.source(w.zone, leaving.to, &w.tuple) {
-            // Both know each other by what a third party told them.
+            // Both hosts know each other by the public addresses that they learned from a third party.
             NatAddress::Keep if is_hairpin && nat.is_full_cone(w.packet.tuple.dst) => {
                 let own = book.cone_mapping(&w.tuple).map_or(w.packet.tuple.dst, |mapping| mapping.address);
                 NewSource::Shared([own].into_iter().collect())
@@ -194,7 +202,7 @@ impl Forwarder {
             }
             NatAddress::Pool(pool) => {
                 let pool = nat.pool(pool).ok_or(DropReason::NatNoAddress)?;
-                // A client keeps its address.
+                // Start from a hash of the client, so that a client keeps the same pool address.
                 let first = port_order::start_of_host(w.tuple.src) % u64::from(pool.count().max(1));
                 let places = (first as u32..).take(ADDRESSES_MAX.min(pool.count() as usize));
                 NewSource::Shared(places.map(|place| pool.address(place)).collect())
@@ -202,7 +210,8 @@ impl Forwarder {
         })
     }
 
-    /// An address behind a port that is for all: a group's, or that of the interface where such ones are shared.
+    /// Returns a shared NAT address on the interface `port`: a virtual address, or otherwise the interface's
+    /// own address if NAT may use that.
     fn address_at(&self, book: &Book, nat: &Nat, port: PortId, now: Now) -> Result<Addr, DropReason> {
         let may_share = |address| !nat.is_of_pool(address) && !nat.is_own_address(address);
         let own = || interface_address(book, port).filter(|address| book.shares(*address));
@@ -226,15 +235,16 @@ impl Forwarder {
         found
     }
 
-    /// The ports of an outside address that a flow may have, best first.
+    /// Returns the ports of the public `address` that the flow may use, in order of preference.
     fn ports_of(&self, book: &Book, ports: PortBlocks, w: &Work, address: Addr) -> impl Iterator<Item = u16> {
         let (nat, is_own) = (book.nat(), book.shares(address));
-        // Others may only have those of their blocks. The kernel counts identifiers of its own queries up from 1.
+        // A node without the full port range may only use its own blocks. Low ICMP identifiers are avoided on
+        // interface addresses, because the kernel numbers its own queries from 1.
         let has_low = ports == PortBlocks::ALL && !(is_own && w.tuple.protocol == proto::ICMP);
         let ports = if is_own { ports.beside_kernel(w.tuple.protocol) } else { ports };
         let is_of_program =
             move |port: u16| is_own && w.tuple.protocol == proto::UDP && book.is_of_program(port);
-        // A forward of everything names any port, also one whose answers the kernel would get.
+        // A forward of all ports matches any port, even one whose replies would go to the kernel.
         let named = nat.and_then(|nat| nat.named_port(address, is_own, &w.tuple));
         let named = named.filter(|port| w.tuple.protocol != proto::ICMP && !is_of_program(*port));
         let is_cone = nat.is_some_and(|nat| nat.is_full_cone(address));
@@ -248,12 +258,13 @@ impl Forwarder {
         named.into_iter().chain(port_order::in_order(&w.tuple, ports, has_low).filter(is_free))
     }
 
-    /// Whether the tunnel gateway has that port of its group's addresses.
+    /// Returns true if the flow is UDP and the VPN gateway uses `port` on its redundancy group's addresses.
     fn is_gateways(&self, w: &Work, port: u16) -> bool {
         w.tuple.protocol == proto::UDP && self.gateway.is_some_and(|gateway| gateway.has_port(port))
     }
 
-    /// Whether replies to a session's outside address come back by the port that its packets leave by.
+    /// Returns true if replies to the session's public address come back on `port`, the egress interface.
+    /// Always true without source NAT.
     #[inline]
     pub(in crate::engine) fn is_given_out_at(&self, book: &Book, slot: SlotId, port: PortId) -> bool {
         let (Some(outside), Some(nat)) = (book.outside_ends(slot), book.nat()) else { return true };
@@ -269,7 +280,7 @@ fn interface_address(book: &Book, port: PortId) -> Option<Addr> {
     book.routes.port(port)?.ipv4
 }
 
-/// The outside ends of the packet that an arriving one answers, or is an error about.
+/// Returns the tuple, after NAT, of the outgoing packet that `packet` replies to or quotes in an ICMP error.
 pub(in crate::engine) fn answered(packet: &Packet) -> Tuple {
     match &packet.l4_info {
         L4::IcmpError(error) => error.embedded,
@@ -277,7 +288,8 @@ pub(in crate::engine) fn answered(packet: &Packet) -> Tuple {
     }
 }
 
-/// Gives a packet to the outside address of a host with another prefix there the host's own one. Whether it was such a packet.
+/// Reverses IPv6 prefix translation in the parsed headers of a packet to a host's public address. Returns
+/// true if the destination was translated.
 #[inline]
 pub(in crate::engine) fn restore_prefix(book: &Book, packet: &mut Packet) -> bool {
     let Some(nat) = book.nat().filter(|nat| !packet.v4 && nat.has_prefixes()) else { return false };
@@ -289,7 +301,7 @@ pub(in crate::engine) fn restore_prefix(book: &Book, packet: &mut Packet) -> boo
     true
 }
 
-/// Writes the prefixes that a packet of IPv6 leaves with.
+/// Applies IPv6 prefix translation to the frame, including the packet quoted in an ICMP error.
 #[inline]
 pub(in crate::engine) fn put_prefixes<F: Frame>(book: &Book, frame: &mut F, w: &Work, egress: &Egress) {
     let Some(nat) = book.nat().filter(|nat| !w.packet.v4 && nat.has_prefixes()) else { return };

@@ -1,4 +1,4 @@
-//! Where a packet leaves, and what becomes of it where there is no way.
+//! Egress lookup, and handling of packets that have no route or an unresolved next hop.
 
 use crate::addr::Tuple;
 use crate::drops::DropReason;
@@ -11,7 +11,8 @@ use crate::table::SlotId;
 use crate::time::Now;
 
 impl Forwarder {
-    /// The way out of a session's wing, from its cache while the route snapshot is the same.
+    /// Returns the egress for direction `wing` of a session. The result is cached in the session until the
+    /// route snapshot changes.
     #[inline]
     pub(in crate::engine) fn way(
         &mut self,
@@ -38,8 +39,9 @@ impl Forwarder {
         Ok(egress)
     }
 
-    /// The way out for a packet of our own, as if it had come in by `input`. A missing neighbour is asked for: `Err` says
-    /// what to wait for then.
+    /// Returns the egress for a locally generated packet, routed as if it had arrived on `input`. If the next
+    /// hop is unresolved, requests resolution and returns `Err` with the verdict to wait for it. `Err(None)`
+    /// means that there is no usable route.
     pub(in crate::engine) fn way_on(
         &mut self,
         book: &mut Book,
@@ -57,7 +59,8 @@ impl Forwarder {
         }
     }
 
-    /// There is no way out: wait for the neighbour, or drop and tell the sender.
+    /// Handles a failed egress lookup: waits for neighbour resolution, or drops the packet and sends an ICMP
+    /// error where appropriate.
     pub(in crate::engine) fn no_way(
         &mut self,
         book: &mut Book,
@@ -75,9 +78,9 @@ impl Forwarder {
         };
         let is_open = book.routes.port(w.port).is_some_and(|port| port.up);
         let kind = match (reason, book.routes.route(key)) {
-            // Ports are about to open: who is told nothing tries again.
+            // The interfaces are still coming up. Send no error, so that the sender retries.
             (DropReason::PortDown, _) if !is_open => None,
-            // So they are where another node is about to take over.
+            // Likewise, send no error when another node is about to take over.
             (DropReason::PortDown, _) if self.has_virtual_addresses() => None,
             (DropReason::RouteRefused, Some(Route::Blackhole)) => None,
             (DropReason::RouteRefused, Some(Route::Prohibit)) => Some(ErrorKind::AdminProhibited),

@@ -1,6 +1,7 @@
-//! The way of a packet through an engine that has taps.
+//! Packet processing while taps are attached.
 //!
-//! A packet is noted once, when its fate is known: not while it is handed to another worker, and not while it waits.
+//! A packet is recorded once, when its verdict is final. It is not recorded on handover to another worker, or
+//! while it is queued.
 
 use super::Taps;
 use super::one::Tap;
@@ -17,7 +18,7 @@ use crate::table::SlotId;
 use crate::time::Now;
 use arrayvec::ArrayVec;
 
-/// A packet, and the taps that mean it: a bit for each.
+/// A packet's metadata, with a bitmask (`by`) of the taps that match the packet.
 #[derive(Clone, Copy, Default)]
 struct Meant {
     by: u8,
@@ -25,7 +26,7 @@ struct Meant {
 }
 
 impl Forwarder {
-    /// [`Forwarder::process`] while there are taps.
+    /// The variant of [`Forwarder::process`] that runs while taps are attached.
     #[cold]
     #[inline(never)]
     pub(in crate::engine) fn process_tapped<F: Frame>(
@@ -38,7 +39,8 @@ impl Forwarder {
         let Some(mut taps) = self.taps.take() else { return };
         taps.read_clock();
         for (index, frame) in frames.iter_mut().take(BATCH_MAX).enumerate() {
-            // As the type of packets that have waited: `decide` keeps its one caller for the frames of workers.
+            // Use the same frame type as for queued packets, so that the instantiation of `decide` for worker
+            // frames keeps a single call site.
             let mut plain = FrameBuffer { port: frame.port(), note: frame.note(), bytes: frame.data_mut() };
             verdicts.push(self.decide_tapped(&mut taps, book, &mut plain, Some(index as u8), now));
             if let Some(note) = plain.note {
@@ -49,7 +51,8 @@ impl Forwarder {
         self.forget_left_taps();
     }
 
-    /// Decides about a packet that has waited; `None`: there are no taps.
+    /// Processes a previously queued packet and reports it to the taps. Returns `None`, without processing
+    /// it, if there are no taps.
     pub(in crate::engine) fn go_on_tapped(
         &mut self,
         book: &mut Book,
@@ -60,14 +63,15 @@ impl Forwarder {
         taps.read_clock();
         let verdict = self.decide_tapped(&mut taps, book, frame, None, now);
         if matches!(verdict, Verdict::Transmit(_)) {
-            // It leaves by the outbox, and is noted already.
+            // The caller puts the packet in the outbox next. Do not record it there a second time.
             self.outbox.mark_tapped(self.outbox.len());
         }
         self.taps = Some(taps);
         Some(verdict)
     }
 
-    /// Tells the taps of a frame that is dropped where no rule is asked: for want of room, or of a neighbour.
+    /// Reports to the taps a frame that was dropped outside policy evaluation, because a queue was full or
+    /// the next hop was unresolved.
     #[inline]
     pub fn tap_drop<F: Frame>(&mut self, book: &Book, frame: &F, reason: DropReason) {
         if let Some(taps) = &mut self.taps {
@@ -76,8 +80,8 @@ impl Forwarder {
         }
     }
 
-    /// Tells the taps of what is in the outbox and was written for no packet of a batch, such as the resets of the sweep. To be
-    /// called before it leaves.
+    /// Reports to the taps the outbox packets that no packet in a batch caused, such as resets from the
+    /// sweep. Call this before transmitting the outbox.
     #[inline]
     pub fn tap_outbox(&mut self, book: &Book) {
         if let Some(taps) = &mut self.taps {
@@ -88,7 +92,8 @@ impl Forwarder {
         }
     }
 
-    /// `index`: its place in the batch; `None`: it has waited.
+    /// Processes one frame and reports it to the matching taps. `index` is its position in the batch, or
+    /// `None` for a previously queued packet.
     fn decide_tapped(
         &mut self,
         taps: &mut Taps,
@@ -117,7 +122,7 @@ impl Forwarder {
         let came = std::mem::take(&mut taps.came);
         let mut meant = meant.unwrap_or_else(|| taps.find(book, &came, frame.port));
         meant.seen.has_waited = index.is_none();
-        // A ping of a virtual address, or a question for one, becomes its own answer.
+        // A ping or neighbour query for a virtual address is rewritten in place into the reply.
         let is_answered = verdict == Verdict::Transmit(frame.port) && meant.seen.session.is_none();
         let (fate, leaves_as) = match is_answered {
             true => (PacketFate::Taken, PacketFate::Written),
@@ -135,7 +140,7 @@ impl Forwarder {
         self.counted(book, verdict)
     }
 
-    /// Decides about a packet that is sound and this worker's, and finds out who means it.
+    /// Processes a valid packet that belongs to this worker, and determines which taps match it.
     fn decide_flow(
         &mut self,
         taps: &mut Taps,
@@ -148,7 +153,7 @@ impl Forwarder {
         slot.into_iter().for_each(|slot| book.follow_lane(slot));
         let slot = slot.filter(|slot| book.sessions.hot(*slot).in_use());
         let live = slot.filter(|slot| !book.sessions.is_expired(*slot, now));
-        // Now: the packet may end its session.
+        // Match before processing, because the packet may end its session.
         let known = live.map(|slot| taps.meet(book, slot, now));
         let next_rule =
             live.filter(|slot| book.needs_judging(*slot)).and_then(|slot| book.judgement_of(slot));
@@ -165,7 +170,8 @@ impl Forwarder {
         let is_new =
             |slot: &SlotId| Some(book.sessions.cold(*slot).id()) != known.and_then(|it| it.seen.session);
         let made = book.sessions.find(&w.key, w.hash).filter(is_new).map(|slot| taps.meet(book, slot, now));
-        // Fragments have the ports of their datagram, and translated packets other ends than they came with.
+        // The parsed tuple has the datagram's ports even for a fragment. After NAT it differs from the tuple
+        // on the wire, so read that from the saved frame.
         let came = if w.is_restored || w.by_prefix { glance(&taps.came) } else { Some(w.packet.tuple) };
         let mut meant = made.or(known).unwrap_or_else(|| taps.meet_stray(w, came, refusal.as_ref()));
         meant.seen.tuple = came;
@@ -196,7 +202,7 @@ impl Taps {
         self.all.iter_mut().enumerate().filter(move |(at, _)| by >> at & 1 != 0).map(|(_, tap)| tap)
     }
 
-    /// A packet of that session.
+    /// Matches the taps against a packet of the session in `slot`.
     fn meet(&mut self, book: &Book, slot: SlotId, now: Now) -> Meant {
         let cold = book.sessions.cold(slot);
         let seen = Sighting {
@@ -208,8 +214,8 @@ impl Taps {
         Meant { by: self.those_that(|tap| tap.means_session(book, slot, now)), seen }
     }
 
-    /// A packet of no session. It is meant by the ends that it came with, by those that it leads to, and as an ICMP error by
-    /// those that it is about.
+    /// Matches the taps against a packet without a session. A tap can match the received tuple, the tuple
+    /// after destination NAT, or the tuple quoted in an ICMP error.
     fn meet_stray(&mut self, w: &Work, came: Option<Tuple>, refusal: Option<&Refusal>) -> Meant {
         let packet = StrayPacket {
             tuple: came,
@@ -224,7 +230,8 @@ impl Taps {
         Meant { by, seen: Sighting { zones: packet.zones, ..Sighting::default() } }
     }
 
-    /// A frame that the engine has not looked up, as it comes or as it leaves.
+    /// Looks up the session of an incoming or outgoing frame that the engine has not classified, and matches
+    /// the taps against it.
     #[inline(never)]
     fn find(&mut self, book: &Book, frame: &[u8], port: PortId) -> Meant {
         let tuple = glance(frame);
@@ -251,8 +258,9 @@ impl Taps {
         Meant { by, seen: Sighting { tuple, zones, ..seen } }
     }
 
-    /// Lets the engine decide about a packet of a session that these taps mean. The session gets no lane if a capture may keep it
-    /// out; it takes one of a capture's places only when it would have got a lane.
+    /// Runs `decide` for a packet whose session matches the taps in the bitmask `by`. Blocks offload to the
+    /// XDP fast path if a capture can still exclude the session. The session counts towards a capture's limit
+    /// only if it would otherwise have been offloaded.
     fn beside_lane(
         &mut self,
         book: &mut Book,
@@ -280,7 +288,8 @@ impl Taps {
         self.each(meant.by).for_each(|tap| _ = tap.note(at, &meant.seen, frame));
     }
 
-    /// What the engine has asked for because of a packet, since the outbox had so many packets and so many copies.
+    /// Records the copies and generated packets that one packet caused. `written` and `copies` are the
+    /// outbox's packet and copy counts before that packet was processed.
     fn note_what_follows(
         &mut self,
         meant: &Meant,

@@ -1,14 +1,15 @@
-//! Taps: copies of packets for a capture, and notes of drops for whoever follows them.
+//! Taps: packet copies for captures, and drop records for live monitoring.
 //!
-//! An engine without a tap asks once for each batch whether it has one. With one it decides the packets of a batch one after the
-//! other, and looks at each before and after. A tap writes into memory that it was given, and nobody waits for its reader: what
-//! finds no room is counted. The reader swaps that memory between two batches.
+//! Without taps, the engine pays for one check per batch. With taps, it processes the packets of a batch one
+//! at a time, and inspects each before and after. A tap writes into a buffer that its reader supplies, and
+//! the engine never waits for the reader: packets that do not fit are only counted. The reader swaps the
+//! buffer between batches.
 //!
-//! | file | holds |
+//! | Module | Contents |
 //! |---|---|
-//! | `take` | what a tap has taken since the last swap |
-//! | `one` | one tap: which packets it means, and which sessions it keeps out of the express lane |
-//! | `decide` | the way of a packet through an engine that has taps |
+//! | `take` | The buffer of packets recorded since the last swap |
+//! | `one` | A single tap: its filter, and the sessions that it excludes from the XDP fast path |
+//! | `decide` | Packet processing while taps are attached |
 
 mod decide;
 mod one;
@@ -21,17 +22,17 @@ use crate::engine::{Book, Forwarder};
 use crate::time::Now;
 use arrayvec::ArrayVec;
 
-/// Taps of one engine at a time. A packet notes in one byte which of them mean it.
+/// Maximum number of concurrent taps per engine. The taps that match a packet are stored as a `u8` bitmask.
 pub const TAPS_MAX: usize = 8;
-/// No frame is longer.
+/// Maximum frame length in bytes.
 const FRAME_MAX: usize = u16::MAX as usize;
 
-/// The taps of an engine that has some.
+/// The taps attached to an engine.
 pub(in crate::engine) struct Taps {
     all: ArrayVec<Tap, TAPS_MAX>,
-    /// The frame that is being decided about, as it came.
+    /// A copy of the current frame as it was received.
     came: Vec<u8>,
-    /// When the batch began, in microseconds of the engines' clock. It never goes back.
+    /// Start time of the batch, in microseconds on the engine clock. Never decreases.
     at_us: u64,
 }
 
@@ -47,14 +48,14 @@ impl Taps {
 }
 
 impl Forwarder {
-    /// Adds a tap, until its owner is dropped. `false`: there are [`TAPS_MAX`] already.
+    /// Attaches a tap until its owner is dropped. Returns false if [`TAPS_MAX`] taps are already attached.
     pub fn add_tap(&mut self, tap: Tap) -> bool {
         self.forget_left_taps();
         let new = || Box::new(Taps { all: ArrayVec::new(), came: Vec::with_capacity(FRAME_MAX), at_us: 0 });
         self.taps.get_or_insert_with(new).all.try_push(tap).is_ok()
     }
 
-    /// Gives out what a tap has taken; it goes on in `empty`. `None`: there is no such tap.
+    /// Replaces the tap's buffer with `empty` and returns the old buffer, or `None` if `owner` has no tap.
     pub fn swap_take(&mut self, book: &Book, owner: &TapOwner, empty: TapTake) -> Option<TapTake> {
         let taps = self.taps.as_mut()?;
         taps.read_clock();
@@ -66,8 +67,8 @@ impl Forwarder {
         Some(take)
     }
 
-    /// Takes the sessions that a capture means out of the express lane, among the next `scan_max` slots from `cursor`. Returns
-    /// the cursor to go on with, or `None` at the end of the table.
+    /// Removes the sessions that a capture matches from the XDP fast path, scanning `scan_max` slots from
+    /// `cursor`. Returns the next cursor, or `None` at the end of the table or if `owner` has no tap.
     pub fn call_from_lanes(
         &mut self,
         book: &mut Book,

@@ -1,4 +1,4 @@
-//! One tap: which packets it means, and which sessions it keeps out of the express lane.
+//! A single tap: its filter, and the sessions that it excludes from the XDP fast path.
 
 use super::take::{PacketFate, Sighting, TapTake};
 use crate::addr::Tuple;
@@ -10,25 +10,26 @@ use crate::table::SlotId;
 use crate::time::{Now, Started};
 use std::sync::{Arc, Weak};
 
-/// Whoever reads a tap. When the last clone is dropped, engines forget the tap: no reader can leave one behind.
+/// The reader's handle to a tap. Engines remove the tap once the last clone is dropped, so a reader cannot
+/// leak a tap.
 #[derive(Clone, Debug, Default)]
 pub struct TapOwner(Arc<()>);
 
-/// What a tap is for.
+/// Selects which packets a tap records.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TapKind {
-    /// Every packet, as it comes and as it leaves.
+    /// Records every matching packet, at both ingress and egress.
     Capture {
-        /// Bytes that are copied of each, at most.
+        /// Snap length: the maximum number of bytes copied per packet.
         snap: u16,
-        /// Sessions that it keeps out of the express lane, at most.
+        /// Maximum number of sessions to exclude from the XDP fast path.
         sessions_max: usize,
     },
-    /// IP packets that are dropped, without their bytes.
+    /// Records only the metadata of dropped IP packets.
     Drops,
 }
 
-/// One tap of one engine.
+/// A tap on one engine.
 #[derive(Debug)]
 pub struct Tap {
     owner: Weak<()>,
@@ -36,14 +37,15 @@ pub struct Tap {
     filter: Arc<SessionFilter>,
     pub(super) clock: Started,
     pub(super) take: TapTake,
-    /// Sessions that are kept out of the lane, by slot.
+    /// Sessions excluded from the XDP fast path, sorted by slot.
     kept: Vec<(SlotId, SessionId)>,
-    /// Both tuples of the session that the filter names by its id: resets and late packets come when it has ended.
+    /// The original and translated tuples of the session that the filter selects by ID. They match resets and
+    /// late packets after the session has ended.
     named: Option<[Tuple; 2]>,
 }
 
 impl Tap {
-    /// A tap that begins with the memory of `take`.
+    /// Creates a tap with `take` as its first buffer.
     pub fn new(
         owner: &TapOwner,
         kind: TapKind,
@@ -79,7 +81,8 @@ impl Tap {
         is_meant
     }
 
-    /// Nobody knows which direction of its flow such a packet is. A capture wants both.
+    /// Returns true if the filter matches a packet without a session. The packet's direction is unknown, so a
+    /// capture matches both directions.
     pub(super) fn means_stray(&self, packet: &StrayPacket) -> bool {
         let Some(tuple) = packet.tuple else {
             return self.is_capture() && self.filter.fits_stray(packet);
@@ -91,19 +94,21 @@ impl Tap {
         self.filter.fits_stray(packet) || self.is_capture() && self.filter.fits_stray(&reply())
     }
 
-    /// Where a session stands in `kept`, or would; `None`: there is no room for it.
+    /// Returns the result of a binary search for `slot` in `kept`. Returns `None` if the slot is absent and
+    /// `kept` is full, or if this tap is not a capture.
     fn place(&self, slot: SlotId) -> Option<Result<usize, usize>> {
         let TapKind::Capture { sessions_max, .. } = self.kind else { return None };
         let place = self.kept.binary_search_by_key(&slot, |(slot, _)| *slot);
         (place.is_ok() || self.kept.len() < sessions_max).then_some(place)
     }
 
-    /// Whether it could keep that session out of the lane.
+    /// Returns true if this tap can exclude the session from the XDP fast path within its limit.
     pub(super) fn may_keep(&self, slot: SlotId) -> bool {
         self.place(slot).is_some()
     }
 
-    /// Notes that a session stays out of the lane for this tap; `false`: it may not.
+    /// Records that this tap excludes the session from the XDP fast path. Returns false if the limit is
+    /// reached or this tap is not a capture.
     pub(super) fn keep(&mut self, book: &Book, slot: SlotId) -> bool {
         let session = (slot, book.sessions.cold(slot).id());
         match self.place(slot) {
@@ -117,7 +122,7 @@ impl Tap {
         true
     }
 
-    /// Sessions that have ended make room, once there is none.
+    /// Removes ended sessions from `kept`, but only when it is full.
     pub(super) fn forget_ended(&mut self, book: &Book) {
         if matches!(self.kind, TapKind::Capture { sessions_max, .. } if self.kept.len() >= sessions_max) {
             self.kept.retain(|(slot, id)| {
@@ -126,7 +131,7 @@ impl Tap {
         }
     }
 
-    /// Takes a packet that it means, if it is of its kind. Returns the copy.
+    /// Records a matching packet if this kind of tap wants it. Returns the copied bytes, which may be empty.
     pub(super) fn note(&mut self, at: (u64, PortId, PacketFate), seen: &Sighting, frame: &[u8]) -> &mut [u8] {
         match (self.kind, at.2) {
             (TapKind::Capture { snap, .. }, _) => self.take.push(at, seen, frame, snap),

@@ -1,5 +1,5 @@
-//! Tells hosts, unasked, where virtual addresses are: when this node has taken a group over, and as long as it
-//! advertises itself as a router. One worker does it for all.
+//! Unsolicited announcements for virtual addresses: gratuitous ARP and neighbour advertisements after this
+//! node takes over a redundancy group, and periodic router advertisements. Only the first worker sends them.
 
 use super::{HeldAddresses, ROUTER_LIFETIME_S, advertise};
 use crate::engine::{Book, Forwarder};
@@ -9,33 +9,34 @@ use crate::route::PortId;
 use crate::time::Now;
 use std::sync::Arc;
 
-/// When the addresses of a group are announced, in ms since its turn began. Once would do if nothing were ever lost.
+/// Times of the announcement rounds, in ms after the takeover. The repeats guard against packet loss.
 const ROUNDS_MS: [u64; 4] = [0, 100, 1_000, 3_000];
-/// How often they are announced after that by a node that is sure to be the only holder: for routers and switches that were
-/// not there, or keep for hours what they were told once.
+/// Interval at which the rounds restart, if this node is certain that it is the only active node. This
+/// updates routers and switches that missed the announcements, or that cache entries for hours.
 const AGAIN_MS: u64 = 60_000;
-/// Between advertisements of a router while hosts may not know it yet (MIN_DELAY_BETWEEN_RAS of RFC 4861 section 10),
-/// and later (the least that MinRtrAdvInterval is by default).
+/// Interval between router advertisements while hosts may not know the router yet (MIN_DELAY_BETWEEN_RAS, RFC
+/// 4861 section 10). Afterwards `ROUTER_LATER_MS` applies, which is about the default MinRtrAdvInterval.
 const ROUTER_SOON_MS: u64 = 3_000;
 const ROUTER_LATER_MS: u64 = 200_000;
-/// Packets of the outbox that are left to answers: hosts ask most while addresses move.
+/// Outbox slots reserved for replies, because hosts send the most queries while addresses move.
 const ROOM_FOR_ANSWERS: usize = 32;
 
-/// What a group's hosts have been told in a turn.
+/// The announcement progress of a redundancy group during one period in which this node is active.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct AnnouncementTurn {
     group: GroupId,
-    /// 0: none yet.
+    /// Identifies the active period. 0 means that none has begun.
     number: u32,
     began: Now,
-    /// The next of [`ROUNDS_MS`], and the address with which it goes on.
+    /// Index of the next round in [`ROUNDS_MS`]. `place` is the index of the address at which that round
+    /// resumes.
     round: usize,
     place: usize,
-    /// When its routers are advertised again.
+    /// Time of the next router advertisement.
     advertise_at: Now,
-    /// The last question that was asked: see [`Holding::ask`](crate::group::Holding::ask).
+    /// Number of the last address probe sent. See [`Holding::ask`](crate::group::Holding::ask).
     question: u32,
-    /// Ports of the group that were up, in the routes of that generation.
+    /// The group's interfaces that were up in route generation `generation`.
     up: Vec<PortId>,
     generation: u32,
 }
@@ -56,7 +57,7 @@ impl AnnouncementTurn {
     }
 }
 
-/// The turns of all groups of `after`. Those that are as they were go on.
+/// Returns the announcement state for every group in `after`. Unchanged groups keep their progress.
 pub(super) fn turns(
     known: &[AnnouncementTurn],
     before: &VirtualAddresses,
@@ -75,7 +76,7 @@ pub(super) fn turns(
             .filter(routers_of_group)
             .eq(after.advertised.iter().filter(routers_of_group));
         let known = known.iter().find(|turn| turn.group == group && addresses && routers);
-        // The list may be another one: what a round has said already is said again.
+        // Address indices may have shifted, so restart the current round.
         known.map_or(AnnouncementTurn::begin(group, 0, Now(0)), |turn| AnnouncementTurn {
             place: 0,
             ..turn.clone()
@@ -85,7 +86,7 @@ pub(super) fn turns(
 }
 
 impl Forwarder {
-    /// Announces what is due. At most once in a millisecond, and on the first worker alone.
+    /// Sends the announcements that are due. Runs at most once per millisecond, and only on the first worker.
     pub(in crate::engine) fn announce_addresses(&mut self, book: &mut Book, now: Now) {
         let HeldAddresses { turns, announced_at, .. } = &mut self.virtual_addresses;
         if turns.is_empty() || book.config.shard != 0 || *announced_at == now {
@@ -154,7 +155,8 @@ impl Forwarder {
         }
     }
 
-    /// Whether one of the group's ports has got its carrier since the last look.
+    /// Returns true if one of the group's interfaces has gained carrier since the last call. Updates the link
+    /// state saved in `turn`.
     fn has_new_carrier(&self, book: &Book, turn: &mut AnnouncementTurn, all: &VirtualAddresses) -> bool {
         if turn.generation == book.routes.generation() {
             return false;
@@ -168,7 +170,8 @@ impl Forwarder {
         is_new
     }
 
-    /// Asks who has a group's addresses: for the first of each port, which answers for all.
+    /// Sends ARP or neighbour discovery probes to detect another active node. Probes only the group's first
+    /// address on each interface, as representative of the rest.
     fn ask_for_group(&mut self, book: &mut Book, group: GroupId, all: &VirtualAddresses) {
         let of_group = || all.addresses.iter().filter(|entry| entry.group == group);
         for (place, entry) in of_group().enumerate() {
@@ -179,7 +182,8 @@ impl Forwarder {
         }
     }
 
-    /// Hosts forget the routers of groups that this node holds and that are advertised no more.
+    /// Advertises a lifetime of zero for routers that were removed from the configuration, if this node is
+    /// active for their group.
     pub(super) fn withdraw_routers(&mut self, book: &mut Book, before: &VirtualAddresses) {
         let all = Arc::clone(&self.virtual_addresses.all);
         let is_there = |gone: &Advertised| {
@@ -193,7 +197,8 @@ impl Forwarder {
         }
     }
 
-    /// Whether there was room. A port that is not there needs none.
+    /// Queues gratuitous ARP or an unsolicited neighbour advertisement. Returns false if the outbox is too
+    /// full and the caller must retry. An unknown interface is skipped and returns true.
     fn announce_address(&mut self, book: &mut Book, entry: &VirtualAddress) -> bool {
         let Some(own) = book.routes.port(entry.port).map(|info| info.mac) else { return true };
         if self.outbox.room() < ROOM_FOR_ANSWERS + 2 {
@@ -211,7 +216,7 @@ impl Forwarder {
         true
     }
 
-    /// The same for a router.
+    /// Queues a router advertisement. Returns false if the outbox is too full and the caller must retry.
     fn announce_router(&mut self, book: &mut Book, router: &Advertised, lifetime_s: u16) -> bool {
         let Some(own) = book.routes.port(router.port).map(|info| info.mac) else { return true };
         if self.outbox.room() <= ROOM_FOR_ANSWERS {

@@ -1,8 +1,8 @@
-//! Answers for the virtual addresses of groups that this node holds: ARP, neighbour and router discovery, and ping. All
-//! else to such an address ends here, unanswered.
+//! Answers ARP, neighbour discovery, router discovery and ping for the virtual addresses of the redundancy
+//! groups for which this node is active. Other traffic to a virtual address is dropped silently.
 //!
-//! None of it is on the way of a session's packets: the first one of a flow is looked up, and what was refused as
-//! transit is read once more.
+//! None of this runs for packets of existing sessions. Only the first packet of a flow is checked, and frames
+//! that were refused as transit traffic are parsed again.
 
 mod announce;
 
@@ -20,39 +20,42 @@ use crate::time::Now;
 use announce::AnnouncementTurn;
 use std::sync::Arc;
 
-/// How long hosts keep a router that they hear nothing more of, in seconds (RFC 4861 section 6.2.1).
+/// Router lifetime in router advertisements, in seconds (RFC 4861 section 6.2.1).
 const ROUTER_LIFETIME_S: u16 = 1_800;
-/// The same claim of another node to an address is told at most so often.
+/// Minimum interval between reports of the same claim to an address by another node.
 const CLAIM_PAUSE_MS: u64 = 1_000;
 
-/// Where the upper layer of a ping begins that [`LinkMessage`] has read: it has no extension headers.
+/// Offset of the ICMPv6 header in a ping that [`LinkMessage`] has parsed. Such a ping has no extension
+/// headers.
 const LINK_PING_L4: usize = 14 + 40;
 const UNANSWERED: Verdict = Verdict::Drop(DropReason::VirtualAddress);
 
-/// What an engine knows of virtual addresses.
+/// An engine's state for virtual addresses.
 #[derive(Default)]
 pub(in crate::engine) struct HeldAddresses {
     holding: Arc<Holding>,
     all: Arc<VirtualAddresses>,
-    /// Each address with its place in `all`, in order.
+    /// Each address with its index in `all`, sorted for binary search.
     places: Vec<(Addr, usize)>,
-    /// Who else had the address of that place when that was told last, and whether this node had it too.
+    /// The last reported claim to each address in `all`: the time, the claimant's MAC address, and whether
+    /// this node was also active.
     claimed: Vec<Option<(Now, Mac, bool)>>,
-    /// One for each group.
+    /// Announcement progress, one entry per redundancy group.
     turns: Vec<AnnouncementTurn>,
-    /// When these were looked at last.
+    /// Time at which `turns` was last checked for due announcements.
     announced_at: Now,
 }
 
 impl HeldAddresses {
-    /// All entries of an address. A link-local one can have several, each behind another port.
+    /// Returns all entries for `address`, with their indices. A link-local address can have one entry per
+    /// interface.
     fn entries(&self, address: Addr) -> impl Iterator<Item = (usize, VirtualAddress)> {
         let first = self.places.partition_point(|(other, _)| *other < address);
         let same = self.places[first..].iter().take_while(move |(other, _)| *other == address);
         same.map(|(_, place)| (*place, self.all.addresses[*place]))
     }
 
-    /// The entry of an address behind a port.
+    /// Returns the index and entry of `address` on the interface `port`.
     fn behind(&self, port: PortId, address: Addr) -> Option<(usize, VirtualAddress)> {
         self.entries(address).find(|(_, entry)| entry.port == port)
     }
@@ -63,15 +66,15 @@ impl HeldAddresses {
 }
 
 impl Forwarder {
-    /// Learns which groups the node holds from there. To be called before the first packet.
+    /// Sets the shared state from which the engine reads the groups for which this node is active. Call this
+    /// before the first packet.
     pub fn share_holding(&mut self, holding: Arc<Holding>) {
         self.virtual_addresses.holding = holding;
     }
 
-    /// The virtual addresses of the policy in force. Returns those before.
+    /// Installs the virtual addresses of the active policy, and returns the previous set.
     ///
-    /// The addresses of a group that differs from before are announced anew, and hosts hear of routers that are no
-    /// more.
+    /// The addresses of changed groups are announced again, and removed routers are withdrawn.
     pub fn set_virtual_addresses(
         &mut self,
         book: &mut Book,
@@ -87,8 +90,8 @@ impl Forwarder {
         before
     }
 
-    /// The IPv4 address of a group behind a port that flows may share: rather one that this node holds, so that replies come
-    /// here.
+    /// Returns an IPv4 virtual address on the interface `port` that `may_share` allows for source NAT.
+    /// Prefers an address for which this node is active, so that replies arrive here.
     pub(in crate::engine) fn shared_address(
         &self,
         port: PortId,
@@ -102,29 +105,30 @@ impl Forwarder {
         held.or_else(|| shared.next()).map(|entry| entry.address)
     }
 
-    /// Whether this node answers for an address now, and no other one.
+    /// Returns true if this node is currently the active node for `address`.
     pub(in crate::engine) fn is_held(&self, address: Addr, now: Now) -> bool {
         let mut entries = self.virtual_addresses.entries(address);
         entries.any(|(_, entry)| self.virtual_addresses.is_held(&entry, now))
     }
 
-    /// Whether an address is a group's behind that port.
+    /// Returns true if `address` is a virtual address on the interface `port`.
     pub(in crate::engine) fn is_address_behind(&self, port: PortId, address: Addr) -> bool {
         self.virtual_addresses.behind(port, address).is_some()
     }
 
-    /// Whether an address is one of a group's.
+    /// Returns true if `address` is a virtual address of `group`.
     pub(in crate::engine) fn is_address_of(&self, group: GroupId, address: Addr) -> bool {
         self.virtual_addresses.entries(address).any(|(_, entry)| entry.group == group)
     }
 
-    /// Whether this node may answer for a group now.
+    /// Returns true if this node is currently the active node for `group`.
     pub(in crate::engine) fn holds(&self, group: GroupId, now: Now) -> bool {
         self.virtual_addresses.holding.turn(group, now).is_some()
     }
 
-    /// What becomes of a flow's first packet to a virtual address; `None`: it is to another. Behind which port that
-    /// address is does not matter, but the answer goes back to where the packet came from.
+    /// Handles the first packet of a flow to a virtual address: answers a permitted ping and drops anything
+    /// else. Returns `None` for other destinations. The address may be on any interface, but the reply always
+    /// leaves on the ingress interface.
     #[inline]
     pub(in crate::engine) fn end_at_virtual_address<F: Frame>(
         &mut self,
@@ -147,7 +151,8 @@ impl Forwarder {
         })
     }
 
-    /// A frame that was refused as transit may be about a virtual address behind its port. Returns what becomes of it.
+    /// Checks whether a frame that was refused as transit traffic concerns a virtual address on its ingress
+    /// interface, and handles it if so. Otherwise returns `refused`.
     #[cold]
     #[inline(never)]
     pub(in crate::engine) fn answer_for_virtual_address<F: Frame>(
@@ -175,7 +180,7 @@ impl Forwarder {
         verdict.unwrap_or(refused)
     }
 
-    /// Whether a node without virtual addresses has nothing to heed.
+    /// Returns true if any virtual address is configured.
     #[inline]
     pub(in crate::engine) fn has_virtual_addresses(&self) -> bool {
         !self.virtual_addresses.places.is_empty()
@@ -224,7 +229,7 @@ impl Forwarder {
         verdict
     }
 
-    /// A ping from or to a link-local address, which no route leads to.
+    /// Answers a ping from or to a link-local address, which is not routable.
     fn answer_link_ping<F: Frame>(
         &mut self,
         book: &mut Book,
@@ -261,7 +266,8 @@ impl Forwarder {
         Verdict::Consumed
     }
 
-    /// Somebody says that an address is at that MAC: if it is a virtual one, the control side hears of it.
+    /// Handles a claim that `address` is at `mac`, and reports it to the control plane with rate limiting.
+    /// Returns `None` if `address` is not a virtual address on this interface.
     fn heed_claim(
         &mut self,
         book: &mut Book,
@@ -272,7 +278,7 @@ impl Forwarder {
         now: Now,
     ) -> Option<Verdict> {
         let (place, entry) = self.virtual_addresses.behind(port, address)?;
-        // What this node said itself may come back by another port on the same segment.
+        // This node's own announcements may come back on another interface on the same segment.
         let is_own = book.routes.ports().any(|info| info.mac == mac);
         if !is_own {
             self.virtual_addresses.holding.claimed(entry.group, mac, is_unasked, now);
@@ -290,7 +296,7 @@ impl Forwarder {
     }
 }
 
-/// Whether the services of a zone have pings of that address.
+/// Returns true if the zone's services allow a ping from `source`, or if there is no zone or policy.
 fn may_ping(book: &Book, zone: Option<ZoneId>, source: Addr) -> bool {
     book.policy().zip(zone).is_none_or(|(policy, zone)| policy.answers_ping(zone, source))
 }
