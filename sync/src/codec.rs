@@ -1,36 +1,37 @@
-//! Turns what members agree on and ask each other into bytes and back: bincode, always with a limit. What they replicate has
-//! a layout of its own (`replication/message.rs`).
+//! Size-limited bincode encoding for the Raft state and for requests between members. Session replication has
+//! its own wire format (`replication/message.rs`).
 //!
-//! What comes in is hostile: decoding never takes more than its limit, and refuses bytes that are left.
+//! Input is untrusted: decoding never reads or allocates more than its limit, and [`decode`] rejects trailing
+//! bytes.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// Why bytes could not be read.
+/// A decoding error.
 #[derive(Debug, thiserror::Error)]
 pub enum CodecError {
-    /// The bytes are none of such a value, or above the limit.
+    /// The data is malformed or exceeds the size limit.
     #[error("not a valid message (truncated, corrupt or too long)")]
     Decode(#[from] bincode::error::DecodeError),
-    /// Bytes were left after the value.
+    /// The given number of trailing bytes followed the value.
     #[error("found {0} unexpected bytes after the end of the message")]
     Left(usize),
 }
 
-/// The bytes of a value.
+/// Encodes a value with bincode.
 ///
 /// # Panics
-/// Never for the types of this crate: they hold nothing that bincode cannot write (untagged enums, maps
-/// of unknown length).
+/// Panics if bincode cannot represent the value (untagged enums, maps of unknown length). No type in this
+/// crate contains such a value.
 pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
     bincode::serde::encode_to_vec(value, bincode::config::standard())
         .expect("every type that is encoded has a known shape")
 }
 
-/// The value of these bytes; reads and allocates at most `LIMIT` bytes.
+/// Decodes a value that occupies all of `bytes`. Reads and allocates at most `LIMIT` bytes.
 ///
 /// # Errors
-/// Bytes that are none of such a value, or more of them than it takes.
+/// Fails if the data is malformed or has trailing bytes.
 pub fn decode<T: DeserializeOwned, const LIMIT: usize>(bytes: &[u8]) -> Result<T, CodecError> {
     let (value, used) = read::<T, LIMIT>(bytes)?;
     match bytes.len() - used {
@@ -39,19 +40,15 @@ pub fn decode<T: DeserializeOwned, const LIMIT: usize>(bytes: &[u8]) -> Result<T
     }
 }
 
-/// The value at the front of these bytes, for what is said before its sender knows who listens: a later release may put
-/// more behind it.
+/// Decodes a value from the start of `bytes` and ignores the remainder.
 ///
-/// # Errors
-/// Bytes that do not begin with such a value.
+/// Use this for messages that are sent before the sender knows the receiver's version, because a later
+/// release may append fields to them.
 pub fn decode_front<T: DeserializeOwned, const LIMIT: usize>(bytes: &[u8]) -> Result<T, CodecError> {
     Ok(read::<T, LIMIT>(bytes)?.0)
 }
 
-/// The value at the front of these bytes, and the bytes behind it: the next part.
-///
-/// # Errors
-/// Bytes that do not begin with such a value.
+/// Decodes a value from the start of `bytes`, and returns it with the remaining bytes.
 pub fn decode_part<T: DeserializeOwned, const LIMIT: usize>(bytes: &[u8]) -> Result<(T, &[u8]), CodecError> {
     let (value, used) = read::<T, LIMIT>(bytes)?;
     Ok((value, &bytes[used..]))
@@ -68,7 +65,8 @@ mod tests {
 
     #[test]
     fn what_is_left_or_too_long_is_refused() {
-        // Without the check of what is left the second line passes; without the limit the third.
+        // The second assertion fails if trailing bytes are accepted, and the third if the limit is not
+        // enforced.
         let bytes = encode(&vec![7_u8; 100]);
         assert_eq!(decode::<Vec<u8>, 1024>(&bytes).unwrap(), vec![7; 100]);
         assert!(matches!(decode::<Vec<u8>, 1024>(&[&bytes[..], &[0]].concat()), Err(CodecError::Left(1))));

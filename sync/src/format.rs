@@ -1,21 +1,23 @@
-//! Formats: how members write what they agree on, and what they may say to each other.
+//! Cluster formats: the versions of the data that members store and exchange.
 //!
-//! A cluster agrees on one format. Its leader raises it once every member has said that it speaks the next one, so
-//! a member of an older release never gets what it cannot read. Until then everything is written as that release
-//! writes it, byte for byte. What was written in an older format stays readable for good.
+//! A cluster uses one format at a time. The leader raises the format only after every member has reported
+//! support for the newer one, so a member that runs an older release never receives data that it cannot read.
+//! Until then, all data is encoded exactly as the older release encodes it. Data in an older format remains
+//! readable indefinitely.
 //!
-//! | format | what came with it |
+//! | Format | Additions |
 //! |---|---|
-//! | 0 | release 0.1.0: bytes carry no number |
-//! | 1 | a mark and the format's number before state and log entries; heartbeats and streams of records whose readers skip what they do not know; `description` in `[[session_ttl.port]]`, `alg` in `[[application]]`, `[aging]`, `[limits]` and `critical` in the policy; `[gateway]`, `[[auth_group]]`, `[[user]]`, `syn_check_in_tunnel` in `[tcp]` and `tunnel` in `[mss]`; the history of ageing epochs; `[[group]]` in the policy, and heartbeats that say who holds groups, also of witnesses; sessions say whose children they are, and gates are told; senders say which batches they await; a cluster has a most of nodes; what is left of a policy's trial |
-//! | 2 | `icmp_type` and `icmp_code` in `[[application]]` |
-//! | 3 | `[[nat_pool]]` and `[[source_nat]]` in the policy; who draws which ports; sessions say what they leave with |
-//! | 4 | `services` in `[[zone]]` |
-//! | 5 | the cluster's CA can change; password hashes in the policy are sealed; keys of the gateway: RADIUS, revocation lists, names, own addresses |
-//! | 6 | address lists and blocks in the state, `[[address_list]]`; `translated` in `[[rule]]`; `full_cone` in `[[nat_pool]]`; `source`, lists and `address = "keep"` in `[[destination_nat]]`; IPv6 in `[[static_nat]]`; `[wireguard]` |
+//! | 0 | Release 0.1.0. Data has no format header. |
+//! | 1 | Encoding: a header (magic and format number) on the state and on log entries; readers of heartbeats and replication streams skip unknown items. Policy: `description` in `[[session_ttl.port]]`, `alg` in `[[application]]`, `[aging]`, `[limits]`, `critical`, `[gateway]`, `[[auth_group]]`, `[[user]]`, `syn_check_in_tunnel` in `[tcp]`, `tunnel` in `[mss]`, `[[group]]`. State: the history of ageing epochs, a limit on the number of nodes, the remaining commit-confirm time. Heartbeats, including those of witnesses: the active node of each redundancy group. Replication: parent session IDs, expected data connections (ALG gates), a marker on batches that the sender waits for. |
+//! | 2 | `icmp_type` and `icmp_code` in `[[application]]`. |
+//! | 3 | `[[nat_pool]]` and `[[source_nat]]` in the policy; the assignment of NAT port blocks to nodes; the NAT tuple in session records. |
+//! | 4 | `services` in `[[zone]]`. |
+//! | 5 | CA rotation; sealed password hashes in the policy; gateway settings for RADIUS, certificate revocation lists, names and fixed user addresses. |
+//! | 6 | Address lists and blocked prefixes in the state; `[[address_list]]`; `translated` in `[[rule]]`; `full_cone` in `[[nat_pool]]`; `source`, lists and `address = "keep"` in `[[destination_nat]]`; IPv6 in `[[static_nat]]`; `[wireguard]`. |
 //!
-//! To add something to the state, append a part behind those of the format before ([`ClusterState::to_bytes`]); a new
-//! command says its format in [`Command::format`], a new key of the policy where it is read (`Section::came_with`).
+//! To extend the state, append the new field after those of the previous format in
+//! [`ClusterState::to_bytes`]. Declare the format of a new command in [`Command::format`], and the format of
+//! a new policy key where the key is parsed (`Section::came_with`).
 //!
 //! [`ClusterState::to_bytes`]: crate::cluster::ClusterState::to_bytes
 //! [`Command::format`]: crate::cluster::Command::format
@@ -23,14 +25,15 @@
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// Number of a format.
+/// A cluster format version.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct Format(pub u16);
 
-/// Before the number of a format. Format 0 begins with a random identity in this place.
+/// Magic bytes that precede the format number. Format 0 data has no header and starts with a random ID
+/// instead.
 const MARK: [u8; 8] = [0xd1, b't', b'g', b'f', b'o', b'r', b'm', 0x0a];
 
-/// Bytes of a format that this release does not know.
+/// The error for data in a format that is newer than this release supports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
     "the data uses cluster format version {}, but this release only reads versions up to {}: upgrade \
@@ -40,12 +43,12 @@ const MARK: [u8; 8] = [0xd1, b't', b'g', b'f', b'o', b'r', b'm', 0x0a];
 pub struct NewerFormat(pub Format);
 
 impl Format {
-    /// What release 0.1.0 writes and speaks.
+    /// The format of release 0.1.0.
     pub const FIRST: Format = Format(0);
-    /// The newest that this release writes and speaks; it reads all before.
+    /// The newest format that this release supports. It can also read all earlier formats.
     pub const NEWEST: Format = Format(6);
 
-    /// A body, with the format's number before it.
+    /// Prepends the magic and the format number to `body`. Format 0 has no header.
     pub fn with_header(self, body: Vec<u8>) -> Vec<u8> {
         if self == Format::FIRST {
             return body;
@@ -53,10 +56,10 @@ impl Format {
         [&MARK[..], &self.0.to_le_bytes(), &body].concat()
     }
 
-    /// The format of such bytes, and their body.
+    /// Parses the format header, and returns the format and the body. Data without a header is format 0.
     ///
     /// # Errors
-    /// A format that this release does not know.
+    /// Fails if the format is newer than this release supports.
     pub fn open(bytes: &[u8]) -> Result<(Format, &[u8]), NewerFormat> {
         let number = bytes.strip_prefix(&MARK).and_then(|rest| rest.split_first_chunk::<2>());
         let Some((number, body)) = number else { return Ok((Format::FIRST, bytes)) };
@@ -85,7 +88,7 @@ mod tests {
         }
         let newer = Format(Format::NEWEST.0 + 1);
         assert_eq!(Format::open(&newer.with_header(vec![7])), Err(NewerFormat(newer)));
-        // A mark that is cut short is no mark.
+        // A truncated header is treated as format 0 data.
         assert_eq!(Format::open(&MARK), Ok((Format::FIRST, &MARK[..])));
     }
 }

@@ -1,7 +1,15 @@
-//! The pure part of a Tidegate cluster: what the nodes agree on, and how.
+//! The protocol logic of a Tidegate cluster, as state machines without I/O.
 //!
-//! No socket, clock, file or randomness: time (`now`) and seeds are arguments, so that a whole cluster
-//! runs inside one deterministic simulation.
+//! This crate uses no sockets, clocks, files or randomness. The time (`now`) and random seeds are arguments,
+//! so an entire cluster can run in one deterministic simulation. The caller feeds in received messages and
+//! timer ticks, then collects the output and sends it.
+//!
+//! - [`raft`] runs consensus over the state in [`cluster`]. Start with [`raft::RaftMember`].
+//! - [`replication`] replicates sessions and detects failed peers. Start with
+//!   [`replication::coordinator::Coordinator`].
+//! - [`groups`] elects the active node of each redundancy group, using the coordinator's view of the peers.
+//! - [`ageing`] decides on aggressive ageing from the occupancy of the session tables.
+//! - [`codec`] and [`mod@format`] define the encoding of cluster data and its versions.
 #![forbid(unsafe_code)]
 
 pub mod ageing;

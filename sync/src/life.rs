@@ -1,14 +1,15 @@
-//! A node that is alive: what detection finds, and what sessions and groups go by.
+//! The failure detector's description of a live node, used by session replication and redundancy groups.
 
 use tidegate_dataplane::session::owner::Boot;
 
-/// A node that is alive.
+/// A peer that the failure detector considers alive.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NodeLife {
-    /// Which.
+    /// The peer's node ID and incarnation.
     pub it: Boot,
-    /// Its own word on whether it is in sync.
+    /// True if the peer reports that it is in sync.
     pub in_sync: bool,
-    /// Whether this node and it hear each other; otherwise a third one says so.
+    /// True if this node and the peer exchange heartbeats directly. False if only a third member reports the
+    /// peer as alive.
     pub direct: bool,
 }

@@ -1,4 +1,4 @@
-//! Policy revisions, and which of them is in force.
+//! The history of policy revisions, and the selection of the active revision.
 
 use super::command::Lease;
 use super::history::History;
@@ -8,54 +8,53 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::sync::Arc;
 
-/// Where a revision's text came from.
+/// The origin of a revision's text.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum RevisionSource {
-    /// The first member had it when the cluster was founded.
+    /// The first member's policy at the time the cluster was created.
     Founding,
-    /// `policy apply`.
+    /// Submitted with `policy apply`.
     Apply,
-    /// `policy rollback` to that revision.
+    /// Copied from the given revision by `policy rollback`.
     Rollback(u32),
 }
 
-/// What became of a revision.
+/// The commit-confirm state of a revision.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum RevisionState {
-    /// Needs no confirmation, or has it.
+    /// Confirmed, or applied without commit-confirm.
     Confirmed,
-    /// Waits for one.
+    /// Awaiting confirmation.
     Pending(Lease),
-    /// Was not confirmed in time; the last confirmed one came back.
+    /// Not confirmed in time. The cluster rolled back to the last confirmed revision.
     Expired,
-    /// Another revision took its place before it was confirmed.
+    /// Superseded by a newer revision while awaiting confirmation.
     Replaced,
 }
 
-/// One policy revision.
+/// A numbered version of the policy, with its audit metadata.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Revision {
-    /// From 1, counting up.
+    /// Sequential revision number, starting at 1.
     pub number: u32,
-    /// The policy file; old ones are dropped.
+    /// Contents of the policy file, or `None` if the text has been pruned from the history.
     pub text: Option<Arc<str>>,
     /// SHA-256 of the text.
     pub sha256: [u8; 32],
     /// Length of the text in bytes.
     pub bytes: u64,
-    /// Who asked for it.
+    /// The user who requested the revision.
     pub by: String,
-    /// The node that was asked.
+    /// The node that received the request.
     pub via: NodeId,
-    /// When, by that node's clock: Unix time in milliseconds.
+    /// Time of the request by the clock of `via`, as Unix time in milliseconds.
     pub at_unix_ms: u64,
-    /// Where the text came from.
     pub source: RevisionSource,
-    /// What became of it.
+    /// Commit-confirm state.
     pub standing: RevisionState,
 }
 
-/// All revisions that are remembered, oldest first.
+/// The retained policy revisions, oldest first.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct PolicyLog {
     revisions: History<Revision>,
@@ -63,7 +62,7 @@ pub struct PolicyLog {
     confirmed: u32,
 }
 
-/// Who asks for a revision, where and when.
+/// Audit metadata of a request for a new revision: the user, the receiving node and the time.
 pub(super) struct Requester<'a> {
     pub(super) by: &'a str,
     pub(super) via: NodeId,
@@ -71,17 +70,21 @@ pub(super) struct Requester<'a> {
 }
 
 impl PolicyLog {
-    /// Longest policy, in bytes.
+    /// Maximum length of a policy, in bytes.
     pub const LONGEST: usize = tidegate_rules::CLUSTER_BYTES_MAX;
-    /// Revisions that are remembered.
+    /// Number of revisions to retain. The last confirmed revision and its successors are never pruned.
     pub const REMEMBERED: usize = 4_096;
-    /// Revisions whose texts are kept at least, whatever their length.
+    /// Number of most recent policy texts that are always retained, regardless of their size.
     pub const TEXTS: usize = 8;
-    /// Bytes of texts that are kept beyond those.
+    /// Size budget for policy texts, in bytes. Texts older than the newest [`Self::TEXTS`] are retained while
+    /// the total fits this budget.
     pub const TEXT_BYTES: u64 = 16 << 20;
 
-    /// The revision in force as agreed: the newest, unless it expired. A node without a quorum falls back to
-    /// [`PolicyLog::fallback`] by itself when its trial is over.
+    /// Returns the active revision according to the Raft log: the newest revision, or the last confirmed one
+    /// if the newest has expired.
+    ///
+    /// A node without quorum reverts to [`PolicyLog::fallback`] on its own when the confirmation timeout
+    /// expires.
     pub fn in_force(&self) -> Option<&Revision> {
         match self.get(self.newest) {
             Some(newest) if newest.standing != RevisionState::Expired => Some(newest),
@@ -89,12 +92,12 @@ impl PolicyLog {
         }
     }
 
-    /// The last confirmed revision.
+    /// Returns the last confirmed revision.
     pub fn fallback(&self) -> Option<&Revision> {
         self.get(self.confirmed)
     }
 
-    /// The revision that waits for confirmation, with its lease.
+    /// Returns the revision that is awaiting confirmation, if any, and its confirmation timeout.
     pub fn pending(&self) -> Option<(&Revision, Lease)> {
         let newest = self.get(self.newest)?;
         match newest.standing {
@@ -103,13 +106,13 @@ impl PolicyLog {
         }
     }
 
-    /// A revision by its number.
+    /// Returns the revision with the given number, or `None` if it does not exist or has been pruned.
     pub fn get(&self, number: u32) -> Option<&Revision> {
         let first = self.revisions.front()?.number;
         self.revisions.get(number.checked_sub(first)? as usize)
     }
 
-    /// All that are remembered, oldest first.
+    /// Iterates over the retained revisions, oldest first.
     pub fn all(&self) -> impl DoubleEndedIterator<Item = &Revision> {
         self.revisions.iter()
     }
@@ -179,7 +182,7 @@ impl PolicyLog {
                     self.drop_old();
                     Outcome::Revision { number: revision, unchanged: false }
                 }
-                // Said twice is said once.
+                // Confirmation is idempotent.
                 RevisionState::Confirmed if revision == newest => {
                     Outcome::Revision { number: revision, unchanged: true }
                 }
@@ -200,7 +203,7 @@ impl PolicyLog {
         }
     }
 
-    /// So much is left of a trial. It only gets less.
+    /// Records the time left to confirm `revision`. The remaining time can only decrease.
     pub(super) fn count_trial(&mut self, revision: u32, left_ms: u64) -> Outcome {
         let newest = self.newest;
         match self.get_mut(revision).filter(|_| revision == newest).map(|r| &mut r.standing) {
@@ -243,12 +246,14 @@ impl PolicyLog {
         Outcome::Revision { number: self.newest, unchanged: false }
     }
 
-    /// Keeps what is in force, what it would fall back to, and the newest texts.
+    /// Prunes old revisions and texts. Always retains the active revision, the last confirmed revision and
+    /// the newest texts.
     fn drop_old(&mut self) {
         while self.revisions.len() > Self::REMEMBERED
             && self.revisions.front().is_some_and(|r| r.number != self.confirmed)
         {
-            // The entry stays until its page goes; its text may be long.
+            // Free the text now, because it may be large. The entry itself stays allocated until its
+            // `History` page is dropped.
             self.drop_text(0);
             self.revisions.drop_front();
         }

@@ -1,4 +1,4 @@
-//! The bytes of Raft log entries, of the replicated state and of join tokens.
+//! Snapshot test for the encoding of Raft log entries, the replicated state and join tokens.
 //!
 //! Within a sample, no two fields have the same value, so that swapping two fields changes the bytes.
 
@@ -37,7 +37,7 @@ fn list_changes() -> Vec<ListChange> {
     ]
 }
 
-/// In an order in which they fill every part of the state.
+/// Returns sample commands, ordered so that applying them populates every part of the state.
 fn commands() -> Vec<(&'static str, Command)> {
     let (node, secret_sha256) = (NodeId(2), [8; 32]);
     let (name, store) = ("second".to_owned(), StoreId([10; 16]));

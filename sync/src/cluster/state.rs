@@ -1,4 +1,4 @@
-//! The replicated state.
+//! The cluster state that Raft replicates, and its serialization.
 
 use super::answers::Answers;
 use super::history::History;
@@ -16,163 +16,162 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-/// A join token.
+/// The cluster's record of a join token.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Token {
-    /// SHA-256 of its secret.
+    /// SHA-256 of the token's secret.
     pub secret_sha256: [u8; 32],
-    /// What may join with it.
+    /// The role of the member that may join with this token.
     pub role: Role,
-    /// Until when: Unix time in milliseconds.
+    /// Expiry, as Unix time in milliseconds.
     pub expires_unix_ms: u64,
-    /// Who used it: node, and SHA-256 of its first key.
+    /// The node that redeemed the token and the SHA-256 of its first public key, or `None` if the token is
+    /// unused.
     pub used: Option<(NodeId, [u8; 32])>,
 }
 
-/// The ageing epoch in force.
+/// The current ageing epoch. Each start or stop of aggressive ageing begins a new epoch.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Ageing {
-    /// Its number.
     pub epoch: u64,
-    /// Whether sessions age aggressively.
+    /// True while aggressive ageing is active.
     pub on: bool,
-    /// Why.
+    /// Human-readable reason for the last change.
     pub reason: String,
 }
 
-/// One change of the ageing epoch.
+/// A history entry for one start or stop of aggressive ageing.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct AgeingTurn {
-    /// The epoch's number.
+    /// Number of the epoch that this change began.
     pub epoch: u64,
-    /// Whether sessions age aggressively from here on.
+    /// True if aggressive ageing started, false if it stopped.
     pub on: bool,
-    /// Why, with figures.
+    /// Human-readable reason, including the measured values.
     pub reason: String,
-    /// The node that proposed it.
+    /// The node that proposed the change.
     pub via: NodeId,
-    /// When, by that node's clock: Unix time in milliseconds.
+    /// Time of the proposal by the clock of `via`, as Unix time in milliseconds.
     pub at_unix_ms: u64,
 }
 
-/// A change of the cluster's CA.
+/// Progress of a rotation of the cluster's CA.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct CaChange {
-    /// SHA-256 of the new CA's certificate; zero: the CA is the one that the cluster was founded with.
+    /// SHA-256 of the new CA certificate. All zeros if the cluster still uses its original CA.
     pub ca_sha256: [u8; 32],
-    /// Members that may still show certificates of the old CA. It ends with the last of them.
+    /// Members that may still present a certificate from the old CA. The old CA is retired when this set
+    /// becomes empty.
     pub waits_for: BTreeSet<NodeId>,
 }
 
-/// One line of the audit history.
+/// An entry in the audit history.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct AuditEntry {
-    /// Log index.
+    /// Raft log index.
     pub index: u64,
-    /// When, by the clock of the node that was asked: Unix time in milliseconds.
+    /// Time of the request by the clock of `via`, as Unix time in milliseconds.
     pub at_unix_ms: u64,
-    /// Who asked.
+    /// The user who made the request.
     pub by: String,
-    /// The node that was asked.
+    /// The node that received the request.
     pub via: NodeId,
-    /// What was asked, in a few words without secrets.
+    /// Short description of the request. Contains no secrets.
     pub what: String,
-    /// What became of it.
+    /// Human-readable result of the request.
     pub outcome: String,
 }
 
-/// Why bytes are no state.
+/// An error decoding a [`ClusterState`].
 #[derive(Debug, thiserror::Error)]
 pub enum StateError {
-    /// A later release wrote them.
+    /// The data was written in the format of a newer release.
     #[error(transparent)]
     Newer(#[from] NewerFormat),
-    /// They are none.
+    /// The data is not a valid encoded state.
     #[error(transparent)]
     Codec(#[from] CodecError),
 }
 
-/// How a cluster begins.
+/// Parameters for creating a cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Founding {
-    /// Drawn at random.
+    /// Randomly generated cluster ID.
     pub cluster: ClusterId,
     /// The cluster's name.
     pub name: String,
-    /// The first member; always a full node.
+    /// Name of the first member, which is always a node and never a witness.
     pub node: String,
-    /// Where it is reached.
+    /// Addresses at which peers reach the first member.
     pub addresses: Vec<SocketAddr>,
-    /// Its store.
+    /// ID of the first member's Raft store.
     pub store: StoreId,
-    /// SHA-256 of its public key.
+    /// SHA-256 of the first member's public key.
     pub key_sha256: [u8; 32],
-    /// End of its certificate, Unix time in seconds.
+    /// Expiry of the first member's certificate, as Unix time in seconds.
     pub not_after_unix_s: u64,
-    /// Who founded it.
+    /// The user who created the cluster.
     pub by: String,
-    /// When: Unix time in milliseconds.
+    /// Creation time, as Unix time in milliseconds.
     pub at_unix_ms: u64,
-    /// The policy that the first member had, if any: revision 1.
+    /// The first member's existing policy, if any. It becomes revision 1.
     pub policy: Option<Arc<str>>,
 }
 
-/// Everything that is agreed. Each commit changes a copy, so whatever can grow long in it is shared between copies.
+/// The state that Raft replicates to all members.
+///
+/// The state is copy-on-write: each commit modifies a clone. Fields that can grow large therefore share their
+/// storage between clones.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ClusterState {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// Its name.
     pub name: String,
-    /// 1, and one more for each forced recovery: members of an older one are fenced.
+    /// Starts at 1 and is incremented by each forced recovery. Members of an older generation are fenced.
     pub generation: u32,
-    /// Members by id.
     pub members: BTreeMap<NodeId, Member>,
-    /// Ids of former members, with their names: they never return.
+    /// IDs and names of removed members. These IDs are never admitted again.
     pub removed: BTreeMap<NodeId, String>,
-    /// The id that the next node gets.
+    /// The ID to assign to the next member that joins.
     pub next_node: NodeId,
-    /// Join tokens that may still matter.
+    /// Join tokens. Creating a token prunes those that expired at least a day earlier.
     pub tokens: BTreeMap<TokenId, Token>,
-    /// Policy revisions.
     pub policy: PolicyLog,
-    /// The ageing epoch.
     pub ageing: Ageing,
-    /// The newest entries of the audit history, oldest first.
+    /// The most recent audit entries, oldest first.
     pub audit: History<AuditEntry>,
-    /// The newest changes of the ageing epoch, oldest first: apart from the audit, from which they would push out what
-    /// people did. Part of the state since format 1.
+    /// The most recent ageing epoch changes, oldest first. They are stored separately from `audit` so that
+    /// they cannot displace operator actions. Serialized since format 1.
     #[serde(skip)]
     pub ageing_turns: History<AgeingTurn>,
-    /// Who draws which ports for translated flows. Part of the state since format 3.
+    /// Assignment of NAT port blocks to nodes. Serialized since format 3.
     #[serde(skip)]
     pub nat_ports: NatPorts,
-    /// The last change of the CA. Part of the state since format 5.
+    /// The most recent CA rotation. Serialized since format 5.
     #[serde(skip)]
     pub ca_change: CaChange,
-    /// What address lists hold, and what is blocked. Part of the state since format 6.
+    /// Contents of the address lists, and the blocked prefixes. Serialized since format 6.
     #[serde(skip)]
     pub lists: AddressLists,
-    /// The format that the cluster agreed on. It stands before the bytes of the rest.
+    /// The current cluster format. Serialized in the header that precedes the other fields.
     #[serde(skip)]
     pub format: Format,
-    /// Index of the last entry that was applied.
+    /// Raft log index of the last applied entry.
     pub applied: u64,
-    /// Answers to the newest proposals, so that one sent twice takes effect once.
+    /// Outcomes of the most recent proposals, by request ID. Makes retried proposals idempotent.
     pub(super) answered: Answers,
-    /// Their order.
+    /// Keys of `answered` in insertion order, for eviction.
     pub(super) answered_order: History<RequestId>,
 }
 
 impl ClusterState {
-    /// Entries that the audit history keeps.
+    /// Maximum number of entries in the audit history.
     pub const AUDIT: usize = 4_096;
-    /// Changes of the ageing epoch that are kept.
+    /// Maximum number of ageing epoch changes in the history.
     pub const AGEING_TURNS: usize = 512;
-    /// Answers that are kept.
+    /// Maximum number of proposal outcomes retained for deduplication.
     pub const ANSWERS: usize = 2_048;
 
-    /// A cluster of one, before any entry.
+    /// Creates the initial state of a single-member cluster, before any log entry is applied.
     pub fn founded(founding: Founding) -> Self {
         let first = Member {
             name: founding.node,
@@ -219,8 +218,8 @@ impl ClusterState {
         state
     }
 
-    /// The same state as a new generation whose only member is `survivor`: what `cluster recover` makes
-    /// of a node's copy. The others' ids never return.
+    /// Converts a node's state for `cluster recover`: starts a new generation with `survivor` as the only
+    /// member, and permanently removes all other members. Returns `None` if `survivor` is not a member.
     pub fn recovered(mut self, survivor: NodeId, by: String, at_unix_ms: u64) -> Option<Self> {
         self.members.get_mut(&survivor)?.voter = true;
         let others: Vec<_> = self.members.keys().copied().filter(|id| *id != survivor).collect();
@@ -239,19 +238,20 @@ impl ClusterState {
         Some(self)
     }
 
-    /// The full members.
+    /// Returns the members that forward traffic, that is, all members except witnesses.
     pub fn nodes(&self) -> Vec<NodeId> {
         self.members.iter().filter(|(_, m)| m.role == Role::Node).map(|(id, _)| *id).collect()
     }
 
-    /// All voters.
+    /// Returns the members that currently vote in Raft.
     pub fn voters(&self) -> BTreeSet<NodeId> {
         self.members.iter().filter(|(_, m)| m.voter).map(|(id, _)| *id).collect()
     }
 
-    /// Who is to vote: with fewer than three members one alone, a full node if there is one, else everybody.
+    /// Returns the desired set of voters. With three or more members, all of them vote. A smaller cluster has
+    /// a single voter, preferably not a witness.
     ///
-    /// Two voters would be worse than one: then the death of either ends all changes.
+    /// Two voters would be worse than one, because the failure of either would block all changes.
     pub fn voters_wanted(&self) -> BTreeSet<NodeId> {
         if self.members.len() >= 3 {
             return self.members.keys().copied().collect();
@@ -262,19 +262,19 @@ impl ClusterState {
         any.or_else(|| voters.first()).copied().into_iter().collect()
     }
 
-    /// The member of that name, or of that number.
+    /// Looks up a member by name, or else by numeric ID.
     pub fn find(&self, name_or_id: &str) -> Option<NodeId> {
         let named = self.members.iter().find(|(_, m)| m.name == name_or_id).map(|(id, _)| *id);
         named.or_else(|| name_or_id.parse().ok().map(NodeId).filter(|id| self.members.contains_key(id)))
     }
 
-    /// The answer to that proposal, if it was applied not too long ago.
+    /// Returns the outcome of a proposal, if it is among the last [`Self::ANSWERS`] that were applied.
     pub fn answer(&self, id: &RequestId) -> Option<&Outcome> {
         self.answered.get(id)
     }
 
-    /// Its bytes, in the format that the cluster agreed on. What a later format adds to the state follows behind the
-    /// parts of the formats before.
+    /// Serializes the state in the current cluster format. Each format appends its new fields after those of
+    /// the earlier formats.
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut body = codec::encode(self);
         if self.format > Format::FIRST {
@@ -292,10 +292,10 @@ impl ClusterState {
         self.format.with_header(body)
     }
 
-    /// The state of these bytes, in whatever format they are; reads and allocates at most `LIMIT` bytes.
+    /// Deserializes a state in any supported format. Reads and allocates at most `LIMIT` bytes.
     ///
     /// # Errors
-    /// A newer format than this release knows, or no state.
+    /// Fails if the format is newer than this release supports, or if the data is malformed.
     pub fn from_bytes<const LIMIT: usize>(bytes: &[u8]) -> Result<Self, StateError> {
         let (format, body) = Format::open(bytes)?;
         if format == Format::FIRST {
@@ -321,7 +321,7 @@ impl ClusterState {
         }
     }
 
-    /// SHA-256 over the whole state: equal on all nodes at an equal index.
+    /// Returns the SHA-256 of the serialized state. All members have the same digest at the same log index.
     pub fn digest(&self) -> [u8; 32] {
         Sha256::digest(self.to_bytes()).into()
     }

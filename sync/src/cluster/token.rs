@@ -1,4 +1,4 @@
-//! The text of a join token.
+//! Join tokens and their text encoding.
 
 use super::ids::TokenId;
 use super::member::Role;
@@ -10,34 +10,34 @@ use std::fmt;
 use std::net::SocketAddr;
 
 const PREFIX: &str = "tidegate-join-1-";
-/// Longest token in bytes before it becomes text.
+/// Maximum length of a token in bytes, before base32 encoding.
 const LIMIT: usize = 1_024;
 
-/// What a joining node is given: whom to ask, how to know that it is the right cluster, and a secret
-/// that is good once. Whoever has it can join: hand it over as one hands over a password.
+/// The credential that a new member uses to join: the addresses to contact, a CA fingerprint that
+/// authenticates the cluster, and a single-use secret. Anyone who has the token can join, so treat it like a
+/// password.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinToken {
-    /// SHA-256 of the CA certificate (DER): checked before the secret is shown.
+    /// SHA-256 of the CA certificate (DER). The joining member verifies it before sending the secret.
     pub ca_sha256: [u8; 32],
-    /// Its public part.
+    /// Public identifier of the token.
     pub token: TokenId,
-    /// Its secret part.
     pub secret: [u8; 16],
-    /// What may join with it.
+    /// The role of the member that may join with this token.
     pub role: Role,
-    /// Members to ask, in this order.
+    /// Addresses of existing members, in the order in which to try them.
     pub addresses: Vec<SocketAddr>,
 }
 
-/// Why a text is no join token.
+/// An error parsing a join token.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum TokenError {
-    /// It begins otherwise.
+    /// The text does not start with the token prefix.
     #[error(
         "not a join token: a token starts with `{PREFIX}`; create one with `tidegate cluster token create`"
     )]
     Prefix,
-    /// It was cut or mistyped.
+    /// The text is truncated or mistyped.
     #[error(
         "the join token is incomplete or corrupt: copy the whole token, or create a new one with `tidegate \
          cluster token create`"
@@ -46,15 +46,15 @@ pub enum TokenError {
 }
 
 impl JoinToken {
-    /// SHA-256 of the secret: what the cluster knows of it.
+    /// Returns the SHA-256 of the secret. The cluster stores only this hash.
     pub fn secret_sha256(&self) -> [u8; 32] {
         Sha256::digest(self.secret).into()
     }
 
-    /// Reads what `Display` writes.
+    /// Parses the text form that `Display` produces.
     ///
     /// # Errors
-    /// The text is none, or was damaged on its way: a checksum is part of it.
+    /// Fails if the text is not a join token, or if its embedded checksum does not match.
     pub fn parse(text: &str) -> Result<Self, TokenError> {
         let text = text.trim().to_ascii_lowercase();
         let body = text.strip_prefix(PREFIX).ok_or(TokenError::Prefix)?.to_ascii_uppercase();
@@ -81,7 +81,7 @@ impl fmt::Display for JoinToken {
     }
 }
 
-/// Without the secret.
+/// Omits the secret.
 impl fmt::Debug for JoinToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("JoinToken").field("token", &self.token).field("addresses", &self.addresses).finish()

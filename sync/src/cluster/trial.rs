@@ -1,23 +1,25 @@
-//! How much is left of a policy's trial.
+//! The commit-confirm countdown for a policy revision.
 //!
-//! One entry of the log ends it, for all members at once; the leader proposes it when its own count is over. Every member
-//! counts, because each may lead next. Nobody compares wall clocks: they may be wrong by any time, and be set meanwhile.
+//! When the leader's countdown expires, the leader proposes a log entry that rolls the revision back on all
+//! members at once. Every member runs the countdown, because any member may become the next leader. Wall
+//! clocks are never compared: they can be arbitrarily wrong, and can be stepped during the countdown.
 
 use super::policy::PolicyLog;
 
-/// One member's count of the newest revision's trial.
+/// One member's commit-confirm countdown for the newest revision.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct TrialCount {
-    /// The revision, and when its trial is over by this member's clock.
+    /// The revision number and its deadline on this member's monotonic clock, in ms.
     running: Option<(u32, u64)>,
 }
 
 impl TrialCount {
-    /// The revision on trial, and how much is left in milliseconds. `now_ms` comes from a clock that nobody sets.
+    /// Updates the countdown from `log`. Returns the revision that is awaiting confirmation and the
+    /// milliseconds left, or `None` if there is no such revision. `now_ms` must come from a monotonic clock.
     pub fn left_ms(&mut self, log: &PolicyLog, now_ms: u64) -> Option<(u32, u64)> {
         let agreed = log.pending().map(|(r, lease)| (r.number, now_ms.saturating_add(lease.within_ms)));
         self.running = match (self.running, agreed) {
-            // Whoever has counted for longer is right.
+            // Use the earlier deadline, which comes from the member that started counting first.
             (Some((revision, end)), Some((same, agreed))) if revision == same => {
                 Some((revision, end.min(agreed)))
             }

@@ -1,42 +1,49 @@
-//! Who has a group's addresses, asked on the segment where hosts use them: for nodes that hear no other one, or that do not
-//! know yet who is there.
+//! ARP and neighbour discovery probes that detect whether another node is active for a group's virtual
+//! addresses.
+//!
+//! A node relies on these probes when it cannot reach other nodes, or does not yet know which nodes are
+//! running.
 
 use super::SegmentSight;
 use tidegate_dataplane::planted::{Fault, is_planted};
 use tidegate_dataplane::time::Now;
 
-/// How many questions in a row must stay without an answer before the addresses count as free, and their distance in ms.
+/// A probe schedule. The addresses count as free after `questions` consecutive unanswered probes, sent
+/// `apart_ms` apart.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Round {
     pub(super) questions: u8,
     pub(super) apart_ms: u64,
 }
 
-/// For who heard the holder until a moment ago: a takeover takes no longer for it.
+/// The schedule for a node that has only just lost contact with the active node. It is short enough not to
+/// delay the failover.
 pub(super) const QUICK: Round = Round { questions: 3, apart_ms: 7 };
-/// For all others.
+/// The schedule for all other cases.
 pub(super) const SLOW: Round = Round { questions: 3, apart_ms: 333 };
-/// How often a holder that hears nobody looks for another one.
+/// Probe interval for an isolated active node that checks for a second active node, and for a standby whose
+/// probes are being answered.
 const HOLDER_MS: u64 = 1_000;
-/// How often a standby asks while all is well, to know that questions and answers pass; and until it has got an answer.
+/// Interval at which a standby probes in normal operation, to verify that probes and replies get through.
+/// `UNPROVEN_MS` applies instead until a reply has been received.
 const WELL_MS: u64 = 60_000;
 const UNPROVEN_MS: u64 = 2_000;
-/// How many questions in a row another one answers before who has held the group all along lets go. Who has just taken it
-/// does so at the first.
+/// Number of consecutive answered probes after which an established active node releases the group. A node
+/// that has only just taken over releases it at the first reply.
 const CONTESTED: u8 = 2;
 
-/// The questions about one group.
+/// Probe state for one redundancy group.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Inquiry {
-    /// How many there were: the next is to be asked when this has grown.
+    /// Probe counter. The caller sends a probe whenever this value increases.
     pub(super) number: u32,
-    /// When the last one was.
+    /// Time of the last probe.
     asked: Option<Now>,
-    /// How many in a row were not answered.
+    /// Number of consecutive unanswered probes.
     silent: u8,
-    /// How many in a row were.
+    /// Number of consecutive answered probes.
     answered: u8,
-    /// Whether any was since it began.
+    /// True if `is_silent` has seen a reply since the last reset.
     pub(super) was_answered: bool,
 }
 
@@ -45,12 +52,13 @@ impl Inquiry {
         (self.number, self.asked) = (self.number + 1, Some(now));
     }
 
-    /// What was said before counts no more.
+    /// Discards all earlier probe results. Keeps the probe counter.
     pub(super) fn begin_anew(&mut self) {
         *self = Inquiry { number: self.number, ..Inquiry::default() };
     }
 
-    /// All is well: asks now and then.
+    /// Schedules the periodic probe that verifies the probe path in normal operation, and resets the
+    /// consecutive counts.
     pub(super) fn prove(&mut self, is_proven: bool, now: Now) {
         let pause_ms = if is_proven { WELL_MS } else { UNPROVEN_MS };
         if self.asked.is_none_or(|at| now.since(at) >= pause_ms) {
@@ -59,7 +67,8 @@ impl Inquiry {
         (self.silent, self.answered) = (0, 0);
     }
 
-    /// Goes on asking; whether nobody has the addresses.
+    /// Schedules the next probe if one is due. Returns true once enough probes have gone unanswered for the
+    /// addresses to count as free.
     pub(super) fn is_silent(&mut self, round: Round, segment: &SegmentSight, now: Now) -> bool {
         if is_planted(Fault::TakenUnasked) {
             return true;
@@ -82,7 +91,8 @@ impl Inquiry {
         self.silent >= round.questions
     }
 
-    /// Goes on asking, as the holder; whether another one has the addresses too. `is_new`: this node has just taken them.
+    /// Schedules the active node's next probe if one is due. Returns true if another node also answers for
+    /// the addresses. If `is_new` is set, this node has only just taken over, and a single reply is enough.
     pub(super) fn is_contested(&mut self, is_new: bool, segment: &SegmentSight, now: Now) -> bool {
         let Some(at) = self.asked.filter(|at| now.since(*at) < HOLDER_MS) else {
             let was_answered =

@@ -1,53 +1,56 @@
-//! Claims: who holds a group, as nodes tell each other in every heartbeat.
+//! Claims, which name the active node of a redundancy group, and their encoding in heartbeats.
 
 use tidegate_dataplane::group::GroupId;
 use tidegate_dataplane::session::owner::Boot;
 
-/// Bytes of a [`GroupAdvert`].
+/// Encoded length of a [`GroupAdvert`].
 pub(crate) const ADVERT_BYTES: usize = 14;
 
-/// Who holds a group. Every change of holder is a claim with the next number; who knows of several goes by the one that
-/// beats the others.
+/// A numbered record of which node is active for a redundancy group.
+///
+/// Each change of active node creates a claim with the next number. A node that knows of several claims
+/// follows the one that wins according to [`Claim::beats`].
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Claim {
-    /// Grows with each claim; 0: nobody has ever held it.
+    /// Sequence number. 0 means that the group has never had an active node.
     pub number: u32,
-    /// Who; `None`: given up, and nobody has taken it yet.
+    /// The active node, or `None` if the group was released and no node has taken over yet.
     pub holder: Option<Boot>,
-    /// Why it changed hands.
+    /// The reason for this claim.
     pub why: HolderChange,
-    /// An operator put it there: no priority moves it.
+    /// True if an operator moved the group. Disables preemption.
     pub manual: bool,
 }
 
-/// Why a group changed hands.
+/// The reason for a change of a group's active node.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub enum HolderChange {
-    /// Nobody held it.
+    /// The group had no active node.
     #[default]
     Vacant,
-    /// The node that held it is not heard any more.
+    /// The previous active node became unreachable.
     HolderDown,
-    /// Its holder has trouble that the new one has not.
+    /// Monitors failed on the previous active node, and the new active node is healthier.
     Monitors,
-    /// The new one has a higher priority, and the policy says that this counts.
+    /// The new active node has a higher priority, and either preemption is enabled or the previous active
+    /// node has priority 0.
     Priority,
-    /// An operator moved it.
+    /// An operator requested a switchover.
     Operator,
-    /// An operator forced it.
+    /// An operator forced a takeover.
     Forced,
-    /// Its holder is drained.
+    /// The previous active node was drained.
     Drained,
-    /// Its holder cannot hold it any more.
+    /// The previous active node can no longer serve the group's addresses.
     Unable,
-    /// It was given to a node that did not take it.
+    /// The target of a handover did not take over, so the group returned to the previous active node.
     Returned,
-    /// An operator took the mark of a manual move off.
+    /// An operator cleared the `manual` flag.
     Reset,
 }
 
 impl HolderChange {
-    /// All of them, by their number in a heartbeat.
+    /// All variants, indexed by their wire value in heartbeats.
     pub const ALL: [HolderChange; 10] = [
         HolderChange::Vacant,
         HolderChange::HolderDown,
@@ -61,7 +64,7 @@ impl HolderChange {
         HolderChange::Reset,
     ];
 
-    /// Its name in JSON and for commands that are run at a change.
+    /// Returns the name used in JSON and passed to the commands that run on a group change.
     pub fn name(self) -> &'static str {
         match self {
             HolderChange::Vacant => "vacant",
@@ -79,7 +82,8 @@ impl HolderChange {
 }
 
 impl Claim {
-    /// Whether who knows both goes by this one: the higher number, then the lower node.
+    /// Returns true if this claim takes precedence over `other`. The higher claim number wins, then the lower
+    /// node ID, then the higher incarnation.
     pub fn beats(&self, other: &Claim) -> bool {
         let node = |claim: &Claim| claim.holder.map_or(u16::MAX, |it| it.node);
         let boot = |claim: &Claim| claim.holder.map_or(0, |it| it.boot);
@@ -87,34 +91,34 @@ impl Claim {
             > (other.number, std::cmp::Reverse(node(other)), boot(other))
     }
 
-    /// The claim after this one.
+    /// Returns the successor of this claim, with `manual` cleared.
     pub fn next(&self, holder: Option<Boot>, why: HolderChange) -> Claim {
         Claim { number: self.number.saturating_add(1), holder, why, manual: false }
     }
 }
 
-/// Troubles that are more than failed monitors.
+/// Special values of the health penalty. The values in between count failed monitors.
 pub mod trouble {
-    /// A monitor failed lately, and is well again.
+    /// A monitor failed recently but has recovered.
     pub const LATELY: u8 = 1;
-    /// The node does not enforce the policy that was agreed on.
+    /// The node does not enforce the latest committed policy.
     pub const BEHIND: u8 = 253;
-    /// An operator drained the node: it keeps only what nobody else can take.
+    /// The node is drained. It stays active only for groups that no other node can take over.
     pub const DRAINED: u8 = 254;
-    /// The node cannot answer for the group's addresses.
+    /// The node cannot answer for the group's virtual addresses.
     pub const UNABLE: u8 = 255;
 }
 
-/// What a node says of a group.
+/// A node's advertisement for one redundancy group, carried in every heartbeat.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct GroupAdvert {
-    /// The group.
     pub group: GroupId,
-    /// Who holds it, as far as it knows.
+    /// The winning claim known to the sender.
     pub claim: Claim,
-    /// Its own priority; 0: it never holds it.
+    /// The sender's priority. A node with priority 0 is not eligible to become active.
     pub priority: u8,
-    /// What it lacks: 0 is nothing, [`trouble::LATELY`], one more than the monitors that fail now, or more.
+    /// The sender's health penalty, where lower is better: 0 if healthy, the number of failed monitors plus
+    /// one, or a constant from [`trouble`].
     pub trouble: u8,
 }
 
@@ -131,7 +135,8 @@ impl GroupAdvert {
         to
     }
 
-    /// `None`: it names no group. A reason that a later release gives is one that this one does not know.
+    /// Decodes an advertisement. Returns `None` if the group ID is 0. An unknown reason from a later release
+    /// decodes as the default, `Vacant`.
     pub(crate) fn read(from: [u8; ADVERT_BYTES]) -> Option<GroupAdvert> {
         let [group, n0, n1, n2, n3, h0, h1, b0, b1, b2, b3, marks, priority, trouble] = from;
         let it = Boot { node: u16::from_le_bytes([h0, h1]), boot: u32::from_le_bytes([b0, b1, b2, b3]) };

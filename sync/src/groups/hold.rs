@@ -1,4 +1,4 @@
-//! One group, as one node sees it: taking it, keeping it, giving it away.
+//! The state machine for one redundancy group on one node: takeover, handover and preemption.
 
 use super::ask::{Inquiry, QUICK, Round, SLOW};
 use super::claim::{Claim, HolderChange, trouble};
@@ -8,46 +8,51 @@ use tidegate_dataplane::group::GroupId;
 use tidegate_dataplane::session::owner::Boot;
 use tidegate_dataplane::time::Now;
 
-/// A holder gives a group away by itself at most so often, in ms, however links flap.
+/// Minimum time after a claim before the active node hands the group over because of its health or a drain.
+/// Dampens link flapping.
 const MOVES_MS: u64 = 1_000;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct HeldGroup {
     pub(super) claim: Claim,
-    /// Who held it before.
+    /// The previous active node.
     pub(super) before: Option<Boot>,
-    /// When the claim came.
+    /// Time at which the current claim was adopted.
     since: Option<Now>,
-    /// Since when its holder is not heard.
+    /// Time since which the group has had no reachable active node.
     vacant: Option<Now>,
-    /// How long that had lasted when the claim came, in ms.
+    /// Time that the group had been without a reachable active node when the active node last changed, in ms.
     pub(super) vacant_ms: u64,
-    /// This node gave it away, and answers until the other one says that it has it.
+    /// True during a handover. This node keeps answering for the addresses until the target advertises the
+    /// new claim.
     giving: bool,
-    /// A node of higher priority that could have it, and since when.
+    /// The preemption candidate: an eligible node with a higher priority, and the time since which it has
+    /// qualified.
     rival: Option<(u16, Now)>,
-    /// Another node takes itself for the holder.
+    /// True while this node has the winning claim but another node still advertises itself as active.
     contested: bool,
-    /// To be announced once more.
+    /// True if the addresses must be announced again.
     pub(super) announce: bool,
-    /// The claim by which this node answered for it last.
+    /// The claim under which this node was last active.
     pub(super) held_by: Option<Claim>,
-    /// Not 0 while this node answers for it.
+    /// Announcement sequence number. Nonzero while this node answers for the addresses.
     pub(super) turn: u32,
-    /// Whether this node may hold it now.
+    /// True if quorum and probe results currently allow this node to be active.
     pub(super) may_hold: bool,
     pub(super) inquiry: Inquiry,
-    /// Until the segment had to decide: questions there are answered.
+    /// True if probes were known to work before this node had to start relying on them.
     is_proven: bool,
-    /// Since when the segment decides: who is heard does not.
+    /// Time since which this node has relied on probes, because heartbeats cannot determine the active node.
     asking_since: Option<Now>,
-    /// It was taken since then.
+    /// True if this node took over while relying on probes, or just before, or has yielded to another node
+    /// since. Such a node yields at the first probe reply.
     taken_by_asking: bool,
-    /// Since when those who are heard decide again, and the holder is not heard yet: it may be back a moment later.
+    /// Time at which this node stopped relying on probes. An active node that is still unreachable gets a
+    /// grace period from this time, because it may reappear shortly.
     back: Option<Now>,
 }
 
-/// A node that could hold it.
+/// A node that is considered as the group's active node.
 #[derive(Clone, Copy, Debug)]
 struct Candidate {
     it: Boot,
@@ -61,19 +66,20 @@ impl Candidate {
         self.priority > 0 && self.trouble < trouble::DRAINED
     }
 
-    /// The best is the lowest.
+    /// Returns the election sort key. The lowest key is the best candidate.
     fn rank(&self) -> (u8, Reverse<u8>, u16) {
         (self.trouble, Reverse(self.priority), self.it.node)
     }
 }
 
 impl HeldGroup {
-    /// Whether this node answers for it, if it may.
+    /// Returns true if the claim names this node, or if this node is still handing the group over. Does not
+    /// check `may_hold`.
     pub(super) fn is_mine(&self, me: Boot) -> bool {
         self.claim.holder == Some(me) || self.giving
     }
 
-    /// Goes by another claim from now on.
+    /// Adopts `claim` as the current claim, and resets the state that depended on the previous one.
     pub(super) fn take(&mut self, claim: Claim, now: Now) {
         if claim.holder != self.claim.holder {
             self.before = self.claim.holder;
@@ -81,11 +87,12 @@ impl HeldGroup {
         }
         (self.claim, self.since) = (claim, Some(now));
         (self.vacant, self.rival, self.giving, self.back) = (None, None, false, None);
-        // Whether questions reach the new holder is not known yet.
+        // Probes are not yet known to reach the new active node.
         self.inquiry.begin_anew();
     }
 
-    /// Gives it to another node, and goes on answering until that one has it.
+    /// Starts a handover to node `to`, unless that node is unreachable or already active. This node keeps
+    /// answering for the addresses until the target has taken over.
     pub(super) fn give(&mut self, to: u16, why: HolderChange, sight: &GroupSight<'_>, now: Now) {
         let Some(to) = sight.reach.iter().map(|life| life.it).find(|it| it.node == to) else { return };
         if self.claim.holder != Some(to) {
@@ -95,7 +102,8 @@ impl HeldGroup {
         }
     }
 
-    /// Looks at it anew. With `right` comes whether every other member was heard since this node's start.
+    /// Runs one step of the state machine. `met_all` is true if every other node has been reachable at least
+    /// once since this node started.
     pub(super) fn look(
         &mut self,
         me: Boot,
@@ -119,8 +127,9 @@ impl HeldGroup {
             (self.vacant, self.back) = (None, None);
         } else {
             let since = *self.vacant.get_or_insert(now);
-            // Whom this node has not heard yet may have held it all along. And where others fall silent together with the
-            // holder, it has not died: it is on the other side of a cut.
+            // Probe before taking over if heartbeats are inconclusive. A node that has never been reachable
+            // may have been active all along. If other peers time out together with the active node, the
+            // cause is a partition and the active node is probably still running.
             let may_come_back = self.back.is_some_and(|at| now.since(at) < sight.patience_ms);
             let is_its_own_silence = sight.is_fresh || 2 * now.since(since) >= sight.detection_ms;
             let asks = self.asking_since.is_some();
@@ -134,9 +143,11 @@ impl HeldGroup {
         }
     }
 
-    /// Whether this node may hold it. On the larger side of a cut, and while the holder is heard, `right` says so. All others
-    /// ask on the segments, where that can tell: a holder goes on until it hears another one there, and a standby takes what
-    /// nobody has.
+    /// Returns true if this node may be active, and updates the probe state.
+    ///
+    /// `right` decides while the active node is reachable, or while this node has quorum and is not isolated.
+    /// Otherwise, probes decide where their result is reliable: an active node stays active until it detects
+    /// another one, and a standby may take over if no node answers.
     fn may_hold(&mut self, me: Boot, group: GroupId, right: Right, sight: &GroupSight<'_>, now: Now) -> bool {
         let segment = sight.segment(group);
         let hears_holder = self.claim.holder.is_some_and(|it| it != me && sight.is_alive(it));
@@ -144,7 +155,7 @@ impl HeldGroup {
             if self.asking_since.take().is_some() {
                 self.inquiry.begin_anew();
                 self.back = self.claim.holder.filter(|it| *it != me).map(|_| now);
-                // Hosts may have heard another one meanwhile.
+                // Hosts may have learned another node's MAC address in the meantime.
                 self.announce = true;
             }
             (self.is_proven, self.taken_by_asking) = (segment.is_proven, false);
@@ -153,18 +164,20 @@ impl HeldGroup {
             }
             return right != Right::No || self.turn != 0;
         }
-        // Its holder on this side has just given it to this node, and goes on answering until it hears that this one does.
+        // True if a reachable node has just handed the group to this node. That node keeps answering until it
+        // sees this node advertise the claim.
         let is_given = self.claim.holder == Some(me)
             && self.held_by != Some(self.claim)
             && self.before.is_some_and(|it| sight.is_alive(it));
         if self.asking_since.is_none() {
             self.inquiry.begin_anew();
-            // Others fall silent one after the other. The first of them may still hold what was taken from it.
+            // In a partition, peers time out one by one. If the claim is recent, the group may have been
+            // taken from the first of them, which may still be active.
             let is_new = self.since.is_some_and(|at| now.since(at) <= 2 * sight.detection_ms);
             self.taken_by_asking = is_new && !is_given;
         }
         let since = *self.asking_since.get_or_insert(now);
-        // An operator knows better, whoever answers.
+        // A forced takeover overrides the probe results.
         if self.claim.holder == Some(me) && self.claim.why == HolderChange::Forced {
             return right != Right::No;
         }
@@ -172,7 +185,9 @@ impl HeldGroup {
             return false;
         }
         if self.turn != 0 || is_given {
-            // Who has taken it may have noticed the silence a moment before this node. Who gave it may have announced it then.
+            // Look for an announcement by another active node. Start one detection time before probing began,
+            // because that node may have detected the partition earlier. Ignore the first detection time
+            // after the claim, when the node that handed the group over may still have announced it.
             let given = self.since.map_or(0, |at| at.0 + sight.detection_ms);
             let from = Now(since.0.saturating_sub(sight.detection_ms).max(given));
             let is_taken = !self.taken_by_asking && segment.announced.is_some_and(|at| at >= from);
@@ -187,7 +202,7 @@ impl HeldGroup {
             && self.claim.holder.is_some()
             && !self.taken_by_asking
             && !self.inquiry.was_answered;
-        // Several nodes may ask: each does so for longer than the one before it, so that one takes the group.
+        // Several nodes may be probing. Nodes with higher IDs probe for longer, so that only one takes over.
         let before = sight.members.range(..me.node).count().min(16) as u8;
         let round = match has_just_died {
             true => QUICK,
@@ -196,7 +211,8 @@ impl HeldGroup {
         self.inquiry.is_silent(round, &segment, now)
     }
 
-    /// Takes in what others say.
+    /// Adopts any winning claim from the peers' advertisements, and tracks whether another node also
+    /// considers itself active.
     fn learn(&mut self, me: Boot, group: GroupId, sight: &GroupSight<'_>, now: Now) {
         for (_, advert) in sight.of(group) {
             if advert.claim.beats(&self.claim) {
@@ -207,12 +223,14 @@ impl HeldGroup {
         let contested = sight.of(group).any(|(node, advert)| {
             is_its(node, &advert.claim) && self.claim.beats(&advert.claim) && self.claim.holder == Some(me)
         });
-        // It has let go: hosts that believed it are told whom the address belongs to.
+        // Once the other node has released the group, announce again to correct the hosts that learned its
+        // MAC address.
         self.announce |= self.contested && !contested;
         self.contested = contested;
     }
 
-    /// Who was given the group has it once it says so. One that does not is not waited for.
+    /// Completes a handover when the target advertises the new claim. Takes the group back if the target
+    /// becomes unreachable or does not respond within the detection time.
     fn await_taker(&mut self, me: Boot, group: GroupId, sight: &GroupSight<'_>, now: Now) {
         let Some(to) = self.claim.holder else { return };
         let says_so = sight.advert(to.node, group).is_some_and(|advert| advert.claim == self.claim);
@@ -224,8 +242,11 @@ impl HeldGroup {
         }
     }
 
-    /// The holder looks whether another node should have it. Only one in sync may: losing sync costs no group. And what is
-    /// merely planned goes to nobody who would serve it worse.
+    /// Runs on the active node, and hands the group over if health, a drain or preemption requires it.
+    ///
+    /// Only nodes that are in sync are eligible, but the active node does not give up the group merely
+    /// because it is out of sync itself. A planned move never goes to a node that would serve the group
+    /// worse.
     fn keep(&mut self, own: &Candidate, terms: &Terms, sight: &GroupSight<'_>, now: Now) {
         let others = || others(terms.group, own.it, sight).filter(|c| c.in_sync && c.can());
         let mine = terms.trouble_undrained;
@@ -247,7 +268,7 @@ impl HeldGroup {
         };
         match (why, best) {
             (Some(why), Some(best)) if rested => return self.give(best.it.node, why, sight, now),
-            // Whoever hears of it takes it.
+            // No target is eligible. Release the group, so that a node that sees the claim can take over.
             (Some(HolderChange::Unable), None) => {
                 return self.take(self.claim.next(None, HolderChange::Unable), now);
             }
@@ -267,7 +288,8 @@ impl HeldGroup {
         }
     }
 
-    /// Nobody holds it: the best takes it, the next best if that one does not.
+    /// Takes over a group without an active node once this node's delay has elapsed. The delay increases with
+    /// rank, so the next best candidate takes over if the best does not.
     fn fill(&mut self, own: &Candidate, group: GroupId, vacant_ms: u64, sight: &GroupSight<'_>, now: Now) {
         let ahead = || others(group, own.it, sight).filter(|c| c.can() && c.rank() < own.rank());
         let others_in_sync = others(group, own.it, sight).any(|c| c.can() && c.in_sync);
@@ -275,8 +297,8 @@ impl HeldGroup {
         let patience_ms = sight.patience_ms;
         let turn_ms = 2 * sight.detection_ms;
         let wait_ms = match own.in_sync {
-            // In a cluster that has just started, the first in sync is not the one that should have it; and who has just
-            // come up may not have heard yet that somebody holds it.
+            // Wait longer in a cluster that has just started. The first node to get in sync may not be the
+            // best candidate, and a node that has just started may not have received an existing claim yet.
             true if self.claim.number == 0 && ahead().any(|c| !c.in_sync) => 2 * patience_ms,
             true if self.claim.number == 0 && sight.members.iter().any(|m| !is_heard(*m)) => patience_ms,
             true => turn_ms * ahead().filter(|c| c.in_sync).count() as u64,
@@ -291,7 +313,7 @@ impl HeldGroup {
     }
 }
 
-/// The other full members that this node hears itself and that know the group.
+/// Returns the other nodes that are directly reachable and advertise `group`. Excludes witnesses.
 fn others<'a>(group: GroupId, me: Boot, sight: &'a GroupSight<'_>) -> impl Iterator<Item = Candidate> + 'a {
     let full = sight.reach.iter().filter(move |life| life.it != me && sight.members.contains(&life.it.node));
     full.filter_map(move |life| {

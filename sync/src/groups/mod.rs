@@ -1,16 +1,18 @@
-//! Which node holds which redundancy group.
+//! Election of the active node of each redundancy group.
 //!
-//! A state machine without I/O, beside the [`Coordinator`](crate::replication::coordinator::Coordinator) and fed by the same
-//! heartbeats. Each node says in every heartbeat who holds each group as far as it knows ([`Claim`]). Only two may write a
-//! new claim: the holder, which gives the group to another node, and, when the holder is not heard any more, the best of
-//! those who are left. So a planned move is one number, and whatever a cut leaves behind is settled by the higher one.
+//! [`Groups`] is a state machine without I/O. It runs alongside the
+//! [`Coordinator`](crate::replication::coordinator::Coordinator) and uses the same heartbeats. In every
+//! heartbeat, each node advertises the winning [`Claim`] that it knows for each group. Only two nodes may
+//! issue a new claim: the active node, to hand the group over, and the best remaining candidate, when the
+//! active node is unreachable. A switchover is therefore a single new claim, and conflicts after a partition
+//! are resolved in favour of the higher claim number.
 //!
-//! | file | holds |
+//! | Module | Contents |
 //! |---|---|
-//! | `claim` | claims, and how heartbeats carry them |
-//! | `quorum` | whether the nodes that hear each other may hold groups at all |
-//! | `ask` | questions on the segment, for who cannot go by whom it hears |
-//! | `hold` | one group: taking, keeping, giving away |
+//! | `claim` | Claims and their encoding in heartbeats |
+//! | `quorum` | The decision whether this side of a partition may have active nodes |
+//! | `ask` | ARP and neighbour discovery probes, for when heartbeats are inconclusive |
+//! | `hold` | The per-group state machine: takeover, handover and preemption |
 
 mod ask;
 mod claim;
@@ -31,74 +33,74 @@ use tidegate_dataplane::time::Now;
 
 use crate::life::NodeLife;
 
-/// News that wait to be taken; a caller that never takes them loses further ones.
+/// Maximum number of queued events. Further events are dropped until the caller drains the queue.
 const NEWS_MAX: usize = 256;
 
-/// What this node goes by for a group: the policy's word, and how it is here.
+/// This node's election inputs for one group: the policy settings and the local health.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Terms {
-    /// The group.
     pub group: GroupId,
-    /// This node's priority; 0: it never holds it.
+    /// This node's priority. A node with priority 0 is not eligible to become active.
     pub priority: u8,
-    /// Whether a node of higher priority takes it back.
+    /// True if a node with a higher priority preempts the active node.
     pub preempt: bool,
-    /// How long a node must be the better one without a break for that, in ms.
+    /// Time for which a node must continuously be the better candidate before it preempts, in ms.
     pub hold_ms: u64,
-    /// What this node lacks: see [`GroupAdvert::trouble`].
+    /// This node's health penalty. See [`GroupAdvert::trouble`].
     pub trouble: u8,
-    /// The same as if it was not drained.
+    /// The health penalty that this node would have if it were not drained.
     pub trouble_undrained: u8,
-    /// Its process ends: any other node that can is better.
+    /// True if the daemon is shutting down. The group then moves to any eligible node, even a less healthy
+    /// one.
     pub ends: bool,
 }
 
-/// What this node knows of the segments where hosts use a group's addresses.
+/// Probe replies and announcements observed on the network segments of a group's virtual addresses.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SegmentSight {
-    /// The group.
     pub group: GroupId,
-    /// A standby's question was answered there within the last minutes: so silence is an answer, too.
+    /// True if a standby's probe was answered in the last few minutes, so that a missing reply is meaningful.
     pub is_proven: bool,
-    /// When another node last said that it has one of the addresses.
+    /// Last time that another node claimed one of the addresses on the segment.
     pub claimed: Option<Now>,
-    /// When another node last said so unasked: it has just taken them.
+    /// Last time that another node sent an unsolicited announcement, which indicates that it has just taken
+    /// over.
     pub announced: Option<Now>,
 }
 
 impl SegmentSight {
-    /// Nothing was heard there.
+    /// Returns the value for a group with no observed replies or announcements.
     pub fn silent(group: GroupId) -> SegmentSight {
         SegmentSight { group, is_proven: false, claimed: None, announced: None }
     }
 }
 
-/// What this node sees of the others now.
+/// This node's current view of the cluster, as input to the group election.
 #[derive(Clone, Copy)]
 pub struct GroupSight<'a> {
-    /// All full members, this node included if it is one.
+    /// IDs of all members except witnesses. Includes this node if it is such a member.
     pub members: &'a BTreeSet<u16>,
-    /// Members that only vote.
     pub witnesses: &'a BTreeSet<u16>,
-    /// Whoever is alive, full members and witnesses.
+    /// The peers that are alive, including witnesses.
     pub reach: &'a [NodeLife],
-    /// Whether each of them has been heard in the last half of the time of detection.
+    /// True if every peer in `reach` was seen within the last half of the detection time.
     pub is_fresh: bool,
-    /// Nodes that say themselves that they answer nothing.
+    /// Nodes that report that their workers are not running, because they are hung or shutting down.
     pub resigned: &'a [u16],
-    /// What nodes say of groups that this one hears itself.
+    /// Group advertisements from directly reachable peers, by node ID.
     pub adverts: &'a [(u16, &'a [GroupAdvert])],
-    /// What is heard on the segments; a group that is missing here has been silent.
+    /// Probe observations per group. A missing entry means that nothing was observed.
     pub segments: &'a [SegmentSight],
-    /// Nodes that would serve a group worse than this one, by what they tell of themselves: no planned move goes there.
+    /// Pairs of group and node where the node, by its own report, would serve the group worse than this node.
+    /// Planned moves avoid these nodes.
     pub worse: &'a [(GroupId, u16)],
-    /// Whether this node is in sync.
+    /// True if this node is in sync.
     pub in_sync: bool,
-    /// When this process was last stopped for a while, as it noticed.
+    /// Time at which this process last detected that it had resumed from a pause.
     pub woke: Option<Now>,
-    /// How long a silence is a death, in ms.
+    /// Time without heartbeats after which a peer is declared dead, in ms.
     pub detection_ms: u64,
-    /// How long unreachable members are waited for, in ms.
+    /// Time to wait for unreachable members, in ms.
     pub patience_ms: u64,
 }
 
@@ -107,7 +109,7 @@ impl GroupSight<'_> {
         self.reach.iter().any(|life| life.it.node == node)
     }
 
-    /// Whether no other node and no witness is heard.
+    /// Returns true if no other node or witness is reachable.
     fn is_alone(&self) -> bool {
         self.reach.is_empty()
     }
@@ -126,59 +128,61 @@ impl GroupSight<'_> {
         adverts.iter().find(|advert| advert.group == group)
     }
 
-    /// What is said of a group, by whom.
+    /// Returns the peers' advertisements for `group`, each with the sender's node ID.
     fn of(&self, group: GroupId) -> impl Iterator<Item = (u16, &GroupAdvert)> {
         self.adverts.iter().filter_map(move |(node, _)| Some((*node, self.advert(*node, group)?)))
     }
 
-    /// After a stop others may have taken over, and what they said since lies in queues: one detection time, and a little
-    /// more, in which whoever is not heard has become silent.
+    /// Returns true for 1.25 detection times after this process resumes from a pause.
+    ///
+    /// Another node may have taken over during the pause, and its heartbeats may still be queued. The
+    /// interval is long enough for unreachable peers to time out.
     fn is_dazed(&self, now: Now) -> bool {
         self.woke.is_some_and(|at| now.since(at) <= self.detection_ms + self.detection_ms / 4)
     }
 }
 
-/// What an operator wants.
+/// An operator command for a redundancy group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum OperatorWish {
-    /// To the holder: give it to that node.
+    /// Hand the group over to the given node. Has an effect only on the active node.
     Move(GroupId, u16),
-    /// To any node: take it, whoever has it.
+    /// Force this node to take over, regardless of the current active node.
     Take(GroupId),
-    /// To the holder: priorities count again.
+    /// Clear the `manual` flag so that priorities apply again. Has an effect only on the active node.
     Reset(GroupId),
 }
 
-/// A change that others want to hear of.
+/// An event reporting that this node became, or ceased to be, active for a group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct GroupNews {
-    /// The group.
     pub group: GroupId,
-    /// Whether this node answers for it now.
+    /// True if this node is now active.
     pub holds: bool,
-    /// By which claim.
+    /// The claim at the time of the event.
     pub claim: Claim,
-    /// Who held it before, as far as known.
+    /// The previous active node, if known.
     pub before: Option<Boot>,
-    /// Since when nobody held it, as this node saw it: when it was taken over.
+    /// Time that the group had been without a reachable active node before the takeover, as seen by this
+    /// node, in ms.
     pub vacant_ms: u64,
-    /// Why, where the claim does not say it.
+    /// The local reason for the event, if the claim did not change.
     pub own: Option<OwnChange>,
 }
 
-/// Why a node begins or ceases to answer by a claim that has not changed.
+/// The reason that a node starts or stops answering for a group while the claim is unchanged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum OwnChange {
-    /// Its process stood still.
+    /// The process was paused.
     Paused,
-    /// It hears too few others, or none.
+    /// Too few peers are reachable, or none.
     Unheard,
-    /// That is over.
+    /// The node is answering again after a pause or a loss of connectivity.
     Resumed,
 }
 
 impl OwnChange {
-    /// Its name in JSON.
+    /// Returns the name used in JSON.
     pub fn name(self) -> &'static str {
         match self {
             OwnChange::Paused => "paused",
@@ -188,20 +192,22 @@ impl OwnChange {
     }
 }
 
-/// What is shown of a group.
+/// The current state of a redundancy group on this node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct GroupStatus {
-    /// The group.
     pub group: GroupId,
-    /// Who holds it.
+    /// The current claim, which names the active node.
     pub claim: Claim,
-    /// This node answers for its addresses, and announces them once for each of these numbers; 0: it does not.
+    /// Nonzero while this node answers for the addresses. The caller announces them once for each new value.
     pub turn: u32,
-    /// Whenever this grows, it is to be asked on the segments who has the addresses.
+    /// Probe counter. The caller probes for the addresses whenever this value increases.
     pub question: u32,
 }
 
-/// All groups, as one node sees them.
+/// The election state of all redundancy groups on one node.
+///
+/// Call [`Groups::look`] to advance the election. Then apply [`Groups::status`] to the dataplane, drain the
+/// events with [`Groups::take_news`], and put the result of [`Groups::say`] into outgoing heartbeats.
 #[derive(Debug)]
 pub struct Groups {
     me: Boot,
@@ -210,18 +216,19 @@ pub struct Groups {
     groups: BTreeMap<GroupId, HeldGroup>,
     turns: u32,
     news: Vec<GroupNews>,
-    /// The newest boot of each other node that was ever heard.
+    /// The last seen incarnation of every node that has ever been reachable, by node ID.
     met: BTreeMap<u16, u32>,
 }
 
 impl Groups {
-    /// Holds nothing, and knows of nobody who does.
+    /// Creates an instance with no groups and no known claims.
     pub fn new(me: Boot) -> Groups {
         let (side, right) = (LastQuorum::default(), Right::No);
         Groups { me, side, right, groups: BTreeMap::new(), turns: 0, news: Vec::new(), met: BTreeMap::new() }
     }
 
-    /// Draws all conclusions from what is known now. To be called after each heartbeat, and several times in each interval.
+    /// Re-evaluates quorum and all groups, and removes groups that are no longer in `terms`. Call this after
+    /// each received heartbeat, and several times per heartbeat interval.
     pub fn look(&mut self, terms: &[Terms], sight: &GroupSight<'_>, now: Now) {
         self.right = self.side.judge(self.me.node, sight, now);
         let gone: Vec<GroupId> =
@@ -242,13 +249,15 @@ impl Groups {
         }
     }
 
-    /// Whether a node is new here. Before it came it may have held the addresses by itself, so hosts are told anew.
+    /// Records the incarnations of the reachable nodes, and returns true if any is new. Such a node may have
+    /// been active in isolation, so the addresses must be announced again.
     fn meet(&mut self, sight: &GroupSight<'_>) -> bool {
         let others = sight.reach.iter().map(|life| life.it).filter(|it| sight.members.contains(&it.node));
         others.filter(|it| self.met.insert(it.node, it.boot) != Some(it.boot)).count() > 0
     }
 
-    /// Begins or ends to answer, as the claim says.
+    /// Starts or stops answering for the group according to its claim, and queues an event for the change.
+    /// Also triggers any pending re-announcement.
     fn settle(&mut self, id: GroupId, group: &mut HeldGroup, sight: &GroupSight<'_>, now: Now) {
         let holds = group.is_mine(self.me) && group.may_hold && !sight.is_dazed(now);
         let announces_again = std::mem::take(&mut group.announce);
@@ -278,7 +287,7 @@ impl Groups {
         }
     }
 
-    /// Does what an operator wants, if this node can.
+    /// Executes an operator command. Ignores the command if it does not apply to this node.
     pub fn wish(&mut self, wish: OperatorWish, sight: &GroupSight<'_>, now: Now) {
         let (OperatorWish::Move(id, _) | OperatorWish::Take(id) | OperatorWish::Reset(id)) = wish;
         let me = self.me;
@@ -299,7 +308,7 @@ impl Groups {
         }
     }
 
-    /// What this node says of groups.
+    /// Returns the advertisements for this node's heartbeats.
     pub fn say(&self, terms: &[Terms]) -> ArrayVec<GroupAdvert, GROUPS_MAX> {
         let advert = |terms: &Terms| {
             let claim = self.groups.get(&terms.group).map(|group| group.claim).unwrap_or_default();
@@ -308,22 +317,22 @@ impl Groups {
         terms.iter().take(GROUPS_MAX).map(advert).collect()
     }
 
-    /// The next change, in order.
+    /// Removes and returns all queued events, oldest first.
     pub fn take_news(&mut self) -> Vec<GroupNews> {
         std::mem::take(&mut self.news)
     }
 
-    /// Whether it may answer for groups.
+    /// Returns the latest quorum decision: whether this node may be active for groups.
     pub fn right(&self) -> Right {
         self.right
     }
 
-    /// Nodes that were together with this one and are not heard.
+    /// Returns the nodes of the last quorum that are now unreachable.
     pub fn missing(&self, sight: &GroupSight<'_>) -> Vec<u16> {
         self.side.missing(self.me.node, sight)
     }
 
-    /// Every group.
+    /// Returns the status of every group.
     pub fn status(&self) -> impl Iterator<Item = GroupStatus> {
         let status = |(group, it): (&GroupId, &HeldGroup)| GroupStatus {
             group: *group,
@@ -335,7 +344,8 @@ impl Groups {
     }
 }
 
-/// What a witness says of groups: the claims that count among those that it hears. It makes none itself.
+/// Returns the advertisements for a witness's heartbeats: the winning claim in `adverts` for each group. A
+/// witness only relays claims and never issues any.
 pub fn relay<'a>(adverts: impl Iterator<Item = &'a GroupAdvert>) -> ArrayVec<GroupAdvert, GROUPS_MAX> {
     let mut said = ArrayVec::<GroupAdvert, GROUPS_MAX>::new();
     for advert in adverts {

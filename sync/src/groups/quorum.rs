@@ -1,41 +1,44 @@
-//! Whether the nodes that this one hears may hold groups, or whether others might do so beyond a cut.
+//! Quorum for redundancy groups: decides whether this side of a partition may have active nodes.
 //!
-//! A side is whoever hear each other, also through a third one. It is measured against the nodes that were together before.
-//! The larger part goes on; of two halves the one that hears the witness. Where there is no witness, both halves go on, and
-//! say that they may not be the only ones. A part that has gone on for a while is the whole from then on, so nodes may fail
-//! one after the other.
+//! A side is a set of nodes that can reach each other, directly or through a third node. Its size is compared
+//! with the last quorum, the set of nodes that were connected before. The majority continues. In an even
+//! split, the side that reaches the witness continues. Without a witness, both halves continue and report a
+//! possible split brain. A side that has had quorum for some time becomes the new baseline, so the cluster
+//! survives successive node failures.
 
 use super::GroupSight;
 use std::collections::BTreeSet;
 use tidegate_dataplane::time::Now;
 
-/// How long a loss must last before it is no loss any more but how things are, in detection times, and at least in ms: two
-/// failures at once are not taken for one after the other.
+/// Time for which a loss must persist before the quorum baseline shrinks, as (multiple of the detection time,
+/// minimum in ms). The delay keeps two simultaneous failures from being treated as successive ones.
 const SETTLE: (u64, u64) = (10, 1_000);
 
-/// Whether this node may answer for groups.
+/// The quorum decision: whether this node may be active for redundancy groups.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Right {
-    /// Others are on the larger side, or hear the witness.
+    /// No quorum: this side is a minority, or is exactly half and cannot reach the witness.
     #[default]
     No,
-    /// It may; but half of the nodes are not heard, and there is no witness to say what became of them.
+    /// Permitted, but split brain is possible: half of the nodes are unreachable, and there is no witness to
+    /// break the tie.
     Doubt,
-    /// It may.
+    /// This side has quorum.
     Yes,
 }
 
-/// What a node remembers of who was together.
+/// The baseline against which this node measures its side of a partition.
 #[derive(Debug, Default)]
 pub(super) struct LastQuorum {
-    /// Full nodes that were together; this one is among them.
+    /// The nodes that were last connected to each other, including this node. Excludes witnesses.
     together: BTreeSet<u16>,
-    /// The witness that counts.
+    /// The witness that breaks ties.
     witness: Option<u16>,
-    /// Known members, to notice new ones.
+    /// The last known membership, used to detect new members.
     members: BTreeSet<u16>,
     witnesses: BTreeSet<u16>,
-    /// Since when something of that is not heard.
+    /// Time since which a node in `together`, or the witness, has been unreachable while this side had
+    /// quorum.
     lost: Option<Now>,
 }
 
@@ -48,7 +51,7 @@ impl LastQuorum {
         if !sight.members.contains(&me) {
             return Right::No;
         }
-        // The lowest that is heard: all on this side say the same.
+        // Choose the reachable witness with the lowest ID, so that all nodes on this side agree.
         let heard = sight.witnesses.iter().copied().find(|w| sight.hears(*w));
         let here = self.together.iter().filter(|node| mine(node)).count();
         let right = match (2 * here).cmp(&self.together.len()) {
@@ -73,19 +76,21 @@ impl LastQuorum {
         right
     }
 
-    /// Goes on with whoever is heard: an operator says that the others do not hold anything.
+    /// Shrinks the baseline to the reachable members immediately. Used for a forced takeover, where the
+    /// operator asserts that the unreachable nodes are not active.
     pub(super) fn force(&mut self, me: u16, sight: &GroupSight<'_>) {
         self.learn(sight);
         self.together.retain(|node| *node == me || sight.hears(*node));
         self.witness = sight.witnesses.iter().copied().find(|w| sight.hears(*w));
     }
 
-    /// Whom of the nodes that were together nobody here hears.
+    /// Returns the nodes in the baseline that are unreachable.
     pub(super) fn missing(&self, me: u16, sight: &GroupSight<'_>) -> Vec<u16> {
         self.together.iter().copied().filter(|node| *node != me && !sight.hears(*node)).collect()
     }
 
-    /// New members count from the start: who has just come up cannot know who is together without it.
+    /// Applies membership changes. New members join the baseline at once, even if unreachable, because a node
+    /// that has just started cannot know which other nodes are connected to each other.
     fn learn(&mut self, sight: &GroupSight<'_>) {
         if self.members != *sight.members {
             self.together.extend(sight.members.difference(&self.members));
@@ -93,7 +98,8 @@ impl LastQuorum {
             self.members.clone_from(sight.members);
         }
         if self.witnesses != *sight.witnesses {
-            // One that was never heard cannot say who is alive: its heartbeats may be filtered on the way.
+            // A new witness does not count until it has been reachable, because its heartbeats may be
+            // filtered on the path.
             self.witness = self.witness.filter(|w| sight.witnesses.contains(w));
             self.witnesses.clone_from(sight.witnesses);
         }

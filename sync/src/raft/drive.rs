@@ -1,4 +1,5 @@
-//! The turns of the wheel: write, then send, then apply.
+//! The raft-rs `Ready` loop: persists entries, emits messages, applies committed entries and compacts the
+//! log.
 
 use super::entry::{self, EntryKind};
 use super::replica::{Compacted, DriveOutput, RaftMember};
@@ -12,11 +13,12 @@ use std::sync::Arc;
 use tidegate_dataplane::planted::{Fault, is_planted};
 
 impl<S: Store> RaftMember<S> {
-    /// Does all that is to do: writes, applies, compacts. To be called after every `tick`, `step`,
-    /// `propose` and the like, or after a few of them.
+    /// Performs all pending work: persists, applies and compacts the log. Returns the messages to send and
+    /// the results. Call this after each `tick`, `step`, `propose` or similar call, or after a batch of them.
     ///
     /// # Errors
-    /// The store failed. Nothing that depended on the write leaves, and the replica has stopped.
+    /// Fails if the store fails. The member then stops, and emits no message that depends on the failed
+    /// write.
     pub fn drive(&mut self) -> Result<DriveOutput, StoreError> {
         let mut early = Vec::new();
         let mut out = self.drive_early(&mut |to, message| early.push((to, message)))?;
@@ -25,11 +27,11 @@ impl<S: Store> RaftMember<S> {
         Ok(out)
     }
 
-    /// [`RaftMember::drive`] that hands over what need not wait for the write before it writes: a leader's
-    /// entries travel to its followers while they are synced here.
+    /// Works like [`RaftMember::drive`], but passes messages that do not depend on the write to `early`
+    /// before writing. A leader can thus send entries to its followers while it syncs them to disk.
     ///
     /// # Errors
-    /// As for `drive`. What was handed over early may be sent all the same.
+    /// As for `drive`. Messages already passed to `early` may still be sent.
     pub fn drive_early(&mut self, early: &mut dyn FnMut(NodeId, Vec<u8>)) -> Result<DriveOutput, StoreError> {
         if let Some(error) = &self.failed {
             return Err(error.clone());
@@ -57,7 +59,7 @@ impl<S: Store> RaftMember<S> {
     ) -> Result<(), StoreError> {
         while self.node.has_ready() {
             let applied = self.turn(early, out)?;
-            // The leader's may append an entry: the end of a joint change.
+            // On the leader, this may append the entry that leaves a joint configuration.
             self.node.advance_apply_to(applied);
             self.step_down_if_gone();
         }
@@ -72,7 +74,7 @@ impl<S: Store> RaftMember<S> {
         Ok(())
     }
 
-    /// One `Ready` in the order that raft-rs prescribes. Returns the index up to which it is applied.
+    /// Processes one `Ready` in the order that raft-rs requires. Returns the applied index.
     fn turn(
         &mut self,
         early: &mut dyn FnMut(NodeId, Vec<u8>),
@@ -82,7 +84,7 @@ impl<S: Store> RaftMember<S> {
         for message in ready.take_messages() {
             match out.messages.is_empty() {
                 true => early(NodeId(message.to), message.encode_to_vec()),
-                // In order: after what waited for the turn before.
+                // Preserve the order: queue behind the messages from the previous `Ready`.
                 false => send(vec![message], out),
             }
         }
@@ -110,7 +112,8 @@ impl<S: Store> RaftMember<S> {
         let mut light = self.node.advance_append(ready);
         send(light.take_messages(), out);
         if light.commit_index().is_some() {
-            // raft-rs can do without; a node that starts alone cannot.
+            // raft-rs does not require the commit index to be persisted, but a node that restarts without
+            // peers needs it to apply its committed entries.
             let hard_state = self.node.raft.hard_state();
             let batch = StoreBatch { hard_state: Some(&hard_state), ..StoreBatch::default() };
             self.store.persist(&batch)?;
@@ -118,7 +121,8 @@ impl<S: Store> RaftMember<S> {
         }
         committed.append(&mut light.take_committed_entries());
         if committed.iter().any(|e| e.entry_type == EntryType::EntryConfChangeV2 as i32) {
-            // Forgotten, this node would look for the votes of nodes that are gone since.
+            // Sync the commit index of a membership change. If a crash lost it, this node would restart with
+            // the old configuration and seek votes from removed nodes.
             let hard_state = self.node.raft.hard_state();
             let batch =
                 StoreBatch { hard_state: Some(&hard_state), must_sync: true, ..StoreBatch::default() };
@@ -141,9 +145,9 @@ impl<S: Store> RaftMember<S> {
         }
     }
 
-    /// Takes the state of a leader's snapshot, which is durable by now.
+    /// Replaces the state with that of a snapshot from the leader. The snapshot has already been persisted.
     fn install(&mut self, snapshot: &Snapshot) -> Result<(), StoreError> {
-        // The snapshot was checked when it came.
+        // The snapshot was validated on receipt.
         let state = state_of(snapshot).map_err(|e| StoreError::Corrupt(e.to_string()))?;
         let meta = snapshot.get_metadata();
         self.compacted = Compacted { index: meta.index, length: snapshot.data.len() as u64, since: 0 };
@@ -157,7 +161,7 @@ impl<S: Store> RaftMember<S> {
         self.node.mut_store().membership = None;
         for entry in entries {
             self.compacted.since += entry.encoded_len() as u64;
-            // Entries were checked when they came, or when the store was opened.
+            // Entries were validated on receipt, or when the store was opened.
             let kind = entry::read(entry)
                 .map_err(|why| StoreError::Corrupt(format!("log entry {} is {why}", entry.index)))?;
             match kind {
@@ -181,7 +185,7 @@ impl<S: Store> RaftMember<S> {
         Ok(())
     }
 
-    /// Raft's configuration follows the state: it changes by what the proposal changed there.
+    /// Applies a membership proposal to the state, then makes the resulting change to the Raft configuration.
     fn apply_membership(
         &mut self,
         index: u64,
@@ -189,7 +193,8 @@ impl<S: Store> RaftMember<S> {
         out: &mut DriveOutput,
     ) -> Result<(), StoreError> {
         if self.joint() {
-            // The leader proposes none meanwhile. Every node passes it over alike.
+            // The leader proposes no membership change during joint consensus. If one appears, every node
+            // skips it in the same way.
             self.state_mut()?.pass(index);
             return Ok(());
         }
@@ -219,7 +224,7 @@ impl<S: Store> RaftMember<S> {
         Ok(Arc::make_mut(state))
     }
 
-    /// raft-rs leaves a leader that is no voter any more in its place, and panics there.
+    /// Steps down if this node is no longer a voter. raft-rs would keep it as leader and then panic.
     fn step_down_if_gone(&mut self) {
         let raft = &mut self.node.raft;
         if raft.state != StateRole::Follower && !raft.prs().conf().voters().contains(raft.id) {
@@ -240,7 +245,7 @@ impl<S: Store> RaftMember<S> {
         self.unsynced = None;
         self.store.compact(&snapshot)?;
         self.compacted = Compacted { index: applied, length: snapshot.data.len() as u64, since: 0 };
-        // Peers that are a little behind still get entries.
+        // Keep some entries in memory, so that slightly lagging peers do not need a snapshot.
         self.node.mut_store().forget(applied.saturating_sub(after.entries / 4));
         Ok(())
     }
@@ -250,7 +255,8 @@ fn send(messages: Vec<Message>, out: &mut DriveOutput) {
     out.messages.extend(messages.into_iter().map(|m| (NodeId(m.to), m.encode_to_vec())));
 }
 
-/// [`Fault::MembershipAtAppend`]: what these entries would change is in force once they are written.
+/// Injects [`Fault::MembershipAtAppend`] if enabled: membership changes take effect when they are appended
+/// instead of when they are committed.
 pub(super) fn change_membership_early<S: Store>(member: &mut RaftMember<S>, entries: &[Entry]) {
     if !is_planted(Fault::MembershipAtAppend) {
         return;

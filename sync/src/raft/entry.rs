@@ -1,8 +1,9 @@
-//! Proposals as log entries.
+//! Encoding of proposals as Raft log entries.
 //!
-//! An ordinary proposal is the data of a normal entry. One that changes the membership is the context of
-//! a `ConfChangeV2` entry, whose own content is a marker: what changes is what applying the proposal
-//! changed in the state, so that a refused one changes nothing in Raft either.
+//! An ordinary proposal is stored as the data of a normal entry. A membership proposal is stored as the
+//! context of a `ConfChangeV2` entry whose data is only a placeholder. The real configuration change is
+//! derived from the proposal's effect on the state, so a rejected proposal leaves the Raft configuration
+//! unchanged.
 
 use crate::cluster::{ClusterState, Command, NodeId, PolicyLog, Proposal};
 use crate::codec;
@@ -11,46 +12,47 @@ use prost::Message as _;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, Entry, EntryType};
 use std::collections::BTreeMap;
 
-/// Longest proposal in bytes: the longest policy, and room for who asked.
+/// Maximum length of an encoded proposal in bytes: the longest policy plus space for the request metadata.
 pub(super) const LONGEST: usize = PolicyLog::LONGEST + (64 << 10);
 
-/// Why an entry cannot be applied.
+/// An error decoding a log entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum EntryError {
-    /// A later release wrote it.
+    /// The entry was written in the format of a newer release.
     #[error(transparent)]
     Newer(#[from] NewerFormat),
-    /// No release writes such an entry.
+    /// The entry is malformed: no release writes such an entry.
     #[error("not a valid Tidegate entry")]
     Foreign,
 }
 
-/// What an entry is.
+/// A decoded log entry.
 #[derive(Debug)]
 pub(super) enum EntryKind {
-    /// Nothing: a new leader's first entry.
+    /// The no-op entry that a new leader appends.
     Empty,
-    /// An ordinary proposal.
+    /// A proposal that does not affect the membership.
     Ordinary(Proposal),
-    /// A membership change.
+    /// A proposal that changes the members or the voters.
     Membership(Proposal),
-    /// The end of a joint membership change.
+    /// The entry that leaves a joint configuration.
     LeaveJoint,
 }
 
-/// Whether a command changes who is in the cluster, or who votes.
+/// Returns true if `command` changes the set of members or the set of voters.
 pub(super) fn is_membership(command: &Command) -> bool {
     matches!(command, Command::Redeem { .. } | Command::Remove { .. } | Command::SetVoters { .. })
 }
 
-/// What a membership change's entry says to raft-rs: only that it is not the end of a joint one.
+/// Returns the placeholder `ConfChangeV2` for a membership entry. It is non-empty only because raft-rs treats
+/// an empty change as leaving a joint configuration.
 pub(super) fn change_marker() -> ConfChangeV2 {
     let mut nobody = ConfChangeSingle::default();
     nobody.set_change_type(ConfChangeType::AddNode);
     ConfChangeV2 { changes: vec![nobody], ..ConfChangeV2::default() }
 }
 
-/// The bytes of a proposal in a cluster of that format.
+/// Encodes a proposal in the cluster format `agreed`, or in the command's minimum format if that is newer.
 pub(super) fn write(proposal: &Proposal, agreed: Format) -> Vec<u8> {
     agreed.max(proposal.command.format()).with_header(codec::encode(proposal))
 }
@@ -60,7 +62,7 @@ fn read_proposal(bytes: &[u8]) -> Result<Proposal, EntryError> {
     codec::decode::<Proposal, LONGEST>(body).map_err(|_| EntryError::Foreign)
 }
 
-/// Reads an entry.
+/// Decodes and validates a log entry.
 pub(super) fn read(entry: &Entry) -> Result<EntryKind, EntryError> {
     match EntryType::from_i32(entry.entry_type).ok_or(EntryError::Foreign)? {
         EntryType::EntryNormal if !entry.context.is_empty() => Err(EntryError::Foreign),
@@ -84,7 +86,8 @@ pub(super) fn read(entry: &Entry) -> Result<EntryKind, EntryError> {
     }
 }
 
-/// The state after those entries, as if they had been agreed on; one that says nothing to it is passed over.
+/// Applies `tail` to `state` as if its entries were committed, for forced recovery. Skips entries that carry
+/// no proposal or cannot be decoded.
 pub fn apply_tail(state: &mut ClusterState, tail: &[Entry]) {
     for entry in tail {
         match read(entry) {
@@ -96,13 +99,13 @@ pub fn apply_tail(state: &mut ClusterState, tail: &[Entry]) {
     }
 }
 
-/// Members and whether each votes.
+/// Returns a map from each member to true if it is a voter.
 pub(super) fn votes(state: &ClusterState) -> BTreeMap<NodeId, bool> {
     state.members.iter().map(|(id, m)| (*id, m.voter)).collect()
 }
 
-/// The change of Raft's configuration that leads from one membership to the other; none if they are the
-/// same. More than one step makes it a joint one.
+/// Returns the Raft configuration change from `before` to `after`, or `None` if they are equal. A change of
+/// more than one member uses joint consensus.
 pub(super) fn difference(
     before: &BTreeMap<NodeId, bool>,
     after: &BTreeMap<NodeId, bool>,
@@ -124,12 +127,13 @@ pub(super) fn difference(
     (!changes.is_empty()).then(|| ConfChangeV2 { changes, ..ConfChangeV2::default() })
 }
 
-/// What names a read in messages: unlike those of other nodes and of this node's earlier runs.
+/// Encodes the context of a ReadIndex request. `node` and `run` distinguish the request from those of other
+/// nodes and of this node's earlier runs.
 pub(super) fn read_context(node: NodeId, run: u64, read: ReadId) -> Vec<u8> {
     [node.0, run, read.0].iter().flat_map(|n| n.to_le_bytes()).collect()
 }
 
-/// The read of such a name, and whose it is.
+/// Decodes the result of `read_context` into node, run and read ID. Returns `None` if the length is wrong.
 pub(super) fn parse_context(bytes: &[u8]) -> Option<(NodeId, u64, ReadId)> {
     let (words, []) = bytes.as_chunks::<8>() else { return None };
     let [node, run, read] = words else { return None };
@@ -137,6 +141,7 @@ pub(super) fn parse_context(bytes: &[u8]) -> Option<(NodeId, u64, ReadId)> {
     Some((NodeId(word(node)), word(run), ReadId(word(read))))
 }
 
-/// One linearizable read; unique within a replica's life. A read asked again gets a new one.
+/// Identifies a linearizable read. Must be unique for the lifetime of a `RaftMember`, so a retry needs a new
+/// ID.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct ReadId(pub u64);

@@ -1,4 +1,5 @@
-//! What a peer may say. raft-rs trusts its messages and panics on some; those stop here.
+//! Validation of incoming Raft messages. raft-rs trusts its input and panics on some invalid messages, so
+//! those are rejected here.
 
 use super::entry::{self, EntryError};
 use super::replica::RaftMember;
@@ -9,65 +10,67 @@ use prost::Message as _;
 use raft::eraftpb::{Message, MessageType};
 use raft::{INVALID_ID, StateRole};
 
-/// No index or term comes near; sums of two do not overflow.
+/// Upper bound for indices and terms. It is far above any real value, and the sum of two such values cannot
+/// overflow.
 const CEILING: u64 = 1 << 62;
-/// Terms are elections: nobody is that many ahead.
+/// Maximum amount by which a peer's term may exceed the local term. Terms count elections, so no real peer
+/// gets this far ahead.
 const TERMS_AHEAD: u64 = 1 << 32;
 
-/// Why a message is refused.
+/// The reason that an incoming Raft message was rejected.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum StepError {
-    /// The bytes are no Raft message.
+    /// The data is not a Raft message.
     #[error("the message cannot be decoded")]
     Decode,
-    /// It names another sender than the connection's.
+    /// The sender field is invalid or does not match the peer of the connection.
     #[error("sender mismatch: the message came from node {from}, but names node {named} as its sender")]
     Sender {
-        /// The node whose connection it came by.
+        /// The peer on whose connection the message arrived.
         from: NodeId,
-        /// Who it says it is of.
+        /// The sender named in the message.
         named: u64,
     },
-    /// The message is for another node.
     #[error("the message is addressed to node {0}, not to this node")]
     Addressee(u64),
-    /// The sender is no member any more.
+    /// The sender has been removed from the cluster.
     #[error("node {0} was removed from the cluster")]
     Removed(NodeId),
-    /// Such messages do not travel.
+    /// The message type is unknown, or is never sent between members.
     #[error("unexpected message type {0}")]
     Kind(i32),
-    /// Its numbers contradict each other, or what is here.
+    /// The message's fields contradict each other or the local state.
     #[error("invalid message: {0}")]
     Absurd(&'static str),
-    /// The leader remembers that this node held more.
+    /// The leader's commit index shows that this node has lost entries that it had acknowledged.
     #[error(
         "this node's Raft store has lost data: its Raft log ends at entry {last}, but the node had \
          acknowledged entries up to {counted}. Remove this node from the cluster and join it again with an \
          empty cluster directory"
     )]
     Lost {
-        /// What was acknowledged once.
+        /// An index that this node had acknowledged.
         counted: u64,
-        /// What is there.
+        /// The last index in the local log.
         last: u64,
     },
-    /// An entry that this release cannot apply.
+    /// The entry at the given index cannot be decoded by this release.
     #[error("cannot read Raft log entry {0}: {1}")]
     NotUnderstood(u64, EntryError),
-    /// A snapshot that cannot be used.
+    /// The message contains an invalid snapshot.
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
-    /// A snapshot of another cluster, or of another generation of this one.
+    /// The snapshot belongs to another cluster, or to another generation of this cluster.
     #[error("the sender belongs to a different cluster, for example after `tidegate cluster recover`")]
     Foreign,
-    /// Something must be written first; the message counts as lost.
+    /// A leadership transfer arrived while this node had unpersisted log data. The message is dropped as if
+    /// it had been lost.
     #[error(
         "the sender asked this node to take over as Raft leader, but this node is busy saving changes to \
          disk. No action is needed"
     )]
     Busy,
-    /// The store failed before.
+    /// The member has stopped after an earlier store failure.
     #[error(
         "Raft has stopped on this node after a Raft store failure. See `tidegate cluster status` for the \
          cause and the fix"
@@ -76,23 +79,26 @@ pub enum StepError {
 }
 
 impl<S: Store> RaftMember<S> {
-    /// A peer's message, as [`DriveOutput::messages`] of its replica; `from` is who the connection belongs to.
+    /// Validates and processes a message from a peer's
+    /// [`DriveOutput::messages`](super::DriveOutput::messages). `from` is the peer on whose connection the
+    /// message arrived.
     ///
     /// # Errors
-    /// It is not one that a peer in its right mind would send to this node now; nothing was changed.
+    /// Fails if the message is invalid or cannot be accepted in the current state. The state is then
+    /// unchanged.
     pub fn step(&mut self, message: &[u8], from: NodeId) -> Result<(), StepError> {
         if let Some(error) = &self.failed {
             return Err(StepError::Stopped(error.clone()));
         }
         let message = check(self, message, from)?;
         self.heard.insert(from, self.ticks);
-        // What raft-rs refuses beyond that (an answer of a peer that is gone) concerns nobody.
+        // The remaining raft-rs errors, such as a response from a removed peer, are harmless.
         let _ = self.node.step(message);
         Ok(())
     }
 }
 
-/// The message, if raft-rs can be given it.
+/// Decodes a message and verifies that it is safe to pass to raft-rs.
 fn check<S: Store>(replica: &RaftMember<S>, bytes: &[u8], from: NodeId) -> Result<Message, StepError> {
     let message = Message::decode(bytes).map_err(|_| StepError::Decode)?;
     if message.from != from.0 || message.from == INVALID_ID || message.from == replica.id().0 {
@@ -112,7 +118,7 @@ fn check<S: Store>(replica: &RaftMember<S>, bytes: &[u8], from: NodeId) -> Resul
         MessageType::MsgSnapshot => snapshot(replica, &message)?,
         MessageType::MsgAppendResponse => append_response(replica, &message)?,
         MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => read(replica, &message, kind)?,
-        // Such a node would campaign at once.
+        // This node would campaign immediately, but raft-rs requires a candidate's log to be persisted.
         MessageType::MsgTimeoutNow if replica.has_unwritten() => return Err(StepError::Busy),
         MessageType::MsgTimeoutNow
         | MessageType::MsgHeartbeatResponse
@@ -141,7 +147,7 @@ fn numbers<S: Store>(replica: &RaftMember<S>, m: &Message, kind: MessageType) ->
     if all.iter().any(|n| *n > CEILING) || m.term > replica.node.raft.term.saturating_add(TERMS_AHEAD) {
         return Err(StepError::Absurd("a Raft log index or term is out of range"));
     }
-    // To raft-rs a message of term 0 is one of its own.
+    // raft-rs treats a message with term 0 as a local message.
     match (kind, m.term) {
         (MessageType::MsgReadIndex, 0) => Ok(()),
         (MessageType::MsgReadIndex, _) | (_, 0) => {
@@ -152,8 +158,8 @@ fn numbers<S: Store>(replica: &RaftMember<S>, m: &Message, kind: MessageType) ->
     }
 }
 
-/// Entries follow each other; the one before them exists in every log, since every cluster begins with a
-/// snapshot.
+/// Checks that the entries of an append message are consecutive and decodable. The preceding entry must have
+/// a nonzero index and term, because every cluster's log starts with a snapshot.
 fn append(m: &Message) -> Result<(), StepError> {
     if m.index == 0 || m.log_term == 0 || m.log_term > m.term {
         return Err(StepError::Absurd("the index or term of the preceding Raft log entry is not valid"));
@@ -197,7 +203,7 @@ fn same_cluster(ours: &crate::cluster::ClusterState, theirs: &crate::cluster::Cl
     ours.cluster == theirs.cluster && ours.generation == theirs.generation
 }
 
-/// A follower cannot hold more than its leader.
+/// Rejects an append response that refers to an index beyond the end of the leader's log.
 fn append_response<S: Store>(replica: &RaftMember<S>, m: &Message) -> Result<(), StepError> {
     let raft = &replica.node.raft;
     let last = raft.raft_log.last_index();
@@ -208,7 +214,8 @@ fn append_response<S: Store>(replica: &RaftMember<S>, m: &Message) -> Result<(),
     }
 }
 
-/// A question names its sender's read, an answer one of this node's present run.
+/// Checks the context of a ReadIndex message. A request must name its sender, and a response must name this
+/// node's current run.
 fn read<S: Store>(replica: &RaftMember<S>, m: &Message, kind: MessageType) -> Result<(), StepError> {
     let [entry] = m.entries.as_slice() else {
         return Err(StepError::Absurd("the message is incomplete or has extra data"));

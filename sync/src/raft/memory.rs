@@ -1,4 +1,4 @@
-//! A store in memory, for tests.
+//! An in-memory Raft store for tests.
 
 use super::store::{Store, StoreBatch, StoreError};
 use raft::eraftpb::{Entry, HardState, Snapshot};
@@ -11,22 +11,21 @@ struct MemoryLog {
     entries: Vec<Entry>,
 }
 
-/// A store whose synced part survives [`MemoryStore::crash`].
+/// An in-memory store that simulates crashes: only synced data survives [`MemoryStore::crash`].
 #[derive(Clone, Default, Debug)]
 pub struct MemoryStore {
     written: MemoryLog,
     synced: MemoryLog,
-    /// What the next write fails with.
+    /// If set, the next write fails with this error.
     pub fail_next: Option<StoreError>,
 }
 
 impl MemoryStore {
-    /// An empty one.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// What is left after a crash: all that was synced.
+    /// Simulates a crash by discarding all data that was not synced.
     pub fn crash(self) -> Self {
         MemoryStore { written: self.synced.clone(), synced: self.synced, fail_next: None }
     }

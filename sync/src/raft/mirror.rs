@@ -1,8 +1,9 @@
-//! The log's tail and the state in memory: what raft-rs reads.
+//! The in-memory log tail and cluster state, which serve as the storage that raft-rs reads.
 //!
-//! raft-rs panics when a read fails in the wrong place. So nothing is read from the store once it is
-//! open: the tail is short, in entries as the log is compacted, and in bytes whatever the store keeps. What is not here
-//! any more is compacted for raft-rs, and a peer that needs it gets a snapshot.
+//! raft-rs panics on some read errors, so the durable store is never read after it has been opened. The tail
+//! stays small: compaction bounds its number of entries, and its size in bytes is bounded regardless of what
+//! the store retains. Evicted entries appear compacted to raft-rs, and a peer that needs them receives a
+//! snapshot.
 
 use super::entry::{self, EntryError};
 use super::open::{ReplicaOpenError, read_all, unusable};
@@ -16,25 +17,25 @@ use raft::{Error, GetEntriesContext, RaftState, StorageError};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// The log after a base, and the state as applied.
+/// The in-memory tail of the Raft log, and the applied state.
 pub(super) struct LogMirror {
-    /// Index and term of the entry before the first that is kept.
+    /// Index and term of the entry that precedes `entries`.
     base: (u64, u64),
     entries: VecDeque<Entry>,
-    /// Length of the entries in bytes.
+    /// Total encoded length of `entries`.
     bytes: u64,
-    /// As the store had them at the start; raft-rs asks once.
+    /// The hard state and configuration loaded from the store. raft-rs reads them once, at startup.
     initial: RaftState,
-    /// Length of the opened snapshot in bytes.
+    /// Length in bytes of the snapshot that was loaded at startup.
     pub(super) snapshot_length: u64,
-    /// What is agreed, as far as it is applied.
+    /// The applied cluster state, or `None` before the first snapshot.
     pub(super) state: Option<Arc<ClusterState>>,
-    /// Membership that belongs to `state`; none while entries are being applied.
+    /// The Raft configuration that corresponds to `state`, or `None` while entries are being applied.
     pub(super) membership: Option<ConfState>,
 }
 
 impl LogMirror {
-    /// Reads and checks a whole store.
+    /// Reads and validates the entire contents of a store.
     pub(super) fn load<S: Store>(store: &S, id: NodeId) -> Result<Self, ReplicaOpenError> {
         if id.0 == 0 {
             return Err(ReplicaOpenError::Config("the node ID must not be 0".to_owned()));
@@ -72,8 +73,8 @@ impl LogMirror {
             }
             last = (entry.index, entry.term);
         }
-        // The commit index is written without a sync: it may be older than the snapshot, but never newer
-        // than the log.
+        // The commit index is written without a sync, so it may lag behind the snapshot. It must never be
+        // beyond the end of the log.
         hard_state.commit = hard_state.commit.max(base.0);
         if hard_state.commit > last.0 {
             return wrong(format!(
@@ -99,12 +100,12 @@ impl LogMirror {
         })
     }
 
-    /// Index of the entry before the first that is kept.
+    /// Returns the index of the entry that precedes the first retained entry.
     pub(super) fn base(&self) -> u64 {
         self.base.0
     }
 
-    /// Follows what the store took.
+    /// Mirrors a batch that the store has just persisted.
     pub(super) fn take(&mut self, batch: &StoreBatch<'_>) {
         if let Some(snapshot) = batch.snapshot {
             let meta = snapshot.get_metadata();
@@ -120,12 +121,13 @@ impl LogMirror {
         }
     }
 
-    /// Forgets entries up to `index`; a peer that needs one gets a snapshot.
+    /// Evicts entries up to and including `index`. A peer that needs them receives a snapshot instead.
     pub(super) fn forget(&mut self, index: u64) {
         while self.base.0 < index && self.forget_first() {}
     }
 
-    /// Forgets the first entries until no more than so many bytes are left, but none that is not applied.
+    /// Evicts the oldest entries until at most `bytes` bytes remain. Never evicts an entry that has not been
+    /// applied.
     pub(super) fn shorten(&mut self, bytes: u64, applied: u64) {
         while self.bytes > bytes && self.base.0 < applied && self.forget_first() {}
     }
@@ -137,7 +139,7 @@ impl LogMirror {
         true
     }
 
-    /// The term of an entry that is kept, or of the one before.
+    /// Returns the term of a retained entry or of the base entry, and `None` for any other index.
     pub(super) fn term_of(&self, index: u64) -> Option<u64> {
         match index.checked_sub(self.base.0)? {
             0 => Some(self.base.1),
@@ -145,7 +147,8 @@ impl LogMirror {
         }
     }
 
-    /// The snapshot of what is applied; none before the first came, or while entries are being applied.
+    /// Builds a snapshot of the applied state. Returns `None` if there is no state yet, or while entries are
+    /// being applied.
     pub(super) fn snapshot_now(&self) -> Option<Snapshot> {
         let (state, membership) = (self.state.as_ref()?, self.membership.as_ref()?);
         Some(snapshot(state, membership, self.term_of(state.applied)?))

@@ -1,8 +1,8 @@
-//! One member's part in the agreement: Raft (`raft-rs`) around a [`ClusterState`].
+//! Raft consensus for one member, using `raft-rs` to replicate a [`ClusterState`].
 //!
-//! A [`RaftMember`] is a pure state machine. The shell ticks it, hands it what peers sent, calls
-//! [`RaftMember::drive`] after that, and sends what comes out. All that is durable goes through a [`Store`];
-//! nothing that depends on a write leaves before the write is synced.
+//! [`RaftMember`] is a state machine without I/O of its own. The caller supplies ticks and messages from
+//! peers, then calls [`RaftMember::drive`] and sends the resulting messages. All durable data goes through a
+//! [`Store`]. No message that depends on a write is emitted before that write has been synced.
 //!
 //! [`ClusterState`]: crate::cluster::ClusterState
 

@@ -1,35 +1,34 @@
-//! What a store holds when its member starts, and why it cannot.
+//! Loading of a Raft store at startup, and the errors that can occur.
 
 use super::snapshot::SnapshotError;
 use super::store::{Store, StoreError};
 use crate::format::NewerFormat;
 use raft::GetEntriesContext;
 
-/// Why a store is not opened.
+/// An error opening a Raft member.
 #[derive(Debug, thiserror::Error)]
 pub enum ReplicaOpenError {
     /// The store cannot be read.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// A later release wrote it.
+    /// The store was written in the format of a newer release.
     #[error("cannot read the Raft store: {0}")]
     Newer(NewerFormat),
-    /// What it holds cannot have been written by a replica.
+    /// The contents of the store violate an invariant, so no correct member can have written them.
     #[error(
         "the Raft store is inconsistent: {0}. Remove this node from the cluster and join it again with an \
          empty cluster directory"
     )]
     Inconsistent(String),
-    /// The configuration makes no sense.
     #[error("invalid Raft configuration: {0}")]
     Config(String),
 }
 
-/// Everything of a store, as the replica needs it.
+/// Reads the Raft state, the snapshot and all entries from a store, and checks that no entries are missing.
 pub(super) fn read_all<S: Store>(
     store: &S,
 ) -> Result<(raft::RaftState, raft::eraftpb::Snapshot, Vec<raft::eraftpb::Entry>), ReplicaOpenError> {
-    // A store says what is wrong with it inside raft-rs' error.
+    // Unwrap the `StoreError` that the store wraps in a raft-rs error.
     let read = |e: raft::Error| match &e {
         raft::Error::Store(raft::StorageError::Other(inner)) => match inner.downcast_ref::<StoreError>() {
             Some(ours) => ReplicaOpenError::Store(ours.clone()),

@@ -1,22 +1,23 @@
-//! Which messages to one peer may overtake each other.
+//! Classifies outgoing Raft messages by whether the transport may reorder them.
 
 use prost::Message as _;
 use raft::eraftpb::{Message, MessageType};
 
-/// What a message is to those that were sent to the same peer before it.
+/// The ordering constraint of a message, relative to earlier messages to the same peer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Follows {
-    /// Entries or a snapshot: must come after earlier ones. A peer that gets them too soon refuses them, and everything is
-    /// sent to it again.
+    /// Entries or a snapshot, which must arrive after earlier ones. A peer rejects them if they arrive out of
+    /// order, and everything has to be retransmitted.
     Log,
-    /// Says only how far the log is agreed, after its last entry: refused like those when it comes too soon, and not
-    /// missed when it does not come, as the next one says the same.
+    /// An empty append that only updates the commit index. It is also rejected if it arrives out of order,
+    /// but may be dropped, because the next message repeats the commit index.
     Commit,
-    /// Heartbeats, votes, answers: the sooner the better.
+    /// Heartbeats, votes and responses. They have no ordering constraint and should be sent as soon as
+    /// possible.
     Nothing,
 }
 
-/// What one of [`Output::messages`](super::Output::messages) is.
+/// Returns the ordering constraint of a message from [`DriveOutput::messages`](super::DriveOutput::messages).
 pub fn follows(message: &[u8]) -> Follows {
     let Ok(message) = Message::decode(message) else { return Follows::Nothing };
     match MessageType::from_i32(message.msg_type) {

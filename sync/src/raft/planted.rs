@@ -1,18 +1,19 @@
-//! The faults that can be planted in Raft, each behind a hook, so that the other files read without them. No product has
-//! any: there each hook comes to nothing at compile time.
+//! Hooks that inject bugs into Raft for testing, collected here to keep the other modules readable. In
+//! production builds, the hooks compile to nothing.
 
 use super::store::{Store, StoreBatch, StoreError};
 use raft::eraftpb::{Entry, HardState, Snapshot};
 use tidegate_dataplane::planted::{Fault, is_planted};
 
-/// [`Fault::VoteForgotten`]: what a store says of its node's vote.
+/// Injects [`Fault::VoteForgotten`] if enabled: clears the vote that was loaded from the store.
 pub(super) fn forget_vote(hard_state: &mut HardState) {
     if is_planted(Fault::VoteForgotten) {
         hard_state.vote = 0;
     }
 }
 
-/// A member's store. With [`Fault::AckBeforeFsync`] a batch is held back until the next write, and yet said to be written.
+/// Wraps a member's store to inject [`Fault::AckBeforeFsync`]. If that fault is enabled, each batch is
+/// reported as written but is delayed until the next write.
 pub(super) struct MemberStore<S> {
     pub(super) inner: S,
     held_back: Option<HeldBatch>,
@@ -30,7 +31,7 @@ impl<S: Store> MemberStore<S> {
         MemberStore { inner: store, held_back: None }
     }
 
-    /// As [`Store::persist`].
+    /// See [`Store::persist`].
     pub(super) fn persist(&mut self, batch: &StoreBatch<'_>) -> Result<(), StoreError> {
         if !is_planted(Fault::AckBeforeFsync) {
             return self.inner.persist(batch);
@@ -45,13 +46,13 @@ impl<S: Store> MemberStore<S> {
         Ok(())
     }
 
-    /// As [`Store::compact`].
+    /// See [`Store::compact`].
     pub(super) fn compact(&mut self, snapshot: &Snapshot) -> Result<(), StoreError> {
         self.write_held()?;
         self.inner.compact(snapshot)
     }
 
-    /// As [`Store::flush`].
+    /// See [`Store::flush`].
     pub(super) fn flush(&mut self) -> Result<(), StoreError> {
         self.write_held()?;
         self.inner.flush()

@@ -1,4 +1,4 @@
-//! One member's Raft state machine.
+//! [`RaftMember`] and its configuration: startup, ticks, proposals and linearizable reads.
 
 use super::entry;
 use super::entry::ReadId;
@@ -16,140 +16,151 @@ use std::collections::BTreeMap;
 use std::hash::Hasher;
 use std::sync::Arc;
 
-/// Bytes of entries in one message; a longer entry travels alone.
+/// Maximum size of the entries in one message. A larger entry is sent in a message of its own.
 const MESSAGE_BYTES: u64 = 1 << 20;
-/// Messages with entries on their way to one peer before it has answered. Whoever carries them has room for several
-/// times as many: each heartbeat that the peer answers meanwhile lets one more go.
+/// Maximum number of unacknowledged append messages per peer. The transport needs capacity for several times
+/// this number, because each heartbeat response from the peer releases one more message.
 pub const INFLIGHT: usize = 16;
-/// Bytes of proposals that are not committed yet.
+/// Maximum total size of uncommitted proposals.
 const UNCOMMITTED_BYTES: u64 = 32 << 20;
-/// Election timeouts after which a snapshot that was not acknowledged counts as lost.
+/// Number of election timeouts after which an unacknowledged snapshot is considered lost.
 const SNAPSHOT_TIMEOUTS: u64 = 10;
 
-/// When the log is replaced by a snapshot: at whichever comes first.
+/// Thresholds for log compaction. The log is replaced by a snapshot when either threshold is reached.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CompactAfter {
-    /// Applied entries since the last snapshot.
+    /// Number of entries applied since the last snapshot.
     pub entries: u64,
-    /// Bytes of them; at least as many as the last snapshot has. The log in memory is never longer than that, but for
-    /// what is not applied yet.
+    /// Size of the entries applied since the last snapshot. If the last snapshot is larger, its size is the
+    /// threshold instead. This value also limits the in-memory log, except for entries that have not been
+    /// applied yet.
     pub bytes: u64,
 }
 
-/// How a replica works.
+/// Configuration of a [`RaftMember`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ReplicaConfig {
-    /// The node's number.
     pub id: NodeId,
-    /// Drawn anew at each start: the election timeouts follow from it, and it tells the reads of one run
-    /// from those of the run before.
+    /// A random value that must be new at each start. It determines the election timeouts, and distinguishes
+    /// this run's reads from those of earlier runs.
     pub seed: u64,
-    /// Shortest election timeout in ticks; the longest is one less than twice as long.
+    /// Minimum election timeout in ticks. The maximum is `2 * election_ticks - 1`.
     pub election_ticks: u32,
     /// Ticks between heartbeats.
     pub heartbeat_ticks: u32,
-    /// When to compact the log.
     pub compact_after: CompactAfter,
 }
 
 impl ReplicaConfig {
-    /// Elections after 10 to 19 ticks, a heartbeat every 2, a snapshot every 4,096 entries or 16 MiB.
+    /// Returns the default configuration: an election timeout of 10 to 19 ticks, a heartbeat every 2 ticks,
+    /// and a snapshot every 4,096 entries or 16 MiB.
     pub fn new(id: NodeId, seed: u64) -> Self {
         let compact_after = CompactAfter { entries: 4_096, bytes: 16 << 20 };
         ReplicaConfig { id, seed, election_ticks: 10, heartbeat_ticks: 2, compact_after }
     }
 }
 
-/// What came of driving.
+/// The output of [`RaftMember::drive`].
 #[derive(Default, Debug)]
 pub struct DriveOutput {
-    /// To send, in this order for each peer. May be lost; a snapshot is one of them, and long.
+    /// Messages to send, in this order for each peer. Raft tolerates their loss. Snapshots are included here
+    /// and can be large.
     pub messages: Vec<(NodeId, Vec<u8>)>,
-    /// Proposals that were applied, of whomever, and those proposed here that had been answered before.
-    /// One that comes with a peer's snapshot is not among them: see [`ClusterState::answer`].
+    /// Outcomes of newly applied proposals from any member, and of local proposals that duplicate an applied
+    /// one. Proposals that arrive as part of a snapshot are not included: use [`ClusterState::answer`] for
+    /// those.
     pub answers: Vec<(RequestId, Outcome)>,
-    /// Reads that may be answered now from [`RaftMember::state`], with the index that they had to wait for.
+    /// Linearizable reads that can now be served from [`RaftMember::state`], each with its read index.
     pub reads: Vec<(ReadId, u64)>,
-    /// [`RaftMember::state`] is another one.
+    /// True if [`RaftMember::state`] has changed.
     pub state_changed: bool,
-    /// Role, leader or term are others. Reads and proposals on their way may be lost.
+    /// True if the role, leader or term has changed. In-flight reads and proposals may have been lost.
     pub role_changed: bool,
 }
 
-/// Why nothing was proposed.
+/// The reason that a proposal or read request was not accepted.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum NotProposed {
-    /// Only the leader can.
+    /// Only the leader accepts proposals, and a read requires a known leader.
     #[error("this node is not the Raft leader")]
     NotLeader {
         /// The leader, if one is known.
         leader: Option<NodeId>,
     },
-    /// Not now: a membership change or a leader transfer is on its way, too much is uncommitted, or the
-    /// leader is too new.
+    /// A temporary condition: a membership change or leadership transfer is in progress, too much data is
+    /// uncommitted, or the leader has not yet committed an entry in its term.
     #[error("the cluster is busy with another change; try again")]
     Busy,
-    /// Of the voters that a removal leaves, too few answer now: nothing could be agreed on any more.
+    /// Too few of the voters that would remain after the removal are reachable to form a quorum.
     #[error(
         "removing this member would leave too few reachable voters for a quorum. First bring the \
          unreachable members back online, or remove the members that are permanently down"
     )]
     LeavesNoQuorum,
-    /// The proposal does not fit into an entry.
+    /// The proposal exceeds the maximum size of a log entry.
     #[error("the change is {bytes} bytes long, but a Raft log entry is limited to {limit} bytes")]
     TooLong {
-        /// The proposal's length.
+        /// Encoded length of the proposal.
         bytes: usize,
-        /// The limit.
         limit: usize,
     },
-    /// The store failed before.
+    /// The member has stopped after an earlier store failure.
     #[error("Raft has stopped on this node: {0}")]
     Stopped(StoreError),
 }
 
-/// The newest snapshot in the store.
+/// Bookkeeping for the newest snapshot in the store, used to decide when to compact.
 #[derive(Clone, Copy, Default, Debug)]
 pub(super) struct Compacted {
     pub(super) index: u64,
-    /// Length of its data in bytes.
+    /// Length of the snapshot data in bytes.
     pub(super) length: u64,
-    /// Bytes of entries that were applied since.
+    /// Size in bytes of the entries applied since the snapshot.
     pub(super) since: u64,
 }
 
-/// One member's Raft state machine. After a [`StoreError`] it does nothing any more: drop it, and open
-/// the store anew.
+/// The Raft state machine of one cluster member.
+///
+/// 1. Create the member with [`RaftMember::open`].
+/// 2. Call [`RaftMember::tick`] at a fixed interval, and [`RaftMember::step`] for each message from a peer.
+///    Submit requests with [`RaftMember::propose`] and [`RaftMember::read_index`].
+/// 3. After ticks, call [`RaftMember::tidy`] and propose any command that it returns.
+/// 4. After any of these calls, call [`RaftMember::drive`] and send the messages that it returns.
+///
+/// After a [`StoreError`], the member stops permanently. Drop it and reopen the store.
 pub struct RaftMember<S: Store> {
     pub(super) node: RawNode<LogMirror>,
     pub(super) store: MemberStore<S>,
     pub(super) config: ReplicaConfig,
     pub(super) failed: Option<StoreError>,
     pub(super) compacted: Compacted,
-    /// Answers and reads that wait for the next `drive`.
+    /// Proposal outcomes (`answers`) and read indices (`reads`) that `drive` has yet to return.
     pub(super) answers: Vec<(RequestId, Outcome)>,
     pub(super) reads: Vec<(ReadId, u64)>,
     pub(super) ticks: u64,
-    /// At which tick each peer was heard last.
+    /// Tick of the last accepted message from each peer.
     pub(super) heard: BTreeMap<NodeId, u64>,
-    /// Peers that a snapshot is on its way to, and since which tick.
+    /// Peers with a snapshot in flight, and the tick at which each transfer was first noticed.
     snapshots: BTreeMap<u64, u64>,
     /// Role, leader and term at the end of the last `drive`.
     pub(super) seen: (StateRole, u64, u64),
     pub(super) trial: super::replica::Trial,
-    /// The new CA whose predecessor is to end, and since when by the caller's clock.
+    /// Fingerprint of the new CA during a rotation, and the start of the old CA's grace period on the
+    /// caller's clock, in ms.
     pub(super) ca_changed: Option<([u8; 32], u64)>,
-    /// At which tick it handed the lead over last, as a witness.
+    /// Tick at which this member, as a witness, last tried to transfer leadership.
     pub(super) handed_over: Option<u64>,
-    /// Tick of the first write since which nothing was synced.
+    /// Tick of the oldest write that has not been synced.
     pub(super) unsynced: Option<u64>,
 }
 
 impl<S: Store> RaftMember<S> {
-    /// Opens a store: an empty one waits for a leader's snapshot.
+    /// Creates a member from the contents of `store`. With an empty store, the member waits for a snapshot
+    /// from the leader.
     ///
     /// # Errors
-    /// The store cannot be read, or holds what raft-rs would panic on.
+    /// Fails if the configuration is invalid, or if the store is unreadable or contains data that would make
+    /// raft-rs panic.
     pub fn open(config: ReplicaConfig, store: S) -> Result<Self, ReplicaOpenError> {
         let mirror = LogMirror::load(&store, config.id)?;
         let compacted = Compacted { index: mirror.base(), length: mirror.snapshot_length, since: 0 };
@@ -189,31 +200,29 @@ impl<S: Store> RaftMember<S> {
         })
     }
 
-    /// The node's number.
     pub fn id(&self) -> NodeId {
         self.config.id
     }
 
-    /// What is agreed, as far as it is applied here; none before the first snapshot came.
+    /// Returns the locally applied cluster state, or `None` before the first snapshot has arrived.
     pub fn state(&self) -> Option<&Arc<ClusterState>> {
         self.node.store().state.as_ref()
     }
 
-    /// The store. Nobody else may write it.
+    /// Returns the store. Only this member may write to it.
     pub fn store(&self) -> &S {
         &self.store.inner
     }
 
-    /// Gives the store back.
     pub fn into_store(self) -> S {
         self.store.inner
     }
 
-    /// Time passed: one tick.
+    /// Advances the logical clock by one tick.
     pub fn tick(&mut self) {
         self.ticks += 1;
         let raft = &mut self.node.raft;
-        // raft-rs takes it for granted that who becomes a candidate has written its log.
+        // raft-rs assumes that a node has persisted its log before it becomes a candidate.
         if self.failed.is_some() || (raft.state != StateRole::Leader && self.has_unwritten()) {
             return;
         }
@@ -224,8 +233,8 @@ impl<S: Store> RaftMember<S> {
         self.leave_joint();
     }
 
-    /// The same for the same seed and term: raft-rs would draw from the thread's generator. It reads the
-    /// timeout in `tick` only.
+    /// Derives the election timeout in ticks from the seed and the term. This keeps elections deterministic,
+    /// because raft-rs would use the thread-local RNG. raft-rs reads the timeout only in `tick`.
     fn election_timeout(&self) -> usize {
         let ticks = u64::from(self.config.election_ticks);
         let mut hasher = SipHasher13::new_with_keys(self.config.seed, self.config.id.0);
@@ -242,16 +251,18 @@ impl<S: Store> RaftMember<S> {
         !self.node.raft.prs().conf().to_conf_state().voters_outgoing.is_empty()
     }
 
-    /// A leader that took over during a joint change ends it; raft-rs does so in most cases by itself.
+    /// Proposes to leave the joint configuration if this node became leader during a membership change.
+    /// raft-rs does this itself in most cases, but not all.
     fn leave_joint(&mut self) {
         let raft = &self.node.raft;
         if raft.state == StateRole::Leader && self.joint() && !raft.has_pending_conf() {
-            // Dropped during a leader transfer: then the next tick tries again.
+            // The proposal is dropped during a leadership transfer. The next tick retries it.
             let _ = self.node.propose_conf_change(Vec::new(), ConfChangeV2::default());
         }
     }
 
-    /// A lost snapshot would stop replication to its peer for ever.
+    /// Reports timed-out snapshot transfers to raft-rs as failed. Otherwise, a lost snapshot would stall
+    /// replication to that peer forever.
     fn give_up_snapshots(&mut self) {
         let raft = &self.node.raft;
         let leads = raft.state == StateRole::Leader;
@@ -275,12 +286,15 @@ impl<S: Store> RaftMember<S> {
         }
     }
 
-    /// Puts a proposal into the log, or answers it at the next `drive` if it was applied before. Applied
-    /// does not follow: a leader that loses its place loses what is not committed. A leader does not
-    /// remove itself: it hands over the lead and is busy, and the next one can be asked.
+    /// Appends a proposal to the log. If the proposal was already applied, the next `drive` returns its
+    /// recorded outcome instead.
+    ///
+    /// Success does not guarantee that the proposal is applied: a deposed leader can lose uncommitted
+    /// entries. A leader does not remove itself. It transfers leadership and returns [`NotProposed::Busy`],
+    /// so that the caller can retry with the new leader.
     ///
     /// # Errors
-    /// It is not in the log.
+    /// On any error, the proposal was not appended.
     pub fn propose(&mut self, proposal: &Proposal) -> Result<(), NotProposed> {
         if let Some(error) = &self.failed {
             return Err(NotProposed::Stopped(error.clone()));
@@ -297,8 +311,8 @@ impl<S: Store> RaftMember<S> {
         if proposal.command == (Command::Remove { node: self.config.id })
             && let Some(to) = self.successor()
         {
-            // Who leads knows what is committed. One that is told nothing more would need the vote of a
-            // node that is gone.
+            // The leader must be a member that stays, because only the leader is sure to learn that the
+            // removal was committed. A follower that never learned it would need the removed node's vote.
             self.transfer_leader(to);
             return Err(NotProposed::Busy);
         }
@@ -314,28 +328,31 @@ impl<S: Store> RaftMember<S> {
         }
         let proposed = match entry::is_membership(&proposal.command) {
             false => self.node.propose(Vec::new(), data),
-            // raft-rs would put an empty entry in its place, and nobody would be answered.
+            // raft-rs would replace the proposal with an empty entry, and the requester would get no
+            // response.
             true if raft.has_pending_conf() || self.joint() => return Err(NotProposed::Busy),
             true => self.node.propose_conf_change(data, entry::change_marker()),
         };
         proposed.map_err(|_| NotProposed::Busy)
     }
 
-    /// Whether the other voters could still agree if a member were removed now.
+    /// Returns true if a majority of the voters other than `gone` have been reachable within the last two
+    /// election timeouts.
     fn has_quorum_without(&self, gone: NodeId) -> bool {
         let voters = self.state().map(|state| state.voters()).unwrap_or_default();
         let left: Vec<NodeId> = voters.into_iter().filter(|id| *id != gone).collect();
         let since = self.ticks.saturating_sub(2 * u64::from(self.config.election_ticks));
         let answers = |id: &&NodeId| **id == self.id() || self.heard.get(id).is_some_and(|at| *at >= since);
-        // Who would be the last voter is told so by the state.
+        // Let the removal of the last voter through. `ClusterState` rejects it with a specific error.
         left.is_empty() || 2 * left.iter().filter(answers).count() > left.len()
     }
 
-    /// Asks for a linearizable read; it comes back in [`DriveOutput::reads`], unless the leader changes or a
-    /// message is lost: ask again then.
+    /// Requests a linearizable read. The read appears in [`DriveOutput::reads`] when it can be served. If the
+    /// leader changes or a message is lost, it never appears and the caller must retry.
     ///
     /// # Errors
-    /// There is no leader to ask, or it is too new.
+    /// Fails if no leader is known, or if this node is the leader but has not yet committed an entry in its
+    /// term.
     pub fn read_index(&mut self, id: ReadId) -> Result<(), NotProposed> {
         if let Some(error) = &self.failed {
             return Err(NotProposed::Stopped(error.clone()));
@@ -351,15 +368,17 @@ impl<S: Store> RaftMember<S> {
         Ok(())
     }
 
-    /// Hands the lead to that voter. It may come to nothing; the role tells.
+    /// Starts a leadership transfer to the voter `to`. The transfer can fail silently, so check the role
+    /// afterwards.
     pub fn transfer_leader(&mut self, to: NodeId) {
         if self.failed.is_none() && self.node.raft.state == StateRole::Leader {
             self.node.transfer_leader(to.0);
         }
     }
 
-    /// One of [`DriveOutput::messages`] did not leave. A snapshot, short or long, is tried again after the peer's next
-    /// answer; without this it counts as lost after ten election timeouts.
+    /// Reports that a message from [`DriveOutput::messages`] could not be sent. If it was a snapshot of any
+    /// size, it is retried after the peer's next response. Without this call, a snapshot is considered lost
+    /// only after ten election timeouts.
     pub fn report_lost(&mut self, peer: NodeId, message: &[u8]) {
         self.report_unreachable(peer);
         if Message::decode(message).is_ok_and(|m| m.msg_type == MessageType::MsgSnapshot as i32) {
@@ -367,13 +386,13 @@ impl<S: Store> RaftMember<S> {
         }
     }
 
-    /// The same for all that was on its way to a peer, when its connection broke.
+    /// Reports that all in-flight messages to `peer` were lost because its connection broke.
     pub fn report_all_lost(&mut self, peer: NodeId) {
         self.report_unreachable(peer);
         self.report_snapshot_lost(peer);
     }
 
-    /// The leader sends less until the peer answers again.
+    /// Makes the leader throttle replication to `peer` until the peer responds again.
     fn report_unreachable(&mut self, peer: NodeId) {
         if self.failed.is_none() {
             self.node.report_unreachable(peer.0);
@@ -387,11 +406,11 @@ impl<S: Store> RaftMember<S> {
     }
 }
 
-/// A policy's trial, as this node counts it.
+/// This member's commit-confirm countdown, and the retry state of the related proposals.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Trial {
     pub(super) count: TrialCount,
-    /// Tick at which its end, or what is left of it, was proposed last.
+    /// Tick at which `ExpirePolicy` was last proposed. `left_proposed` is the same for `CountTrial`.
     pub(super) end_proposed: Option<u64>,
     pub(super) left_proposed: Option<u64>,
 }

@@ -1,4 +1,4 @@
-//! Snapshots: a [`ClusterState`] with a checksum of its own, and Raft's membership beside it.
+//! Raft snapshots. The data is a checksummed [`ClusterState`], and the metadata holds the Raft configuration.
 
 use super::store::{Store, StoreBatch, StoreError};
 use crate::cluster::{ClusterState, StateError};
@@ -7,40 +7,38 @@ use raft::eraftpb::{ConfState, HardState, Snapshot};
 use sha2::{Digest, Sha256};
 use std::collections::BTreeSet;
 
-/// Longest state in bytes that is read: the policy texts that are kept, and room.
+/// Decoding limit for the state, in bytes. It covers the retained policy texts with ample headroom.
 const LONGEST: usize = 256 << 20;
-/// Bytes of the checksum in front.
+/// Length in bytes of the checksum that precedes the state.
 const SUM: usize = 8;
 
-/// Why a snapshot cannot be used.
+/// An error validating a snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum SnapshotError {
-    /// Its bytes are not what was written.
+    /// The data is truncated or corrupt.
     #[error("the Raft snapshot's checksum is wrong")]
     Checksum,
-    /// A later release made it.
+    /// The snapshot was written in the format of a newer release.
     #[error("cannot read the Raft snapshot: {0}")]
     Newer(NewerFormat),
-    /// Nonsense.
+    /// The data is not a valid encoded state.
     #[error("the Raft snapshot does not contain a valid cluster state")]
     State,
-    /// Its parts contradict each other.
+    /// The metadata is invalid or contradicts the state.
     #[error("the Raft snapshot is inconsistent: {0}")]
     Contradiction(&'static str),
 }
 
-/// The snapshot that a cluster begins with: `state` as of one index later than it was applied, in `term`.
-/// A founder takes term 1; a recovered survivor one above its old term.
+/// Builds a cluster's initial snapshot from `state`, at index `state.applied + 1`. A new cluster uses term 1.
+/// Forced recovery uses the surviving node's previous term plus one.
 pub fn first_snapshot(state: &ClusterState, term: u64) -> Snapshot {
     let mut state = state.clone();
     state.pass(state.applied + 1);
     snapshot(&state, &conf_state(&state), term)
 }
 
-/// Writes that snapshot into an empty store. A joiner's store stays empty instead.
-///
-/// # Errors
-/// Those of the store.
+/// Writes the initial snapshot (see [`first_snapshot`]) to an empty store and syncs it. A joining member
+/// leaves its store empty instead.
 pub fn found<S: Store>(store: &mut S, state: &ClusterState, term: u64) -> Result<(), StoreError> {
     let snapshot = first_snapshot(state, term);
     let hard_state = HardState { term, vote: 0, commit: snapshot.get_metadata().index };
@@ -53,10 +51,10 @@ pub fn found<S: Store>(store: &mut S, state: &ClusterState, term: u64) -> Result
     store.persist(&batch)
 }
 
-/// The state in a snapshot.
+/// Validates a snapshot and decodes its state.
 ///
 /// # Errors
-/// It is damaged, not ours, or would make raft-rs panic.
+/// Fails if the snapshot is corrupt, is not in a supported format, or would make raft-rs panic.
 pub fn state_of(snapshot: &Snapshot) -> Result<ClusterState, SnapshotError> {
     let (sum, body) = snapshot.data.split_first_chunk::<SUM>().ok_or(SnapshotError::Checksum)?;
     if *sum != checksum(body) {
@@ -77,7 +75,7 @@ pub fn state_of(snapshot: &Snapshot) -> Result<ClusterState, SnapshotError> {
     Ok(state)
 }
 
-/// The snapshot of a state at the index up to which it was applied.
+/// Builds a snapshot of `state` at its applied index.
 pub(super) fn snapshot(state: &ClusterState, conf: &ConfState, term: u64) -> Snapshot {
     let body = state.to_bytes();
     let mut snapshot = Snapshot { data: [&checksum(&body)[..], &body].concat(), ..Snapshot::default() };
@@ -88,14 +86,14 @@ pub(super) fn snapshot(state: &ClusterState, conf: &ConfState, term: u64) -> Sna
     snapshot
 }
 
-/// Raft's membership outside of a joint change.
+/// Returns the non-joint Raft configuration for the members of `state`.
 pub(super) fn conf_state(state: &ClusterState) -> ConfState {
     let (voters, learners): (Vec<_>, Vec<_>) = state.members.iter().partition(|(_, m)| m.voter);
     let ids = |of: Vec<(&crate::cluster::NodeId, _)>| of.into_iter().map(|(id, _)| id.0).collect();
     ConfState { voters: ids(voters), learners: ids(learners), ..ConfState::default() }
 }
 
-/// What raft-rs demands of a configuration, and that it is the state's.
+/// Checks that `conf` satisfies the invariants of raft-rs and matches the members of `state`.
 fn check_membership(conf: &ConfState, state: &ClusterState) -> Result<(), SnapshotError> {
     let wrong = |what| Err(SnapshotError::Contradiction(what));
     let set = |ids: &[u64]| ids.iter().copied().collect::<BTreeSet<_>>();

@@ -1,27 +1,28 @@
-//! What a replica tells of itself.
+//! Status reporting for a Raft member.
 
 use super::replica::RaftMember;
 use super::store::Store;
 use crate::cluster::NodeId;
 use raft::{ProgressState, StateRole};
 
-/// What a replica is at the moment.
+/// A member's current role in Raft.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RaftRole {
-    /// Decides the order of the log.
+    /// Orders the log entries.
     Leader,
-    /// Votes, and follows.
+    /// A voter that replicates the leader's log.
     Follower,
-    /// Looks for a majority.
+    /// Is campaigning in an election or a pre-vote.
     Candidate,
-    /// Follows without a vote.
+    /// Replicates the leader's log but does not vote.
     Learner,
-    /// Holds no state yet, or is no member: it was removed, or its joining is not replicated yet.
+    /// Is not in the Raft configuration: it has no state yet, was removed, or has not yet received the entry
+    /// that admits it.
     Outsider,
 }
 
 impl RaftRole {
-    /// `leader`, `follower`, ...
+    /// Returns the lowercase name of the role.
     pub fn name(self) -> &'static str {
         match self {
             RaftRole::Leader => "leader",
@@ -33,53 +34,48 @@ impl RaftRole {
     }
 }
 
-/// How far a peer is, as its leader sees it.
+/// A peer's replication progress, as tracked by the leader.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PeerProgress {
-    /// The peer.
     pub id: NodeId,
-    /// Index up to which it surely holds the leader's log.
+    /// Highest index at which the peer's log is known to match the leader's.
     pub matched: u64,
-    /// Whether it answered since the last check of the quorum.
+    /// True if the peer has responded since the last quorum check.
     pub active: bool,
-    /// Whether a snapshot is on its way to it.
+    /// True if a snapshot is in flight to the peer.
     pub snapshot: bool,
 }
 
-/// A replica's view.
+/// A member's view of the Raft state at one moment.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RaftStatus {
-    /// The node's number.
     pub id: NodeId,
-    /// The Raft term.
     pub term: u64,
-    /// What it is.
     pub role: RaftRole,
-    /// The leader it knows of.
+    /// The current leader, if known.
     pub leader: Option<NodeId>,
-    /// Index up to which the log is committed.
+    /// Index of the last committed entry.
     pub commit: u64,
-    /// Index up to which it is applied.
+    /// Index of the last applied entry.
     pub applied: u64,
-    /// The log's last index.
+    /// Index of the last entry in the log.
     pub last: u64,
     /// Index of the newest snapshot in the store.
     pub snapshot: u64,
-    /// Who votes, in order; of both sets during a joint change.
+    /// The voters, sorted by ID. Includes both voter sets during joint consensus.
     pub voters: Vec<NodeId>,
-    /// Members without a vote, in order.
+    /// The non-voting members, sorted by ID.
     pub learners: Vec<NodeId>,
-    /// Whether a joint membership change is on its way.
+    /// True while a membership change is in joint consensus.
     pub joint: bool,
-    /// Progress of all others, in order; empty unless this one leads.
+    /// Progress of all other members, sorted by ID. Empty unless this member is the leader.
     pub peers: Vec<PeerProgress>,
-    /// A leader that passed its last check of the quorum, or a follower that heard from a leader within
-    /// the longest election timeout.
+    /// True for a leader that passed its last quorum check, and for a follower that has received a message
+    /// from the leader within the maximum election timeout.
     pub has_quorum: bool,
 }
 
 impl<S: Store> RaftMember<S> {
-    /// The view of now.
     pub fn status(&self) -> RaftStatus {
         let raft = &self.node.raft;
         let conf = raft.prs().conf();
@@ -115,7 +111,6 @@ impl<S: Store> RaftMember<S> {
         }
     }
 
-    /// What it is now.
     pub fn role(&self) -> RaftRole {
         let raft = &self.node.raft;
         match raft.state {
@@ -127,7 +122,7 @@ impl<S: Store> RaftMember<S> {
         }
     }
 
-    /// The leader it knows of, perhaps itself.
+    /// Returns the current leader, if known. The leader may be this member.
     pub fn leader(&self) -> Option<NodeId> {
         Some(self.node.raft.leader_id).filter(|id| *id != raft::INVALID_ID).map(NodeId)
     }
@@ -135,7 +130,7 @@ impl<S: Store> RaftMember<S> {
     fn has_quorum(&self) -> bool {
         let raft = &self.node.raft;
         match raft.state {
-            // It steps down at the first check that fails.
+            // A leader steps down at the first failed quorum check.
             StateRole::Leader => true,
             _ => self.leader().is_some() && raft.election_elapsed < 2 * raft.election_timeout(),
         }

@@ -1,32 +1,34 @@
-//! What is durable of one member.
+//! The interface to a member's durable Raft storage.
 
 use raft::Storage;
 use raft::eraftpb::{Entry, HardState, Snapshot};
 
-/// Durable log of one member. One call is one durable transaction: all of it or nothing is there after a
-/// crash, and it returns only once it is synced (but see [`StoreBatch::must_sync`]).
+/// The durable Raft log of one member. Each write is an atomic transaction that returns only after it has
+/// been synced (but see [`StoreBatch::must_sync`]).
 ///
-/// The reads of [`raft::Storage`] are used once, by `Replica::open`: the replica keeps the log's tail in
-/// memory and never reads the store afterwards. `entries` must give all from `first_index` to
-/// `last_index`, `snapshot` the one that `persist` or `compact` took last (an empty one before the
-/// first), `initial_state` the hard state (its membership is taken from the snapshot instead). A
-/// [`StoreError`] travels inside [`raft::StorageError::Other`].
+/// Only `RaftMember::open` uses the read methods of [`raft::Storage`]. Afterwards, the member keeps the log
+/// tail in memory and never reads the store. Implementations must meet these requirements:
+///
+/// - `entries` returns all entries from `first_index` to `last_index`.
+/// - `snapshot` returns the snapshot last passed to `persist` or `compact`, or an empty snapshot if there was
+///   none.
+/// - `initial_state` returns the hard state. Its configuration is ignored in favour of the snapshot's.
+/// - A [`StoreError`] is wrapped in [`raft::StorageError::Other`].
 pub trait Store: Storage {
-    /// Takes a batch.
+    /// Writes a batch.
     ///
     /// # Errors
-    /// Nothing, or an unknown part, of the batch is durable. The replica stops.
+    /// After an error, it is unknown how much of the batch is durable. The member stops.
     fn persist(&mut self, batch: &StoreBatch<'_>) -> Result<(), StoreError>;
 
-    /// Puts the snapshot in the place of the old one, and drops all entries up to its index. Later ones
-    /// stay.
+    /// Replaces the snapshot and deletes all entries up to its index. Keeps later entries.
     ///
     /// # Errors
     /// As for `persist`.
     fn compact(&mut self, snapshot: &Snapshot) -> Result<(), StoreError>;
 
-    /// Syncs what a batch without [`StoreBatch::must_sync`] wrote. Called an election timeout after such a
-    /// batch, unless another write came in between.
+    /// Syncs batches that were written without [`StoreBatch::must_sync`]. The member calls this one election
+    /// timeout after such a batch, unless a synced write happened in between.
     ///
     /// # Errors
     /// As for `persist`.
@@ -35,30 +37,31 @@ pub trait Store: Storage {
     }
 }
 
-/// What is to become durable at once, in this order: snapshot, entries, hard state.
+/// Data to persist atomically, applied in this order: snapshot, entries, hard state.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct StoreBatch<'a> {
-    /// Replaces snapshot and whole log: also entries above its index go.
+    /// Replaces the snapshot and clears the entire log, including entries above the snapshot's index.
     pub snapshot: Option<&'a Snapshot>,
-    /// Replace everything from the first one's index on. Without gap to what is there.
+    /// Replaces the log from the index of the first entry onwards. Never leaves a gap after the existing log.
     pub entries: &'a [Entry],
     /// Replaces the hard state: term, vote, commit index.
     pub hard_state: Option<&'a HardState>,
-    /// Must be synced before `persist` returns. Otherwise only the commit index changed, which may be
-    /// lost.
+    /// True if the batch must be synced before `persist` returns. If false, only the commit index changed,
+    /// and losing it is safe.
     pub must_sync: bool,
 }
 
-/// Why the store failed; which of them decides the operator's remedy. The text names the place.
+/// A Raft store failure. The variant determines the fix suggested to the operator, and the string says where
+/// the failure occurred.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum StoreError {
     /// Reading, writing or syncing failed.
     #[error("a disk error occurred in the cluster database (Raft store): {0}")]
     Io(String),
-    /// No space is left.
+    /// The disk is full.
     #[error("the disk with the cluster database (Raft store) is full: {0}")]
     Full(String),
-    /// What is there is not what was written.
+    /// The stored data is corrupt.
     #[error("the cluster database (Raft store) is damaged: {0}")]
     Corrupt(String),
 }

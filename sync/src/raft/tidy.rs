@@ -1,4 +1,4 @@
-//! What a cluster proposes by itself.
+//! Housekeeping that the Raft leader performs without an operator request.
 
 use super::replica::{RaftMember, Trial};
 use super::store::Store;
@@ -7,29 +7,37 @@ use crate::format::Format;
 use raft::StateRole;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Entries that a learner may lack when it becomes a voter.
+/// Maximum number of committed entries that a peer may be missing and still count as caught up, for example
+/// to be promoted to voter.
 const BEHIND: u64 = 64;
 
-/// Election timeouts between two tries of a witness to hand over the lead: changes wait during one.
+/// Number of election timeouts between a witness's attempts to transfer leadership. Proposals are blocked
+/// during each attempt.
 const HAND_OVER_EVERY: u64 = 10;
 
-/// The log is told what is left of a trial whenever so large a part of it has gone by, within these bounds.
+/// The leader records the remaining commit-confirm time in the log whenever `1 / COUNTED_PART` of the last
+/// recorded value has elapsed. `COUNTED_MS` clamps that interval.
 const COUNTED_PART: u64 = 60;
 const COUNTED_MS: (u64, u64) = (1_000, 60_000);
 
-/// How long members have for certificates of a new CA.
+/// Grace period for members to obtain certificates from a new CA.
 const OLD_CA_MS: u64 = 60_000;
-/// Pause before that end is proposed again.
+/// Delay before the leader proposes the retirement of the old CA again.
 const AGAIN_MS: u64 = 2_000;
 
 impl<S: Store> RaftMember<S> {
-    /// What the leader should propose now, if anything: the end of an unconfirmed policy, or what is left of its trial;
-    /// the end of an old CA; other voters, once new ones have caught up; a newer format, once all members speak it.
+    /// Returns the next housekeeping command that the leader should propose, if any. In order of precedence:
     ///
-    /// To be called after ticks, on every node. `now_ms` comes from a clock that nobody sets and that counts suspended
-    /// time too; `speaks` is the newest format that another member said it speaks.
+    /// - expire an unconfirmed policy revision, or record its remaining confirmation time;
+    /// - retire the old CA;
+    /// - change the voters, once the new voters have caught up;
+    /// - raise the cluster format, once all members support the newer one.
     ///
-    /// A leader that is to vote no longer hands over the lead first; so does a witness, once a full node could lead.
+    /// Call this on every member after ticks. `now_ms` must come from a monotonic clock that also counts
+    /// suspended time. `speaks` returns the newest format that a peer has reported.
+    ///
+    /// This call may also start a leadership transfer: from a leader that is about to lose its vote, or from
+    /// a witness once a forwarding node can lead.
     pub fn tidy(&mut self, now_ms: u64, speaks: impl Fn(NodeId) -> Option<Format>) -> Option<Command> {
         if self.failed.is_some() {
             return None;
@@ -41,7 +49,8 @@ impl<S: Store> RaftMember<S> {
             .or_else(|| self.newer_format(speaks))
     }
 
-    /// Every member counts, because each may lead when the time is over.
+    /// Returns the command that retires the old CA, if this member is the leader and the grace period has
+    /// expired. Every member runs the timer, because any member may be the leader by then.
     fn end_old_ca(&mut self, now_ms: u64) -> Option<Command> {
         let change = &self.state()?.ca_change;
         if change.waits_for.is_empty() {
@@ -55,13 +64,14 @@ impl<S: Store> RaftMember<S> {
         };
         let is_over = now_ms.saturating_sub(since_ms) >= OLD_CA_MS;
         (is_over && self.node.raft.state == StateRole::Leader).then(|| {
-            // Once more in a while, should this one be lost.
+            // Retry after a delay in case this proposal is lost.
             self.ca_changed = Some((ca_sha256, since_ms.saturating_add(AGAIN_MS)));
             Command::LeaveOldCa { nodes }
         })
     }
 
-    /// A witness leads only while nobody else can: what is agreed on is for those that forward.
+    /// Transfers leadership from a witness to a forwarding node that has caught up. A witness leads only when
+    /// no other member can, because the forwarding nodes are the consumers of the replicated state.
     fn leave_lead_to_node(&mut self) {
         let is_witness =
             |id| self.state().and_then(|s| s.members.get(&id)).is_some_and(|m| m.role == Role::Witness);
@@ -76,7 +86,8 @@ impl<S: Store> RaftMember<S> {
         }
     }
 
-    /// The newest format that everybody speaks, also who is down now.
+    /// Returns a command that raises the cluster format to the newest one that all members support, including
+    /// members that are currently down.
     fn newer_format(&self, speaks: impl Fn(NodeId) -> Option<Format>) -> Option<Command> {
         let state = self.state().filter(|s| s.format < Format::NEWEST)?;
         if self.node.raft.state != StateRole::Leader {
@@ -89,7 +100,8 @@ impl<S: Store> RaftMember<S> {
         (format > state.format).then_some(Command::RaiseFormat { format, spoken })
     }
 
-    /// Who could lead instead: of the voters one that answers, a full node, and up to date, in this order.
+    /// Returns the best voter to transfer leadership to. Prefers a recently active voter, then one that is
+    /// not a witness, then the most up-to-date log.
     pub fn successor(&self) -> Option<NodeId> {
         self.successor_among(&self.state()?.voters())
     }
@@ -114,11 +126,12 @@ impl<S: Store> RaftMember<S> {
         let (now, wanted) = (state.voters(), state.voters_wanted());
         let next: BTreeSet<_> =
             wanted.iter().copied().filter(|id| now.contains(id) || self.caught_up(*id)).collect();
-        // Of two voters each would be needed.
+        // Avoid an intermediate configuration with two voters, because both would be needed for quorum.
         if next == now || next.is_empty() || (next.len() == 2 && wanted.len() > 2) {
             return None;
         }
-        // Without one that votes already this one does it, and steps down once it is applied.
+        // A leader that is losing its vote first transfers leadership to a remaining voter. If there is none,
+        // it proposes the change itself and steps down once the change is applied.
         if !next.contains(&self.id())
             && let Some(to) = self.successor_among(&next.intersection(&now).copied().collect())
         {

@@ -1,4 +1,5 @@
-//! The sending end of a worker's stream: items become batches, names become numbers.
+//! The sending end of a worker's replication stream: encodes items into batches, and defines each name's ID
+//! before its first use.
 
 use super::frame::{BODY_BYTES_MAX, ENVELOPE_BYTES, FrameKind, envelope};
 use super::message::{NAME_BYTES_MAX, NameKind, WireItem};
@@ -11,47 +12,48 @@ use tidegate_dataplane::names::Names;
 use tidegate_dataplane::session::copy::{EndNote, GateNote, KeptTimeout, SessionCopy, TranslatedEnds};
 use tidegate_dataplane::time::Now;
 
-/// The batch that is being filled, its number, and the names that the stream's other end knows. One for each
-/// stream of each link; it begins anew with the link.
+/// Builds the numbered batches of one stream, and tracks the names that the receiver already knows. Each
+/// stream of each link has its own writer, and a new link starts with a new writer.
 #[derive(Debug)]
 pub struct BatchWriter {
     frame: Vec<u8>,
     number: u64,
-    /// Bytes that a batch is expected to take.
+    /// Expected size of a batch in bytes, used for preallocation.
     room: usize,
-    /// By [`NameKind`], a bit for each number of this process.
+    /// Bitmaps of the local IDs whose names have been sent, indexed by [`NameKind`].
     told: [Vec<u64>; NameKind::ALL.len()],
-    /// [`Names::turn`] of those numbers.
+    /// The generation of the name table ([`Names::turn`]) for which `told` is valid.
     turn: u32,
 }
 
-/// Bytes of a frame before its first item: envelope, the batch's number, and when it was begun.
+/// Length of the header before a frame's first item: the envelope, the batch number and the send time.
 const HEAD_BYTES: usize = ENVELOPE_BYTES + 16;
-/// A batch is never filled beyond this, so that one more item with all of its names always fits a frame.
+/// Size at which a batch is full. The margin guarantees that one more item and all its names still fit into a
+/// frame.
 pub(super) const FULL_BYTES: usize = BODY_BYTES_MAX - 16 * 1024;
 
 impl BatchWriter {
-    /// A stream on which nothing was said yet, whose batches take about that many bytes.
+    /// Creates a writer for a new stream. `room` is the expected batch size in bytes.
     pub fn new(room: usize) -> Self {
         let room = room.min(FULL_BYTES);
         BatchWriter { frame: Vec::new(), number: 0, room, told: Default::default(), turn: 0 }
     }
 
-    /// Whether nothing waits.
+    /// Returns true if the current batch has no items.
     pub fn is_empty(&self) -> bool {
         self.frame.is_empty()
     }
 
-    /// Bytes that wait.
+    /// Returns the size of the current batch in bytes, including its header.
     pub fn len(&self) -> usize {
         self.frame.len()
     }
 
-    /// A session.
+    /// Appends a session record, preceded by any of its names that have not been sent yet.
     pub fn copy(&mut self, copy: &SessionCopy, names: &Names) {
         let birth = &copy.birth;
         if std::mem::replace(&mut self.turn, names.turn()) != names.turn() {
-            // Numbers may have got another meaning.
+            // IDs may have been reassigned, so all names must be sent again.
             self.told = Default::default();
         }
         for zone in birth.zones {
@@ -71,7 +73,8 @@ impl BatchWriter {
         });
     }
 
-    /// An announced data connection, after the copy of its control session, which names the zones.
+    /// Appends an expected data connection (ALG gate). It must follow the record of its control session,
+    /// which defines the zone names.
     pub fn gate(&mut self, gate: &GateNote) {
         let GateNote { parent, tuple, zones, reversed, port, number, left_ms } = *gate;
         self.item(&WireItem::Gate(GateRecord {
@@ -85,14 +88,15 @@ impl BatchWriter {
         }));
     }
 
-    /// The timeout that a session keeps, after its copy.
+    /// Appends the idle timeout that a session retains from an earlier policy. It must follow the session's
+    /// record.
     pub fn kept_timeout(&mut self, kept: &KeptTimeout) {
         let KeptTimeout { id, tuple, timeout_ms } = *kept;
         let record = KeptRecord { id: id.into(), tuple: v6(&tuple), timeout_ms: timeout_ms.into() };
         self.item(&WireItem::KeptTimeout(record));
     }
 
-    /// An end.
+    /// Appends a session deletion.
     pub fn end(&mut self, end: &EndNote) {
         self.item(&match v4(&end.tuple) {
             Some(tuple) => WireItem::End4(end_record(end, tuple)),
@@ -100,17 +104,18 @@ impl BatchWriter {
         });
     }
 
-    /// A resync begins.
+    /// Appends the marker for the start of a resync.
     pub fn resync_begin(&mut self, number: u64, view: u64) {
         self.item(&WireItem::ResyncBegin { number, view });
     }
 
-    /// A resync ends.
+    /// Appends the marker for the end of a resync.
     pub fn resync_end(&mut self, number: u64, view: u64) {
         self.item(&WireItem::ResyncEnd { number, view });
     }
 
-    /// Questions, at most [`super::message::QUESTIONS_MAX`].
+    /// Appends a request with at most [`super::message::QUESTIONS_MAX`] idle queries. Each query asks whether
+    /// the peer has seen a more recent packet of a session.
     pub fn ask(&mut self, number: u64, questions: &[Question]) {
         let questions = questions
             .iter()
@@ -119,17 +124,19 @@ impl BatchWriter {
         self.item(&WireItem::Ask { number, questions });
     }
 
-    /// Questions are answered.
+    /// Appends the reply that `count` idle queries of request `number` from the peer's `shard` have been
+    /// answered.
     pub fn answered(&mut self, shard: u16, number: u64, count: u32) {
         self.item(&WireItem::Answered { shard, number, count });
     }
 
-    /// Somebody waits until this batch is applied.
+    /// Marks the batch to show that the sender is waiting for it to be applied.
     pub fn awaited(&mut self) {
         self.item(&WireItem::Awaited);
     }
 
-    /// The batch as a frame, and its number. The ages in it are as of `sent_at`.
+    /// Completes the current batch and returns its number and frame, or `None` if the batch is empty. The
+    /// ages in its records are relative to `sent_at`.
     pub fn finish(&mut self, sent_at: Now) -> Option<(u64, Vec<u8>)> {
         if self.frame.is_empty() {
             return None;
@@ -141,7 +148,8 @@ impl BatchWriter {
         Some((self.number, frame))
     }
 
-    /// Tells a name before its first use.
+    /// Appends the definition of a name, unless it has already been sent. Truncates the name to
+    /// `NAME_BYTES_MAX`.
     fn name(&mut self, kind: NameKind, number: u32, name: impl FnOnce(&Names) -> &str, names: &Names) {
         let (word, bit) = (number as usize / 64, 1 << (number % 64));
         let told = &mut self.told[kind as usize];

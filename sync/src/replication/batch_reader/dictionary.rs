@@ -1,4 +1,4 @@
-//! Names of a stream: the sender's numbers, and what they are in this process.
+//! Maps the zone, rule and application IDs in a peer's stream to local IDs, by name.
 
 use crate::replication::Doubt;
 use crate::replication::message::{NAME_BYTES_MAX, NameKind};
@@ -7,29 +7,30 @@ use std::sync::Arc;
 use tidegate_dataplane::names::{AppId, Names, NamesFull, RuleId, ZoneId};
 use tidegate_rules::used_numbers::NumberKind;
 
-/// Where names get their numbers in this process. A name that is new here is stored anyway: the session keeps
-/// it, whatever the policy here says of it. `None`: there is no number left.
+/// Interns names and assigns their local IDs.
+///
+/// An unknown name is added to the table, because a replicated session keeps its names regardless of the
+/// local policy. The lookup methods return `None` if no more IDs are available.
 pub trait NameTable {
-    /// The number of a zone name, and whether it is new.
+    /// Returns the ID of a zone name, and true if the name was newly added.
     fn zone(&mut self, name: &str) -> Option<(ZoneId, bool)>;
-    /// The number of a rule name, and whether it is new.
+    /// Returns the ID of a rule name, and true if the name was newly added.
     fn rule(&mut self, name: &str) -> Option<(RuleId, bool)>;
-    /// The number of an application name, and whether it is new.
+    /// Returns the ID of an application name, and true if the name was newly added.
     fn application(&mut self, name: &str) -> Option<(AppId, bool)>;
-    /// All names, with the new ones.
+    /// Returns the table, including newly added names.
     fn known(&self) -> &Names;
 }
 
-/// Names that only peers ever used, at most, in the life of a process: beyond, policies could not be read for
-/// want of numbers.
+/// Maximum number of names that peers may add over the lifetime of the process. Without a limit, peers could
+/// exhaust the IDs that are needed to load a policy.
 pub const LEARNED_MAX: u32 = 16_384;
 
-/// The process's names, for what peers tell. `learned` counts the names that were new, over all peers and links.
+/// A [`NameTable`] that adds peers' names to the process's name table, up to [`LEARNED_MAX`].
 #[derive(Debug)]
 pub struct PeerNames<'a> {
-    /// The process's names.
     pub names: &'a mut Names,
-    /// How many of them peers brought.
+    /// Number of names added so far, across all peers and links.
     pub learned: &'a mut u32,
 }
 
@@ -69,46 +70,48 @@ impl NameTable for PeerNames<'_> {
     }
 }
 
-/// Most numbers of a kind, on the wire: what a process hands out, and for rules more than any has.
+/// Exclusive upper bound for IDs on the wire, indexed by [`NameKind`]. It is the full ID range for zones and
+/// applications, and more than any process uses for rules.
 const NUMBERS_MAX: [u32; NameKind::ALL.len()] = [1 << 16, 1 << 20, 1 << 16];
-/// A number that the stream did not name.
+/// Sentinel: the stream has not defined this ID.
 const UNKNOWN: u32 = u32::MAX;
-/// A number whose name could not be stored here.
+/// Sentinel: no local ID was available for the name.
 const FULL: u32 = u32::MAX - 1;
-/// A number whose name no policy can have.
+/// Sentinel: the name is not valid in any policy.
 const BAD: u32 = u32::MAX - 2;
 
-/// A number whose name has to be looked up again: numbers were given out anew.
+/// Sentinel: local IDs may have been reassigned, so the name must be looked up again.
 const STALE: u32 = u32::MAX - 3;
 
-/// What a sender's number stands for.
+/// The local mapping for one of the sender's IDs.
 #[derive(Clone, Debug)]
 struct Meaning {
-    /// This process's number, or why there is none.
+    /// The local ID, or one of the sentinels above.
     here: u32,
-    /// Its name, if there is one here.
+    /// The name, if it was interned locally. Used to refresh a stale mapping.
     name: Option<Arc<str>>,
 }
 
-/// The numbers of the stream's dictionary in a copy.
+/// Returns the sender's zone, rule and application IDs from the header of a session record.
 pub(super) fn numbers(copy: &Head) -> [(NameKind, u32); 4] {
     let [from, to] = copy.zones.map(|zone| (NameKind::Zone, zone.get().into()));
     let application = (NameKind::Application, copy.application.get().into());
     [from, to, (NameKind::Rule, copy.rule.get()), application]
 }
 
-/// By kind: what each of the sender's numbers stands for.
+/// The mappings from the sender's IDs to local IDs, indexed by [`NameKind`] and then by the sender's ID.
 #[derive(Debug, Default)]
 pub(super) struct Dictionary {
     numbers: [Vec<Meaning>; NameKind::ALL.len()],
-    /// [`Names::turn`] of this process's numbers.
+    /// The last seen generation of the local name table ([`Names::turn`]).
     turn: u32,
-    /// It was another one before.
+    /// True once the generation has changed, so that mappings may be stale.
     has_turned: bool,
 }
 
 impl Dictionary {
-    /// Notes a name; says whether it is new in this process. `None`: no node has such a kind or number.
+    /// Records the name for one of the sender's IDs. Returns `Some(true)` if the name was added to the local
+    /// table, and `None` if `kind` or `number` is out of range.
     pub(super) fn learn(
         &mut self,
         kind: u8,
@@ -129,7 +132,8 @@ impl Dictionary {
         Some(new)
     }
 
-    /// A batch begins: numbers of this process that may have got another meaning are looked up again, each at its next use.
+    /// Marks the mappings as stale if local IDs may have been reassigned. Call this at the start of each
+    /// batch. A stale mapping is refreshed at its next use.
     pub(super) fn follow(&mut self, names: &Names) {
         if std::mem::replace(&mut self.turn, names.turn()) != names.turn() {
             self.has_turned = true;
@@ -138,7 +142,7 @@ impl Dictionary {
         }
     }
 
-    /// Makes sure that these numbers mean what they did; says whether a name was put into the table for that.
+    /// Refreshes the stale mappings among `used`. Returns true if this added a name to the local table.
     pub(super) fn refresh(&mut self, used: &[(NameKind, u32)], names: &mut dyn NameTable) -> bool {
         let mut learned = false;
         let used = if self.has_turned { used } else { &[] };
@@ -175,7 +179,7 @@ impl Dictionary {
 }
 
 impl Meaning {
-    /// What a name stands for here, and whether it is new.
+    /// Validates and interns a name. Returns its mapping, and true if the name was newly added.
     fn of(kind: NameKind, text: &str, names: &mut dyn NameTable) -> (Meaning, bool) {
         let without = |here| (Meaning { here, name: None }, false);
         if !is_plausible(kind, text) {
@@ -193,7 +197,8 @@ impl Meaning {
     }
 }
 
-/// Whether a policy can have that name. No application has the empty one.
+/// Returns true if the name could occur in a policy. An empty application name is valid and means "no
+/// application".
 fn is_plausible(kind: NameKind, text: &str) -> bool {
     (!text.is_empty() || kind == NameKind::Application)
         && text.len() <= NAME_BYTES_MAX

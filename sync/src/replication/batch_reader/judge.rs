@@ -1,4 +1,4 @@
-//! What can be true of a record, and what cannot.
+//! Plausibility checks for the replication records received from a peer.
 
 use super::{BatchReaderConfig, Doubt, dictionary::Dictionary};
 use crate::replication::record::{
@@ -16,19 +16,20 @@ use tidegate_dataplane::session::tcp::fact;
 use tidegate_dataplane::time::Now;
 use tidegate_rules::timeouts::TIMEOUT_S_MAX;
 
-/// How far two nodes' readings of one age may differ: on its way a record may wait behind others, while the
-/// ages in it stand still.
+/// Tolerance when comparing ages between nodes. A record can be queued in transit, and the ages in it do not
+/// advance meanwhile.
 const SLACK_MS: u64 = 10_000;
-/// Longer than any node has been up: ten years.
+/// Upper bound for the lifetime of a session: ten years, longer than any node's uptime.
 const LIFE_MS_MAX: u64 = 10 * 365 * 86_400_000;
-/// Most packets in a millisecond of a session's life: 100 million a second.
+/// Upper bound for a session's average packet rate: 100 million packets per second.
 const PACKETS_PER_MS_MAX: u64 = 100_000;
-/// Bytes of the smallest and the largest IP packet; IPv4's header is 20, a payload of IPv6 at most 65,535.
+/// Minimum and maximum size of an IP packet: a bare IPv4 header, and an IPv6 header with a 65,535-byte
+/// payload.
 const PACKET_BYTES: (u64, u64) = (20, 65_575);
-/// Largest window that TCP can grant (RFC 7323 section 2.3).
+/// Largest window that TCP can advertise (RFC 7323 section 2.3).
 const WINDOW_MAX: u32 = 65_535 << 14;
 
-/// What one end of a link believes possible.
+/// Validates the records of one stream and converts them from their wire form.
 #[derive(Debug)]
 pub(super) struct Judge {
     sender: Boot,
@@ -64,7 +65,7 @@ impl Judge {
         if supersedes == Some(id) || parent.is_some_and(|parent| parent.id == id) {
             return Err(Doubt::Identity);
         }
-        // Both are TCP, between the same hosts.
+        // A child session and its parent are both TCP, between the same hosts.
         if parent.is_some_and(|p| tuple.protocol != proto::TCP || p.ports.contains(&0)) {
             return Err(Doubt::Tuple);
         }
@@ -98,7 +99,8 @@ impl Judge {
         Ok((tuple, Item::End(EndNote { id, tuple, reason, age_ms, bits })))
     }
 
-    /// It belongs to the shard of its control session.
+    /// Validates an expected data connection (ALG gate). Returns the control session's tuple, because the
+    /// gate belongs to that session's shard.
     pub(super) fn gate(&self, record: &GateRecord, names: &Dictionary) -> Result<(Tuple, Item), Doubt> {
         let tuple = mapped(&record.tuple)?;
         if tuple.protocol != proto::TCP {
@@ -130,8 +132,9 @@ impl Judge {
         Ok(Question { id: record.id.into(), tuple, age_ms: record.age_ms.get() })
     }
 
-    /// A session lives no longer than the boot that made it, and one of an earlier boot than a node's present
-    /// one began before that.
+    /// Checks a session's age against the uptime of the node that created it, if that is the sender or this
+    /// node. A session from the current incarnation cannot be older than the uptime, and a session from an
+    /// earlier incarnation cannot be younger.
     fn identity(&self, id: SessionId, created_age_ms: u64) -> Result<(), Doubt> {
         let boot = Boot { node: id.origin, boot: id.boot };
         let uptime_ms = if id.origin == self.sender.node {
@@ -172,19 +175,20 @@ pub(super) fn tuple6(wire: &TupleRecord<[u8; 16]>) -> Result<Tuple, Doubt> {
     tuple(wire, src, dst)
 }
 
-/// Only flows of IPv4 are translated.
+/// Validates a session's NAT tuple. Only IPv4 sessions may carry one.
 fn outside(wire: &OutsideRecord, inside: &Tuple) -> Result<TranslatedEnds, Doubt> {
     let OutsideRecord { src, dst, src_port, dst_port } = *wire;
     let ends = tuple4(&TupleRecord { src, dst, src_port, dst_port, protocol: inside.protocol })?;
     TranslatedEnds::of(&ends).filter(|_| inside.src.is_v4()).ok_or(Doubt::Tuple)
 }
 
-/// Whether a session leads to a group, as a multicast template does (J13): only its first direction can.
+/// Returns true for a non-TCP tuple whose destination is a routed multicast group, as in a multicast template
+/// (J13). Only the original direction can have such a destination.
 fn to_group<A>(wire: &TupleRecord<A>, dst: Addr) -> bool {
     is_routed_group(dst) && wire.protocol != proto::TCP
 }
 
-/// A tuple of either family, IPv4 mapped.
+/// Validates a tuple of either address family, with IPv4 encoded as IPv4-mapped IPv6 addresses.
 fn mapped(wire: &TupleRecord<[u8; 16]>) -> Result<Tuple, Doubt> {
     let TupleRecord { src_port, dst_port, protocol, .. } = *wire;
     match (Addr::from_v6(wire.src).to_v4(), Addr::from_v6(wire.dst).to_v4()) {
@@ -193,7 +197,7 @@ fn mapped(wire: &TupleRecord<[u8; 16]>) -> Result<Tuple, Doubt> {
     }
 }
 
-/// What the parser lets through, and nothing else.
+/// Builds a tuple, accepting only the combinations of protocol and ports that the packet parser accepts.
 fn tuple<A>(wire: &TupleRecord<A>, src: Addr, dst: Addr) -> Result<Tuple, Doubt> {
     let (src_port, dst_port, protocol) = (wire.src_port.get(), wire.dst_port.get(), wire.protocol);
     let ports = match protocol {

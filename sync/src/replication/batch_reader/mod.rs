@@ -1,8 +1,9 @@
-//! The receiving end of a peer's stream: bytes become items that may be trusted as far as a peer can be.
+//! The receiving end of a replication stream: decodes and validates a peer's batches, and splits them by
+//! shard.
 //!
-//! Whatever is broken in form closes the link ([`BatchReadError`]). Whatever is well formed and cannot be true is
-//! refused by itself, counted by the reason for the doubt, and has no effect. What a peer may say *about
-//! whose* sessions is judged by the book, which knows who is alive.
+//! Malformed data closes the link ([`BatchReadError`]). A well-formed but implausible record is rejected
+//! individually and counted by reason ([`Doubt`]), with no other effect. The shard state (`Book`) checks
+//! whether the peer has authority over a session, because that check depends on which nodes are alive.
 
 mod dictionary;
 mod judge;
@@ -21,59 +22,60 @@ use tidegate_dataplane::addr::Tuple;
 use tidegate_dataplane::session::owner::Boot;
 use tidegate_dataplane::time::Now;
 
-/// What a reader is made with.
+/// Configuration of a [`BatchReader`].
 #[derive(Clone, Copy, Debug)]
 pub struct BatchReaderConfig {
-    /// The boot at the other end.
+    /// The sending node and its incarnation.
     pub sender: Boot,
-    /// This node.
+    /// This node and its incarnation.
     pub me: Boot,
-    /// Number of the stream: the shard at the other end.
+    /// Stream number, which is the index of the sender's shard.
     pub stream: u16,
-    /// Shards of this node.
+    /// Number of shards on this node.
     pub shards: u16,
-    /// How long the other boot had been up when the link came up, in ms.
+    /// The sender's uptime when the link came up, in ms.
     pub uptime_ms: u64,
-    /// When the link came up.
+    /// Local time at which the link came up.
     pub up_at: Now,
-    /// Records a second that this stream may bring; what is above is refused.
+    /// Rate limit for this stream, in records per second. Excess records are rejected.
     pub records_per_s_max: u32,
 }
 
 impl BatchReaderConfig {
-    /// More than any worker makes (a resync at full speed is about 2 million a second).
+    /// A rate limit above what any worker can produce. A resync at full speed sends about 2 million records
+    /// per second.
     pub const RECORDS_PER_S_MAX: u32 = 8_000_000;
 }
 
-/// About what a record takes: how much room a batch's items are given beforehand.
+/// Approximate encoded size of a record, used to preallocate a batch's item vectors.
 const RECORD_BYTES: usize = 96;
 
-/// Why a record of a peer is not believed.
+/// The reason that a record from a peer was rejected.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(u8)]
 pub enum Doubt {
-    /// Addresses, ports or protocol that no forwarded packet has.
+    /// The addresses, ports or protocol cannot occur in a forwarded packet.
     Tuple,
-    /// A zone, rule or application that the stream never named, or a name that no policy can have.
+    /// The stream never defined the zone, rule or application ID, or its name is not valid in any policy.
     Name,
-    /// More names than this process can number.
+    /// No local ID is available for a name.
     NamesFull,
-    /// An age greater than the session's, or a time that no node has been up for.
+    /// The idle time exceeds the session's age, or the age or timeout is out of range.
     Age,
-    /// A boot that began after the session, or another impossible identity.
+    /// The session is older than the incarnation that created it, or its ID is otherwise impossible.
     Identity,
-    /// Facts that no TCP segment can leave behind, or TCP facts of another protocol.
+    /// The TCP state is impossible, or a non-TCP session has TCP state.
     Facts,
-    /// Packets and bytes that do not go together, or more than any link carries.
+    /// The packet and byte counts are inconsistent, or exceed what any link can carry.
     Counters,
-    /// An end for an unknown reason.
+    /// A session deletion has an unknown reason code.
     Reason,
-    /// More records a second than a worker makes.
+    /// The stream exceeded its rate limit.
     Flood,
 }
 
 impl Doubt {
-    /// Every reason.
+    /// All variants, in discriminant order.
     pub const ALL: [Doubt; 9] = [
         Doubt::Tuple,
         Doubt::Name,
@@ -86,7 +88,7 @@ impl Doubt {
         Doubt::Flood,
     ];
 
-    /// The stable name.
+    /// Returns the stable, externally visible name of the reason.
     pub fn name(self) -> &'static str {
         match self {
             Doubt::Tuple => "tuple",
@@ -102,93 +104,92 @@ impl Doubt {
     }
 }
 
-/// Why a batch cannot be read: the link is closed.
+/// A protocol error in a batch. The link must be closed.
 #[derive(Debug, thiserror::Error)]
 pub enum BatchReadError {
-    /// It is none.
+    /// The batch is malformed.
     #[error(transparent)]
     Frame(#[from] FrameError),
-    /// A batch is missing, or came twice.
+    /// A batch was skipped or duplicated.
     #[error(
         "replication is out of sequence: received batch {came} on stream {stream}, but expected batch {expected}"
     )]
     Number {
-        /// The stream.
         stream: u16,
-        /// What came.
+        /// The batch number that was received.
         came: u64,
-        /// What was due.
         expected: u64,
     },
-    /// An answer for a shard that this node does not have.
+    /// A reply to an idle query names a shard that this node does not have.
     #[error("received a reply for session table shard {0}, which does not exist on this node")]
     Shard(u16),
-    /// More questions at once than any node asks.
+    /// A request contains too many idle queries.
     #[error("the peer asked about {0} sessions in one request; the limit is {QUESTIONS_MAX}")]
     Questions(usize),
-    /// A name's kind or number is beyond what any node has.
+    /// A name definition has an unknown kind or an out-of-range ID.
     #[error("the peer sent an invalid ID ({kind}/{number}) for a zone, rule or application")]
     Name {
-        /// Kind of the name.
+        /// Wire value of the [`NameKind`].
         kind: u8,
-        /// Its number.
+        /// The sender's ID for the name.
         number: u32,
     },
 }
 
-/// Records of a batch by kind, believed or not.
+/// Record counts for one batch by type, including rejected records.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Records {
-    /// Copies of sessions.
+    /// Session records.
     pub copies: u64,
-    /// Ends.
+    /// Session deletions.
     pub ends: u64,
-    /// Questions.
+    /// Idle queries.
     pub questions: u64,
-    /// Names.
+    /// Name definitions.
     pub names: u64,
 }
 
-/// A batch, read and judged.
+/// A decoded and validated batch.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Decoded {
-    /// Its number: acknowledged when every shard with a part of it has applied that.
+    /// Sequence number. The batch is acknowledged once every shard has applied its items.
     pub number: u64,
-    /// When it was told, by the sender's clock.
+    /// Send time on the sender's clock.
     pub sent_at: Now,
-    /// Each shard's part, by the shard's number; empty when there is none.
+    /// The items for each local shard, indexed by shard. A shard without items has an empty vector.
     pub shards: Vec<Vec<Item>>,
-    /// What was in it.
     pub records: Records,
-    /// What of it was refused, by the number of the [`Doubt`].
+    /// Counts of rejected records, indexed by [`Doubt`].
     pub refused: [u64; Doubt::ALL.len()],
-    /// Whether its sender waits until it is applied.
+    /// True if the sender is waiting for this batch to be applied.
     pub awaited: bool,
-    /// Whether names were put into the table: shards need the new table before their parts.
+    /// True if names were added to the name table. The shards must then receive the new table before their
+    /// items.
     pub learned: bool,
 }
 
 impl Decoded {
-    /// Records that were refused, for any reason.
+    /// Returns the total number of rejected records.
     pub fn refused_total(&self) -> u64 {
         self.refused.iter().sum()
     }
 }
 
-/// One stream of one link.
+/// Decodes the batches of one stream on one link.
 #[derive(Debug)]
 pub struct BatchReader {
     config: BatchReaderConfig,
     names: Dictionary,
     judge: Judge,
-    /// Number that the next batch must have.
+    /// Expected sequence number of the next batch.
     next: u64,
-    /// Records that may still come in this second, and when it began.
+    /// Rate limiter: the records still allowed in the current one-second window, and the start of that
+    /// window.
     allowed: (u32, Now),
 }
 
 impl BatchReader {
-    /// A stream on which nothing came yet.
+    /// Creates a reader for a new stream, which starts at batch 1.
     pub fn new(config: BatchReaderConfig) -> Self {
         BatchReader {
             names: Dictionary::default(),
@@ -199,11 +200,12 @@ impl BatchReader {
         }
     }
 
-    /// Reads the body of a frame of kind [`super::message::Kind::Batch`]. `now` is this process's, the one that
-    /// [`BatchReaderConfig::up_at`] is of; `shard_of` says which shard a tuple belongs to.
+    /// Decodes the body of a batch frame. `now` must come from the same local clock as
+    /// [`BatchReaderConfig::up_at`]. `shard_of` maps a tuple to its local shard.
     ///
     /// # Errors
-    /// When it is broken in form: the link must be closed, and nothing of the batch used.
+    /// Fails if the batch is malformed or out of sequence. The caller must discard the batch and close the
+    /// link.
     pub fn read(
         &mut self,
         body: &[u8],
@@ -227,7 +229,7 @@ impl BatchReader {
         self.judge.set_now(now);
         self.names.follow(names.known());
         let shards = usize::from(self.config.shards);
-        // With one shard there is nothing to choose, and no hash is computed.
+        // Skip the hash if there is only one shard.
         let shard_of = if shards == 1 { &|_: &Tuple| 0 } else { shard_of };
         let part = rest.len() / RECORD_BYTES / shards.max(1) + 8;
         let parts = (0..shards).map(|_| Vec::with_capacity(part)).collect();
@@ -306,7 +308,7 @@ impl BatchReader {
         Ok(())
     }
 
-    /// Takes one record off what may come in this second.
+    /// Charges one record against the rate limit.
     fn admit(&mut self) -> Result<(), Doubt> {
         self.allowed.0 = self.allowed.0.checked_sub(1).ok_or(Doubt::Flood)?;
         Ok(())

@@ -1,11 +1,13 @@
-//! Links to peers as they come and go, also of nodes that are no members yet as far as this one knows.
+//! Tracks replication links as they go up and down, including links from nodes that are not yet known to be
+//! members.
 
 use super::{Coordinator, MemberFacts};
 use tidegate_dataplane::session::owner::{Boot, NODES_MAX};
 use tidegate_dataplane::time::Now;
 
 impl Coordinator {
-    /// A link is up.
+    /// Records that `link` to the peer incarnation `it` is up. Resets the per-link resync state and
+    /// re-evaluates the cluster view.
     pub fn link_up(&mut self, it: Boot, link: u64, now: Now) {
         self.pass(now);
         if !self.members.contains_key(&it.node) && self.strangers.len() < NODES_MAX {
@@ -24,7 +26,8 @@ impl Coordinator {
         self.judge(now);
     }
 
-    /// A link is down.
+    /// Records that `link` to `node` is down, unless a newer link has replaced it. Re-evaluates the cluster
+    /// view.
     pub fn link_down(&mut self, node: u16, link: u64, now: Now) {
         self.pass(now);
         let is_its = |member: &MemberFacts| member.link.is_some_and(|(_, up)| up == link);
@@ -35,7 +38,7 @@ impl Coordinator {
         self.judge(now);
     }
 
-    /// A member, or a node that has a link and may become one.
+    /// Returns the state of a member, or of a connected node that is not yet known to be a member.
     pub(super) fn linked(&mut self, node: u16) -> Option<&mut MemberFacts> {
         match self.members.get_mut(&node) {
             Some(member) => Some(member),
