@@ -1,15 +1,17 @@
-//! Outside ports by which everybody reaches a host, not only whom it has spoken to (RFC 4787: endpoint-independent filtering;
-//! RFC 3489 called such a translator a full cone). For games and calls, whose hosts tell each other their outside ports.
+//! Full-cone NAT mappings (the RFC 3489 term; endpoint-independent filtering in RFC 4787). Any remote host
+//! can reach an internal host through its public port, not only those that it has contacted. Games and voice
+//! calls need this, because their hosts exchange public ports with each other.
 //!
-//! The first session of a host's port makes such an entry, and the last one takes it along. All workers share them; only first
-//! packets to and from addresses of such pools look here.
+//! The first session from a host's port creates the mapping, and the mapping is removed with the last
+//! session. All workers share the table. It is consulted only for the first packet of a flow to or from the
+//! address of a full-cone pool.
 
 use crate::addr::{Addr, Tuple, proto};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// An address, and a port of a protocol there.
+/// A transport endpoint: address, port and protocol.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct PortAt {
     pub(crate) address: Addr,
@@ -18,19 +20,19 @@ pub(crate) struct PortAt {
 }
 
 impl PortAt {
-    /// Where a flow comes from; `None`: its protocol has no ports.
+    /// Returns the flow's source endpoint, or `None` if the protocol is neither TCP nor UDP.
     pub(crate) fn source(t: &Tuple) -> Option<PortAt> {
         let has_ports = matches!(t.protocol, proto::TCP | proto::UDP);
         has_ports.then_some(PortAt { address: t.src, port: t.src_port, protocol: t.protocol })
     }
 
-    /// Where it leads to.
+    /// Returns the flow's destination endpoint, or `None` if the protocol is neither TCP nor UDP.
     pub(crate) fn destination(t: &Tuple) -> Option<PortAt> {
         PortAt::source(&t.reversed())
     }
 }
 
-/// The ports of all hosts that everybody reaches.
+/// The node's table of full-cone mappings.
 #[derive(Debug, Default)]
 pub(crate) struct FullCones {
     count: AtomicU32,
@@ -39,9 +41,9 @@ pub(crate) struct FullCones {
 
 #[derive(Debug, Default)]
 struct ConeBook {
-    /// By outside port: the host's own, and how many sessions have it.
+    /// Maps a public endpoint to the internal endpoint and the number of sessions that use the mapping.
     hosts: BTreeMap<PortAt, (PortAt, u32)>,
-    /// The other way round.
+    /// Maps an internal endpoint to its public endpoint.
     outside: BTreeMap<PortAt, PortAt>,
 }
 
@@ -50,12 +52,13 @@ impl FullCones {
         self.count.load(Ordering::Acquire) == 0
     }
 
-    /// A lock whose holder panicked is still a lock: what it guards is whole after each statement.
+    /// Locks the table. Poisoning is ignored, because the maps are valid after every statement.
     fn lock(&self) -> MutexGuard<'_, ConeBook> {
         self.book.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A session has that outside port for that of a host. `false`: another host has it, or the host another one.
+    /// Adds a session to the mapping between `outside` and `host`, and creates the mapping if needed. Returns
+    /// false if either endpoint is already mapped to a different one.
     pub(crate) fn join(&self, outside: PortAt, host: PortAt) -> bool {
         let mut book = self.lock();
         if book.outside.get(&host).is_some_and(|its| *its != outside) {
@@ -73,7 +76,7 @@ impl FullCones {
         true
     }
 
-    /// One of its sessions is over.
+    /// Removes a session from the mapping, and deletes the mapping if that was its last session.
     pub(crate) fn leave(&self, outside: PortAt, host: PortAt) {
         let mut book = self.lock();
         let Some((_, sessions)) = book.hosts.get_mut(&outside).filter(|(holder, _)| *holder == host) else {
@@ -87,12 +90,12 @@ impl FullCones {
         }
     }
 
-    /// The host that an outside port leads to.
+    /// Returns the internal endpoint that a public endpoint maps to.
     pub(crate) fn host(&self, outside: &PortAt) -> Option<PortAt> {
         if self.is_empty() { None } else { self.lock().hosts.get(outside).map(|(host, _)| *host) }
     }
 
-    /// The outside port that a host's port has already.
+    /// Returns the public endpoint that is already assigned to an internal endpoint.
     pub(crate) fn outside(&self, host: &PortAt) -> Option<PortAt> {
         if self.is_empty() { None } else { self.lock().outside.get(host).copied() }
     }
@@ -106,7 +109,8 @@ mod tests {
         PortAt { address: Addr::from_v4([10, 0, 0, host]), port, protocol: proto::UDP }
     }
 
-    // Red when a port leads to a host whose sessions are over, to another one, or ends with the first of them.
+    // Fails if a mapping outlives its sessions, leads to the wrong host, or is deleted when only one of its
+    // sessions ends.
     #[test]
     fn a_port_leads_to_its_host_while_that_has_sessions() {
         let (cones, outside, host) = (FullCones::default(), at(99, 7000), at(1, 4000));

@@ -1,12 +1,13 @@
-//! Redundancy groups as an engine needs them: the virtual addresses that there are, and which groups this node holds
-//! now.
+//! The dataplane's view of redundancy groups: the virtual addresses, and the groups for which this node is
+//! active.
 //!
-//! Who holds what is decided elsewhere, many times a second; engines read it here without being told. They answer for a
-//! virtual address (ARP, neighbour discovery, ping) only while its group is held and the lease runs. A process that was
-//! stopped wakes up with a lease that is over, so it is silent until it has heard its peers.
+//! The active node is chosen elsewhere, many times per second. Engines poll the result here and are not
+//! notified. They answer ARP, neighbour discovery and ping for a virtual address only while this node is
+//! active for the group and the lease is valid. A process that was paused resumes with an expired lease, so
+//! it stays silent until it has received heartbeats from its peers again.
 //!
-//! The other way round, engines ask on the segments who has a group's addresses when they are told to, and write here what
-//! they hear there.
+//! In the other direction, engines probe the network segments for a group's addresses on request, and record
+//! here what they observe.
 
 use crate::addr::{Addr, Mac};
 use crate::route::PortId;
@@ -17,46 +18,46 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 pub use tidegate_rules::{ADDRESSES_MAX, GROUPS_MAX, GroupId};
 
-/// An address that one node at a time answers for.
+/// A virtual address. Only the active node of its redundancy group answers for it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct VirtualAddress {
-    /// Its group.
     pub group: GroupId,
-    /// The port behind which hosts use it.
+    /// The interface on which hosts use the address.
     pub port: PortId,
-    /// The address.
     pub address: Addr,
 }
 
-/// A port on which router advertisements name a group's link-local address as gateway.
+/// Router advertisement settings for one interface. The advertisements offer a group's link-local address as
+/// the default gateway.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Advertised {
-    /// The group.
     pub group: GroupId,
-    /// The port.
     pub port: PortId,
-    /// The link-local address that they come from.
+    /// The link-local source address of the advertisements.
     pub source: Addr,
-    /// Prefixes that hosts may make addresses of.
+    /// Prefixes that hosts may use for address autoconfiguration.
     pub prefixes: Vec<Ipv6Net>,
-    /// Prefixes that the port had until lately: hosts are to begin nothing new with addresses of them.
+    /// Prefixes recently removed from the interface. They are advertised as deprecated, so that hosts do not
+    /// use them for new connections.
     pub over: Vec<Ipv6Net>,
 }
 
-/// All virtual addresses of the policy in force that belong to ports of this node. Immutable; replaced as a whole.
+/// The active policy's virtual addresses on this node's interfaces. Immutable: an update replaces the entire
+/// value.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct VirtualAddresses {
-    /// The addresses, each once.
+    /// Contains no duplicates.
     pub addresses: Vec<VirtualAddress>,
-    /// Where routers are advertised.
+    /// The interfaces on which router advertisements are sent.
     pub advertised: Vec<Advertised>,
 }
 
-/// `ff02::2`, where hosts ask for routers.
+/// `ff02::2`, the destination of router solicitations.
 const ALL_ROUTERS: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 2);
 
 impl VirtualAddresses {
-    /// What must reach the workers, by port: the addresses, and `ff02::2` where routers are advertised.
+    /// Returns, per interface, the destination addresses whose packets must reach the workers: the virtual
+    /// addresses, and `ff02::2` if the interface sends router advertisements.
     pub fn by_port(&self) -> BTreeMap<PortId, BTreeSet<IpAddr>> {
         let addresses = self.addresses.iter().map(|entry| (entry.port, entry.address.to_ip()));
         let routers = self.advertised.iter().map(|router| (router.port, IpAddr::V6(ALL_ROUTERS)));
@@ -68,15 +69,17 @@ impl VirtualAddresses {
     }
 }
 
-/// In place of a turn: not held, and no other node is to hold the group either.
+/// Special value in `Holding::turns`: this node is not active for the group, and no other node will take
+/// over.
 const RETIRED: u32 = u32::MAX;
 
-/// Most other nodes whose MACs are remembered, with all their ports.
+/// Maximum number of peer MAC addresses to remember, across all peers and their interfaces.
 const MACS_MAX: usize = 64;
-/// How long an answer may take that counts as one to a question, in ms.
+/// A reply counts as the answer to a probe if it arrives within this time.
 const ANSWER_MS: u64 = 1_000;
 
-/// When something was heard on the segments of a group; 0: never.
+/// Timestamps of the latest events on a group's network segments. Each is stored as milliseconds plus one; 0
+/// means never.
 #[derive(Debug, Default)]
 struct SeenOnSegments {
     asked: AtomicU64,
@@ -93,31 +96,33 @@ fn noted(moment: &AtomicU64) -> Option<Now> {
     moment.load(Ordering::Acquire).checked_sub(1).map(Now)
 }
 
-/// What other nodes said last about a group's addresses on its segments.
+/// The latest evidence from a group's network segments about which node answers for its addresses.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct SegmentSigns {
-    /// That one of them has an address.
+    /// When another node last claimed one of the addresses.
     pub claimed: Option<Now>,
-    /// The same unasked.
+    /// When another node last claimed one of the addresses in an unsolicited announcement.
     pub announced: Option<Now>,
-    /// A question of a standby was answered, by this node or by another one.
+    /// When a standby's probe was last answered, by this node or another.
     pub answered: Option<Now>,
 }
 
-/// Which groups this node holds, shared by the one thread that decides and all engines.
+/// Records the redundancy groups for which this node is active. Shared between all engines and the one thread
+/// that makes failover decisions.
 #[derive(Debug)]
 pub struct Holding {
-    /// By group number: grows whenever it is to be asked who has the addresses.
+    /// Probe number, indexed by group. Each increase requests a probe for the group's addresses.
     questions: [AtomicU32; 256],
     heard: [SeenOnSegments; 256],
-    /// MACs of other nodes, learned while these are heard by heartbeats too; 0: free.
+    /// MAC addresses of peers, learned only while heartbeats from peers are arriving. 0 marks a free slot.
     macs: [AtomicU64; MACS_MAX],
     hears_others: AtomicBool,
-    /// No other node can hold what this one holds.
+    /// True if no other node can be active for the same groups as this node.
     is_sure: AtomicBool,
-    /// By group number; 0: not held. Another number than before: announce its addresses anew.
+    /// Activation number, indexed by group; 0 if this node is not active. A change makes the engines announce
+    /// the group's addresses again.
     turns: [AtomicU32; 256],
-    /// The lease: after it nothing is answered.
+    /// Expiry time of the lease. From then on, the engines answer for no virtual address.
     until_ms: AtomicU64,
 }
 
@@ -136,19 +141,22 @@ impl Default for Holding {
 }
 
 impl Holding {
-    /// Holds a group from now on. `turn` tells this time from others; 0 and the largest number stand for their
-    /// neighbours.
+    /// Marks this node as active for the group. `turn` distinguishes this activation from others, and is
+    /// clamped to `1..=u32::MAX - 1`.
     pub fn hold(&self, group: GroupId, turn: u32) {
         self.turns[usize::from(group.0)].store(turn.clamp(1, RETIRED - 1), Ordering::Release);
     }
 
-    /// Does not hold it any more, and no node will: hosts are told that its routers are gone (RFC 4861 section 6.2.5).
-    /// Where another node takes over, that would take their gateway from them: it has the same address there.
+    /// Deactivates a group that no node will take over. The engines then advertise to hosts that its routers
+    /// are gone (RFC 4861 section 6.2.5).
+    ///
+    /// Must not be used for a failover: the new active node uses the same address, so hosts would lose their
+    /// gateway.
     pub fn retire(&self, group: GroupId) {
         self.turns[usize::from(group.0)].store(RETIRED, Ordering::Release);
     }
 
-    /// Whether the group was retired and the lease still runs.
+    /// Returns true if the group is retired and the lease is still valid.
     pub(crate) fn is_retired(&self, group: GroupId, now: Now) -> bool {
         self.turns[usize::from(group.0)].load(Ordering::Acquire) == RETIRED && self.is_leased(now)
     }
@@ -157,17 +165,18 @@ impl Holding {
         now.0 < self.until_ms.load(Ordering::Acquire)
     }
 
-    /// Does not hold it any more. Says nothing to hosts: they hear from the node that takes over.
+    /// Deactivates the group without notifying hosts. The node that takes over announces the addresses.
     pub fn let_go(&self, group: GroupId) {
         self.turns[usize::from(group.0)].store(0, Ordering::Release);
     }
 
-    /// What is held may be answered for until then.
+    /// Sets the lease: the engines may answer for this node's active groups until `until`.
     pub fn renew(&self, until: Now) {
         self.until_ms.store(until.0, Ordering::Release);
     }
 
-    /// Has the engines ask on the segments who has the addresses, once for each number. Whether it is a new one.
+    /// Requests that the engines probe the segments for the group's addresses, once per `number`. Returns
+    /// true if `number` differs from that of the previous request.
     pub fn ask(&self, group: GroupId, number: u32) -> bool {
         self.questions[usize::from(group.0)].swap(number, Ordering::AcqRel) != number
     }
@@ -176,12 +185,13 @@ impl Holding {
         self.questions[usize::from(group.0)].load(Ordering::Acquire)
     }
 
-    /// Whether other nodes are heard by heartbeats: who speaks of the addresses meanwhile is one of them.
+    /// Records whether heartbeats from peers are arriving. While they are, a host that sends or answers
+    /// probes for the virtual addresses is assumed to be a peer.
     pub fn hear_others(&self, hears: bool) {
         self.hears_others.store(hears, Ordering::Release);
     }
 
-    /// Whether no other node can hold what this one holds.
+    /// Records whether it is certain that no other node is active for the same groups as this node.
     pub fn be_sure(&self, is_sure: bool) {
         self.is_sure.store(is_sure, Ordering::Release);
     }
@@ -190,7 +200,7 @@ impl Holding {
         self.is_sure.load(Ordering::Acquire)
     }
 
-    /// What was heard on the segments.
+    /// Returns the latest observations from the group's network segments.
     pub fn signs(&self, group: GroupId) -> SegmentSigns {
         let heard = &self.heard[usize::from(group.0)];
         SegmentSigns {
@@ -200,19 +210,21 @@ impl Holding {
         }
     }
 
-    /// The question has been sent.
+    /// Records that a probe for the group's addresses was sent.
     pub(crate) fn asked(&self, group: GroupId, now: Now) {
         note(&self.heard[usize::from(group.0)].asked, now);
     }
 
-    /// Somebody without an address asked for one that this node holds, and got the answer: a standby.
+    /// Records that this node answered a probe (a request without a source address) for one of the group's
+    /// addresses. Ignored unless `asker` is considered a peer, that is, a standby.
     pub(crate) fn answered(&self, group: GroupId, asker: Mac, now: Now) {
         if self.is_node(asker, true) {
             note(&self.heard[usize::from(group.0)].answered, now);
         }
     }
 
-    /// Somebody else says that it has an address of a group.
+    /// Records that `mac` claimed one of the group's addresses. `is_unasked` is true for an unsolicited
+    /// announcement. Ignored unless `mac` is considered a peer.
     pub(crate) fn claimed(&self, group: GroupId, mac: Mac, is_unasked: bool, now: Now) {
         let heard = &self.heard[usize::from(group.0)];
         let is_answer = !is_unasked && noted(&heard.asked).is_some_and(|at| now.since(at) < ANSWER_MS);
@@ -227,8 +239,11 @@ impl Holding {
         }
     }
 
-    /// Whether a MAC is taken for another node's. As long as none is known, all are. Who asks as a standby does, or answers
-    /// one, may be `learned`.
+    /// Returns true if `mac` is considered to belong to a peer. Until a peer address has been learned, every
+    /// address is.
+    ///
+    /// The caller sets `may_learn` if `mac` sent or answered a probe. The address is then learned, provided
+    /// that heartbeats from peers are arriving.
     fn is_node(&self, mac: Mac, may_learn: bool) -> bool {
         let may_learn = may_learn && self.hears_others.load(Ordering::Acquire);
         let number = mac.0.iter().fold(0, |number, byte| number << 8 | u64::from(*byte));
@@ -248,7 +263,8 @@ impl Holding {
         false
     }
 
-    /// The turn of a group that is held now and whose lease runs.
+    /// Returns the group's activation number, or `None` if this node is not active for the group or the lease
+    /// has expired.
     pub fn turn(&self, group: GroupId, now: Now) -> Option<u32> {
         let turn = self.turns[usize::from(group.0)].load(Ordering::Acquire);
         (turn != 0 && turn != RETIRED && self.is_leased(now)).then_some(turn)
@@ -261,7 +277,8 @@ mod tests {
 
     #[test]
     fn a_group_is_held_while_the_lease_runs() {
-        // Leave the lease out, and a process that was stopped answers beside the one that took over.
+        // Without the lease, a process that resumes after a pause would answer alongside the node that took
+        // over.
         let (holding, group) = (Holding::default(), GroupId(7));
         holding.hold(group, 3);
         assert_eq!(holding.turn(group, Now(0)), None);
@@ -274,7 +291,8 @@ mod tests {
 
     #[test]
     fn only_a_group_that_nobody_is_to_hold_is_retired() {
-        // Take one for the other, and hosts lose the gateway that another node has just announced; or, after a pause.
+        // Fails if `let_go` is treated as `retire`, or if a retirement outlasts the lease, as after a pause.
+        // Hosts would lose the gateway that another node has just announced.
         let (holding, group) = (Holding::default(), GroupId(7));
         holding.renew(Now(100));
         holding.hold(group, u32::MAX);
@@ -288,7 +306,8 @@ mod tests {
 
     #[test]
     fn ports_hear_of_their_own_addresses() {
-        // Red when hosts behind a port ask in vain: for an address, or for routers where they are advertised.
+        // Fails if requests for a virtual address, or router solicitations on an advertising interface, would
+        // not reach the workers.
         let (group, source) = (GroupId(1), Addr::from("fe80::1".parse::<IpAddr>().unwrap()));
         let at = |port, address: &str| {
             let address = address.parse::<IpAddr>().unwrap().into();

@@ -1,23 +1,29 @@
-//! The pure heart of Tidegate: packets, sessions, policy and the engine that joins them.
+//! The core of Tidegate's dataplane: packet parsing, sessions, policy enforcement, and the engine that
+//! combines them.
 //!
-//! Nothing here opens a socket, reads a clock, draws a random number or starts a thread: time
-//! (`now`) and keys are arguments. That is what lets a whole cluster run inside one seeded
-//! simulation, and what keeps the packet path free of locks, allocations and system calls.
+//! This crate does not open sockets, read clocks, generate random numbers or start threads. The time (`now`)
+//! and keys are passed as arguments. An entire cluster can therefore run in one seeded simulation, and the
+//! packet path stays free of locks, allocations and system calls.
 //!
-//! | room | holds |
+//! Each worker owns one [`engine::Engine`]. Create it with [`new`](engine::Engine::new) and a
+//! [`route::Snapshot`], and install a policy with [`set_policy`](engine::Engine::set_policy). Then call
+//! [`process`](engine::Engine::process) for each batch of frames, followed by
+//! [`sweep`](engine::Engine::sweep) to expire sessions.
+//!
+//! | Module | Contents |
 //! |---|---|
-//! | [`addr`], [`time`], [`names`], [`drops`] | the small words that everything shares |
-//! | [`packet`] | parsing, checksums, and the few packets that a firewall writes itself |
-//! | [`route`] | the snapshot of ports, routes and neighbours that the engine forwards by |
-//! | [`session`] | what a session is: facts, derived TCP state, timeouts |
-//! | [`table`] | the session table: index, slab, sweep hand |
-//! | [`express`] | sessions whose packets the XDP program forwards by itself |
-//! | [`fragment`] | the fragments of a datagram, checked against each other |
-//! | [`ftp`] | what an FTP control channel announces |
-//! | [`group`] | virtual addresses, and which of them this node answers for |
-//! | [`nat`] | where translated sessions are, by the ends that their packets leave with |
-//! | [`engine`] | one shard: batch in, verdicts out |
-//! | [`planted`] | mistakes that the simulations must find; none in a product |
+//! | [`addr`], [`time`], [`names`], [`drops`] | Basic types that all modules share |
+//! | [`packet`] | Parsing, checksums, and the packets that the firewall generates |
+//! | [`route`] | The snapshot of interfaces, routes and neighbours used for forwarding |
+//! | [`session`] | Per-session state, the derived TCP state, and timeouts |
+//! | [`table`] | The session table: index, slab and expiry sweep |
+//! | [`express`] | Sessions offloaded to the XDP fast path |
+//! | [`fragment`] | Consistency checks across the fragments of a datagram |
+//! | [`ftp`] | The FTP control channel parser |
+//! | [`group`] | Virtual addresses, and the groups for which this node is active |
+//! | [`nat`] | The index that finds NAT sessions by their translated tuple |
+//! | [`engine`] | One shard: takes a batch of frames and returns verdicts |
+//! | [`planted`] | Injected bugs that the simulations must detect; absent from release builds |
 #![forbid(unsafe_code)]
 
 pub mod drops;

@@ -1,12 +1,16 @@
-//! Translated sessions by their reply tuples.
+//! The index that finds NAT sessions from their reply packets.
 //!
-//! A session belongs to the worker that the hash of its original tuple names. The reply tuple has another hash, so replies come to
-//! any worker. All workers share this index, in which they find the session. It has room for every session of the node, and
-//! is only allocated once a policy translates.
+//! A session belongs to the worker selected by the hash of its original tuple. After NAT, the reply tuple has
+//! a different hash, so replies can arrive at any worker. All workers share this index to locate the session.
+//! The index is sized for all sessions of the node, and is allocated only once a policy uses NAT.
 //!
-//! An entry is one atomic word in one of two lines. Two flows never get the same outside ends here: whoever takes some looks
-//! whether they are there already, also by another worker at the same moment. Nodes that are cut off from each other may give
-//! them out twice all the same: once both sessions are here, the one that was born later keeps them.
+//! Each entry is an atomic `u64` in one of two candidate buckets. Two flows on one node never get the same
+//! translated tuple: a reservation checks for an existing entry, including one that another worker inserts
+//! concurrently. Partitioned nodes can still allocate the same tuple twice. Once both sessions are on this
+//! node, the newer session keeps the tuple.
+//!
+//! To create a mapping, reserve the tuple with `take` and bind it to the session with `lead`. Use `enter` for
+//! a session that another node translated, and `find` to look up a reply.
 
 use crate::addr::{Addr, Tuple};
 use crate::full_cone::FullCones;
@@ -16,55 +20,60 @@ use std::sync::atomic::{AtomicU32, AtomicU64};
 use std::sync::{Mutex, OnceLock};
 use zerocopy::FromZeros;
 
-/// Entries of a line.
+/// Number of entries per bucket.
 const ENTRIES: usize = 8;
-/// Sessions for each line when all tables are full: then nearly every entry finds room in one of its two lines.
+/// Average number of sessions per bucket when all session tables are full. At this load, almost every entry
+/// fits into one of its two buckets.
 const LOAD: u64 = 4;
 
-/// An entry is, from its highest bit on: the flow's tag, the shard, the slot plus one. Without a slot the ends are taken, and
-/// lead nowhere.
+/// Entry layout, from the most significant bit: hash tag, shard, slot plus one. A slot field of 0 means that
+/// the tuple is reserved but not bound to a session.
 const TAG_AT: u32 = 38;
 const SHARD_AT: u32 = 32;
 const SHARD_MASK: u64 = (1 << (TAG_AT - SHARD_AT)) - 1;
-/// Beside the tag of ends in quarantine: no table has so many slots. All other bits say who had them.
+/// Marks a quarantined tuple. No session table has enough slots to use this bit. The other bits below the tag
+/// identify the host that last used the tuple.
 const QUARANTINED: u64 = 1 << 31;
 
-/// A cache line of entries.
+/// A hash bucket, one cache line in size.
 #[derive(FromZeros)]
 #[repr(C, align(64))]
 struct Line([AtomicU64; ENTRIES]);
 
 struct Memory {
     lines: Vec<Line>,
-    /// Two words for each slot of each shard: addresses; ports and protocol.
+    /// The translated tuple of each slot of each shard, as two values: the addresses, then the ports and
+    /// protocol.
     ends: Vec<AtomicU64>,
-    /// One for each slot: the later a session was born, the greater.
+    /// The creation order of the session in each slot. A newer session has a greater value.
     births: Vec<AtomicU64>,
 }
 
-/// A session by its shard and slot.
+/// The location of a session: its shard and slot.
 pub(crate) type Home = (u16, SlotId);
 
-/// The index. Without memory it holds nothing.
+/// Maps translated tuples to sessions. The index is empty until [`ReplyIndex::open`] allocates its memory.
 pub struct ReplyIndex {
     shards: u16,
-    /// Slots of the largest shard.
+    /// Number of slots in the largest shard.
     capacity: u32,
     memory: OnceLock<Memory>,
-    /// Sessions that have lost their ends to a later one, and how many.
+    /// Sessions that lost their translated tuple to a newer session. `displacements` is the length of this
+    /// list, readable without the lock.
     displaced: Mutex<Vec<Home>>,
     displacements: AtomicU32,
-    /// Ports by which everybody reaches a host.
+    /// Full-cone NAT mappings.
     pub(crate) cones: FullCones,
-    /// UDP ports at which programs of this node wait: a bit for each.
+    /// Bitmap of the UDP ports on which local programs are listening.
     programs: Box<[AtomicU64]>,
 }
 
-/// Where an entry is.
+/// The position of an entry in the index.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct EntryPlace(u32);
 
-/// Ends that only the host may take which had them, until they are free for all.
+/// Handle for a quarantined tuple. Until it is released, only the host that last used the tuple can reserve
+/// it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct QuarantinedEnds {
     place: EntryPlace,
@@ -72,7 +81,7 @@ pub(crate) struct QuarantinedEnds {
 }
 
 impl ReplyIndex {
-    /// For a node with so many shards, none of which holds more than `capacity` sessions.
+    /// Creates an index for a node with `shards` shards of at most `capacity` sessions each.
     pub fn new(shards: u16, capacity: u32) -> ReplyIndex {
         ReplyIndex {
             shards,
@@ -85,20 +94,22 @@ impl ReplyIndex {
         }
     }
 
-    /// The UDP ports at which programs of this node wait now: with an address of the node no host gets one of these.
+    /// Replaces the set of UDP ports on which local programs are listening. NAT does not allocate these ports
+    /// on the node's own addresses.
     pub fn set_ports_of_programs(&self, ports: impl IntoIterator<Item = u16>) {
         let mut words = vec![0; self.programs.len()];
         ports.into_iter().for_each(|port| words[usize::from(port / 64)] |= 1_u64 << (port % 64));
         self.programs.iter().zip(words).for_each(|(ports, word)| ports.store(word, Relaxed));
     }
 
-    /// Whether a program of this node waits at that UDP port.
+    /// Returns true if a local program is listening on this UDP port.
     pub(crate) fn is_of_program(&self, port: u16) -> bool {
         self.programs[usize::from(port / 64)].load(Relaxed) >> (port % 64) & 1 == 1
     }
 
-    /// Allocates it, if that was not done yet: 40 bytes for each session of the node. They become resident where they are used.
-    /// `false`: the system refuses them, and every allocation fails.
+    /// Allocates the index on the first call: 40 bytes per session slot of the node, which become resident on
+    /// first use. Returns false if the memory could not be allocated, in which case every NAT allocation
+    /// fails.
     pub fn open(&self) -> bool {
         let memory = self.memory.get_or_init(|| {
             let sessions = u64::from(self.capacity) * u64::from(self.shards);
@@ -113,12 +124,13 @@ impl ReplyIndex {
         !memory.lines.is_empty()
     }
 
-    /// Whether anything was ever translated.
+    /// Returns true once `open` has been called, that is, if NAT has ever been in use.
     pub(crate) fn is_open(&self) -> bool {
         self.memory.get().is_some()
     }
 
-    /// The session whose packets leave with these ends. `hash` is that of their key.
+    /// Returns the session whose translated tuple is `leaving`. `hash` is the hash of the tuple's canonical
+    /// key.
     pub(crate) fn find(&self, hash: u64, leaving: &Tuple) -> Option<Home> {
         let memory = self.memory.get()?;
         let words = ends_words(leaving)?;
@@ -133,7 +145,9 @@ impl ReplyIndex {
         ends.is_some_and(|at| [at[0].load(Relaxed), at[1].load(Relaxed)] == words)
     }
 
-    /// Takes ends that no other session has, for a host. `None`: one may have them, or both lines are full.
+    /// Reserves the translated tuple with this `hash` for `host`, a hash of the internal address, port and
+    /// protocol. Returns `None` if the tuple may be in use (an entry has the same tag), or if both buckets
+    /// are full. A host can reclaim its own quarantined tuple.
     pub(crate) fn take(&self, hash: u64, host: u64) -> Option<EntryPlace> {
         let memory = self.memory.get()?;
         let (lines, taken) = (memory.places(hash), tag(hash) << TAG_AT);
@@ -143,7 +157,8 @@ impl ReplyIndex {
             _ => return None,
         }
         let place = memory.put(lines, taken)?;
-        // Another worker may have taken the same ones at the same moment. Both entries are there before either looks again.
+        // Another worker may be reserving the same tuple concurrently. Each inserts its entry before it
+        // counts again, so at least one of them sees the conflict.
         if memory.count(lines, hash) > 1 {
             self.give_back(place);
             return None;
@@ -151,7 +166,8 @@ impl ReplyIndex {
         Some(place)
     }
 
-    /// Leads the replies to a session. `leaving`: the ends that were taken.
+    /// Binds the reserved tuple `leaving` to the session at `home`, so that replies find the session. `born`
+    /// is the session's creation order.
     pub(crate) fn lead(&self, place: EntryPlace, hash: u64, home: Home, leaving: &Tuple, born: u64) {
         let Some(memory) = self.memory.get() else { return };
         self.note(memory, home, leaving, born);
@@ -160,8 +176,9 @@ impl ReplyIndex {
         }
     }
 
-    /// Leads the replies to a session that another node has translated. Nearly never both of its lines are full: then this node
-    /// knows its ends, and does not find it by them.
+    /// Indexes a session that another node translated. If a session already has the same tuple, the older of
+    /// the two is displaced. In the rare case that both buckets are full, the tuple is recorded, but `find`
+    /// does not return the session.
     pub(crate) fn enter(&self, hash: u64, home: Home, leaving: &Tuple, born: u64) {
         let Some(memory) = self.memory.get() else { return };
         let Some(words) = self.note(memory, home, leaving, born) else { return };
@@ -169,7 +186,8 @@ impl ReplyIndex {
         if memory.put(lines, entry_of(hash, home)).is_none() {
             return;
         }
-        // It is there before it looks: of two that come at the same moment one sees the other.
+        // The entry is inserted before this scan, so at least one of two concurrent callers sees the other's
+        // entry.
         for entry in memory.entries(lines) {
             let other = self::home(entry.load(SeqCst), hash).filter(|other| *other != home);
             let Some(other) = other.filter(|other| self.has_ends(memory, *other, words)) else { continue };
@@ -186,7 +204,7 @@ impl ReplyIndex {
         self.displacements.fetch_add(1, Release);
     }
 
-    /// Slots of a shard whose sessions have lost their ends to later ones.
+    /// Drains and returns the shard's slots whose sessions lost their translated tuple to a newer session.
     #[inline]
     pub(crate) fn take_displaced(&self, shard: u16) -> Vec<SlotId> {
         if self.displacements.load(Acquire) == 0 { Vec::new() } else { self.take_displaced_now(shard) }
@@ -201,7 +219,7 @@ impl ReplyIndex {
         own
     }
 
-    /// Notes the ends of a session; returns them as words.
+    /// Stores a session's translated tuple and creation order, and returns the tuple in packed form.
     fn note(&self, memory: &Memory, home: Home, leaving: &Tuple, born: u64) -> Option<[u64; 2]> {
         let (ends, words) = (self.ends(memory, home)?, ends_words(leaving)?);
         ends.iter().zip(words).for_each(|(end, word)| end.store(word, Relaxed));
@@ -209,7 +227,7 @@ impl ReplyIndex {
         Some(words)
     }
 
-    /// The ends that a session's packets leave with.
+    /// Returns the translated tuple of a session.
     pub(crate) fn ends_of(&self, home: Home) -> Option<Tuple> {
         let [addresses, rest] = self.ends(self.memory.get()?, home)?;
         let (addresses, rest) = (addresses.load(Relaxed), rest.load(Relaxed));
@@ -223,13 +241,15 @@ impl ReplyIndex {
         })
     }
 
-    /// Takes the ends of a session, which is not found by them any more. `None`: it had none.
+    /// Unbinds the translated tuple from a session but keeps the tuple reserved. Returns `None` if the
+    /// session had no entry.
     pub(crate) fn take_from(&self, hash: u64, home: Home) -> Option<EntryPlace> {
         let memory = self.memory.get()?;
         memory.swap(memory.places(hash), entry_of(hash, home), tag(hash) << TAG_AT)
     }
 
-    /// The same, but only that host may take them until [`ReplyIndex::release`].
+    /// Unbinds the translated tuple from a session and quarantines it: only `host` can reserve the tuple
+    /// until [`ReplyIndex::release`] is called. Returns `None` if the session had no entry.
     pub(crate) fn quarantine(&self, hash: u64, home: Home, host: u64) -> Option<QuarantinedEnds> {
         let (memory, word) = (self.memory.get()?, quarantined(hash, host));
         memory
@@ -237,28 +257,28 @@ impl ReplyIndex {
             .map(|place| QuarantinedEnds { place, word })
     }
 
-    /// Ends are for all again, unless their host has them again.
+    /// Ends a quarantine and frees the tuple, unless its host has reserved it again.
     pub(crate) fn release(&self, ends: QuarantinedEnds) {
         if let Some(entry) = self.memory.get().and_then(|memory| memory.entry(ends.place)) {
             let _ = entry.compare_exchange(ends.word, 0, Release, Relaxed);
         }
     }
 
-    /// Whether the replies to a session find it.
+    /// Returns true if the index has an entry that directs replies to this session.
     pub(crate) fn leads_to(&self, hash: u64, home: Home) -> bool {
         let own = entry_of(hash, home);
         let memory = self.memory.get();
         memory.is_some_and(|memory| memory.entries(memory.places(hash)).any(|e| e.load(Relaxed) == own))
     }
 
-    /// These ends may be allocated again.
+    /// Frees an entry, so that its tuple can be allocated again.
     pub(crate) fn give_back(&self, place: EntryPlace) {
         if let Some(entry) = self.memory.get().and_then(|memory| memory.entry(place)) {
             entry.store(0, Release);
         }
     }
 
-    /// Number of a slot among those of all shards.
+    /// Returns the node-wide index of a session slot.
     fn place(&self, (shard, slot): Home) -> usize {
         usize::from(shard) * self.capacity as usize + slot.0 as usize
     }
@@ -270,11 +290,11 @@ impl ReplyIndex {
 }
 
 impl Memory {
-    /// The two lines in which an entry may be.
+    /// Returns the indexes of the two candidate buckets for `hash`.
     fn places(&self, hash: u64) -> [usize; 2] {
         let line = |half: u64| ((half * self.lines.len() as u64) >> 32) as usize;
         let [first, second] = [line(hash & 0xffff_ffff), line(hash >> 32)];
-        // One line twice would count its entries twice.
+        // The buckets must differ, or their entries would be counted twice.
         [first, if second == first { (first + 1) % self.lines.len().max(1) } else { second }]
     }
 
@@ -282,7 +302,8 @@ impl Memory {
         lines.into_iter().flat_map(|line| self.lines.get(line)).flat_map(|line| &line.0)
     }
 
-    /// Puts another word in the place of one, if that is there.
+    /// Atomically replaces the entry `from` with `to` and returns its position, or `None` if neither bucket
+    /// contains `from`.
     fn swap(&self, lines: [usize; 2], from: u64, to: u64) -> Option<EntryPlace> {
         lines.into_iter().find_map(|line| {
             let is_it = |entry: &AtomicU64| entry.compare_exchange(from, to, SeqCst, Relaxed).is_ok();
@@ -295,7 +316,8 @@ impl Memory {
         self.entries(lines).filter(|entry| entry.load(SeqCst) >> TAG_AT == tag(hash)).count()
     }
 
-    /// Puts an entry into the line that has more room, so that hardly ever both are full.
+    /// Inserts an entry, preferring the emptier bucket so that both are rarely full. Returns `None` if both
+    /// are full.
     fn put(&self, [first, second]: [usize; 2], word: u64) -> Option<EntryPlace> {
         let used = |line: usize| {
             self.lines
@@ -315,7 +337,8 @@ impl Memory {
     }
 }
 
-/// The lower bits of both halves: the upper ones choose the lines. Never 0.
+/// Returns a nonzero 26-bit tag from the low bits of both halves of the hash. The high bits select the
+/// buckets.
 fn tag(hash: u64) -> u64 {
     (hash & 0x1fff) << 13 | (hash >> 32 & 0x1fff) | 1
 }
@@ -324,19 +347,20 @@ fn entry_of(hash: u64, (shard, slot): Home) -> u64 {
     tag(hash) << TAG_AT | u64::from(shard) << SHARD_AT | u64::from(slot.0 + 1)
 }
 
-/// An entry of ends in quarantine.
+/// Encodes the entry for a tuple that is quarantined for `host`.
 fn quarantined(hash: u64, host: u64) -> u64 {
     tag(hash) << TAG_AT | host >> (u64::BITS - TAG_AT) | QUARANTINED
 }
 
-/// Where an entry leads, if its tag is that of the hash.
+/// Decodes the session location from an entry. Returns `None` if the tag does not match `hash`, or if the
+/// entry is free, only reserved, or quarantined.
 fn home(entry: u64, hash: u64) -> Option<Home> {
     let slot = (entry as u32).checked_sub(1)?;
     (entry >> TAG_AT == tag(hash) && entry & QUARANTINED == 0)
         .then_some(((entry >> SHARD_AT & SHARD_MASK) as u16, SlotId(slot)))
 }
 
-/// `None`: they are not of IPv4.
+/// Packs a tuple into two `u64` values. Returns `None` unless the tuple is IPv4.
 fn ends_words(t: &Tuple) -> Option<[u64; 2]> {
     let [src, dst] = [t.src.to_v4()?, t.dst.to_v4()?].map(|octets| u64::from(u32::from_be_bytes(octets)));
     let ports = u64::from(t.src_port) << 32 | u64::from(t.dst_port) << 16;
@@ -362,7 +386,8 @@ mod tests {
         (TupleHasher::new([5, 6]).hash(&tuple.canonical().0), tuple)
     }
 
-    // Red when ends are given out twice, lead to another session, or are lost while tables are full.
+    // Fails if a tuple is allocated twice, resolves to the wrong session, or is lost when the session tables
+    // are full.
     #[test]
     fn every_session_of_full_tables_has_ends_of_its_own() {
         let index = ReplyIndex::new(4, 5_000);
@@ -379,7 +404,8 @@ mod tests {
                 Some((port, home))
             })
             .collect();
-        // A flow whose tag another one has counts as taken: another port is allocated for it.
+        // A tuple whose tag collides with another entry counts as in use, and NAT would allocate a different
+        // port.
         assert!(taken.len() >= 19_990, "{}", taken.len());
         for (port, home) in &taken {
             let (hash, tuple) = ends(*port);
@@ -401,7 +427,8 @@ mod tests {
         assert!(index.take(hash, 8 << 40).is_some());
     }
 
-    // Red when replies go to whichever session came first, or the older one goes on with ends that are not its own.
+    // Fails if replies go to whichever session was indexed first, or if the older session keeps using the
+    // tuple that it lost.
     #[test]
     fn the_later_of_two_sessions_keeps_the_ends_that_both_were_given() {
         let index = ReplyIndex::new(2, 100);
@@ -416,7 +443,7 @@ mod tests {
         }
     }
 
-    // Red when two workers that take the same ends at the same moment both get them.
+    // Fails if two workers that reserve the same tuple concurrently both succeed.
     #[test]
     fn of_two_workers_at_most_one_gets_the_same_ends() {
         let index = ReplyIndex::new(2, 40_000);

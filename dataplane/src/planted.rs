@@ -1,20 +1,20 @@
-//! Faults on purpose, one at a time: each is a mistake that a simulation must find. A build without the feature
-//! `planted`, as every product is, has none: the question is answered at compile time. Those of Raft are here too, because every
-//! crate can ask this one.
+//! Injected bugs that the simulations must detect. At most one is enabled per process.
+//!
+//! Without the `planted` feature, as in every release build, `is_planted` is false at compile time. The Raft
+//! bugs are also defined here, because every crate can depend on this one.
 
 macro_rules! faults {
     ($($(#[$doc:meta])* $fault:ident = $name:literal,)*) => {
-        /// A mistake.
+        /// A bug that can be injected.
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
         pub enum Fault {
             $($(#[$doc])* $fault,)*
         }
 
         impl Fault {
-            /// All of them.
             pub const ALL: &[Fault] = &[$(Fault::$fault),*];
 
-            /// The stable name.
+            /// Returns the stable name by which tests select the bug.
             pub fn name(self) -> &'static str {
                 match self {
                     $(Fault::$fault => $name,)*
@@ -25,47 +25,50 @@ macro_rules! faults {
 }
 
 faults! {
-    /// Raft: a node says that something is written before it is.
+    /// Raft: a node acknowledges a write before the write is durable.
     AckBeforeFsync = "ack-before-fsync",
-    /// Raft: a node that starts again has forgotten whom it voted for.
+    /// Raft: a node forgets its vote when it restarts.
     VoteForgotten = "vote-forgotten",
-    /// Raft: a change of the members is in force once it is written, not when it is agreed.
+    /// Raft: a membership change takes effect when it is appended instead of when it is committed.
     MembershipAtAppend = "membership-at-append",
-    /// Sessions: what a peer tells of a session's facts takes the place of what is known.
+    /// Sessions: TCP state from a peer overwrites the local state instead of being merged with it.
     FactsReplaced = "facts-replaced",
-    /// Sessions: tombstones are forgotten at once.
+    /// Sessions: tombstones are ignored, as if they expired immediately.
     TombstonesForgotten = "tombstones-forgotten",
-    /// Sessions: whoever holds a copy ages it.
+    /// Sessions: any node with a replica expires the session, instead of leaving that to the owner.
     AgedByReplicas = "aged-by-replicas",
-    /// Sessions: what aggressive ageing has ended, and nobody has collected yet, comes back when it is over.
+    /// Sessions: a session that expired under aggressive ageing, but has not been swept yet, is revived when
+    /// aggressive ageing ends.
     OverComesBack = "over-comes-back",
-    /// Sessions: an end by age is believed by who has a younger copy.
+    /// Sessions: a node accepts a peer's idle-timeout deletion although its own replica shows more recent
+    /// activity.
     ClaimsBelieved = "claims-believed",
-    /// Sessions: who did not see a connection close goes on with it, whatever others say of its end.
+    /// Sessions: a node that did not see a connection close keeps the session, ignoring the state in a peer's
+    /// deletion.
     ClosedUnseen = "closed-unseen",
-    /// Translation: a node draws ports of all nodes.
+    /// NAT: a node allocates ports from blocks that are not assigned to it.
     ForeignPortsDrawn = "foreign-ports-drawn",
-    /// Translation: a node that has just started draws ports before it knows whose they are by now.
+    /// NAT: a node that has just started allocates ports before it is in sync and knows which ports are in
+    /// use.
     PortsDrawnUnsynced = "ports-drawn-unsynced",
-    /// Translation: a port is drawn again at once, though another node may go on with its session.
+    /// NAT: a port is reused without quarantine, although another node may still be using its session.
     PortsNeverRest = "ports-never-rest",
-    /// Groups: who hears nobody takes the addresses without asking who has them.
+    /// Redundancy groups: a node that can reach no peer takes over the virtual addresses without probing for
+    /// them.
     TakenUnasked = "taken-unasked",
 }
 
 #[cfg(feature = "planted")]
 static PLANTED: std::sync::OnceLock<Fault> = std::sync::OnceLock::new();
 
-/// Plants a fault, for the life of this process.
-///
-/// # Errors
-/// The name of the fault that is there already.
+/// Enables an injected bug for the lifetime of the process. If a bug is already enabled, fails with that
+/// bug's name.
 #[cfg(feature = "planted")]
 pub fn plant(fault: Fault) -> Result<(), &'static str> {
     PLANTED.set(fault).map_err(|_| PLANTED.get().map_or("", |f| f.name()))
 }
 
-/// Whether that fault is planted.
+/// Returns true if this injected bug is enabled.
 #[inline(always)]
 pub fn is_planted(fault: Fault) -> bool {
     #[cfg(feature = "planted")]

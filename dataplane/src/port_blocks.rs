@@ -1,29 +1,31 @@
-//! Ports of outside addresses in blocks of 256. Each node of a cluster allocates from blocks of its own: so no two give out the
-//! same port, though neither asks the other.
+//! Divides the NAT ports of public addresses into blocks of 256. Each node of a cluster allocates only from
+//! its own blocks, so two nodes never allocate the same port and need not coordinate each allocation.
 
 use crate::addr::proto;
 
-/// Ports and identifiers are allocated from this block on: what is below stands for services.
+/// The lowest block from which ports and ICMP identifiers are allocated. The ports below it (0-1023) are
+/// reserved for services.
 const FIRST: u8 = 4;
 const BLOCK_PORTS: u64 = 256;
 
-/// Blocks, each named by the high byte of its ports.
+/// A set of port blocks, stored as a bitmap. A block's number is the high byte of its ports.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub struct PortBlocks([u64; 4]);
 
 impl PortBlocks {
-    /// None.
     pub const NONE: PortBlocks = PortBlocks([0; 4]);
-    /// All that ports are allocated from.
+    /// All allocatable blocks: ports 1024 to 65535.
     pub const ALL: PortBlocks = PortBlocks([u64::MAX << FIRST, u64::MAX, u64::MAX, u64::MAX]);
 
-    /// Those that the kernel gives out to programs of this node itself (`net.ipv4.ip_local_port_range`).
+    /// The blocks that contain the kernel's ephemeral ports for local programs (the default
+    /// `net.ipv4.ip_local_port_range`).
     const OF_KERNEL: PortBlocks = PortBlocks([0, 0, u64::MAX, (1 << 47) - 1]);
-    /// Identifiers of queries that leave with an address of this node: the kernel counts its own up from 1. The XDP program
-    /// knows them by that.
+    /// The block of ICMP query identifiers for NAT to one of the node's own addresses. The kernel allocates
+    /// its own identifiers upwards from 1, so the XDP program recognizes translated queries by this block.
     const QUERIES: PortBlocks = PortBlocks([0, 0, 0, 1 << 63]);
 
-    /// Those of these that a flow may get with an address that programs of this node have, too.
+    /// Returns the subset of blocks that NAT can use for `protocol` on an address that local programs also
+    /// use.
     pub(crate) fn beside_kernel(self, protocol: u8) -> PortBlocks {
         let of = |at: usize| match protocol {
             proto::ICMP => self.0[at] & PortBlocks::QUERIES.0[at],
@@ -32,34 +34,33 @@ impl PortBlocks {
         PortBlocks(std::array::from_fn(of))
     }
 
-    /// Whether there is none.
     pub fn is_empty(self) -> bool {
         self == PortBlocks::NONE
     }
 
-    /// How many there are.
+    /// Returns the number of blocks in the set.
     pub fn count(self) -> u32 {
         self.0.iter().map(|word| word.count_ones()).sum()
     }
 
-    /// Adds one.
     pub fn insert(&mut self, block: u8) {
         self.0[usize::from(block / 64)] |= 1 << (block % 64);
     }
 
-    /// Whether a port is in one of them.
+    /// Returns true if `port` lies in one of the blocks.
     #[inline]
     pub fn holds(self, port: u16) -> bool {
         let block = port >> 8;
         self.0[usize::from(block / 64)] >> (block % 64) & 1 == 1
     }
 
-    /// All of them, in order.
+    /// Returns the block numbers in ascending order.
     pub fn iter(self) -> impl Iterator<Item = u8> {
         (0..=u8::MAX).filter(move |block| self.holds(u16::from(*block) << 8))
     }
 
-    /// One of their ports. Numbers begin anew behind the last. `None`: there is no block.
+    /// Returns the port at index `number` among all ports of the set, wrapping around at the end. Returns
+    /// `None` if the set is empty.
     pub(crate) fn port(self, number: u64) -> Option<u16> {
         let number =
             number % (u64::from(self.count()).checked_mul(BLOCK_PORTS).filter(|ports| *ports > 0)?);
@@ -96,7 +97,8 @@ mod tests {
     use super::*;
     use std::collections::BTreeSet;
 
-    // Red when a port of another node is allocated, or one of its own never.
+    // Fails if a port of another node can be allocated, or if one of the node's own ports can never be
+    // allocated.
     #[test]
     fn each_port_of_the_blocks_has_one_number() {
         let some: PortBlocks = [4, 63, 64, 200, 255].into_iter().collect();

@@ -1,4 +1,5 @@
-//! The entries: found by hash, let go by age.
+//! The fragment cache: a fixed-size hash table of incomplete datagrams, which expires and evicts the oldest
+//! first.
 
 use super::units::{Lies, Units};
 use super::{
@@ -10,39 +11,43 @@ use crate::packet::FragmentPiece;
 use crate::time::Now;
 use arrayvec::ArrayVec;
 
-/// No entry.
+/// Null index in the bucket chains, the free list and the age list.
 const NONE: u32 = u32::MAX;
-/// Settled datagrams that wait to be taken; beyond it their fragments wait until their time is over.
+/// Capacity of the queue that `next_settled` drains. If the queue overflows, the datagram's waiting fragments
+/// stay queued until they time out.
 const SETTLED_MAX: usize = 128;
-/// Most entries that one call lets go because of their age.
+/// Maximum number of entries that one call to `expire` removes.
 const EXPIRE_MAX: usize = 256;
 
 struct DatagramEntry {
     key: Option<DatagramKey>,
-    /// When its first fragment was seen, whichever that was.
+    /// Arrival time of the earliest fragment received, at any offset.
     since: Now,
     generation: u32,
-    /// Next entry of the same bucket, or of the free list.
+    /// Next entry in the same hash bucket, or in the free list.
     chain: u32,
     older: u32,
     newer: u32,
     bucket: u32,
-    /// Ports, once the first fragment has come.
+    /// Ports and protocol from the first fragment; `None` until that fragment arrives.
     note: Option<FragmentNote>,
-    /// Length of the whole payload in bytes, once the last fragment has come.
+    /// Total payload length in bytes; `None` until the last fragment arrives.
     end: Option<u32>,
-    /// Highest end of any fragment, in bytes.
+    /// Highest end offset of any fragment so far, in bytes.
     reach: u32,
-    /// Units seen.
+    /// Number of 8-byte units received.
     units: u32,
     next_header: u8,
-    /// Fragments that wait for the first.
+    /// Number of fragments that are waiting for the first fragment.
     waiting: u8,
-    /// Why nothing of the datagram is forwarded any more.
+    /// Set once the datagram is rejected. All further fragments are dropped with this reason.
     refused: Option<DropReason>,
 }
 
-/// Incomplete datagrams, a fixed number of them. See the module's opening.
+/// A fixed-capacity cache that tracks incomplete datagrams. See the `fragment` module for the design.
+///
+/// Call `check` for each fragment, drain `next_settled` to release waiting fragments, and call `expire`
+/// periodically.
 pub struct FragmentCache {
     entries: Box<[DatagramEntry]>,
     units: Box<[Units]>,
@@ -57,10 +62,7 @@ pub struct FragmentCache {
 }
 
 impl FragmentCache {
-    /// Allocates it, and makes its memory resident.
-    ///
-    /// # Errors
-    /// When there is not enough memory.
+    /// Allocates the cache and prefaults its memory. Fails if there is not enough memory.
     pub fn try_new(config: FragmentConfig) -> Result<Self, std::collections::TryReserveError> {
         let n = config.datagrams.clamp(1, 1 << 24);
         let buckets = filled(n.next_power_of_two() as usize * 2, || NONE)?;
@@ -83,8 +85,10 @@ impl FragmentCache {
         })
     }
 
-    /// Checks a fragment against its datagram. `hash` is a keyed hash of the key; `first` is what the
-    /// first fragment of a datagram holds, and `None` for a later one.
+    /// Checks a fragment against the earlier fragments of its datagram, records it, and returns the verdict.
+    ///
+    /// `hash` is a keyed hash of `key`. `first` holds the ports and protocol if this is the datagram's first
+    /// fragment, and is `None` otherwise.
     pub fn check(
         &mut self,
         key: &DatagramKey,
@@ -126,8 +130,8 @@ impl FragmentCache {
         FragmentCheck::Forward(note)
     }
 
-    /// Lets datagrams go whose time is over, a bounded number of them. Their waiting fragments have a
-    /// deadline of their own.
+    /// Removes up to `EXPIRE_MAX` datagrams that have timed out. Their waiting fragments are not reported,
+    /// because those have their own deadline.
     pub fn expire(&mut self, now: Now) {
         for _ in 0..EXPIRE_MAX {
             if self.oldest == NONE || !self.is_over(self.oldest, now) {
@@ -138,27 +142,27 @@ impl FragmentCache {
         }
     }
 
-    /// Takes one datagram whose waiting fragments may go on, or must be dropped.
+    /// Dequeues a datagram whose waiting fragments can now be forwarded or must be dropped.
     pub fn next_settled(&mut self) -> Option<Settled> {
         self.settled.pop()
     }
 
-    /// Incomplete datagrams now.
+    /// Returns the number of incomplete datagrams in the cache.
     pub fn in_use(&self) -> u32 {
         self.in_use
     }
 
-    /// Incomplete datagrams at most.
+    /// Returns the maximum number of incomplete datagrams.
     pub fn capacity(&self) -> u32 {
         self.entries.len() as u32
     }
 
-    /// What was counted since the start.
     pub fn counters(&self) -> &FragmentCounters {
         &self.counters
     }
 
-    /// Takes a fragment into its entry, or says why it does not fit. A repetition changes nothing.
+    /// Records a fragment in the entry at `slot`. Returns the drop reason, and leaves the entry unchanged, if
+    /// the fragment duplicates, overlaps or contradicts earlier ones.
     fn fit(&mut self, slot: u32, piece: &FragmentPiece) -> Result<(), DropReason> {
         let end = piece.offset + piece.len;
         let (first_unit, end_unit) = (piece.offset / 8, end.div_ceil(8));
@@ -167,7 +171,7 @@ impl FragmentCache {
             (Some(whole), true) => end >= whole,
             (Some(whole), false) => end != whole,
             (None, true) => false,
-            // Every one before promised more behind it.
+            // All earlier fragments had the more-fragments flag set, so the last one must end beyond them.
             (None, false) => end <= entry.reach,
         };
         if contradicts || piece.next_header != entry.next_header {
@@ -187,17 +191,17 @@ impl FragmentCache {
         Ok(())
     }
 
-    /// Forwards nothing of a datagram any more, until its time is over.
+    /// Rejects a datagram: its waiting fragments, and any that arrive before the entry expires, are dropped.
     fn refuse(&mut self, slot: u32, reason: DropReason) {
         self.counters.refused += 1;
         self.entry_mut(slot).refused = Some(reason);
         self.settle(slot, Err(reason));
     }
 
-    /// Tells what becomes of the fragments that wait, if any do.
+    /// Queues the outcome for the datagram's waiting fragments, if there are any.
     fn settle(&mut self, slot: u32, outcome: Result<FragmentNote, DropReason>) {
         if std::mem::take(&mut self.entry_mut(slot).waiting) > 0 {
-            // Without room they wait until their time is over, which is bounded.
+            // If the queue is full, the fragments wait until their timeout, which is bounded.
             let _ = self.settled.try_push(Settled { datagram: self.name(slot), outcome });
         }
     }
@@ -227,11 +231,12 @@ impl FragmentCache {
     }
 
     fn bucket(&self, hash: u64) -> usize {
-        // The bits that chose the worker are others (`shard_of` mixes all of them).
+        // The low bits are independent of the choice of worker, because `shard_of` mixes all bits of the
+        // hash.
         hash as usize & (self.buckets.len() - 1)
     }
 
-    /// A new entry; a full cache lets the oldest go.
+    /// Creates an entry and returns its slot. Evicts the oldest entry if the cache is full.
     fn add(&mut self, key: &DatagramKey, hash: u64, next_header: u8, now: Now) -> u32 {
         if self.free == NONE {
             self.counters.evicted += u64::from(self.entry(self.oldest).refused.is_none());

@@ -1,20 +1,19 @@
-//! Fragments: which datagram each belongs to, whether it fits the others, and the ports that the
-//! first one has and the others lack.
+//! Fragment tracking: matches each fragment to its datagram, checks it against the other fragments, and
+//! supplies the ports, which only the first fragment carries.
 //!
-//! Nothing is put together here. Every fragment is checked against those of its datagram that were
-//! seen before and is then forwarded by itself, with the ports of the first. What would make two
-//! receivers put different packets together is dropped, and the rest of its datagram with it
-//! (RFC 1858, RFC 3128, RFC 5722).
+//! Datagrams are not reassembled. Each fragment is checked against the earlier fragments of its datagram and
+//! then forwarded individually, using the ports of the first fragment. A fragment that could make two
+//! receivers reassemble different packets is dropped, along with the rest of its datagram (RFC 1858, RFC
+//! 3128, RFC 5722).
 //!
-//! Everything is allocated once. A datagram has an entry of a fixed size that says exactly which of
-//! its 8-byte units were seen and where each fragment began; a full cache lets the oldest datagram
-//! go. A datagram whose last missing fragment has come is forgotten at once: its identification may
-//! be used again.
+//! All memory is preallocated. Each datagram has a fixed-size entry that records exactly which 8-byte units
+//! have arrived and where each fragment started. A full cache evicts the oldest datagram. An entry is removed
+//! as soon as its datagram is complete, because the identification may be reused.
 //!
-//! | file | holds |
+//! | Module | Contents |
 //! |---|---|
-//! | `units` | the units of one datagram: what is new, a repetition, or an overlap |
-//! | `cache` | the entries: found by hash, let go by age |
+//! | `units` | Per-datagram bitmaps that classify a fragment as new, duplicate or overlapping |
+//! | `cache` | The hash table of datagrams, with expiry and eviction |
 
 mod cache;
 #[cfg(test)]
@@ -29,17 +28,18 @@ use crate::names::ZoneId;
 use crate::packet::{FragmentPiece, Packet};
 use crate::time::Now;
 
-/// Fragments of one datagram that wait for the first of it, at most: a reversed datagram of 64 KiB
-/// has 45 at an MTU of 1,500 and 54 at IPv6's least MTU of 1,280.
+/// Maximum number of fragments per datagram that may wait for the first fragment. A 64 KiB datagram that
+/// arrives in reverse order has 45 fragments at an MTU of 1,500, and 54 at the IPv6 minimum MTU of 1,280.
 pub const WAITING_MAX: u8 = 64;
 
-/// How much a cache holds, and for how long.
+/// Capacity and timeout of a fragment cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FragmentConfig {
-    /// Incomplete datagrams, at least 1. Each takes 2.2 KiB, allocated at start.
+    /// Maximum number of incomplete datagrams, at least 1. Each takes 2.2 KiB, allocated at startup.
     pub datagrams: u32,
-    /// Milliseconds from a datagram's first seen fragment until what is missing no longer counts.
-    /// The 30 s (RFC 791) and 60 s (RFC 8200) of receivers are far too long for a node between them.
+    /// Time after the arrival of its earliest fragment at which an incomplete datagram expires. The
+    /// reassembly timeouts of end hosts, 30 s (RFC 791) and 60 s (RFC 8200), are far too long for a
+    /// middlebox.
     pub timeout_ms: u32,
 }
 
@@ -49,24 +49,21 @@ impl Default for FragmentConfig {
     }
 }
 
-/// What makes a datagram's fragments belong together: RFC 791 section 3.2, RFC 8200 section 4.5. The
-/// ingress zone is part of it, so that nobody can disturb a datagram from another zone.
+/// Identifies the datagram that a fragment belongs to (RFC 791 section 3.2, RFC 8200 section 4.5). The key
+/// includes the ingress zone, so that a host in one zone cannot interfere with datagrams from another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DatagramKey {
-    /// Source.
     pub src: Addr,
-    /// Destination.
     pub dst: Addr,
-    /// Identification.
+    /// Identification field of the IPv4 header or the IPv6 fragment header.
     pub id: u32,
-    /// IPv4 protocol; 0 for IPv6, whose fragments are told by addresses and identification alone.
+    /// IPv4 protocol number. Always 0 for IPv6, which matches fragments by addresses and identification only.
     pub protocol: u8,
     /// Ingress zone.
     pub zone: ZoneId,
 }
 
 impl DatagramKey {
-    /// The key of a fragment.
     pub fn new(packet: &Packet, piece: &FragmentPiece, zone: ZoneId) -> Self {
         DatagramKey {
             src: packet.tuple.src,
@@ -78,7 +75,7 @@ impl DatagramKey {
     }
 }
 
-/// What the first fragment says about all of its datagram: a note on each frame that was checked.
+/// Ports and protocol from a datagram's first fragment. Attached to each fragment that passes the check.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FragmentNote {
     /// Source port, as in [`crate::addr::Tuple`].
@@ -89,44 +86,43 @@ pub struct FragmentNote {
     pub protocol: u8,
 }
 
-/// Names a datagram in a cache; never the same for two while fragments of one may wait.
+/// Handle for a datagram in the cache. A handle is not reused while fragments of its datagram may still be
+/// waiting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Datagram(pub u64);
 
-/// What becomes of a fragment.
+/// The verdict on a fragment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FragmentCheck {
-    /// It fits, and its ports are known.
+    /// The fragment is valid and its ports are known.
     Forward(FragmentNote),
-    /// It fits, and its first has not come. Keep it, at most until then.
+    /// The fragment is valid, but the first fragment has not arrived. The caller must queue it.
     Await {
-        /// What [`Settled`] will name.
+        /// The handle that [`Settled`] will report.
         datagram: Datagram,
-        /// When waiting ends.
+        /// Deadline after which the fragment must no longer be queued.
         until: Now,
     },
-    /// It does not fit.
     Drop(DropReason),
 }
 
-/// What became of a datagram whose fragments waited.
+/// The outcome for a datagram that has fragments waiting for its first fragment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Settled {
-    /// Which.
     pub datagram: Datagram,
-    /// The ports that its first fragment had, or why nothing of it is forwarded.
+    /// The ports from the first fragment, or the reason to drop the waiting fragments.
     pub outcome: Result<FragmentNote, DropReason>,
 }
 
-/// What a cache has counted.
+/// Cumulative statistics of a fragment cache.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FragmentCounters {
-    /// Datagrams of which every fragment came.
+    /// Datagrams for which all fragments arrived.
     pub completed: u64,
-    /// Datagrams given up because the cache was full.
+    /// Datagrams evicted because the cache was full.
     pub evicted: u64,
-    /// Datagrams given up because a fragment was missing for too long.
+    /// Datagrams that timed out with fragments missing.
     pub expired: u64,
-    /// Datagrams refused because their fragments overlapped or contradicted each other.
+    /// Datagrams rejected because their fragments overlapped or were inconsistent.
     pub refused: u64,
 }

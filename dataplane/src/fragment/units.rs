@@ -1,30 +1,31 @@
-//! The 8-byte units of one datagram.
+//! Tracks which 8-byte units of a datagram have arrived, to detect duplicate and overlapping fragments.
 
-/// Units of the largest datagram: 65,535 bytes, the last unit not whole.
+/// Number of 8-byte units in the largest datagram (65,535 bytes), rounded up.
 const UNITS: usize = 8_192;
 const WORDS: usize = UNITS / 64;
 
-/// Which units were seen, and in which of them a fragment began: enough to tell a repeated fragment
-/// from one that overlaps, exactly.
+/// Bitmaps of the units received (`seen`) and the units at which a fragment started (`begins`). Together they
+/// distinguish an exact duplicate from an overlap.
 #[derive(Clone)]
 pub(super) struct Units {
     seen: [u64; WORDS],
     begins: [u64; WORDS],
 }
 
-/// How a fragment lies to those before it.
+/// The position of a fragment relative to the earlier fragments of its datagram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Lies {
-    /// Where nothing was.
+    /// Disjoint from all earlier fragments.
     Apart,
-    /// Exactly where one was before.
+    /// Covers exactly the same range as an earlier fragment.
     Again,
-    /// Partly where others were.
+    /// Overlaps earlier fragments without being an exact duplicate.
     Across,
 }
 
 impl Units {
-    /// Every bit set, so that the memory is there before the first fragment comes.
+    /// Initial value with all bits set, so that writing it faults the memory in before the first fragment
+    /// arrives.
     pub(super) const RESIDENT: Units = Units { seen: [!0; WORDS], begins: [!0; WORDS] };
 
     pub(super) fn clear(&mut self) {
@@ -32,7 +33,7 @@ impl Units {
         self.begins.fill(0);
     }
 
-    /// Where a fragment of units `first..end` lies; `first < end <= UNITS`.
+    /// Classifies a fragment that covers units `first..end`. Requires `first < end <= UNITS`.
     pub(super) fn place(&self, first: u32, end: u32) -> Lies {
         let (mut none, mut all) = (true, true);
         for (word, mask) in words(first, end) {
@@ -47,7 +48,8 @@ impl Units {
         if all && bit(&self.begins, first) && inside && behind { Lies::Again } else { Lies::Across }
     }
 
-    /// Notes a fragment that lies apart.
+    /// Records a fragment that covers units `first..end`. The range must be disjoint from all earlier
+    /// fragments.
     pub(super) fn add(&mut self, first: u32, end: u32) {
         for (word, mask) in words(first, end) {
             self.seen[word] |= mask;
@@ -60,7 +62,7 @@ fn bit(words: &[u64; WORDS], unit: u32) -> bool {
     words[unit as usize / 64] & 1 << (unit % 64) != 0
 }
 
-/// The words that units `first..end` lie in, each with the bits of those units.
+/// Returns the index and bitmask of each bitmap word that covers units `first..end`.
 fn words(first: u32, end: u32) -> impl Iterator<Item = (usize, u64)> {
     let mut at = first;
     std::iter::from_fn(move || {
@@ -81,15 +83,14 @@ mod tests {
     use proptest::prelude::*;
 
     proptest! {
-        // Red when a mask is one unit too long or too short anywhere, or a repetition is not told from
-        // an overlap.
+        // Fails if a bitmask is off by one unit, or if a duplicate is confused with an overlap.
         #[test]
         fn places_are_those_of_a_plain_list(pieces in prop::collection::vec((0..300u32, 1..200u32), 1..40)) {
             let mut units = Units::RESIDENT;
             units.clear();
             let mut list: Vec<(u32, u32)> = Vec::new();
             for (first, len) in pieces {
-                // Half of them at the upper end.
+                // Put half of the fragments near the maximum offset.
                 let first = if len % 2 == 0 { first } else { 8_191 - first };
                 let end = (first + len).min(8_192);
                 let expected = if list.contains(&(first, end)) {

@@ -1,4 +1,5 @@
-//! What one line says, without its end. Written by RFC 959 and RFC 2428, and by whoever wants a port opened.
+//! Parses single FTP control lines, without their line terminators (RFC 959, RFC 2428). The input is
+//! untrusted: it may be crafted to open a port in the firewall.
 
 use super::LINE_MAX;
 use crate::addr::Addr;
@@ -6,23 +7,22 @@ use arrayvec::ArrayVec;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
-/// Where whoever sent the line waits for a data connection.
+/// The address and port on which the sender of a line listens for a data connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Announcement {
-    /// The address; `None` is the sender's own, which `229` does not name.
+    /// `None` means the sender's own address, which a 229 reply omits.
     pub address: Option<Addr>,
-    /// The TCP port.
     pub port: u16,
 }
 
-/// What a line says of data connections.
+/// The result of parsing a control line for a data connection announcement.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Said {
-    /// Nothing.
+    /// The line is unrelated to data connections.
     Nothing,
-    /// One will come.
+    /// The line announces a data connection.
     Announces(Announcement),
-    /// It should name an address and a port, and does not.
+    /// The line is an announcement, but its address or port is missing or malformed.
     Unclear,
 }
 
@@ -32,7 +32,7 @@ impl From<Option<Announcement>> for Said {
     }
 }
 
-/// What a command of the client says.
+/// Parses a client command. Only `PORT` and `EPRT` announce a data connection.
 pub fn command(line: &[u8]) -> Said {
     let space = line.iter().position(|byte| *byte == b' ').unwrap_or(line.len());
     let (verb, argument) = line.split_at(space);
@@ -46,7 +46,7 @@ pub fn command(line: &[u8]) -> Said {
     }
 }
 
-/// What the last line of a server's reply says.
+/// Parses the last line of a server reply. Only 227 and 229 announce a data connection.
 pub fn reply(line: &[u8]) -> Said {
     match line.split_at_checked(4) {
         Some((b"227 ", text)) => passive(text).into(),
@@ -55,7 +55,8 @@ pub fn reply(line: &[u8]) -> Said {
     }
 }
 
-/// `h1,h2,h3,h4,p1,p2` at the front of a text, and what follows (RFC 959 section 4.1.2).
+/// Parses `h1,h2,h3,h4,p1,p2` at the start of `text`, and also returns the remaining bytes (RFC 959 section
+/// 4.1.2).
 fn host_port(text: &[u8]) -> Option<(Announcement, &[u8])> {
     let (mut numbers, mut rest) = ([0_u8; 6], text);
     for (i, number) in numbers.iter_mut().enumerate() {
@@ -71,15 +72,18 @@ fn host_port(text: &[u8]) -> Option<(Announcement, &[u8])> {
     Some((Announcement { address, port: u16::from_be_bytes([high, low]) }, rest))
 }
 
-/// The first six numbers of the text: servers put them into brackets, behind `=`, or anywhere (RFC 1123 section
-/// 4.1.2.6).
+/// Finds the first `h1,h2,h3,h4,p1,p2` in the text of a 227 reply. Servers put the numbers in parentheses,
+/// after `=`, or anywhere else (RFC 1123 section 4.1.2.6).
 fn passive(text: &[u8]) -> Option<Announcement> {
     let begins = |at: &usize| text[*at].is_ascii_digit() && (*at == 0 || !text[*at - 1].is_ascii_digit());
     (0..text.len()).filter(begins).find_map(|at| host_port(&text[at..])).map(|(found, _)| found)
 }
 
-/// The first line of a server's segment that announces a connection to its address `own`, with `named` in its place: where it
-/// begins, and the line, which is as long as before. Where that takes room, the text for people is shorter.
+/// Finds the first 227 reply in a server's segment that announces the address `own`, and builds a replacement
+/// line that announces `named` instead. Returns the line's offset in the segment and the replacement.
+///
+/// The line keeps its length: the human-readable text is shortened or padded with spaces as needed. Returns
+/// `None` if there is no such reply or the new address does not fit.
 pub fn renamed(segment: &[u8], own: Addr, named: Addr) -> Option<(usize, ArrayVec<u8, LINE_MAX>)> {
     let mut at = 0;
     for whole in segment.split_inclusive(|byte| *byte == b'\n') {
@@ -104,7 +108,8 @@ pub fn renamed(segment: &[u8], own: Addr, named: Addr) -> Option<(usize, ArrayVe
     None
 }
 
-/// The three fields of `|1|132.235.1.2|6275|`, whatever the delimiter, and what follows (RFC 2428 section 2).
+/// Splits `|1|132.235.1.2|6275|` into its three fields, and also returns the remaining bytes. The delimiter
+/// can be any punctuation character (RFC 2428 section 2).
 fn fields(text: &[u8]) -> Option<([&[u8]; 3], &[u8])> {
     let (delimiter, rest) = text.split_first().filter(|(byte, _)| byte.is_ascii_punctuation())?;
     let mut parts = rest.splitn(4, |byte| byte == delimiter);
@@ -116,14 +121,15 @@ fn extended_port(text: &[u8]) -> Option<Announcement> {
     let ([family, address, port], rest) = fields(text)?;
     let address = match family {
         b"1" => Addr::from_v4(parse::<Ipv4Addr>(address)?.octets()),
-        // One that holds an IPv4 address would pass for it.
+        // Reject an IPv4-mapped address, which would be mistaken for the IPv4 address.
         b"2" => Some(Addr::from_v6(parse::<Ipv6Addr>(address)?.octets())).filter(|addr| !addr.is_v4())?,
         _ => return None,
     };
     rest.is_empty().then_some(Announcement { address: Some(address), port: decimal(port)? })
 }
 
-/// `(|||6446|)`: the address is the server's own, so both fields before the port are empty (RFC 2428 section 3).
+/// Parses `(|||6446|)` in a 229 reply. The address is implicitly the server's, so both fields before the port
+/// must be empty (RFC 2428 section 3).
 fn extended_passive(text: &[u8]) -> Option<Announcement> {
     let open = text.iter().position(|byte| *byte == b'(')?;
     let ([family, address, port], rest) = fields(&text[open + 1..])?;
@@ -131,7 +137,7 @@ fn extended_passive(text: &[u8]) -> Option<Announcement> {
     is_whole.then_some(Announcement { address: None, port: decimal(port)? })
 }
 
-/// Digits alone: `FromStr` also takes a sign.
+/// Parses a number that consists only of digits. `FromStr` alone would also accept a sign.
 fn decimal<T: FromStr>(digits: &[u8]) -> Option<T> {
     if digits.iter().all(u8::is_ascii_digit) { parse(digits) } else { None }
 }
@@ -150,7 +156,7 @@ mod tests {
         Said::Announces(Announcement { address, port })
     }
 
-    /// Red when a form that clients send is not understood, or numbers are put together in another way.
+    /// Fails if a form that clients send is rejected, or if the address or port is assembled incorrectly.
     #[test]
     fn commands_that_announce() {
         let long = "2001:db8:1111:2222:3333:4444:5555:6666";
@@ -167,7 +173,8 @@ mod tests {
         }
     }
 
-    /// Red when a number out of range wraps, a rest is passed over, or an address of the other family is taken.
+    /// Fails if an out-of-range number wraps, trailing text is ignored, or an address of the wrong family is
+    /// accepted.
     #[test]
     fn commands_that_should_announce_and_do_not() {
         for line in [
@@ -201,7 +208,7 @@ mod tests {
         assert_eq!(command(b"PORT 10,0,0,1,\xff,80"), Said::Unclear);
     }
 
-    /// Red when something that only looks like an announcement counts as one.
+    /// Fails if a line that only resembles an announcement is treated as one.
     #[test]
     fn lines_that_say_nothing_of_data_connections() {
         for line in [
@@ -221,12 +228,12 @@ mod tests {
         {
             assert_eq!(reply(line.as_bytes()), Said::Nothing, "{line}");
         }
-        // Each reads its own side only.
+        // Commands are recognized only from the client, and replies only from the server.
         assert_eq!(reply(b"PORT 10,0,0,1,195,80"), Said::Nothing);
         assert_eq!(command(b"227 Entering Passive Mode (10,0,0,1,195,80)."), Said::Nothing);
     }
 
-    /// Red when a server's way to write the numbers is not understood, or others than the first six count.
+    /// Fails if a reply format that servers use is rejected, or if numbers other than the first six are used.
     #[test]
     fn replies_that_announce() {
         for (line, want) in [
@@ -255,7 +262,8 @@ mod tests {
         }
     }
 
-    /// Red when a client is told an address that it cannot reach, or the bytes behind the line move.
+    /// Fails if the client is given an address that it cannot reach, or if the rewrite shifts the bytes after
+    /// the line.
     #[test]
     fn a_server_is_renamed_in_as_many_bytes() {
         let [own, named] = [[10, 0, 0, 1], [198, 151, 100, 200]].map(Addr::from_v4);

@@ -1,14 +1,16 @@
-//! FTP's control channel: which data connections it announces (J12).
+//! Parses the FTP control channel to find the data connections that it announces (J12).
 //!
-//! Pure: segments go in, announcements come out. Whether one is allowed is for the engine to say.
+//! The parser does no I/O: it takes TCP segments and returns announcements. The engine decides whether to
+//! permit the announced connections.
 //!
-//! | file | holds |
+//! | Module | Contents |
 //! |---|---|
-//! | `line` | what one command or reply says of data connections |
-//! | `stream` | the segments of one direction, put in order and cut into lines |
+//! | `line` | Parses a single command or reply |
+//! | `stream` | Reorders the segments of each direction and splits them into lines |
 //!
-//! Four lines announce one: the commands `PORT` (RFC 959) and `EPRT` (RFC 2428), after which the server connects to the
-//! client, and the replies 227 to `PASV` and 229 to `EPSV`, after which the client connects to the server.
+//! Four kinds of line announce a data connection. After the commands `PORT` (RFC 959) and `EPRT` (RFC 2428),
+//! the server connects to the client. After the replies 227 (to `PASV`) and 229 (to `EPSV`), the client
+//! connects to the server.
 
 mod line;
 mod stream;
@@ -16,8 +18,9 @@ mod stream;
 pub use line::{Announcement, Said, command, renamed, reply};
 pub use stream::{FtpTalk, Speaker};
 
-/// Bytes of the longest line that is read: `EPRT` with IPv6 has 56, a reply that talks much about 100.
+/// Maximum line length in bytes; longer lines are ignored. An `EPRT` command for IPv6 takes 56 bytes, and a
+/// verbose reply about 100.
 const LINE_MAX: usize = 160;
 
-/// The port that servers listen on for control connections.
+/// The well-known TCP port for FTP control connections.
 pub const CONTROL_PORT: u16 = 21;

@@ -1,90 +1,97 @@
-//! The segments of a control channel, put in order and cut into lines.
+//! Reassembles the TCP segments of an FTP control channel and splits them into lines.
 //!
-//! A line counts only if its beginning is known: a piece of another line may look like a command. So a segment is read
-//! where the one before it ended. One that comes too early is kept until the gap is closed, or until it is known that what is
-//! before it has taken another way: the receiver has acknowledged it, or it has not come for a while ([`FtpTalk::go_on`]).
-//! Then the segment begins a line as far as anybody here can know. Memory is bounded: one line, and a few early segments,
-//! of each direction.
+//! A line is parsed only if its start is known, because the tail of another line could look like a command.
+//! Segments are therefore parsed in sequence order. An out-of-order segment is buffered until the gap is
+//! filled, or until the missing data is known to have taken another path: either the receiver has
+//! acknowledged it, or it has not arrived within a timeout ([`FtpTalk::go_on`]). In the latter two cases, the
+//! segment is assumed to start a line.
+//!
+//! Memory is bounded: one line and a few out-of-order segments per direction.
 
 use super::LINE_MAX;
 use super::line::{Said, command, reply};
 use arrayvec::ArrayVec;
 
-/// Bytes of the longest segment that is kept when it comes early, and how many are: the last ones.
+/// Limits of the out-of-order buffer: bytes per segment, and segments per direction. A full buffer discards
+/// the segment with the lowest sequence number.
 const EARLY_BYTES_MAX: usize = 160;
 const EARLY_MAX: usize = 3;
 
-/// Who speaks.
+/// The sender of data on a control channel.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Speaker {
-    /// The client: commands.
+    /// Sends commands.
     Client = 0,
-    /// The server: replies.
+    /// Sends replies.
     Server = 1,
 }
 
-/// Takes what a line announces, with the sequence number behind the line.
+/// Callback for each announcement. Receives the sender, the sequence number just past the line, and the parse
+/// result.
 type Each<'a> = &'a mut dyn FnMut(Speaker, u32, Said);
 
-/// Both directions of one control channel.
+/// Parser state for both directions of one FTP control channel.
 #[derive(Debug, Default)]
 pub struct FtpTalk {
     streams: [ControlChannel; 2],
-    /// Code of the reply whose text goes on over several lines.
+    /// Code of the multi-line reply in progress, if any.
     inside: Option<[u8; 3]>,
 }
 
 #[derive(Debug, Default)]
 struct ControlChannel {
-    /// Sequence number of the next byte to read; `None` before anything was read.
+    /// Sequence number of the next byte to parse; `None` while unknown.
     next: Option<u32>,
     line: ArrayVec<u8, LINE_MAX>,
-    /// Nothing counts until the next line begins.
+    /// True while input is being discarded up to the start of the next line.
     skips: bool,
     early: ArrayVec<EarlySegment, EARLY_MAX>,
 }
 
-/// A segment that came before what is in front of it.
+/// A buffered out-of-order segment.
 #[derive(Debug)]
 struct EarlySegment {
     seq: u32,
     bytes: ArrayVec<u8, EARLY_BYTES_MAX>,
-    /// Reading has gone on behind it.
+    /// True if parsing has already resumed at a later sequence number.
     is_passed: bool,
 }
 
-/// Whether `a` is `b` or lies behind it in sequence space.
+/// Returns true if `a` is at or after `b` in TCP sequence space.
 fn has_reached(a: u32, b: u32) -> bool {
     a.wrapping_sub(b) as i32 >= 0
 }
 
 impl EarlySegment {
-    /// Sequence number behind it.
+    /// Returns the sequence number just past the segment.
     fn end(&self) -> u32 {
         self.seq.wrapping_add(self.bytes.len() as u32)
     }
 }
 
 impl ControlChannel {
-    /// Whether a line begins at `seq`, because one ended there.
+    /// Returns true if a buffered segment ends with a newline just before `seq`, so that a line starts at
+    /// `seq`.
     fn has_line_before(&self, seq: u32) -> bool {
         self.early.iter().any(|early| early.end() == seq && early.bytes.ends_with(b"\n"))
     }
 }
 
 impl FtpTalk {
-    /// A channel whose first bytes have these sequence numbers, as far as they are known.
+    /// Creates a parser. `firsts` holds the sequence numbers of the client's and the server's first data
+    /// byte, if known.
     pub fn new(firsts: [Option<u32>; 2]) -> FtpTalk {
         let stream = |next| ControlChannel { next, ..ControlChannel::default() };
         FtpTalk { streams: firsts.map(stream), inside: None }
     }
 
-    /// Whether a segment waits for what is before it.
+    /// Returns true if an out-of-order segment is buffered in either direction.
     pub fn waits(&self) -> bool {
         self.streams.iter().any(|stream| !stream.early.is_empty())
     }
 
-    /// What is missing has taken another way: reads all that came early.
+    /// Stops waiting for missing data, which is assumed to have taken another path, and parses all buffered
+    /// segments.
     pub fn go_on(&mut self, each: Each<'_>) {
         for of in [Speaker::Client, Speaker::Server] {
             while let Some(early) = self.streams[of as usize].early.first() {
@@ -93,8 +100,8 @@ impl FtpTalk {
         }
     }
 
-    /// Reads a segment that `wing` sent. `acked` is the highest acknowledgement that each wing has sent, as far as it is
-    /// known here.
+    /// Processes a segment sent by `wing`, and calls `each` for every announcement found. `acked` holds the
+    /// highest acknowledgement numbers that the client and the server have sent, if this node knows them.
     pub fn take(&mut self, wing: Speaker, seq: u32, bytes: &[u8], acked: [Option<u32>; 2], each: Each<'_>) {
         for of in [Speaker::Client, Speaker::Server] {
             let delivered = acked[1 - of as usize];
@@ -115,7 +122,7 @@ impl FtpTalk {
     ) {
         let stream = &mut self.streams[wing as usize];
         if let Some(next) = stream.next.filter(|next| has_reached(*next, seq)) {
-            // Sent again, all of it or its beginning.
+            // Skip any retransmitted bytes at the start of the segment.
             if let Some(new) = bytes.get(next.wrapping_sub(seq) as usize..) {
                 self.read(wing, new, each);
             }
@@ -129,7 +136,8 @@ impl FtpTalk {
         }
     }
 
-    /// Goes on at another place.
+    /// Resumes parsing at `seq` and discards any partial line. If `at_line` is false, input is skipped up to
+    /// the next line.
     fn begin(&mut self, wing: Speaker, seq: u32, at_line: bool) {
         let stream = &mut self.streams[wing as usize];
         (stream.next, stream.skips) = (Some(seq), !at_line);
@@ -140,7 +148,8 @@ impl FtpTalk {
         }
     }
 
-    /// Keeps a segment that came early, if it is short: behind any other one reading goes on.
+    /// Buffers an out-of-order segment. A segment that is too long to buffer is skipped, and parsing resumes
+    /// at its end.
     fn keep(&mut self, wing: Speaker, seq: u32, bytes: &[u8]) {
         let early = &mut self.streams[wing as usize].early;
         if early.iter().any(|kept| kept.seq == seq) {
@@ -154,7 +163,7 @@ impl FtpTalk {
         }
         let place = early.iter().position(|kept| !has_reached(seq, kept.seq)).unwrap_or(early.len());
         early.insert(place, EarlySegment { seq, bytes: copy, is_passed: false });
-        // A line may come in pieces.
+        // Merge adjacent segments that continue the same line.
         for at in (1..early.len()).rev() {
             let [before, piece] = [&early[at - 1], &early[at]];
             let goes_on = before.end() == piece.seq && !before.bytes.ends_with(b"\n");
@@ -165,7 +174,8 @@ impl FtpTalk {
         }
     }
 
-    /// Reads the segments that came early, if what was missing has come, here or by another way.
+    /// Parses the buffered segments whose preceding data has now been parsed here, or has reached the
+    /// receiver by another path. `delivered` is the receiver's highest acknowledgement number.
     fn read_early(&mut self, wing: Speaker, delivered: Option<u32>, each: Each<'_>) {
         loop {
             let stream = &mut self.streams[wing as usize];
@@ -181,7 +191,8 @@ impl FtpTalk {
                 let read = next.unwrap_or_default().wrapping_sub(early.seq);
                 self.read(wing, early.bytes.get(read as usize..).unwrap_or_default(), each);
             } else if early.is_passed {
-                // What follows it was read already, and is read on afterwards.
+                // Later data has already been parsed. Parse this segment separately, then restore the parser
+                // state.
                 let place = (std::mem::take(&mut self.streams[wing as usize]), self.inside);
                 self.begin(wing, early.seq, true);
                 self.read(wing, &early.bytes, each);
@@ -193,7 +204,8 @@ impl FtpTalk {
         }
     }
 
-    /// Reads what follows the bytes before.
+    /// Parses in-order bytes, and calls `each` for every complete line that is an announcement, valid or
+    /// malformed.
     fn read(&mut self, wing: Speaker, bytes: &[u8], each: Each<'_>) {
         let FtpTalk { streams, inside } = self;
         let stream = &mut streams[wing as usize];
@@ -221,8 +233,12 @@ impl FtpTalk {
     }
 }
 
-/// Whether a line ends its reply. `123-text` begins one of several lines, which ends with `123 text`; what is between
-/// is text, whatever it looks like: a listing, for example, with names that others chose (RFC 959 section 4.2).
+/// Returns true if `line` is the last line of its reply, and updates `inside`, the code of the multi-line
+/// reply in progress.
+///
+/// A multi-line reply starts with `123-text` and ends with `123 text` (RFC 959 section 4.2). The lines in
+/// between are free text even if they look like replies. For example, they may list file names that an
+/// attacker chose.
 fn is_last(inside: &mut Option<[u8; 3]>, line: &[u8]) -> bool {
     let code = line.first_chunk::<3>().copied().filter(|code| code.iter().all(u8::is_ascii_digit));
     let goes_on = line.get(3) == Some(&b'-');
@@ -242,11 +258,12 @@ mod tests {
     const PORT: &[u8] = b"PORT 10,0,0,1,195,80\r\n";
     const PASV: &[u8] = b"227 Entering Passive Mode (10,0,0,2,195,81).\r\n";
 
-    /// A channel that is read from its beginning: client's first byte 1000, server's 5000.
+    /// Test harness for a channel that is seen from its start. The client's data starts at sequence number
+    /// 1000, and the server's at 5000.
     struct ChannelReader {
         talk: FtpTalk,
         acked: [Option<u32>; 2],
-        /// What came out: port, and the sequence number behind the line.
+        /// Announcements so far: the port, and the sequence number just past the line.
         heard: Vec<(u16, u32)>,
         unclear: u32,
     }
@@ -291,7 +308,7 @@ mod tests {
         }
     }
 
-    /// Red when a line is read before its end, or not put together from its pieces.
+    /// Fails if a line is parsed before it is complete, or is not reassembled from its segments.
     #[test]
     fn a_line_may_come_in_pieces_and_several_in_one() {
         for cut in 1..PORT.len() {
@@ -306,7 +323,8 @@ mod tests {
         assert_eq!(reader.client(1000, &three).heard, [(50_000, 1029), (2000, 1060)]);
     }
 
-    /// Red when what was read is read again, or bytes that are new behind repeated ones are lost.
+    /// Fails if retransmitted data is parsed twice, or if new bytes that follow it in the same segment are
+    /// lost.
     #[test]
     fn what_is_sent_again_counts_once() {
         let mut reader = ChannelReader::new();
@@ -316,7 +334,8 @@ mod tests {
         assert_eq!(reader.client(1000, &both).heard, [(50_000, 1022), (50_002, 1044)]);
     }
 
-    /// Red when the end of one line is taken for a line of its own because it overtook its beginning.
+    /// Fails if the tail of a line is parsed as a separate line because it arrived before the start of the
+    /// line.
     #[test]
     fn a_piece_that_overtakes_opens_nothing_until_its_beginning_is_there() {
         let mut reader = ChannelReader::new();
@@ -324,48 +343,51 @@ mod tests {
         assert_eq!(reader.heard, []);
         reader.client(1000, b"STOR ");
         assert_eq!((&reader.heard[..], reader.unclear), (&[][..], 0));
-        // The whole line overtook: it counts once what is before it is there.
+        // A complete line that arrives out of order is parsed once the gap is filled.
         let mut reader = ChannelReader::new();
         reader.client(1008, PORT);
         assert_eq!(reader.heard, []);
         assert_eq!(reader.client(1000, b"TYPE I\r\n").heard, [(50_000, 1030)]);
     }
 
-    /// Red when a node that takes a connection over, or gets it back, reads nothing more of it; or believes without any
-    /// evidence that a line begins.
+    /// Fails if a node that takes over or regains a connection never resumes parsing, or assumes without
+    /// evidence that a segment starts a line.
     #[test]
     fn what_went_another_way_is_passed_over_once_the_receiver_has_it() {
         let mut reader = ChannelReader::new();
         reader.client(1000, b"USER a\r\n");
-        // 500 bytes of each side went through another node. The client has acknowledged the server's.
+        // 500 bytes in each direction passed through another node. The client has acknowledged the server's
+        // bytes.
         reader.acked = [Some(5500), Some(1008)];
         assert_eq!(reader.server(5500, PASV).heard, [(50_001, 5546)]);
-        // Nobody here has seen that the server has the client's: its answer shows it.
+        // This node does not know that the server received the client's bytes until the server's reply
+        // acknowledges them.
         reader.client(1500, PORT);
         assert_eq!(reader.heard.len(), 1);
         reader.acked[1] = Some(1522);
         assert_eq!(reader.server(5546, b"200 ok\r\n").heard, [(50_001, 5546), (50_000, 1522)]);
     }
 
-    /// Red when a line is lost because those before it took another way: with packets spread over nodes no data connection
-    /// comes up.
+    /// Fails if a line is lost because earlier lines took another path. Data connections would then fail
+    /// whenever packets are spread across nodes.
     #[test]
     fn what_came_early_counts_once_the_rest_has_taken_another_way() {
         let mut reader = ChannelReader::new();
         reader.acked = [None, None];
-        // Replies that other nodes have forwarded are missing before each of these.
+        // Each segment follows a gap, left by replies that other nodes forwarded.
         reader.server(5100, b"331 who\r\n").server(5200, PASV).server(5300, b"150 here it comes\r\n");
         assert_eq!(reader.heard, []);
         assert_eq!(reader.go_on().heard, [(50_001, 5246)]);
         assert_eq!(reader.go_on().server(5200, PASV).heard.len(), 1, "it counts once");
-        // One that follows a line that came here waits for nothing, and takes nothing from the one before it.
+        // A segment that directly follows a buffered line is parsed at once, and the buffered line is not
+        // lost.
         let mut reader = ChannelReader::new();
         reader.acked = [None, None];
         reader.client(1100, PORT).client(1122, b"RETR a\r\n");
         assert_eq!(reader.heard, []);
         assert_eq!(reader.go_on().heard, [(50_000, 1122)]);
         assert_eq!(reader.client(1130, PORT).heard, [(50_000, 1122), (50_000, 1152)]);
-        // A line in pieces, in either order, and the next one behind it.
+        // A line split into two segments, in either order, followed by the next line.
         for order in [[0, 1], [1, 0]] {
             let pieces = [(5200, &PASV[..36]), (5236, &PASV[36..])];
             let mut reader = ChannelReader::new();
@@ -376,7 +398,8 @@ mod tests {
         }
     }
 
-    /// Red when who sees a channel from its first byte waits for more: one direction alone would announce in vain.
+    /// Fails if a node that sees a channel from its first byte waits for acknowledgements. A node that sees
+    /// only one direction would then miss announcements.
     #[test]
     fn the_first_byte_begins_a_line() {
         let mut reader = ChannelReader::new();
@@ -384,14 +407,15 @@ mod tests {
         assert_eq!(reader.server(5000, PASV).client(1000, PORT).heard, [(50_001, 5046), (50_000, 1022)]);
     }
 
-    /// Red when a node that sees only one direction, and never an acknowledgement, stays out of step.
+    /// Fails if a node that sees only one direction, and no acknowledgements, never synchronizes with the
+    /// stream.
     #[test]
     fn one_direction_alone_comes_into_step_with_the_second_segment() {
         let mut reader = ChannelReader::new();
         reader.acked = [None, None];
         reader.server(5000, b"220 hello\r\n").server(5011, b"331 who\r\n").server(5020, PASV);
         assert_eq!(reader.heard, [(50_001, 5066)]);
-        // In the middle of a line it waits for the next one.
+        // After a gap in the middle of a line, the parser waits for the next line.
         let mut reader = ChannelReader::new();
         reader.acked = [None, None];
         reader.client(1000, b"TYPE I\r\n").client(1100, b"STOR ").client(1105, PORT);
@@ -399,7 +423,8 @@ mod tests {
         assert_eq!(reader.client(1127, PORT).heard, [(50_000, 1149)]);
     }
 
-    /// Red when text between the lines of a reply counts: whoever names a file could open a port.
+    /// Fails if text inside a multi-line reply is treated as an announcement. Anyone who can name a file
+    /// could then open a port.
     #[test]
     fn only_the_last_line_of_a_reply_counts() {
         let mut reader = ChannelReader::new();
@@ -411,7 +436,7 @@ mod tests {
         assert_eq!(reader.server(at, &several).heard, [(50_001, at + several.len() as u32)]);
     }
 
-    /// Red when a long line fills more than its place, or takes the next one with it.
+    /// Fails if an overlong line overflows the line buffer, or causes the next line to be lost.
     #[test]
     fn long_lines_are_passed_over() {
         let mut reader = ChannelReader::new();
@@ -420,13 +445,13 @@ mod tests {
             reader.client(1000 + 1400 * i as u32, piece);
         }
         assert_eq!(reader.heard, [(50_000, 1000 + long.len() as u32)]);
-        // One that came early and is too long to be kept.
+        // An out-of-order segment that is too long to buffer.
         let mut reader = ChannelReader::new();
         reader.client(1100, &long[..5022]).client(6122, PORT);
         assert_eq!(reader.heard, [(50_000, 6144)]);
     }
 
-    /// Red when a comparison of sequence numbers breaks at their wrap.
+    /// Fails if sequence number comparisons break at wraparound.
     #[test]
     fn sequence_numbers_wrap() {
         let mut reader = ChannelReader::new();
@@ -436,7 +461,7 @@ mod tests {
         assert_eq!(reader.heard, [(50_000, 12)]);
     }
 
-    /// Red when any order of any bytes panics, or more comes out than announcements went in.
+    /// Fails if random segments in random order cause a panic, or yield more announcements than were sent.
     #[test]
     fn any_segments_in_any_order_are_survived() {
         let mut random = 0x9e37_79b9_u64;

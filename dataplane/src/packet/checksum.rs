@@ -1,19 +1,19 @@
-//! The Internet checksum (RFC 1071), its incremental update (RFC 1624) and the sums that TCP, UDP
-//! and ICMPv6 add for their pseudo-header.
+//! The Internet checksum (RFC 1071), its incremental update (RFC 1624), and the pseudo-header sums of TCP,
+//! UDP and ICMPv6.
 //!
-//! Every payload byte of every packet passes through [`sum`], so it adds wide: native 64-bit words
-//! split into two 32-bit lanes, which the compiler turns into vector adds. One's complement addition
-//! does not care for byte order (RFC 1071 section 2B): only the result is turned round.
+//! Every payload byte passes through [`sum`], so it reads native-endian 64-bit words and accumulates their
+//! 32-bit halves separately, which the compiler vectorizes. One's complement addition is independent of byte
+//! order (RFC 1071 section 2B), so only the result is byte-swapped.
 //!
-//! Sums are `u32` values that hold at most a few folded 16-bit sums, so adding some dozens of them
-//! never overflows. A sum over anything but zero bytes never folds to 0.
+//! A partial sum is a `u32` that holds at most a few folded 16-bit sums, so dozens of them can be added
+//! without overflow. A sum folds to 0 only if all input bytes are zero.
 
 use crate::addr::Addr;
 
 const LOW_LANE: u64 = 0xffff_ffff;
 
-/// One's complement sum of the bytes as big-endian 16-bit words, folded to 16 bits. An odd last byte
-/// counts as the high half of a word.
+/// Returns the one's complement sum of `bytes` as big-endian 16-bit words, folded to 16 bits. An odd trailing
+/// byte is padded with a zero low byte.
 #[inline]
 pub fn sum(bytes: &[u8]) -> u32 {
     let (blocks, tail) = bytes.as_chunks::<32>();
@@ -31,14 +31,14 @@ pub fn sum(bytes: &[u8]) -> u32 {
     to_network_order(total)
 }
 
-/// The same for the fixed part of an IPv4 header: five words, no loop.
+/// Returns [`sum`] of the fixed part of an IPv4 header, computed as five 32-bit words without a loop.
 #[inline]
 pub fn sum_header(header: &[u8; 20]) -> u32 {
     let (words, _) = header.as_chunks::<4>();
     to_network_order(words.iter().map(|word| u64::from(u32::from_ne_bytes(*word))).sum())
 }
 
-/// Native sum of whole blocks, folded to some 36 bits.
+/// Returns the native-endian sum of 32-byte blocks, folded to at most 36 bits.
 fn sum_blocks(blocks: &[[u8; 32]]) -> u64 {
     let mut even = [0u64; 4];
     let mut odd = [0u64; 4];
@@ -53,7 +53,7 @@ fn sum_blocks(blocks: &[[u8; 32]]) -> u64 {
     even.iter().chain(&odd).map(|lane| fold64(*lane)).sum()
 }
 
-/// Folds a native sum to 16 bits and turns it round.
+/// Folds a native-endian sum to 16 bits and converts it to the equivalent sum of big-endian words.
 #[inline]
 fn to_network_order(total: u64) -> u32 {
     let total = fold64(total);
@@ -61,7 +61,7 @@ fn to_network_order(total: u64) -> u32 {
     u32::from(u16::from_be(folded))
 }
 
-/// Folds a 64-bit sum to at most 33 bits, the value modulo 0xffff unchanged.
+/// Folds a 64-bit sum to at most 33 bits, preserving its value modulo 0xffff.
 #[inline]
 fn fold64(lane: u64) -> u64 {
     (lane & LOW_LANE) + (lane >> 32)
@@ -75,7 +75,7 @@ pub fn fold(sum: u32) -> u16 {
     twice as u16
 }
 
-/// Sum of the pseudo-header (RFC 9293 section 3.1, RFC 8200 section 8.1) of an upper-layer packet of
+/// Returns the pseudo-header sum (RFC 9293 section 3.1, RFC 8200 section 8.1) for an upper-layer packet of
 /// `len` bytes.
 #[inline]
 pub fn pseudo_header(src: Addr, dst: Addr, protocol: u8, len: u32) -> u32 {
@@ -96,13 +96,13 @@ fn addr_sum(addr: Addr) -> u32 {
     }
 }
 
-/// The checksum field over bytes and sums that count the field itself as 0.
+/// Returns the value for the checksum field, given a sum that was computed with the field set to 0.
 #[inline]
 pub fn finish(sum: u32) -> u16 {
     !fold(sum)
 }
 
-/// The checksum field after one 16-bit word that it covers changed from `old` to `new` (RFC 1624,
+/// Returns the updated checksum after a 16-bit word that it covers changes from `old` to `new` (RFC 1624,
 /// equation 3).
 #[inline]
 pub fn update(field: u16, old: u16, new: u16) -> u16 {
@@ -114,7 +114,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// RFC 1071 as it is written: one 16-bit word after the other.
+    /// Reference implementation of RFC 1071, which adds one 16-bit word at a time.
     fn plain(bytes: &[u8]) -> u16 {
         let mut total = 0u64;
         for pair in bytes.chunks(2) {
@@ -127,7 +127,7 @@ mod tests {
     }
 
     proptest! {
-        // Red when a lane, a tail length or a carry is lost.
+        // Fails if the optimized sum loses an accumulator, trailing bytes or a carry.
         #[test]
         fn rfc1071_wide_sum_equals_the_plain_one(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
             prop_assert_eq!(fold(sum(&bytes)), plain(&bytes));
@@ -136,10 +136,10 @@ mod tests {
             }
         }
 
-        // Red when `update` uses equation 2 of RFC 1624, or forgets a complement.
+        // Fails if `update` uses equation 2 of RFC 1624, or omits a complement.
         #[test]
         fn rfc1624_update_equals_a_new_sum(mut words in prop::array::uniform20(any::<u8>()), new: [u8; 2]) {
-            // A header is never all zero.
+            // A real header is never all zeros.
             words[0] |= 1;
             let before = finish(sum(&words));
             let old = [words[8], words[9]];
@@ -148,7 +148,7 @@ mod tests {
             prop_assert_eq!(updated, finish(sum(&words)));
         }
 
-        // Red when the address sum loses a carry or a half.
+        // Fails if the address sum loses a carry or half of an address.
         #[test]
         fn pseudo_header_equals_its_bytes(src: u128, dst: u128, protocol: u8, len in 0u32..70_000, v4: bool) {
             let (src, dst) = if v4 {

@@ -1,14 +1,15 @@
-//! What the hosts of a link ask and tell each other: ARP (RFC 826), neighbour and router discovery (RFC 4861), and ping
-//! in IPv6, whose addresses may be of the link.
+//! Parses link-level control messages: ARP (RFC 826), neighbour and router discovery (RFC 4861), and IPv6
+//! ping, which may use link-local addresses.
 //!
-//! None of it is transit, so [`super::parse`] refuses it. A node reads it where virtual addresses are asked for.
+//! A node reads these messages to answer for its virtual addresses. They are not transit traffic, and
+//! [`super::parse`] rejects ARP and link-local addresses.
 
 use super::{checksum, ethernet, ipv6};
 use crate::addr::{Addr, Mac, proto};
 
-/// EtherType of ARP.
 pub(super) const ETHERTYPE_ARP: u16 = 0x0806;
-/// Ethernet, IPv4, and the lengths of their addresses; the operation follows.
+/// The fixed start of an ARP packet, up to the operation: hardware type Ethernet, protocol type IPv4, and the
+/// two address lengths.
 pub(super) const ARP_HEAD: [u8; 6] = [0, 1, 8, 0, 6, 4];
 pub(super) const ARP_REQUEST: u8 = 1;
 pub(super) const ARP_REPLY: u8 = 2;
@@ -17,57 +18,53 @@ const ECHO_REQUEST: u8 = 128;
 const ROUTER_SOLICITATION: u8 = 133;
 pub(super) const NEIGHBOUR_SOLICITATION: u8 = 135;
 const NEIGHBOUR_ADVERTISEMENT: u8 = 136;
-/// Options of neighbour discovery: link-layer address of the source, and of the target.
+/// Neighbour discovery option types for the source and target link-layer address.
 pub(super) const OPTION_SOURCE_MAC: u8 = 1;
 pub(super) const OPTION_TARGET_MAC: u8 = 2;
-/// A packet that a router has forwarded has less: who sent this one is on the link (RFC 4861 section 3.1).
+/// The required hop limit. Routers decrement it, so 255 proves that the sender is on the link (RFC 4861
+/// section 3.1).
 pub(super) const HOP_LIMIT: u8 = 255;
-/// `ff02::1:ff00:0/104`, in which hosts ask for addresses (RFC 4291 section 2.7.1).
+/// The solicited-node multicast prefix `ff02::1:ff00:0/104`, shifted right by 24 bits (RFC 4291 section
+/// 2.7.1).
 pub(super) const SOLICITED_GROUPS: u128 = 0xff02_0000_0000_0000_0000_0001_ff00_0000 >> 24;
 
-/// A message between hosts of a link.
+/// A control message between hosts on the same link.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LinkMessage {
-    /// Who has that address? An ARP request, or a neighbour solicitation.
+    /// An ARP request or a neighbour solicitation.
     WhoHas {
-        /// The address.
+        /// The address to resolve.
         target: Addr,
-        /// Who asks.
         asker: NeighbourAsker,
     },
-    /// That address is at that MAC. An ARP reply, or a neighbour advertisement.
+    /// An ARP reply or a neighbour advertisement, which maps `address` to `mac`.
     IsAt {
-        /// The address.
         address: Addr,
-        /// The MAC.
         mac: Mac,
     },
-    /// Which routers are there? A router solicitation.
+    /// A router solicitation.
     WhoRoutes {
-        /// Who asks.
         asker: NeighbourAsker,
     },
-    /// A ping of that IPv6 address.
+    /// An ICMPv6 echo request.
     Ping {
-        /// The address.
         target: Addr,
-        /// Who asks.
         source: Addr,
     },
 }
 
-/// Whom an answer goes to.
+/// The sender of an ARP request or a solicitation, to which the reply is addressed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NeighbourAsker {
-    /// Its address; `None`: it has none yet, and looks whether one is free.
+    /// `None` if the sender has no address yet, as in duplicate address detection.
     pub address: Option<Addr>,
-    /// Its MAC, never a group's.
+    /// Always a unicast address.
     pub mac: Mac,
 }
 
 impl LinkMessage {
-    /// Reads a frame. `None` for everything else, and for what breaks a rule of its protocol (RFC 4861 sections 6.1.1,
-    /// 7.1.1 and 7.1.2).
+    /// Parses a frame. Returns `None` if the frame is not one of these messages or fails validation (RFC 4861
+    /// sections 6.1.1, 7.1.1 and 7.1.2).
     pub fn read(frame: &[u8]) -> Option<LinkMessage> {
         let (link, rest) = frame.split_first_chunk::<{ ethernet::HEADER_LEN }>()?;
         let sender = mac_of_host(link[6..12].first_chunk()?)?;
@@ -97,8 +94,8 @@ fn read_arp(packet: &[u8]) -> Option<LinkMessage> {
     }
 }
 
-/// Reads a message right behind the fixed header: neighbour discovery has no extension headers in practice, and the XDP
-/// program looks at none.
+/// Parses an ICMPv6 message that directly follows the fixed header. Neighbour discovery uses no extension
+/// headers in practice, and the XDP program does not parse them.
 fn read_icmpv6(packet: &[u8], sender: Mac) -> Option<LinkMessage> {
     let (ip, rest) = packet.split_first_chunk::<{ ipv6::HEADER_LEN }>()?;
     let message = rest.get(..usize::from(u16::from_be_bytes([ip[4], ip[5]])))?;
@@ -120,7 +117,7 @@ fn read_icmpv6(packet: &[u8], sender: Mac) -> Option<LinkMessage> {
     }
     let asker = |options| {
         let told = mac_option(options, OPTION_SOURCE_MAC)?;
-        // Who has no address does not want its MAC remembered.
+        // A sender without an IP address must not include a source link-layer address option.
         let is_sound = address.is_some() || told.is_none();
         is_sound.then_some(NeighbourAsker { address, mac: told.unwrap_or(sender) })
     };
@@ -141,7 +138,8 @@ fn read_icmpv6(packet: &[u8], sender: Mac) -> Option<LinkMessage> {
     }
 }
 
-/// Looks for a MAC among options. `None`: they are malformed; `Some(None)`: it is not there.
+/// Returns the MAC address in the option of type `wanted`. Returns `None` if the options are malformed, and
+/// `Some(None)` if the option is absent.
 fn mac_option(mut options: &[u8], wanted: u8) -> Option<Option<Mac>> {
     let mut found = None;
     while let [kind, units, ..] = *options {
@@ -154,7 +152,7 @@ fn mac_option(mut options: &[u8], wanted: u8) -> Option<Option<Mac>> {
     options.is_empty().then_some(found)
 }
 
-/// A MAC that a single host can have.
+/// Returns the MAC address if it is unicast and nonzero.
 fn mac_of_host(bytes: &[u8; 6]) -> Option<Mac> {
     (bytes[0] & 1 == 0 && *bytes != [0; 6]).then_some(Mac(*bytes))
 }

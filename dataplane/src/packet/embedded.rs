@@ -1,8 +1,9 @@
-//! The packet that an ICMP error is about.
+//! Parses the packet that is quoted in an ICMP error.
 //!
-//! It is cut short (RFC 792 promises eight bytes of its payload, RFC 4443 as much as fits), its TTL
-//! has changed and its checksums may not have been completed, so lengths and checksums are not
-//! compared. What is read must be there, and must be a packet about which errors are sent at all.
+//! The quoted packet is truncated: RFC 792 guarantees eight bytes of payload, and RFC 4443 as much as fits.
+//! Its TTL has also changed, and its checksums may be incomplete. Lengths and checksums are therefore not
+//! verified. The fields that are read must be present, and the packet must be of a kind that can trigger an
+//! error.
 
 use super::icmp_type::Meaning;
 use super::{icmp_type, ipv4, ipv6};
@@ -11,7 +12,7 @@ use crate::addr::{Addr, Tuple, proto};
 /// RFC 792: "the first 64 bits of the original datagram's data".
 const UPPER_LEN_MIN: usize = 8;
 
-/// What an error's quote says.
+/// The fields extracted from a quoted packet.
 pub(super) struct Quoted {
     pub(super) tuple: Tuple,
     /// TCP sequence number.
@@ -27,7 +28,7 @@ struct Header<'a> {
     upper: &'a [u8],
 }
 
-/// Reads the quote of an error of the given family; `None` when it is malformed.
+/// Parses the packet quoted in an ICMP error (if `v4`) or an ICMPv6 error. Returns `None` if it is malformed.
 pub(super) fn parse(quote: &[u8], v4: bool) -> Option<Quoted> {
     let header = if v4 { read_v4(quote)? } else { read_v6(quote)? };
     let Header { src, dst, protocol, later_fragment, upper } = header;
@@ -58,7 +59,7 @@ fn read_v6(quote: &[u8]) -> Option<Header<'_>> {
     }
     let src = Addr(u128::from_be_bytes(*h[8..].first_chunk()?));
     let dst = Addr(u128::from_be_bytes(*h[24..].first_chunk()?));
-    // A v4-mapped address here would name a session of the other family.
+    // An IPv4-mapped address here would match an IPv4 session.
     if src.is_v4() || dst.is_v4() {
         return None;
     }
@@ -78,7 +79,8 @@ fn read_v6(quote: &[u8]) -> Option<Header<'_>> {
     Some(Header { src, dst, protocol, later_fragment, upper })
 }
 
-/// Ports, and the sequence number of TCP. No error is sent about an error (RFC 1122 section 3.2.2).
+/// Returns the ports and, for TCP, the sequence number. Returns `None` for a quoted ICMP error, because an
+/// error never triggers another error (RFC 1122 section 3.2.2).
 fn read_ports(protocol: u8, v4: bool, upper: &[u8]) -> Option<(u16, u16, Option<u32>)> {
     match protocol {
         proto::TCP | proto::UDP | proto::SCTP => {

@@ -1,31 +1,29 @@
-//! The link layer: Ethernet II, 802.1Q and QinQ.
+//! Parses the link layer: Ethernet II, 802.1Q and QinQ.
 
 use crate::drops::DropReason;
 
-/// Length of an Ethernet header without tags.
+/// Length of an Ethernet header without VLAN tags.
 pub(super) const HEADER_LEN: usize = 14;
-/// EtherType of IPv4.
 pub(super) const ETHERTYPE_IPV4: u16 = 0x0800;
-/// EtherType of IPv6.
 pub(super) const ETHERTYPE_IPV6: u16 = 0x86dd;
-/// A provider and a customer tag: more is not QinQ.
+/// QinQ allows one provider tag and one customer tag.
 const VLAN_TAGS_MAX: usize = 2;
 const VLAN_TAG_LEN: usize = 4;
 
-/// What the link layer says about a frame.
+/// The result of parsing the link layer. `l3` is the offset of the IP header.
 pub(super) struct LinkLayer {
     pub(super) l3: usize,
     pub(super) v4: bool,
     pub(super) vlan: bool,
 }
 
-/// Whether an EtherType announces a VLAN tag: 802.1Q, 802.1ad, and its older number.
+/// Returns true if the EtherType introduces a VLAN tag: 802.1Q, 802.1ad, or the legacy QinQ value.
 fn is_vlan(ethertype: u16) -> bool {
     matches!(ethertype, 0x8100 | 0x88a8 | 0x9100)
 }
 
-/// Reads the Ethernet header and up to two VLAN tags. A group address (multicast, broadcast) is
-/// unicast transit's only where `TO_GROUP` says so; whose the address is, is the engine's question.
+/// Parses the Ethernet header and up to two VLAN tags. The destination must be multicast or broadcast if
+/// `TO_GROUP` is set, and unicast otherwise. The engine checks whether the address belongs to this node.
 #[inline]
 pub(super) fn parse<const TO_GROUP: bool>(frame: &[u8]) -> Result<LinkLayer, DropReason> {
     let header = frame.first_chunk::<HEADER_LEN>().ok_or(DropReason::EthernetTruncated)?;

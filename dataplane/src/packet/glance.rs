@@ -1,10 +1,11 @@
-//! The ends of a packet that may be broken: for those who look on, and never for a decision.
+//! Extracts the tuple from a possibly malformed packet. For diagnostics only, never for forwarding decisions.
 
 use super::icmp_type::{Meaning, meaning, query_ports};
 use crate::addr::{Addr, Tuple, proto};
 
-/// Addresses, protocol and ports as they stand in an Ethernet frame; `None`: it is not IP, or too short for addresses. Nothing is
-/// verified. Ports are 0 in a later fragment and behind extension headers.
+/// Returns the addresses, protocol and ports in an Ethernet frame, without any validation. Returns `None` if
+/// the frame is not IP or is too short to contain the addresses. The ports are 0 for a non-first fragment and
+/// for a packet with extension headers.
 pub fn glance(frame: &[u8]) -> Option<Tuple> {
     let ip = frame.get(14..)?;
     let (src, dst, protocol, upper) = match frame.get(12..14)? {

@@ -1,4 +1,4 @@
-//! ICMP (RFC 792) and ICMPv6 (RFC 4443): queries, errors, the rest.
+//! Parses ICMP (RFC 792) and ICMPv6 (RFC 4443) queries, errors and other messages.
 
 use super::icmp_type::{HEADER_LEN, Meaning, meaning, query_ports};
 use super::payload::{ChecksumCover, Payload, Upper};
@@ -6,11 +6,12 @@ use super::{IcmpError, L4, embedded};
 use crate::addr::proto;
 use crate::drops::DropReason;
 
-/// RFC 4443 section 2.1: type, code, checksum. ICMP for IPv4 always has four bytes more.
+/// The minimal ICMPv6 header: type, code and checksum (RFC 4443 section 2.1). An ICMP header for IPv4 always
+/// has four more bytes.
 const HEADER_LEN_MIN_V6: usize = 4;
 
-/// Reads a message. An error in a fragment is refused: it may end a session (J9), and its checksum
-/// could not be verified.
+/// Parses an ICMP or ICMPv6 message. A fragmented error is rejected, because it could end a session (J9) and
+/// its checksum cannot be verified.
 pub(super) fn parse(payload: &Payload<'_>, protocol: u8) -> Result<Upper, DropReason> {
     let malformed = DropReason::IcmpMalformed;
     if payload.v4 != (protocol == proto::ICMP) {
@@ -36,7 +37,7 @@ pub(super) fn parse(payload: &Payload<'_>, protocol: u8) -> Result<Upper, DropRe
         let error = IcmpError { kind, code, embedded: quoted.tuple, embedded_seq: quoted.seq };
         return Ok(Upper::portless(L4::IcmpError(error), cover));
     };
-    // No query has another code (RFC 792, 4443 and 8335), so rules need not tell them apart by it.
+    // Queries always have code 0 (RFC 792, 4443 and 8335), so rules do not need to match on the code.
     if !reply && code != 0 {
         return Err(malformed);
     }

@@ -1,16 +1,16 @@
-//! What a message's type is for, in ICMP (RFC 792) and ICMPv6 (RFC 4443).
+//! Classifies ICMP (RFC 792) and ICMPv6 (RFC 4443) message types.
 
 use crate::addr::{ICMP_QUERIES, icmp_query_port, proto};
 
-/// Length of the header of an error or a query, in both families.
+/// Header length of an error or a query, in both ICMP and ICMPv6.
 pub(super) const HEADER_LEN: usize = 8;
 
-/// What a message type is for.
+/// The class of an ICMP message type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Meaning {
-    /// A query, or the reply to one. Both carry the identifier where echo has it.
+    /// A query or its reply. Both carry an identifier at the same offset as an echo request.
     Query {
-        /// What stands for the query's type in a tuple.
+        /// The pseudo port that represents the query type in a tuple.
         port: u16,
         reply: bool,
     },
@@ -18,7 +18,7 @@ pub(super) enum Meaning {
     Other,
 }
 
-/// Meaning of a type.
+/// Classifies the ICMP or ICMPv6 message type `kind`.
 pub(super) fn meaning(protocol: u8, kind: u8) -> Meaning {
     let query =
         ICMP_QUERIES.iter().find(|(of, query, reply)| *of == protocol && (kind == *query || kind == *reply));
@@ -31,7 +31,8 @@ pub(super) fn meaning(protocol: u8, kind: u8) -> Meaning {
     }
 }
 
-/// The ports of a query or its reply: the identifier on the asking side.
+/// Returns the source and destination pseudo ports of a query or its reply. The identifier is the requester's
+/// port.
 pub(super) fn query_ports(id: u16, port: u16, reply: bool) -> (u16, u16) {
     if reply { (port, id) } else { (id, port) }
 }

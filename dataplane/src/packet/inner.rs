@@ -1,5 +1,7 @@
-//! Checksums of packets inside tunnels (VXLAN, Geneve, GRE, IP in IP, IP in UDP): who begins a tunnel on this machine may leave
-//! them to a device, like those of its own packets. The checksum of the tunnel itself then counts them as finished.
+//! Completes offloaded checksums of packets inside tunnels (VXLAN, Geneve, GRE, IP in IP, IP in UDP).
+//!
+//! A tunnel endpoint on this machine may leave the inner checksum to the NIC, as it does for its own packets.
+//! The outer checksum is then computed as if the inner checksum were already complete.
 
 use super::types::MissingChecksum;
 use super::{checksum, payload, tcp};
@@ -7,15 +9,16 @@ use crate::addr::{Addr, proto};
 
 const UDP_HEADER_LEN: usize = 8;
 const ETHERNET_LEN: usize = 14;
-/// Protocol numbers: IPv4 and IPv6 in IP.
+/// IP protocol numbers for encapsulated IPv4 and IPv6.
 const IPV4_IN_IP: u8 = 4;
 const IPV6_IN_IP: u8 = 41;
-/// EtherTypes: IPv4, IPv6, and an Ethernet frame in a tunnel (RFC 8926 section 3.4).
+/// EtherTypes for IPv4, IPv6 and an encapsulated Ethernet frame (RFC 8926 section 3.4).
 const IPV4: [u8; 2] = [0x08, 0x00];
 const IPV6: [u8; 2] = [0x86, 0xdd];
 const ETHERNET: [u8; 2] = [0x65, 0x58];
 
-/// The missing checksum of the packet that an upper layer holds, if it holds one whose checksum is missing.
+/// Returns the offset and final value of the inner TCP or UDP checksum, if `upper` encapsulates a packet
+/// whose checksum was left for offload.
 pub(super) fn missing(protocol: u8, upper: &[u8]) -> Option<MissingChecksum> {
     let ip = match protocol {
         IPV4_IN_IP | IPV6_IN_IP => 0,
@@ -32,7 +35,7 @@ pub(super) fn missing(protocol: u8, upper: &[u8]) -> Option<MissingChecksum> {
     let bytes = upper.get(l4..end)?;
     let found = u16::from_be_bytes(*bytes.get(field..)?.first_chunk()?);
     let sum = checksum::sum(bytes);
-    // Only the sum of the pseudo-header stands for a missing one.
+    // A checksum counts as offloaded only if it is invalid and the field holds exactly the pseudo-header sum.
     if checksum::fold(sum + pseudo) == 0xffff || found != checksum::fold(pseudo) {
         return None;
     }
@@ -40,28 +43,28 @@ pub(super) fn missing(protocol: u8, upper: &[u8]) -> Option<MissingChecksum> {
 }
 
 fn gre_len(header: &[u8]) -> Option<usize> {
-    // Version 0; each of checksum, key and sequence number takes four bytes (RFC 2890).
+    // Only version 0. The optional checksum, key and sequence number take four bytes each (RFC 2890).
     let flags = header.first()?;
     (header.get(1)? & 7 == 0).then(|| 4 + 4 * (flags & 0xb0).count_ones() as usize)
 }
 
-/// Where the IP packet begins that UDP carries.
+/// Returns the offset of the IP packet that is encapsulated in a UDP datagram.
 fn in_udp(upper: &[u8]) -> Option<usize> {
     let [first, options, protocol @ ..] = *upper.get(UDP_HEADER_LEN..)?.first_chunk::<4>()?;
     match (first, protocol) {
-        // RFC 7348 section 5: a flag, and the rest is reserved.
+        // VXLAN (RFC 7348 section 5): the I flag is set, and the other bits are reserved.
         (0x08, [0, 0]) if options == 0 => behind(upper, UDP_HEADER_LEN + 8, ETHERNET),
-        // RFC 8926 section 3.4: version 0 and the length of the options.
+        // Geneve (RFC 8926 section 3.4): the first byte holds version 0 and the length of the options.
         (0..0x40, protocol) if protocol == ETHERNET => {
             behind(upper, UDP_HEADER_LEN + 8 + 4 * usize::from(first), ETHERNET)
         }
-        // Nothing between.
+        // The IP header directly follows the UDP header.
         (0x45..=0x4f | 0x60..=0x6f, _) => Some(UDP_HEADER_LEN),
         _ => None,
     }
 }
 
-/// Where the IP packet begins in what is of that EtherType and begins `at`.
+/// Returns the offset of the IP header in a tunnel payload that starts at `at` and has the EtherType `kind`.
 fn behind(upper: &[u8], at: usize, kind: [u8; 2]) -> Option<usize> {
     match kind {
         IPV4 | IPV6 => Some(at),
@@ -73,7 +76,8 @@ fn behind(upper: &[u8], at: usize, kind: [u8; 2]) -> Option<usize> {
     }
 }
 
-/// Protocol, begin and end of the upper layer, and the sum of its pseudo-header. Fragments have no checksum to finish.
+/// Parses the inner IP header at `at`. Returns the protocol, the start and end offsets of the upper layer,
+/// and the pseudo-header sum. Returns `None` for an IPv4 fragment, whose checksum cannot be completed.
 fn network(bytes: &[u8], at: usize) -> Option<(u8, usize, usize, u32)> {
     let packet = bytes.get(at..)?;
     let (protocol, header, length, src, dst) = match packet.first()? >> 4 {

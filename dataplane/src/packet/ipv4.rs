@@ -1,4 +1,4 @@
-//! IPv4 (RFC 791): header, options, fragments.
+//! Parses IPv4 (RFC 791) headers, options and fragment fields.
 
 use super::checksum;
 use super::network::{FragmentFields, Network, refuse_martian_v4};
@@ -17,7 +17,7 @@ const OPTION_NOP: u8 = 1;
 const OPTION_LOOSE_SOURCE_ROUTE: u8 = 131;
 const OPTION_STRICT_SOURCE_ROUTE: u8 = 137;
 
-/// Reads and verifies the header at `l3`.
+/// Parses and validates the IPv4 header at offset `l3`.
 #[inline]
 pub(super) fn parse<const TO_GROUP: bool>(frame: &[u8], l3: usize) -> Result<Network, DropReason> {
     let packet = frame.get(l3..).unwrap_or(&[]);
@@ -67,8 +67,8 @@ pub(super) fn parse<const TO_GROUP: bool>(frame: &[u8], l3: usize) -> Result<Net
     })
 }
 
-/// Walks the options: each must lie inside the header, and none may choose the route (RFC 7126
-/// sections 4.3 and 4.4).
+/// Checks that each option lies within the header, and rejects source routing (RFC 7126 sections 4.3 and
+/// 4.4).
 fn check_options(options: &[u8]) -> Result<(), DropReason> {
     let mut rest = options;
     while let [kind, tail @ ..] = rest {

@@ -1,9 +1,9 @@
-//! IPv6 (RFC 8200): header, extension headers, fragments.
+//! Parses IPv6 (RFC 8200) headers, extension headers and fragment fields.
 //!
-//! Hop-by-hop options, destination options, routing and fragment headers are walked, at most eight
-//! of them. Everything else ends the walk and is the upper layer, the authentication header (51)
-//! included: as in IPv4 it is a protocol of its own, because nothing below its integrity value may
-//! be changed, and because a rule that permits TCP should not permit TCP wrapped in it.
+//! The parser walks up to eight hop-by-hop, destination options, routing and fragment headers. Any other
+//! header is treated as the upper layer. That includes the authentication header (51), which is a separate
+//! protocol, as in IPv4: the data that it authenticates must not be modified, and a rule that permits TCP
+//! should not permit TCP inside AH.
 
 use super::Fragment;
 use super::network::{FragmentFields, Network, refuse_martian_v6};
@@ -12,26 +12,24 @@ use crate::drops::DropReason;
 
 /// Length of the fixed header.
 pub(super) const HEADER_LEN: usize = 40;
-/// Where source and destination begin.
+/// Offset of the source address, which the destination address follows.
 pub(super) const ADDRESSES: usize = 8;
-/// Most extension headers that a packet may have.
+/// Maximum number of extension headers in a packet.
 pub(super) const EXTENSIONS_MAX: usize = 8;
 
-/// Hop-by-hop options: only right behind the fixed header.
+/// Hop-by-hop options header. Valid only directly after the fixed header.
 pub(super) const HOP_BY_HOP: u8 = 0;
-/// Routing header.
 pub(super) const ROUTING: u8 = 43;
-/// Fragment header.
 pub(super) const FRAGMENT: u8 = 44;
-/// Destination options.
 pub(super) const DESTINATION_OPTIONS: u8 = 60;
 
 const OPTION_PAD1: u8 = 0;
-/// RFC 2675. No frame here is large enough for a jumbogram, and in any other packet it is an error.
+/// Jumbo payload option (RFC 2675). Always rejected: no supported frame is large enough for a jumbogram, and
+/// the option is invalid in any other packet.
 const OPTION_JUMBO: u8 = 0xc2;
 const ROUTING_TYPE_0: u8 = 0;
 
-/// Reads and verifies the header at `l3` and the extension headers behind it.
+/// Parses and validates the IPv6 header at offset `l3` and its extension headers.
 #[inline]
 pub(super) fn parse<const TO_GROUP: bool>(frame: &[u8], l3: usize) -> Result<Network, DropReason> {
     let packet = frame.get(l3..).unwrap_or(&[]);
@@ -63,18 +61,19 @@ pub(super) fn parse<const TO_GROUP: bool>(frame: &[u8], l3: usize) -> Result<Net
     Ok(network)
 }
 
-/// Whether a next header value names an extension header that is walked through.
+/// Returns true if `next_header` is one of the extension headers that the parser walks.
 #[inline]
 pub(super) fn is_extension(next_header: u8) -> bool {
     matches!(next_header, HOP_BY_HOP | ROUTING | FRAGMENT | DESTINATION_OPTIONS)
 }
 
-/// Walks the chain from `network.l4` on, leaving protocol, offset and fragment of what follows it.
+/// Walks the extension headers, starting at `network.l4`. Updates `network` with the upper-layer protocol,
+/// its offset and the fragment fields.
 fn walk_extensions(frame: &[u8], network: &mut Network) -> Result<(), DropReason> {
     let first = network.l4;
     let mut fragment_seen = false;
     for _ in 0..EXTENSIONS_MAX {
-        // RFC 7112: the first fragment holds the whole chain.
+        // The first fragment must contain the entire header chain (RFC 7112).
         let cut = match network.fragment {
             Fragment::First(_) => DropReason::FragmentTiny,
             _ => DropReason::Ipv6Extensions,
@@ -86,8 +85,9 @@ fn walk_extensions(frame: &[u8], network: &mut Network) -> Result<(), DropReason
         match network.protocol {
             HOP_BY_HOP if network.l4 != first => return Err(DropReason::Ipv6Extensions),
             HOP_BY_HOP | DESTINATION_OPTIONS => check_options(body)?,
-            // Segments left: the destination is a way point, not the end that policy judges and that
-            // the checksum covers. IPv4 source routes are refused for the same reason.
+            // If Segments Left is nonzero, the destination address is only a waypoint, not the final
+            // destination that the policy must evaluate and the checksum covers. IPv4 source routes are
+            // rejected for the same reason.
             ROUTING if head[2] == ROUTING_TYPE_0 || head[3] != 0 => {
                 return Err(DropReason::Ipv6RoutingHeader);
             }
@@ -107,14 +107,14 @@ fn walk_extensions(frame: &[u8], network: &mut Network) -> Result<(), DropReason
     Err(DropReason::Ipv6Extensions)
 }
 
-/// Length in bytes of an extension header, from the length field in its second byte.
+/// Returns the length of an extension header in bytes, given the length field from its second byte.
 #[inline]
 pub(super) fn extension_len(kind: u8, len_field: u8) -> usize {
     if kind == FRAGMENT { 8 } else { (usize::from(len_field) + 1) * 8 }
 }
 
-/// Reads a fragment header whose payload runs from `payload` to `end`; `first` is where the
-/// extension headers begin. An atomic fragment (RFC 6946) is a whole packet.
+/// Parses a fragment header whose payload spans `payload..end`. `first` is the offset of the first extension
+/// header. An atomic fragment (RFC 6946) is treated as unfragmented.
 fn read_fragment(head: &[u8; 8], payload: usize, first: usize, end: usize) -> Result<Fragment, DropReason> {
     let offset_and_flags = u16::from_be_bytes([head[2], head[3]]);
     FragmentFields {
@@ -128,8 +128,8 @@ fn read_fragment(head: &[u8; 8], payload: usize, first: usize, end: usize) -> Re
     .judge()
 }
 
-/// Walks the options of a hop-by-hop or destination options header. Unknown ones are left to the
-/// nodes that they are for.
+/// Validates the options of a hop-by-hop or destination options header. Unknown options are left to their
+/// intended recipients.
 fn check_options(options: &[u8]) -> Result<(), DropReason> {
     let mut rest = options;
     while let [kind, tail @ ..] = rest {

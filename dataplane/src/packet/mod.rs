@@ -1,19 +1,20 @@
-//! Packets: parsed once into a trusted type; nothing downstream checks a length again.
+//! Packet parsing, rewriting and generation. Each frame is parsed once into a trusted type, so later stages
+//! do not check lengths again.
 //!
-//! [`parse`] reads a frame, verifies its checksums and says what it is, or why it must be dropped.
-//! [`build`] writes the few packets that a firewall sends itself. No function here panics, for any
-//! bytes: a fuzz target and property tests hold it to that.
+//! [`parse`] validates a frame, including its checksums, and returns either a [`Packet`] or a drop reason.
+//! [`build`] writes the packets that the firewall generates. No function in this module panics on any input,
+//! which a fuzz target and property tests verify.
 //!
-//! | file | holds |
+//! | Module | Contents |
 //! |---|---|
-//! | `ethernet`, `ipv4`, `ipv6`, `network` | link and network headers, extension headers, fragments, martians |
-//! | `upper`, `payload`, `tcp`, `sctp`, `icmp`, `icmp_type`, `embedded`, `tunnel` | upper layers, and the one pass that verifies their checksum |
-//! | `inner` | missing checksums inside tunnels |
-//! | `discovery` | ARP and neighbour discovery, which is never transit |
-//! | `glance` | the ends of a packet that may be broken, for those who look on |
-//! | [`checksum`] | one's complement sums |
-//! | [`rewrite`] | what forwarding changes |
-//! | [`build`] | ICMP errors, resets, fragments, announcements of addresses |
+//! | `ethernet`, `ipv4`, `ipv6`, `network` | Link and network headers, extension headers, fragments, martian addresses |
+//! | `upper`, `payload`, `tcp`, `sctp`, `icmp`, `icmp_type`, `embedded`, `tunnel` | Upper-layer headers and single-pass checksum verification |
+//! | `inner` | Offloaded checksums inside tunnels |
+//! | `discovery` | ARP and neighbour discovery, which are never transit traffic |
+//! | `glance` | Tuple extraction from possibly malformed packets, for diagnostics |
+//! | [`checksum`] | One's complement sums |
+//! | [`rewrite`] | In-place changes to forwarded packets |
+//! | [`build`] | ICMP errors, resets, fragments and address announcements |
 
 use crate::addr::Tuple;
 use crate::drops::DropReason;
@@ -46,22 +47,23 @@ pub use glance::glance;
 pub use network::is_routed_group;
 pub use types::*;
 
-/// Reads a whole Ethernet frame: a packet in which every length, flag and checksum holds, or the one
-/// reason for which it must be dropped.
+/// Parses a unicast Ethernet frame. Returns a packet whose lengths, flags and checksums are all valid, or the
+/// reason to drop the frame.
 ///
-/// Pure and bounded: no allocation, one pass over the payload (for its checksum), every walk over
-/// options, extension headers and chunks ends at the packet's end.
+/// The function is pure and its cost is bounded. It does not allocate, and it makes one pass over the payload
+/// for the checksum. Every walk over options, extension headers or chunks stops at the end of the packet.
 #[inline]
 pub fn parse(frame: &[u8], options: ParseOptions) -> Result<Packet, DropReason> {
     read::<false>(frame, options)
 }
 
-/// The same for a frame to a group (J13): its destination must be a group that routers lead on.
+/// Parses a multicast frame (J13) with the same checks as [`parse`]. The destination must be a routable
+/// multicast group.
 pub fn parse_to_group(frame: &[u8], options: ParseOptions) -> Result<Packet, DropReason> {
     read::<true>(frame, options)
 }
 
-/// `TO_GROUP` is known when this is compiled: the way of unicast packets has no branch for it.
+/// `TO_GROUP` selects multicast parsing at compile time, so the unicast path has no branch for it.
 #[inline]
 fn read<const TO_GROUP: bool>(frame: &[u8], options: ParseOptions) -> Result<Packet, DropReason> {
     let link = ethernet::parse::<TO_GROUP>(frame)?;
@@ -101,9 +103,10 @@ fn read<const TO_GROUP: bool>(frame: &[u8], options: ParseOptions) -> Result<Pac
     })
 }
 
-/// Whether a packet from an address to the same address is a land attack: from the port to the same
-/// port, or without ports (an ICMP query's only tell the asking side from the asked). A later
-/// fragment's ports are elsewhere: its first fragment is judged.
+/// Returns true if a packet with equal source and destination addresses is a LAND attack, that is, if its
+/// ports are also equal or it has no ports. The pseudo ports of an ICMP query do not count, because they only
+/// distinguish requester from responder. A non-first fragment passes, because the check applies to the first
+/// fragment.
 fn is_land(upper: &payload::Upper) -> bool {
     match upper.info {
         L4::IcmpQuery { .. } => true,

@@ -1,17 +1,16 @@
-//! What IPv4 and IPv6 have in common: the result of reading them, fragments, and addresses that no
-//! transit packet may have.
+//! Code shared by IPv4 and IPv6: the parsed network header, fragment validation, and martian address checks.
 
 use super::{Fragment, FragmentPiece};
 use crate::addr::{Addr, proto};
 use crate::drops::DropReason;
 
-/// TTL and hop limit of a packet of our own (RFC 1700, IANA's recommended default).
+/// TTL and hop limit of locally generated packets (IANA's recommended default, RFC 1700).
 pub(super) const TTL: u8 = 64;
 
-/// Longest IP packet, and end of the largest reassembled one.
+/// Maximum length of an IP packet, including a reassembled one.
 pub(super) const IP_LEN_MAX: u32 = 65_535;
 
-/// A sound network header.
+/// A validated IPv4 or IPv6 header.
 pub(super) struct Network {
     pub(super) v4: bool,
     pub(super) l3: usize,
@@ -25,22 +24,23 @@ pub(super) struct Network {
     pub(super) fragment: Fragment,
 }
 
-/// The fields of a fragment, of either family.
+/// The fragment fields of an IPv4 or IPv6 packet, before validation.
 pub(super) struct FragmentFields {
     pub(super) id: u32,
     /// In bytes.
     pub(super) offset: u32,
     pub(super) more: bool,
-    /// Payload of this fragment in bytes.
+    /// Payload length of this fragment in bytes.
     pub(super) len: u32,
-    /// What the reassembled packet has beside this payload and counts in its 16-bit length.
+    /// Header bytes that count towards the 16-bit length field of the reassembled packet.
     pub(super) overhead: u32,
     pub(super) protocol: u8,
 }
 
 impl FragmentFields {
-    /// Judges the fields: lengths that contradict each other, packets that would grow beyond 65,535
-    /// bytes, and fragments that would overwrite the header of the first (RFC 1858, RFC 3128).
+    /// Validates the fields and classifies the packet. Rejects inconsistent lengths, datagrams that would
+    /// exceed 65,535 bytes, and fragments that would overwrite the upper-layer header in the first fragment
+    /// (RFC 1858, RFC 3128).
     pub(super) fn judge(self) -> Result<Fragment, DropReason> {
         let FragmentFields { id, offset, more, len, overhead, protocol } = self;
         if offset == 0 && !more {
@@ -60,7 +60,8 @@ impl FragmentFields {
     }
 }
 
-/// What the first fragment holds at least, so that a later one may not begin inside it.
+/// Returns the number of upper-layer bytes that the first fragment must contain. No later fragment may start
+/// within them.
 fn header_len_min(protocol: u8) -> u32 {
     match protocol {
         proto::TCP => 20,
@@ -69,25 +70,26 @@ fn header_len_min(protocol: u8) -> u32 {
     }
 }
 
-/// Refuses IPv4 addresses that are never forwarded: 0/8, 127/8, 169.254/16, multicast, 240/4 with
-/// the limited broadcast (RFC 1812 sections 4.2.2.11, 5.3.7; RFC 3927; RFC 6890). With `TO_GROUP` the
-/// destination is a group beyond the link.
+/// Rejects IPv4 addresses that are never forwarded: 0/8, 127/8, 169.254/16, multicast, and 240/4 including
+/// the limited broadcast (RFC 1812 sections 4.2.2.11, 5.3.7; RFC 3927; RFC 6890). If `TO_GROUP` is set, the
+/// destination must be a routable multicast group instead.
 pub(super) fn refuse_martian_v4<const TO_GROUP: bool>(src: [u8; 4], dst: [u8; 4]) -> Result<(), DropReason> {
     let martian = |a: [u8; 4]| matches!(a, [0 | 127 | 224.., ..] | [169, 254, ..]);
     let wrong = if TO_GROUP { !is_routed_group(Addr::from_v4(dst)) } else { martian(dst) };
     if martian(src) || wrong { Err(DropReason::Martian) } else { Ok(()) }
 }
 
-/// Refuses IPv6 addresses that are never forwarded: unspecified, loopback and v4-compatible (::/96),
-/// v4-mapped (which [`Addr`] keeps for IPv4), link-local, multicast (RFC 4291, RFC 6890). With `TO_GROUP` the
-/// destination is a group beyond the link.
+/// Rejects IPv6 addresses that are never forwarded: unspecified, loopback and IPv4-compatible (::/96),
+/// IPv4-mapped (which [`Addr`] uses to represent IPv4), link-local and multicast (RFC 4291, RFC 6890). If
+/// `TO_GROUP` is set, the destination must be a routable multicast group instead.
 pub(super) fn refuse_martian_v6<const TO_GROUP: bool>(src: Addr, dst: Addr) -> Result<(), DropReason> {
     let wrong = if TO_GROUP { dst.is_v4() || !is_routed_group(dst) } else { is_martian_v6(dst) };
     if is_martian_v6(src) || wrong { Err(DropReason::Martian) } else { Ok(()) }
 }
 
-/// Whether routers lead packets to that group on: not the ones of a link (224.0.0.0/24, RFC 5771 section 4), of an
-/// interface, or of a reserved scope (RFC 7346 section 2).
+/// Returns true if `addr` is a multicast group that routers forward. That excludes link-local groups
+/// (224.0.0.0/24 in IPv4, RFC 5771 section 4), interface-local groups and reserved scopes (RFC 7346 section
+/// 2).
 pub fn is_routed_group(addr: Addr) -> bool {
     match addr.to_v4() {
         Some(v4) => addr.is_multicast() && v4[..3] != [224, 0, 0],

@@ -1,4 +1,4 @@
-//! What the readers of upper layers get, and what they say.
+//! Input and output types shared by the upper-layer parsers.
 
 use super::{L4, MissingChecksum, checksum};
 use crate::addr::proto;
@@ -7,7 +7,7 @@ use crate::drops::DropReason;
 /// Offset of the checksum field in a UDP header.
 pub(super) const UDP_CHECKSUM: usize = 6;
 
-/// What the upper-layer header says.
+/// The result of parsing an upper-layer header.
 pub(super) struct Upper {
     pub(super) src_port: u16,
     pub(super) dst_port: u16,
@@ -16,25 +16,27 @@ pub(super) struct Upper {
 }
 
 impl Upper {
-    /// A protocol without ports.
+    /// Returns the result for a protocol without ports.
     pub(super) fn portless(info: L4, cover: ChecksumCover) -> Self {
         Upper { src_port: 0, dst_port: 0, info, cover }
     }
 }
 
-/// Which checksum a whole packet has, over which bytes from the start of the upper-layer header.
+/// The kind of checksum in an unfragmented packet, and the bytes that it covers, counted from the start of
+/// the upper-layer header.
 pub(super) enum ChecksumCover {
-    /// None, or none that one fragment could show.
+    /// The packet has no checksum, or is a fragment, whose checksum cannot be verified.
     Nothing,
-    /// One's complement over `len` bytes.
+    /// A one's complement checksum over `len` bytes.
     Ones { len: usize, pseudo_header: bool },
-    /// As before, and a local stack may have left it to a device: the field is at `field`.
+    /// A one's complement checksum over `len` bytes and the pseudo-header, which a local stack may have left
+    /// for offload. `field` is the offset of the checksum field.
     Offloadable { len: usize, field: usize },
-    /// CRC32c over the whole packet.
+    /// A CRC32c over the entire SCTP packet.
     Crc32c,
 }
 
-/// What must still be written into a checksum field.
+/// The value, if any, that must be written to complete an offloaded checksum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Completion {
     Nothing,
@@ -42,25 +44,26 @@ pub(super) enum Completion {
     Crc32c(u32),
 }
 
-/// The upper-layer bytes in hand, and how a header that they cut short is to be called.
+/// The upper-layer bytes of a packet or first fragment, as passed to the upper-layer parsers.
 pub(super) struct Payload<'a> {
     pub(super) bytes: &'a [u8],
-    /// Where the bytes begin in the frame.
+    /// Offset of `bytes` in the frame.
     pub(super) offset: usize,
     pub(super) v4: bool,
-    /// Whether these are all of the packet's bytes: neither a first nor a later fragment.
+    /// True if the packet is not a fragment.
     pub(super) whole: bool,
 }
 
 impl Payload<'_> {
-    /// The reason for a header that does not fit: the sender's fault in a whole packet, an evasion
-    /// in a first fragment (RFC 1858).
+    /// Returns the drop reason for a truncated header: `whole` in an unfragmented packet, or `FragmentTiny`
+    /// in a first fragment, where truncation is an evasion technique (RFC 1858).
     pub(super) fn cut(&self, whole: DropReason) -> DropReason {
         if self.whole { whole } else { DropReason::FragmentTiny }
     }
 }
 
-/// The checksum of bytes with that sum, the field counted as 0. Of UDP 0 is sent as all ones (RFC 768).
+/// Returns the checksum for `sum`, which must count the checksum field as 0. For UDP, a result of 0 is sent
+/// as all ones (RFC 768).
 pub(super) fn finish(protocol: u8, sum: u32) -> u16 {
     match checksum::finish(sum) {
         0 if protocol == proto::UDP => 0xffff,

@@ -1,13 +1,14 @@
-//! A panic on purpose: the fuzz target must find it, or it would find nothing else either.
+//! An injected panic that the fuzz target must find, to show that the fuzzer is able to find bugs.
 //!
-//! Compiled only with the feature `planted-panic` and `--cfg fuzzing` together, which no build of the
-//! product has.
+//! Compiled only with both the `planted-panic` feature and `--cfg fuzzing`, so it is never part of a release
+//! build.
 
 use super::Tcp;
 use std::hint::black_box;
 
-/// Panics on a SYN that no stack sends: the largest window scale together with an MSS from 16,384 on.
-/// Two steps, each visible in the coverage: the black box keeps them from being joined into one test.
+/// Panics on a SYN that no real stack sends: the maximum window scale with an MSS of 16,384 or more.
+/// `black_box` stops the compiler from merging the two conditions, so each shows up separately in the
+/// coverage.
 pub(super) fn panic_on(tcp: &Tcp) {
     if tcp.window_scale == Some(14) {
         let mss = black_box(tcp.mss);

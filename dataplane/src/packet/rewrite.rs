@@ -1,16 +1,16 @@
-//! What forwarding changes in a packet: link addresses, TTL or hop limit, a SYN's MSS option, the ends of a translated
-//! session, and a checksum that a local stack had left to a device. And a ping, which becomes its own answer.
+//! Rewrites packets in place for forwarding: MAC addresses, TTL or hop limit, the MSS option of a SYN, NAT
+//! addresses and ports, and offloaded checksums. Also converts echo requests into replies.
 
 use super::icmp_type::{self, Meaning, meaning};
 use super::{Fragment, Packet, Tcp, checksum, ethernet, ipv6, network, payload, sctp, tcp};
 use crate::addr::{Addr, Mac, Tuple, proto};
 
-/// Readies `frame`, from which `p` was parsed, for its next hop: writes the link addresses, lowers
-/// TTL or hop limit by one (RFC 1812 section 5.3.1, RFC 8200 section 3) with the IPv4 header checksum
-/// updated (RFC 1624), and writes the completed upper-layer checksum if there is one to write.
+/// Prepares `frame`, from which `p` was parsed, for its next hop. Sets the MAC addresses, decrements the TTL
+/// or hop limit (RFC 1812 section 5.3.1, RFC 8200 section 3), updates the IPv4 header checksum (RFC 1624),
+/// and completes an offloaded upper-layer checksum.
 ///
-/// A TTL below 2 is not for forwarding: the caller has answered such a packet with time exceeded.
-/// It stays at 0 here rather than wrap.
+/// The caller must answer a packet with a TTL below 2 with Time Exceeded instead of forwarding it. The TTL
+/// saturates at 0.
 #[inline]
 pub fn forward(frame: &mut [u8], p: &Packet, src: Mac, dst: Mac) {
     if let Some(macs) = frame.first_chunk_mut::<12>() {
@@ -21,9 +21,11 @@ pub fn forward(frame: &mut [u8], p: &Packet, src: Mac, dst: Mac) {
     complete(frame, p, usize::from(p.l4));
 }
 
-/// Lowers the MSS option of a SYN, from which `p` was parsed and which [`forward`] has readied, to `max`
-/// (J8), the checksum updated with it. An option that begins at an odd offset lies across two words
-/// of the sum: there its bytes count the other way round (RFC 1071 section 2B).
+/// Clamps the MSS option of a SYN to `max` (J8) and updates the checksum. `p` must have been parsed from
+/// `frame`, and [`forward`] must have been applied.
+///
+/// A value at an odd offset straddles two 16-bit words of the checksum, so its bytes are swapped for the
+/// update (RFC 1071 section 2B).
 pub fn lower_mss(frame: &mut [u8], p: &Packet, t: &Tcp, max: u16) {
     let (value_at, l4) = (usize::from(t.mss_offset), usize::from(p.l4));
     let Some(old) = t.mss.filter(|old| *old > max && value_at >= l4 + tcp::HEADER_LEN) else { return };
@@ -37,14 +39,14 @@ pub fn lower_mss(frame: &mut [u8], p: &Packet, t: &Tcp, max: u16) {
     frame[field_at..field_at + 2].copy_from_slice(&field.to_be_bytes());
 }
 
-/// Writes other bytes, as many as before, into the payload of a TCP segment from which `p` was parsed and which [`forward`]
-/// has readied, from `at` in the frame on.
+/// Overwrites TCP payload bytes at frame offset `at` with `new`, and updates the checksum. The segment keeps
+/// its length. `p` must have been parsed from `frame`, and [`forward`] must have been applied.
 pub fn replace_payload(frame: &mut [u8], p: &Packet, at: usize, new: &[u8]) {
     let l4 = usize::from(p.l4);
     let Some(old) = frame.get_mut(at..at + new.len()) else { return };
     let mut all = Difference::default();
     for ((place, old), new) in (at..).zip(old).zip(new) {
-        // The other byte of its word stays.
+        // Shift the byte to its position in its 16-bit word. The other byte does not affect the difference.
         let in_word = |byte: u8| u16::from(byte) << if (place - l4).is_multiple_of(2) { 8 } else { 0 };
         all.0 += u32::from(!in_word(*old)) + u32::from(in_word(*new));
         *old = *new;
@@ -53,17 +55,18 @@ pub fn replace_payload(frame: &mut [u8], p: &Packet, at: usize, new: &[u8]) {
     field.into_iter().for_each(|field| all.update(field));
 }
 
-/// The ends that a packet leaves with, in place of those that it came with.
+/// The addresses and ports that NAT writes into an IPv4 packet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NewEnds {
-    /// Addresses and ports; of an ICMP error only the addresses.
+    /// The new addresses and ports. For an ICMP error, only the addresses are used.
     pub ends: Tuple,
-    /// Of an ICMP error: the ends of the packet that it is about.
+    /// For an ICMP error, the new addresses and ports of the quoted packet.
     pub quoted: Option<Tuple>,
 }
 
-/// Writes them into an IPv4 packet, from which `p` was parsed and which [`forward`] has readied. What a checksum covers
-/// changes it by the difference (RFC 3022 section 4.2), so a packet that was spoilt on its way stays so.
+/// Writes the NAT addresses and ports into an IPv4 packet. `p` must have been parsed from `frame`, and
+/// [`forward`] must have been applied. Checksums are updated incrementally (RFC 3022 section 4.2), so a
+/// corrupted packet still fails verification.
 pub fn translate(frame: &mut [u8], p: &Packet, new: &NewEnds) {
     let (header_len, end) = (usize::from(p.l4 - p.l3), usize::from(p.end));
     let Some(packet) = frame.get_mut(usize::from(p.l3)..end) else { return };
@@ -77,16 +80,17 @@ pub fn translate(frame: &mut [u8], p: &Packet, new: &NewEnds) {
     }
 }
 
-/// The addresses that a packet of IPv6 leaves with. Their sums are those of the old ones, so no checksum changes (RFC 6296).
+/// The addresses of an IPv6 packet after prefix translation. The translation is checksum-neutral (RFC 6296),
+/// so no checksum changes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NewPrefixes {
     /// Source and destination.
     pub addresses: [Addr; 2],
-    /// Of an ICMP error: those of the packet that it is about.
+    /// For an ICMP error, the new source and destination of the quoted packet.
     pub quoted: Option<[Addr; 2]>,
 }
 
-/// Writes them into the packet from which `p` was parsed.
+/// Writes the translated IPv6 addresses into `frame`, from which `p` was parsed.
 pub fn put_prefixes(frame: &mut [u8], p: &Packet, new: &NewPrefixes) {
     let quote = usize::from(p.l4) + icmp_type::HEADER_LEN;
     let quoted = new.quoted.map(|addresses| (quote, addresses));
@@ -99,7 +103,8 @@ pub fn put_prefixes(frame: &mut [u8], p: &Packet, new: &NewPrefixes) {
     }
 }
 
-/// An ICMP message of IPv4, whose checksum was right before it was changed.
+/// Recomputes the checksum of a modified ICMP message (IPv4 only). The checksum must have been valid before
+/// the modification.
 fn put_checksum(message: &mut [u8]) {
     if let Some(field) = message.get_mut(2..4) {
         field.fill(0);
@@ -108,12 +113,12 @@ fn put_checksum(message: &mut [u8]) {
     }
 }
 
-/// What changed words add to a checksum (RFC 1624 equation 3).
+/// Accumulates the checksum adjustment for a series of changed 16-bit words (RFC 1624 equation 3).
 #[derive(Clone, Copy, Default)]
 struct Difference(u32);
 
 impl Difference {
-    /// Replaces words that the checksum covers.
+    /// Overwrites `words` with `new` and adds the change to the adjustment.
     fn replace(&mut self, words: &mut [u8], new: &[u8]) {
         for (old, new) in words.chunks_exact_mut(2).zip(new.chunks_exact(2)) {
             self.0 += u32::from(!u16::from_be_bytes([old[0], old[1]]))
@@ -122,14 +127,15 @@ impl Difference {
         }
     }
 
-    /// Brings a checksum field up to date.
+    /// Applies the adjustment to a checksum field.
     fn update(self, field: &mut [u8; 2]) {
         let sum = u32::from(!u16::from_be_bytes(*field)) + self.0;
         *field = checksum::finish(sum).to_be_bytes();
     }
 }
 
-/// Writes addresses into an IPv4 header, and ports behind it. A quoted packet may be cut short: what is not there is left out.
+/// Writes the addresses of `t` into an IPv4 packet, and the ports too if `has_ports` is set, and updates the
+/// checksums. A quoted packet may be truncated, so missing fields are skipped.
 fn put_ends(packet: &mut [u8], header_len: usize, has_ports: bool, t: &Tuple) {
     let (Some(src), Some(dst)) = (t.src.to_v4(), t.dst.to_v4()) else { return };
     let Some((header, upper)) = packet.split_at_mut_checked(header_len) else { return };
@@ -143,7 +149,7 @@ fn put_ends(packet: &mut [u8], header_len: usize, has_ports: bool, t: &Tuple) {
     if !has_ports {
         return;
     }
-    // The pseudo-header has the addresses, too.
+    // The TCP and UDP checksums also cover the addresses, through the pseudo-header.
     let mut all = addresses;
     let at = match t.protocol {
         proto::TCP | proto::UDP => {
@@ -164,7 +170,7 @@ fn put_ends(packet: &mut [u8], header_len: usize, has_ports: bool, t: &Tuple) {
         _ => return,
     };
     let Some(field) = upper.get_mut(at..).and_then(|rest| rest.first_chunk_mut::<2>()) else { return };
-    // UDP: 0 is no checksum (RFC 768).
+    // In UDP, 0 means that there is no checksum (RFC 768).
     let is_udp = t.protocol == proto::UDP;
     if is_udp && *field == [0; 2] {
         return;
@@ -175,8 +181,9 @@ fn put_ends(packet: &mut [u8], header_len: usize, has_ports: bool, t: &Tuple) {
     }
 }
 
-/// Makes the answer of a ping out of it, for who sent the frame (RFC 792, RFC 4443 section 4.2). Its upper layer begins at
-/// `l4`; there is no VLAN tag. `None`, with the frame untouched: it is no ping.
+/// Converts an echo request in place into the echo reply to its sender (RFC 792, RFC 4443 section 4.2). `l4`
+/// is the offset of the ICMP header, and the frame must have no VLAN tag. Returns `None`, with the frame
+/// unchanged, if it is not an echo request.
 pub fn answer_ping(frame: &mut [u8], l4: usize) -> Option<()> {
     let (front, message) = frame.split_at_mut_checked(l4)?;
     let (link, ip) = front.split_first_chunk_mut::<{ ethernet::HEADER_LEN }>()?;
@@ -229,8 +236,8 @@ fn lower_ttl(frame: &mut [u8], p: &Packet) {
     }
 }
 
-/// Writes the checksum that `p` says is missing into bytes whose upper-layer header begins at `l4`,
-/// if the field lies within them.
+/// Writes the offloaded checksum that the parser computed for `p`, if any, into `bytes`. `l4` is the offset
+/// of the upper-layer header. Does nothing if the field lies outside `bytes`.
 #[inline]
 pub(super) fn complete(bytes: &mut [u8], p: &Packet, l4: usize) {
     if let Some(missing) = p.complete_checksum {

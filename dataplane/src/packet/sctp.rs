@@ -1,4 +1,4 @@
-//! SCTP (RFC 9260): common header, chunk lengths, CRC32c.
+//! Parses SCTP (RFC 9260): the common header, chunk lengths and the CRC32c.
 
 use super::payload::{ChecksumCover, Completion, Payload, Upper};
 use super::{L4, ParseOptions};
@@ -10,7 +10,7 @@ pub(super) const CHECKSUM: usize = 8;
 const CHUNK_HEADER_LEN: usize = 4;
 const CHUNK_INIT: u8 = 1;
 
-/// Reads the common header and, of a whole packet, every chunk's header.
+/// Parses the common header. In an unfragmented packet, also validates every chunk header.
 pub(super) fn parse(payload: &Payload<'_>) -> Result<Upper, DropReason> {
     let malformed = DropReason::SctpMalformed;
     let cut = payload.cut(malformed);
@@ -19,7 +19,7 @@ pub(super) fn parse(payload: &Payload<'_>) -> Result<Upper, DropReason> {
     let src_port = u16::from_be_bytes([h[0], h[1]]);
     let dst_port = u16::from_be_bytes([h[2], h[3]]);
     let untagged = h[4..8] == [0; 4];
-    // RFC 9260 section 8.5.1: tag 0 belongs to INIT, and to nothing else.
+    // The verification tag must be 0 for INIT and nonzero otherwise (RFC 9260 section 8.5.1).
     if src_port == 0 || dst_port == 0 || untagged != (first[0] == CHUNK_INIT) {
         return Err(malformed);
     }
@@ -29,8 +29,8 @@ pub(super) fn parse(payload: &Payload<'_>) -> Result<Upper, DropReason> {
     Ok(Upper { src_port, dst_port, info: L4::Sctp { first_chunk: first[0] }, cover: ChecksumCover::Crc32c })
 }
 
-/// Walks the chunks: each has a length of at least its header and lies inside the packet, and INIT
-/// travels alone (RFC 9260 section 6.10). The last one's padding may be missing.
+/// Checks that each chunk is at least as long as its header and lies within the packet, and that INIT is not
+/// bundled with other chunks (RFC 9260 section 6.10). The last chunk may omit its padding.
 fn check_chunks(chunks: &[u8]) -> Result<(), DropReason> {
     let mut rest = chunks;
     while !rest.is_empty() {
@@ -49,8 +49,9 @@ fn check_chunks(chunks: &[u8]) -> Result<(), DropReason> {
     Ok(())
 }
 
-/// Verifies the CRC32c (RFC 9260 appendix A: computed with the field as 0, sent low byte first).
-/// A local stack that leaves it to a device leaves 0 there.
+/// Verifies the CRC32c, which is computed with the field set to 0 and sent least significant byte first (RFC
+/// 9260 appendix A). A local stack that offloads the CRC leaves the field at 0. If `options` allows that,
+/// returns the CRC to fill in.
 pub(super) fn verify(packet: &[u8], options: ParseOptions) -> Result<Completion, DropReason> {
     let (h, chunks) = packet.split_first_chunk::<HEADER_LEN>().ok_or(DropReason::SctpMalformed)?;
     let (ports_and_tag, field) = h.split_at(CHECKSUM);

@@ -1,4 +1,4 @@
-//! TCP (RFC 9293): header, flags, and the options of a SYN that tracking needs.
+//! Parses TCP (RFC 9293) headers, flags, and the SYN options that connection tracking needs.
 
 use super::payload::{ChecksumCover, Payload, Upper};
 use super::{L4, Tcp, tcp_flags};
@@ -14,10 +14,10 @@ const OPTION_NOP: u8 = 1;
 const OPTION_MSS: u8 = 2;
 const OPTION_WINDOW_SCALE: u8 = 3;
 const OPTION_SACK_PERMITTED: u8 = 4;
-/// RFC 7323 section 2.3: a larger shift counts as this one.
+/// Larger shift counts are clamped to this value (RFC 7323 section 2.3).
 const WINDOW_SCALE_MAX: u8 = 14;
 
-/// Reads header and options.
+/// Parses and validates the TCP header and its options.
 #[inline]
 pub(super) fn parse(payload: &Payload<'_>) -> Result<Upper, DropReason> {
     let cut = payload.cut(DropReason::TcpMalformed);
@@ -45,8 +45,8 @@ pub(super) fn parse(payload: &Payload<'_>) -> Result<Upper, DropReason> {
     Ok(Upper { src_port, dst_port, info: L4::Tcp(tcp), cover })
 }
 
-/// Whether a stack can have sent this combination: a SYN neither ends nor resets, a RST does not
-/// end, and everything else acknowledges. PSH, URG, ECE and CWR are free.
+/// Returns true if a real TCP stack could send these flags. At most one of SYN, FIN and RST may be set, and a
+/// segment without SYN or RST must have ACK. PSH, URG, ECE and CWR are not checked.
 #[inline]
 fn flags_are_sane(flags: u8) -> bool {
     use tcp_flags::{ACK, FIN, RST, SYN};
@@ -57,8 +57,9 @@ fn flags_are_sane(flags: u8) -> bool {
     }
 }
 
-/// Walks the options, which begin at `offset` of the frame. Where an option comes twice, the later
-/// one counts, as it does in Linux. Only a SYN's negotiate (RFC 9293 section 3.2).
+/// Validates the options, which start at frame offset `offset`. Their values are read only from a SYN, the
+/// only segment that negotiates them (RFC 9293 section 3.2). If an option is repeated, the last one wins, as
+/// in Linux.
 #[inline]
 fn read_options(options: &[u8], offset: usize, tcp: &mut Tcp) -> Result<(), DropReason> {
     let syn = tcp.flags & tcp_flags::SYN != 0;
@@ -83,7 +84,7 @@ fn read_options(options: &[u8], offset: usize, tcp: &mut Tcp) -> Result<(), Drop
     Ok(())
 }
 
-/// Takes one option of a SYN, which begins at `at` of the frame.
+/// Stores one SYN option in `tcp`. `at` is the option's offset in the frame.
 fn read_syn_option(kind: u8, option: &[u8], at: usize, tcp: &mut Tcp) -> Result<(), DropReason> {
     match (kind, option) {
         (OPTION_MSS, [_, _, high, low]) => {

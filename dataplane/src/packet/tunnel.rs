@@ -1,4 +1,5 @@
-//! GRE (RFC 2784, RFC 2890; version 1: RFC 2637) and ESP (RFC 4303): sound headers, nothing inside.
+//! Validates GRE (RFC 2784, RFC 2890; version 1: RFC 2637) and ESP (RFC 4303) headers. The encapsulated
+//! payload is not inspected.
 
 use super::L4;
 use super::payload::{ChecksumCover, Payload, Upper};
@@ -8,7 +9,7 @@ const GRE_CHECKSUM: u16 = 0x8000;
 const GRE_ROUTING: u16 = 0x4000;
 const GRE_KEY: u16 = 0x2000;
 const GRE_SEQUENCE: u16 = 0x1000;
-/// Strict source route, recursion control: zero since RFC 2784 section 2.3.
+/// The strict source route and recursion control bits, which must be zero (RFC 2784 section 2.3).
 const GRE_RESERVED: u16 = 0x0c00;
 const GRE_V1_ACK: u16 = 0x0080;
 const GRE_VERSION: u16 = 0x0007;
@@ -17,7 +18,7 @@ const GRE_HEADER_LEN: usize = 4;
 
 const ESP_HEADER_LEN: usize = 8;
 
-/// Reads a GRE header of version 0 or 1.
+/// Parses a GRE header of version 0 or 1.
 pub(super) fn parse_gre(payload: &Payload<'_>) -> Result<Upper, DropReason> {
     let cut = payload.cut(DropReason::TunnelMalformed);
     let h = payload.bytes.first_chunk::<GRE_HEADER_LEN>().ok_or(cut)?;
@@ -39,7 +40,7 @@ pub(super) fn parse_gre(payload: &Payload<'_>) -> Result<Upper, DropReason> {
         _ => return Err(DropReason::TunnelMalformed),
     }
     let inside = payload.bytes.get(header_len..).ok_or(cut)?;
-    // RFC 2637: the high half of the key is the payload's length.
+    // In version 1, the high half of the key is the payload length (RFC 2637).
     if let (1, [_, _, _, _, high, low, ..]) = (flags & GRE_VERSION, payload.bytes) {
         let len = usize::from(u16::from_be_bytes([*high, *low]));
         if payload.whole && len > inside.len() {
@@ -53,7 +54,7 @@ pub(super) fn parse_gre(payload: &Payload<'_>) -> Result<Upper, DropReason> {
     Ok(Upper::portless(L4::Gre, cover))
 }
 
-/// Reads an ESP header. SPI 0 never travels (RFC 4303 section 2.1).
+/// Parses an ESP header. SPI 0 must never appear on the wire (RFC 4303 section 2.1).
 pub(super) fn parse_esp(payload: &Payload<'_>) -> Result<Upper, DropReason> {
     let h = payload.bytes.first_chunk::<ESP_HEADER_LEN>().ok_or(payload.cut(DropReason::TunnelMalformed))?;
     if h[..4] == [0; 4] {

@@ -1,12 +1,12 @@
-//! The upper layers: which protocol, which ports, and the one pass over the payload that verifies or
-//! completes its checksum.
+//! Dispatches to the upper-layer parsers, and verifies or completes the checksum in one pass over the
+//! payload.
 //!
-//! Ports: 0 is refused for TCP and SCTP and as a UDP destination (reserved: RFC 9260 section 3.1,
-//! RFC 6335 section 6); as a UDP source it means "no reply wanted" (RFC 768) and passes.
+//! Port 0 is reserved, and is rejected for TCP and SCTP and as a UDP destination (RFC 9260 section 3.1, RFC
+//! 6335 section 6). It is accepted as a UDP source, where it means that no reply is expected (RFC 768).
 //!
-//! A fragment's checksum covers bytes that are elsewhere, so none is claimed for it. In whole packets
-//! every checksum that the protocol has is verified: TCP, UDP (unless it is zero), ICMP, ICMPv6,
-//! the SCTP CRC (RFC 9260 appendix A) and a GRE checksum that is present.
+//! The checksum of a fragment is not verified, because it covers bytes in other fragments. In unfragmented
+//! packets, every checksum is verified: TCP, UDP (unless it is zero), ICMP, ICMPv6, the SCTP CRC (RFC 9260
+//! appendix A) and the optional GRE checksum.
 
 use super::network::Network;
 use super::payload::{ChecksumCover, Completion, Payload, UDP_CHECKSUM, Upper, finish};
@@ -16,7 +16,7 @@ use crate::drops::DropReason;
 
 const UDP_HEADER_LEN: usize = 8;
 
-/// Reads the upper-layer header.
+/// Parses the upper-layer header. Does not verify the checksum.
 #[inline]
 pub(super) fn parse(frame: &[u8], net: &Network) -> Result<Upper, DropReason> {
     if matches!(net.fragment, Fragment::Later(_)) {
@@ -40,8 +40,8 @@ pub(super) fn parse(frame: &[u8], net: &Network) -> Result<Upper, DropReason> {
     Ok(if payload.whole { upper } else { Upper { cover: ChecksumCover::Nothing, ..upper } })
 }
 
-/// UDP (RFC 768). The length may be smaller than what IP carries (RFC 9868 puts options there), and
-/// in a first fragment it is that of the whole datagram.
+/// Parses a UDP header (RFC 768). The length field may be less than the IP payload length, because RFC 9868
+/// puts options in the surplus area. In a first fragment, it is the length of the entire datagram.
 #[inline]
 fn parse_udp(payload: &Payload<'_>) -> Result<Upper, DropReason> {
     let malformed = DropReason::UdpMalformed;
@@ -52,19 +52,21 @@ fn parse_udp(payload: &Payload<'_>) -> Result<Upper, DropReason> {
         return Err(malformed);
     }
     let cover = match [h[6], h[7]] {
-        // None. Over IPv6 tunnels may do without (RFC 6935), and only their ends know which ports are tunnels.
+        // No checksum. IPv6 allows this for tunnels (RFC 6935), and only the endpoints know which ports carry
+        // tunnels.
         [0, 0] => ChecksumCover::Nothing,
         _ => ChecksumCover::Offloadable { len, field: UDP_CHECKSUM },
     };
     Ok(Upper { src_port: u16::from_be_bytes([h[0], h[1]]), dst_port, info: L4::Udp, cover })
 }
 
-/// Verifies what [`Upper::cover`] names, in one pass.
+/// Verifies the checksum described by [`Upper::cover`] in one pass, and returns the value to fill in if it
+/// was offloaded.
 ///
-/// With `S` the sum over the bytes with their checksum field and `P` that of the pseudo-header, the
-/// packet is right when `S + P` folds to 0xffff. A local stack that left the checksum to a device
-/// put `P` into the field: then `S` is already all that the device would have added up, and its
-/// complement is the checksum.
+/// Let `S` be the sum of the covered bytes including the checksum field, and `P` the pseudo-header sum. The
+/// checksum is valid if `S + P` folds to 0xffff. A local stack that offloads the checksum stores `P` in the
+/// field. In that case, `S` already equals the sum that the NIC would compute, and its complement is the
+/// checksum.
 #[inline]
 pub(super) fn verify(
     frame: &[u8],
@@ -98,7 +100,8 @@ pub(super) fn verify(
         let value = finish(net.protocol, payload_sum);
         return Ok(Completion::Checksum(MissingChecksum { at: field as u16, value }));
     }
-    // It may cover another packet as it will be.
+    // The outer checksum of a tunnel may have been computed as if the offloaded inner checksum were already
+    // complete.
     let inner = inner::missing(net.protocol, covered).filter(|missing| {
         let was = word(missing.at.into()).unwrap_or_default();
         let sum = payload_sum + u32::from(!was) + u32::from(missing.value);

@@ -1,8 +1,8 @@
-//! The snapshot that the engine forwards by: ports, routes and neighbours, mirrored from the kernel.
+//! The forwarding snapshot: interfaces, routes and neighbours, mirrored from the kernel.
 //!
-//! Built by the node from netlink, immutable, shared by all engines, replaced as a whole. Its
-//! generation changes with each replacement, so that whatever a session has cached (its egress) is
-//! checked by one comparison.
+//! The node builds the snapshot from netlink. It is immutable and shared by all engines, and an update
+//! replaces it entirely. Each snapshot has a new generation number, so one comparison validates a session's
+//! cached egress.
 
 mod multicast;
 mod rules;
@@ -18,26 +18,27 @@ pub use snapshot::{Adjacency, Egress, EgressId, PortInfo, Resolution, Snapshot, 
 pub use table::{NextHop, Route};
 pub use tunnels::TunnelEnd;
 
-/// Number of a port in a node, as its configuration lists them. Stable while the process runs.
+/// The index of a network interface in the node's configuration. Stable for the lifetime of the process.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct PortId(pub u8);
 
-/// Most ports that a node may have.
+/// Maximum number of configured interfaces per node.
 pub const PORTS_MAX: usize = 64;
-/// Packets come out of tunnels by this port, and go into them (B1). It has no device.
+/// The pseudo interface through which packets enter and leave VPN tunnels (B1). It has no network device.
 pub const TUNNEL_PORT: PortId = PortId(PORTS_MAX as u8);
-/// The tunnel gateway's own packets come and go by this one: those of QUIC.
+/// The pseudo interface for the tunnel gateway's outer QUIC packets.
 pub const GATEWAY_PORT: PortId = PortId(PORTS_MAX as u8 + 1);
-/// The same for those of WireGuard, so that a flood of one kind takes no room from the other.
+/// The pseudo interface for outer WireGuard packets. It is separate from [`GATEWAY_PORT`], so that a flood of
+/// one kind does not use up the capacity for the other.
 pub const WIREGUARD_PORT: PortId = PortId(PORTS_MAX as u8 + 2);
-/// How many numbers ports have: `0..PORT_NUMBERS`.
+/// Number of interface IDs, including the pseudo interfaces. IDs are in `0..PORT_NUMBERS`.
 pub const PORT_NUMBERS: usize = PORTS_MAX + 3;
 
-/// Number of a route table in a snapshot.
+/// The index of a routing table in a snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct TableId(pub u16);
 
 impl TableId {
-    /// The table that all packets go by where there are no rules.
+    /// The table that is used for all packets if there are no routing rules.
     pub const MAIN: TableId = TableId(0);
 }

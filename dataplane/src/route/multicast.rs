@@ -1,45 +1,43 @@
-//! Where packets to groups lead (J13): by which port they must come, and by which they leave.
+//! Multicast routes (J13): the required ingress interface and the egress interfaces of each group.
 
 use super::{PORTS_MAX, PortId};
 use crate::addr::Addr;
 use std::collections::BTreeMap;
 
-/// A set of ports.
+/// A set of network interfaces, stored as a bitmask.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct PortSet(u64);
 
 const _: () = assert!(PORTS_MAX <= 64);
 
 impl PortSet {
-    /// As it was before [`PortSet::bits`].
+    /// Creates a set from a bitmask returned by [`PortSet::bits`].
     #[inline]
     pub fn from_bits(bits: u64) -> PortSet {
         PortSet(bits)
     }
 
-    /// One bit for each port.
+    /// Returns the bitmask, in which bit `n` represents `PortId(n)`.
     #[inline]
     pub fn bits(self) -> u64 {
         self.0
     }
 
-    /// Adds a port. A number that no port can have changes nothing.
+    /// Adds an interface. IDs of 64 and above are ignored.
     pub fn insert(&mut self, port: PortId) {
         self.0 |= 1u64.checked_shl(u32::from(port.0)).unwrap_or(0);
     }
 
-    /// Whether a port is in it.
     pub fn contains(self, port: PortId) -> bool {
         self.0.checked_shr(u32::from(port.0)).unwrap_or(0) & 1 != 0
     }
 
-    /// Whether no port is.
     #[inline]
     pub fn is_empty(self) -> bool {
         self.0 == 0
     }
 
-    /// Its ports, ascending.
+    /// Returns the interfaces in ascending order of ID.
     #[inline]
     pub fn iter(self) -> impl Iterator<Item = PortId> {
         let mut rest = self.0;
@@ -59,39 +57,39 @@ impl FromIterator<PortId> for PortSet {
     }
 }
 
-/// The way of a group's packets.
+/// A multicast route.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MulticastWay {
-    /// The port that they must come in by: what comes by another one has taken a detour, or was forwarded already.
+    /// The required ingress interface. A packet that arrives on another interface took a detour or has
+    /// already been forwarded.
     pub input: PortId,
-    /// The ports that they leave by, as far as policy permits.
+    /// The egress interfaces, subject to the policy.
     pub outputs: PortSet,
 }
 
-/// All ways of groups, by group and source; without a source for any.
+/// The multicast routing table, keyed by group and source. A source of `None` matches any source.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct MulticastWays(BTreeMap<(Addr, Option<Addr>), MulticastWay>);
 
 impl MulticastWays {
-    /// The way of a packet: that of its source and group, otherwise that of the group.
+    /// Returns the route for this source and group, or else the group's any-source route.
     #[inline]
     pub fn find(&self, source: Addr, group: Addr) -> Option<&MulticastWay> {
         self.0.get(&(group, Some(source))).or_else(|| self.0.get(&(group, None)))
     }
 
-    /// Whether there is none.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The ports that packets to groups come in by.
+    /// Returns the ingress interfaces of all multicast routes.
     pub fn inputs(&self) -> PortSet {
         self.0.values().map(|way| way.input).collect()
     }
 
-    /// Adds a way that counts only where none before it does: one for any source leaves no room for later ones of its
-    /// group.
+    /// Adds a route unless an earlier route shadows it. The first match wins, so an any-source route shadows
+    /// all later routes for its group.
     pub fn add(&mut self, source: Option<Addr>, group: Addr, way: MulticastWay) {
         if !self.0.contains_key(&(group, None)) {
             self.0.entry((group, source)).or_insert(way);
@@ -116,7 +114,8 @@ mod tests {
 
     #[test]
     fn the_source_counts_before_any_source_and_the_first_before_later_ones() {
-        // Red when a later way replaces an earlier one, or counts beside one for any source that came before it.
+        // Fails if a later route replaces an earlier one, or takes effect despite an earlier any-source
+        // route.
         let way = |port| MulticastWay { input: PortId(port), outputs: PortSet::default() };
         let (a, b) = (Addr::from_v4([10, 0, 0, 1]), Addr::from_v4([10, 0, 0, 2]));
         let mut ways = MulticastWays::default();

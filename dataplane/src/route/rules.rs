@@ -1,4 +1,4 @@
-//! Rules (`ip rule`): which tables are asked for the way of a packet, and in which order.
+//! Policy routing rules (`ip rule`), which select the routing tables to search for a packet, and their order.
 
 use super::table::{Route, RouteTable};
 use super::{PortId, TableId};
@@ -6,52 +6,49 @@ use crate::addr::Addr;
 use ipnet::IpNet;
 use std::net::IpAddr;
 
-/// What the way of a packet depends on.
+/// The packet fields that a route lookup depends on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RouteKey {
-    /// Where it comes from.
     pub src: Addr,
-    /// Where it goes to.
     pub dst: Addr,
-    /// The port that it came in by, if that is known.
+    /// The ingress interface, if known.
     pub input: Option<PortId>,
 }
 
-/// One rule, for packets of the family of its prefixes.
+/// A policy routing rule. It applies to the address family of its prefixes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RoutingRule {
-    /// Sources that it is for.
+    /// The source prefix to match.
     pub from: IpNet,
-    /// Destinations that it is for.
+    /// The destination prefix to match.
     pub to: IpNet,
-    /// The port that its packets come in by; `None`: any.
+    /// The ingress interface to match. `None` matches any interface.
     pub input: Option<PortId>,
-    /// It is for all other packets instead.
+    /// Inverts the match.
     pub not: bool,
-    /// It also looks at something that the dataplane does not know, such as a mark. Of two rules with the same number
-    /// both apply to a packet, or none.
+    /// Set if the rule also has a selector that the dataplane cannot evaluate, such as a firewall mark. Rules
+    /// with the same number have the same selector, so it matches a given packet in all of them or in none.
     pub unknown: Option<u8>,
-    /// What it does.
     pub then: Then,
 }
 
-/// What a rule does.
+/// The action of a routing rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Then {
-    /// Asks a table. If that has no route, the next rule counts.
+    /// Looks up the packet in a table. If the table has no route, the search continues with the next rule.
     Ask {
-        /// Which.
         table: TableId,
-        /// Ways by prefixes of at most this length do not count.
+        /// Ignores a forwarding route whose prefix length is this value or less (`suppress_prefixlength`).
         longer_than: Option<u8>,
     },
-    /// Ends the search with this route, which is no way.
+    /// Ends the search with a route that does not forward, such as blackhole or prohibit.
     Refuse(Route),
-    /// Ends the search: there is no route.
+    /// Ends the search without a route.
     NoRoute,
 }
 
-/// Whether a rule applies to a packet.
+/// The result of matching a packet against a rule. `Unknown` means that it depends on a selector that the
+/// dataplane cannot evaluate.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Applies {
     No,
@@ -60,7 +57,8 @@ enum Applies {
 }
 
 impl RoutingRule {
-    /// For every packet of the family of this prefix, which is the default one.
+    /// Returns a rule that matches every packet of one address family. `any` must be that family's default
+    /// prefix.
     pub fn all(any: IpNet, then: Then) -> RoutingRule {
         RoutingRule { from: any, to: any, input: None, not: false, unknown: None, then }
     }
@@ -76,7 +74,8 @@ impl RoutingRule {
         }
     }
 
-    /// The end of the search, if it ends here: a route, or that there is none.
+    /// Applies the rule's action. Returns `None` if the search continues with the next rule, and `Some(None)`
+    /// if it ends without a route.
     fn end<'a>(&'a self, tables: &'a [RouteTable], src: IpAddr, dst: IpAddr) -> Option<Option<&'a Route>> {
         let (table, longer_than) = match &self.then {
             Then::Ask { table, longer_than } => (table, *longer_than),
@@ -91,8 +90,9 @@ impl RoutingRule {
     }
 }
 
-/// The route that counts for a packet by these rules, `None` if there is none. Where it hangs on something unknown, the
-/// packet has a way only if that is the same in any case.
+/// Returns the route that the rules select for a packet, or `None` if there is no route. If the result
+/// depends on a selector that the dataplane cannot evaluate, all possible outcomes must agree. Otherwise,
+/// returns `Route::NotFollowed`.
 pub(super) fn find<'a>(
     rules: &'a [RoutingRule],
     tables: &'a [RouteTable],
@@ -103,7 +103,8 @@ pub(super) fn find<'a>(
     let (mut found, mut perhaps, mut ended) = (None, None, 0u64);
     for rule in rules {
         let applies = rule.applies(src, dst, key.input);
-        // Beyond 64 kinds of unknown, rules count as independent of each other: then more is refused.
+        // Only 64 distinct unknown selectors are tracked. Rules with further ones are treated as independent,
+        // which can only reject more packets.
         let kind = rule.unknown.and_then(|n| 1u64.checked_shl(n.into())).unwrap_or(0);
         if applies == Applies::No || (applies == Applies::Unknown && ended & kind != 0) {
             continue;

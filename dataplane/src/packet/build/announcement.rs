@@ -1,4 +1,5 @@
-//! What a node says of virtual addresses: ARP (RFC 826), neighbour and router advertisements (RFC 4861).
+//! Builds the packets that announce and probe for virtual addresses: ARP (RFC 826), neighbour discovery and
+//! router advertisements (RFC 4861).
 
 use super::Envelope;
 use crate::addr::{Addr, Mac, proto};
@@ -14,41 +15,43 @@ const ALL_NODES: Addr = Addr(0xff02_0000_0000_0000_0000_0000_0000_0001);
 
 const ROUTER_ADVERTISEMENT: u8 = 134;
 const NEIGHBOUR_ADVERTISEMENT: u8 = 136;
-/// Flags of a neighbour advertisement: from a router, to who asked, and to replace what is known.
+/// Neighbour advertisement flags (R, S and O).
 const ROUTER: u8 = 0x80;
 const SOLICITED: u8 = 0x40;
 const OVERRIDE: u8 = 0x20;
 
 const OPTION_PREFIX: u8 = 3;
-/// Flags of a prefix: its addresses are on the link, and hosts may make one of it.
+/// Flags of the prefix information option (L and A).
 const ON_LINK: u8 = 0x80;
 const AUTONOMOUS: u8 = 0x40;
 /// AdvValidLifetime and AdvPreferredLifetime of RFC 4861 section 6.2.1: 30 and 7 days.
 const PREFIX_VALID_S: u32 = 2_592_000;
 const PREFIX_PREFERRED_S: u32 = 604_800;
-/// How long connections may go on with a prefix that is over (RFC 9096 section 3.4). Hosts heed no shorter time.
+/// Valid lifetime of a deprecated prefix, during which existing connections can keep using it (RFC 9096
+/// section 3.4). Hosts ignore a shorter lifetime.
 pub const PREFIX_OVER_S: u32 = 7_200;
-/// What fits into the smallest MTU of IPv6; further ones are left out.
+/// Maximum number of prefixes in a router advertisement, so that it fits the IPv6 minimum MTU. Further
+/// prefixes are omitted.
 const PREFIXES_MAX: usize = 32;
-/// Prefix length with which hosts make addresses on Ethernet (RFC 2464 section 4).
+/// The prefix length that address autoconfiguration requires on Ethernet (RFC 2464 section 4).
 const AUTONOMOUS_LEN: u8 = 64;
 
-/// How an address that nobody asked for is announced in ARP. Some hosts heed one, some the other.
+/// The two forms of gratuitous ARP. Some hosts accept only one form, and some only the other.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Gratuitous {
-    /// Asks for itself (RFC 5227 section 2.3).
+    /// A request for the sender's own address (RFC 5227 section 2.3).
     Request,
-    /// Answers itself (RFC 5944 section 4.6).
+    /// An unsolicited reply (RFC 5944 section 4.6).
     Reply,
 }
 
-/// Answers an ARP request: `address` is at `own`.
+/// Writes an ARP reply to `asker` that maps `address` to the MAC address `own`.
 pub fn arp_reply(out: &mut [u8], address: Addr, own: Mac, asker: NeighbourAsker) -> Option<usize> {
     let target = asker.address.map_or(Some([0; 4]), Addr::to_v4)?;
     arp(out, ARP_REPLY, [own, asker.mac], address.to_v4()?, (asker.mac, target))
 }
 
-/// Tells all hosts of a link that `address` is at `own`.
+/// Writes a broadcast gratuitous ARP that maps `address` to the MAC address `own`.
 pub fn gratuitous_arp(out: &mut [u8], address: Addr, own: Mac, form: Gratuitous) -> Option<usize> {
     let (operation, target_mac) = match form {
         Gratuitous::Request => (ARP_REQUEST, Mac::default()),
@@ -58,8 +61,8 @@ pub fn gratuitous_arp(out: &mut [u8], address: Addr, own: Mac, form: Gratuitous)
     arp(out, operation, [own, Mac([0xff; 6])], v4, (target_mac, v4))
 }
 
-/// Asks who has `address`, as one who has none itself: no host changes what it knows for that (RFC 5227 section 2.1.1, RFC
-/// 4861 section 7.2.3).
+/// Writes an ARP probe or neighbour solicitation for `address`. The source address is unspecified, so hosts
+/// do not update their neighbour caches (RFC 5227 section 2.1.1, RFC 4861 section 7.2.3).
 pub fn question(out: &mut [u8], address: Addr, own: Mac) -> Option<usize> {
     if let Some(v4) = address.to_v4() {
         return arp(out, ARP_REQUEST, [own, Mac([0xff; 6])], [0; 4], (Mac::default(), v4));
@@ -71,7 +74,7 @@ pub fn question(out: &mut [u8], address: Addr, own: Mac) -> Option<usize> {
     icmpv6(out, [own, Mac::of_group(group)], [Addr(0), group], &mut message)
 }
 
-/// `link`: source and destination of the frame.
+/// Writes an ARP frame. `link` holds the source and destination MAC addresses.
 fn arp(
     out: &mut [u8],
     operation: u8,
@@ -93,8 +96,8 @@ fn arp(
     Some(frame.len())
 }
 
-/// Says that `address` is at `own`, which is a router: to who asked, or to all hosts of the link, where who asked has
-/// no address yet, or nobody did.
+/// Writes a neighbour advertisement, with the router flag set, that maps `address` to the MAC address `own`.
+/// It is addressed to `asker`, or to all nodes if it is unsolicited or `asker` has no address yet.
 pub fn neighbour_advertisement(
     out: &mut [u8],
     address: Addr,
@@ -117,23 +120,24 @@ pub fn neighbour_advertisement(
     )
 }
 
-/// A router as hosts are to know it.
+/// The contents of a router advertisement.
 #[derive(Clone, Copy, Debug)]
 pub struct AnnouncedRouter<'a> {
-    /// Its link-local address, which becomes their gateway.
+    /// The router's link-local address, which hosts use as their default gateway.
     pub source: Addr,
-    /// Where that is.
+    /// The router's MAC address.
     pub mac: Mac,
-    /// For how long, in seconds; 0: no longer.
+    /// Router lifetime in seconds. 0 withdraws the router.
     pub lifetime_s: u16,
-    /// Prefixes of the link.
+    /// On-link prefixes.
     pub prefixes: &'a [Ipv6Net],
-    /// Those that it had until lately.
+    /// Recently removed prefixes, which are advertised as deprecated.
     pub over: &'a [Ipv6Net],
 }
 
-/// Advertises a router to who asked, or to all hosts of the link. Who asked without an address gets what all would get,
-/// and nobody else does (RFC 6085).
+/// Writes a router advertisement to `asker`, or to all nodes if `asker` is `None`. If `asker` has no IP
+/// address, the packet goes to the all-nodes address in a unicast frame, so that no other host receives it
+/// (RFC 6085).
 pub fn router_advertisement(
     out: &mut [u8],
     router: &AnnouncedRouter<'_>,
@@ -165,7 +169,8 @@ pub fn router_advertisement(
     icmpv6(out, [router.mac, to_mac], [router.source, to], message)
 }
 
-/// Writes a message whose checksum field is 0 yet. `link` and `addresses`: source and destination.
+/// Writes a frame with an ICMPv6 message and fills in the checksum field, which must be 0 on entry. `link`
+/// and `addresses` each hold the source and then the destination.
 fn icmpv6(out: &mut [u8], link: [Mac; 2], addresses: [Addr; 2], message: &mut [u8]) -> Option<usize> {
     let ([src_mac, dst_mac], [src, dst]) = (link, addresses);
     let envelope =

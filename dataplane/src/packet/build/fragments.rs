@@ -1,39 +1,41 @@
-//! Fragmentation by a router (RFC 791 section 3.2, RFC 1812 section 5.2.6): IPv4 only, and only
-//! without don't-fragment.
+//! Fragments forwarded packets (RFC 791 section 3.2, RFC 1812 section 5.2.6). Applies only to IPv4 packets
+//! without the DF flag.
 
 use super::FRAME_LEN_MAX;
 use crate::packet::{Packet, checksum, ipv4};
 
 const OPTION_END: u8 = 0;
 const OPTION_NOP: u8 = 1;
-/// An option with this bit goes into every fragment.
+/// Options with this bit set are copied into every fragment.
 const OPTION_COPIED: u8 = 0x80;
 const FLAG_MORE: u16 = 0x2000;
 const OFFSET_MASK: u16 = 0x1fff;
 
-/// The fragments of one packet, written one after the other with [`FragmentWriter::write_next`].
+/// Splits one packet into fragments. Call [`FragmentWriter::write_next`] once per fragment.
 #[derive(Clone, Debug)]
 pub struct FragmentWriter<'a> {
     link: &'a [u8],
-    /// IP header of the packet, options included.
+    /// The original IP header, including options.
     header: &'a [u8],
-    /// What is left of its payload.
+    /// The payload that has not been written yet.
     rest: &'a [u8],
-    /// Whether nothing was written yet: the first fragment has all options.
+    /// True until the first fragment, which carries all options, has been written.
     first: bool,
-    /// Length of the header of the ones behind the first: only options that are copied.
+    /// Header length of the later fragments, which carry only the options with the copied bit.
     later_header_len: usize,
-    /// Offset of `rest` in the whole packet's payload, in units of eight bytes.
+    /// Offset of `rest` in the datagram's payload, in 8-byte units.
     offset: u16,
-    /// Whether the packet is itself a fragment that others follow.
+    /// True if the original packet is itself a fragment with the more-fragments flag set.
     more: bool,
     mtu: usize,
 }
 
-/// Splits the packet in `frame`, which [`super::super::rewrite::forward`] has already readied for its
-/// next hop (so that link addresses, TTL and checksums are those that leave), into fragments of at
-/// most `mtu` bytes. `None` when it must not be fragmented, or the MTU has no room for eight bytes of
-/// payload. An MTU above what [`FRAME_LEN_MAX`] takes counts as that.
+/// Returns a writer that splits the packet in `frame` into fragments of at most `mtu` bytes. `mtu` is capped
+/// so that each frame fits [`FRAME_LEN_MAX`].
+///
+/// [`super::super::rewrite::forward`] must have been applied to the frame, so that its MAC addresses, TTL and
+/// checksums are final. Returns `None` if the packet must not be fragmented, or if the MTU leaves less than
+/// eight bytes for payload.
 pub fn ipv4_fragments<'a>(frame: &'a [u8], p: &Packet, mtu: u16) -> Option<FragmentWriter<'a>> {
     if !p.v4 || p.dont_fragment {
         return None;
@@ -62,7 +64,7 @@ pub fn ipv4_fragments<'a>(frame: &'a [u8], p: &Packet, mtu: u16) -> Option<Fragm
 }
 
 impl FragmentWriter<'_> {
-    /// How many are still to be written.
+    /// Returns the number of fragments that remain to be written.
     pub fn count(&self) -> usize {
         let mut ahead = self.clone();
         let mut n = 0;
@@ -73,8 +75,8 @@ impl FragmentWriter<'_> {
         n
     }
 
-    /// Writes the next fragment as a whole frame and returns its length; `None` when none is left or
-    /// `out` is too short (then nothing was consumed).
+    /// Writes the next fragment as a complete frame and returns its length. Returns `None`, without
+    /// advancing, if no fragments remain or `out` is too short.
     pub fn write_next(&mut self, out: &mut [u8]) -> Option<usize> {
         if self.rest.is_empty() {
             return None;
@@ -118,12 +120,13 @@ impl FragmentWriter<'_> {
         Some(())
     }
 
-    /// Length of the next fragment's header.
+    /// Returns the length of the next fragment's IP header.
     fn header_len(&self) -> usize {
         if self.first { self.header.len() } else { self.later_header_len }
     }
 
-    /// Payload of the next fragment in bytes: what is left if that fits, else a multiple of eight.
+    /// Returns the next fragment's payload length in bytes: all remaining bytes if they fit, otherwise a
+    /// multiple of eight.
     fn piece_len(&self) -> usize {
         let room = self.mtu - self.header_len();
         if self.rest.len() <= room { self.rest.len() } else { room & !7 }
@@ -136,7 +139,8 @@ impl FragmentWriter<'_> {
     }
 }
 
-/// The options of an IP header that go into every fragment. The parser has checked their lengths.
+/// Returns the IP options that must be copied into every fragment. The parser has already validated their
+/// lengths.
 fn copied_options(header: &[u8]) -> impl Iterator<Item = &[u8]> {
     let mut rest = header.get(ipv4::HEADER_LEN..).unwrap_or(&[]);
     std::iter::from_fn(move || {

@@ -1,39 +1,39 @@
-//! ICMP and ICMPv6 errors (RFC 792, RFC 1812 section 4.3.2, RFC 4443 section 2.4).
+//! Builds ICMP and ICMPv6 errors (RFC 792, RFC 1812 section 4.3.2, RFC 4443 section 2.4).
 
 use super::Envelope;
 use crate::addr::{Addr, Mac, proto};
 use crate::packet::network::TTL;
 use crate::packet::{Fragment, L4, Packet, checksum, ethernet, icmp_type, ipv4, ipv6, rewrite};
 
-/// RFC 1812 section 4.3.2.3: an error is at most this long, IP header included.
+/// Maximum length of an ICMP error, including the IP header (RFC 1812 section 4.3.2.3).
 const PACKET_LEN_MAX_V4: usize = 576;
-/// RFC 4443 section 2.4 (c): as much as fits the minimum IPv6 MTU.
+/// An ICMPv6 error must fit the IPv6 minimum MTU (RFC 4443 section 2.4 (c)).
 const PACKET_LEN_MAX_V6: usize = 1280;
-/// RFC 1812 section 4.3.2.5: errors have precedence 6, internetwork control.
+/// Errors are sent with precedence 6, internetwork control (RFC 1812 section 4.3.2.5).
 const CLASS: u8 = 0xc0;
 
-/// Why a packet cannot go on.
+/// The reason that an ICMP error gives for not delivering a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ErrorKind {
-    /// TTL or hop limit ran out.
+    /// The TTL or hop limit expired.
     TimeExceeded,
-    /// Larger than the next link: fragmentation needed (RFC 1191), packet too big in IPv6.
+    /// The packet exceeds the egress MTU: Fragmentation Needed (RFC 1191), or Packet Too Big in IPv6.
     FragmentationNeeded {
-        /// Bytes of IP packet that the next link takes.
+        /// MTU of the egress link, in bytes of IP packet.
         mtu: u16,
     },
-    /// No route.
+    /// There is no route to the destination.
     NetUnreachable,
-    /// The next hop does not answer.
+    /// The next hop does not respond.
     HostUnreachable,
-    /// Nobody listens there.
+    /// Nothing is listening on the destination port.
     PortUnreachable,
-    /// A rule forbids it (RFC 1812 section 5.2.7.1).
+    /// A rule rejected the packet (RFC 1812 section 5.2.7.1).
     AdminProhibited,
 }
 
 impl ErrorKind {
-    /// Type, code, and the four bytes behind the checksum.
+    /// Returns the ICMP type, the code, and the four header bytes that follow the checksum.
     fn header(self, v4: bool) -> (u8, u8, [u8; 4]) {
         let (kind, code) = match (self, v4) {
             (ErrorKind::TimeExceeded, true) => (11, 0),
@@ -57,12 +57,12 @@ impl ErrorKind {
     }
 }
 
-/// Writes the error about `p` to the one who sent it. `original` is the frame as it was received
-/// (not yet through [`rewrite::forward`]); `source` is the address that the error comes from.
+/// Writes an ICMP error about `p`, from the address `source` to the packet's sender. `original` is the frame
+/// as received, before [`rewrite::forward`].
 ///
-/// The quote is the packet as received, with a checksum that its sender had left to a device filled
-/// in: the sender's stack compares nothing else. `None` for packets about which no error may be
-/// sent: ICMP errors and redirects, later fragments, link-layer or IP groups.
+/// The error quotes the packet as received, except that an offloaded checksum is completed, because the
+/// sender's stack accepts no other value. Returns `None` for packets that must not trigger an error: ICMP
+/// errors and redirects, non-first fragments, and link-layer or IP multicast and broadcast.
 pub fn icmp_error(
     out: &mut [u8],
     original: &[u8],
@@ -102,14 +102,15 @@ pub fn icmp_error(
     Some(start + message_len)
 }
 
-/// Whether errors may be sent about this packet (RFC 1122 section 3.2.2, RFC 1812 section 4.3.2.7,
-/// RFC 4443 section 2.4 (e)). Sources and destinations that are no single host never get past the
-/// parser.
+/// Returns true if an ICMP error may be sent about this packet (RFC 1122 section 3.2.2, RFC 1812 section
+/// 4.3.2.7, RFC 4443 section 2.4 (e)). The parser has already rejected source and destination addresses that
+/// are not unicast.
 fn may_be_told(original: &[u8], p: &Packet) -> bool {
     let group = original.first().is_none_or(|first| first & 1 != 0);
     let about_error = match p.l4_info {
         L4::IcmpError(_) => true,
-        // Redirects; and every ICMPv6 type below 128 is an error, known or not.
+        // Types 5 (IPv4) and 137 (IPv6) are redirects. Every ICMPv6 type below 128 is an error, even if
+        // unknown.
         L4::IcmpOther { kind, .. } if p.v4 => kind == 5,
         L4::IcmpOther { kind, .. } => kind < 128 || kind == 137,
         _ => false,

@@ -1,10 +1,9 @@
-//! The few packets that a firewall writes itself: ICMP errors, TCP resets, the fragments of a packet that is too large
-//! for the next link, and what it says of virtual addresses.
+//! Builds the packets that the firewall generates: ICMP errors, TCP resets, fragments of packets that exceed
+//! the egress MTU, and announcements of virtual addresses.
 //!
-//! Each function writes one whole Ethernet frame into the caller's buffer and returns its length, or
-//! `None` when such a packet must not be sent or does not fit. None of them decides whether it is
-//! wanted, nor how often: the rate limit is the engine's. No frame here is longer than
-//! [`FRAME_LEN_MAX`].
+//! Each function writes one complete Ethernet frame into the caller's buffer and returns its length, or
+//! `None` if the packet must not be sent or does not fit. The engine decides whether to send a packet and
+//! applies the rate limit. No frame is longer than [`FRAME_LEN_MAX`].
 
 mod announcement;
 mod fragments;
@@ -22,12 +21,12 @@ pub use reset::{Reset, tcp_reset};
 use super::{checksum, ethernet, ipv4, ipv6};
 use crate::addr::{Addr, Mac};
 
-/// Longest frame that is ever written here: a buffer of this size always suffices.
+/// Maximum length of a frame that this module writes. A buffer of this size is always sufficient.
 pub const FRAME_LEN_MAX: usize = 1792;
 
 const DONT_FRAGMENT: [u8; 2] = [0x40, 0];
 
-/// Everything in front of the payload of a packet of our own.
+/// The Ethernet and IP header fields of a locally generated packet.
 struct Envelope {
     src_mac: Mac,
     dst_mac: Mac,
@@ -40,8 +39,8 @@ struct Envelope {
 }
 
 impl Envelope {
-    /// Writes Ethernet and IP headers for a payload of `payload_len` bytes; returns where it begins.
-    /// IPv4 packets are atomic (RFC 6864): never fragmented, so their identification is 0.
+    /// Writes the Ethernet and IP headers for a payload of `payload_len` bytes, and returns the payload's
+    /// offset. IPv4 packets are atomic datagrams (RFC 6864): DF is set and the identification is 0.
     fn write(&self, out: &mut [u8], payload_len: usize) -> Option<usize> {
         let (link, rest) = out.split_first_chunk_mut::<{ ethernet::HEADER_LEN }>()?;
         link[..6].copy_from_slice(&self.dst_mac.0);
@@ -76,7 +75,7 @@ impl Envelope {
         Some(ethernet::HEADER_LEN + header_len)
     }
 
-    /// The pseudo-header sum of an upper-layer packet of `len` bytes.
+    /// Returns the pseudo-header sum for an upper-layer packet of `len` bytes.
     fn pseudo_header(&self, len: usize) -> u32 {
         checksum::pseudo_header(self.src, self.dst, self.protocol, len as u32)
     }

@@ -1,24 +1,24 @@
-//! TCP resets (RFC 9293 sections 3.5.2 and 3.10.7.1).
+//! Builds TCP resets (RFC 9293 sections 3.5.2 and 3.10.7.1).
 
 use super::Envelope;
 use crate::addr::{Mac, Tuple, proto};
 use crate::packet::network::TTL;
 use crate::packet::{Fragment, L4, Packet, checksum, tcp, tcp_flags};
 
-/// A reset, as one end of a connection sends it to the other.
+/// A TCP reset, sent as if from one endpoint of a connection to the other.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Reset {
-    /// From whom to whom.
+    /// The source and destination of the reset.
     pub tuple: Tuple,
-    /// Its sequence number; `None` is written as 0.
+    /// The sequence number. `None` is written as 0.
     pub seq: Option<u32>,
-    /// What it acknowledges, if anything.
+    /// The acknowledgement number. If it is `None`, the ACK flag is not set.
     pub ack: Option<u32>,
 }
 
 impl Reset {
-    /// The reset that answers segment `p` as a closed port would: to its sender, in the name of its destination.
-    /// `None` for anything but a whole TCP segment, and for a reset, which is never answered.
+    /// Returns the reset that a closed port at the destination would send in response to segment `p`. Returns
+    /// `None` unless `p` is an unfragmented TCP segment without RST, since a reset is never answered.
     pub fn answer(p: &Packet) -> Option<Reset> {
         let L4::Tcp(segment) = p.l4_info else { return None };
         if segment.flags & tcp_flags::RST != 0 || p.fragment != Fragment::Whole {
@@ -31,7 +31,7 @@ impl Reset {
         })
     }
 
-    /// Writes it; its length. `None`: the buffer is too short.
+    /// Writes the reset as an Ethernet frame and returns its length, or `None` if `out` is too short.
     pub fn write(&self, out: &mut [u8], src_mac: Mac, dst_mac: Mac) -> Option<usize> {
         let Tuple { src, dst, src_port, dst_port, .. } = self.tuple;
         let flags = if self.ack.is_some() { tcp_flags::RST | tcp_flags::ACK } else { tcp_flags::RST };
@@ -52,7 +52,7 @@ impl Reset {
     }
 }
 
-/// Writes the [answer](Reset::answer) to segment `p`, if it has one.
+/// Writes the [reset](Reset::answer) that responds to segment `p`, if there is one.
 pub fn tcp_reset(out: &mut [u8], p: &Packet, src_mac: Mac, dst_mac: Mac) -> Option<usize> {
     Reset::answer(p)?.write(out, src_mac, dst_mac)
 }
