@@ -12,7 +12,7 @@
 //! | 2 | `icmp_type` and `icmp_code` in `[[application]]`. |
 //! | 3 | `[[nat_pool]]` and `[[source_nat]]` in the policy; the assignment of NAT port blocks to nodes; the NAT tuple in session records. |
 //! | 4 | `services` in `[[zone]]`. |
-//! | 5 | CA rotation; sealed password hashes in the policy; gateway settings for RADIUS, certificate revocation lists, names and fixed user addresses. |
+//! | 5 | CA rotation; sealed password hashes in the policy; gateway settings for RADIUS, certificate revocation lists, DNS and fixed user addresses. |
 //! | 6 | Address lists and blocked prefixes in the state; `[[address_list]]`; `translated` in `[[rule]]`; `full_cone` in `[[nat_pool]]`; `source`, lists and `address = "keep"` in `[[destination_nat]]`; IPv6 in `[[static_nat]]`; `[wireguard]`. |
 //!
 //! To extend the state, append the new field after those of the previous format in
