@@ -1,56 +1,61 @@
-//! Time as the packet path knows it: milliseconds since the node's start, always an argument.
+//! Time in the packet path: milliseconds since the node started, always passed as an argument.
 
 use std::time::Duration;
 
-/// Milliseconds since the start of the node (a monotonic clock). Read once a batch by the worker,
-/// handed down; never a wall-clock reading. Another node's readings are compared with each other alone.
+/// Monotonic time in milliseconds since the node started. It is never wall-clock time.
+///
+/// The worker reads the clock once per batch and passes the value down. Timestamps from another node are
+/// comparable only with each other.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
 pub struct Now(pub u64);
 
 impl Now {
-    /// The low 32 bits: how a session holds its last packet. Wraps after 49 days; the longest idle
-    /// timeout is 32 days (J2), so a difference of two readings is never ambiguous.
+    /// Returns the low 32 bits, the form in which a session stores the time of its last packet. The value
+    /// wraps after 49 days. The longest idle timeout is 32 days (J2), so a difference between two values is
+    /// unambiguous.
     #[inline]
     pub fn ms32(self) -> u32 {
         self.0 as u32
     }
 
-    /// Milliseconds from `earlier` until now; 0 if `earlier` lies ahead.
+    /// Returns the milliseconds since `earlier`, or 0 if `earlier` is in the future.
     #[inline]
     pub fn since(self, earlier: Now) -> u64 {
         self.0.saturating_sub(earlier.0)
     }
 }
 
-/// When the node's [`Now`] was 0, and the clock that it is counted by. This crate has none: who starts the node hands it in,
-/// and everything that reads the time for an engine reads it here.
+/// The source of [`Now`] values: a clock and the node's start time on that clock.
+///
+/// This crate has no clock of its own, so the code that starts the node supplies one. All timestamps passed
+/// to an engine must come from this source.
 #[derive(Clone, Copy, Debug)]
 pub struct Started {
-    /// Time since a moment that stays the same. It must go on while the process, or the whole machine, stands still:
-    /// sessions age meanwhile, and peers take over.
+    /// Returns the time since a fixed origin. The clock must keep running while the process or the machine is
+    /// suspended, because sessions continue to age and peers take over in the meantime.
     clock: fn() -> Duration,
     at: Duration,
     before: Duration,
 }
 
 impl Started {
-    /// Starts to count.
+    /// Starts counting from zero.
     pub fn now(clock: fn() -> Duration) -> Started {
         Started::ago(clock, Duration::ZERO)
     }
 
-    /// Has counted for that long already.
+    /// Starts counting as if the node had started `before` ago.
     pub fn ago(clock: fn() -> Duration, before: Duration) -> Started {
         Started { clock, at: clock(), before }
     }
 
-    /// How long ago that was.
+    /// Returns the time since the node started.
     #[inline]
     pub fn elapsed(self) -> Duration {
         (self.clock)().saturating_sub(self.at) + self.before
     }
 
-    /// What the clock shows.
+    /// Reads the clock and returns the current time.
     #[inline]
     pub fn reading(self) -> Now {
         Now(self.elapsed().as_millis() as u64)

@@ -1,4 +1,4 @@
-//! Ports, the forwarding table and the neighbours at one moment.
+//! An immutable snapshot of the interfaces, the routing tables and the neighbour table.
 
 use super::table::{NextHop, Route, RouteTable};
 use super::tunnels::{TunnelEnd, TunnelEnds};
@@ -11,46 +11,45 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// A port as the engine needs to know it.
+/// The properties of a network interface that the engine needs for forwarding.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PortInfo {
-    /// Its number; snapshots index ports by it.
+    /// Index of the interface in a [`Snapshot`].
     pub id: PortId,
-    /// Its name in the node's configuration.
+    /// Name of the interface in the node's configuration.
     pub name: Arc<str>,
-    /// Its own MAC: source of what leaves by it, destination of what may come in by it.
+    /// The interface's MAC address: the source of transmitted frames, and the destination that received
+    /// frames must have.
     pub mac: Mac,
-    /// Largest IP packet that may leave by it, in bytes.
+    /// Largest IP packet that the interface can transmit, in bytes.
     pub mtu: u32,
-    /// Whether it carries traffic now.
+    /// True if the interface can currently carry traffic.
     pub up: bool,
-    /// The zone that it belongs to.
     pub zone: Option<ZoneId>,
-    /// Source of ICMP errors sent to IPv4 senders behind it; without one none are sent.
+    /// Source address of ICMP errors sent to IPv4 hosts on this interface. If `None`, no errors are sent.
     pub ipv4: Option<Addr>,
-    /// Source of ICMPv6 errors sent to senders behind it (a global address where there is one).
+    /// Source address of ICMPv6 errors sent to hosts on this interface. A global address is preferred.
     pub ipv6: Option<Addr>,
-    /// Whether frames may hold partial checksums (see [`crate::packet::ParseOptions`]).
+    /// True if frames may carry partial checksums (see [`crate::packet::ParseOptions`]).
     pub partial_checksums: bool,
 }
 
-/// A neighbour's MAC behind a port.
+/// A resolved neighbour: its MAC address and the interface that reaches it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Adjacency {
-    /// Port that leads to it.
+    /// Egress interface.
     pub port: PortId,
-    /// Its MAC.
     pub mac: Mac,
-    /// What is behind it counts as of this zone, and not of the port's.
+    /// If set, overrides the interface's zone for destinations reached through this neighbour.
     pub zone: Option<ZoneId>,
 }
 
-/// What a session remembers of a resolved way, valid for one snapshot generation.
+/// A handle to a resolved [`Egress`], cached in a session. It is valid for one snapshot generation only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EgressId(pub u32);
 
 impl EgressId {
-    /// Not resolved.
+    /// Marks an egress that has not been resolved.
     pub const NONE: EgressId = EgressId(u32::MAX);
 }
 
@@ -58,38 +57,37 @@ const ADJACENCY_BITS: u32 = 24;
 const ADJACENCIES_MAX: usize = 1 << ADJACENCY_BITS;
 const ROUTE_MTUS_MAX: usize = 254;
 
-/// A way out: everything that rewriting needs.
+/// The result of route and neighbour lookup: everything needed to rewrite and transmit a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Egress {
-    /// Port to leave by.
+    /// Egress interface.
     pub port: PortId,
-    /// Destination MAC.
     pub dst_mac: Mac,
-    /// Source MAC.
     pub src_mac: Mac,
-    /// Largest IP packet, in bytes.
+    /// Largest IP packet that can be sent, in bytes: the lower of the interface MTU and the route or tunnel
+    /// MTU.
     pub mtu: u32,
-    /// Zone that it leads to: mostly that of the port.
+    /// Destination zone. This is the interface's zone unless the adjacency overrides it.
     pub zone: Option<ZoneId>,
 }
 
-/// Answer to "where does this destination lead?".
+/// The result of a route lookup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Resolution {
-    /// The way is known; the neighbour's MAC may still be missing (`egress` is `None`).
+    /// A route was found. If the next hop's MAC address is not resolved yet, `egress` is `None`.
     Way {
-        /// Port to leave by.
+        /// Egress interface.
         port: PortId,
-        /// The neighbour: the gateway, or the destination itself.
+        /// The gateway, or the destination itself if it is directly connected.
         next_hop: Addr,
-        /// Handle to cache, if the neighbour is resolved.
+        /// The handle to cache in the session, if the next hop is resolved.
         egress: Option<EgressId>,
     },
-    /// There is no way; the reason to drop.
+    /// There is no usable route. The packet must be dropped with this reason.
     No(DropReason),
 }
 
-/// Ports, routes and neighbours at one moment. Immutable.
+/// An immutable snapshot of the interfaces, routes and neighbours. [`SnapshotBuilder`] creates it.
 #[derive(Clone, Debug)]
 pub struct Snapshot {
     generation: u32,
@@ -101,66 +99,71 @@ pub struct Snapshot {
     local: BTreeSet<Addr>,
     neighbours: BTreeMap<(PortId, Addr), u32>,
     adjacencies: Vec<Adjacency>,
-    /// Whether packets went to each of them since somebody asked. Clones share it.
+    /// One flag per adjacency, set if packets were sent to it since the last `take_use`. Clones share the
+    /// flags.
     used: Arc<[AtomicBool]>,
     route_mtus: Vec<u32>,
     multicast: MulticastWays,
     tunnels_by: Option<PortId>,
     tunnels: TunnelEnds,
-    /// For each way to the tunnels, its twin that leads into another zone.
+    /// Maps a tunnel adjacency and a zone to the index of a duplicate adjacency that has that zone.
     twins: BTreeMap<(u32, ZoneId), u32>,
 }
 
 impl Snapshot {
-    /// A snapshot without ports: everything is dropped.
+    /// Returns a snapshot without interfaces, with which every packet is dropped.
     pub fn empty() -> Self {
         SnapshotBuilder::new(0).build()
     }
 
-    /// Changes with every replacement of the snapshot.
+    /// Returns the generation number, which changes each time the snapshot is replaced.
     pub fn generation(&self) -> u32 {
         self.generation
     }
 
-    /// A port by its number.
+    /// Returns the interface with the given ID.
     #[inline]
     pub fn port(&self, id: PortId) -> Option<&PortInfo> {
         self.ports.get(usize::from(id.0)).and_then(Option::as_ref)
     }
 
-    /// The port by which other nodes hand over what is for tunnels that end here.
+    /// Returns the interface on which other nodes forward packets to the tunnels that terminate on this node.
     pub fn tunnels_by(&self) -> Option<PortId> {
         self.tunnels_by
     }
 
-    /// The zone of a host behind a port: that of the port, unless its tunnel has another one.
+    /// Returns the zone of `host` on the given interface. If the host's tunnel has a zone, that overrides the
+    /// interface's zone.
     #[inline]
     pub fn zone_of(&self, port: &PortInfo, host: Addr) -> Option<ZoneId> {
         if port.id == TUNNEL_PORT { self.tunnels.zone(host).or(port.zone) } else { port.zone }
     }
 
-    /// The same by the number of the port.
+    /// Like [`Snapshot::zone_of`], but takes an interface ID.
     pub fn zone_behind(&self, port: PortId, host: Addr) -> Option<ZoneId> {
         self.zone_of(self.port(port)?, host)
     }
 
-    /// The tunnel that a host is behind.
+    /// Returns the tunnel through which `host` is reached.
     pub fn tunnel_to(&self, host: Addr) -> Option<TunnelEnd> {
         self.tunnels.find(host)
     }
 
-    /// All ports.
+    /// Iterates over all interfaces.
     pub fn ports(&self) -> impl Iterator<Item = &PortInfo> {
         self.ports.iter().flatten()
     }
 
-    /// Whether an address is the node's own: the kernel answers for it, nothing is forwarded to it.
+    /// Returns true if `addr` is one of the node's own addresses. The kernel handles such traffic, and it is
+    /// never forwarded.
     pub fn is_local(&self, addr: Addr) -> bool {
         self.local.contains(&addr)
     }
 
-    /// Where a packet leads. `flow_hash` chooses among equal ways, so that a flow keeps to one.
-    /// A way through a port that is down is taken only when there is no other.
+    /// Looks up the route and the next hop for a packet.
+    ///
+    /// `flow_hash` selects among ECMP next hops, so that a flow stays on one path. A next hop whose interface
+    /// is down is selected only if there is no other, and the result is then a drop.
     pub fn resolve(&self, key: &RouteKey, flow_hash: u64) -> Resolution {
         let hops = match self.route(key) {
             None => return Resolution::No(DropReason::NoRoute),
@@ -182,7 +185,8 @@ impl Snapshot {
         Resolution::Way { port, next_hop, egress }
     }
 
-    /// The way to a host behind a tunnel. Only the node that has the tunnel cuts packets to its size.
+    /// Returns the egress handle for a host behind a tunnel. The tunnel MTU applies only on the node that
+    /// terminates the tunnel.
     fn tunnel_egress(&self, adjacency: u32, host: Addr) -> EgressId {
         let end = self.tunnels.find(host);
         let twin = end.and_then(|end| self.twins.get(&(adjacency, end.zone?)));
@@ -190,25 +194,28 @@ impl Snapshot {
         self.egress_id(*twin.unwrap_or(&adjacency), end.filter(|_| is_here).map(|end| end.mtu.into()))
     }
 
-    /// Where packets to groups lead.
+    /// Returns the multicast routes.
     #[inline]
     pub fn multicast(&self) -> &MulticastWays {
         &self.multicast
     }
 
-    /// The route that counts for a packet, also to choose the ICMP code by.
+    /// Returns the route that the routing rules select for a packet. The route also determines the code of an
+    /// ICMP error.
     pub fn route(&self, key: &RouteKey) -> Option<&Route> {
         let rules = if key.dst.is_v4() { &self.rules_v4 } else { &self.rules_v6 };
         rules::find(rules, &self.tables, key)
     }
 
-    /// Whether packets of one flow may have another way when they come in by another port.
+    /// Returns true if a routing rule matches on the ingress interface, so that packets of one flow may take
+    /// different routes.
     #[inline]
     pub fn depends_on_input(&self) -> bool {
         self.by_input
     }
 
-    /// The way that a handle of this generation stands for; `None` for a foreign handle.
+    /// Resolves a handle of this snapshot generation. Returns `None` if the handle does not exist in this
+    /// snapshot.
     #[inline]
     pub fn egress(&self, id: EgressId) -> Option<Egress> {
         let adjacency = self.adjacencies.get(adjacency(id))?;
@@ -221,15 +228,15 @@ impl Snapshot {
         Some(Egress { port: adjacency.port, dst_mac: adjacency.mac, src_mac: port.mac, mtu, zone })
     }
 
-    /// Whether a neighbour's MAC is known.
+    /// Returns true if the neighbour's MAC address is resolved.
     pub fn has_neighbour(&self, port: PortId, neighbour: Addr) -> bool {
         self.neighbours.contains_key(&(port, neighbour))
     }
 
-    /// Packets go that way.
+    /// Marks the neighbour of this egress as in use.
     #[inline]
     pub fn note_use(&self, id: EgressId) {
-        // Written once for many packets: the other workers read the same line.
+        // Write only if the flag is clear, because the other workers read the same cache line.
         if let Some(used) = self.used.get(adjacency(id))
             && !used.load(Ordering::Relaxed)
         {
@@ -237,7 +244,7 @@ impl Snapshot {
         }
     }
 
-    /// Whether packets went to a neighbour since this was asked last.
+    /// Returns true if packets were sent to the neighbour since the previous call, and clears the flag.
     pub fn take_use(&self, port: PortId, neighbour: Addr) -> bool {
         let used = self.neighbours.get(&(port, neighbour)).and_then(|i| self.used.get(*i as usize));
         used.is_some_and(|used| used.swap(false, Ordering::Relaxed))
@@ -267,18 +274,18 @@ impl Snapshot {
     }
 }
 
-/// Which neighbour a way leads to.
+/// Extracts the adjacency index from an egress handle.
 #[inline]
 fn adjacency(id: EgressId) -> usize {
     (id.0 & (ADJACENCIES_MAX as u32 - 1)) as usize
 }
 
-/// Collects what a snapshot holds.
+/// Builds a [`Snapshot`].
 #[derive(Clone, Debug)]
 pub struct SnapshotBuilder(Snapshot);
 
 impl SnapshotBuilder {
-    /// Begins a snapshot of that generation; generations must differ from one snapshot to the next.
+    /// Creates an empty builder. Successive snapshots must have different values of `generation`.
     pub fn new(generation: u32) -> Self {
         let main = |any| vec![RoutingRule::all(any, Then::Ask { table: TableId::MAIN, longer_than: None })];
         SnapshotBuilder(Snapshot {
@@ -300,7 +307,7 @@ impl SnapshotBuilder {
         })
     }
 
-    /// Adds a port, or replaces the one of that number.
+    /// Adds an interface, replacing any with the same ID.
     pub fn port(&mut self, port: PortInfo) -> &mut Self {
         let i = usize::from(port.id.0);
         if self.0.ports.len() <= i {
@@ -310,26 +317,26 @@ impl SnapshotBuilder {
         self
     }
 
-    /// Tunnels end here, and other nodes hand over what is for them by this port.
+    /// Sets the interface on which other nodes forward packets to the tunnels that terminate on this node.
     pub fn tunnels_by(&mut self, port: Option<PortId>) -> &mut Self {
         self.0.tunnels_by = port;
         self
     }
 
-    /// These addresses are behind such a tunnel.
+    /// Records that `prefix` is reached through a tunnel with the given zone and MTU.
     pub fn tunnel(&mut self, prefix: IpNet, end: TunnelEnd) -> &mut Self {
         self.note_mtu(end.mtu.into());
         self.0.tunnels.insert(prefix, end);
         self
     }
 
-    /// Adds a route to the main table, or replaces the one of that prefix. More than 254 distinct route MTUs:
-    /// the later ones count as unset.
+    /// Adds a route to the main table, replacing any for the same prefix. A snapshot supports 254 distinct
+    /// route MTUs; routes with further values are treated as having no MTU.
     pub fn route(&mut self, prefix: IpNet, route: Route) -> &mut Self {
         self.route_in(TableId::MAIN, prefix, route)
     }
 
-    /// The same in any table.
+    /// Like [`SnapshotBuilder::route`], but adds the route to `table`.
     pub fn route_in(&mut self, table: TableId, prefix: IpNet, route: Route) -> &mut Self {
         self.note_mtus(&route);
         let table = usize::from(table.0);
@@ -355,7 +362,8 @@ impl SnapshotBuilder {
         }
     }
 
-    /// Replaces the rules, the first to count first. Without this call all packets go by the main table.
+    /// Replaces the routing rules, which are evaluated in the given order. By default, all packets use the
+    /// main table.
     pub fn rules(&mut self, rules: impl IntoIterator<Item = RoutingRule>) -> &mut Self {
         let (v4, v6) = rules.into_iter().partition(|rule| matches!(rule.to, IpNet::V4(_)));
         (self.0.rules_v4, self.0.rules_v6) = (v4, v6);
@@ -364,12 +372,14 @@ impl SnapshotBuilder {
         self
     }
 
-    /// Adds a resolved neighbour, or replaces it. Beyond 2^24 - 1 they are left out (unresolved).
+    /// Adds or replaces a resolved neighbour. Neighbours beyond the limit of 2^24 - 1 are ignored and remain
+    /// unresolved.
     pub fn neighbour(&mut self, port: PortId, addr: Addr, mac: Mac) -> &mut Self {
         self.adjacency((port, addr), Adjacency { port, mac, zone: None })
     }
 
-    /// The same for a neighbour of a port without a device that is reached by another one; it keeps its own port's zone.
+    /// Adds a neighbour of the virtual interface `port` that is physically reached through the interface
+    /// `by`. The neighbour keeps the zone of `port`.
     pub fn neighbour_through(&mut self, port: PortId, addr: Addr, by: PortId, mac: Mac) -> &mut Self {
         let zone = self.0.port(port).and_then(|port| port.zone);
         self.adjacency((port, addr), Adjacency { port: by, mac, zone })
@@ -394,13 +404,13 @@ impl SnapshotBuilder {
         self
     }
 
-    /// Replaces the ways of groups.
+    /// Replaces the multicast routes.
     pub fn multicast(&mut self, ways: MulticastWays) -> &mut Self {
         self.0.multicast = ways;
         self
     }
 
-    /// The snapshot.
+    /// Finishes the snapshot, adding a duplicate of each tunnel adjacency for every tunnel zone.
     pub fn build(mut self) -> Snapshot {
         let Snapshot { neighbours, adjacencies, tunnels, twins, .. } = &mut self.0;
         for (_, way) in neighbours.iter().filter(|((port, _), _)| *port == TUNNEL_PORT) {

@@ -1,4 +1,4 @@
-//! Routes, and how the one for a packet is found in a table.
+//! Routes and longest-prefix-match lookup in a single routing table.
 
 use super::PortId;
 use crate::addr::Addr;
@@ -6,40 +6,41 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use prefix_trie::PrefixMap;
 use std::net::IpAddr;
 
-/// Where a route leads.
+/// The action of a route.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Route {
-    /// Out of one of these next hops, chosen by flow (ECMP, RFC 2992).
+    /// Forward to one of these next hops, selected per flow (ECMP, RFC 2992).
     Via(Vec<NextHop>),
-    /// Dropped in silence.
+    /// Drop silently.
     Blackhole,
-    /// Dropped; the sender gets "host unreachable" (IPv6: "no route").
+    /// Drop, and send ICMP "host unreachable" (IPv6: "no route").
     Unreachable,
-    /// Dropped; the sender gets "administratively prohibited".
+    /// Drop, and send ICMP "administratively prohibited".
     Prohibit,
-    /// The table says nothing about this prefix: the next rule counts, and not a shorter prefix.
+    /// End the lookup in this table and continue with the next routing rule. Shorter prefixes are not tried.
     Throw,
-    /// The kernel has a route that the dataplane cannot follow. Dropped, because a wider route would lead
-    /// elsewhere; the sender gets "net unreachable".
+    /// A kernel route that the dataplane does not support. Drop, and send ICMP "net unreachable", because
+    /// falling back to a less specific route would misroute the packet.
     NotFollowed,
-    /// One route for each prefix of sources, the longest first. Sources in none go by a shorter prefix.
+    /// Source-specific routes, longest source prefix first. If no source prefix matches, the lookup falls
+    /// back to a shorter destination prefix.
     BySource(Vec<(Ipv6Net, Route)>),
 }
 
-/// One way of a route.
+/// One next hop of a route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NextHop {
-    /// The port, or `None` if the route leaves by an interface that is no port of the dataplane.
+    /// The egress interface, or `None` if the dataplane does not control that interface.
     pub port: Option<PortId>,
-    /// The gateway, or `None` if the destination itself is the neighbour.
+    /// The gateway, or `None` if the destination is directly connected.
     pub gateway: Option<Addr>,
-    /// Share of the flows, at least 1.
+    /// ECMP weight, at least 1.
     pub weight: u16,
     /// MTU of the route, if it sets one.
     pub mtu: Option<u32>,
 }
 
-/// Routes by prefix, of both families.
+/// A routing table for IPv4 and IPv6.
 #[derive(Clone, Debug, Default)]
 pub(super) struct RouteTable {
     v4: PrefixMap<Ipv4Net, Route>,
@@ -54,7 +55,8 @@ impl RouteTable {
         }
     }
 
-    /// The route of the longest prefix that has one for this source, and the length of that prefix.
+    /// Returns the prefix length and the route of the longest prefix that matches `dst` and has a route for
+    /// `src`.
     pub(super) fn find(&self, src: IpAddr, dst: IpAddr) -> Option<(u8, &Route)> {
         let mut at = match dst {
             IpAddr::V4(ip) => return self.v4.get_lpm(&ip.into()).map(|(p, route)| (p.prefix_len(), route)),

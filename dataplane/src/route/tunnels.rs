@@ -1,4 +1,5 @@
-//! What differs from tunnel to tunnel, although all are behind one port: zone and MTU, by the addresses at their far ends.
+//! Per-tunnel zone and MTU. All tunnels share one interface, so these are looked up by the address of the
+//! remote host.
 
 use crate::addr::Addr;
 use crate::names::ZoneId;
@@ -7,21 +8,21 @@ use prefix_trie::PrefixMap;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-/// The tunnel that some addresses are behind.
+/// The properties of one tunnel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TunnelEnd {
-    /// The zone that they are in, if it is not that of the port.
+    /// Zone of the hosts behind the tunnel. If `None`, the interface's zone applies.
     pub zone: Option<ZoneId>,
-    /// Largest IP packet that goes into it, in bytes.
+    /// Largest inner IP packet, in bytes.
     pub mtu: u16,
 }
 
-/// By prefix; the longest counts.
+/// Maps remote addresses to tunnels by longest prefix match.
 #[derive(Clone, Debug, Default)]
 pub(super) struct TunnelEnds {
     v4: PrefixMap<Ipv4Net, TunnelEnd>,
     v6: PrefixMap<Ipv6Net, TunnelEnd>,
-    /// All that they name.
+    /// All zones that are assigned to a tunnel.
     pub(super) zones: BTreeSet<ZoneId>,
 }
 
@@ -41,7 +42,7 @@ impl TunnelEnds {
         }
     }
 
-    /// The zone of a host, if it has one of its own.
+    /// Returns the zone of the host's tunnel, if that tunnel has its own zone.
     pub(super) fn zone(&self, host: Addr) -> Option<ZoneId> {
         if self.zones.is_empty() { None } else { self.find(host)?.zone }
     }

@@ -1,159 +1,159 @@
-//! A session as one node tells another of it, and the end of one
+//! The records that nodes exchange to replicate sessions and their deletion
 //! (`docs/internals/replication.md#what-a-session-is-made-of`).
 //!
-//! Names are numbers of this process here; on the wire they are names. Times are ages, counted back from
-//! the moment of telling.
+//! These types refer to zones, rules and applications by process-local IDs, whereas the wire format uses
+//! names. Times are ages, relative to the moment at which the record is sent.
 
 use super::EndReason;
 use super::record::{SessionId, WingFacts};
 use crate::addr::{Addr, Tuple};
 use crate::names::{AppId, RuleId, ZoneId};
 
-/// What of a session never changes. Equal in two copies, or they are two sessions.
+/// The immutable attributes of a session, set at creation. Two replicas that differ in these are different
+/// sessions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Birth {
-    /// Identity.
     pub id: SessionId,
-    /// Its first direction.
+    /// Tuple of the original direction.
     pub tuple: Tuple,
-    /// Ingress zone of each wing; 0 is the first direction.
+    /// Ingress zone of the original (0) and reply (1) direction.
     pub zones: [ZoneId; 2],
-    /// Rule that let it in.
+    /// The rule that permitted the session.
     pub rule: RuleId,
-    /// Application that it matched as.
+    /// The application that the session matched.
     pub application: AppId,
-    /// Policy revision that let it in.
+    /// The policy revision that permitted the session.
     pub revision: u32,
-    /// The closing session of the same tuple that its SYN took the place of (J6).
+    /// The closing session with the same tuple that this session's SYN replaced (J6).
     pub supersedes: Option<SessionId>,
-    /// The session that announced it to a helper (J12).
+    /// The control session that announced this session to an ALG (J12).
     pub parent: Option<Parent>,
-    /// What its first direction leaves with, where that is translated.
+    /// Addresses and ports of the original direction after NAT, or `None` without NAT.
     pub outside: Option<TranslatedEnds>,
 }
 
-/// Ends that packets leave with instead of those that they came with. IPv4 only.
+/// The addresses and ports of a packet after NAT. IPv4 only.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct TranslatedEnds {
-    /// Source address.
     pub src: [u8; 4],
-    /// Destination address.
     pub dst: [u8; 4],
-    /// Source port, or identifier.
+    /// Source port, or ICMP identifier.
     pub src_port: u16,
-    /// Destination port.
     pub dst_port: u16,
 }
 
 impl TranslatedEnds {
-    /// Those of a tuple; `None`: it is not of IPv4.
+    /// Extracts the addresses and ports of `tuple`. Returns `None` if the tuple is not IPv4.
     pub fn of(tuple: &Tuple) -> Option<TranslatedEnds> {
         let Tuple { src_port, dst_port, .. } = *tuple;
         Some(TranslatedEnds { src: tuple.src.to_v4()?, dst: tuple.dst.to_v4()?, src_port, dst_port })
     }
 
-    /// The same as a tuple of that protocol.
+    /// Returns a tuple with these addresses and ports and the given protocol.
     pub fn tuple(&self, protocol: u8) -> Tuple {
         let TranslatedEnds { src, dst, src_port, dst_port } = *self;
         Tuple { src: Addr::from_v4(src), dst: Addr::from_v4(dst), src_port, dst_port, protocol }
     }
 }
 
-/// A child's parent: an FTP control session (J12). Both are between the same two hosts, and TCP.
+/// The FTP control session that a data session belongs to (J12). Both are TCP sessions between the same two
+/// hosts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Parent {
-    /// Which session.
     pub id: SessionId,
-    /// Source and destination port of its first direction.
+    /// Source and destination port of the control session's original direction.
     pub ports: [u16; 2],
-    /// The child's first direction is the parent's reply: the server connects to the client.
+    /// True if the server connects to the client, so that the child's original direction is the parent's
+    /// reply direction.
     pub reversed: bool,
 }
 
 impl Parent {
-    /// The parent's first direction, from the child's.
+    /// Derives the parent's original tuple from the child's.
     pub fn tuple(&self, child: &Tuple) -> Tuple {
         let [src_port, dst_port] = self.ports;
         Tuple { src_port, dst_port, ..if self.reversed { child.reversed() } else { *child } }
     }
 
-    /// The parent's zones from the child's, and the child's from the parent's.
+    /// Converts the parent's zones to the child's, or the child's to the parent's.
     pub fn zones(&self, [from, to]: [ZoneId; 2]) -> [ZoneId; 2] {
         if self.reversed { [to, from] } else { [from, to] }
     }
 }
 
-/// A data connection that a control session has announced and that has not come yet, as one node tells others of it
-/// (J12).
+/// The replication record for an ALG pinhole: a data connection that a control session has announced but that
+/// has not arrived yet (J12).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct GateNote {
     /// The control session.
     pub parent: SessionId,
-    /// Its first direction.
+    /// Original tuple of the control session.
     pub tuple: Tuple,
-    /// Ingress zone of each of its wings.
+    /// Ingress zone of each direction of the control session.
     pub zones: [ZoneId; 2],
-    /// The server will connect to the client.
+    /// True if the server will connect to the client.
     pub reversed: bool,
-    /// Port that the connection will go to.
+    /// Destination port of the expected connection.
     pub port: u16,
-    /// Sequence number behind the announcement.
+    /// TCP sequence number that follows the announcement on the control connection.
     pub number: u32,
-    /// Milliseconds for which the connection may still come.
+    /// Remaining lifetime of the pinhole, in milliseconds.
     pub left_ms: u32,
 }
 
-/// One node's copy of a session, as it tells others.
+/// The replication record for a session: the sending node's current view of it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SessionCopy {
-    /// What never changes.
+    /// The immutable attributes.
     pub birth: Birth,
-    /// Facts of the first direction (0) and the reply (1), all that the teller knows. For protocols other
-    /// than TCP only [`super::tcp::fact::MID`] counts: the wing was seen.
+    /// Tracking state of the original (0) and reply (1) direction, including what the sender learned from
+    /// peers. For protocols other than TCP, only [`super::tcp::fact::MID`] is used: it means that the
+    /// direction has been seen.
     pub facts: [WingFacts; 2],
-    /// TCP: which wings the teller sees itself, as far as it knows: where they are is not what others told it.
+    /// TCP only: true for each direction that the sender believes it sees itself. The sequence numbers of
+    /// such a direction come from packets, not from peers.
     pub sighted: [bool; 2],
-    /// Milliseconds since the last packet that the teller knows of, its own or another node's.
+    /// Milliseconds since the last packet known to the sender, whichever node saw that packet.
     pub age_ms: u32,
-    /// Milliseconds since it was set up.
+    /// Milliseconds since the session was created.
     pub created_age_ms: u64,
-    /// Packets of each wing that the teller forwarded itself.
+    /// Packets that the sender itself forwarded, per direction.
     pub packets: [u64; 2],
-    /// Bytes of each wing that the teller forwarded itself (IP length).
+    /// Bytes (IP length) that the sender itself forwarded, per direction.
     pub bytes: [u64; 2],
 }
 
-/// The idle timeout that a session keeps until its next packet, though the policy in force has a shorter one (F7).
+/// An idle timeout that a session keeps until its next packet, although the active policy has a shorter one
+/// (F7).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct KeptTimeout {
-    /// Which session.
     pub id: SessionId,
-    /// Its first direction.
+    /// Tuple of the original direction.
     pub tuple: Tuple,
-    /// The timeout; `u32::MAX` is `never`.
+    /// `u32::MAX` means `never`.
     pub timeout_ms: u32,
 }
 
-/// The end of a session, as its owner tells others (a tombstone): by identity; the tuple only helps to
-/// find it.
+/// A tombstone: the record with which the session owner reports a deletion to its peers. The ID identifies
+/// the session, and the tuple only serves to look it up.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct EndNote {
-    /// Which session.
     pub id: SessionId,
-    /// Its first direction.
+    /// Tuple of the original direction.
     pub tuple: Tuple,
-    /// Why. [`EndReason::Aged`] is a claim; all others are final in every view.
+    /// A peer with more recent activity may reject [`EndReason::Aged`]. All other reasons are final,
+    /// regardless of the cluster view.
     pub reason: EndReason,
-    /// The evidence for a claim: milliseconds since the last packet that the teller knew of, counted to the
-    /// moment of telling.
+    /// Milliseconds between the last packet known to the sender and the sending of this record. Peers use
+    /// this to validate an idle expiry.
     pub age_ms: u32,
-    /// Fact bits of both wings as the teller had them: whoever lacks the closing ones sees by them that
-    /// it was closing.
+    /// The sender's tracking flags for both directions. A peer that missed the FIN or RST learns from these
+    /// that the session was closing.
     pub bits: [u8; 2],
 }
 
 impl EndReason {
-    /// Whether no younger copy anywhere can undo it.
+    /// Returns true if a replica with more recent activity cannot override a deletion for this reason.
     pub fn is_final(self) -> bool {
         self != EndReason::Aged
     }

@@ -1,27 +1,33 @@
-//! What a session is: an unchanging birth, facts that only grow, and an end.
+//! The session model: immutable creation attributes, monotonic per-direction tracking state, and an end
+//! reason.
 //!
-//! Nothing here looks at a table, a policy file or a clock. [`tcp`] turns segments into facts and
-//! facts into a state; [`record`] is the memory of it. [`copy`] is
-//! a session as one node tells another of it, [`owner`] says which node decides its fate.
+//! This module does not access the session table, the policy file or a clock.
+//!
+//! - [`tcp`] updates the tracking state from TCP segments and derives the connection state from it.
+//! - [`record`] defines how a session is stored.
+//! - [`copy`] defines the replication records.
+//! - [`owner`] determines which node decides when a session expires.
 
 pub mod copy;
 pub mod owner;
 pub mod record;
 pub mod tcp;
 
-/// Derived state of a session: what `session list` shows and what chooses the timeout class. Held in
-/// one byte of the hot line; never sent to another node, which derives its own from the facts.
+/// The connection state, which `session list` shows and which selects the timeout class.
+///
+/// It is stored in one byte of the session's hot cache line. It is never replicated: each node derives it
+/// from the per-direction tracking flags.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, serde::Serialize)]
 #[serde(rename_all = "snake_case")]
 #[repr(u8)]
 pub enum State {
-    /// Packets of the first direction only (not TCP).
+    /// Not TCP: packets were seen in the original direction only.
     OneWay = 0,
-    /// Packets of both directions (not TCP).
+    /// Not TCP: packets were seen in both directions.
     Replied = 1,
     /// TCP: a SYN was seen.
     SynSent = 2,
-    /// TCP: both SYNs were seen, not both acknowledged.
+    /// TCP: both SYNs were seen, but at least one is not acknowledged yet.
     SynReceived = 3,
     /// TCP: the handshake is complete.
     Established = 4,
@@ -36,7 +42,7 @@ pub enum State {
 }
 
 impl State {
-    /// Every state, by its number.
+    /// All states, indexed by discriminant.
     pub const ALL: [State; 9] = [
         State::OneWay,
         State::Replied,
@@ -49,19 +55,19 @@ impl State {
         State::Reset,
     ];
 
-    /// The state of that number; `OneWay` for a number that no state has.
+    /// Converts a discriminant to a state. Returns `OneWay` if `n` is out of range.
     #[inline]
     pub fn from_u8(n: u8) -> State {
         *State::ALL.get(usize::from(n)).unwrap_or(&State::OneWay)
     }
 
-    /// Whether a new SYN may begin a new session in its place (J6).
+    /// Returns true if a new SYN may replace a session in this state with a new session (J6).
     #[inline]
     pub fn is_closing(self) -> bool {
         matches!(self, State::TimeWait | State::Closed | State::Reset)
     }
 
-    /// The stable name.
+    /// Returns the stable external name of the state.
     pub fn name(self) -> &'static str {
         match self {
             State::OneWay => "one_way",
@@ -77,29 +83,31 @@ impl State {
     }
 }
 
-/// Why a session ended.
+/// The reason for deleting a session.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, serde::Serialize)]
 #[serde(rename_all = "snake_case")]
 #[repr(u8)]
 pub enum EndReason {
-    /// Idle longer than its timeout (J2).
+    /// The session was idle for longer than its timeout (J2).
     Aged = 0,
-    /// Completed close with `tcp.fin_invalidate` (J6), or the other host said that nobody listens (J9).
+    /// The TCP close completed and `tcp.fin_invalidate` is set (J6), or the destination sent an ICMP port or
+    /// protocol unreachable error (J9).
     Closed = 1,
-    /// Valid RST with `tcp.rst_invalidate` (J5).
+    /// A valid RST was seen and `tcp.rst_invalidate` is set (J5).
     Reset = 2,
-    /// Cleared by an operator (J10).
+    /// An operator cleared the session (J10).
     Cleared = 3,
-    /// The policy in force denies it.
+    /// The active policy denies the session.
     Denied = 4,
-    /// A new session took its tuple (J6).
+    /// A new session with the same tuple replaced this one (J6).
     Superseded = 5,
-    /// No peer acknowledged it in time, and policy wanted that (`replication.setup_ack`).
+    /// The policy requires a peer to acknowledge new sessions (`replication.setup_ack`), and none did so in
+    /// time.
     Unacknowledged = 6,
 }
 
 impl EndReason {
-    /// Every reason, by its number.
+    /// All reasons, indexed by discriminant.
     pub const ALL: [EndReason; 7] = [
         EndReason::Aged,
         EndReason::Closed,
@@ -110,7 +118,7 @@ impl EndReason {
         EndReason::Unacknowledged,
     ];
 
-    /// The stable name.
+    /// Returns the stable external name of the reason.
     pub fn name(self) -> &'static str {
         match self {
             EndReason::Aged => "aged",

@@ -1,58 +1,62 @@
-//! The two cold lines of a session: facts of both wings, identity, counters.
+//! The session ID, and the two cold cache lines of a session: per-direction tracking state, ID and counters.
 
 use crate::names::{AppId, ClassId, RuleId};
 use crate::time::Now;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
-/// Bits of [`Cold::marks`]: what a session is, beyond its tuple.
+/// Session attribute flags, stored in [`Cold::marks`].
 pub mod mark {
-    /// A helper opened it, as its parent announced it (J12).
+    /// The session is a data connection that an ALG admitted after the parent session announced it (J12).
     pub const CHILD: u8 = 1;
-    /// It leads to a group: a template with its leaves (J13).
+    /// The session is a multicast session: a template with a set of egress interfaces (J13).
     pub const MULTICAST: u8 = 1 << 1;
-    /// It counts among the sessions of its source.
+    /// The session counts towards the per-source session limit.
     pub const COUNTED: u8 = 1 << 2;
-    /// A helper reads it: it is an FTP control connection (J12).
+    /// The session is an FTP control connection, which the ALG inspects (J12).
     pub const CONTROL: u8 = 1 << 3;
-    /// Policy rejects it, and the way to one of its ends was asked for, to tell that end.
+    /// The policy rejects the session, and its deletion waits for neighbour resolution so that a RST can be
+    /// sent to both endpoints.
     pub const LEAVING: u8 = 1 << 4;
-    /// Its packets leave with other ends than they come with.
+    /// NAT applies to the session.
     pub const TRANSLATED: u8 = 1 << 5;
-    /// It is over, and others may have the ends that its packets left with.
+    /// The connection has finished, and its NAT address and port were released for use by other sessions.
     pub const ENDS_RELEASED: u8 = 1 << 6;
-    /// Everybody reaches one of its hosts by that host's outside port.
+    /// The session holds a full-cone NAT mapping: any host can reach the internal host through its public
+    /// port.
     pub const FULL_CONE: u8 = 1 << 7;
 }
 
-/// Identity of a session: who saw its first packet. Never changes, never repeats.
+/// The ID of a session, assigned by the node that saw the first packet. It never changes and is never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct SessionId {
-    /// Node that made it.
+    /// ID of the node that created the session.
     pub origin: u16,
-    /// Boot number of that node.
+    /// Incarnation number of that node.
     pub boot: u32,
-    /// Counter within that boot: when it was made, and which one it was ([`SessionId::counter_of`]).
+    /// Creation time and serial number within that incarnation (see [`SessionId::counter_of`]).
     pub counter: u64,
 }
 
-/// Bits of a counter below the second: more sessions than a node makes in one.
+/// Number of low counter bits that hold the serial number. The range exceeds the sessions that a node can
+/// create in one second.
 const NUMBER_BITS: u32 = 36;
 
 impl SessionId {
-    /// The counter of the session with that number (`count * shards + shard`), made `now_ms` after the start of
-    /// its node.
+    /// Builds a counter from the node's uptime in seconds (high bits) and the serial number `count * shards +
+    /// shard` (low bits).
     #[inline]
     pub fn counter_of(now: Now, number: u64) -> u64 {
         (now.0 / 1000) << NUMBER_BITS | (number & ((1 << NUMBER_BITS) - 1))
     }
 
-    /// The number that its counter was made with, its low 36 bits.
+    /// Returns the serial number, which is the low 36 bits of the counter.
     #[inline]
     pub fn number(self) -> u64 {
         self.counter & ((1 << NUMBER_BITS) - 1)
     }
 
-    /// The second in which it was made, by its node's clock, counted like boot numbers.
+    /// Returns the creation time in Unix seconds, by the creating node's clock. It is comparable to
+    /// incarnation numbers.
     #[inline]
     pub fn made_s(self) -> u64 {
         u64::from(self.boot) + (self.counter >> NUMBER_BITS)
@@ -60,13 +64,14 @@ impl SessionId {
 }
 
 impl std::fmt::Display for SessionId {
-    /// `origin-boot-counter`, the boot in hexadecimal: what `session list` shows and `--id` takes.
+    /// Formats the ID as `origin-boot-counter`, with `boot` in hexadecimal. `session list` shows this form
+    /// and `--id` accepts it.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}-{:x}-{}", self.origin, self.boot, self.counter)
     }
 }
 
-/// A text that is no session id.
+/// The error for a string that is not a valid session ID.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("`{0}` is not a valid session ID (example: 1-5f3a-42); `tidegate session list` shows the IDs")]
 pub struct SessionIdError(String);
@@ -86,79 +91,79 @@ impl std::str::FromStr for SessionId {
     }
 }
 
-/// Facts of one wing. Each only grows: flags by or, sequence numbers by sequence-space maximum
-/// (`docs/internals/replication.md#what-a-session-is-made-of`).
+/// The tracking state of one direction of a session. All fields are monotonic: flags merge by bitwise OR, and
+/// sequence numbers by maximum in sequence space (`docs/internals/replication.md#what-a-session-is-made-of`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct WingFacts {
-    /// Highest sequence number after a segment that this wing sent.
+    /// Highest segment end (sequence number plus length) sent in this direction.
     pub seq_max: u32,
-    /// Highest acknowledgement number that this wing sent.
+    /// Highest acknowledgement number sent in this direction.
     pub ack_max: u32,
-    /// Highest right edge (acknowledgement plus scaled window) that this wing granted.
+    /// Highest right window edge (acknowledgement number plus scaled window) advertised in this direction.
     pub edge_max: u32,
-    /// Largest scaled window that this wing granted, in bytes.
+    /// Largest scaled window advertised in this direction, in bytes.
     pub window_max: u32,
-    /// Sequence number of its SYN.
+    /// Initial sequence number, from the SYN.
     pub isn: u32,
-    /// MSS option of its SYN; 0 without one.
+    /// MSS option of the SYN, or 0 if absent.
     pub mss: u16,
-    /// Fact bits, see [`super::tcp::fact`].
+    /// Tracking flags, defined in [`super::tcp::fact`].
     pub bits: u8,
-    /// Window scale of its SYN plus one; 0 without the option.
+    /// Window scale option of the SYN plus one, or 0 if absent.
     pub scale_plus_1: u8,
 }
 
-/// What a packet touches beside the hot line: 128 bytes. The first line is for TCP and for showing,
-/// the second for every packet.
+/// The session data outside the hot cache line: 128 bytes, or two cache lines. The first line is used for TCP
+/// tracking and for display. The second is accessed for every packet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C, align(64))]
 pub struct Cold {
-    /// Facts of the first direction (0) and the reply (1).
+    /// Tracking state of the original (0) and reply (1) direction.
     pub wings: [WingFacts; 2],
-    /// Policy revision that permitted it and that `rule` and `service_class` come from.
+    /// The policy revision that permitted the session, and to which `rule` and `service_class` refer.
     pub revision: u32,
-    /// Rule that lets it in.
+    /// The rule that permits the session.
     pub rule: RuleId,
-    /// Timeout class of the service: the one that an established session has.
+    /// Timeout class of the service, which applies once the session is established.
     pub service_class: ClassId,
-    /// Application that the flow matched as.
+    /// The application that the session matched.
     pub application: AppId,
-    /// Origin part of the identity.
+    /// [`SessionId::origin`] of the session.
     pub id_origin: u16,
-    /// Unused bytes of the first line.
+    /// Padding at the end of the first cache line.
     pub spare: u16,
-    /// Packets of each wing.
+    /// Packets per direction.
     pub packets: [u64; 2],
-    /// Bytes of each wing (IP length).
+    /// Bytes (IP length) per direction.
     pub bytes: [u64; 2],
-    /// Counter part of the identity.
+    /// [`SessionId::counter`] of the session.
     pub id_counter: u64,
-    /// When it was set up, in milliseconds of [`crate::time::Now`]; wraps below 0 for one that is older than this
-    /// process. See [`Cold::age_ms`].
+    /// Creation time in milliseconds, on the [`crate::time::Now`] clock. It wraps below 0 for a session that
+    /// is older than this process. See [`Cold::age_ms`].
     pub created_ms: u64,
-    /// Boot part of the identity.
+    /// [`SessionId::boot`] of the session.
     pub id_boot: u32,
-    /// TCP: when this node last saw each wing, in [`crate::time::Now::ms32`]; 0 is never. Not sent to
-    /// other nodes: it says which window bounds may be enforced here.
+    /// TCP only: the time ([`crate::time::Now::ms32`]) at which this node last saw each direction, or 0 for
+    /// never. It determines which window bounds this node may enforce, and is not replicated.
     pub tcp_seen_ms: [u32; 2],
-    /// Port that the last packet of each wing came in by, plus one; 0 before the first.
+    /// Ingress interface ID of the last packet in each direction plus one, or 0 before the first packet.
     pub ingress: [u8; 2],
-    /// Bits of [`mark`].
+    /// Flags defined in [`mark`].
     pub marks: u8,
-    /// 1 while it has facts from the express lane that state and timeout have not followed yet.
+    /// 1 if the XDP fast path changed the tracking flags and the state and timeout have not been recomputed
+    /// yet.
     pub unfollowed: u8,
 }
 
 const _: () = assert!(size_of::<Cold>() == 128 && std::mem::offset_of!(Cold, packets) == 64);
 
 impl Cold {
-    /// Milliseconds since it was set up.
+    /// Returns the milliseconds since the session was created, or 0 if the creation time is in the future.
     pub fn age_ms(&self, now: Now) -> u64 {
         u64::try_from(now.0.wrapping_sub(self.created_ms) as i64).unwrap_or(0)
     }
 
-    /// The identity.
     pub fn id(&self) -> SessionId {
         SessionId { origin: self.id_origin, boot: self.id_boot, counter: self.id_counter }
     }
@@ -170,7 +175,8 @@ mod tests {
 
     #[test]
     fn a_session_may_be_older_than_this_process() {
-        // Red with subtraction that ends at 0: such a session would be as young as the process.
+        // Fails with saturating subtraction, which would limit the session's age to the uptime of the
+        // process.
         let cold = Cold { created_ms: 1_000_u64.wrapping_sub(5_000), ..Cold::default() };
         assert_eq!((cold.age_ms(Now(1_000)), cold.age_ms(Now(3_000))), (5_000, 7_000));
         let ahead = Cold { created_ms: 1_001, ..Cold::default() };

@@ -1,9 +1,15 @@
-//! TCP: segments become facts, facts become a state, the state chooses the timeout class.
+//! TCP connection tracking.
 //!
-//! The facts of a wing only grow, and merge with another node's by or and by sequence-space maximum
-//! (`docs/internals/replication.md`); the state is a function of both wings' facts, so a SYN seen on one node
-//! and its SYN-ACK on another need no arbiter. Three tables, each with an exhaustive test:
-//! [`Connection::observe`] (segment to facts), [`derive`] (facts to state), [`rule_for`] (state to timeout).
+//! Segments update the tracking state of their direction ([`WingFacts`]). That state is monotonic, and merges
+//! with another node's by bitwise OR and by maximum in sequence space (`docs/internals/replication.md`). The
+//! connection state is a pure function of both directions' flags, so no coordination is needed when one node
+//! sees the SYN and another the SYN-ACK.
+//!
+//! There are three steps, each with an exhaustive test:
+//!
+//! 1. [`Connection::observe`] applies a segment to the tracking state.
+//! 2. [`derive`] computes the connection state from the tracking flags.
+//! 3. [`rule_for`] selects the timeout for the connection state.
 
 mod learn;
 mod observe;
@@ -23,49 +29,48 @@ use super::State;
 use super::record::WingFacts;
 use crate::packet::{Tcp, tcp_flags};
 
-/// Fact bits of a wing.
+/// The tracking flags of one direction.
 pub mod fact {
-    /// The wing sent a SYN.
+    /// A SYN was sent in this direction.
     pub const SYN: u8 = 1;
-    /// The other wing acknowledged that SYN.
+    /// The opposite direction acknowledged the SYN.
     pub const SYN_ACKED: u8 = 2;
-    /// The wing sent a FIN.
+    /// A FIN was sent in this direction.
     pub const FIN: u8 = 4;
-    /// The other wing acknowledged that FIN.
+    /// The opposite direction acknowledged the FIN.
     pub const FIN_ACKED: u8 = 8;
-    /// The wing sent a RST exactly at its expected sequence number.
+    /// A RST with exactly the expected sequence number was sent in this direction.
     pub const RST: u8 = 16;
-    /// The wing sent an ordinary segment of a connection whose handshake nobody here saw
-    /// (`tcp.syn_check` off).
+    /// This direction was picked up midstream, without this node seeing the handshake (`tcp.syn_check` off).
     pub const MID: u8 = 32;
-    /// Every bit that the state is derived from.
+    /// Mask of the flags from which the connection state is derived.
     pub const ALL: u8 = 63;
-    /// The wing sent a segment in fragments: its true end is not known from the first one.
+    /// A segment in this direction was fragmented. The first fragment does not reveal where the segment ends.
     pub const FRAGMENTED: u8 = 64;
-    /// The wing sent a FIN where nothing proves it: one up to `seq_max`, that counts once the other wing acknowledges it.
-    /// Never told.
+    /// An unverified FIN that ends at `seq_max` was seen in this direction. It takes effect once the opposite
+    /// direction acknowledges it. This flag is never replicated.
     pub const FIN_CLAIMED: u8 = 128;
 }
 
-/// `a <= b` in sequence space (RFC 9293 section 3.4).
+/// Returns true if `a <= b` in sequence space (RFC 9293 section 3.4).
 #[inline]
 pub fn seq_le(a: u32, b: u32) -> bool {
     (b.wrapping_sub(a) as i32) >= 0
 }
 
-/// The later of two sequence numbers.
+/// Returns the later of two sequence numbers.
 #[inline]
 pub fn seq_max(a: u32, b: u32) -> u32 {
     if seq_le(a, b) { b } else { a }
 }
 
-/// The later of two sequence numbers, of which 0 is none: a copy that has not seen a wing acknowledge must not
-/// win over one that has.
+/// Returns the later of two sequence numbers, treating 0 as unknown. A replica that has seen no
+/// acknowledgement in a direction must not override one that has.
 fn known_max(a: u32, b: u32) -> u32 {
     if a == 0 || b == 0 { a | b } else { seq_max(a, b) }
 }
 
-/// Notes that a segment acknowledges the other side's SYN.
+/// Sets `SYN_ACKED` on `other` if the segment acknowledges its SYN.
 #[inline]
 fn acknowledge_syn(other: &mut WingFacts, t: &Tcp) {
     if !other.has(fact::SYN_ACKED) && acknowledges_syn_of(other, t) {
@@ -73,8 +78,8 @@ fn acknowledge_syn(other: &mut WingFacts, t: &Tcp) {
     }
 }
 
-/// Notes that a segment acknowledges the other side's FIN. Nothing comes behind one: an acknowledgement of just that much
-/// also proves a FIN that nothing else did.
+/// Sets `FIN_ACKED` on `other` if the segment acknowledges its FIN. No data follows a FIN, so an
+/// acknowledgement of exactly its end also confirms an unverified FIN.
 #[inline]
 fn acknowledge_fin(other: &mut WingFacts, t: &Tcp) {
     let fins = other.bits & (fact::FIN | fact::FIN_CLAIMED);
@@ -82,7 +87,8 @@ fn acknowledge_fin(other: &mut WingFacts, t: &Tcp) {
         return;
     }
     let fin_end = other.seq_max;
-    // The fuzz target must find that a FIN counts as acknowledged by the byte in front of it.
+    // Injected bug that the fuzz target must find: acknowledging the byte before the FIN counts as
+    // acknowledging the FIN.
     #[cfg(all(feature = "planted-transition", fuzzing))]
     let fin_end = fin_end.wrapping_sub(1);
     if t.ack == fin_end || (fins & fact::FIN != 0 && seq_le(fin_end, t.ack)) {
@@ -90,7 +96,7 @@ fn acknowledge_fin(other: &mut WingFacts, t: &Tcp) {
     }
 }
 
-/// Whether the segment acknowledges the other side's SYN, alone or with data that came with it
+/// Returns true if the segment acknowledges the SYN of `other`, with or without data that the SYN carried
 /// (RFC 7413).
 fn acknowledges_syn_of(other: &WingFacts, t: &Tcp) -> bool {
     t.flags & tcp_flags::ACK != 0
@@ -99,11 +105,11 @@ fn acknowledges_syn_of(other: &WingFacts, t: &Tcp) -> bool {
         && seq_le(t.ack, other.seq_max)
 }
 
-/// Bytes that a SYN may carry at most, and that its answer then acknowledges (RFC 7413).
+/// Maximum number of data bytes that a SYN can carry and its SYN-ACK can acknowledge (RFC 7413).
 const SYN_DATA_MAX: u32 = 65_535;
 
-/// Whether a segment of wing `w` answers another SYN than the one that the connection began with: that of a connection
-/// with the same ports of which nothing is known here.
+/// Returns true if the segment in direction `w` is a SYN-ACK for a different SYN than the one that opened
+/// this connection. Such a segment belongs to an unknown connection with the same ports.
 pub fn answers_another_syn(wings: &[WingFacts; 2], w: usize, t: &Tcp) -> bool {
     let other = &wings[1 - w];
     t.flags & (tcp_flags::SYN | tcp_flags::ACK | tcp_flags::RST) == tcp_flags::SYN | tcp_flags::ACK
@@ -111,14 +117,15 @@ pub fn answers_another_syn(wings: &[WingFacts; 2], w: usize, t: &Tcp) -> bool {
         && t.ack.wrapping_sub(other.isn).wrapping_sub(1) > SYN_DATA_MAX
 }
 
-/// Merges another copy's facts of both wings. One node may have seen a SYN, and another its
-/// acknowledgement: together they know what neither could.
+/// Merges a peer's tracking state for both directions into `wings`. Also sets `SYN_ACKED` if one node saw a
+/// SYN and the other saw its acknowledgement, which neither could establish alone.
 pub fn merge(wings: &mut [WingFacts; 2], told: &[WingFacts; 2]) {
     wings[0].merge(&told[0]);
     wings[1].merge(&told[1]);
     for w in 0..2 {
         let (own, ack, window) = (wings[w], wings[1 - w].ack_max, wings[1 - w].window_max);
-        // What was sent behind the SYN, through the other node, may be acknowledged here before its copy comes.
+        // Allow one window beyond `seq_max`: data that followed the SYN through another node may be
+        // acknowledged here before that node's update arrives.
         let acked = own.has(fact::SYN)
             && ack != 0
             && seq_le(own.isn.wrapping_add(1), ack)
@@ -130,23 +137,24 @@ pub fn merge(wings: &mut [WingFacts; 2], told: &[WingFacts; 2]) {
 }
 
 impl WingFacts {
-    /// Whether all of these fact bits are set.
+    /// Returns true if all flags in `bits` are set.
     #[inline]
     pub fn has(&self, bits: u8) -> bool {
         self.bits & bits == bits
     }
 
-    /// Whether nothing of this wing was seen yet.
+    /// Returns true if no segment has been tracked in this direction yet.
     #[inline]
     pub fn is_silent(&self) -> bool {
         self.bits & (fact::SYN | fact::MID) == 0
     }
 
-    /// Its segments have come as far as `end`, with a FIN there or without one, which counts if it was `expected`.
+    /// Sets `seq_max` to `end`. If `is_fin`, records a FIN there: as valid if `expected`, otherwise as
+    /// unverified.
     #[inline]
     fn sent_up_to(&mut self, end: u32, is_fin: bool, expected: bool) {
         if self.seq_max != end {
-            // What comes behind a FIN shows that it was none.
+            // Nothing follows a real FIN, so an unverified FIN at the old position was not genuine.
             self.bits &= !fact::FIN_CLAIMED;
         }
         self.seq_max = end;
@@ -155,8 +163,9 @@ impl WingFacts {
         }
     }
 
-    /// Merges another copy's facts of the same wing: or, and sequence-space maximum. Commutative,
-    /// associative and idempotent as long as all that are known lie within half the sequence space.
+    /// Merges another replica's state for the same direction, by bitwise OR and by maximum in sequence space.
+    /// The merge is commutative, associative and idempotent as long as all known numbers lie within half the
+    /// sequence space.
     pub fn merge(&mut self, other: &WingFacts) {
         self.bits |= other.bits;
         self.seq_max = known_max(self.seq_max, other.seq_max);
@@ -169,10 +178,11 @@ impl WingFacts {
     }
 }
 
-/// State from the fact bits of both wings (wing 0 is the first direction). Total: any combination.
+/// Derives the connection state from the tracking flags of the original (`first`) and reply directions. Every
+/// combination of flags is valid input.
 ///
-/// The long timeout of an established flow needs facts of both wings; FINs before the handshake is
-/// complete do not end the initial timeout (J4).
+/// The long timeout of an established connection requires evidence from both directions. A FIN before the
+/// handshake completes does not end the initial timeout (J4).
 #[inline]
 pub fn derive(first: u8, reply: u8) -> State {
     let both = first & reply;
@@ -192,23 +202,27 @@ pub fn derive(first: u8, reply: u8) -> State {
     }
 }
 
-/// The state without its resets: it chooses the timeout, which a RST does not change (J5). What was
-/// refused keeps the initial timeout (J4), and a closing session is not lengthened (J6).
+/// Derives the base state, which ignores RSTs and selects the timeout, because a RST does not change the
+/// timeout (J5). A refused connection keeps the initial timeout (J4), and the timeout of a closing session is
+/// not extended (J6).
 #[inline]
 pub fn derive_base(first: u8, reply: u8) -> State {
     derive(first & !fact::RST, reply & !fact::RST)
 }
 
-/// Whether a connection that began with a SYN has not finished its handshake (J7 `strict_syn_check`).
+/// Returns true if the connection began with a SYN and has not completed its handshake (J7
+/// `strict_syn_check`).
 #[inline]
 pub fn in_handshake(first: u8, reply: u8) -> bool {
     let base = derive_base(first, reply);
     matches!(base, State::SynSent | State::SynReceived) && (first | reply) & fact::MID == 0
 }
 
-/// Whether a segment that changes no fact belongs to a handshake all the same, and restarts its timeout (J4): none is
-/// complete as far as this node has seen, or an end repeats its SYN, because the answer has not reached it. The first
-/// time that may have taken another node.
+/// Returns true if a segment that changes no tracking state still belongs to the handshake, and therefore
+/// restarts the initial timeout (J4).
+///
+/// This is the case if this node has not seen the handshake complete, or if an endpoint retransmits its SYN
+/// because it received no answer. The first transmission may have passed through another node.
 pub fn is_of_handshake(wings: &[WingFacts; 2], w: usize, t: &Tcp) -> bool {
     let (own, other) = (&wings[w], &wings[1 - w]);
     let again = if own.has(fact::SYN) { own.isn == t.seq } else { acknowledges_syn_of(other, t) };
@@ -216,12 +230,12 @@ pub fn is_of_handshake(wings: &[WingFacts; 2], w: usize, t: &Tcp) -> bool {
     t.flags & tcp_flags::RST == 0 && (repeats || in_handshake(wings[0].bits, wings[1].bits))
 }
 
-/// Which timeout a state has.
+/// The timeout that applies to a connection state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TimeoutRule {
     /// `tcp.initial_timeout` (J4).
     Initial,
-    /// The service's (J3, F5).
+    /// The timeout of the service (J3, F5).
     Service,
     /// `tcp.time_wait` (J6).
     TimeWait,
@@ -229,8 +243,8 @@ pub enum TimeoutRule {
     LastAck,
 }
 
-/// Timeout by base state (J4, J6; see [`derive_base`]). `ageout` is `tcp.time_wait = "ageout"`; `half_close` is
-/// `tcp.half_close_time_wait`.
+/// Selects the timeout for a base state (J4, J6; see [`derive_base`]). `ageout` is true for `tcp.time_wait =
+/// "ageout"`, and `half_close` is the value of `tcp.half_close_time_wait`.
 #[inline]
 pub fn rule_for(state: State, ageout: bool, half_close: bool) -> TimeoutRule {
     match state {
@@ -242,9 +256,11 @@ pub fn rule_for(state: State, ageout: bool, half_close: bool) -> TimeoutRule {
     }
 }
 
-/// Whether a packet of a session that was and stays in base state `state` restarts its idle timer. Late data and
-/// retransmitted FINs never lengthen a close (J6); in a half-closed connection under
-/// `half_close_time_wait` the side that may still send does (`sender_closed` false).
+/// Returns true if a packet that leaves the session in the base state `state` restarts the idle timer.
+///
+/// Late data and retransmitted FINs never prolong a closing session (J6). In a half-closed connection with
+/// `half_close_time_wait`, only the side that has not sent a FIN (`sender_closed` is false) restarts the
+/// timer.
 #[inline]
 pub fn restarts_timer(state: State, sender_closed: bool, half_close: bool) -> bool {
     match state {

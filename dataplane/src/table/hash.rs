@@ -1,39 +1,41 @@
-//! The keyed hash of a flow: SipHash-1-3 over its canonical key.
+//! The keyed flow hash: SipHash-1-3 over the canonical key.
 //!
-//! Tuples are chosen by attackers. With an unkeyed or merely mixing hash they could fill one bucket
-//! or flood one worker; SipHash with a key that is random per boot gives them nothing to aim at,
-//! and is what hash tables have used against flooding since 2012 (Aumasson and Bernstein,
-//! "SipHash: a fast short-input PRF").
+//! Attackers choose the tuples. With an unkeyed or non-cryptographic hash they could fill one bucket or
+//! overload one worker. SipHash with a key chosen at random on each start prevents this, and has been the
+//! standard defence against hash flooding since 2012 (Aumasson and Bernstein, "SipHash: a fast short-input
+//! PRF").
 
 use crate::addr::Key;
 use siphasher::sip::SipHasher13;
 
-/// The shard of a flow: both directions, and the ICMP errors about it, come to the same one. Mixed
-/// once more, so that the bits that choose a shard say nothing about those that choose a bucket.
+/// Returns the shard for a flow hash. Both directions of a flow, and ICMP errors about it, map to the same
+/// shard. The hash is remixed so that the choice of shard is independent of the choice of bucket.
 #[inline]
 pub fn shard_of(hash: u64, shards: u16) -> u16 {
     let mixed = (hash ^ (hash >> 32)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     (((mixed >> 48) * u64::from(shards)) >> 16) as u16
 }
 
-/// Hashes canonical keys; the index and the steering between workers share one.
+/// Computes the keyed hash of canonical flow keys. The table index and the steering of packets to workers use
+/// the same hasher.
 #[derive(Clone, Copy, Debug)]
 pub struct TupleHasher {
     sip: SipHasher13,
 }
 
-/// Length of a hashed IPv4 key; differs from [`V6_BYTES`], and SipHash mixes the length in, so the
-/// families cannot collide by construction.
+/// Length of a serialized IPv4 key. It differs from [`V6_BYTES`] and SipHash includes the length, so an IPv4
+/// key and an IPv6 key are never the same input.
 const V4_BYTES: usize = 13;
 const V6_BYTES: usize = 37;
 
 impl TupleHasher {
-    /// A hasher under that key, which must be random for each boot.
+    /// Creates a hasher. `hash_key` must be chosen at random on each start.
     pub fn new(hash_key: [u64; 2]) -> Self {
         TupleHasher { sip: SipHasher13::new_with_keys(hash_key[0], hash_key[1]) }
     }
 
-    /// The keyed hash of a flow, the same for both of its wings. All 64 bits are good.
+    /// Returns the hash of a flow, which is the same for both directions. All 64 bits are uniformly
+    /// distributed.
     #[inline]
     pub fn hash(&self, key: &Key) -> u64 {
         if key.low.is_v4() & key.high.is_v4() {
@@ -55,8 +57,8 @@ impl TupleHasher {
         }
     }
 
-    /// Hashes a batch: `hashes[i]` becomes the hash of `keys[i]`. The hashes do not wait for each
-    /// other, so the processor works on several at once.
+    /// Stores the hash of `keys[i]` in `hashes[i]`. The computations are independent, so the CPU can overlap
+    /// them.
     #[inline]
     pub fn hash_batch(&self, keys: &[Key], hashes: &mut [u64]) {
         for (key, hash) in keys.iter().zip(hashes) {
@@ -64,8 +66,8 @@ impl TupleHasher {
         }
     }
 
-    /// Which of `shards` workers owns a flow. Mixed anew, so that the flows of one shard still
-    /// spread over all buckets of its table.
+    /// Maps a hash to one of `shards` shards. The hash is remixed so that the flows of one shard still spread
+    /// over all buckets of its table.
     #[inline]
     pub fn shard(hash: u64, shards: u16) -> u16 {
         let mixed = hash.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;

@@ -1,4 +1,4 @@
-//! The hot line of a session: what every packet of it reads or writes, in one cache line.
+//! The hot cache line of a session, which holds the fields that every packet reads or writes.
 
 use crate::addr::{Addr, Key};
 use crate::names::{ClassId, ZoneId};
@@ -6,16 +6,18 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 /// Bits of [`HotLine::flags`].
 pub mod flag {
-    /// The slot holds a session. The table sets and clears it, nobody else.
+    /// The slot holds a session. Only the table may set or clear this flag.
     pub const IN_USE: u8 = 1;
-    /// The first direction runs from the key's low end to its high end.
+    /// The original direction runs from the key's low endpoint to its high endpoint.
     pub const FIRST_FORWARD: u8 = 1 << 1;
 }
 
-/// Which of an engine's policies it was, as a session's hot line remembers it: the low 24 bits of a count
-/// of policies put in force. Not the revision: a revision can come back (a rollback that nobody
-/// confirmed), or mean another text once the node has joined a cluster. Only compared for equality: a
-/// session would have to sleep through exactly 2^24 policies to be mistaken.
+/// Identifies the policy that last evaluated a session: the low 24 bits of the engine's count of policy
+/// activations.
+///
+/// The revision number would not do. A revision can become active again after an unconfirmed change is rolled
+/// back, and the same number can mean a different policy once the node has joined a cluster. Stamps are only
+/// compared for equality, so a false match requires a session to be idle for exactly 2^24 activations.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(transparent)]
 pub struct PolicyStamp([u8; 3]);
@@ -28,43 +30,42 @@ impl From<u32> for PolicyStamp {
     }
 }
 
-/// What a packet of an established session touches: exactly one cache line. All zero is a slot
-/// that was never used; a freed slot links the free list through `egress[0]`.
+/// The session fields that every packet accesses, in exactly one cache line. A slot that was never used is
+/// all zeros. In a freed slot, `egress[0]` is the link of the free list.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C, align(64))]
 pub struct HotLine {
-    /// Key: the lower of the two ends.
+    /// Key: address of the lower endpoint.
     pub low: Addr,
-    /// Key: the higher end.
+    /// Key: address of the higher endpoint.
     pub high: Addr,
-    /// Key: port of the lower end.
+    /// Key: port of the lower endpoint.
     pub low_port: u16,
-    /// Key: port of the higher end.
+    /// Key: port of the higher endpoint.
     pub high_port: u16,
     /// Key: upper-layer protocol number.
     pub protocol: u8,
-    /// Derived state, see `session`; opaque to the table.
+    /// The connection state (`session::State`). Opaque to the table.
     pub state: u8,
-    /// Timeout class in force (J2 to J6): the sweep compares idle time with this class's cutoff.
+    /// The current timeout class (J2 to J6). The sweep compares the idle time with the cutoff of this class.
     pub class: ClassId,
-    /// Ingress zone of each wing; 0 is the first direction.
+    /// Ingress zone of the original (0) and reply (1) direction.
     pub zone: [ZoneId; 2],
-    /// When the last packet of either wing came: [`crate::time::Now::ms32`].
+    /// Time of the last packet in either direction ([`crate::time::Now::ms32`]).
     pub last_seen_ms: u32,
-    /// Where each wing leaves; opaque to the table.
+    /// Cached egress handle of each direction. Opaque to the table.
     pub egress: [u32; 2],
-    /// Which route snapshot `egress` comes from; opaque to the table.
+    /// Generation of the route snapshot for which `egress` is valid. Opaque to the table.
     pub egress_generation: u32,
-    /// Which policy permitted it last; opaque to the table.
+    /// The policy that last permitted the session. Opaque to the table.
     pub judged_by: PolicyStamp,
-    /// Bits of [`flag`].
+    /// Flags defined in [`flag`].
     pub flags: u8,
 }
 
 const _: () = assert!(size_of::<HotLine>() == 64);
 
 impl HotLine {
-    /// The key that the line holds.
     #[inline]
     pub fn key(&self) -> Key {
         Key {
@@ -76,7 +77,8 @@ impl HotLine {
         }
     }
 
-    /// Whether the slot holds a session with that key. No early exit: the line is one miss anyway.
+    /// Returns true if the slot holds a session with this key. The comparison does not exit early, because
+    /// all fields are in one cache line.
     #[inline]
     pub fn holds(&self, key: &Key) -> bool {
         let ends = (self.low.0 ^ key.low.0) | (self.high.0 ^ key.high.0);
@@ -84,19 +86,20 @@ impl HotLine {
         (ends == 0) & (ports == 0) & (self.protocol == key.protocol) & self.in_use()
     }
 
-    /// Whether the slot holds a session.
+    /// Returns true if the slot holds a session.
     #[inline]
     pub fn in_use(&self) -> bool {
         self.flags & flag::IN_USE != 0
     }
 
-    /// Whether the first direction runs from the key's low end to its high end.
+    /// Returns true if the original direction runs from the key's low endpoint to its high endpoint.
     #[inline]
     pub fn first_forward(&self) -> bool {
         self.flags & flag::FIRST_FORWARD != 0
     }
 
-    /// Milliseconds since the last packet at `now_ms32`; right across the wrap at 49 days.
+    /// Returns the milliseconds between the last packet and `now_ms32`. The result is correct across the
+    /// 49-day wraparound.
     #[inline]
     pub fn idle_ms(&self, now_ms32: u32) -> u32 {
         now_ms32.wrapping_sub(self.last_seen_ms)

@@ -1,12 +1,14 @@
-//! The index: from a hash to slots, by 64-byte buckets of 16-bit tags.
+//! The hash index of the session table: a bucketized cuckoo hash that maps hashes to slots, using 64-byte
+//! buckets of 16-bit tags.
 //!
-//! Every entry lives in one of two buckets, the first if it has room. Ten tags are compared in a
-//! few word operations, so a bucket costs one cache miss and next to no time. A bucket counts the
-//! entries that it had no room for: while there are none, a flow that is not in its first bucket is
-//! in no bucket, so a flood of new flows costs one miss each, not two. When both buckets
-//! are full, entries that have room in their other bucket make way: a breadth-first search of
-//! bounded size, so an insertion has a worst case. An entry's hash is recomputed from its session
-//! then; that is rare at the load that the index is built for.
+//! Each entry is stored in one of two buckets, preferably the first. A bucket's ten tags are compared in a
+//! few 64-bit operations, so probing a bucket costs little more than one cache miss. Each bucket counts the
+//! entries that spilled from it into their second bucket. While that count is zero, a lookup can skip the
+//! second bucket, so a flood of new flows costs one cache miss per flow instead of two.
+//!
+//! If both buckets are full, existing entries are displaced to their alternate buckets. The breadth-first
+//! search for a displacement path is bounded, which bounds the insertion time. Displacement recomputes an
+//! entry's hash from its session, but is rare at the design load factor.
 
 use super::TableError;
 use super::memory::ZeroedArray;
@@ -16,32 +18,32 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 #[cfg(test)]
 mod tests;
 
-/// Entries in a bucket: as many tags (2 bytes) and slots (4 bytes) as a cache line holds.
+/// Entries per bucket: the number of tags (2 bytes) and slot numbers (4 bytes) that fit in a cache line.
 const LANES: usize = 10;
 
-/// Entries for each bucket, in tenths, when the table is full. At 6.5 of 10 about one entry in
-/// fifty lives in its second bucket, and the index costs 9.9 bytes a session.
+/// Average entries per bucket, in tenths, when the table is full. At 6.5 of 10, about one entry in fifty is
+/// in its second bucket, and the index takes 9.9 bytes per session.
 const LOAD_TENTHS: usize = 65;
 
-/// Buckets that a displacement looks at before it gives up: the two of the new entry and, breadth
-/// first, about two moves further.
+/// Maximum number of buckets in a displacement search. This covers the new entry's two buckets and about two
+/// further levels.
 const SEARCH_MAX: usize = 128;
 
-/// The part of an entry that is the slot. The top bit is for a translated session's second key.
+/// Mask for the slot number in an entry. The top bit is reserved for the second key of a NAT session.
 const SLOT_MASK: u32 = (1 << 31) - 1;
 
-/// Every 16-bit lane's lowest bit.
+/// The lowest bit of each 16-bit field of a `u64`.
 const ONES: u64 = 0x0001_0001_0001_0001;
-/// Every 16-bit lane without its highest bit.
+/// All but the highest bit of each 16-bit field of a `u64`.
 const LOW15: u64 = 0x7fff_7fff_7fff_7fff;
 
-/// The part of the third tag word that holds tags; the rest counts spilled entries.
+/// Mask for the tags in `tags[2]`. The upper half of that element counts spilled entries.
 const THIRD: u64 = 0xffff_ffff;
-/// One spilled entry in the third tag word.
+/// The value to add to `tags[2]` to count one spilled entry.
 const SPILLED_ONE: u64 = 1 << 32;
 
-/// Ten entries in one cache line. Tag 0 is an empty lane. The upper half of the third word counts
-/// the entries whose first bucket this is, but that live in their second.
+/// Ten index entries in one cache line. Tag 0 marks an empty position. The upper half of `tags[2]` counts the
+/// spilled entries, which have this as their first bucket but are stored in their second.
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C, align(64))]
 struct Bucket {
@@ -51,14 +53,14 @@ struct Bucket {
 
 const _: () = assert!(size_of::<Bucket>() == 64);
 
-/// Matching lanes of a bucket as a bit set: the lowest bit of the answer is the next lane.
+/// A bitmask of the positions in a bucket whose tag matched. Iteration starts at the lowest set bit.
 #[derive(Clone, Copy)]
 struct LaneSet(u64);
 
 impl LaneSet {
     #[inline]
     fn first(self) -> Option<usize> {
-        // Word w's lane l answers with bit 16 l + 12 + w.
+        // Tag `l` of `tags[w]` is represented by bit `16 * l + 12 + w`.
         let bit = self.0.trailing_zeros() as usize;
         (self.0 != 0).then_some(((bit & 3) << 2) + (bit >> 4))
     }
@@ -76,13 +78,13 @@ impl Iterator for LaneSet {
 }
 
 impl Bucket {
-    /// The lanes whose tag is `tag`.
+    /// Returns the positions in the bucket whose tag equals `tag`.
     #[inline]
     fn lanes(&self, tag: u16) -> LaneSet {
         let wanted = u64::from(tag) * ONES;
         let zero_lanes = |word: u64| {
             let x = word ^ wanted;
-            // A lane's top bit is set unless the lane is 0; no carry leaves a lane.
+            // Sets the top bit of each 16-bit field that is zero. No carry crosses into the next field.
             !(((x & LOW15) + LOW15) | x | LOW15)
         };
         let [a, b, c] = self.tags;
@@ -113,7 +115,7 @@ impl Bucket {
     }
 }
 
-/// Where an entry may live, and the tag that it has there.
+/// The two candidate buckets of an entry, and its tag.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub(super) struct Places {
     pub(super) first: u32,
@@ -121,7 +123,8 @@ pub(super) struct Places {
     tag: u16,
 }
 
-/// A step of a displacement: `lane` of the parent's bucket could move to `bucket`.
+/// A node of the displacement search: the entry at position `lane` in the bucket of step `parent` could move
+/// to `bucket`.
 #[derive(Clone, Copy)]
 struct DisplacementStep {
     bucket: u32,
@@ -129,23 +132,23 @@ struct DisplacementStep {
     lane: u8,
 }
 
-/// Buckets of entries. Knows slots only as numbers.
+/// The array of buckets. It stores slot numbers and never accesses the sessions itself.
 pub(super) struct Index {
     buckets: ZeroedArray<Bucket>,
     count: u32,
 }
 
 impl Index {
-    /// An index that holds `capacity` entries with room to spare.
+    /// Creates an index for `capacity` entries at the design load factor.
     pub(super) fn new(capacity: u32) -> Result<Self, TableError> {
-        // Two buckets at least, so that an entry has two choices; and a few more for small tables,
-        // where chance is less even.
+        // The two extra buckets ensure that every entry has two choices, and give headroom to small tables,
+        // where the load is less even.
         let count = (capacity as usize * 10).div_ceil(LOAD_TENTHS) + 2;
         let buckets = ZeroedArray::zeroed(count)?;
         Ok(Index { buckets, count: count as u32 })
     }
 
-    /// Bytes of address space.
+    /// Returns the reserved address space in bytes.
     pub(super) fn bytes(&self) -> usize {
         self.buckets.bytes()
     }
@@ -155,9 +158,11 @@ impl Index {
         self.buckets.make_resident()
     }
 
-    /// The places of a hash. Buckets come from the upper bits of its halves (multiply and shift,
-    /// so any count will do), the tag from their lowest bytes: independent of each other for up to
-    /// 2^24 buckets.
+    /// Returns the two buckets and the tag for a hash.
+    ///
+    /// The buckets come from the high bits of the hash's two halves, by multiply and shift, which works for
+    /// any bucket count. The tag comes from the low byte of each half. Tag and buckets are independent for up
+    /// to 2^24 buckets.
     #[inline]
     pub(super) fn places(&self, hash: u64) -> Places {
         let (low, high) = (hash & 0xffff_ffff, hash >> 32);
@@ -170,14 +175,14 @@ impl Index {
         Places { first, second, tag: tag.max(1) }
     }
 
-    /// A view for a batch of lookups.
+    /// Borrows the buckets for a batch of lookups.
     #[inline]
     pub(super) fn view(&self) -> IndexView<'_> {
         IndexView { buckets: self.buckets.all() }
     }
 
-    /// Adds an entry; `false` when the bounded search finds no room. `hash_of` gives the hash of
-    /// the session in a slot.
+    /// Adds an entry. Returns false if the bounded displacement search finds no free position. `hash_of` must
+    /// return the hash of the session in a given slot.
     pub(super) fn insert(&mut self, places: Places, slot: u32, hash_of: impl Fn(u32) -> u64) -> bool {
         let room = |index: &Self, at: u32| Some((at, index.buckets.all()[at as usize].empty_lane()?));
         let found = room(self, places.first)
@@ -192,7 +197,7 @@ impl Index {
         true
     }
 
-    /// Removes the entry of a slot. `false` if there is none, which would be a bug of the table.
+    /// Removes the entry for `slot`. Returns false if there is none, which indicates a bug in the table.
     pub(super) fn remove(&mut self, places: Places, slot: u32) -> bool {
         let buckets = self.buckets.all_mut();
         for at in [places.first, places.second] {
@@ -209,8 +214,9 @@ impl Index {
         false
     }
 
-    /// Frees a lane in one of the places by moving entries to their other bucket, and says which
-    /// lane. The shortest way is found first, so no entry is on it twice.
+    /// Frees a position in one of the two candidate buckets by moving entries to their alternate buckets.
+    /// Returns the bucket and the position. The search finds the shortest path first, so no entry moves
+    /// twice.
     fn make_room(&mut self, places: Places, hash_of: impl Fn(u32) -> u64) -> Option<(u32, usize)> {
         let mut steps: ArrayVec<DisplacementStep, SEARCH_MAX> = ArrayVec::new();
         steps.push(DisplacementStep { bucket: places.first, parent: 0, lane: 0 });
@@ -223,7 +229,7 @@ impl Index {
                 if let Some(free) = self.buckets.all()[to as usize].empty_lane() {
                     return Some(self.shift(&steps, (at, lane), (to, free), &hash_of));
                 }
-                // Full: the search ends with what it has.
+                // If the queue is full, the search continues with only the steps already queued.
                 let _ = steps.try_push(DisplacementStep { bucket: to, parent: at as u8, lane: lane as u8 });
             }
             at += 1;
@@ -231,14 +237,14 @@ impl Index {
         None
     }
 
-    /// The bucket that an entry could move to.
+    /// Returns the alternate bucket of the entry at position `lane` in bucket `from`.
     fn other_bucket(&self, from: u32, lane: usize, hash_of: impl Fn(u32) -> u64) -> u32 {
         let places = self.places(hash_of(self.buckets.all()[from as usize].slots[lane] & SLOT_MASK));
         if places.first == from { places.second } else { places.first }
     }
 
-    /// Moves the entry of each step on the way into the lane that the step after it left free,
-    /// and returns the lane that the first of them leaves.
+    /// Moves each entry on the displacement path into the position that the next step vacated, starting at
+    /// `leaf`. Returns the bucket and position that become free at the root of the path.
     fn shift(
         &mut self,
         steps: &[DisplacementStep],
@@ -283,31 +289,32 @@ pub(super) struct IndexView<'a> {
 }
 
 impl IndexView<'_> {
-    /// Reads the first bucket of a hash, so that it is on its way into the cache.
+    /// Reads the first bucket in order to prefetch it.
     #[inline]
     pub(super) fn touch_first(self, places: Places) -> u64 {
         self.buckets[places.first as usize].tags[0]
     }
 
-    /// Reads the second bucket of a hash.
+    /// Reads the second bucket in order to prefetch it.
     #[inline]
     pub(super) fn touch_second(self, places: Places) -> u64 {
         self.buckets[places.second as usize].tags[0]
     }
 
-    /// The slot of the first entry in the first bucket whose tag fits.
+    /// Returns the slot of the first entry with a matching tag in the first bucket.
     #[inline]
     pub(super) fn first_candidate(self, places: Places) -> Option<u32> {
         self.candidate(places.first, places.tag)
     }
 
-    /// The slot of the first entry in the second bucket whose tag fits.
+    /// Returns the slot of the first entry with a matching tag in the second bucket.
     #[inline]
     pub(super) fn second_candidate(self, places: Places) -> Option<u32> {
         self.candidate(places.second, places.tag)
     }
 
-    /// Whether an entry that is not in its first bucket can be in its second.
+    /// Returns true if any entry has spilled from the first bucket, so that a lookup must also check the
+    /// second.
     #[inline]
     pub(super) fn has_spilled(self, places: Places) -> bool {
         self.buckets[places.first as usize].has_spilled()
@@ -319,7 +326,7 @@ impl IndexView<'_> {
         bucket.lanes(tag).first().map(|lane| bucket.slots[lane] & SLOT_MASK)
     }
 
-    /// The first slot whose tag fits and that `accept` takes.
+    /// Returns the first slot with a matching tag for which `accept` returns true.
     #[inline]
     pub(super) fn find(self, places: Places, mut accept: impl FnMut(u32) -> bool) -> Option<u32> {
         for at in [places.first, places.second] {
@@ -340,16 +347,17 @@ impl IndexView<'_> {
 
 #[cfg(test)]
 impl Index {
-    /// How many entries there are.
+    /// Counts the entries.
     pub(super) fn entries(&self) -> usize {
         let used = |b: &Bucket| (0..LANES).filter(|lane| b.tag(*lane) != 0).count();
         self.buckets.all().iter().map(used).sum()
     }
 
-    /// How many entries live in their second bucket.
+    /// Counts the entries that are stored in their second bucket.
     ///
     /// # Panics
-    /// When the buckets' counts of these are wrong.
+    ///
+    /// Panics if the spill counter of a bucket is wrong.
     pub(super) fn spilled(&self, hash_of: impl Fn(u32) -> u64) -> usize {
         let buckets = self.buckets.all();
         let mut counts = vec![0; buckets.len()];

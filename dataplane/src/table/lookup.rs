@@ -1,9 +1,9 @@
-//! Looking sessions up, one by one or in a batch.
+//! Single and batched session lookup.
 //!
-//! A lookup in a large table is two or three cache misses, each of which takes longer than all of
-//! its arithmetic. One after the other they add up; so a batch goes through in phases, and within a
-//! phase the misses of all its packets are under way at once. A phase starts them by plain reads
-//! whose results nobody waits for ([`black_box`] keeps the compiler from leaving them out).
+//! A lookup in a large table causes two or three cache misses, each of which takes longer than all of the
+//! computation. A batch is therefore processed in phases, so that within a phase the cache misses of all
+//! packets overlap. Each phase prefetches with ordinary loads whose results are unused. [`black_box`]
+//! prevents the compiler from removing those loads.
 
 use super::index::Places;
 use super::{SlotId, Table};
@@ -11,15 +11,15 @@ use crate::addr::Key;
 use arrayvec::ArrayVec;
 use std::hint::black_box;
 
-/// Lookups that go through the phases together. Enough for the processor's outstanding misses
-/// several times over, few enough for the lines to stay in the first cache until they are used.
+/// Number of lookups that pass through the phases together. This is several times the CPU's limit on
+/// outstanding cache misses, but small enough for the lines to stay in the L1 cache until they are used.
 const GROUP: usize = 64;
 
-/// No candidate: above every slot.
+/// Marks a lookup without a candidate. It is greater than any valid slot number.
 const NONE: u32 = u32::MAX;
 
 impl Table {
-    /// The slot of the session with that key; `hash` is its [`Table::hash`].
+    /// Returns the slot of the session with this key. `hash` must be the key's [`Table::hash`].
     #[inline]
     pub fn find(&self, key: &Key, hash: u64) -> Option<SlotId> {
         let hot = self.hot.all();
@@ -27,11 +27,12 @@ impl Table {
         self.index.view().find(places, |slot| hot[slot as usize].holds(key)).map(SlotId)
     }
 
-    /// Looks a batch up: `out[i]` becomes the slot of the session with `keys[i]`, whose
-    /// [`Table::hash`] is `hashes[i]`. The hot lines found are in the cache afterwards.
+    /// Looks up a batch of keys and stores the slot for `keys[i]` in `out[i]`. `hashes[i]` must be that key's
+    /// [`Table::hash`]. Afterwards, the hot lines of the sessions found are in the CPU cache.
     ///
     /// # Panics
-    /// When the three slices are not of one length.
+    ///
+    /// Panics if the three slices differ in length.
     pub fn lookup_batch(&self, keys: &[Key], hashes: &[u64], out: &mut [Option<SlotId>]) {
         assert!(keys.len() == hashes.len() && keys.len() == out.len());
         let groups = keys.chunks(GROUP).zip(hashes.chunks(GROUP)).zip(out.chunks_mut(GROUP));
@@ -40,8 +41,8 @@ impl Table {
         }
     }
 
-    /// Reads the cold lines of every slot found, so that their misses overlap too: worth it when
-    /// the caller is about to count the packets of a batch.
+    /// Prefetches the cold lines of the given slots so that their cache misses overlap. Call this before
+    /// updating the packet counters for a batch.
     pub fn touch_cold(&self, slots: &[Option<SlotId>]) {
         let cold = self.cold.all();
         let mut sum = 0;
@@ -59,15 +60,15 @@ impl Table {
         let mut places = [Places::default(); GROUP];
         let mut candidates = [NONE; GROUP];
 
-        // First buckets. Arithmetic and reads are apart: the fewer instructions lie between two
-        // reads, the more of them the processor has under way.
+        // Prefetch the first buckets. The computation has its own loop, because the CPU keeps more loads in
+        // flight when there are fewer instructions between them.
         for (places, hash) in places.iter_mut().zip(hashes) {
             *places = self.index.places(*hash);
         }
         let sum = places[..n].iter().fold(0, |sum, places| sum ^ index.touch_first(*places));
         black_box(sum);
 
-        // Second buckets, for the few whose first has no such tag and once had no room either.
+        // Check the second bucket only if the first has no matching tag and has spilled entries.
         let mut seconds: ArrayVec<u8, GROUP> = ArrayVec::new();
         for (i, (places, candidate)) in places[..n].iter().zip(&mut candidates).enumerate() {
             match index.first_candidate(*places) {
@@ -82,12 +83,13 @@ impl Table {
             candidates[usize::from(*i)] = index.second_candidate(second(i)).unwrap_or(NONE);
         }
 
-        // Hot lines.
+        // Prefetch the hot lines of the candidates.
         let lines = candidates[..n].iter().filter_map(|slot| hot.get(*slot as usize));
         let sum = lines.fold(0, |sum, line| sum ^ line.last_seen_ms);
         black_box(sum);
 
-        // The whole keys. A tag fits by chance once in some 6,500 lookups: then all entries count.
+        // Compare the full keys. About one lookup in 6,500 matches a tag by chance, and falls back to
+        // checking all entries.
         for (i, out) in out.iter_mut().enumerate() {
             *out = match candidates[i] {
                 NONE => None,

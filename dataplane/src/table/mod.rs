@@ -1,16 +1,17 @@
-//! The session table of one shard: an index over a slab, allocated once.
+//! The session table of one shard: a hash index over a slab of fixed size.
 //!
-//! The session table is a limited resource and is treated as one: its capacity is reserved at
-//! start, nothing grows later, and when it is full a new session is refused (J14). A session is one
-//! hot line that every packet of it reads and writes, and two cold lines beside it; the index maps
-//! the keyed hash of the canonical key to a slot.
+//! The capacity is reserved at startup and never grows. When the table is full, new sessions are refused
+//! (J14). Each session has one hot cache line, which every packet reads and writes, and two cold cache lines.
+//! The index maps the keyed hash of the canonical key to a slot.
 //!
-//! What it must not do: read a clock, decide what is expired (the engine's predicate does), throw
-//! out a session for another one, allocate after [`Table::new`].
+//! The table never reads a clock, evicts a session in favour of another, or allocates after [`Table::new`].
+//! It also does not decide which sessions have expired: the engine supplies that predicate.
 //!
-//! Three ways to look sessions up, all without side effects: [`Table::find`] for one,
-//! [`Table::lookup_batch`] for a batch whose cache misses overlap, [`Table::sweep_slice`] for the
-//! clock hand.
+//! There are three kinds of lookup, none of which has side effects:
+//!
+//! - [`Table::find`] looks up one key.
+//! - [`Table::lookup_batch`] looks up a batch of keys with overlapping cache misses.
+//! - [`Table::sweep_slice`] scans a range of slots for the expiry sweep.
 
 mod hash;
 mod hot;
@@ -30,37 +31,36 @@ use crate::session::record::Cold;
 use index::Index;
 pub(crate) use memory::ZeroedArray;
 
-/// Number of a slot. Reused once its session is gone.
+/// The index of a slot in the table. A slot is reused after its session is removed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct SlotId(pub u32);
 
-/// Most sessions that one table holds: an index entry names a slot in 31 bits.
+/// Maximum capacity of one table. An index entry has 31 bits for the slot number.
 pub const CAPACITY_MAX: u32 = 1 << 31;
 
-/// Why a table could not be made.
+/// An error while creating a table or making it resident.
 #[derive(Debug, thiserror::Error)]
 pub enum TableError {
     /// The capacity is 0 or above [`CAPACITY_MAX`].
     #[error("invalid session table capacity {0}: must be between 1 and {CAPACITY_MAX}")]
     Capacity(u32),
-    /// The kernel did not grant the memory.
+    /// The kernel refused to provide the memory.
     #[error("the request for {bytes} bytes failed with \"{source}\"; lower `table.capacity`")]
     Memory {
-        /// Size of the array that was asked for.
+        /// Size of the requested array.
         bytes: usize,
-        /// The system's answer.
         source: std::io::Error,
     },
 }
 
-/// Why a session was not admitted. For its packet both are "table full" (J14).
+/// The reason why a session could not be inserted. In both cases the packet is dropped as "table full" (J14).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum InsertError {
-    /// Every slot is taken.
+    /// All slots are in use.
     #[error("the session table is full")]
     Full,
-    /// A slot is free, but the bounded search of the index found no place for the entry; counted in
-    /// [`Table::probe_failures`].
+    /// A slot is free, but the index's bounded displacement search found no position for the entry. Counted
+    /// in [`Table::probe_failures`].
     #[error(
         "cannot add the session: the session table has free slots, but its hash index has too many \
          collisions"
@@ -68,7 +68,12 @@ pub enum InsertError {
     NoPlace,
 }
 
-/// The sessions of one shard.
+/// The session table of one shard.
+///
+/// Create it with [`Table::try_new`], and call [`Table::make_resident`] before traffic arrives. For each
+/// packet, compute [`Table::hash`] and pass it to [`Table::find`] or [`Table::lookup_batch`]. If there is no
+/// session, call [`Table::insert`] and fill in the new slot through [`Table::both_mut`]. To expire sessions,
+/// call [`Table::sweep_slice`] periodically and [`Table::remove`] the slots that it returns.
 pub struct Table {
     hasher: TupleHasher,
     index: Index,
@@ -76,18 +81,20 @@ pub struct Table {
     cold: ZeroedArray<Cold>,
     capacity: u32,
     in_use: u32,
-    /// Slots from here on were never used: nothing has touched their memory.
+    /// The first slot that was never used. The memory from this slot onwards is still zero.
     fresh_from: u32,
-    /// First freed slot plus one, or 0. The next is in that slot's `egress[0]`, likewise.
+    /// Head of the free list: the slot number plus one, or 0 if the list is empty. Each freed slot holds the
+    /// next link in `egress[0]`, in the same encoding.
     freed_head: u32,
     probe_failures: u64,
 }
 
 impl Table {
-    /// A table of `capacity` sessions, whose index is keyed with `hash_key` (random per boot).
+    /// Creates a table for `capacity` sessions. `hash_key` is the key of the index hash and must be chosen at
+    /// random on each start.
     ///
-    /// All memory is reserved here, 202 bytes a session, and becomes resident where it is first used
-    /// unless [`Table::make_resident`] is called.
+    /// This reserves all memory, 202 bytes per session. Pages become resident on first use unless
+    /// [`Table::make_resident`] is called.
     pub fn try_new(capacity: u32, hash_key: [u64; 2]) -> Result<Self, TableError> {
         if capacity == 0 || capacity > CAPACITY_MAX {
             return Err(TableError::Capacity(capacity));
@@ -105,101 +112,103 @@ impl Table {
         })
     }
 
-    /// Like [`Table::try_new`].
+    /// Like [`Table::try_new`], but panics on error.
     ///
     /// # Panics
-    /// When the capacity is out of range or the memory is refused.
+    ///
+    /// Panics if the capacity is out of range or the kernel refuses the memory.
     pub fn new(capacity: u32, hash_key: [u64; 2]) -> Self {
         Self::try_new(capacity, hash_key).unwrap_or_else(|error| panic!("{error}"))
     }
 
-    /// Makes the whole table resident (J14: it is allocated at start): no packet waits for the
-    /// kernel to find and clear a page, and memory that is not there shows now, not under load.
+    /// Prefaults the entire table (J14: allocated at startup). No packet then waits for a page fault, and a
+    /// memory shortage appears now instead of under load.
     pub fn make_resident(&self) -> Result<(), TableError> {
         self.index.make_resident()?;
         self.hot.make_resident()?;
         self.cold.make_resident()
     }
 
-    /// How many sessions fit.
+    /// Returns the maximum number of sessions.
     pub fn capacity(&self) -> u32 {
         self.capacity
     }
 
-    /// How many sessions there are.
+    /// Returns the number of sessions.
     pub fn len(&self) -> u32 {
         self.in_use
     }
 
-    /// Whether there is no session.
     pub fn is_empty(&self) -> bool {
         self.in_use == 0
     }
 
-    /// Sessions refused although a slot was free ([`InsertError::NoPlace`]).
+    /// Returns the number of insertions that failed although a slot was free ([`InsertError::NoPlace`]).
     pub fn probe_failures(&self) -> u64 {
         self.probe_failures
     }
 
-    /// Bytes of address space of all arrays; the resident set never exceeds it.
+    /// Returns the address space of all arrays in bytes, which is an upper bound on the table's resident
+    /// size.
     pub fn reserved_bytes(&self) -> usize {
         self.index.bytes() + self.hot.bytes() + self.cold.bytes()
     }
 
-    /// One past the highest slot that was ever used: whoever walks the slots need go no further.
+    /// Returns one more than the highest slot number ever used. A scan of the table can stop there.
     pub fn slots_used(&self) -> u32 {
         self.fresh_from
     }
 
-    /// The hot lines of all slots ever used, free ones among them ([`HotLine::in_use`] tells).
+    /// Returns the hot lines of all slots ever used, including freed slots. Check [`HotLine::in_use`].
     #[inline]
     pub fn hot_lines(&self) -> &[HotLine] {
         &self.hot.all()[..self.fresh_from as usize]
     }
 
-    /// The hasher, for steering by the same hash.
+    /// Returns the table's hasher, so that packet steering can use the same hash.
     pub fn hasher(&self) -> TupleHasher {
         self.hasher
     }
 
-    /// The keyed hash that every other call wants.
+    /// Returns the keyed hash that the lookup and insert functions take as an argument.
     #[inline]
     pub fn hash(&self, key: &Key) -> u64 {
         self.hasher.hash(key)
     }
 
-    /// The hot line of a slot.
+    /// Returns the hot cache line of a slot.
     #[inline]
     pub fn hot(&self, slot: SlotId) -> &HotLine {
         &self.hot.all()[slot.0 as usize]
     }
 
-    /// The hot line of a slot, writable. The key and [`flag::IN_USE`] belong to the table.
+    /// Returns the hot cache line of a slot for writing. The caller must not change the key or
+    /// [`flag::IN_USE`].
     #[inline]
     pub fn hot_mut(&mut self, slot: SlotId) -> &mut HotLine {
         &mut self.hot.all_mut()[slot.0 as usize]
     }
 
-    /// The cold lines of a slot. Of a freed slot: what was last there.
+    /// Returns the cold cache lines of a slot. A freed slot still holds the data of its last session.
     #[inline]
     pub fn cold(&self, slot: SlotId) -> &Cold {
         &self.cold.all()[slot.0 as usize]
     }
 
-    /// The cold lines of a slot, writable.
+    /// Returns the cold cache lines of a slot for writing.
     #[inline]
     pub fn cold_mut(&mut self, slot: SlotId) -> &mut Cold {
         &mut self.cold.all_mut()[slot.0 as usize]
     }
 
-    /// All lines of a slot, writable.
+    /// Returns the hot and cold cache lines of a slot for writing.
     #[inline]
     pub fn both_mut(&mut self, slot: SlotId) -> (&mut HotLine, &mut Cold) {
         (&mut self.hot.all_mut()[slot.0 as usize], &mut self.cold.all_mut()[slot.0 as usize])
     }
 
-    /// Admits a session whose key is not in the table: takes a slot and writes the key; every other
-    /// field is zero, for the caller to fill.
+    /// Allocates a slot for `key`, which must not be in the table. Writes the key and marks the slot as in
+    /// use. All other fields are zero, for the caller to fill in.
     pub fn insert(&mut self, key: &Key, hash: u64) -> Result<SlotId, InsertError> {
         debug_assert_eq!(hash, self.hash(key));
         debug_assert!(self.find(key, hash).is_none(), "the session is in the table already");
@@ -219,7 +228,7 @@ impl Table {
             self.fresh_from += 1;
         } else {
             self.freed_head = line.egress[0];
-            // A fresh slot's cold lines are zero as they come.
+            // Only a reused slot needs clearing. The cold lines of a fresh slot are already zero.
             self.cold.all_mut()[slot as usize] = Cold::default();
         }
         *line = HotLine::for_key(key);
@@ -227,8 +236,8 @@ impl Table {
         Ok(SlotId(slot))
     }
 
-    /// Frees the slot of a session; it matches nothing from here on and is the next to be reused.
-    /// `false`, and nothing changes, when the slot holds no session.
+    /// Removes the session in `slot`, which becomes the next slot to be reused. Returns false, and changes
+    /// nothing, if the slot holds no session.
     pub fn remove(&mut self, slot: SlotId) -> bool {
         let Some(line) = self.hot.all_mut().get_mut(slot.0 as usize).filter(|line| line.in_use()) else {
             return false;

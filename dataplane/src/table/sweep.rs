@@ -1,22 +1,22 @@
-//! The clock hand: a walk over the slots, a slice at a time.
+//! Incremental scans of the session table, one range of slots at a time.
 //!
-//! The table only walks; what is expired is the engine's predicate. Only hot lines are read, in
-//! the order of memory, so the processor fetches ahead and a session costs a few nanoseconds.
+//! The table only iterates, and the engine's predicate decides which sessions have expired. A scan reads only
+//! the hot lines, in memory order, so hardware prefetching keeps the cost to a few nanoseconds per session.
 
 use super::{HotLine, SlotId, Table};
 use arrayvec::ArrayVec;
 
-/// How far a slice of the sweep came.
+/// The progress made by one step of the sweep.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SweepStep {
-    /// Where the next slice starts; 0 once the hand has passed the last slot in use.
+    /// The slot at which the next step starts, or 0 if the sweep has passed the highest slot ever used.
     pub next: u32,
-    /// Slots looked at.
+    /// Number of slots examined.
     pub visited: u32,
 }
 
 impl Table {
-    /// [`Table::sweep_slice_at`] with a predicate that needs the hot line alone.
+    /// Like [`Table::sweep_slice_at`], but the predicate receives only the hot line.
     #[inline]
     pub fn sweep_slice<const N: usize>(
         &self,
@@ -28,9 +28,11 @@ impl Table {
         self.sweep_slice_at(from, count, |_, line| expired(line), found)
     }
 
-    /// Walks at most `count` slots from `from` on and collects those sessions for which `wanted`
-    /// holds. Ends early when `found` is full (the next slice goes on behind its last slot), and at
-    /// the highest slot ever used: a hand that comes there starts anew at 0.
+    /// Scans at most `count` slots starting at `from`, and appends the sessions for which `wanted` returns
+    /// true to `found`.
+    ///
+    /// Stops early when `found` is full, in which case the next step resumes after the last slot found. After
+    /// the highest slot ever used, the sweep wraps to 0.
     #[inline]
     pub fn sweep_slice_at<const N: usize>(
         &self,
@@ -60,8 +62,8 @@ impl Table {
         SweepStep { next: if next == self.fresh_from { 0 } else { next }, visited }
     }
 
-    /// Calls `visit` for every session among at most `count` slots from `from` on, in the order of
-    /// slots. Returns where to go on, or `None` after the last.
+    /// Calls `visit` for each session in at most `count` slots starting at `from`, in slot order. Returns the
+    /// slot at which to resume, or `None` at the end of the table.
     pub fn for_each_in_use(
         &self,
         from: u32,

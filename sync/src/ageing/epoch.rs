@@ -1,67 +1,68 @@
-//! When sessions age aggressively, and when normally again: a state machine without I/O (J20, J23).
+//! The state machine that switches aggressive ageing on and off (J20, J23). It performs no I/O.
 //!
-//! Every full node runs it over the same figures. While the cluster can agree, an epoch begins and ends by a commit: the
-//! lowest-numbered living full node proposes it, the next one if nothing has come of that after a while. Without a quorum
-//! each node goes by the tables that it hears of, and by its own if it hears of none.
+//! Every firewall node runs it on the same occupancy data. With quorum, each switch starts a new epoch
+//! through a Raft commit. The live node with the lowest ID proposes the switch, and the next node does so if
+//! nothing is committed in time. Without quorum, each node decides locally from its own table and those of
+//! the peers that it can reach.
 
 use super::occupancy::{Occupancy, TableUse};
 use tidegate_dataplane::time::Now;
 
-/// How long each node waits for those before it to propose, in ms.
+/// Delay before proposing a switch, in milliseconds, for each live node with a lower ID.
 const TURN_MS: u64 = 200;
-/// How long a node that decided by itself goes on by that when it hears a quorum again, in ms: the others may be about to
-/// agree on the same.
+/// How long a node keeps its local decision after it regains quorum, in milliseconds. The cluster may be
+/// about to commit the same decision.
 const REJOIN_MS: u64 = 1_000;
-/// When ageing returns so soon after its end, in ms, it stays twice as long.
+/// If aggressive ageing restarts within this many milliseconds of ending, its dwell time doubles.
 const RETURN_MS: u64 = 60_000;
-/// Longest dwell that comes of this, in ms.
+/// Upper limit for the doubled dwell time, in milliseconds. A longer configured dwell time still applies.
 const DWELL_MS_MAX: u64 = 300_000;
 
-/// What the policy says.
+/// The policy's settings for aggressive ageing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Watermarks {
-    /// Percent above which an epoch begins; 100: never.
+    /// Occupancy in percent above which aggressive ageing starts. 100 disables it.
     pub high: u32,
-    /// Percent below which it ends.
+    /// Occupancy in percent below which aggressive ageing ends.
     pub low: u32,
-    /// Shortest time from its beginning to its end, in ms.
+    /// Minimum duration of aggressive ageing, in milliseconds.
     pub dwell_ms: u64,
 }
 
-/// What the cluster agreed on last.
+/// The ageing mode that the cluster last committed.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Agreed {
-    /// The epoch's number.
+    /// Epoch number, incremented by every switch.
     pub epoch: u64,
-    /// Whether sessions age aggressively.
+    /// True if aggressive ageing is on.
     pub on: bool,
 }
 
-/// What a node sees.
+/// The inputs for one node's ageing decision.
 #[derive(Clone, Copy, Debug)]
 pub struct EpochSight<'a> {
-    /// This node.
+    /// ID of this node.
     pub me: u16,
-    /// The tables of all living full nodes, this one's too, by number.
+    /// Table usage of all live firewall nodes, including this one, ordered by node ID.
     pub tables: &'a [TableUse],
-    /// What was agreed; `None`: the node is in no cluster, or the cluster can agree on nothing now.
+    /// The committed mode, or `None` if the node is standalone or has no quorum.
     pub agreed: Option<Agreed>,
 }
 
-/// Who decides now.
+/// The source of the current ageing decision.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub enum DecidedBy {
-    /// The cluster, by a commit.
+    /// The cluster decided through a Raft commit.
     #[default]
     Cluster,
-    /// This node, by the tables that it hears of.
+    /// This node decided from its own table and those of its reachable peers.
     HeardTables,
-    /// This node, by its own table.
+    /// This node decided from its own table alone.
     OwnTable,
 }
 
 impl DecidedBy {
-    /// Its name in JSON.
+    /// Returns the name used in JSON output.
     pub fn name(self) -> &'static str {
         match self {
             DecidedBy::Cluster => "cluster",
@@ -71,47 +72,48 @@ impl DecidedBy {
     }
 }
 
-/// What is to be agreed on.
+/// A switch of the ageing mode, to be proposed to the cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct EpochChange {
-    /// The epoch's number.
+    /// Number of the new epoch.
     pub epoch: u64,
-    /// Whether sessions are to age aggressively.
+    /// True to turn aggressive ageing on.
     pub on: bool,
-    /// Why, with figures.
+    /// The reason for operators, with the occupancy figures.
     pub cause: String,
 }
 
-/// What follows at one moment.
+/// The result of [`Epochs::look`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct EpochDecision {
-    /// Whether this node's sessions age aggressively.
+    /// True if this node must age its sessions aggressively.
     pub aggressive: bool,
-    /// Who decided.
     pub by: DecidedBy,
-    /// Why, if this node decided just now by itself.
+    /// The reason for the switch, if this node has just switched by a local decision.
     pub cause: Option<String>,
-    /// What this node is to propose.
+    /// The switch that this node must propose to the cluster, if any.
     pub propose: Option<EpochChange>,
 }
 
-/// One node's part.
+/// One node's state machine for aggressive ageing.
 #[derive(Clone, Debug, Default)]
 pub struct Epochs {
     on: bool,
-    /// When the running epoch began, or the last one.
+    /// Start of the current or most recent period of aggressive ageing.
     began: Option<Now>,
     ended: Option<Now>,
-    /// How often ageing has returned soon after its end.
+    /// Number of consecutive times that aggressive ageing restarted within `RETURN_MS` of ending.
     returns: u32,
-    /// This node goes by its own decision; `Some(at)`: it hears a quorum again since then.
+    /// `Some` while this node follows its local decision. The inner value is the time at which it regained
+    /// quorum, if it has.
     by_itself: Option<Option<Now>>,
-    /// Since when the agreed state is another one than the tables ask for.
+    /// The time since which the table occupancy has called for a mode other than the committed one.
     wanted: Option<Now>,
 }
 
 impl Epochs {
-    /// Looks at the tables. To be called several times a second, and whenever something was agreed.
+    /// Evaluates the table occupancy and returns the ageing decision. Call this several times per second, and
+    /// after every committed switch.
     pub fn look(&mut self, sight: &EpochSight<'_>, marks: &Watermarks, now: Now) -> EpochDecision {
         self.rejoin(sight.agreed, now);
         let alone = sight.tables.iter().all(|table| table.node == sight.me);
@@ -133,7 +135,8 @@ impl Epochs {
         EpochDecision { aggressive: self.on, by: DecidedBy::Cluster, cause: None, propose }
     }
 
-    /// Whether this node goes by the cluster's word.
+    /// Updates `by_itself`. After regaining quorum, the node returns to the committed mode as soon as that
+    /// matches its own, or after `REJOIN_MS`.
     fn rejoin(&mut self, agreed: Option<Agreed>, now: Now) {
         self.by_itself = match (agreed, self.by_itself) {
             (None, _) => Some(None),
@@ -145,7 +148,8 @@ impl Epochs {
         };
     }
 
-    /// Why another state than `on` is right, if it is.
+    /// Returns the reason to switch away from the mode `on`, or `None` if no switch is needed. In the latter
+    /// case, also resets the proposal timer.
     fn wish(&mut self, on: bool, tables: &[TableUse], marks: &Watermarks, now: Now) -> Option<String> {
         let wish = match on {
             false => above(tables, marks),
@@ -157,14 +161,16 @@ impl Epochs {
         wish
     }
 
-    /// Whether the epoch has lasted for as long as it must. Each return doubles that.
+    /// Returns true if aggressive ageing has lasted for its dwell time, which doubles with each quick
+    /// restart.
     fn has_dwelt(&self, marks: &Watermarks, now: Now) -> bool {
         let doubled_ms = marks.dwell_ms.saturating_mul(1 << self.returns.min(u32::BITS));
         let dwell_ms = doubled_ms.min(DWELL_MS_MAX).max(marks.dwell_ms);
         self.began.is_none_or(|began| now.since(began) >= dwell_ms)
     }
 
-    /// Whether it is this node's turn to propose: each waits for those before it.
+    /// Returns true if it is this node's turn to propose. The first call starts the timer, which runs for
+    /// `TURN_MS` per live node with a lower ID.
     fn is_due(&mut self, sight: &EpochSight<'_>, now: Now) -> bool {
         let since = *self.wanted.get_or_insert(now);
         let before = sight.tables.iter().filter(|table| table.node < sight.me).count() as u64;
@@ -186,7 +192,8 @@ impl Epochs {
     }
 }
 
-/// Why an epoch should begin.
+/// Returns the reason to start aggressive ageing if the cluster's occupancy or any single table is above the
+/// high watermark.
 fn above(tables: &[TableUse], marks: &Watermarks) -> Option<String> {
     let (all, high) = (Occupancy::of(tables), f64::from(marks.high));
     if marks.high >= 100 {
@@ -209,7 +216,8 @@ fn above(tables: &[TableUse], marks: &Watermarks) -> Option<String> {
     })
 }
 
-/// Why it should end.
+/// Returns the reason to end aggressive ageing if the policy disables it, or if the cluster's occupancy and
+/// all tables are below the low watermark.
 fn below(tables: &[TableUse], marks: &Watermarks) -> Option<String> {
     if marks.high >= 100 {
         return Some("the policy no longer enables aggressive ageing".to_owned());
@@ -237,12 +245,12 @@ mod tests {
         [table(0), table(1), table(2)]
     }
 
-    /// Three nodes and what they agree on.
+    /// A simulated cluster of three nodes and its committed ageing mode.
     struct EpochWorld {
         nodes: [Epochs; 3],
         agreed: Agreed,
         now: Now,
-        /// When the state changed.
+        /// Times of the mode switches, in milliseconds.
         turns: Vec<u64>,
     }
 
@@ -256,7 +264,7 @@ mod tests {
             }
         }
 
-        /// One look of every node that is there; the first proposal is agreed on.
+        /// Advances time by 50 ms, polls each node in `there`, and commits the first proposal.
         fn look(&mut self, used: u64, there: &[u16]) -> Vec<EpochDecision> {
             self.now.0 += 50;
             let all = tables([used; 3]);
@@ -277,7 +285,8 @@ mod tests {
 
     #[test]
     fn j23_an_epoch_begins_above_high_and_ends_below_low() {
-        // Compare with one mark for both, or take "at" for "above", and the states are others.
+        // Fails if one watermark is used for both switches, or if a switch happens at a watermark instead of
+        // beyond it.
         let mut world = EpochWorld::new();
         for (used, on) in [(800, false), (801, true), (700, true), (600, true), (599, false), (700, false)] {
             for _ in 0..100 {
@@ -291,7 +300,7 @@ mod tests {
 
     #[test]
     fn any_table_begins_an_epoch_and_all_must_be_low_to_end_it() {
-        // Look at the cluster's occupancy alone, and a small table runs over.
+        // Fails if only the cluster's occupancy is checked, which would let a small table overflow.
         let full = [
             TableUse { node: 1, owned: 10, used: 90, capacity: 100 },
             TableUse { node: 2, owned: 10, used: 90, capacity: 10_000 },
@@ -303,7 +312,7 @@ mod tests {
 
     #[test]
     fn the_next_node_proposes_when_the_first_does_not() {
-        // Have everybody propose at once, or only the first ever.
+        // Fails if all nodes propose at once, or if only the first node ever proposes.
         let mut world = EpochWorld::new();
         let first: Vec<_> = world.look(900, &[1, 2, 3]).iter().map(|d| d.propose.is_some()).collect();
         assert_eq!(first, [true, false, false]);
@@ -318,7 +327,8 @@ mod tests {
 
     #[test]
     fn dwell_delays_the_end_and_doubles_when_ageing_returns() {
-        // Without it a load that swings around the marks switches with each swing.
+        // Without the dwell time, a load that oscillates across the watermarks would switch the mode on every
+        // swing.
         let mut world = EpochWorld::new();
         for i in 0..2_400 {
             let used = if i % 20 < 10 { 850 } else { 550 };
@@ -331,7 +341,8 @@ mod tests {
 
     #[test]
     fn a_lower_dwell_counts_at_once() {
-        // Red when an epoch lasts for as long as the policy wanted when it began.
+        // Fails if the dwell time is fixed when aggressive ageing starts, instead of following the current
+        // policy.
         let mut it = Epochs::default();
         let (full, empty) = (tables([900; 3]), tables([100; 3]));
         let mut look = |tables, marks, ms| {
@@ -348,7 +359,8 @@ mod tests {
 
     #[test]
     fn without_a_quorum_the_tables_that_are_heard_decide_and_the_epoch_is_rejoined() {
-        // Wait for the cluster, and a node that is cut off fills up; keep the own word, and it never rejoins.
+        // Fails if a partitioned node waits for the cluster while its table fills up, or keeps its local
+        // decision after it regains quorum.
         let mut it = Epochs::default();
         let all = tables([900; 3]);
         let mut look = |tables, agreed, ms| it.look(&EpochSight { me: 3, tables, agreed }, &MARKS, Now(ms));
@@ -356,13 +368,14 @@ mod tests {
         assert_eq!((heard.aggressive, heard.by), (true, DecidedBy::HeardTables));
         assert!(heard.cause.is_some());
         assert_eq!(look(&all[2..], None, 1_050).by, DecidedBy::OwnTable);
-        // Back in a cluster that is about to agree on the same: no moment of normal ageing between.
+        // The node rejoins a cluster that is about to commit the same decision. It must not switch to normal
+        // ageing in between.
         let agreed = Agreed { epoch: 4, on: false };
         let back = look(&all, Some(agreed), 2_000);
         assert_eq!((back.aggressive, back.by), (true, DecidedBy::Cluster));
         assert!(look(&all, Some(Agreed { epoch: 5, on: true }), 2_400).aggressive);
         assert!(!look(&all, Some(Agreed { epoch: 6, on: false }), 2_450).aggressive);
-        // In one that sees no reason it rejoins within a second.
+        // If the cluster has no reason to switch, the node adopts the committed mode within a second.
         let low = tables([100; 3]);
         assert!(look(&all, None, 3_000).aggressive);
         assert!(look(&low, Some(Agreed { epoch: 6, on: false }), 3_050).aggressive);
@@ -371,7 +384,8 @@ mod tests {
 
     #[test]
     fn j20_a_policy_that_wants_none_ends_it_at_once() {
-        // Dwell, or wait for low tables, and it goes on against the policy.
+        // Fails if aggressive ageing waits for the dwell time or the low watermark after the policy has
+        // disabled it.
         let mut it = Epochs::default();
         let all = tables([900; 3]);
         let sight = EpochSight { me: 1, tables: &all, agreed: None };

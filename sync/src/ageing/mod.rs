@@ -1,4 +1,4 @@
-//! How full the cluster's session tables are, and what follows from it.
+//! Cluster-wide session table occupancy and the decision to age sessions aggressively.
 
 pub mod epoch;
 pub mod occupancy;

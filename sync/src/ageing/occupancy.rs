@@ -1,48 +1,49 @@
-//! Use of the session tables, of one node and of the cluster.
+//! Session table occupancy, per node and for the cluster.
 //!
-//! Every node holds copies of the others' sessions. So the cluster holds each session once for every node, and has room
-//! for as many different ones as its smallest table.
+//! Every node stores replicas of the other nodes' sessions. Each session therefore takes one slot on every
+//! node, and the cluster's capacity is that of its smallest table.
 
-/// Use of one living node's table.
+/// The session table usage of one live node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct TableUse {
-    /// The node's number.
+    /// Node ID.
     pub node: u16,
-    /// Sessions that it owns.
+    /// Number of sessions that the node owns.
     pub owned: u64,
-    /// Slots in use: copies of other nodes' sessions too.
+    /// Slots in use, including replicas of other nodes' sessions.
     pub used: u64,
-    /// Slots.
+    /// Total number of slots, or 0 if the node has not reported it yet.
     pub capacity: u64,
 }
 
 impl TableUse {
-    /// Slots in use, in percent; 0 without a table.
+    /// Returns the occupancy in percent, or 0 if the capacity is 0.
     pub fn percent(&self) -> f64 {
         percent(self.used, self.capacity)
     }
 }
 
-/// Use of all tables together.
+/// The session table usage of the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Occupancy {
-    /// Different sessions in the cluster.
+    /// Number of distinct sessions in the cluster.
     pub sessions: u64,
-    /// Different sessions for which there is room on every node.
+    /// Capacity of the smallest table.
     pub capacity: u64,
 }
 
 impl Occupancy {
-    /// Of the living full nodes, each of which is there once.
+    /// Computes the cluster's usage. `tables` must contain each live firewall node exactly once.
     pub fn of(tables: &[TableUse]) -> Occupancy {
         Occupancy {
             sessions: tables.iter().fold(0, |sum, table| sum.saturating_add(table.owned)),
-            // A node that has just started has not told its capacity yet.
+            // A node that has just started has not reported its capacity yet.
             capacity: tables.iter().map(|table| table.capacity).filter(|c| *c > 0).min().unwrap_or(0),
         }
     }
 
-    /// The share in percent; 0 without a table. More than 100 if the smallest table lacks room for all sessions.
+    /// Returns the occupancy in percent, or 0 if no capacity is known. The result exceeds 100 if the smallest
+    /// table cannot hold all sessions.
     pub fn percent(&self) -> f64 {
         percent(self.sessions, self.capacity)
     }
@@ -62,7 +63,8 @@ mod tests {
 
     #[test]
     fn a_session_counts_once_and_the_smallest_table_sets_the_room() {
-        // Sum up `used`, or the capacities, and copies count as sessions, or room that only one node has.
+        // Fails if `used` is summed, which counts replicas as sessions, or if the capacities are summed,
+        // which counts slots that only one node has.
         let all = [table(1, 300, 500, 1_000), table(2, 200, 500, 2_000)];
         let cluster = Occupancy::of(&all);
         assert_eq!(cluster, Occupancy { sessions: 500, capacity: 1_000 });
@@ -71,14 +73,15 @@ mod tests {
 
     #[test]
     fn a_table_that_is_not_known_yet_takes_no_room_away() {
-        // Take its 0 for a capacity, and the cluster has no room while a node starts.
+        // Fails if an unreported capacity counts as 0, which would leave the cluster without capacity while a
+        // node starts.
         let cluster = Occupancy::of(&[table(1, 10, 10, 100), table(2, 0, 0, 0)]);
         assert_eq!(cluster, Occupancy { sessions: 10, capacity: 100 });
     }
 
     #[test]
     fn without_tables_nothing_is_used() {
-        // Divide by their capacity, and the share is no number.
+        // Fails if a division by zero capacity makes the percentage NaN or infinite.
         assert_eq!(Occupancy::of(&[]).percent(), 0.0);
         assert_eq!(table(1, 5, 5, 0).percent(), 0.0);
         let all = [table(1, u64::MAX, 0, 1), table(2, 1, 0, 1)];

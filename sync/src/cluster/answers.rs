@@ -1,4 +1,4 @@
-//! Answers to proposals by their ids, in a map whose copy is cheap, as that of a [`super::History`] is.
+//! A map from request IDs to the outcomes of their proposals. Like [`super::History`], it is cheap to clone.
 
 use super::ids::RequestId;
 use super::outcome::Outcome;
@@ -7,13 +7,15 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Ids are drawn at random, so each part has about as many answers as the others.
+/// Number of partitions of the map. Request IDs are random, so the partitions are about equal in size.
 const PARTS: usize = 64;
 
-/// Copies share its parts, and a change copies one of them. Its bytes are those of one plain map.
+/// A copy-on-write map: clones share the partitions, and a change copies only one. It serializes exactly like
+/// a single `BTreeMap`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Answers {
-    /// By the first bits of the id: one after the other they are in order.
+    /// Indexed by the leading bits of the ID, so iterating over the partitions in turn yields the IDs in
+    /// order.
     parts: [Arc<BTreeMap<RequestId, Outcome>>; PARTS],
 }
 
@@ -26,7 +28,7 @@ impl Answers {
         self.parts[part_of(id)].get(id)
     }
 
-    /// Returns the answer that the id had before.
+    /// Stores an outcome and returns the previous outcome for `id`, if any.
     pub(super) fn insert(&mut self, id: RequestId, outcome: Outcome) -> Option<Outcome> {
         Arc::make_mut(&mut self.parts[part_of(&id)]).insert(id, outcome)
     }
@@ -66,7 +68,8 @@ mod tests {
     use super::*;
     use crate::codec;
 
-    /// Red when the parts are not in the order of their ids: a member of another release would have another digest.
+    /// Fails if the partitions are not ordered by ID. A member running another release would then compute a
+    /// different digest.
     #[test]
     fn answers_have_the_bytes_of_one_map() {
         let (mut answers, mut plain) = (Answers::default(), BTreeMap::new());

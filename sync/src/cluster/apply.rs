@@ -1,4 +1,4 @@
-//! How a log entry changes the state.
+//! Applies Raft log entries to the cluster state.
 
 use super::command::{Command, Proposal};
 use super::ids::NodeId;
@@ -12,17 +12,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use tidegate_dataplane::session::owner::NODES_MAX;
 
 impl ClusterState {
-    /// Applies the entry at `index`. A proposal that was applied before is answered as it was then.
+    /// Applies the log entry at `index` and returns its outcome. A proposal that was already applied has no
+    /// further effect and returns its original outcome.
     ///
-    /// For one that comes with a Raft membership change, the change is to be made exactly when the answer
-    /// is no refusal and [`ClusterState::answer`] did not know it before.
+    /// If the proposal accompanies a Raft membership change, the caller must make that change if and only if
+    /// the outcome is not a refusal and [`ClusterState::answer`] had no outcome for the proposal before this
+    /// call.
     pub fn apply(&mut self, index: u64, proposal: &Proposal) -> Outcome {
         self.applied = index;
         if let Some(known) = self.answered.get(&proposal.id) {
             return known.clone();
         }
         let outcome = self.change(proposal);
-        // These come so often that they would push out what people did.
+        // These commands are so frequent that they would push operator actions out of the audit log.
         let own_history = matches!(
             proposal.command,
             Command::SetAgeing { .. } | Command::CountTrial { .. } | Command::ChangeLists { .. }
@@ -49,7 +51,8 @@ impl ClusterState {
         outcome
     }
 
-    /// Takes an entry that is none of ours: an empty one of a new leader, the end of a joint change.
+    /// Advances the applied index past an entry without a proposal, such as a new leader's empty entry or the
+    /// end of a joint consensus change.
     pub fn pass(&mut self, index: u64) {
         self.applied = index;
     }
@@ -106,11 +109,11 @@ impl ClusterState {
                     true => {
                         let waits_for = self.members.keys().copied().collect();
                         self.ca_change = CaChange { ca_sha256: *ca_sha256, waits_for };
-                        // They carry the fingerprint of the old one.
+                        // Existing join tokens contain the fingerprint of the old CA.
                         self.tokens.clear();
                         Ok(())
                     }
-                    // It joined since the others were asked.
+                    // A member joined after the new CA was distributed.
                     false => Err(ProposalRefusal::IdMoved { next: self.next_node }),
                 }
             }
@@ -151,7 +154,8 @@ impl ClusterState {
         Ok(())
     }
 
-    /// A node that joined since its leader looked may not speak it: then the leader looks again.
+    /// Raises the cluster format. Refuses if any member is not known to support `format`, for example a node
+    /// that joined after the Raft leader checked. The leader then checks again.
     fn raise_format(
         &mut self,
         format: Format,
@@ -159,11 +163,12 @@ impl ClusterState {
     ) -> Result<(), ProposalRefusal> {
         let speaks = |id| spoken.get(id).is_some_and(|newest| *newest >= format);
         if !self.members.keys().all(speaks) {
-            // Older members may still read this refusal, so it is one that they know.
+            // Members running older releases may have to decode this refusal, so use a variant that they
+            // know.
             return Err(ProposalRefusal::IdMoved { next: self.next_node });
         }
         if self.format < Format(3) && format >= Format(3) {
-            // No policy has translated so far.
+            // No policy could use NAT before format 3, so no port is allocated yet.
             self.nat_ports = NatPorts::among(&self.nodes());
         }
         self.format = self.format.max(format);
@@ -181,7 +186,7 @@ impl ClusterState {
             return Err(ProposalRefusal::WrongSecret);
         }
         if let Some((by, key)) = token.used {
-            // The same request again, because its answer was lost.
+            // The joining node is retrying because the response was lost.
             if key == *key_sha256 && self.members.contains_key(&by) {
                 return Ok(Outcome::Admitted { node: by });
             }
@@ -254,13 +259,14 @@ impl ClusterState {
         self.members.get_mut(&node).ok_or_else(|| ProposalRefusal::UnknownNode(node.to_string()))
     }
 
-    /// Drops what was used or has expired more than a day ago, so that a used token still says by whom.
+    /// Removes the tokens, used or not, that expired more than a day ago. Until then, a refusal can still
+    /// name the node that used a token.
     fn forget_tokens(&mut self, now_unix_ms: u64) {
         const DAY_MS: u64 = 24 * 60 * 60 * 1_000;
         self.tokens.retain(|_, t| t.expires_unix_ms.saturating_add(DAY_MS) > now_unix_ms);
     }
 
-    /// A command in a few words without secrets, as the audit has it.
+    /// Returns the short description of a command for the audit log. It contains no secrets.
     pub fn describe(&self, command: &Command) -> String {
         let called = |id: &NodeId| {
             let name = self.members.get(id).map(|m| &m.name).or_else(|| self.removed.get(id));

@@ -1,4 +1,4 @@
-//! What goes into the log.
+//! The commands that are stored in the Raft log.
 
 use super::ids::{NodeId, RequestId, StoreId, TokenId};
 use super::lists::ListChange;
@@ -9,160 +9,154 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-/// One log entry of ours: a command, who asked for it, and the id by which it is answered.
+/// The payload of a Raft log entry: a command, its requester and its request ID.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Proposal {
-    /// The same proposal sent again has the same id and takes effect once.
+    /// Idempotency key. A retried proposal has the same ID and takes effect only once.
     pub id: RequestId,
-    /// Who asked: `uid 0 (root)`, or the cluster itself.
+    /// The requester: a user such as `uid 0 (root)`, or the cluster itself.
     pub by: String,
-    /// The node that was asked.
+    /// The node that received the request.
     pub via: NodeId,
-    /// When, by that node's clock: Unix time in milliseconds.
+    /// Time of the request by that node's clock, as Unix time in milliseconds.
     pub at_unix_ms: u64,
-    /// What is to be done.
     pub command: Command,
 }
 
-/// A change of the cluster's state.
+/// A change to the replicated cluster state.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Command {
-    /// A new single-use join token.
+    /// Creates a single-use join token.
     CreateToken {
-        /// Its public part.
+        /// The public part of the token.
         token: TokenId,
-        /// SHA-256 of its secret part.
+        /// SHA-256 of the token's secret.
         secret_sha256: [u8; 32],
-        /// What may join with it.
+        /// The role of the member that joins with this token.
         role: Role,
-        /// Until when: Unix time in milliseconds.
+        /// Expiry as Unix time in milliseconds.
         expires_unix_ms: u64,
     },
-    /// Takes a token back.
+    /// Revokes a join token.
     RevokeToken {
-        /// Its public part.
+        /// The public part of the token.
         token: TokenId,
     },
-    /// Admits a node as a learner. Goes into the log as the context of the Raft membership change.
+    /// Admits a node as a Raft learner. Stored in the log as the context of the Raft membership change.
     Redeem {
-        /// The token that it brought; its secret was checked by the proposer, and again here.
+        /// The token that the node presented. Its secret is checked by the proposer and again when the entry
+        /// is applied.
         token: TokenId,
-        /// SHA-256 of the secret that it showed.
+        /// SHA-256 of the secret that the node presented.
         secret_sha256: [u8; 32],
-        /// SHA-256 of the public key of its certificate request: asked twice, answered alike.
+        /// SHA-256 of the public key in the node's certificate request. A retry with the same key gets the
+        /// same outcome.
         key_sha256: [u8; 32],
-        /// The id it gets; must be the next free one.
+        /// The ID to assign, which must be the next free ID.
         node: NodeId,
-        /// Its name, unique in the cluster.
+        /// The node's name, which must be unique in the cluster.
         name: String,
-        /// Where peers reach it.
+        /// The addresses at which peers reach the node.
         addresses: Vec<SocketAddr>,
-        /// Its Raft store.
+        /// ID of the node's Raft store.
         store: StoreId,
     },
-    /// Removes a node for good. Goes into the log as the context of the Raft membership change.
+    /// Removes a member permanently. Stored in the log as the context of the Raft membership change.
     Remove {
-        /// Which.
         node: NodeId,
     },
-    /// Who votes from now on. Goes into the log as the context of the Raft membership change.
+    /// Replaces the set of voters. Stored in the log as the context of the Raft membership change.
     SetVoters {
-        /// All voters.
         voters: BTreeSet<NodeId>,
     },
-    /// Where a member is reached, and its new certificate's key.
+    /// Replaces the addresses at which peers reach a member.
     Advertise {
-        /// Which.
         node: NodeId,
-        /// Where peers reach it.
         addresses: Vec<SocketAddr>,
     },
-    /// A member has a new certificate.
+    /// Records a member's new certificate.
     Certify {
-        /// Which member.
         node: NodeId,
         /// SHA-256 of the certificate's public key.
         key_sha256: [u8; 32],
-        /// When the certificate ends: Unix time in seconds.
+        /// Expiry of the certificate as Unix time in seconds.
         not_after_unix_s: u64,
     },
-    /// A new policy revision.
+    /// Creates a new policy revision.
     ApplyPolicy {
-        /// The revision that the operator saw in force; 0 for none.
+        /// The revision that was active when the operator made the request, or 0 if there was none.
         base: u32,
-        /// The policy file.
+        /// The contents of the policy file.
         text: Arc<str>,
-        /// Confirm until then, or fall back.
+        /// If set, the revision is rolled back unless it is confirmed within this time.
         lease: Option<Lease>,
     },
-    /// Keeps the newest revision for good.
+    /// Confirms the newest revision, which cancels its automatic rollback.
     ConfirmPolicy {
-        /// Which revision is meant.
         revision: u32,
     },
-    /// A new revision with the text of an old one.
+    /// Creates a new revision with the text of an earlier one.
     RollbackPolicy {
-        /// The revision that the operator saw in force.
+        /// The revision that was active when the operator made the request.
         base: u32,
-        /// Whose text.
+        /// The revision whose text is restored.
         to: u32,
-        /// Confirm until then, or fall back.
+        /// If set, the new revision is rolled back unless it is confirmed within this time.
         lease: Option<Lease>,
     },
-    /// A trial is over, unconfirmed: proposed by the leader when its count is.
+    /// Rolls back a revision that was not confirmed in time. The Raft leader proposes this when its
+    /// commit-confirm timer expires.
     ExpirePolicy {
-        /// Which revision.
         revision: u32,
     },
-    /// Aggressive ageing begins or ends ([`crate::ageing::epoch`]).
+    /// Switches aggressive ageing on or off ([`crate::ageing::epoch`]).
     SetAgeing {
-        /// The epoch's number, one above the last.
+        /// Number of the new epoch, which must be the current number plus one.
         epoch: u64,
-        /// Whether it is on.
         on: bool,
-        /// Why.
         reason: String,
     },
-    /// From now on this format is written and spoken.
+    /// Raises the cluster format, which members then use to store and exchange data.
     RaiseFormat {
-        /// Which.
         format: Format,
-        /// The newest that each member said that it speaks.
+        /// The newest format that each member reported to support.
         spoken: BTreeMap<NodeId, Format>,
     },
-    /// How much is left of a trial, so that whoever restarts counts on from there. Since format 1.
+    /// Records the remaining commit-confirm time, so that a member that restarts resumes the timer from
+    /// there. Since format 1.
     CountTrial {
-        /// Which revision.
         revision: u32,
-        /// Milliseconds.
         left_ms: u64,
     },
-    /// A node draws no more from the ports that are promised to others, and they get them. Since format 3.
+    /// Reports that a node has stopped allocating from the NAT port blocks reserved for other nodes, and
+    /// transfers those blocks. Since format 3.
     LetPortsGo {
-        /// Which.
+        /// The node that releases the blocks.
         node: NodeId,
     },
-    /// Another CA signs from now on: every member holds it already. Open join tokens end. Since format 5.
+    /// Switches to a new CA, which every member must already have, and revokes all join tokens. Since format
+    /// 5.
     ChangeCa {
-        /// SHA-256 of its certificate.
+        /// SHA-256 of the new CA's certificate.
         ca_sha256: [u8; 32],
-        /// Who holds it. All members do, or nothing changes.
+        /// The members that have the new CA. The command is refused unless this includes all members.
         holders: BTreeSet<NodeId>,
     },
-    /// These members have certificates of the new CA, or had their time for it. Since format 5.
+    /// Records that these members have certificates from the new CA, or that their time to obtain one has run
+    /// out. Since format 5.
     LeaveOldCa {
-        /// Which.
         nodes: BTreeSet<NodeId>,
     },
-    /// Address lists and blocks change: all of it, or nothing. Since format 6.
+    /// Changes address lists and blocked addresses atomically. Since format 6.
     ChangeLists {
-        /// In this order.
+        /// The changes, applied in order.
         changes: Vec<ListChange>,
     },
 }
 
 impl Command {
-    /// Whether it is about what a member says of itself. That is all that a witness may ask for: it votes, and changes nothing.
+    /// Returns true if the command only updates the data of `member` itself. A witness may propose only such
+    /// commands, because it votes but must not change the configuration.
     pub fn is_about(&self, member: NodeId) -> bool {
         match self {
             Command::Certify { node, .. } | Command::Advertise { node, .. } => *node == member,
@@ -171,8 +165,9 @@ impl Command {
         }
     }
 
-    /// The oldest format that knows it: before the cluster agreed on that one it must not be in the log. The one that
-    /// raises the format is what comes first in it.
+    /// Returns the oldest cluster format that supports this command. The command must not enter the log
+    /// before the cluster has committed that format. `RaiseFormat` counts as the first command of its new
+    /// format.
     pub fn format(&self) -> Format {
         match self {
             Command::RaiseFormat { format, .. } => *format,
@@ -196,18 +191,18 @@ impl Command {
     }
 }
 
-/// A policy's trial: the time until it must be confirmed.
+/// The commit-confirm timeout of a policy revision.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Lease {
-    /// How much is left, in milliseconds.
+    /// Remaining time, in milliseconds.
     pub within_ms: u64,
-    /// For members of release 0.1.0 alone, which end a trial at this time by their own wall clock (Unix time in
-    /// milliseconds), or after [`Lease::within_ms`] if that is sooner.
+    /// The deadline as Unix time in milliseconds. Only members running release 0.1.0 use it: they roll back
+    /// at this time by their own wall clock, or after [`Lease::within_ms`] if that is sooner.
     pub deadline_unix_ms: u64,
 }
 
 impl Lease {
-    /// A trial of that length, whatever any clock says.
+    /// Creates a timeout of `within_ms` without a wall-clock deadline.
     pub fn of(within_ms: u64) -> Lease {
         Lease { within_ms, deadline_unix_ms: u64::MAX }
     }

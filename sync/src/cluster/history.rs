@@ -1,7 +1,8 @@
-//! A long row of entries whose copy is cheap.
+//! A copy-on-write queue that is cheap to clone.
 //!
-//! Readers hold the state while the next entry is applied, so each commit changes a copy of it. A history is made of
-//! pages that its copies share: a change copies one page, however many there are.
+//! Readers hold the cluster state while the next log entry is applied, so every commit modifies a clone of
+//! the state. A history consists of pages that its clones share. A change copies only one page, regardless of
+//! the length of the history.
 
 use serde::ser::SerializeSeq;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -9,57 +10,54 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::sync::Arc;
 
-/// Entries of a page: the root of the longest history, so a copy has as many pages to share as a change has entries to
-/// copy.
+/// Entries per page. This is the square root of the longest history, which balances the pages to share on a
+/// clone against the entries to copy on a change.
 pub(super) const PAGE: usize = 64;
 
-/// Entries, oldest first. Its bytes are those of a plain sequence.
+/// A queue of entries, oldest first. It serializes exactly like a plain sequence.
 #[derive(Clone)]
 pub struct History<T> {
-    /// All are full but the last, and none is empty.
+    /// All pages except the last are full, and no page is empty.
     pages: VecDeque<Arc<Vec<T>>>,
-    /// Entries at the beginning of the first page that are no part of it any more. They go with their page.
+    /// Number of removed entries at the start of the first page. They are freed together with that page.
     gone: usize,
 }
 
 impl<T> History<T> {
-    /// How many entries it has.
     pub fn len(&self) -> usize {
         self.pages.back().map_or(0, |last| (self.pages.len() - 1) * PAGE + last.len() - self.gone)
     }
 
-    /// Whether it has none.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The entry that has so many before it.
+    /// Returns the entry at the given index, where 0 is the oldest.
     pub fn get(&self, place: usize) -> Option<&T> {
         let at = place.checked_add(self.gone)?;
         self.pages.get(at / PAGE)?.get(at % PAGE)
     }
 
-    /// The oldest entry.
+    /// Returns the oldest entry.
     pub fn front(&self) -> Option<&T> {
         self.get(0)
     }
 
-    /// The newest entry.
+    /// Returns the newest entry.
     pub fn back(&self) -> Option<&T> {
         self.get(self.len().checked_sub(1)?)
     }
 
-    /// All entries, oldest first.
+    /// Iterates over the entries, oldest first.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &T> + ExactSizeIterator {
         (self.gone..self.gone + self.len()).map(|at| &self.pages[at / PAGE][at % PAGE])
     }
 
-    /// Forgets all entries.
     pub fn clear(&mut self) {
         *self = History::default();
     }
 
-    /// Forgets the oldest entry, if there is one.
+    /// Removes the oldest entry, if there is one.
     pub(super) fn drop_front(&mut self) {
         self.gone += usize::from(!self.is_empty());
         if self.gone == PAGE {
@@ -70,13 +68,13 @@ impl<T> History<T> {
 }
 
 impl<T: Clone> History<T> {
-    /// The same as [`History::get`], to be changed: its page is this history's own from now on.
+    /// Like [`History::get`], but mutable. Copies the entry's page first if it is shared with a clone.
     pub(super) fn get_mut(&mut self, place: usize) -> Option<&mut T> {
         let at = place.checked_add(self.gone)?;
         Arc::make_mut(self.pages.get_mut(at / PAGE)?).get_mut(at % PAGE)
     }
 
-    /// Adds the newest entry.
+    /// Appends an entry.
     pub(super) fn push_back(&mut self, entry: T) {
         match self.pages.back_mut().filter(|last| last.len() < PAGE) {
             Some(last) => Arc::make_mut(last).push(entry),
@@ -91,7 +89,7 @@ impl<T> Default for History<T> {
     }
 }
 
-/// Where pages begin is no part of the state: it differs on a node that has read a snapshot.
+/// Compares only the entries. Page boundaries differ on a node that has loaded a snapshot.
 impl<T: PartialEq> PartialEq for History<T> {
     fn eq(&self, other: &Self) -> bool {
         self.iter().eq(other.iter())
@@ -129,8 +127,8 @@ mod tests {
     use proptest::prelude::*;
 
     proptest! {
-        /// Red when an entry is lost or comes back at the border of a page, a change shows in an older copy, or the bytes
-        /// are others than those that releases have written.
+        /// Fails if an entry is lost or reappears at a page boundary, if a change is visible in an earlier
+        /// clone, or if the serialized bytes differ from those of earlier releases.
         #[test]
         fn a_history_is_a_plain_queue_to_all_who_look(
             steps in prop::collection::vec((0..3_u8, 0..3 * PAGE), 1..24),

@@ -1,9 +1,9 @@
-//! Identities: of clusters, nodes, stores, requests and join tokens.
+//! The ID types for clusters, nodes, Raft stores, requests and join tokens.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// A node's number in its cluster, from 1; also its Raft id. Never used twice.
+/// The ID of a member within its cluster, which is also its Raft ID. IDs start at 1 and are never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct NodeId(pub u64);
 
@@ -32,7 +32,7 @@ macro_rules! random_id {
         }
 
         impl $name {
-            /// Reads what `Display` writes: hexadecimal digits.
+            /// Parses the hexadecimal form that `Display` writes.
             pub fn parse(text: &str) -> Option<Self> {
                 let bytes = data_encoding::HEXLOWER_PERMISSIVE.decode(text.as_bytes()).ok()?;
                 Some($name(bytes.try_into().ok()?))
@@ -42,22 +42,23 @@ macro_rules! random_id {
 }
 
 random_id!(
-    /// A cluster, for its whole life: drawn at random when it is founded.
+    /// The permanent ID of a cluster, chosen at random when the cluster is created.
     ClusterId,
     16
 );
 random_id!(
-    /// One Raft store. A node that comes back with another store is not the one that joined.
+    /// The ID of a Raft store. A node that returns with a different store is not the member that joined.
     StoreId,
     16
 );
 random_id!(
-    /// One proposal, so that it takes effect once however often it is sent.
+    /// The idempotency key of a proposal, which ensures that it takes effect only once however often it is
+    /// sent.
     RequestId,
     16
 );
 random_id!(
-    /// A join token's public part.
+    /// The public part of a join token.
     TokenId,
     8
 );

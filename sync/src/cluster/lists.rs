@@ -1,4 +1,5 @@
-//! What address lists hold, and what is blocked. It changes often, and apart from the policy.
+//! The contents of the address lists, and the blocked addresses. They change often and independently of the
+//! policy.
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
@@ -6,134 +7,131 @@ use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-/// Most prefixes of all lists together.
+/// Maximum number of prefixes in all lists combined.
 pub const PREFIXES_MAX: usize = 262_144;
-/// Most host names of all lists together.
+/// Maximum number of host names in all lists combined.
 pub const HOSTS_MAX: usize = 1_024;
-/// Most addresses of a host name.
+/// Maximum number of addresses per host name.
 pub const HOST_ADDRESSES_MAX: usize = 256;
-/// Most blocks.
+/// Maximum number of blocked prefixes.
 pub const BLOCKS_MAX: usize = 4_096;
-/// Ended blocks that are remembered, so that a node that was cut off does not bring one back.
+/// Maximum number of tombstones for removed blocks. They prevent a node that was partitioned from restoring a
+/// block.
 const ENDED_MAX: usize = 2 * BLOCKS_MAX;
 
-/// The addresses of a host name, each with the Unix time in ms since when DNS names it no more.
+/// The addresses of a host name. Each maps to the Unix time in milliseconds at which DNS stopped returning
+/// it, or to `None` if it is current.
 pub type HostAddresses = BTreeMap<IpAddr, Option<u64>>;
 
-/// What one list holds.
+/// The contents of one address list.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ListEntries {
-    /// Sorted, each once.
+    /// Sorted and deduplicated.
     pub prefixes: Vec<IpNet>,
-    /// By name, in lower case.
+    /// The resolved addresses, keyed by lower-case host name.
     pub hosts: BTreeMap<String, HostAddresses>,
 }
 
-/// Nothing may come from a prefix, or go to it.
+/// A block on all traffic from or to a prefix.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Block {
-    /// The addresses.
     pub prefix: IpNet,
-    /// Unix time in ms; `None`: until somebody ends it.
+    /// Expiry as Unix time in milliseconds. If `None`, the block lasts until it is removed.
     pub until_unix_ms: Option<u64>,
-    /// What the operator said.
+    /// The reason that the operator gave.
     pub why: String,
-    /// Who that was.
+    /// The operator who created the block.
     pub by: String,
-    /// When: Unix time in ms.
+    /// Creation time as Unix time in milliseconds.
     pub at_unix_ms: u64,
 }
 
-/// What is done with entries.
+/// The operation that an edit performs on an address list.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ListEdit {
-    /// They join those that are there.
+    /// Adds the given entries.
     Add,
-    /// They leave.
+    /// Removes the given entries.
     Remove,
-    /// They are all that there is.
+    /// Replaces all entries with the given ones.
     Replace,
 }
 
-/// One change.
+/// One change to the address lists or the blocks.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ListChange {
-    /// Of a list's entries.
+    /// Edits the entries of a list.
     Edit {
-        /// Its name.
+        /// Name of the list.
         list: String,
-        /// What is done.
         edit: ListEdit,
-        /// With these.
         prefixes: Vec<IpNet>,
-        /// And with these.
         hosts: Vec<String>,
     },
-    /// A host name has these addresses now.
+    /// Replaces the resolved addresses of a host name. Ignored if the list no longer contains the name.
     Resolved {
-        /// Its list.
+        /// Name of the list.
         list: String,
-        /// The name.
         host: String,
-        /// All of them.
         addresses: HostAddresses,
     },
-    /// A block begins, under a number that was drawn at random: any node may make one, also without a quorum.
+    /// Adds a block with the given ID. IDs are random so that any node can create a block, even without
+    /// quorum.
     Block(u64, Block),
-    /// The block of that number ends, also if it is not known yet.
+    /// Removes the block with the given ID. This also works if the block itself arrives later.
     Unblock(u64),
 }
 
-/// A limit would be passed.
+/// The error for a change that would exceed a limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
 pub enum ListsFull {
-    /// [`PREFIXES_MAX`].
+    /// The change would exceed [`PREFIXES_MAX`].
     #[error(
         "all lists together hold at most {PREFIXES_MAX} prefixes: join neighbouring ones, or empty a list"
     )]
     Prefixes,
-    /// [`HOSTS_MAX`].
+    /// The change would exceed [`HOSTS_MAX`].
     #[error("all lists together hold at most {HOSTS_MAX} host names: remove some")]
     Hosts,
-    /// [`BLOCKS_MAX`].
+    /// The change would exceed [`BLOCKS_MAX`].
     #[error(
         "there are {BLOCKS_MAX} blocks, which is the most: end some, or put many addresses into an [[address_list]]"
     )]
     Blocks,
 }
 
-/// All lists and blocks. A copy is cheap.
+/// All address lists and blocks. Cheap to clone.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct AddressLists {
-    /// By name; an empty one is not here.
+    /// The lists by name. Empty lists are omitted.
     pub lists: BTreeMap<String, Arc<ListEntries>>,
-    /// By number. Some may be over by their time.
+    /// The blocks by ID. Some may have expired already.
     pub blocks: Arc<BTreeMap<u64, Block>>,
-    /// Numbers of blocks that somebody has ended, the oldest first.
+    /// Tombstones: the IDs of removed blocks, oldest first.
     pub ended: Arc<VecDeque<u64>>,
 }
 
 impl Block {
-    /// Whether its time is not over.
+    /// Returns true if the block has not expired at `unix_ms`.
     pub fn holds_at(&self, unix_ms: u64) -> bool {
         self.until_unix_ms.is_none_or(|until| unix_ms < until)
     }
 }
 
 impl ListEntries {
-    /// How many there are.
+    /// Returns the number of prefixes plus the number of host names.
     pub fn count(&self) -> usize {
         self.prefixes.len() + self.hosts.len()
     }
 
-    /// Its prefixes, and the addresses of its names.
+    /// Returns the list's prefixes and the resolved addresses of its host names.
     pub fn addresses(&self) -> Vec<IpNet> {
         let of_hosts = self.hosts.values().flat_map(BTreeMap::keys).map(|ip| IpNet::from(*ip));
         self.prefixes.iter().copied().chain(of_hosts).collect()
     }
 
-    /// An entry that holds an address, for people.
+    /// Returns a host name or prefix in the list that matches `address`, for display.
     pub fn entry_of(&self, address: IpAddr) -> Option<String> {
         let host = self.hosts.iter().find(|(_, addresses)| addresses.contains_key(&address));
         let prefix = || self.prefixes.iter().rfind(|prefix| prefix.contains(&address)).map(IpNet::to_string);
@@ -151,7 +149,7 @@ impl ListEntries {
             }
             ListEdit::Add => {
                 self.prefixes.extend(named);
-                // It merges the two runs.
+                // The stable sort detects the two sorted runs and merges them.
                 self.prefixes.sort();
                 self.prefixes.dedup();
             }
@@ -165,10 +163,8 @@ impl ListEntries {
 }
 
 impl AddressLists {
-    /// The same after a change at that time. What does not change is shared.
-    ///
-    /// # Errors
-    /// There is no room.
+    /// Returns the lists that result from applying `change` at the time `unix_ms`. Unchanged data is shared
+    /// with `self`. Fails if the result would exceed a limit.
     pub fn after(&self, change: &ListChange, unix_ms: u64) -> Result<AddressLists, ListsFull> {
         let mut next = self.clone();
         match change {
@@ -237,7 +233,8 @@ mod tests {
         lists.after(change, 0).unwrap()
     }
 
-    /// Red when the same content counts as a change, or a name loses its addresses because its list is written anew.
+    /// Fails if an edit that leaves the contents equal counts as a change, or if replacing a list discards
+    /// the resolved addresses of its host names.
     #[test]
     fn entries_come_and_go_and_names_keep_their_addresses() {
         let both = edit(ListEdit::Replace, &["10.0.2.0/24", "10.0.1.0/24", "10.0.2.0/24"], &["a.example"]);
@@ -255,7 +252,8 @@ mod tests {
         assert_eq!(after(&empty, &resolved), AddressLists::default(), "a late answer brings nothing back");
     }
 
-    /// Red when a node that was cut off brings back a block that was ended, or `unblock` ends one that it did not know.
+    /// Fails if a node that was partitioned can restore a removed block, or if `unblock` removes a block
+    /// other than the one with the given ID.
     #[test]
     fn a_block_ends_by_its_number_in_any_order() {
         let block = |number, until_unix_ms| {
@@ -277,7 +275,7 @@ mod tests {
         assert_eq!(numbers(&[block(1, Some(5)), block(2, Some(6))], 5), Ok(vec![2]));
     }
 
-    /// Red when lists grow without a bound.
+    /// Fails if the lists can grow without limit.
     #[test]
     fn a_change_beyond_the_limits_is_refused() {
         let prefixes = (0..=PREFIXES_MAX as u32).map(|n| IpAddr::from(n.to_be_bytes()).into()).collect();

@@ -1,20 +1,20 @@
-//! A member of the cluster.
+//! The replicated record of a cluster member.
 
 use super::ids::StoreId;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 
-/// What a member does.
+/// The role of a cluster member.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub enum Role {
-    /// Forwards and votes.
+    /// A firewall node, which forwards traffic and votes.
     Node,
-    /// Only votes: it has no dataplane and no CA key.
+    /// A member that only votes. It has no dataplane and no CA key.
     Witness,
 }
 
 impl Role {
-    /// `node` or `witness`.
+    /// Returns `node` or `witness`.
     pub fn name(self) -> &'static str {
         match self {
             Role::Node => "node",
@@ -23,23 +23,22 @@ impl Role {
     }
 }
 
-/// One member.
+/// A node or witness that belongs to the cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Member {
     /// Unique in the cluster.
     pub name: String,
-    /// What it does.
     pub role: Role,
-    /// Where peers reach it, in the order in which they try.
+    /// The addresses at which peers reach the member, in the order in which they are tried.
     pub addresses: Vec<SocketAddr>,
-    /// The store that it joined with.
+    /// ID of the Raft store with which the member joined.
     pub store: StoreId,
-    /// SHA-256 of the public key of its newest certificate.
+    /// SHA-256 of the public key in the member's newest certificate.
     pub key_sha256: [u8; 32],
-    /// End of its newest certificate, Unix time in seconds; 0: not told yet.
+    /// Expiry of the newest certificate as Unix time in seconds, or 0 if not reported yet.
     pub not_after_unix_s: u64,
-    /// When it joined: Unix time in milliseconds.
+    /// Join time as Unix time in milliseconds.
     pub joined_unix_ms: u64,
-    /// Whether it votes; the others are learners.
+    /// True for a Raft voter, false for a learner.
     pub voter: bool,
 }

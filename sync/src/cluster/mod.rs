@@ -1,8 +1,9 @@
-//! What a cluster agrees on: members, join tokens, policy revisions, ageing epochs, who draws which ports, and
-//! which CA signs.
+//! The cluster state that Raft replicates: members, join tokens, policy revisions, ageing epochs, address
+//! lists, NAT port assignments and the current CA.
 //!
-//! [`ClusterState`] is a function of the log: every node that applied the same entries holds the same
-//! bytes. It reads no clock; times in it were put into the commands by the node that proposed them.
+//! [`ClusterState`] is a deterministic function of the log, so all members that have applied the same entries
+//! hold byte-identical state. It never reads a clock. Its timestamps come from the proposals, where the
+//! proposing node set them.
 
 mod answers;
 mod apply;

@@ -1,48 +1,49 @@
-//! Which node draws which ports for translated flows (`dataplane/src/port_blocks.rs`).
+//! Assigns the blocks of source NAT ports to nodes (`dataplane/src/port_blocks.rs`).
 //!
-//! Every block is one node's. Who joins is promised some, and gets them once their node has stopped drawing from them. A
-//! node's death moves none: it may live behind a cut. Who is removed gives its blocks to the others, for whoever removes it
-//! says that it is off.
+//! Each block has exactly one owner. When a node joins, some blocks are reserved for it, and it receives them
+//! once their owner has stopped allocating from them. A node failure moves no blocks, because the node may
+//! still be running on the other side of a partition. Removing a node distributes its blocks among the
+//! others, because the operator thereby asserts that the node is off.
 
 use super::ids::NodeId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use tidegate_dataplane::port_blocks::PortBlocks;
 
-/// Whose a block is.
+/// The ownership of one port block.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 struct BlockOwner {
     node: NodeId,
-    /// Who is to have it once `node` has let go.
+    /// The node that receives the block once `node` has released it.
     promised: Option<NodeId>,
 }
 
 impl BlockOwner {
-    /// Whose it will be.
+    /// Returns the node that owns the block after any pending transfer.
     fn last(&self) -> NodeId {
         self.promised.unwrap_or(self.node)
     }
 }
 
-/// All blocks with their owners. Empty while the cluster does not translate, before format 3.
+/// The owner of every NAT port block. Empty before cluster format 3, which introduces NAT.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct NatPorts {
     blocks: BTreeMap<u8, BlockOwner>,
 }
 
 impl NatPorts {
-    /// Shared out among nodes of which none has drawn any port yet.
+    /// Distributes all blocks round-robin among `nodes`, none of which may have allocated a port yet.
     pub(super) fn among(nodes: &[NodeId]) -> NatPorts {
         let owners = nodes.iter().cycle().map(|node| BlockOwner { node: *node, promised: None });
         NatPorts { blocks: PortBlocks::ALL.iter().zip(owners).collect() }
     }
 
-    /// What a node draws from.
+    /// Returns the blocks from which `node` may allocate ports.
     pub fn drawn_by(&self, node: NodeId) -> PortBlocks {
         self.of(|owner| owner.node == node && owner.promised.is_none())
     }
 
-    /// What a node has yet to let go.
+    /// Returns the blocks that `node` must still release to other nodes.
     pub fn promised_by(&self, node: NodeId) -> PortBlocks {
         self.of(|owner| owner.node == node && owner.promised.is_some())
     }
@@ -51,14 +52,14 @@ impl NatPorts {
         self.blocks.iter().filter(|(_, owner)| is_wanted(owner)).map(|(block, _)| *block).collect()
     }
 
-    /// How many blocks each node will have.
+    /// Returns the number of blocks that each node owns after all pending transfers.
     fn shares(&self) -> BTreeMap<NodeId, usize> {
         let mut shares = BTreeMap::new();
         self.blocks.values().for_each(|owner| *shares.entry(owner.last()).or_default() += 1);
         shares
     }
 
-    /// A node has joined: those that have most promise it a fair share.
+    /// Reserves an equal share of the blocks for a new node, taking them from the nodes that have the most.
     pub(super) fn join(&mut self, node: NodeId) {
         let fair = self.blocks.len() / (self.shares().len() + 1);
         for _ in 0..fair {
@@ -71,14 +72,15 @@ impl NatPorts {
         }
     }
 
-    /// A node draws no more from what it has promised.
+    /// Completes the pending transfers from `node`, which has stopped allocating from those blocks.
     pub(super) fn let_go(&mut self, node: NodeId) {
         for owner in self.blocks.values_mut().filter(|owner| owner.node == node) {
             *owner = BlockOwner { node: owner.last(), promised: None };
         }
     }
 
-    /// A node is no member any more.
+    /// Handles the removal of the node `gone`. Cancels the transfers to it, completes the transfers from it,
+    /// and gives each of its other blocks to the node in `left` that has the fewest.
     pub(super) fn leave(&mut self, gone: NodeId, left: &[NodeId]) {
         for owner in self.blocks.values_mut() {
             owner.promised = owner.promised.filter(|to| *to != gone);
@@ -99,7 +101,8 @@ mod tests {
 
     const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
-    /// What nodes draw from, and that no block is two nodes' nor nobody's.
+    /// Returns the number of blocks from which each node allocates, and asserts that every block has exactly
+    /// one owner.
     fn counts(ports: &NatPorts) -> [u32; 3] {
         let sets = NODES.map(|node| ports.drawn_by(node));
         let promised: u32 = NODES.iter().map(|node| ports.promised_by(*node).count()).sum();
@@ -109,7 +112,8 @@ mod tests {
         counts
     }
 
-    // Red when two nodes draw the same port, a newcomer before the old owner has let go, or ports are nobody's for good.
+    // Fails if two nodes allocate the same port, if a new node gets a block before the previous owner has
+    // released it, or if a block is left without an owner.
     #[test]
     fn every_port_is_one_nodes_and_moves_only_when_that_has_let_go() {
         let [a, b, c] = NODES;
@@ -122,10 +126,10 @@ mod tests {
         ports.join(c);
         ports.let_go(a);
         assert_eq!(counts(&ports), [84, 84, 42], "one of two has let go");
-        // Who never let go is removed: that is as good.
+        // Removing a node also releases the blocks that it never released itself.
         ports.leave(b, &[a, c]);
         assert_eq!(counts(&ports), [126, 0, 126]);
-        // A newcomer goes before it had any.
+        // A new node is removed before it has received any block.
         ports.join(b);
         ports.leave(b, &[a, c]);
         assert_eq!(counts(&ports), [126, 0, 126]);

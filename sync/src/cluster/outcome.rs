@@ -1,128 +1,119 @@
-//! What became of a proposal.
+//! The outcomes of proposals.
 
 use super::ids::{NodeId, TokenId};
 use super::lists::ListsFull;
 use serde::{Deserialize, Serialize};
 
-/// The answer to a proposal that was applied. The same on every node.
+/// The result of applying a proposal. It is identical on every member.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Outcome {
-    /// Done.
     Done,
-    /// The node is a member now (or was already, by the same key).
+    /// The node was admitted, or was already a member with the same key.
     Admitted {
-        /// Its id.
         node: NodeId,
     },
-    /// The policy revision that is the newest now.
+    /// A policy command succeeded.
     Revision {
-        /// Its number.
+        /// The newest revision after the command.
         number: u32,
-        /// Whether the text was in force already, and nothing changed.
+        /// True if the policy was already in the requested state, so nothing changed.
         unchanged: bool,
     },
-    /// Nothing was changed.
+    /// The proposal was refused and changed nothing.
     Refused(ProposalRefusal),
 }
 
-/// Why a proposal changed nothing.
+/// The reason why a proposal was refused.
 ///
 /// These texts are stored in the replicated audit log and must not change; see [`super::display_text`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
 pub enum ProposalRefusal {
-    /// No such token, or it was revoked.
+    /// The token does not exist or was revoked.
     #[error(
         "the join token is not known to this cluster: create a new one with `tidegate cluster token create`"
     )]
     UnknownToken,
-    /// The secret is not the token's.
     #[error(
         "the join token's secret is wrong: copy the token whole, or create a new one with `tidegate cluster token create`"
     )]
     WrongSecret,
-    /// Too late.
     #[error("the join token has expired: create a new one with `tidegate cluster token create`")]
     TokenExpired,
-    /// Somebody else used it.
+    /// Another node has already used the token.
     #[error(
         "the join token was used already, by node {by} ({name}): create a new one with `tidegate cluster token create`"
     )]
     TokenUsed {
-        /// Who.
         by: NodeId,
-        /// Its name.
         name: String,
     },
-    /// A token with this id is there already.
     #[error("a join token {0} exists already")]
     TokenExists(TokenId),
-    /// Another member has that name.
+    /// Another member already has the requested name.
     #[error("node {by} is called {name} already: choose another name, or remove that node first")]
     NameTaken {
-        /// The name.
         name: String,
-        /// Whose it is.
         by: NodeId,
     },
-    /// The id is not the next free one: another node joined in between.
+    /// The membership changed after the proposal was made. For a join, this means that the proposed ID is no
+    /// longer the next free one.
     #[error("another node joined at the same moment; try again")]
     IdMoved {
-        /// The id that is next.
+        /// The next free node ID.
         next: NodeId,
     },
-    /// No such member.
     #[error("no member is called or numbered {0}: see `tidegate cluster members`")]
     UnknownNode(String),
-    /// The last member that can vote cannot go.
+    /// The last voter cannot be removed.
     #[error("node {0} is the last that may vote; a cluster ends by stopping it, not by removing it")]
     LastVoter(NodeId),
-    /// A voter set that names strangers, or nobody.
+    /// The new set of voters is empty or includes a non-member.
     #[error("only members can vote, and at least one must")]
     BadVoters,
-    /// Another change came first.
+    /// Another policy change was committed first.
     #[error(
         "the policy's revision moved from {base} to {now} meanwhile: look at `tidegate policy diff`, then apply again"
     )]
     RevisionMoved {
-        /// What the operator saw.
+        /// The revision that the request was based on.
         base: u32,
-        /// What is in force.
+        /// The active revision.
         now: u32,
     },
-    /// No such revision, or its text is no longer kept.
+    /// The revision does not exist, or its text is no longer stored.
     #[error("there is no text of revision {0}: see `tidegate policy history`")]
     NoSuchRevision(u32),
-    /// Nothing waits for a confirmation.
+    /// The revision is not awaiting confirmation.
     #[error("revision {0} does not wait for a confirmation")]
     NotPending(u32),
-    /// It was too late.
+    /// The commit-confirm timeout has already expired.
     #[error("revision {0} was not confirmed in time and has been rolled back: apply it again")]
     LeaseExpired(u32),
-    /// The epoch is not the next.
+    /// The proposed ageing epoch is not the successor of the current one.
     #[error("ageing epoch {given} does not follow {now}")]
     EpochMoved {
-        /// The one proposed.
+        /// The proposed epoch.
         given: u64,
-        /// The one in force.
+        /// The current epoch.
         now: u64,
     },
-    /// The policy is too long.
+    /// The policy text exceeds the size limit.
     #[error(
         "the policy has {bytes} bytes; a cluster takes at most {limit}\n  help: leave comments and descriptions out, and write addresses that stand in several rules as an [[address_set]]"
     )]
     TooLong {
-        /// Its length.
         bytes: usize,
-        /// The limit.
         limit: usize,
     },
-    /// Witnesses alone forward nothing and can admit nobody: the CA key is on full members only.
+    /// The last firewall node cannot be removed. Witnesses forward no traffic, and cannot admit members
+    /// because they have no CA key.
     #[error("node {0} is the last that forwards and can admit others; let another node join first")]
     LastNode(NodeId),
-    /// Each node has a place of its own in the others' dataplanes. Since format 1.
+    /// The cluster already has the maximum number of firewall nodes. Each node needs a peer slot in the
+    /// dataplane of every other node. Since format 1.
     #[error("the cluster has {0} nodes already, which is the most: remove one first")]
     TooManyNodes(u64),
-    /// Since format 6.
+    /// An address list change would exceed a limit. Since format 6.
     #[error(transparent)]
     ListsFull(ListsFull),
 }

@@ -1,10 +1,14 @@
-//! Where the wings of a connection are that this node has not seen all along
+//! Relearns the sequence numbers of a connection that this node has not seen continuously
 //! (`docs/internals/replication.md#tcp-windows-on-more-than-one-node`).
 //!
-//! What others told of it may be old, and a single segment may be forged. So a segment says where its wing is only
-//! when both of its numbers go on from what is known, or when the other wing, which no forger of this one sees, says
-//! the same: each acknowledges what the other sends. Everything else passes, so that the endpoints, which know better,
-//! can judge it, and moves nothing.
+//! Replicated state may be out of date, and any single segment may be forged. A segment therefore updates the
+//! state of its direction in only two cases:
+//!
+//! - Both its sequence number and its acknowledgement number are close to the known values.
+//! - The opposite direction, which an off-path attacker cannot see, corroborates it: each direction
+//!   acknowledges what the other sends.
+//!
+//! Any other segment is forwarded without updating the sequence numbers, and the endpoint validates it.
 
 use super::window::{LEARN_AFTER_MS, away, reach};
 use super::{acknowledge_fin, acknowledge_syn, acknowledges_syn_of, fact, seq_le, seq_max};
@@ -12,17 +16,18 @@ use crate::packet::{Tcp, tcp_flags};
 use crate::session::record::WingFacts;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
-/// The last segment of each wing that fitted nothing: believed when one of the other wing says the same. Never told.
+/// The last unverified segment of each direction: a segment that did not match the known sequence numbers. It
+/// is accepted once a segment in the opposite direction corroborates it. This state is never replicated.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct Claims {
-    /// Sequence number after it.
+    /// End of the segment (sequence number plus length).
     end: [u32; 2],
-    /// Its acknowledgement number.
+    /// Acknowledgement number.
     ack: [u32; 2],
-    /// Its window as it stands there, at least 1; 0 without a claim.
+    /// Unscaled window, at least 1. The value 0 means that no segment is recorded.
     window: [u16; 2],
-    /// Its flags.
+    /// TCP header flags.
     flags: [u16; 2],
 }
 
@@ -34,13 +39,13 @@ impl Claims {
         self.flags[w] = t.flags.into();
     }
 
-    /// Sequence number after the last segment of wing `w` that fitted nothing.
+    /// Returns the end sequence number of the unverified segment in direction `w`, if there is one.
     pub fn end_of(&self, w: usize) -> Option<u32> {
         (self.window[w] != 0).then_some(self.end[w])
     }
 
-    /// Whether a segment of wing `w` says the same as the other wing's claim: each acknowledges about what the other
-    /// sends, as far as their windows let one be ahead.
+    /// Returns true if a segment in direction `w` corroborates the unverified segment of the opposite
+    /// direction: each acknowledges what the other sends, within the tolerance that the windows allow.
     fn are_of(&self, w: usize, own: &WingFacts, other: &WingFacts, t: &Tcp) -> bool {
         let window = self.window[1 - w];
         let granted = other.window_max.max(u32::from(window) << other.shift(own));
@@ -49,8 +54,8 @@ impl Claims {
             && away(t.ack, self.end[1 - w]) <= reach(window_with(own, other, t))
     }
 
-    /// Puts both wings where the claim of the other one and this segment say that they are. What was in flight may
-    /// have been acknowledged already.
+    /// Resets the sequence numbers of both directions from this segment and the unverified segment that it
+    /// corroborates, then clears both records. Allows for data in flight that has already been acknowledged.
     fn settle(&mut self, w: usize, own: &mut WingFacts, other: &mut WingFacts, t: &Tcp) {
         let (end, ack, window) = (self.end[1 - w], self.ack[1 - w], self.window[1 - w]);
         own.sent_up_to(seq_max(t.seq.wrapping_add(t.segment_len()), ack), false, false);
@@ -64,19 +69,21 @@ impl Claims {
     }
 }
 
-/// The largest window that a wing is known to have granted, with this segment.
+/// Returns the largest scaled window advertised by `own`, including the window in this segment.
 fn window_with(own: &WingFacts, other: &WingFacts, t: &Tcp) -> u32 {
     own.window_max.max(u32::from(t.window) << own.shift(other))
 }
 
-/// Whether nobody has seen one of the wings here for so long that the connection may have gone on elsewhere.
+/// Returns true if this node has not seen one of the directions for `LEARN_AFTER_MS`, so the connection may
+/// have advanced through another node.
 #[inline]
 pub(super) fn is_idle(seen_ms: &[u32; 2], now: u32) -> bool {
     seen_ms.iter().any(|seen| now.wrapping_sub(*seen) > LEARN_AFTER_MS as u32)
 }
 
-/// Whether both numbers of a segment go on from what is known: each where its own wing was, or where the other one
-/// expects it.
+/// Returns true if both the sequence number and the acknowledgement number of a segment are close to the
+/// known values. Each may match either the last value of its own direction or the value that the opposite
+/// direction expects.
 pub(super) fn goes_on(own: &WingFacts, other: &WingFacts, t: &Tcp) -> bool {
     let sends = |known| away(t.seq, known) <= reach(other.window_max);
     let acks = |known| away(t.ack, known) <= reach(own.window_max);
@@ -86,16 +93,20 @@ pub(super) fn goes_on(own: &WingFacts, other: &WingFacts, t: &Tcp) -> bool {
         && (nothing_known || (!other.is_silent() && acks(other.seq_max)) || (own_acks && acks(own.ack_max)))
 }
 
-/// Whether a wing of which nothing was seen here has answered the other one's SYN elsewhere: it sends what is no SYN and
-/// acknowledges that very SYN, which an end does whose connection stands (RFC 9293 section 3.10.7), or for whose client a
-/// cookie stands (RFC 7413), and sends it where the other one expects it, as far as that has said.
+/// Returns true if this segment, the first seen in its direction, shows that the opposite SYN was answered
+/// through another node.
+///
+/// The segment, which is not a SYN, must acknowledge that SYN. An endpoint does this when its connection is
+/// established (RFC 9293 section 3.10.7) or its client has a valid Fast Open cookie (RFC 7413). If the
+/// opposite direction has acknowledged anything, the sequence number must also be close to that
+/// acknowledgement.
 pub(super) fn is_answered(own: &WingFacts, other: &WingFacts, t: &Tcp) -> bool {
     own.is_silent()
         && acknowledges_syn_of(other, t)
         && (other.ack_max == 0 || away(t.seq, other.ack_max) <= reach(other.window_max))
 }
 
-/// Takes a segment whose numbers both go on.
+/// Updates the tracking state from a segment whose sequence and acknowledgement numbers are both plausible.
 fn believe(own: &mut WingFacts, other: &mut WingFacts, t: &Tcp) {
     let (end, is_fin) = (t.seq.wrapping_add(t.segment_len()), t.flags & tcp_flags::FIN != 0);
     if away(t.seq, own.seq_max) > reach(other.window_max) {
@@ -113,7 +124,9 @@ fn believe(own: &mut WingFacts, other: &mut WingFacts, t: &Tcp) {
     }
 }
 
-/// Weighs a segment of wing `w` whose bounds are not enforced. `true`: it shows where its wing is.
+/// Evaluates a segment in direction `w` while the window bounds are not enforced. Returns true if the segment
+/// was plausible and its sequence numbers were adopted. An implausible segment with ACK set is recorded in
+/// `claims`.
 pub(super) fn weigh(
     claims: &mut Claims,
     w: usize,
@@ -125,7 +138,7 @@ pub(super) fn weigh(
         return false;
     }
     if t.flags & tcp_flags::FIN != 0 && t.seq == own.seq_max {
-        // Exactly where its wing was expected to go on: the one FIN that counts in any case.
+        // A FIN at exactly the expected sequence number is always accepted.
         own.bits |= fact::FIN;
         own.seq_max = t.seq.wrapping_add(t.segment_len());
     }

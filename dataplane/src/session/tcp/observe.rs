@@ -1,4 +1,4 @@
-//! What a segment does to the facts of its connection.
+//! Validates a TCP segment and applies it to the tracking state of its connection.
 
 use super::learn::{Claims, goes_on, is_answered, is_idle, weigh};
 use super::reset::is_not_behind;
@@ -10,45 +10,50 @@ use crate::packet::{Tcp, tcp_flags};
 use crate::session::State;
 use crate::session::record::WingFacts;
 
-/// What a segment does to a session beyond its facts. None but `Taken` and `Learned` changes any.
+/// The result of tracking a segment. Only `Taken` and `Learned` change the tracking state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Observation {
-    /// The segment is in place: its facts are taken.
+    /// The segment is valid and was applied to the tracking state.
     Taken,
-    /// A bound was not enforced, because a side of it was not seen here of late: what the segment
-    /// shows of its own wing is learned. Nothing but a RST or FIN exactly at the wing's expected
-    /// sequence number closes or shortens (`docs/internals/replication.md#tcp-windows-on-more-than-one-node`).
+    /// A window bound was not enforced, because this node has not seen one direction recently. The segment
+    /// may have updated the state of its own direction. Only a RST or FIN at exactly the expected sequence
+    /// number closes the session or shortens its timeout
+    /// (`docs/internals/replication.md#tcp-windows-on-more-than-one-node`).
     Learned,
-    /// It passes so that the endpoint can answer, and changes nothing: a SYN in a live connection, a
-    /// RST in the window but not exact (RFC 5961 sections 3 and 4), an ACK instead of a SYN-ACK (RFC 9293
-    /// section 3.5.1).
+    /// The segment changes nothing, but is forwarded so that the endpoint can respond. Examples are a SYN on
+    /// an established connection, an in-window RST with an inexact sequence number (RFC 5961 sections 3 and
+    /// 4), and an ACK instead of a SYN-ACK (RFC 9293 section 3.5.1).
     Ignored,
-    /// Outside the window (J7 `tcp.sequence_check`).
+    /// The segment is outside the window (J7 `tcp.sequence_check`).
     OutOfWindow,
-    /// A RST outside the window, or one that answers no SYN of ours (J7 `tcp.rst_sequence_check`).
+    /// The segment is a RST that is outside the window or does not acknowledge the tracked SYN (J7
+    /// `tcp.rst_sequence_check`).
     RstOutOfWindow,
-    /// A SYN that begins a new connection with this tuple (J6).
+    /// The segment is a SYN that opens a new connection with the same tuple (J6).
     NewConnection,
 }
 
-/// The facts of a connection under the hands of one segment.
+/// The tracking state of a connection, borrowed to process one segment.
 #[derive(Debug)]
 pub struct Connection<'a> {
-    /// Facts of the first direction (0) and the reply (1).
+    /// Tracking state of the original (0) and reply (1) direction.
     pub wings: &'a mut [WingFacts; 2],
-    /// When this node last saw each wing, in [`crate::time::Now::ms32`]; 0 is never.
+    /// The time ([`crate::time::Now::ms32`]) at which this node last saw each direction, or 0 for never.
     pub seen_ms: &'a mut [u32; 2],
-    /// Of a connection that may go on through other nodes too: what its segments claim. `None`: whatever moves it
-    /// passes here.
+    /// The unverified segments of a connection that may also pass through other nodes. `None` if all of its
+    /// segments pass through this node.
     pub claims: Option<&'a mut Claims>,
-    /// Set when a wing is seen here again, as far as its bounds go: other nodes must hear that it is.
+    /// Output: set when this node starts to track a direction's sequence numbers itself again. The caller
+    /// must notify the peers.
     pub sighted: bool,
 }
 
 impl Connection<'_> {
-    /// Takes the facts of a segment that wing `w` (0 first direction, 1 reply) sent. `fragmented`: it is
-    /// the first fragment of a longer one. It is judged like any other, but its flags change nothing,
-    /// for nobody here verifies its checksum, and where it ends is not known.
+    /// Validates a segment in direction `w` (0 original, 1 reply) and updates the tracking state.
+    ///
+    /// `fragmented` is true for the first fragment of a longer segment. Such a segment is validated as usual,
+    /// but its SYN, FIN and RST flags have no effect, because its checksum is not verified and its length is
+    /// unknown.
     #[inline]
     pub fn observe(&mut self, w: usize, t: &Tcp, now_ms32: u32, fragmented: bool) -> Observation {
         if !fragmented {
@@ -78,7 +83,7 @@ impl Connection<'_> {
 
     #[inline]
     fn observe_whole(&mut self, w: usize, t: &Tcp, now_ms32: u32) -> Observation {
-        // 0 means never.
+        // In `seen_ms`, 0 is reserved for "never".
         let now = now_ms32.max(1);
         let stale = is_stale(self.seen_ms, w);
         let picked_up = self.wings[w].is_silent();
@@ -100,8 +105,8 @@ impl Connection<'_> {
         if observation == Observation::Taken && !self.wings[w].is_silent() {
             let idle = || now.wrapping_sub(self.seen_ms[w]) as i32 > LEARN_AFTER_MS;
             if !stale && self.claims.is_none() && idle() {
-                // Both were idle, nobody else can have moved them, and the bounds have held: they count as seen
-                // from here on.
+                // Both directions were idle, no other node carries the connection, and the segment was within
+                // the bounds. Mark the opposite direction as seen too.
                 self.seen_ms[1 - w] = now;
             }
             self.seen_ms[w] = now;
@@ -109,12 +114,13 @@ impl Connection<'_> {
         observation
     }
 
-    /// A segment that is neither SYN nor RST.
+    /// Handles a segment with neither SYN nor RST set.
     #[inline]
     fn observe_plain(&mut self, w: usize, t: &Tcp, now: u32, stale: bool) -> Observation {
         let (own, other) = split(self.wings, w);
         if own.is_silent() {
-            // Instead of an answer to a SYN it proves nothing, unless that may have come by another node.
+            // A non-SYN segment in response to a SYN proves nothing, unless the SYN-ACK may have passed
+            // through another node.
             let is_answered = !other.has(fact::SYN) || (self.claims.is_some() && is_answered(own, other, t));
             if !is_answered || t.flags & tcp_flags::ACK == 0 {
                 return Observation::Ignored;
@@ -140,25 +146,27 @@ impl Connection<'_> {
         Observation::Taken
     }
 
-    /// A plain segment that is not inside the bounds as far as they are known.
+    /// Handles a segment without SYN or RST that is outside the known window bounds.
     #[cold]
     fn observe_outside(&mut self, w: usize, t: &Tcp, now: u32) -> Observation {
         let (own, other) = split(self.wings, w);
         if self.claims.is_none() {
-            // Its own wing does go on: if the other stays away, its bounds are learned again.
+            // Record that this direction is still active. If the opposite direction remains absent, the
+            // bounds become stale and are relearned.
             if is_near(own, other, t) {
                 self.seen_ms[w] = now;
             }
             return Observation::OutOfWindow;
         }
-        // What the other side granted and sent through other nodes is not known here.
+        // The opposite direction may have sent data and window updates through other nodes.
         if is_idle(self.seen_ms, now) || goes_on(own, other, t) {
             return self.learn_elsewhere(w, t, now);
         }
         Observation::OutOfWindow
     }
 
-    /// A plain segment of a connection that may have gone on through other nodes: where it is is not known.
+    /// Handles a segment without SYN or RST when the connection may have advanced through other nodes, so
+    /// that its current sequence numbers are unknown.
     #[cold]
     fn learn_elsewhere(&mut self, w: usize, t: &Tcp, now: u32) -> Observation {
         let (own, other) = split(self.wings, w);
@@ -178,9 +186,9 @@ fn split(wings: &mut [WingFacts; 2], w: usize) -> (&mut WingFacts, &mut WingFact
     if w == 0 { (first, reply) } else { (reply, first) }
 }
 
-/// The first segment of a wing whose handshake nobody here saw (`tcp.syn_check` off).
+/// Starts to track a direction midstream, when this node did not see the handshake (`tcp.syn_check` off).
 fn pick_up(own: &mut WingFacts, other: &WingFacts, t: &Tcp) {
-    // What the other side expects is all that is known of this wing.
+    // The opposite direction's acknowledgement number is the only reference for validating a FIN.
     let exact = !other.is_silent() && t.seq == other.ack_max;
     let is_fin = exact && t.flags & tcp_flags::FIN != 0;
     own.sent_up_to(t.seq.wrapping_add(t.segment_len()), is_fin, true);
@@ -188,8 +196,8 @@ fn pick_up(own: &mut WingFacts, other: &WingFacts, t: &Tcp) {
     own.bits |= fact::MID;
 }
 
-/// A segment whose bounds are not enforced, of a wing that goes on where it was: it shows where its own wing is, and
-/// proves nothing of the other.
+/// Applies a segment that is close to the last one in its direction while the bounds are not enforced. The
+/// segment advances its own direction, but is no evidence for the sequence numbers of the opposite direction.
 fn learn(own: &mut WingFacts, other: &mut WingFacts, t: &Tcp) {
     let end = t.seq.wrapping_add(t.segment_len());
     if seq_le(own.seq_max, end) {
@@ -202,11 +210,11 @@ fn learn(own: &mut WingFacts, other: &mut WingFacts, t: &Tcp) {
     }
 }
 
-/// A segment inside its window.
+/// Applies an in-window segment to the tracking state.
 #[inline]
 fn take(own: &mut WingFacts, other: &mut WingFacts, t: &Tcp) {
     let end = t.seq.wrapping_add(t.segment_len());
-    // Nothing is sent behind a FIN: one in front of what was sent already is forged.
+    // No data follows a FIN, so a FIN that ends before `seq_max` is forged and is ignored.
     if seq_le(own.seq_max, end) {
         own.sent_up_to(end, t.flags & tcp_flags::FIN != 0, true);
     }
@@ -217,9 +225,11 @@ fn take(own: &mut WingFacts, other: &mut WingFacts, t: &Tcp) {
     }
 }
 
-/// A RST counts only exactly at its wing's expected sequence number, or, as the answer to a SYN, when
-/// it acknowledges that SYN (RFC 9293 section 3.10.7.3, RFC 5961 section 3.2).
-/// `stale`: a wing was not seen here for too long; `unsure`: that, or the connection may have gone on elsewhere.
+/// Handles a RST. It is accepted only at exactly the expected sequence number or, in response to a SYN, if it
+/// acknowledges that SYN (RFC 9293 section 3.10.7.3, RFC 5961 section 3.2).
+///
+/// `stale` is true if this node has not seen one direction for too long. `unsure` is true in that case, and
+/// also if the connection may have advanced through another node.
 fn observe_rst(own: &mut WingFacts, other: &WingFacts, t: &Tcp, stale: bool, unsure: bool) -> Observation {
     if own.is_silent() && other.has(fact::SYN) {
         if !acknowledges_syn_of(other, t) {
@@ -229,7 +239,8 @@ fn observe_rst(own: &mut WingFacts, other: &WingFacts, t: &Tcp, stale: bool, uns
         return Observation::Taken;
     }
     let sent = !own.is_silent() && t.seq == own.seq_max;
-    // While a wing's bounds are learned, an old acknowledgement of its data proves nothing.
+    // While the bounds are being relearned, the opposite direction's acknowledgement number may be out of
+    // date and cannot validate the RST.
     let acked = (own.is_silent() || !stale) && other.has_acked(own) && t.seq == other.ack_max;
     if sent || acked {
         own.bits |= fact::RST;
@@ -241,7 +252,7 @@ fn observe_rst(own: &mut WingFacts, other: &WingFacts, t: &Tcp, stale: bool, uns
     }
 }
 
-/// `live`: no handshake is under way.
+/// Handles a SYN or SYN-ACK. `live` is true if no handshake is in progress.
 fn observe_syn(
     state: State,
     live: bool,
@@ -263,7 +274,7 @@ fn observe_syn(
         return Observation::Ignored;
     }
     if acks && own.is_silent() && other.is_silent() {
-        // The answer to a SYN that nobody here saw (`tcp.syn_check` off).
+        // A SYN-ACK for a SYN that this node did not see (`tcp.syn_check` off).
         pick_up(own, other, t);
         return Observation::Learned;
     }
@@ -278,8 +289,9 @@ fn observe_syn(
         }
         return Observation::Taken;
     }
-    // A server that forgot its first answer (a SYN cookie of the next minute) answers with another
-    // number; the client takes the one that reaches it. Once that is acknowledged, it is settled.
+    // A server that keeps no state for its first SYN-ACK may send another with a different ISN, such as a SYN
+    // cookie from the next minute. The client uses whichever arrives. Once the client has acknowledged one,
+    // the ISN is final.
     let settled = !own.is_silent() && (!acks || own.has(fact::SYN_ACKED));
     if settled {
         return Observation::Ignored;
@@ -306,7 +318,8 @@ fn take_syn(own: &mut WingFacts, other: &mut WingFacts, t: &Tcp, acks: bool) {
         own.edge_max = other.isn.wrapping_add(1).wrapping_add(window);
     }
     if other.has(fact::SYN) && !own.has(fact::SYN_ACKED) {
-        // The other's grant came before this number was known.
+        // The opposite direction advertised its window before this ISN was known, so compute its right edge
+        // now.
         other.edge_max = t.seq.wrapping_add(1).wrapping_add(other.window_max);
     }
 }

@@ -1,22 +1,26 @@
-//! Connections of which a plain segment, or a FIN, is judged by the bounds and the phases of both wings alone.
+//! TCP state for the XDP fast path. It supports connections in which an ordinary segment or a FIN can be
+//! validated from only the window bounds and the phase of both directions.
 
 use super::{derive, fact};
 use crate::session::State;
 use crate::session::record::WingFacts;
 
-/// Bits of a wing's phase: its facts as the express lane has them, each with the wing whose segment changes it. None is set
-/// between the handshake and the first FIN.
+/// The phase bits of a direction, which are the XDP fast path's form of the tracking flags. Each bit belongs
+/// to the direction whose segments change it. No bit is set between the end of the handshake and the first
+/// FIN.
 pub mod phase {
-    /// It has yet to acknowledge the other wing's SYN.
+    /// This direction has not yet acknowledged the opposite direction's SYN.
     pub const OWES_ACK: u8 = 1;
-    /// It has sent its FIN.
+    /// This direction has sent its FIN.
     pub const SENT_FIN: u8 = 2;
-    /// It has acknowledged the other wing's FIN.
+    /// This direction has acknowledged the opposite direction's FIN.
     pub const ACKED_FIN: u8 = 4;
 }
 
-/// By how many bits the windows are scaled that each wing grants. `None`: the SYN is not answered, both wings have closed,
-/// or something is not known, so that a segment may change more than position and phase of its wing.
+/// Returns the window scale shift of each direction if the XDP fast path can track the connection.
+///
+/// Returns `None` if the SYN is unanswered, both sides have closed, or the tracking state is incomplete. A
+/// segment could then change more than the sequence numbers and the phase of its direction.
 pub fn plain_shifts(wings: &[WingFacts; 2]) -> Option<[u8; 2]> {
     let [first, reply] = wings;
     let is_settled = |wing: &WingFacts| {
@@ -31,11 +35,11 @@ pub fn plain_shifts(wings: &[WingFacts; 2]) -> Option<[u8; 2]> {
         }
         _ => false,
     };
-    // RFC 7323 section 2.3: at most 14.
+    // A shift is at most 14 (RFC 7323 section 2.3), so it fits in a `u8`.
     is_plain.then(|| [first.shift(reply) as u8, reply.shift(first) as u8])
 }
 
-/// The phase of a wing.
+/// Returns the [`phase`] bits of the direction `own`.
 pub fn phase_of(own: &WingFacts, other: &WingFacts) -> u8 {
     let bit = |is_so: bool, bit: u8| if is_so { bit } else { 0 };
     bit(other.has(fact::SYN) && !own.has_acked(other), phase::OWES_ACK)
@@ -43,8 +47,8 @@ pub fn phase_of(own: &WingFacts, other: &WingFacts) -> u8 {
         | bit(other.has(fact::FIN_ACKED), phase::ACKED_FIN)
 }
 
-/// Takes the facts of a phase that segments of wing `w` have led to, the last of which acknowledged `acked`. Returns whether one
-/// of them is new.
+/// Updates the tracking flags from the `phase` that direction `w` reached in the XDP fast path. `acked` is
+/// the direction's latest acknowledgement number. Returns true if any flag changed.
 pub fn take_phase(wings: &mut [WingFacts; 2], w: usize, phase: u8, acked: u32) -> bool {
     let before = wings.map(|wing| wing.bits);
     if phase_of(&wings[w], &wings[1 - w]) & !phase & phase::OWES_ACK != 0 {
