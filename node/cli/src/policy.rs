@@ -1,4 +1,4 @@
-//! `policy check|show|diff|export|reload`.
+//! Implements `policy check|show|diff|export|reload`.
 
 use super::OutputFormat;
 use super::output::{
@@ -25,7 +25,8 @@ use tidegate_policy::hidden::hide;
 use tidegate_policy::origin::split;
 use tidegate_policy::text::TextError;
 
-/// `policy check FILE`: no daemon. Findings are the verb's data, so they go to stdout.
+/// Runs `policy check FILE`, which needs no daemon. The diagnostics are the command's output, so they go to
+/// stdout.
 pub(super) fn check(file: &Path, output: OutputFormat) -> VerbResult {
     let (name, text) = read(file);
     let ((mut found, checked), text) = match text {
@@ -64,7 +65,8 @@ pub(super) fn check(file: &Path, output: OutputFormat) -> VerbResult {
     Ok(if ok { Exit::Ok } else { Exit::Usage })
 }
 
-/// `policy show --unused`.
+/// Runs `policy show --unused`: lists the enabled rules that have no sessions and have had no hit on any node
+/// for at least `since`.
 pub(super) async fn unused(client: &ControlClient, output: OutputFormat, since: Duration) -> VerbResult {
     let mut p: PolicyShow =
         client.ask(question::Policy, &PolicyQuery { usage: true, ..PolicyQuery::default() }).await?;
@@ -102,7 +104,7 @@ pub(super) async fn unused(client: &ControlClient, output: OutputFormat, since: 
     Ok(exit)
 }
 
-/// `policy show`.
+/// Runs `policy show`.
 pub(super) async fn show(
     client: &ControlClient,
     output: OutputFormat,
@@ -170,7 +172,7 @@ pub(super) async fn show(
     Ok(note_unanswered(&p.unanswered_workers))
 }
 
-/// `policy reload`.
+/// Runs `policy reload`.
 pub(super) async fn reload(
     client: &ControlClient,
     output: OutputFormat,
@@ -187,7 +189,7 @@ pub(super) async fn reload(
     Ok(note_unanswered(&r.unanswered_workers))
 }
 
-/// What to call a policy file, and its text. `-` is stdin.
+/// Reads a policy file, or stdin if `file` is `-`. Returns the name to use in messages, and the text.
 fn read(file: &Path) -> (String, Result<String, TextError>) {
     if file == Path::new("-") {
         let bytes = tidegate_policy::text::read(std::io::stdin(), FILE_BYTES_MAX);
@@ -203,7 +205,8 @@ fn unread(name: &str, error: &TextError) -> VerbFailure {
     })
 }
 
-/// A policy that can be put in force: what to call it, and its text. `what_else` ends the message if it cannot.
+/// Reads and validates a policy file, and returns its display name and text. If the policy is invalid, the
+/// error message ends with the file name followed by `what_else`.
 pub(super) fn read_valid(file: &Path, what_else: &str) -> Result<(String, String), VerbFailure> {
     let (name, text) = read(file);
     let text = text.map_err(|error| unread(&name, &error))?;
@@ -215,7 +218,7 @@ pub(super) fn read_valid(file: &Path, what_else: &str) -> Result<(String, String
     Ok((name, text))
 }
 
-/// One side of a difference: what it is called, and its text.
+/// One of the two policies that `policy diff` compares.
 struct DiffSide {
     label: String,
     revision: Option<u32>,
@@ -235,7 +238,7 @@ async fn revision(client: &ControlClient, number: Option<u32>) -> Result<DiffSid
     })
 }
 
-/// `policy diff FILE|REV [REV]`.
+/// Runs `policy diff FILE|REV [REV]`.
 pub(super) async fn diff(
     client: &ControlClient,
     output: OutputFormat,
@@ -252,7 +255,8 @@ pub(super) async fn diff(
         }
         Err(_) => {
             let (name, text) = read_valid(Path::new(first), "is not a valid policy")?;
-            // As the daemon shows its own, so that only changes differ.
+            // Strip the origin line and redact secrets, as the daemon does for its revisions, so that the
+            // diff shows only real changes.
             let text = hide(split(&text).1).into_owned();
             DiffSide { label: name.clone(), revision: None, file: Some(name), text }
         }
@@ -269,7 +273,7 @@ pub(super) async fn diff(
     Ok(Exit::Ok)
 }
 
-/// `policy export [REV]`.
+/// Runs `policy export [REV]`.
 pub(super) async fn export(
     client: &ControlClient,
     output: OutputFormat,

@@ -1,4 +1,4 @@
-//! `cluster reissue`: this node's certificate anew, without a daemon.
+//! Implements `cluster reissue`, which issues a new certificate for this node without a running daemon.
 
 use super::OutputFormat;
 use super::output::print_value;
@@ -9,7 +9,7 @@ use tidegate_api::moment::{rfc3339_s, unix_ms};
 use tidegate_sync_net::cluster::Options;
 use tidegate_sync_net::identity::{self, Directory, IdentityError};
 
-/// `cluster reissue --config FILE`.
+/// Runs `cluster reissue --config FILE`.
 pub(super) fn reissue(config: &Path, output: OutputFormat) -> VerbResult {
     let config = tidegate_config::load(config).map_err(|e| VerbFailure::usage(e.to_string()))?;
     let path = &config.cluster.directory;

@@ -1,5 +1,6 @@
-//! `port release`: detaches the XDP program from interfaces. Without names it also removes the nftables table of `services` and the
-//! unreachable routes of tunnel prefixes. It needs no daemon, and refuses while one runs.
+//! Implements `port release`, which detaches the XDP program from interfaces. If no interface is named, it
+//! also removes the nftables table for `services` and the unreachable routes for tunnel prefixes. The command
+//! refuses to run while the daemon is running.
 
 use super::OutputFormat;
 use super::output::{print, print_json};
@@ -12,16 +13,16 @@ use tidegate_netlink::UnreachableRoutes;
 use tidegate_xdp::port::{CandidatePort, PortSelector};
 use tidegate_xdp::program;
 
-/// What was done, as `-o json` prints it.
+/// The result, as printed by `-o json`.
 #[derive(Serialize)]
 struct Released {
-    /// Interfaces that the program was taken off.
+    /// Interfaces from which the XDP program was detached.
     released: Vec<String>,
-    /// Interfaces that were named, and had none.
+    /// Interfaces that were named but had no program attached.
     untouched: Vec<String>,
 }
 
-/// Without names: all interfaces that have the program.
+/// Detaches the XDP program from `interfaces`, or from every interface that has it if the list is empty.
 pub(super) fn release(control: &Path, interfaces: Vec<String>, output: OutputFormat) -> VerbResult {
     if UnixStream::connect(control).is_ok() {
         return Err(VerbFailure::new(
@@ -34,7 +35,7 @@ pub(super) fn release(control: &Path, interfaces: Vec<String>, output: OutputFor
         ));
     }
     if interfaces.is_empty() {
-        // Without `nft`, or without the table, there is nothing to remove.
+        // Ignore errors: if `nft` or the table does not exist, there is nothing to remove.
         let table = ["delete", "table", "inet", "tidegate"];
         let _ = Command::new("nft").args(table).stderr(Stdio::null()).status();
         remove_unreachable_routes().map_err(|error| {
@@ -46,7 +47,7 @@ pub(super) fn release(control: &Path, interfaces: Vec<String>, output: OutputFor
     }
     let failed = |e: tidegate_xdp::error::PortError| VerbFailure::error(e.to_string());
     let names = if interfaces.is_empty() { program::interfaces().map_err(failed)? } else { interfaces };
-    // All are found before one is changed.
+    // Resolve all interfaces before changing any of them.
     let ports = names.into_iter().map(|name| CandidatePort::find(&PortSelector::Name(name)));
     let ports: Vec<CandidatePort> = ports.collect::<Result<_, _>>().map_err(failed)?;
     let mut all = Released { released: Vec::new(), untouched: Vec::new() };

@@ -1,4 +1,4 @@
-//! `session list|show|summary|clear`.
+//! Implements `session list|show|summary|clear`.
 
 use super::OutputFormat;
 use super::ask::{is_yes, terminal};
@@ -17,15 +17,17 @@ use tidegate_api::{
 };
 use tidegate_rules::NEVER_SHARE_PERCENT;
 
-/// Rows whose widths set the columns of a streamed table; later rows may be wider.
+/// Number of rows that are buffered to determine the column widths of a streamed table. Later rows may be
+/// wider.
 const SAMPLE_ROWS: usize = 200;
 
-/// How much a list yields to others (see nice(2)).
+/// Nice increment for `session list` (see nice(2)).
 const LIST_NICE: i32 = 10;
 
-/// `session list`: streams; neither side ever holds more than a batch.
+/// Runs `session list`. The list is streamed, so neither the daemon nor the CLI buffers more than one batch.
 pub(super) async fn list(client: &ControlClient, output: OutputFormat, query: SessionQuery) -> VerbResult {
-    // A million sessions are a second's work: packets come first. If it is refused, nothing is lost.
+    // Listing a million sessions takes about a second of CPU time, and packet processing has priority.
+    // Failing to lower the priority is harmless.
     let _ = rustix::process::nice(LIST_NICE);
     note_host_bits(&query);
     let mut lines = client.follow(question::Sessions, &query).await?;
@@ -67,7 +69,7 @@ fn not_understood(e: serde_json::Error) -> VerbFailure {
     ))
 }
 
-/// Writes sessions as they come: a JSON array with one session a line, or table rows.
+/// Prints sessions as they arrive, either as table rows or as a JSON array with one session per line.
 struct SessionPrinter {
     out: BufWriter<io::Stdout>,
     output: OutputFormat,
@@ -224,7 +226,8 @@ fn row(s: &SessionShow, output: OutputFormat) -> Vec<String> {
     first.into_iter().chain(rest).collect()
 }
 
-/// A leaf of the multicast template in the row above: what is its own, under the same headings.
+/// Formats one leaf (outgoing interface) of the multicast template in the preceding row. Only the columns
+/// that are specific to the leaf are filled in.
 fn leaf_row(leaf: &Leaf, output: OutputFormat) -> Vec<String> {
     let cell = |heading: &&str| match *heading {
         "ID" => format!("  leaf {}", leaf.port),
@@ -241,7 +244,7 @@ fn replicas(s: &SessionShow) -> String {
     or_dash((!s.replicas.is_empty()).then(|| s.replicas.join(" ")))
 }
 
-/// An address with its port, IPv6 in brackets.
+/// Formats an address and optional port. An IPv6 address is put in brackets if there is a port.
 pub(super) fn end(address: &str, port: Option<u16>) -> String {
     match port {
         Some(port) if address.contains(':') => format!("[{address}]:{port}"),
@@ -263,7 +266,7 @@ fn wing_text(w: &WingShow) -> String {
     )
 }
 
-/// `session show ID`.
+/// Runs `session show ID`.
 pub(super) async fn show(client: &ControlClient, output: OutputFormat, id: &str, local: bool) -> VerbResult {
     let query = SessionQuery { id: Some(id.to_owned()), local, ..SessionQuery::default() };
     let s: SessionShow = client.ask(question::Session, &query).await?;
@@ -315,7 +318,7 @@ fn leaf_text(leaf: &Leaf) -> String {
     format!("out {port}, zone {zone}, policy {policy}, application {application}, timeout {timeout_s}")
 }
 
-/// What one side's TCP said so far.
+/// Formats the tracked TCP state of one direction.
 fn tcp_text(t: &WingTcp) -> String {
     format!(
         "highest sequence {}, highest ACK {}, largest window {} bytes (scaled), window scale {}, MSS {}",
@@ -327,7 +330,7 @@ fn tcp_text(t: &WingTcp) -> String {
     )
 }
 
-/// `session summary`.
+/// Runs `session summary`.
 pub(super) async fn summary(client: &ControlClient, output: OutputFormat, query: SessionQuery) -> VerbResult {
     note_host_bits(&query);
     let s: SessionSummary = client.ask(question::SummarizeSessions, &query).await?;
@@ -384,7 +387,7 @@ pub(super) async fn summary(client: &ControlClient, output: OutputFormat, query:
     Ok(note_silent(&s.unanswered_workers, &s.unanswered_nodes))
 }
 
-/// `session clear` (J10).
+/// Runs `session clear` (J10).
 pub(super) async fn clear(
     client: &ControlClient,
     output: OutputFormat,
@@ -436,7 +439,8 @@ pub(super) async fn clear(
     Ok(exit.max(note_nodes(&reply.unanswered_nodes, "that node's sessions may not have been cleared")))
 }
 
-/// Says on stderr which network a prefix with host bits is taken for: the host alone may be meant.
+/// Warns on stderr if a prefix filter has host bits set. The filter matches the entire network, but the user
+/// may have meant only the host.
 pub(super) fn note_host_bits(query: &SessionQuery) {
     let prefixes =
         [("source-prefix", &query.source_prefix), ("destination-prefix", &query.destination_prefix)];
@@ -455,7 +459,7 @@ fn with_host_bits(prefix: &str) -> Option<IpNet> {
     prefix.parse::<IpNet>().ok().filter(|net| net.addr() != net.network())
 }
 
-/// Says on stderr who stayed silent, and makes the verb end as degraded.
+/// Warns on stderr about workers and nodes that did not respond. Returns `Exit::Degraded` if there are any.
 fn note_silent(workers: &[u16], nodes: &[UnansweredNode]) -> Exit {
     note_unanswered(workers).max(note_nodes(nodes, "sessions owned by that node are not included"))
 }
@@ -471,7 +475,7 @@ pub(super) fn note_nodes(nodes: &[UnansweredNode], what: &str) -> Exit {
     if nodes.is_empty() { Exit::Ok } else { Exit::Degraded }
 }
 
-/// SSH_CONNECTION: client address, client port, server address, server port.
+/// Splits `SSH_CONNECTION` into client address, client port, server address and server port.
 fn own_connection(value: Option<&str>) -> Option<[String; 4]> {
     let parts: Vec<String> = value?.split_whitespace().map(str::to_owned).collect();
     parts.try_into().ok()
@@ -483,7 +487,7 @@ mod tests {
 
     #[test]
     fn j10_the_operators_own_connection_is_read_from_its_four_words() {
-        // Read it in another order and the daemon would look for a connection that does not exist.
+        // If the fields were reordered, the daemon would search for a connection that does not exist.
         assert_eq!(
             own_connection(Some("10.0.0.9 50000 10.0.0.1 22")),
             Some(["10.0.0.9", "50000", "10.0.0.1", "22"].map(str::to_owned))
@@ -494,7 +498,8 @@ mod tests {
 
     #[test]
     fn only_a_prefix_with_host_bits_is_warned_about() {
-        // Red when a host or a network is called ambiguous, or a host with its network's length is not.
+        // Fails if a plain host or network triggers the warning, or a host address with its network's prefix
+        // length does not.
         for exact in ["10.1.1.7", "10.1.1.0/24", "2001:db8::/32", "10.1.1.7/32", "junk"] {
             assert_eq!(with_host_bits(exact), None);
         }
@@ -505,7 +510,7 @@ mod tests {
 
     #[test]
     fn ipv6_ends_are_bracketed() {
-        // Without brackets address and port cannot be told apart.
+        // Without brackets, the port cannot be distinguished from the address.
         assert_eq!(end("2001:db8::1", Some(80)), "[2001:db8::1]:80");
         assert_eq!(end("10.0.0.1", Some(80)), "10.0.0.1:80");
         assert_eq!(end("10.0.0.1", None), "10.0.0.1");

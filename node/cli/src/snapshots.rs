@@ -1,4 +1,4 @@
-//! The snapshot of the command line and its exit codes.
+//! Snapshot test of the command-line interface and its exit codes.
 
 use crate::Cli;
 use clap::{Command, CommandFactory};

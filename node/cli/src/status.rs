@@ -1,4 +1,4 @@
-//! `status`, `port list`, `drops`.
+//! Implements `status`, `port list` and `drops`.
 
 mod summary;
 
@@ -11,7 +11,7 @@ use tidegate_api::exit::{Exit, VerbResult};
 use tidegate_api::question;
 use tidegate_api::{Drops, PortList, PortShow, Status};
 
-/// `status`; degraded is exit code 5.
+/// Runs `status`. The exit code is 5 if the node is degraded.
 pub(super) async fn status(client: &ControlClient, output: OutputFormat) -> VerbResult {
     let s: Status = client.get(question::Status).await?;
     let exit = if s.degraded.is_empty() { Exit::Ok } else { Exit::Degraded };
@@ -23,7 +23,7 @@ pub(super) async fn status(client: &ControlClient, output: OutputFormat) -> Verb
     Ok(exit)
 }
 
-/// `port list`.
+/// Runs `port list`.
 pub(super) async fn ports(client: &ControlClient, output: OutputFormat) -> VerbResult {
     let list: PortList = client.get(question::Ports).await?;
     match output {
@@ -118,7 +118,7 @@ fn wide_row(p: &PortShow) -> Vec<String> {
     ]
 }
 
-/// `drops`.
+/// Runs `drops`.
 pub(super) async fn drops(client: &ControlClient, output: OutputFormat, nonzero: bool) -> VerbResult {
     let mut drops: Drops = client.get(question::Drops).await?;
     if nonzero {

@@ -1,4 +1,4 @@
-//! `sync status|resync`, `session verify`.
+//! Implements `sync status`, `sync resync` and `session verify`.
 
 use super::OutputFormat;
 use super::output::{bytes, note_unanswered, or_dash, print_facts, print_json, print_table};
@@ -8,7 +8,7 @@ use tidegate_api::exit::{Exit, VerbResult};
 use tidegate_api::question;
 use tidegate_api::{ResyncBegun, ResyncRequest, SyncPeer, SyncStatus, Verification, ViewNode};
 
-/// `sync status`; anything that is not as it should be is exit code 5.
+/// Runs `sync status`. The exit code is 5 if replication is degraded.
 pub(super) async fn status(client: &ControlClient, output: OutputFormat) -> VerbResult {
     let s: SyncStatus = client.get(question::SyncStatus).await?;
     let degraded = s.degraded();
@@ -46,7 +46,7 @@ pub(super) async fn status(client: &ControlClient, output: OutputFormat) -> Verb
     Ok(exit.max(note_unanswered(&s.unanswered_workers)))
 }
 
-/// What `status` shows of replication.
+/// Returns the replication summary, which `tidegate status -o wide` also shows.
 pub(super) fn facts(s: &SyncStatus) -> Vec<(&'static str, String)> {
     let state = if s.in_sync { "in sync" } else { "not in sync" };
     let node = |n: &ViewNode| if n.in_sync { n.node.clone() } else { format!("{} (not in sync)", n.node) };
@@ -57,7 +57,8 @@ pub(super) fn facts(s: &SyncStatus) -> Vec<(&'static str, String)> {
     ]
 }
 
-/// Early packets and first packets of flows: those that wait now, and what became of all that waited.
+/// Describes the packets that are queued until their session is replicated: the current numbers, followed by
+/// the totals since startup.
 fn waiting(s: &SyncStatus) -> String {
     let now = format!(
         "{} arrived before their session was replicated to this node; {} are waiting until their new \
@@ -108,7 +109,7 @@ fn row(p: &SyncPeer, output: OutputFormat) -> Vec<String> {
     row
 }
 
-/// `sync resync`.
+/// Runs `sync resync`.
 pub(super) async fn resync(client: &ControlClient, output: OutputFormat, peer: Option<String>) -> VerbResult {
     let begun: ResyncBegun = client.ask(question::Resync, &ResyncRequest { peer }).await?;
     let exit = if begun.unconnected.is_empty() { Exit::Ok } else { Exit::Degraded };
@@ -130,7 +131,7 @@ pub(super) async fn resync(client: &ControlClient, output: OutputFormat, peer: O
     Ok(exit)
 }
 
-/// `session verify`: 5 when sessions differ, or a node does not answer.
+/// Runs `session verify`. The exit code is 5 if sessions differ or a node does not respond.
 pub(super) async fn verify(client: &ControlClient, output: OutputFormat) -> VerbResult {
     let v: Verification = client.get(question::VerifySessions).await?;
     let exit = if v.agree && v.unanswered_nodes.is_empty() { Exit::Ok } else { Exit::Degraded };
@@ -178,7 +179,7 @@ mod tests {
 
     #[test]
     fn packets_that_wait_and_what_became_of_them_are_told() {
-        // Goes red when one of the two kinds is left out, or counts of nothing are told.
+        // Fails if either kind of queued packet is omitted, or if zero totals are printed.
         let mut s = SyncStatus { parked_packets: 2, held_packets: 3, ..SyncStatus::default() };
         let zero = ["parked", "setup_held", "setup_timeouts"].map(|name| (name.to_owned(), 0));
         s.waited_packets = BTreeMap::from(zero);

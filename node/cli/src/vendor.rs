@@ -1,9 +1,10 @@
-//! What administrators of Junos and FortiOS type is answered with the command that it is here
-//! (`docs/reference/vendor-commands.md`).
+//! Suggests the equivalent Tidegate command when the user types a Junos or FortiOS command (see
+//! `docs/reference/vendor-commands.md`).
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
-/// Their commands by the first words, longer ones first, and ours.
+/// Maps the leading words of vendor commands to Tidegate commands. A longer command must precede its
+/// prefixes.
 const COMMANDS: [(&str, &str); 24] = [
     ("show security flow session summary", "session summary"),
     ("show security flow session", "session list"),
@@ -31,7 +32,7 @@ const COMMANDS: [(&str, &str); 24] = [
     ("execute log", "events"),
 ];
 
-/// Their filters of sessions, and ours.
+/// Maps vendor session filters to Tidegate options.
 const FILTERS: [(&str, &str); 16] = [
     ("source-prefix", "source-prefix"),
     ("destination-prefix", "destination-prefix"),
@@ -51,7 +52,7 @@ const FILTERS: [(&str, &str); 16] = [
     ("duration", "min-duration"),
 ];
 
-/// What to say about a command line that is none here, if it is one of theirs.
+/// Returns a hint if the command line that failed to parse contains a known vendor command or filter.
 pub(super) fn help(error: &clap::Error, arguments: &[String]) -> Option<String> {
     match error.kind() {
         ErrorKind::InvalidSubcommand => {
@@ -105,7 +106,7 @@ mod tests {
 
     #[test]
     fn commands_of_vendors_are_answered_with_ours() {
-        // Red when a longer command is taken for a shorter one, or a filter is lost.
+        // Fails if a command is matched by a shorter prefix, or if a filter is dropped.
         for (theirs, ours) in [
             ("show security flow session", "session list"),
             (
@@ -133,7 +134,7 @@ mod tests {
 
     #[test]
     fn what_is_said_exists() {
-        // Red when a verb or a filter here is called otherwise by now.
+        // Fails if a suggested subcommand or option has been renamed.
         for (theirs, ours) in COMMANDS {
             let filled = ours.replace("GROUP", "1").replace("REVISION", "1");
             let parsed = Cli::try_parse_from(std::iter::once("tidegate").chain(filled.split(' ')));

@@ -1,4 +1,4 @@
-//! `session watch`: prints what happens to sessions until Ctrl-C.
+//! Implements `session watch`, which prints session events until Ctrl-C.
 
 use super::OutputFormat;
 use super::follow::{follow, found, lost, note_silent};
@@ -9,7 +9,7 @@ use tidegate_api::exit::{Exit, VerbResult};
 use tidegate_api::question;
 use tidegate_api::{AgeingTurnShow, FlowRecord, SessionQuery, WatchLine};
 
-/// Prints each event as it comes.
+/// Prints each event as it arrives.
 pub(super) async fn watch(client: &ControlClient, output: OutputFormat, query: SessionQuery) -> VerbResult {
     note_host_bits(&query);
     follow(
@@ -23,13 +23,14 @@ pub(super) async fn watch(client: &ControlClient, output: OutputFormat, query: S
     .await
 }
 
-/// Says on stderr who is not heard, once it is known whose sessions are watched.
+/// On the `Watching` line, warns on stderr about workers and nodes that did not respond, and returns the exit
+/// status. Returns `None` for other lines.
 fn silent(line: &WatchLine) -> Option<Exit> {
     let WatchLine::Watching { unanswered_workers, unanswered_nodes, .. } = line else { return None };
     Some(note_silent(unanswered_workers, unanswered_nodes))
 }
 
-/// A line for people.
+/// Formats an event as a human-readable line.
 fn text(line: &WatchLine) -> String {
     match line {
         WatchLine::Watching { node, nodes, .. } => {

@@ -1,4 +1,5 @@
-//! From what was written to what is meant: ranges, choices, duplicates, defaults.
+//! Converts the parsed `node.toml` into a `Config`: validates ranges, choices and duplicates, and applies
+//! defaults.
 
 use super::check_cluster::{cluster, refuse_for_witness};
 use super::check_drill::drill;
@@ -22,9 +23,10 @@ use tidegate_policy::reader::{PlacedValue, Section, TableKeys, at, kind};
 use tidegate_policy::report::Reporter;
 use toml::de::{DeTable, DeValue};
 
-/// Most letters of a socket path: `sun_path` less its final NUL, and `.new` while it is made.
+/// Maximum length of the socket path in bytes: the size of `sun_path`, minus the terminating NUL and the
+/// `.new` suffix that is used while the socket is created.
 const SOCKET_PATH_LEN_MAX: usize = 103;
-/// Longest idle look of a worker, in microseconds, and the usual one.
+/// The maximum and the default time that an idle worker busy-polls before it sleeps, in microseconds.
 const SPIN_US: (u32, u32) = (1_000_000, 50);
 
 const ROOT: TableKeys = TableKeys::new(&[
@@ -59,7 +61,7 @@ const ROLES: [(&str, Role); 2] = [("node", Role::Node), ("witness", Role::Witnes
 const EXPRESS_MODES: [(&str, ExpressMode); 3] =
     [("auto", ExpressMode::Auto), ("on", ExpressMode::On), ("off", ExpressMode::Off)];
 
-/// Whether a key belongs above the first table, with that value.
+/// Returns true if `key`, with a value of this type, belongs at the top level of the file.
 pub(super) fn is_of_root(key: &str, value: &DeValue<'_>) -> bool {
     match value {
         DeValue::String(_) => key == "policy",
@@ -68,7 +70,7 @@ pub(super) fn is_of_root(key: &str, value: &DeValue<'_>) -> bool {
     }
 }
 
-/// Checks all parts.
+/// Validates all sections and builds the configuration. Problems are reported to `r`.
 pub(super) fn check(path: &Path, document: &DeTable<'_>, r: &mut Reporter<'_>) -> Option<Config> {
     let root = Section::open(document, 0, "the configuration".to_owned(), ROOT, r);
     let node = root.section("node", "node", NODE, r);
@@ -115,7 +117,7 @@ pub(super) fn check(path: &Path, document: &DeTable<'_>, r: &mut Reporter<'_>) -
         syslog: log.syslog,
         ipfix: log.ipfix,
         policy: policy(&root, path, forwards && root.get("cluster").is_none(), r),
-        // The last one: everything is looked at.
+        // This field comes last, so that an invalid name does not skip the other checks.
         name: name?,
     })
 }
@@ -245,7 +247,8 @@ fn policy(root: &Section<'_>, path: &Path, is_needed: bool, r: &mut Reporter<'_>
     Some(path.parent().unwrap_or(Path::new("")).join(text))
 }
 
-/// The machine's name without its domain, as far as it can be a node's name.
+/// Returns the host name without its domain, reduced to the characters and length that a node name allows.
+/// Returns "node" if nothing remains.
 pub fn host_name() -> String {
     let uname = rustix::system::uname();
     let host = uname.nodename().to_string_lossy();

@@ -1,4 +1,4 @@
-//! `[cluster]`, and what a node's role asks of the rest.
+//! Validates `[cluster]` and the restrictions that apply to a witness.
 
 use super::{CLUSTER_ADDRESSES_MAX, CLUSTER_DIRECTORY_DEFAULT, ClusterConfig, socket_address};
 use std::path::PathBuf;
@@ -8,7 +8,8 @@ use tidegate_policy::report::Reporter;
 
 const CLUSTER: TableKeys = TableKeys::new(&["directory", "listen"]);
 
-/// A witness has none of what makes a dataplane. Read and ignored would be worse than refused.
+/// Reports an error for every dataplane setting. A witness has no dataplane, and silently ignoring the
+/// settings would be worse than rejecting them.
 pub(super) fn refuse_for_witness(root: &Section<'_>, r: &mut Reporter<'_>) {
     const HELP: &str = "remove it, because a witness does not forward traffic. If this member should be a \
                         firewall node, remove `role = \"witness\"` instead";

@@ -1,10 +1,10 @@
-//! `[drill]`.
+//! Validates `[drill]`.
 
 use super::DRILL_WORDS;
 use tidegate_policy::reader::{Section, TableKeys};
 use tidegate_policy::report::Reporter;
 
-/// What drills may do where nothing is written: it loses nothing.
+/// The only drill action that is allowed by default, because it loses no packets.
 const ALLOWED: &str = "switchover";
 
 const DRILL: TableKeys = TableKeys::new(&["allow"]);

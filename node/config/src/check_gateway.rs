@@ -1,4 +1,4 @@
-//! `[gateway]`.
+//! Validates `[gateway]`.
 
 use super::GatewayFiles;
 use std::path::{Path, PathBuf};

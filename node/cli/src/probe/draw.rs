@@ -1,16 +1,16 @@
-//! Reports as text. No I/O.
+//! Formats probe reports as text. Performs no I/O.
 
 use crate::OutputFormat;
 use crate::output::{duration, table};
 use tidegate_api::{ProbeFlow, ProbeReport, ProbeServer};
 use tidegate_probe::client::ProbePlan;
 
-/// A pause of the probe itself that is worth a word.
+/// The report mentions a stall of the probe client itself if it lasted at least this long.
 const PAUSE_MS: f64 = 10.0;
 
 type ProbeColumn = (&'static str, fn(&ProbeFlow) -> String);
 
-/// Of a flow; `-o wide` has all.
+/// The columns of the flow table. Only the first `COLUMNS_SHORT` are shown without `-o wide`.
 const COLUMNS: [ProbeColumn; 11] = [
     ("FLOW", |f| f.flow.clone()),
     ("STATE", |f| f.state.clone()),
@@ -26,7 +26,7 @@ const COLUMNS: [ProbeColumn; 11] = [
 ];
 const COLUMNS_SHORT: usize = 8;
 
-/// That a server is there.
+/// Formats the server's startup message.
 pub(super) fn listening(server: &ProbeServer) -> String {
     let denied: Vec<_> = server.denied.iter().map(|denied| denied.port.to_string()).collect();
     let denied = match denied.is_empty() {
@@ -36,7 +36,7 @@ pub(super) fn listening(server: &ProbeServer) -> String {
     format!("listening on {} (TCP and UDP){denied}", server.listen)
 }
 
-/// What a server has done.
+/// Formats the server's traffic counters.
 pub(super) fn served(server: &ProbeServer) -> String {
     let more = [("connections refused", server.refused_connections), ("invalid messages", server.ignored)];
     let more = more.iter().filter(|(_, count)| *count > 0).map(|(what, count)| format!(", {count} {what}"));
@@ -51,7 +51,7 @@ pub(super) fn served(server: &ProbeServer) -> String {
     )
 }
 
-/// That the flows begin.
+/// Formats the message that the client prints when it starts its flows.
 pub(super) fn begun(plan: &ProbePlan) -> String {
     let report = plan.report.map(|address| format!("; the report is at http://{address}/v1/probe"));
     format!(
@@ -63,7 +63,7 @@ pub(super) fn begun(plan: &ProbePlan) -> String {
     )
 }
 
-/// How it goes, on one line.
+/// Formats a one-line progress summary.
 pub(super) fn line(report: &ProbeReport) -> String {
     let running = report.flows.iter().filter(|flow| flow.state == "running").count();
     format!(
@@ -75,7 +75,8 @@ pub(super) fn line(report: &ProbeReport) -> String {
     )
 }
 
-/// A report of so many lines; `-o wide`: with all flows.
+/// Formats the full report, omitting the least affected flows to fit into `lines` lines. With `-o wide`, all
+/// flows are listed.
 pub(super) fn text(report: &ProbeReport, output: OutputFormat, lines: usize) -> String {
     let mut head = vec![
         format!(
@@ -119,7 +120,8 @@ pub(super) fn text(report: &ProbeReport, output: OutputFormat, lines: usize) -> 
     text
 }
 
-/// Whether nothing broke, and nothing came where it should not.
+/// Returns true if the probe passed: every flow is running without loss, resets or corruption, and the server
+/// monitored all denied ports and saw no traffic on them.
 pub(super) fn is_whole(report: &ProbeReport) -> bool {
     let is_whole = |flow: &ProbeFlow| {
         let troubles = flow.lost + flow.resets + flow.corrupted_bytes;
@@ -128,7 +130,7 @@ pub(super) fn is_whole(report: &ProbeReport) -> bool {
     report.flows.iter().all(is_whole) && report.denied_seen == 0 && report.denied_unwatched.is_empty()
 }
 
-/// Flows that stand still come first, then those with the longest gaps.
+/// Returns the flow's sort key, highest first: flows that are not running, then flows by longest gap.
 fn trouble(flow: &ProbeFlow) -> f64 {
     if flow.state == "running" { flow.gap_max_ms } else { f64::MAX }
 }
@@ -150,7 +152,7 @@ fn denied(report: &ProbeReport) -> String {
     }
 }
 
-/// Milliseconds for people.
+/// Formats a duration in milliseconds for display.
 fn gap(ms: f64) -> String {
     if ms < 1_000.0 { format!("{ms:.1} ms") } else { duration(Some(ms / 1_000.0)) }
 }
@@ -175,7 +177,7 @@ mod tests {
         ProbeReport { server: "fw:7600".to_owned(), at_ms: 62_000, gaps_ms, flows, ..ProbeReport::default() }
     }
 
-    /// Red when the worst flows are cut off, or the text is longer than its room.
+    /// Fails if the worst flows are omitted, or if the text exceeds its line limit.
     #[test]
     fn the_worst_flows_come_first() {
         let flows = (0..30).map(|number| flow(&format!("f{number}"), "running", f64::from(number)));
@@ -188,7 +190,7 @@ mod tests {
         assert!(wide.contains("f0 ") && wide.contains("REORDERED"), "{wide}");
     }
 
-    /// Red when a kind of trouble does not count.
+    /// Fails if the probe passes despite any one kind of fault.
     #[test]
     fn any_trouble_is_one() {
         let good = flow("f", "running", 1.0);

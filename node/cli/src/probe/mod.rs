@@ -1,9 +1,9 @@
-//! `probe`: prints what its server and client tell.
+//! Implements `probe`: runs the probe server or client and prints its reports.
 //!
-//! | file | holds |
+//! | Module | Responsibility |
 //! |---|---|
-//! | `draw` | reports as text; pure |
-//! | `printer` | writes, and never holds up what is measured |
+//! | `draw` | Formatting reports as text (no I/O) |
+//! | `printer` | Writing output without blocking the measurement |
 
 mod draw;
 mod printer;
@@ -21,18 +21,18 @@ use tidegate_probe::server::Server;
 use tidegate_probe::{BookWatch, DENIED_MAX, TOTAL_PER_S_MAX};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 
-/// How often it is looked what has happened to the flows.
+/// Interval at which the client's flows are polled for events.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
-/// Looks from one drawing of the table to the next.
+/// Number of polls between redraws of the table.
 const DRAW_LOOKS: u32 = 5;
-/// Looks from one line to the next while nothing happens, where there is no table.
+/// Number of polls between progress lines when no table is shown.
 const TELL_LOOKS: u32 = 25;
-/// Lines of the report at the end. `-o wide` and JSON have all flows.
+/// Maximum number of lines in the final report. `-o wide` and JSON output include all flows.
 const FLOWS_SHOWN: usize = 30;
-/// How often a server tells what it has done.
+/// Interval at which the server prints its counters, if they have changed.
 const SERVER_TELLS_EVERY: Duration = Duration::from_secs(10);
 
-/// `probe`.
+/// Runs `probe server` or `probe client`.
 pub(super) async fn probe(output: OutputFormat, verb: ProbeVerb) -> VerbResult {
     match verb {
         ProbeVerb::Server { listen, denied } => {
@@ -43,7 +43,7 @@ pub(super) async fn probe(output: OutputFormat, verb: ProbeVerb) -> VerbResult {
     }
 }
 
-/// Each port once.
+/// Sorts and deduplicates the `--denied` ports. Fails if there are more than `DENIED_MAX`.
 fn ports(mut denied: Vec<u16>) -> Result<Vec<u16>, VerbFailure> {
     denied.sort_unstable();
     denied.dedup();
@@ -106,7 +106,7 @@ async fn measure(output: OutputFormat, args: ProbeClientArgs) -> VerbResult {
     let mut ends = EndSignals::new()?;
     let lines = if output == OutputFormat::Json { LineOutput::Stderr } else { LineOutput::Stdout };
     let mut printer = ProbePrinter::start(output, lines);
-    // What cannot be written now cannot be written later either.
+    // A write error can be ignored here, because the next write will fail too.
     let waiting = |why| drop(printer.say(&format!("waiting for the server: {why}")));
     tokio::select! {
         begun = client.begin(waiting) => {
@@ -139,7 +139,7 @@ async fn until(end: Option<Instant>) {
     }
 }
 
-/// Tells what happens, until the reader is gone.
+/// Prints flow events and progress until the output is closed.
 async fn tell(client: &ProbeClient, printer: &mut ProbePrinter) -> Result<(), VerbFailure> {
     let (mut watch, mut told_until) = (BookWatch::default(), Duration::ZERO);
     let mut tick = interval(LOOK_EVERY);
@@ -162,7 +162,7 @@ async fn tell(client: &ProbeClient, printer: &mut ProbePrinter) -> Result<(), Ve
     Ok(())
 }
 
-/// Whether everything went well.
+/// Derives the exit status from the final report.
 fn judge(report: &ProbeReport, server: &str) -> VerbResult {
     if report.flows.is_empty() {
         return Err(VerbFailure::new(

@@ -1,5 +1,5 @@
-//! Writes to stdout or stderr in a thread of its own: a reader or terminal that stands still must not make gaps where there are
-//! none.
+//! Writes probe output to stdout or stderr on a separate thread, so that a stalled reader or terminal cannot
+//! cause false gaps in the measurement.
 
 use super::draw;
 use crate::OutputFormat;
@@ -14,20 +14,20 @@ use std::time::SystemTime;
 use tidegate_api::ProbeReport;
 use tidegate_api::exit::VerbFailure;
 
-/// What waits to be written. More is left out, and the next line says how much.
+/// Capacity of the output queue. Further messages are dropped, and the next line reports how many.
 const WAITING_MAX: usize = 256;
-/// Lines of a table's terminal that are left for what has happened.
+/// Terminal rows that are reserved for event lines above the table.
 const LINES_LEFT: u16 = 4;
 
 enum Say {
     Line(String),
-    /// In the place of the table before.
+    /// A report that replaces the table on the screen.
     Table(Box<ProbeReport>),
-    /// In the place of the last table.
+    /// The final text, which replaces the last table.
     Last(String),
 }
 
-/// Prints lines, and a table below them if there is a terminal.
+/// Prints event lines and, on a terminal, a live table below them.
 pub(super) struct ProbePrinter {
     sender: SyncSender<Say>,
     thread: JoinHandle<Result<(), VerbFailure>>,
@@ -35,11 +35,11 @@ pub(super) struct ProbePrinter {
     left_out: u64,
 }
 
-/// Where lines go.
+/// The stream to which event lines are written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum LineOutput {
     Stdout,
-    /// Stdout is for something else.
+    /// Used when stdout is reserved for the JSON report.
     Stderr,
 }
 
@@ -55,12 +55,12 @@ impl ProbePrinter {
         ProbePrinter { sender, thread, has_table, left_out: 0 }
     }
 
-    /// Whether a table is shown.
+    /// Returns true if the output is a terminal that can show the live table.
     pub(super) fn has_table(&self) -> bool {
         self.has_table
     }
 
-    /// A line, with the time before it.
+    /// Queues a line, prefixed with the current time.
     pub(super) fn say(&mut self, text: &str) -> Result<(), VerbFailure> {
         let time = humantime::format_rfc3339_millis(SystemTime::now());
         let more = match self.left_out {
@@ -70,21 +70,21 @@ impl ProbePrinter {
         self.send(Say::Line(format!("{time}  {text}{more}\n")))
     }
 
-    /// A value on one line.
+    /// Queues `value` as one line of JSON.
     pub(super) fn say_json(&mut self, value: &impl Serialize) -> Result<(), VerbFailure> {
         let text = serde_json::to_string(value).map_err(|e| VerbFailure::error(e.to_string()))?;
         self.send(Say::Line(text + "\n"))
     }
 
-    /// A table in the place of the last one.
+    /// Queues a redraw of the table.
     pub(super) fn show(&mut self, report: ProbeReport) -> Result<(), VerbFailure> {
         self.send(Say::Table(Box::new(report)))
     }
 
-    /// Writes a last text, and waits until it is written, or the operator has enough of waiting.
+    /// Writes the final text and waits until all output is written or a termination signal arrives.
     pub(super) async fn end(self, last: String, ends: &mut EndSignals) -> Result<(), VerbFailure> {
         let joining = tokio::task::spawn_blocking(move || {
-            // If the reader is gone, the thread says so.
+            // If the output is closed, the thread's result carries the error.
             let _ = self.sender.send(Say::Last(last));
             drop(self.sender);
             self.thread.join()
@@ -100,7 +100,7 @@ impl ProbePrinter {
         match self.sender.try_send(say) {
             Ok(()) => self.left_out = 0,
             Err(TrySendError::Full(_)) => self.left_out += 1,
-            // The reader went away, as `head` does.
+            // The reader closed the pipe, as `head` does.
             Err(TrySendError::Disconnected(_)) => {
                 return Err(write_failure(io::ErrorKind::BrokenPipe.into()));
             }
@@ -109,14 +109,15 @@ impl ProbePrinter {
     }
 }
 
-/// What is on the screen below the lines.
+/// The table that is currently on the screen below the event lines.
 #[derive(Default)]
 struct ProbeTable {
     text: String,
 }
 
 impl ProbeTable {
-    /// Moves back to its first line, and clears from there on.
+    /// Returns the escape sequence that moves the cursor to the table's first line and clears the screen from
+    /// there.
     fn erased(&self) -> String {
         match self.text.lines().count() {
             0 => String::new(),
@@ -146,9 +147,9 @@ fn write_all(receiver: &Receiver<Say>, output: OutputFormat, mut out: impl Write
     Ok(())
 }
 
-/// What the terminal has room for. A line that it would wrap could not be erased.
+/// Formats the report, cropped to the terminal size. A wrapped line could not be erased correctly.
 fn fitting(report: &ProbeReport, output: OutputFormat) -> String {
-    // Serial lines do not say their size.
+    // Serial consoles do not report their size.
     let (width, height) = size().ok().filter(|(width, height)| *width > 0 && *height > 0).unwrap_or((80, 24));
     let lines = usize::from(height.saturating_sub(LINES_LEFT).max(1));
     let text = draw::text(report, output, lines);

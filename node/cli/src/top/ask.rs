@@ -1,7 +1,8 @@
-//! Asks the daemon, again and again: for the tables, for the first sessions, for what happened.
+//! Polls the daemon for table occupancy and the top sessions, and subscribes to events.
 //!
-//! Each question waits for its own answer only, and rests as long as that took: a large table is not walked all the
-//! time for somebody who looks. Nothing is asked for that no screen shows.
+//! Each query runs independently of the others. A session query is followed by a pause at least as long as
+//! the query took, so that `top` does not keep a large table under constant scan. Only data that a screen
+//! shows is requested.
 
 use super::event::TopEvent;
 use super::hosts::HostsView;
@@ -18,37 +19,41 @@ use tidegate_api::{
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 
-/// Figures are there at once, or not at all.
+/// Timeout for the occupancy and group queries, which normally return immediately.
 const FIGURES_MAX: Duration = Duration::from_secs(5);
-/// To sort the sessions of a large table takes its time.
+/// Timeout for session queries. Sorting a large table is slow.
 const SESSIONS_MAX: Duration = Duration::from_secs(120);
-/// For so long refused tries are counted when a key has just asked for them.
+/// Maximum period over which refused connection attempts are counted in the first query after the view
+/// changes.
 const FIRST_LOOK: Duration = Duration::from_millis(500);
-/// Hosts that a daemon tells.
+/// Maximum number of hosts that the daemon returns.
 const HOSTS_MAX: u16 = 1_000;
-/// Sessions among which the fastest are looked for. The daemon knows no rates.
+/// Minimum number of sessions to fetch as candidates for sorting by rate. The daemon does not track rates.
 const CANDIDATES: u16 = 100;
-/// A new session with a high rate has not moved much yet: those that are younger are looked for by themselves.
+/// Sessions younger than this are fetched in a separate query, because a new session can have a high rate but
+/// still a low byte count.
 const YOUNG: &str = "10m";
-/// Events that are read of one interval. Then nobody listens for some: more cannot be read, and would only cost.
+/// Maximum number of session events to read per interval. Above this, the subscription is dropped for
+/// `EVENTS_REST` intervals, because more events would be unreadable and only add load.
 const EVENTS_MAX: u32 = 50;
 const EVENTS_REST: u32 = 5;
-/// How soon the nodes' events are asked for again when the daemon was gone, and how many are known then.
+/// Delay before resubscribing to cluster events after the daemon disconnects. The last `JOURNAL_KNOWN` events
+/// are remembered to suppress duplicates.
 const JOURNAL_AGAIN: Duration = Duration::from_secs(10);
 const JOURNAL_KNOWN: usize = 1_000;
 
-/// Which sessions, and how many of them.
+/// The filter, order and number of the sessions to fetch.
 #[derive(Clone, PartialEq, Debug)]
 pub(super) struct WantedSessions {
     pub(super) filter: SessionQuery,
     pub(super) order: TopOrder,
     pub(super) count: u16,
-    /// Added up like this, instead of one by one.
+    /// If set, sessions are aggregated in this view instead of being listed individually.
     pub(super) view: Option<HostsView>,
 }
 
 impl WantedSessions {
-    /// What the daemon is asked for, to get these.
+    /// Returns the daemon queries that fetch these sessions.
     fn queries(&self) -> Vec<SessionQuery> {
         let first = |sort: &str, count: u16| SessionQuery {
             sort: Some(sort.to_owned()),
@@ -62,20 +67,20 @@ impl WantedSessions {
             TopOrder::Rate => {
                 let most = first("bytes:desc", self.count.max(CANDIDATES));
                 let young = SessionQuery { max_duration: Some(YOUNG.to_owned()), ..most.clone() };
-                // Who has said how old they may be gets just these.
+                // If the user set a maximum duration, the query for young sessions must not override it.
                 if self.filter.max_duration.is_none() { vec![most, young] } else { vec![most] }
             }
         }
     }
 }
 
-/// The tables. Costs the daemon nothing.
+/// Fetches the occupancy of the session tables. This query is cheap for the daemon.
 pub(super) async fn occupancy(client: &ControlClient) -> Result<ClusterOccupancy, VerbFailure> {
     let answer = timeout(FIGURES_MAX, client.get(question::Occupancy)).await;
     answer.unwrap_or_else(|_| Err(late(FIGURES_MAX)))
 }
 
-/// Who answers for the virtual addresses. `None`: no answer, which the tables tell too.
+/// Fetches the redundancy groups. Returns `None` on failure, which the occupancy query will report.
 pub(super) async fn groups(client: &ControlClient) -> Option<GroupList> {
     timeout(FIGURES_MAX, client.get(question::Groups)).await.ok()?.ok()
 }
@@ -84,7 +89,7 @@ fn late(within: Duration) -> VerbFailure {
     VerbFailure::new(Exit::Unreachable, format!("the daemon did not respond within {} s", within.as_secs()))
 }
 
-/// The sessions.
+/// Fetches the wanted sessions, merging the results of all queries without duplicates.
 pub(super) async fn sessions(
     client: &ControlClient,
     wanted: &WantedSessions,
@@ -105,7 +110,8 @@ pub(super) async fn sessions(
     timeout(SESSIONS_MAX, ask).await.unwrap_or_else(|_| Err(late(SESSIONS_MAX)))
 }
 
-/// The top hosts, with the tries that are refused from now on for so long.
+/// Fetches the top hosts. The daemon counts refused connection attempts for the duration `over` before it
+/// responds.
 pub(super) async fn hosts(
     client: &ControlClient,
     wanted: &WantedSessions,
@@ -133,7 +139,7 @@ async fn list(
     Err(VerbFailure::error("the daemon's response was truncated"))
 }
 
-/// Asks for everything until nobody takes it any more.
+/// Runs all polling loops and subscriptions until the receiver of `news` is dropped.
 pub(super) async fn everything(
     client: &ControlClient,
     interval: Duration,
@@ -182,7 +188,7 @@ async fn lists(
                 let answer = sessions(client, &now).await.map_err(|e| e.message);
                 return (began.elapsed() - at, TopNews::Sessions(at, answer));
             };
-            // Refused tries are counted during the question, so that is where the interval passes.
+            // The query itself takes one interval, during which the daemon counts refused attempts.
             sleep(if is_new { Duration::ZERO } else { took }).await;
             let (at, over) = (Instant::now(), if is_new { interval.min(FIRST_LOOK) } else { interval });
             let answer = hosts(client, &now, view, over).await.map_err(|e| e.message);
@@ -191,7 +197,7 @@ async fn lists(
                 TopNews::Hosts(answer),
             )
         };
-        // Another order, or a larger terminal, is answered at once.
+        // Restart the query immediately if the sort order or terminal size changes.
         let found = tokio::select! {
             found = look => Some(found),
             changed = wanted.changed() => if changed.is_err() { return } else { None },
@@ -205,7 +211,8 @@ async fn lists(
     }
 }
 
-/// Begins and ends of sessions. An error is no news: the other questions have it too.
+/// Forwards session creation and deletion events. Errors are ignored, because the other queries report them
+/// too.
 async fn events(
     client: &ControlClient,
     interval: Duration,
@@ -241,9 +248,9 @@ async fn events(
     }
 }
 
-/// What happened to the nodes: the last events, and new ones as they come.
+/// Forwards cluster events: first the recent ones, then new ones as they occur.
 async fn journal(client: &ControlClient, news: &mpsc::Sender<TopNews>) {
-    // Asked again after a break, the daemon tells the last ones again.
+    // After a reconnect, the daemon sends the recent events again.
     let mut told: Vec<(u16, u64)> = Vec::new();
     while !news.is_closed() {
         if let Ok(mut lines) = client.follow(question::WatchEvents, &Default::default()).await {
@@ -272,13 +279,13 @@ mod tests {
 
     #[test]
     fn only_the_first_sessions_are_asked_for() {
-        // Ask without a limit, and every look fetches the whole table.
+        // Without a limit, every poll would fetch the entire table.
         let filter = SessionQuery { protocol: Some("tcp".into()), ..SessionQuery::default() };
         let mut wanted = WantedSessions { filter, order: TopOrder::Remaining, count: 30, view: None };
         let [query] = &wanted.queries()[..] else { panic!("one question") };
         assert_eq!((query.sort.as_deref(), query.limit), (Some("remaining"), Some(30)));
         assert_eq!(query.protocol.as_deref(), Some("tcp"));
-        // The fastest may be among those that moved most, and among the young.
+        // Sorting by rate needs both the sessions with the most bytes and the young sessions.
         wanted.order = TopOrder::Rate;
         let queries = wanted.queries();
         assert!(queries.iter().all(|q| q.limit == Some(100) && q.protocol.is_some()), "{queries:?}");

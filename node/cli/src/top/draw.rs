@@ -1,4 +1,4 @@
-//! The screen: from what is known to characters. No I/O.
+//! Renders the state of `top` into a screen buffer. Performs no I/O.
 
 use super::fit::ColumnKind::{Essential, Identifier, List, Optional};
 use super::fit::{Column, GAP, column_widths, display_width, first_that_fits, truncate_words};
@@ -16,15 +16,15 @@ use ratatui::text::Line;
 use ratatui::widgets::{Row, Table, Widget};
 use tidegate_api::{AgeingShow, NodeOccupancy};
 
-/// Characters of a node's bar.
+/// Width of a node's occupancy bar, in characters.
 const BAR: usize = 24;
 /// On terminals narrower than this, the bar is half as long, to leave space for the other columns.
 const FULL_BAR_MIN_WIDTH: u16 = 100;
-/// Characters of the trend.
+/// Maximum width of the occupancy sparkline, in characters.
 const TREND: usize = 60;
-/// Problems that are shown; `tidegate status` has them all.
+/// Maximum number of problems shown. `tidegate status` lists all of them.
 const PROBLEMS_MAX: usize = 4;
-/// Events that are shown.
+/// Maximum number of events shown.
 const EVENTS: usize = 8;
 
 const KEYS: &[&str] = &["r rate", "b bytes", "d duration", "m remaining", "h hosts"];
@@ -32,7 +32,7 @@ const HOSTS_KEYS: &[&str] = &["h group by", "s sessions", "p packets", "b bytes"
 
 type TopColumn = (&'static str, fn(&TopRow) -> String);
 
-/// Of a session, in this order; what it is sorted by comes first.
+/// The columns of the session table, in display order. The sort column is moved to the front.
 const COLUMNS: [TopColumn; 10] = [
     ("RATE", |r| or_dash(r.rate.map(|rate| format!("{}/s", bytes(rate as u64))))),
     ("BYTES", |r| bytes(moved(&r.session))),
@@ -66,23 +66,25 @@ impl TopOrder {
     }
 }
 
-/// How a screen is made.
+/// Rendering options.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Look {
     pub(super) color: bool,
-    /// Whether it is for a terminal, with its height and its keys. Otherwise everything is shown, however long.
+    /// If true, the output is fitted to the terminal height and includes the key help. Otherwise its height
+    /// is unlimited.
     pub(super) terminal: bool,
 }
 
 impl Look {
-    /// Without colors what matters is bold, and never told by a color alone.
+    /// Returns the style for highlighted text. The text is always bold, so that emphasis never depends on
+    /// colour alone.
     fn loud(self, color: Color) -> Style {
         let bold = Style::new().add_modifier(Modifier::BOLD);
         if self.color { bold.fg(color) } else { bold }
     }
 }
 
-/// Lines of each part.
+/// The height of each screen section, in lines.
 struct Heights {
     problems: u16,
     nodes: u16,
@@ -91,13 +93,13 @@ struct Heights {
 }
 
 impl Heights {
-    /// Sessions get what the others leave, and the others at most a part of a low terminal.
+    /// Limits each section to a fraction of the terminal height. The session table gets the remaining lines.
     fn of(state: &TopState, look: Look, height: u16) -> Heights {
         let height = if look.terminal { height } else { u16::MAX };
         let at_most = |count: usize, part: u16| (count as u16).min(part);
         Heights {
             problems: at_most(state.problems().len().min(PROBLEMS_MAX), height / 4),
-            // With a header and a line for the cluster.
+            // Add the header and the row for the cluster.
             nodes: at_most(state.occupancy.nodes.len() + 2, (height / 3).max(2)),
             events: at_most(state.events.len().min(EVENTS), height / 5),
             keys: u16::from(look.terminal),
@@ -105,16 +107,17 @@ impl Heights {
     }
 }
 
-/// Lines that it takes to show everything.
+/// Returns the number of lines needed to show everything.
 fn height(state: &TopState, look: Look) -> u16 {
     let h = Heights::of(state, look, u16::MAX);
-    // Summary and trend, a line between the parts, and what is above sessions and events.
+    // The 8 extra lines are the summary, the trend, the section separators, and the session and event
+    // headings.
     let rows =
         if state.view.is_some() { state.hosts().map_or(0, |it| it.rows.len() + 1) } else { state.rows.len() };
     (rows as u16).saturating_add(h.problems + h.nodes + h.events + h.keys + 8)
 }
 
-/// Draws all of it.
+/// Draws the complete screen.
 pub(super) fn draw(state: &TopState, look: Look, area: Rect, buffer: &mut Buffer) {
     let h = Heights::of(state, look, area.height);
     let parts = Layout::vertical([
@@ -217,13 +220,13 @@ fn draw_nodes(state: &TopState, look: Look, area: Rect, buffer: &mut Buffer) {
     let mut nodes: Vec<_> = o.nodes.iter().map(node).collect();
     let room = usize::from(area.height.saturating_sub(2));
     if nodes.len() > room {
-        // The fullest are those to look at.
+        // Not all nodes fit, so show the fullest.
         nodes.sort_by(|a, b| b.1.total_cmp(&a.1));
         cluster[0] = format!("cluster (+{})", nodes.len() - room);
     }
     let rows = std::iter::once((cluster, all.occupancy_percent)).chain(nodes);
     let style = |percent: f64| match percent {
-        // A watermark of 100 is none.
+        // A watermark of 100 is disabled.
         p if marks[1] < 100.0 && p >= marks[1] => look.loud(Color::Red),
         p if marks[0] < 100.0 && p >= marks[0] => look.loud(Color::Yellow),
         _ => Style::new(),
@@ -245,7 +248,7 @@ fn draw_nodes(state: &TopState, look: Look, area: Rect, buffer: &mut Buffer) {
 fn draw_sessions(state: &TopState, area: Rect, buffer: &mut Buffer) {
     let first = state.order.column();
     let mut columns = COLUMNS;
-    // Stable: the rest keeps its order.
+    // The sort is stable, so the other columns keep their order.
     columns.sort_by_key(|(name, _)| *name != first);
     let rows = state.rows.iter().take(usize::from(area.height));
     let rows = rows.map(|row| (columns.iter().map(|(_, cell)| cell(row)).collect(), Style::new())).collect();
@@ -267,7 +270,7 @@ fn draw_hosts(state: &TopState, view: HostsView, area: Rect, buffer: &mut Buffer
     grid(&header, rows.collect(), below(&view.title(state.hosts()), area, buffer), buffer);
 }
 
-/// Draws a title, and returns what is left below it.
+/// Draws a title and returns the remaining area below it.
 fn below(title: &str, area: Rect, buffer: &mut Buffer) -> Rect {
     let [top, rest] = Layout::vertical([Constraint::Length(1), Constraint::Min(0)]).areas(area);
     draw_line(title, Style::new().add_modifier(Modifier::BOLD), top, buffer);
@@ -304,7 +307,7 @@ fn grid(columns: &[Column], mut rows: Vec<(Vec<String>, Style)>, area: Rect, buf
     Widget::render(table.header(fitted(&headings).style(Modifier::REVERSED)), area, buffer);
 }
 
-/// A screen as plain text, without what is blank at the ends of its lines and at its own.
+/// Renders the screen as plain text, without trailing spaces or trailing blank lines.
 pub(super) fn text(state: &TopState, look: Look, width: u16) -> String {
     let area = Rect::new(0, 0, width, height(state, look));
     let mut buffer = Buffer::empty(area);

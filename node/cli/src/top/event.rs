@@ -1,21 +1,21 @@
-//! A line about something that happened: to a session, or to the cluster.
+//! Formats session and cluster events as lines for `top`.
 
 use super::super::output::duration;
 use super::super::session::end;
 use tidegate_api::{EventKind, EventShow, FlowRecord, WatchLine, cause_text};
 
-/// Something that happened.
+/// An entry in the list of recent events.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct TopEvent {
-    /// When (RFC 3339, UTC).
+    /// RFC 3339 timestamp in UTC.
     pub(super) time: String,
     pub(super) text: String,
-    /// Of one session's life, and not of the cluster's.
+    /// True for a session event, false for a cluster event.
     pub(super) is_of_session: bool,
 }
 
 impl TopEvent {
-    /// Of a session's life its begin and its end.
+    /// Converts a session creation or deletion. Returns `None` for any other line.
     pub(super) fn of_session(line: &WatchLine) -> Option<TopEvent> {
         let (flow, what) = match line {
             WatchLine::Created(flow) => (flow, format!("created, policy {}", flow.policy)),
@@ -28,7 +28,7 @@ impl TopEvent {
         Some(TopEvent { time: flow.time.clone(), text, is_of_session: true })
     }
 
-    /// As `tidegate events` tells it.
+    /// Converts a cluster event, with the same wording as `tidegate events`.
     pub(super) fn of_cluster(event: &EventShow) -> TopEvent {
         let EventShow { time, node, kind, what, text, cause, .. } = event;
         // Only a role change has a machine-readable cause. Other causes are free text.
@@ -38,7 +38,8 @@ impl TopEvent {
         TopEvent { time: time.clone(), text: format!("{node}: {text}{cause}"), is_of_session: false }
     }
 
-    /// `12-18 15:54:35`, or what there is of it.
+    /// Returns the time in the form `12-18 15:54:35`. Parts that the timestamp does not contain are left
+    /// empty.
     pub(super) fn when(&self) -> String {
         let part = |range| self.time.get(range).unwrap_or_default();
         format!("{} {}", part(5..10), part(11..19))

@@ -1,4 +1,4 @@
-//! Top hosts: which of them are looked at, and their table. No I/O.
+//! The top hosts view: its grouping, sort order and table rows. Performs no I/O.
 
 use crate::output::{bytes, duration};
 use tidegate_api::{Grouping, HostFigures, Measure, TopHosts};
@@ -11,7 +11,7 @@ pub(super) const MEASURES: [(&str, Measure); 4] = [
     ("REFUSED", Measure::Refused),
 ];
 
-/// What is added up by, and who comes first.
+/// The key by which sessions are aggregated, and the measure by which the rows are sorted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct HostsView {
     pub(super) by: Grouping,
@@ -19,7 +19,7 @@ pub(super) struct HostsView {
 }
 
 impl HostsView {
-    /// What the key `h` leads to.
+    /// Returns the view with the next grouping, which the `h` key selects.
     pub(super) fn next(self) -> HostsView {
         let by = match self.by {
             Grouping::Source => Grouping::Destination,
@@ -39,7 +39,7 @@ impl HostsView {
         }
     }
 
-    /// The line above the table.
+    /// Returns the title line of the table.
     pub(super) fn title(self, found: Option<&TopHosts>) -> String {
         let most = match self.most {
             Measure::Sessions => "sessions",
@@ -55,7 +55,7 @@ impl HostsView {
     }
 }
 
-/// The sum of all, and then each row.
+/// Returns the table rows, starting with the totals.
 pub(super) fn rows(found: &TopHosts) -> Vec<Vec<String>> {
     let row = |name: &str, it: &HostFigures| {
         vec![

@@ -1,14 +1,14 @@
-//! `top`: nodes, the first sessions of an order, and what happened last, again and again.
+//! Implements `top`, a continuously updated display of the nodes, the top sessions and recent events.
 //!
-//! | file | holds |
+//! | Module | Responsibility |
 //! |---|---|
-//! | `state` | what is known, and rates; pure |
-//! | `draw` | the screen, of a terminal or as text; pure |
-//! | `fit` | fits lines and tables to the terminal width; pure |
-//! | `event` | what happened, as a line |
-//! | `hosts` | top hosts: which are looked at, and their table; pure |
-//! | `ask` | questions to the daemon |
-//! | `terminal` | the terminal, keys, signals |
+//! | `state` | Displayed data and rate calculation (no I/O) |
+//! | `draw` | Rendering for a terminal or as plain text (no I/O) |
+//! | `fit` | Fitting lines and tables to the terminal width (no I/O) |
+//! | `event` | Event formatting |
+//! | `hosts` | The top hosts view (no I/O) |
+//! | `ask` | Queries to the daemon |
+//! | `terminal` | Terminal setup, keys and signals |
 
 mod ask;
 mod draw;
@@ -35,17 +35,17 @@ use tidegate_api::exit::{Exit, VerbFailure, VerbResult};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-/// Answers that wait to be drawn.
+/// Capacity of the queue of updates that are waiting to be drawn.
 const NEWS_MAX: usize = 64;
-/// Sessions of a plain text, if not told otherwise.
+/// Default number of sessions in batch output.
 const BATCH_SESSIONS: u16 = 20;
-/// Width of a plain text, unless COLUMNS or a terminal says another one; and within which bounds.
+/// Width of batch output if neither `COLUMNS` nor a terminal provides one. The width is clamped to `WIDTHS`.
 const WIDTH: u16 = 120;
 const WIDTHS: std::ops::RangeInclusive<u16> = 40..=1_000;
-/// How much it yields to others (see nice(2)): packets come first.
+/// Nice increment (see nice(2)), so that packet processing has priority.
 const NICE: i32 = 10;
 
-/// `top`.
+/// Runs `top`.
 pub(super) async fn top(client: &ControlClient, output: OutputFormat, args: TopArgs) -> VerbResult {
     let is_json = output == OutputFormat::Json;
     if is_json && args.by.is_none() {
@@ -58,7 +58,7 @@ pub(super) async fn top(client: &ControlClient, output: OutputFormat, args: TopA
     if args.batch.is_none() && !is_json {
         terminal::check()?;
     }
-    // If it is refused, nothing is lost.
+    // Failing to lower the priority is harmless.
     let _ = rustix::process::nice(NICE);
     let began = Instant::now();
     let mut state = TopState::new(args.sort, args.interval);
@@ -73,7 +73,7 @@ pub(super) async fn top(client: &ControlClient, output: OutputFormat, args: TopA
     if let Some(view) = state.view.filter(|_| is_json) {
         return hosts_as_json(client, (&wanted, view), args.interval, args.batch.unwrap_or(1)).await;
     }
-    // What cannot be answered at all is an error, and no screen.
+    // If the first queries fail, exit with an error instead of opening the screen.
     state.take(TopNews::Occupancy(Ok(ask::occupancy(client).await?)));
     ask::groups(client).await.map(|groups| state.take(TopNews::Groups(groups)));
     state.take(match wanted.view {
@@ -95,7 +95,7 @@ pub(super) async fn top(client: &ControlClient, output: OutputFormat, args: TopA
     }
 }
 
-/// Prints so many looks at the top hosts.
+/// Prints `count` samples of the top hosts as JSON.
 async fn hosts_as_json(
     client: &ControlClient,
     (wanted, view): (&WantedSessions, HostsView),
@@ -112,13 +112,13 @@ async fn hosts_as_json(
     Ok(exit)
 }
 
-/// Sessions that are shown.
+/// Returns the default number of sessions to fetch: the terminal height, or `BATCH_SESSIONS` in batch mode.
 fn room(is_batch: bool) -> u16 {
     let terminal = if is_batch { None } else { size().ok().map(|(_, height)| height) };
     terminal.unwrap_or(BATCH_SESSIONS).max(1)
 }
 
-/// Prints screens. The first look came before: rates need two.
+/// Prints `count` screens as plain text. `state` must already contain a first sample, because rates need two.
 async fn batch(mut state: TopState, count: u32, shown: u16, mut news: mpsc::Receiver<TopNews>) -> VerbResult {
     let look = Look { color: false, terminal: false };
     let mut exit = Exit::Ok;
@@ -130,7 +130,7 @@ async fn batch(mut state: TopState, count: u32, shown: u16, mut news: mpsc::Rece
             sessions |= matches!(next, TopNews::Sessions(..) | TopNews::Hosts(_));
             state.take(next);
         }
-        // More were looked at, to find the fastest.
+        // Sorting by rate fetches more sessions than are shown.
         state.rows.truncate(usize::from(shown));
         let between = if number == 0 { "" } else { "\n" };
         print(&format!("{between}{}", draw::text(&state, look, width())))?;
@@ -145,21 +145,21 @@ fn width() -> u16 {
     told.or_else(terminal).filter(|width| *width > 0).unwrap_or(WIDTH).clamp(*WIDTHS.start(), *WIDTHS.end())
 }
 
-/// Shows a screen until the operator has seen enough.
+/// Runs the full-screen display until the user quits.
 async fn interactive(
     mut state: TopState,
     limit: Option<u16>,
     wishes: watch::Sender<WantedSessions>,
     mut news: mpsc::Receiver<TopNews>,
 ) -> VerbResult {
-    // https://no-color.org: set, and not empty.
+    // Colour is disabled if `NO_COLOR` is set and not empty (https://no-color.org).
     let color = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
     let look = Look { color, terminal: true };
     let mut ends = EndSignals::new()?;
     let mut screen = Screen::open()?;
     let mut input = terminal::input();
     loop {
-        // A line that stands still must not keep signals from ending this.
+        // Draw on another thread, so that signals still end the program if the terminal stalls.
         let drawing = tokio::task::spawn_blocking(move || {
             let drawn = screen.draw(|frame| draw::draw(&state, look, frame.area(), frame.buffer_mut()));
             drawn.map(|()| (screen, state))
@@ -193,7 +193,7 @@ async fn interactive(
                 },
                 Some(next) = news.recv() => changed = state.take(next),
             }
-            // On a slow line much may have come meanwhile: only the newest is drawn.
+            // Updates can pile up behind a slow terminal. Apply them all and draw only the final state.
             while let Ok(more) = news.try_recv() {
                 changed |= state.take(more);
             }

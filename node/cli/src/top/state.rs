@@ -1,4 +1,4 @@
-//! What `top` knows, and what keys and answers do to it. No I/O and no clock.
+//! The state of `top`, which key presses and daemon responses update. Performs no I/O and reads no clock.
 
 use super::event::TopEvent;
 use super::hosts::HostsView;
@@ -8,49 +8,50 @@ use std::time::Duration;
 use tidegate_api::exit::Exit;
 use tidegate_api::{ClusterOccupancy, GroupList, Measure, SessionShow, TopHosts, UnansweredNode};
 
-/// Events of sessions that are kept, and as many of the cluster: more than any terminal shows.
+/// Number of session events to keep, and separately of cluster events. This is more than any terminal shows.
 const EVENTS_MAX: usize = 50;
 
-/// A session, and how many bytes it moved in a second between the last two looks; `None`: seen once so far.
+/// A session and its rate in bytes per second between the last two samples. The rate is `None` until it can
+/// be calculated.
 #[derive(Clone, PartialEq, Debug)]
 pub(super) struct TopRow {
     pub(super) session: SessionShow,
     pub(super) rate: Option<f64>,
 }
 
-/// The first sessions of some order.
+/// The result of a query for the top sessions.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub(super) struct TopSessions {
     pub(super) sessions: Vec<SessionShow>,
-    /// How many there are in all.
+    /// Total number of sessions that match the filter.
     pub(super) matched: u64,
-    /// Who did not answer: what these nodes own is missing.
+    /// Nodes that did not respond. The sessions that they own are missing.
     pub(super) silent: Vec<UnansweredNode>,
 }
 
-/// What came in.
+/// An update from the daemon.
 pub(super) enum TopNews {
     Occupancy(Result<ClusterOccupancy, String>),
-    /// With the time of the question.
+    /// The duration is the time of the query, measured from the start of `top`.
     Sessions(Duration, Result<TopSessions, String>),
     Hosts(Result<TopHosts, String>),
     Groups(GroupList),
     Event(TopEvent),
-    /// So many events were not told.
+    /// The number of events that the daemon skipped.
     LeftOut(u64),
 }
 
-/// What a key asks for.
+/// A command that the user selects with a key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum TopWish {
     Order(TopOrder),
-    /// Top hosts, or the next way to add them up.
+    /// Switches to the top hosts view, or to its next grouping.
     Hosts,
     Most(Measure),
     Quit,
 }
 
-/// What a key means.
+/// Returns the command that is bound to `key`, ignoring case.
 pub(super) fn wish(key: char) -> Option<TopWish> {
     Some(match key.to_ascii_lowercase() {
         'r' => TopWish::Order(TopOrder::Rate),
@@ -68,7 +69,7 @@ pub(super) fn wish(key: char) -> Option<TopWish> {
 
 pub(super) struct TopState {
     pub(super) order: TopOrder,
-    /// Top hosts are shown instead of sessions.
+    /// If set, top hosts are shown instead of sessions.
     pub(super) view: Option<HostsView>,
     hosts: Option<TopHosts>,
     pub(super) occupancy: ClusterOccupancy,
@@ -78,17 +79,18 @@ pub(super) struct TopState {
     /// Oldest first.
     pub(super) events: Vec<TopEvent>,
     pub(super) left_out: u64,
-    /// Why the daemon's figures, or its sessions, are old.
+    /// The error of the last occupancy query, if it failed. `no_sessions` is the same for session and host
+    /// queries.
     no_occupancy: Option<String>,
     no_sessions: Option<String>,
     silent: Vec<UnansweredNode>,
     seen: BTreeMap<String, RatedSession>,
     looked: Option<Duration>,
-    /// Rates over less than this are chance.
+    /// Minimum period over which a rate is calculated. Rates over shorter periods are mostly noise.
     brief: Duration,
 }
 
-/// A session as it was when its rate was found.
+/// A session's byte count and rate at the time of its last rate calculation.
 #[derive(Clone, Copy)]
 struct RatedSession {
     at: Duration,
@@ -97,7 +99,7 @@ struct RatedSession {
 }
 
 impl TopState {
-    /// Knows nothing yet. It will be told something in each `interval`, or sooner.
+    /// Creates an empty state that expects an update at least once per `interval`.
     pub(super) fn new(order: TopOrder, interval: Duration) -> TopState {
         TopState {
             order,
@@ -118,8 +120,8 @@ impl TopState {
         }
     }
 
-    /// Takes what came in. Whether it is worth drawing: events wait for the next look, so that many of them do not flood
-    /// a slow line.
+    /// Applies an update, and returns true if the screen should be redrawn. Events wait for the next poll, so
+    /// that a burst of them does not flood a slow terminal.
     pub(super) fn take(&mut self, news: TopNews) -> bool {
         match news {
             TopNews::Occupancy(Ok(occupancy)) => (self.occupancy, self.no_occupancy) = (occupancy, None),
@@ -131,7 +133,7 @@ impl TopState {
                 (self.hosts, self.no_sessions) = (Some(hosts), None);
             }
             TopNews::Groups(groups) => {
-                // The tables come right after.
+                // The occupancy update follows immediately and triggers the redraw.
                 self.groups = groups;
                 return false;
             }
@@ -149,7 +151,7 @@ impl TopState {
 
     fn look(&mut self, at: Duration, listed: TopSessions) {
         let seen = listed.sessions.iter().map(|s| (s.id.clone(), self.see(at, s)));
-        // Only those of this look: what is known does not grow.
+        // Keep only the sessions of this sample, so that the map stays bounded.
         self.seen = seen.collect();
         let rate = |session: &SessionShow| self.seen.get(&session.id).and_then(|seen| seen.rate);
         self.rows =
@@ -163,9 +165,9 @@ impl TopState {
         let now = bytes(session);
         let (since, before) = match (self.seen.get(&session.id), self.looked) {
             (Some(seen), _) if at.saturating_sub(seen.at) < self.brief => return *seen,
-            // The owner's count may lag behind for a moment when another node has taken over.
+            // The byte count can briefly go backwards after another node takes over the session.
             (Some(seen), _) => (seen.at, seen.bytes.min(now)),
-            // All that it moved is new if it has begun since.
+            // The session started after the previous sample, so all its bytes are new.
             (None, Some(looked)) if session.age_s <= at.saturating_sub(looked).as_secs_f64() => (looked, 0),
             (None, _) => return RatedSession { at, bytes: now, rate: None },
         };
@@ -175,7 +177,7 @@ impl TopState {
     }
 
     fn tell(&mut self, event: TopEvent) {
-        // Several sources tell, each in the order of time.
+        // Events from several sources are merged by timestamp.
         let at = self.events.partition_point(|known| known.time <= event.time);
         let is_alike = |known: &TopEvent| known.is_of_session == event.is_of_session;
         let alike = self.events.iter().filter(|known| is_alike(known)).count();
@@ -186,7 +188,8 @@ impl TopState {
         }
     }
 
-    /// The newest events, oldest first. Half of them may be of the cluster, however many sessions come and go.
+    /// Returns the newest `count` events, oldest first. Up to half of the entries are reserved for cluster
+    /// events, so that session churn cannot displace them.
     pub(super) fn last_events(&self, count: usize) -> Vec<&TopEvent> {
         let of_cluster = self.events.iter().filter(|event| !event.is_of_session).count();
         let of_sessions = self.events.len() - of_cluster;
@@ -203,12 +206,12 @@ impl TopState {
         shown
     }
 
-    /// The top hosts that are wanted, once they have come.
+    /// Returns the top hosts for the selected view, or `None` if they have not arrived yet.
     pub(super) fn hosts(&self) -> Option<&TopHosts> {
         self.hosts.as_ref().filter(|it| self.view == Some(HostsView { by: it.by, most: it.most }))
     }
 
-    /// Does what a key asks for. Bytes are asked of what is shown, sessions or hosts.
+    /// Executes a key command. Sorting by bytes applies to the current view, either sessions or hosts.
     pub(super) fn grant(&mut self, wish: TopWish) {
         match (wish, self.view) {
             (TopWish::Order(TopOrder::Bytes), Some(view)) => {
@@ -221,7 +224,7 @@ impl TopState {
         }
     }
 
-    /// Sessions, in another order. What is known is sorted at once.
+    /// Switches to the session view with the given order, and immediately re-sorts the current rows.
     pub(super) fn set_order(&mut self, order: TopOrder) {
         (self.order, self.view) = (order, None);
         self.sort();
@@ -229,7 +232,7 @@ impl TopState {
 
     fn sort(&mut self) {
         let order = self.order;
-        // The smaller, the sooner it is shown. A session whose rate is not known comes after those that move.
+        // Smaller keys are shown first. A session with an unknown rate sorts like an idle session.
         let key = |row: &TopRow| match order {
             TopOrder::Rate => -row.rate.unwrap_or(0.0),
             TopOrder::Bytes => -(bytes(&row.session) as f64),
@@ -239,7 +242,7 @@ impl TopState {
         self.rows.sort_by(|a, b| key(a).total_cmp(&key(b)).then_with(|| a.session.id.cmp(&b.session.id)));
     }
 
-    /// What is missing, or old, on the screen.
+    /// Returns warnings about stale or missing data.
     pub(super) fn problems(&self) -> Vec<String> {
         let first_line = |why: &str| why.lines().next().unwrap_or_default().to_owned();
         let mut all = Vec::new();
@@ -263,7 +266,7 @@ impl TopState {
         all
     }
 
-    /// How a verb ends that shows this last.
+    /// Returns the exit status that corresponds to the current state.
     pub(super) fn exit(&self) -> Exit {
         match (&self.no_occupancy, self.problems().is_empty()) {
             (Some(_), _) => Exit::Unreachable,
@@ -273,7 +276,8 @@ impl TopState {
     }
 }
 
-/// Nodes that did not answer, and this one for each such worker.
+/// Returns the nodes that did not respond, plus a "this node" entry for each local worker that did not
+/// respond.
 pub(super) fn silent(nodes: &[UnansweredNode], workers: &[u16]) -> Vec<UnansweredNode> {
     let of_worker = |worker| UnansweredNode {
         node: "this node".to_owned(),
@@ -283,7 +287,7 @@ pub(super) fn silent(nodes: &[UnansweredNode], workers: &[u16]) -> Vec<Unanswere
     nodes.iter().cloned().chain(workers.iter().map(of_worker)).collect()
 }
 
-/// Of both directions.
+/// Returns the session's byte count, summed over both directions.
 pub(super) fn bytes(session: &SessionShow) -> u64 {
     session.forward.bytes.saturating_add(session.reply.bytes)
 }

@@ -1,4 +1,4 @@
-//! The terminal: taken over for a while, and given back as it was, whatever happens.
+//! Terminal handling: enters full-screen mode, reads keys and signals, and restores the terminal on exit.
 
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
 use ratatui::crossterm::terminal::{disable_raw_mode, size};
@@ -10,13 +10,13 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-/// Keys and changes of size that wait: whoever types faster than the line is waits too.
+/// Capacity of the queue of key presses and resize events. The input thread blocks while it is full.
 const INPUT_MAX: usize = 16;
 
-/// A terminal in use. It is given back when this is dropped, and before a panic is told.
+/// A terminal in full-screen mode. The terminal is restored on drop, and before a panic message is printed.
 pub(super) struct Screen(DefaultTerminal);
 
-/// What an operator does.
+/// An input event from the terminal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum KeyInput {
     Key(char),
@@ -25,7 +25,8 @@ pub(super) enum KeyInput {
     Resized,
 }
 
-/// Whether there is a terminal that can show a screen; if not, what to do instead.
+/// Checks that stdin and stdout are a terminal that supports a full-screen display. The error suggests an
+/// alternative.
 pub(super) fn check() -> Result<(), VerbFailure> {
     let help = "help: `tidegate top --batch 1` prints one snapshot as plain text";
     if !io::stdout().is_terminal() || !io::stdin().is_terminal() {
@@ -34,7 +35,7 @@ pub(super) fn check() -> Result<(), VerbFailure> {
     if std::env::var("TERM").is_ok_and(|term| term == "dumb") {
         return Err(VerbFailure::usage(format!("`top` cannot run on a dumb terminal (TERM=dumb)\n  {help}")));
     }
-    // Serial lines do not say theirs.
+    // Serial consoles do not report their size.
     match size() {
         Ok((width, height)) if width > 0 && height > 0 => Ok(()),
         _ => Err(VerbFailure::usage(
@@ -48,13 +49,13 @@ impl Screen {
     pub(super) fn open() -> Result<Screen, VerbFailure> {
         let opened = ratatui::try_init();
         opened.map(Screen).map_err(|e| {
-            // It may have come half way.
+            // Initialization may have partly succeeded.
             ratatui::restore();
             VerbFailure::error(format!("cannot use the terminal: {e}"))
         })
     }
 
-    /// Draws; what did not change is not sent.
+    /// Draws a frame. Only changed cells are sent to the terminal.
     pub(super) fn draw(&mut self, draw: impl FnOnce(&mut Frame<'_>)) -> Result<(), VerbFailure> {
         let drawn = self.0.draw(draw);
         drawn.map(|_| ()).map_err(|e| VerbFailure::error(format!("cannot write to the terminal: {e}")))
@@ -63,16 +64,16 @@ impl Screen {
 
 impl Drop for Screen {
     fn drop(&mut self) {
-        // A terminal that is gone needs nothing any more.
+        // Ignore errors: a disconnected terminal does not need to be restored.
         let _ = self.0.show_cursor();
         let _ = ratatui::try_restore();
     }
 }
 
-/// What the operator does from now on. Ends when the terminal is gone.
+/// Starts reading input events. The channel closes when the terminal disconnects.
 pub(super) fn input() -> mpsc::Receiver<KeyInput> {
     let (sender, receiver) = mpsc::channel(INPUT_MAX);
-    // Reading blocks: it has a thread, which ends with the process.
+    // Reading blocks, so it needs its own thread. The thread is never joined.
     std::thread::spawn(move || {
         while let Ok(event) = event::read() {
             if let Some(input) = meaning(&event)
@@ -100,10 +101,10 @@ fn meaning(event: &Event) -> Option<KeyInput> {
     }
 }
 
-/// How long a drawing may take to end once the process is to end.
+/// Time that a pending write is given to finish after a termination signal.
 const DRAWING_MAX: Duration = Duration::from_secs(1);
 
-/// Signals that end a process. They end the screen first.
+/// Handlers for SIGTERM, SIGINT and SIGHUP, which let a command clean up before it exits.
 pub(crate) struct EndSignals([Signal; 3]);
 
 impl EndSignals {
@@ -127,8 +128,9 @@ impl EndSignals {
         }
     }
 
-    /// What a drawing gives; `None` when a signal came first. A terminal that takes nothing any more would hold the
-    /// process for ever: then only its modes are set back.
+    /// Waits for the `drawing` task and returns its result, or `None` if a signal arrives first. If the task
+    /// is still blocked on the terminal `DRAWING_MAX` after the signal, disables raw mode and exits the
+    /// process, which would otherwise hang.
     pub(crate) async fn unless<T>(&mut self, mut drawing: JoinHandle<T>) -> Option<T> {
         let drawn = tokio::select! {
             drawn = &mut drawing => Some(drawn),

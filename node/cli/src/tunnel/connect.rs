@@ -1,4 +1,4 @@
-//! `tunnel connect`, from its first line to its last.
+//! Implements `tunnel connect`: sets up the tunnel, runs it, and cleans up on exit.
 
 use super::network::Network;
 use super::resolver::{self, Resolver};
@@ -16,7 +16,7 @@ use tidegate_gateway_net::client::device::{self, AsyncDevice, Barred, MTU_MAX, M
 use tidegate_gateway_net::client::{Change, Client, ClientConfig, PacketSender};
 use tokio::time::{MissedTickBehavior, interval};
 
-/// How often the device's MTU follows that of the path, which grows in the first seconds.
+/// Interval at which the device's MTU is adjusted to the path MTU, which grows during the first seconds.
 const MTU_EVERY: Duration = Duration::from_secs(1);
 
 pub(super) async fn connect(
@@ -79,7 +79,7 @@ impl Session {
         };
         let sender = client.sender();
         let carry_out = device::carry_out(self.device.clone(), sender.clone(), self.barred.clone());
-        // A task of its own, for the other thread.
+        // Spawn a separate task, so that outbound packets can be handled on the other thread.
         let mut carry_out = tokio::spawn(carry_out);
         let mut look = interval(MTU_EVERY);
         look.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -111,11 +111,12 @@ impl Session {
     async fn follow(&mut self, change: Change) -> Result<(), VerbFailure> {
         match change {
             Change::Up { gateway, addresses, mut routes, by_token, away, dns, search } => {
-                // As the socket for both families says it.
+                // A dual-stack socket reports an IPv4 address in IPv4-mapped form.
                 let ip = gateway.ip().to_canonical();
                 self.gateway = Some(ip);
                 if self.shown.full {
-                    // A family that the tunnel does not carry must not go around it either.
+                    // Block any address family that the tunnel does not carry, so that it cannot bypass the
+                    // tunnel.
                     let has = |v6: bool| addresses.iter().any(|net| net.addr().is_ipv6() == v6);
                     self.barred.set([!has(false), !has(true)]);
                     routes = vec![Ipv4Net::default().into(), Ipv6Net::default().into()];
@@ -166,7 +167,7 @@ impl Session {
         Ok(())
     }
 
-    /// The tunnel's own packets go around it, whatever has become of this machine's network.
+    /// Refreshes the routes, so that the tunnel's own packets still bypass the tunnel after a network change.
     async fn find_gateway(&mut self) {
         let Some(gateway) = self.gateway else { return };
         for (net, why) in self.network.renew(gateway).await {
@@ -174,7 +175,7 @@ impl Session {
         }
     }
 
-    /// One line, with what the tunnel is like now if it is for a program.
+    /// Prints an event on one line. JSON output also includes the tunnel's current status.
     fn say(&self, text: &str, mut event: serde_json::Value) -> Result<(), VerbFailure> {
         if self.output != OutputFormat::Json {
             return print(&format!("{text}\n"));
@@ -195,7 +196,7 @@ impl Session {
 
     fn follow_mtu(&self, sender: &PacketSender) {
         let Some(longest) = sender.longest() else { return };
-        // A full tunnel has IPv6 in any case, be it to bar it.
+        // A full tunnel always routes IPv6, if only to block it.
         let has_v6 = self.shown.full || self.shown.addresses.iter().any(|net| net.addr().is_ipv6());
         let least = if has_v6 { MTU_V6 } else { MTU_MIN };
         let mtu = u16::try_from(longest).unwrap_or(MTU_MAX).clamp(least, MTU_MAX);

@@ -1,4 +1,4 @@
-//! Passwords and certificates, from wherever they are.
+//! Loads the tunnel client's password or certificate and builds its configuration.
 
 use crate::TunnelConnectArgs;
 use rustls::pki_types::pem::PemObject;
@@ -17,14 +17,14 @@ use tidegate_gateway_net::gatekeeper::TunnelKind;
 
 const PASSWORD_VARIABLE: &str = "TIDEGATE_PASSWORD";
 const PASSWORD_FILE_BYTES_MAX: usize = 4096;
-/// What federations come back by.
+/// Directory for the state files that the apps of a federation share in order to connect without credentials.
 const SHARED: &str = "/run/tidegate/federations";
 
-/// Looks for the login of another app, and the time between them.
+/// Number of times to check whether another app has logged in. `LOGIN_LOOK` is the delay between checks.
 const LOGIN_LOOKS: u32 = 20;
 const LOGIN_LOOK: Duration = Duration::from_millis(100);
 
-/// What the client is told. Asks for the password if it is nowhere.
+/// Builds the client configuration. Prompts for the password if no other source provides it.
 pub(super) fn client_config(arguments: &TunnelConnectArgs) -> Result<ClientConfig, VerbFailure> {
     let shared = arguments.federation.as_ref().filter(|_| arguments.state.is_none());
     let shared = shared.map(|federation| shared_state(arguments, federation)).transpose()?;
@@ -59,7 +59,8 @@ pub(super) fn client_config(arguments: &TunnelConnectArgs) -> Result<ClientConfi
     })
 }
 
-/// What all apps of a federation come back by on this machine, until it is started again.
+/// Returns the path of the state file that all apps of a federation share on this host, and creates its
+/// directory. The file lasts until the next reboot.
 fn shared_state(arguments: &TunnelConnectArgs, federation: &str) -> Result<PathBuf, VerbFailure> {
     let folder = Path::new(SHARED);
     let parent = folder.parent().map_or(Ok(()), fs::create_dir_all);
@@ -72,7 +73,8 @@ fn shared_state(arguments: &TunnelConnectArgs, federation: &str) -> Result<PathB
     Ok(folder.join(format!("{:016x}.json", name.finish())))
 }
 
-/// Whether another app of the federation has logged in. It hears a moment after that by what the others come in.
+/// Returns true if another app of the federation has logged in. Retries briefly if the state file exists,
+/// because that app receives the shared seed shortly after its login.
 fn is_logged_in_soon(shared: &Path) -> bool {
     (0..LOGIN_LOOKS).any(|look| {
         if look > 0 && shared.exists() {
@@ -82,7 +84,8 @@ fn is_logged_in_soon(shared: &Path) -> bool {
     })
 }
 
-/// The password; `None`: another app of the federation has logged in, or will.
+/// Returns the password from the password file, the environment or a prompt. Returns `None` if no password is
+/// needed because another app of the federation has logged in.
 fn password(
     user: &str,
     arguments: &TunnelConnectArgs,

@@ -1,12 +1,12 @@
-//! `tunnel`: a client of a gateway, and which ones run.
+//! Implements `tunnel connect`, the client of the tunnel gateway, and `tunnel status`.
 //!
-//! | module | holds |
+//! | Module | Responsibility |
 //! |---|---|
-//! | [`connect`] | `tunnel connect`, from its first line to its last |
-//! | [`credentials`] | passwords and certificates, from wherever they are |
-//! | [`network`] | the device's addresses, the routes into the tunnel, and the one around it |
-//! | [`resolver`] | DNS servers behind the tunnel |
-//! | [`running`] | what running tunnels say of themselves |
+//! | [`connect`] | Setup, main loop and cleanup of `tunnel connect` |
+//! | [`credentials`] | Loading passwords and certificates |
+//! | [`network`] | The device's addresses, the tunnel routes and the bypass route to the gateway |
+//! | [`resolver`] | DNS settings for the servers behind the tunnel |
+//! | [`running`] | Status files of running tunnels |
 
 mod connect;
 mod credentials;
@@ -19,14 +19,14 @@ use super::{OutputFormat, TunnelVerb};
 use running::RunningTunnel;
 use tidegate_api::exit::{Exit, VerbFailure, VerbResult};
 
-/// Packets come in one thread and go in another.
+/// One runtime thread for inbound packets and one for outbound packets.
 const THREADS: usize = 2;
 
 pub(super) fn tunnel(verb: TunnelVerb, output: OutputFormat) -> VerbResult {
     match verb {
         TunnelVerb::Status => status(output),
         TunnelVerb::Connect(arguments) => {
-            // Before any thread runs: it may ask at the terminal.
+            // This may prompt on the terminal, so do it before starting any threads.
             let config = credentials::client_config(&arguments)?;
             let runtime = tokio::runtime::Builder::new_multi_thread()
                 .worker_threads(THREADS)

@@ -1,9 +1,13 @@
-//! The device's addresses, the routes into the tunnel, and the one around it.
+//! Manages the tunnel device's addresses, the routes into the tunnel and the bypass route to the gateway.
 //!
-//! All that belongs to the device vanishes with it. Its routes have its number as their metric, so that several tunnels may lead to
-//! one place, and the rest takes over when one of them ends. If one of the routes covers the gateway itself, the tunnel's own packets would go
-//! into the tunnel: then the gateway gets a route of its own, the way that it is reached without the tunnel. That one bears
-//! our mark and the device's number, so that the next start can remove it after a crash.
+//! The kernel removes the device's addresses and routes together with the device. The routes use the device's
+//! ifindex as their metric, so several tunnels can route the same prefix, and another takes over when one
+//! exits.
+//!
+//! If a tunnel route covers the gateway's address, the tunnel's own packets would loop into the tunnel. The
+//! gateway then gets a host route (the bypass route) via the next hop that applies without the tunnel. That
+//! route carries our protocol number and the device's ifindex, so that the next start can remove it after a
+//! crash.
 
 use futures::channel::mpsc::UnboundedReceiver;
 use futures::{FutureExt, StreamExt, TryStreamExt};
@@ -22,10 +26,10 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-/// Says in the kernel's tables that a route is ours; nobody else is known to use the number.
+/// The protocol number that marks our routes in the kernel. No other software is known to use it.
 const OURS: RouteProtocol = RouteProtocol::Other(116);
 
-/// What may change the way to the gateway.
+/// Netlink groups whose notifications can indicate a change of the route to the gateway.
 const WATCHED: [MulticastGroup; 5] = [
     MulticastGroup::Link,
     MulticastGroup::Ipv4Ifaddr,
@@ -33,35 +37,36 @@ const WATCHED: [MulticastGroup; 5] = [
     MulticastGroup::Ipv4Route,
     MulticastGroup::Ipv6Route,
 ];
-/// How long after its first part a change is looked at.
+/// Debounce delay after the first notification of a network change.
 const SETTLED_AFTER: Duration = Duration::from_millis(100);
 
 type News =
     (rtnetlink::packet_core::NetlinkMessage<rtnetlink::packet_route::RouteNetlinkMessage>, SocketAddr);
 
-/// What the kernel knows of one tunnel.
+/// The kernel addresses and routes of one tunnel.
 pub(super) struct Network {
     handle: Handle,
     interface: u32,
     addresses: Vec<IpNet>,
-    /// What the tunnel is to reach.
+    /// Prefixes that should be routed through the tunnel.
     wanted: Vec<IpNet>,
-    /// What it does not, as was said.
+    /// Prefixes that could not be routed through the tunnel and have already been reported.
     missing: BTreeSet<IpNet>,
     around: Option<RouteMessage>,
-    /// What the kernel tells of changes, and whether one was not looked at yet.
+    /// Netlink change notifications. `is_stale` is set while a received change has not been reported yet.
     news: UnboundedReceiver<News>,
     is_stale: bool,
-    /// They talk to the kernel.
+    /// The tasks that drive the netlink sockets.
     _connections: JoinSet<()>,
 }
 
 impl Network {
-    /// Also removes what a client that crashed has left.
+    /// Opens the netlink sockets, and removes any routes left behind by a client that crashed.
     pub(super) async fn open(interface: u32) -> Result<Network, Error> {
         let failed = |e: io::Error| Error::NamespaceError(e.to_string());
-        // One asks, the other listens: a change that another program made bears that program's number, and would be taken for
-        // an answer to our question of that number.
+        // Use separate sockets for requests and notifications. A notification carries the sequence number of
+        // the program that made the change, and could be mistaken for the response to our request with the
+        // same number.
         let (asking, handle, _) = rtnetlink::new_connection().map_err(failed)?;
         let (listening, _, news) = rtnetlink::new_multicast_connection(&WATCHED).map_err(failed)?;
         let mut tasks = JoinSet::new();
@@ -88,7 +93,7 @@ impl Network {
         Ok(network)
     }
 
-    /// Replaces all addresses. Returns those that the device cannot have, with the reason.
+    /// Replaces the device's addresses. Returns the addresses that could not be assigned, with the errors.
     pub(super) async fn set_addresses(&mut self, new: &[IpNet]) -> Vec<(IpNet, Error)> {
         let add = |net: &IpNet| self.handle.address().add(self.interface, net.addr(), net.prefix_len());
         let mut failed = Vec::new();
@@ -97,18 +102,20 @@ impl Network {
                 failed.push((*net, e));
             }
         }
-        // Last: the routes of a device go with its last address.
+        // Remove old addresses last, because the kernel deletes a device's routes with its last address.
         for old in self.addresses.iter().filter(|old| !new.contains(old)) {
-            // Gone already: as it should be.
+            // Ignore errors: the address may already be gone.
             let _ = self.handle.address().del(add(old).message_mut().clone()).execute().await;
         }
         self.addresses = new.to_vec();
         failed
     }
 
-    /// Replaces all routes. Returns what cannot be reached through the tunnel, with the reason.
+    /// Replaces the tunnel routes. Returns the prefixes that cannot be routed through the tunnel, with the
+    /// reasons.
     pub(super) async fn set_routes(&mut self, routes: &[IpNet], gateway: IpAddr) -> Vec<(IpNet, String)> {
-        // A default route stays for the time after; its two halves come before it.
+        // Split a default route into two /1 routes. They take precedence over the host's default route, which
+        // stays installed for when the tunnel exits.
         let halves = |net: &IpNet| match net.prefix_len() {
             0 => net.subnets(1).map(Iterator::collect).unwrap_or_default(),
             _ => vec![*net],
@@ -118,10 +125,10 @@ impl Network {
         self.renew(gateway).await
     }
 
-    /// Looks anew for the way to the gateway and to all that the tunnel is to reach: the machine may have moved to another
-    /// network. Returns what cannot be reached, unless that was said already.
+    /// Reconciles the bypass route and the tunnel routes with the kernel's table, because the host may have
+    /// moved to another network. Returns the prefixes that cannot be routed, except those already reported.
     pub(super) async fn renew(&mut self, gateway: IpAddr) -> Vec<(IpNet, String)> {
-        // First, or the tunnel's packets go into the tunnel.
+        // Update the bypass route first, or the tunnel's own packets would loop into the tunnel.
         if let Err(e) = self.go_around(gateway).await {
             return vec![(IpNet::from(gateway), e.to_string())];
         }
@@ -133,7 +140,7 @@ impl Network {
         let others: Vec<IpNet> =
             all.iter().filter(|route| route.header.protocol != OURS).filter_map(destination).collect();
         for net in own.iter().filter(|net| !self.wanted.contains(net) || others.contains(net)) {
-            // Gone already: as it should be.
+            // Ignore errors: the route may already be gone.
             let _ = self.handle.route().del(self.through(*net)).execute().await;
         }
         let mut failed = Vec::new();
@@ -156,7 +163,7 @@ impl Network {
         failed
     }
 
-    /// The main tables of both families. What cannot be read is no obstacle.
+    /// Returns the IPv4 and IPv6 routes of the main table. A family that cannot be read is skipped.
     async fn all(&self) -> Vec<RouteMessage> {
         let mut all = Vec::new();
         for family in [IpAddr::V4(Ipv4Addr::UNSPECIFIED), IpAddr::V6(Ipv6Addr::UNSPECIFIED)] {
@@ -165,19 +172,19 @@ impl Network {
         all
     }
 
-    /// Returns when links, addresses or routes of this machine have changed. May be dropped and called again.
+    /// Waits until the host's links, addresses or routes change. This method is cancel safe.
     pub(super) async fn changed(&mut self) {
         if !self.is_stale && self.news.next().await.is_none() {
             return std::future::pending().await;
         }
         self.is_stale = true;
-        // A change comes in several parts.
+        // One change causes several notifications.
         sleep(SETTLED_AFTER).await;
         while self.news.next().now_or_never().flatten().is_some() {}
         self.is_stale = false;
     }
 
-    /// Removes what does not vanish with the device.
+    /// Removes the bypass route, which the kernel does not delete with the device.
     pub(super) async fn remove(mut self) -> Result<(), Error> {
         match self.around.take() {
             Some(route) => self.handle.route().del(route).execute().await,
@@ -191,7 +198,8 @@ impl Network {
             true => self.way_to(gateway, &all),
             false => None,
         };
-        // The kernel removes the route with its interface or source address, and tells nobody that it was ours.
+        // Check the table instead of `self.around`, because the kernel silently removes the route together
+        // with its interface or source address.
         let is_ours = |route: &&RouteMessage| {
             route.header.protocol == OURS
                 && metric(route) == self.interface
@@ -207,15 +215,16 @@ impl Network {
             }
         }
         if let Some(old) = self.around.take().filter(|old| destination(old) != Some(gateway.into())) {
-            // Gone with its interface.
+            // Ignore errors: the route may have been removed with its interface.
             let _ = self.handle.route().del(old).execute().await;
         }
         self.around = wanted;
         Ok(())
     }
 
-    /// The route to the gateway as it is without tunnels, for the gateway alone. Without any the gateway cannot be reached:
-    /// that too is said by a route, or the tunnel's own packets would go into the tunnel. `None`: it is an address of this host.
+    /// Builds the bypass route: a host route to the gateway that copies the best non-tunnel route. If there
+    /// is no such route, builds an unreachable route, so that the tunnel's own packets do not loop into the
+    /// tunnel. Always returns `Some`.
     fn way_to(&self, gateway: IpAddr, all: &[RouteMessage]) -> Option<RouteMessage> {
         let routes = all.iter().filter(|route| {
             route.header.protocol != OURS
@@ -271,7 +280,7 @@ impl Network {
         }
     }
 
-    /// The main table of this address's family.
+    /// Returns the main table's routes for the address family of `family`.
     async fn read(&self, family: IpAddr) -> Result<Vec<RouteMessage>, Error> {
         let mut asked = RouteMessage::default();
         asked.header.address_family =
@@ -285,12 +294,12 @@ impl Network {
     }
 }
 
-/// Where a route leads, whatever else it says.
+/// Returns a route's type and next-hop attributes.
 fn way(route: &RouteMessage) -> (RouteType, Vec<RouteAttribute>) {
     use RouteAttribute::{Gateway, MultiPath, Oif, Via};
     let leads =
         |attribute: &&RouteAttribute| matches!(attribute, Gateway(_) | Via(_) | Oif(_) | MultiPath(_));
-    // The kernel gives routes to nowhere a device of their own.
+    // Ignore the device that the kernel assigns to an unreachable route.
     let leads = route.attributes.iter().filter(leads).filter(|_| route.header.kind == RouteType::Unicast);
     (route.header.kind, leads.cloned().collect())
 }
@@ -303,7 +312,7 @@ fn metric(route: &RouteMessage) -> u32 {
     route.attributes.iter().find_map(metric).unwrap_or(0)
 }
 
-/// `None` for a default route.
+/// Returns the route's destination prefix, or `None` for a default route.
 fn destination(route: &RouteMessage) -> Option<IpNet> {
     let ip = route.attributes.iter().find_map(|attribute| match attribute {
         RouteAttribute::Destination(RouteAddress::Inet(ip)) => Some(IpAddr::V4(*ip)),

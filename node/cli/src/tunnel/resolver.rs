@@ -1,4 +1,5 @@
-//! DNS servers behind the tunnel, set for as long as it runs: by systemd-resolved, or by resolvconf.
+//! Configures the DNS servers behind the tunnel for as long as the tunnel runs, through systemd-resolved or
+//! resolvconf.
 
 use std::fs;
 use std::io::{self, Write};
@@ -7,16 +8,18 @@ use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 
-/// Where the C library reaches systemd-resolved while that runs.
+/// The socket through which the C library queries a running systemd-resolved.
 const RESOLVED_SOCKET: &str = "/run/systemd/resolve/io.systemd.Resolve";
-/// Where everybody else does.
+/// The stub listener addresses through which other clients query systemd-resolved.
 const RESOLVED_STUBS: [[u8; 4]; 2] = [[127, 0, 0, 53], [127, 0, 0, 54]];
 
-/// Who decides which servers this machine asks. What is installed does not tell: programs leave their folders behind.
+/// The program that manages this host's DNS servers. Installed files do not reliably identify it, because
+/// programs leave their directories behind.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Manager {
     Resolved,
-    /// `by_domain`: it is openresolv in front of a local resolver, such as dnsmasq or unbound.
+    /// `by_domain` is true for openresolv with a local resolver such as dnsmasq or unbound, which supports
+    /// split DNS.
     Resolvconf {
         by_domain: bool,
     },
@@ -31,7 +34,8 @@ impl Manager {
         if by_library { Some(Manager::Resolved) } else { Manager::of(&read("/etc/resolv.conf")) }
     }
 
-    /// Who has written this `resolv.conf`; `None`: somebody who takes no servers from others.
+    /// Identifies the manager from the contents of `resolv.conf`. Returns `None` if the file is not managed
+    /// by a program that accepts additional servers.
     fn of(text: &str) -> Option<Manager> {
         let server = |line: &str| line.strip_prefix("nameserver")?.trim().parse::<IpAddr>().ok();
         let first = text.lines().find_map(server);
@@ -44,18 +48,19 @@ impl Manager {
     }
 }
 
-/// How the servers are taken back.
+/// The method for reverting the DNS settings.
 enum Undo {
-    /// It forgets a device that is gone, also after `kill -9`.
+    /// systemd-resolved also drops the settings when the device disappears, even after `kill -9`.
     Resolved,
-    /// A shell that waits for the end of its input, which is also the end of this process, and then tells resolvconf.
+    /// A shell that waits for EOF on stdin and then runs `resolvconf -d`. It also sees EOF if this process
+    /// dies.
     Resolvconf(Child),
 }
 
-/// What was set for one network device.
+/// The DNS settings of one network device.
 pub(super) struct Resolver {
     interface: String,
-    /// What the gateway has named last.
+    /// The servers and search domains that the gateway sent last.
     wanted: (Vec<IpAddr>, Vec<String>),
     undo: Option<Undo>,
 }
@@ -65,7 +70,8 @@ impl Resolver {
         Resolver { interface: interface.to_owned(), wanted: Default::default(), undo: None }
     }
 
-    /// Names are looked up there from now on; as before if there is nothing to set. Returns what the user should know.
+    /// Applies the DNS servers and search domains, or restores the original settings if `dns` is empty. May
+    /// return a note for the user.
     pub(super) fn set(&mut self, dns: &[IpAddr], search: &[String]) -> io::Result<Option<&'static str>> {
         if self.undo.is_some() && self.wanted.0 == dns && self.wanted.1 == search {
             return Ok(None);
@@ -91,7 +97,7 @@ impl Resolver {
                 servers[0]
             ))),
         };
-        // Not half of it: the first failure is the one to tell.
+        // Roll back a partial configuration, and report the original error.
         set.inspect_err(|_| drop(self.restore()))
     }
 
@@ -112,12 +118,12 @@ impl Resolver {
         if !search.is_empty() {
             text.push_str(&format!("search {}\n", search.join(" ")));
         }
-        // For openresolv: only the names of these domains.
+        // Ask openresolv to use these servers only for the search domains.
         let private = if by_domain && !search.is_empty() { "yes" } else { "" };
         run(Command::new("resolvconf").args(["-a", &record]).env("IF_PRIVATE", private), &text)
     }
 
-    /// Names are looked up as before.
+    /// Restores the original DNS settings.
     pub(super) fn restore(&mut self) -> io::Result<()> {
         match self.undo.take() {
             Some(Undo::Resolved) => run(Command::new("resolvectl").args(["revert", &self.interface]), ""),
@@ -127,24 +133,24 @@ impl Resolver {
     }
 }
 
-/// What resolvconf calls the servers of a client. Both programs of that name ask those of `tun` devices first, whatever the
-/// device is called really.
+/// Returns the resolvconf record name for a client process. Both resolvconf implementations give priority to
+/// `tun` records, so the name starts with `tun0` regardless of the device's real name.
 fn record(pid: u32) -> String {
     format!("tun0.tidegate-{pid}")
 }
 
-/// Takes back the servers of a client that was killed together with its shell.
+/// Removes the resolvconf record of a client that was killed together with its cleanup shell.
 pub(super) fn forget(pid: u32) {
     if matches!(Manager::of_machine(), Some(Manager::Resolvconf { .. })) {
-        // Mostly there are none.
+        // Ignore errors: usually the record does not exist.
         let _ = run(Command::new("resolvconf").args(["-d", &record(pid)]), "");
     }
 }
 
-/// What systemd-resolved is told of the device, by the verbs of `resolvectl`. First who is asked by default: the names of other
-/// domains are nobody's business behind the tunnel, not for a moment.
+/// Returns the `resolvectl` subcommands and arguments that configure the device. `default-route` comes first,
+/// so that queries for other domains never leak into the tunnel, even briefly.
 fn settings(servers: Vec<String>, search: &[String]) -> [(&'static str, Vec<String>); 3] {
-    // Without domains of its own the tunnel is asked for all names.
+    // Without search domains, all queries go through the tunnel.
     let domains = if search.is_empty() { vec!["~.".to_owned()] } else { search.to_vec() };
     [("default-route", vec![search.is_empty().to_string()]), ("dns", servers), ("domain", domains)]
 }
@@ -154,13 +160,13 @@ fn run(command: &mut Command, input: &str) -> io::Result<()> {
     command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
     let mut child = command.spawn().map_err(|e| io::Error::other(format!("cannot run {program}: {e}")))?;
     if let Some(stdin) = &mut child.stdin {
-        // It may have ended already: its answer says why.
+        // The program may already have exited. Its exit status and stderr then give the reason.
         let _ = stdin.write_all(input.as_bytes());
     }
     finish(&program, child)
 }
 
-/// Ends a program's input, and waits for it.
+/// Closes the child's stdin and waits for it to exit. On failure, the error contains the child's stderr.
 fn finish(program: &str, child: Child) -> io::Result<()> {
     let ended = child.wait_with_output()?;
     match ended.status.success() {
@@ -175,7 +181,8 @@ fn finish(program: &str, child: Child) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    /// Red when a program is told that nobody asks, so that nothing changes and nothing is said.
+    /// Fails if a manager is selected that the host does not use, in which case the settings would silently
+    /// have no effect.
     #[test]
     fn the_file_says_who_looks_names_up() {
         let resolvconf = |by_domain| Some(Manager::Resolvconf { by_domain });
@@ -193,7 +200,8 @@ mod tests {
         }
     }
 
-    /// Red when the servers behind a tunnel hear of names that are none of their domains', or of none where they have no domains.
+    /// Fails if the servers behind a tunnel receive queries outside their search domains, or receive no
+    /// queries when they have no search domains.
     #[test]
     fn servers_are_asked_for_their_domains_only() {
         let told = |search: &[&str]| {

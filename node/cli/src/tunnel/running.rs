@@ -1,4 +1,4 @@
-//! What running tunnels say of themselves: each has a file.
+//! Status files of running tunnels. Each client process writes one file, which `tunnel status` reads.
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
@@ -10,12 +10,12 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 pub(super) const FOLDER: &str = "/run/tidegate/tunnels";
 
-/// A tunnel, as `tunnel status -o json` prints it.
+/// A tunnel's status, as printed by `tunnel status -o json`.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct RunningTunnel {
     pub(super) interface: String,
     pub(super) state: TunnelState,
-    /// Since when, in seconds since 1970.
+    /// Unix time at which the tunnel entered its current state.
     pub(super) since_unix_s: f64,
     pub(super) gateway: String,
     pub(super) app: String,
@@ -23,10 +23,10 @@ pub(super) struct RunningTunnel {
     pub(super) full: bool,
     pub(super) addresses: Vec<IpNet>,
     pub(super) routes: Vec<IpNet>,
-    /// How often it was lost and came back.
+    /// Number of reconnects after a lost connection.
     pub(super) comebacks: u64,
     pub(super) pid: u32,
-    /// The process's start, in the kernel's ticks: another process may get the same number.
+    /// The process's start time in clock ticks, used to detect PID reuse.
     process_start_ticks: u64,
 }
 
@@ -77,7 +77,7 @@ impl RunningTunnel {
         (now_unix_s() - self.since_unix_s).max(0.0)
     }
 
-    /// Replaces the file whole, so that nobody reads half of it.
+    /// Replaces the status file atomically, so that readers never see a partial file.
     pub(super) fn write(&self) -> io::Result<()> {
         fs::create_dir_all(FOLDER)?;
         let new = self.file().with_extension("new");
@@ -86,7 +86,7 @@ impl RunningTunnel {
     }
 
     pub(super) fn remove(&self) {
-        // Never written, or gone: as it should be.
+        // Ignore errors: the file may not exist.
         let _ = fs::remove_file(self.file());
     }
 
@@ -99,7 +99,7 @@ impl RunningTunnel {
     }
 }
 
-/// Those that run, by interface.
+/// Returns the running tunnels, sorted by interface name.
 pub(super) fn all() -> io::Result<Vec<RunningTunnel>> {
     let files = match fs::read_dir(FOLDER) {
         Ok(files) => files,
@@ -109,7 +109,7 @@ pub(super) fn all() -> io::Result<Vec<RunningTunnel>> {
     let mut tunnels = Vec::new();
     for file in files {
         let path = file?.path();
-        // One that has just ended, or something else.
+        // Skip the files of tunnels that have just exited, and unrelated files.
         let Ok(text) = fs::read(&path) else { continue };
         let Ok(tunnel) = serde_json::from_slice::<RunningTunnel>(&text) else { continue };
         if tunnel.is_running() {
@@ -120,12 +120,12 @@ pub(super) fn all() -> io::Result<Vec<RunningTunnel>> {
     Ok(tunnels)
 }
 
-/// Removes the files of processes that were killed, and returns the numbers that these had.
+/// Removes the status files of processes that were killed, and returns their PIDs.
 pub(super) fn tidy() -> Vec<u32> {
     let files = fs::read_dir(FOLDER).into_iter().flatten().flatten();
     let killed = files.filter_map(|file| {
         let tunnel = serde_json::from_slice::<RunningTunnel>(&fs::read(file.path()).ok()?).ok()?;
-        // Without the right to, it stays, and is not shown.
+        // A file that we may not delete remains, but is not shown.
         (!tunnel.is_running() && fs::remove_file(file.path()).is_ok()).then_some(tunnel.pid)
     });
     killed.collect()
