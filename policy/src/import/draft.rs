@@ -1,14 +1,15 @@
-//! The policy file that an import writes: only what the source said.
+//! Serializable model of the policy file that an import writes. Settings that the source configuration does
+//! not determine are omitted.
 
 use ipnet::IpNet;
 use serde::{Serialize, Serializer};
 use std::collections::{BTreeMap, BTreeSet};
 use tidegate_rules::Ttl;
 
-/// Longest name in a policy file.
+/// Maximum length of a name in a policy file.
 const NAME_MAX: usize = 63;
 
-/// Seconds or `never`, as the file writes them.
+/// A timeout that serializes as a number of seconds or as `never`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct DraftSeconds(pub(super) Ttl);
 
@@ -21,13 +22,12 @@ impl Serialize for DraftSeconds {
     }
 }
 
-/// `tcp.time_wait`.
+/// The value of `tcp.time_wait`.
 #[derive(Clone, Copy, Debug, Serialize)]
 #[serde(untagged)]
 pub(super) enum DraftTimeWait {
-    /// Seconds.
     Seconds(u32),
-    /// `"ageout"`.
+    /// The keyword `"ageout"`.
     Word(&'static str),
 }
 
@@ -89,7 +89,7 @@ pub(super) struct DraftPortTtl {
     pub(super) timeout: Option<DraftSeconds>,
 }
 
-/// A zone whose services may be for some sources only.
+/// A `[[zone]]` table, whose services may be restricted to certain source addresses.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct DraftSourcedZone {
     pub(super) name: String,
@@ -97,7 +97,7 @@ pub(super) struct DraftSourcedZone {
     pub(super) services: Option<Vec<DraftService>>,
 }
 
-/// An entry of `services`.
+/// An entry of a zone's `services` list.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 #[serde(untagged)]
 pub(super) enum DraftService {
@@ -147,7 +147,7 @@ pub(super) struct DraftTerm {
     pub(super) source_port: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) destination_port: Option<String>,
-    /// The type of a query.
+    /// The ICMP type of a query, such as echo request.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) icmp_type: Option<u32>,
 }
@@ -171,7 +171,7 @@ pub(super) struct DraftRule {
     pub(super) enabled: Option<bool>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) description: Option<String>,
-    /// It denies more than in the source.
+    /// True if the rule denies more traffic than the source configuration did.
     #[serde(skip)]
     pub(super) widened: bool,
 }
@@ -227,7 +227,7 @@ pub(super) struct DraftStaticNat {
     pub(super) inside: String,
 }
 
-/// A single value stands without brackets: clusters of older formats take no lists here.
+/// Serializes a single value as a scalar, because older cluster formats do not accept a list in these fields.
 fn one_or_list<S: Serializer>(values: &[String], serializer: S) -> Result<S::Ok, S::Error> {
     match values {
         [one] => one.serialize(serializer),
@@ -235,7 +235,7 @@ fn one_or_list<S: Serializer>(values: &[String], serializer: S) -> Result<S::Ok,
     }
 }
 
-/// As [`one_or_list`]; a protocol without a name is a number, which stands without quotes.
+/// Serializes like [`one_or_list`], but writes numeric protocols as integers instead of strings.
 fn protocols<S: Serializer>(values: &[String], serializer: S) -> Result<S::Ok, S::Error> {
     let value = |text: &String| text.parse().map_or_else(|_| text.as_str().into(), toml::Value::Integer);
     match values {
@@ -244,7 +244,7 @@ fn protocols<S: Serializer>(values: &[String], serializer: S) -> Result<S::Ok, S
     }
 }
 
-/// Everything that an import can set.
+/// The imported policy, with every table that an import can set.
 #[derive(Clone, Debug, Default, Serialize)]
 pub(super) struct Draft {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -278,13 +278,13 @@ pub(super) struct Draft {
 }
 
 impl Draft {
-    /// The file's text.
+    /// Returns the policy as TOML.
     pub(super) fn text(&self) -> String {
-        // Plain strings, numbers and lists of them always serialize.
+        // Serialization cannot fail for strings, numbers and lists of them.
         toml::to_string(self).unwrap_or_default()
     }
 
-    /// How much there is of what: `2 rules, 3 zones`.
+    /// Returns a summary of the contents, such as `2 rules, 3 zones`.
     pub(super) fn contents(&self) -> String {
         let (default, ports) =
             self.session_ttl.as_ref().map_or((0, 0), |ttl| (ttl.default.iter().len(), ttl.port.len()));
@@ -304,16 +304,17 @@ impl Draft {
     }
 }
 
-/// Gives out names that a policy file accepts, each once.
+/// Allocates unique names that are valid in a policy file.
 #[derive(Debug, Default)]
 pub(super) struct NameBook {
     used: BTreeSet<String>,
-    /// The number that the next name like this one gets.
+    /// The next numeric suffix to try for each base name.
     next: BTreeMap<String, u32>,
 }
 
 impl NameBook {
-    /// `wanted` if it is legal, new and `free` of another meaning; else the nearest name that is.
+    /// Allocates and returns a name based on `wanted`. Replaces invalid characters, and appends a numeric
+    /// suffix if the name is already used or reserved. `free` must return false for reserved names.
     pub(super) fn name(&mut self, wanted: &str, free: impl Fn(&str) -> bool) -> String {
         let legal = |c: char| if c.is_ascii_alphanumeric() || "_-.".contains(c) { c } else { '_' };
         let mut base: String = wanted.chars().map(legal).take(NAME_MAX).collect();

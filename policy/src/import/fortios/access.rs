@@ -16,7 +16,7 @@ use tidegate_rules::addr::proto;
 /// The first release in which trusted hosts do not restrict ping.
 const PING_UNRESTRICTED_SINCE: [u32; 3] = [6, 0, 0];
 
-/// A word of `allowaccess` that is also a predefined application. The other words are Fortinet protocols.
+/// An `allowaccess` keyword that is also a predefined application. The other keywords are Fortinet protocols.
 struct AdminService {
     name: &'static str,
     protocol: u8,
@@ -35,7 +35,7 @@ const SERVICES: [AdminService; 6] = [
     AdminService { name: "telnet", protocol: proto::TCP, port: 23, port_key: Some("admin-telnet-port") },
 ];
 
-/// An enabled local-in policy that does not accept.
+/// An enabled local-in policy whose action is not `accept`.
 struct LocalInDeny<'t> {
     entry: &'t Entry,
     table: &'static str,
@@ -145,7 +145,8 @@ impl<'t> Restrictions<'t> {
         Prefixes::new("", clients.nets.clone()).nets.clone()
     }
 
-    /// Returns the entry that holds the access list of each address of an interface; `None` if the file has none.
+    /// Returns, for each address of the interface, the entry that contains its `allowaccess` setting. An
+    /// element is `None` if the file has no such entry.
     fn access_lists(&self, interface: Option<&'t Entry>) -> Vec<Option<&'t Entry>> {
         let Some(interface) = interface else { return vec![None] };
         match self.family {
@@ -155,7 +156,7 @@ impl<'t> Restrictions<'t> {
         }
     }
 
-    /// Returns the setting that moves the service away from its default port.
+    /// Returns the reason to omit the service if it is configured on a non-default port.
     fn changed_port(&self, service: &AdminService) -> Option<Doubt> {
         let global: &Entry = &self.vdom.table("system global")?.own;
         let key: &str = service.port_key?;
@@ -167,7 +168,8 @@ impl<'t> Restrictions<'t> {
         Some(Doubt::new(global.line_of(key), reason))
     }
 
-    /// Returns the first local-in policy that may deny the service, whatever its addresses and schedule.
+    /// Returns the reason to omit the service if a local-in policy may deny it. The policy's addresses and
+    /// schedule are ignored.
     fn local_in_deny(&self, zones: &Zones<'t>, zone: &Zone<'t>, service: &AdminService) -> Option<Doubt> {
         let term: Term = match (service.protocol, self.family) {
             (proto::ICMP, Family::V6) => Term::to(proto::ICMPV6, (128, 128)),
@@ -178,7 +180,7 @@ impl<'t> Restrictions<'t> {
             let is_for_zone: bool = interfaces.is_empty()
                 || interfaces.iter().any(|name| match zones.find(name) {
                     Some((found, _)) => found.name == zone.name,
-                    // A name that the file does not define may be a zone with any interfaces.
+                    // An undefined name may be a zone that contains any of the interfaces.
                     None => name == ANY || self.vdom.entry("system interface", name).is_none(),
                 });
             let denied: &[Rc<Service>] = deny.services.read(Reading::Possibly);

@@ -1,4 +1,5 @@
-//! Addresses and their groups, of both families: what each surely holds, and what it may hold.
+//! Resolves IPv4 and IPv6 addresses and address groups to the prefixes that they certainly match and the
+//! prefixes that they may match.
 
 use super::super::ImportRefusal;
 use super::super::junos::prefixes;
@@ -11,11 +12,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::rc::Rc;
 
-/// Most prefixes that are looked at for all groups together: each group holds all of those within it.
+/// Limit on the total number of prefixes processed for all addresses and groups. Each group counts the
+/// prefixes of its nested groups again.
 const WORK_MAX: usize = 8 * PREFIXES_MAX;
-/// A wildcard with up to so many free bits between its fixed ones is written out: 4,096 prefixes.
+/// A wildcard address is expanded only if its mask has at most this many don't-care bits between the fixed
+/// bits, which yields 4,096 prefixes.
 const WILDCARD_BITS_MAX: u32 = 12;
-/// Objects without a subnet that the device fills itself. Any other one without it is every address.
+/// Objects without a subnet that FortiOS fills in dynamically. Any other object without a subnet matches all
+/// addresses.
 const FILLED_BY_DEVICE: [&str; 2] = ["FABRIC_DEVICE", "FIREWALL_AUTH_PORTAL_ADDRESS"];
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -24,32 +28,32 @@ pub(super) enum Family {
     V6,
 }
 
-/// What becomes one address set.
+/// A list of prefixes that becomes one address set.
 #[derive(Debug)]
 pub(super) struct Prefixes {
-    /// Empty: rules name the prefixes themselves.
+    /// If empty, rules list the prefixes inline instead of referring to an address set.
     pub(super) name: String,
-    /// Ascending, and none overlaps with another.
+    /// Sorted in ascending order, and disjoint.
     pub(super) nets: Vec<IpNet>,
-    /// What rules write for it, once one has.
+    /// The set name or inline prefixes that rules use for this list, cached on first use.
     pub(super) written: OnceCell<Vec<String>>,
 }
 
-/// An address or a group.
+/// A resolved address or address group, as a lower and an upper bound on the addresses that it matches.
 #[derive(Debug)]
 pub(super) struct Address {
     surely: Rc<Prefixes>,
     possibly: Rc<Prefixes>,
-    /// Why the two differ.
+    /// The unsupported constructs that make `surely` and `possibly` differ.
     pub(super) doubts: BTreeSet<Doubt>,
 }
 
-/// Looks names up, each once.
+/// Resolves address names and caches the results.
 #[derive(Debug)]
 pub(super) struct Addresses<'t> {
     vdom: Vdom<'t>,
     known: BTreeMap<(Family, &'t str), Rc<Address>>,
-    /// By the names that are negated.
+    /// Cache of negated lists, keyed by the names in the list.
     negated: BTreeMap<(Family, &'t [String]), Rc<Address>>,
     work: usize,
 }
@@ -73,7 +77,7 @@ impl Family {
         self.all().contains(net)
     }
 
-    /// The addresses of the family that are in none of these.
+    /// Returns the complement of `nets` within this address family.
     fn others(self, nets: &[IpNet]) -> Vec<IpNet> {
         prefixes::others(nets).into_iter().filter(|net| self.has(net)).collect()
     }
@@ -81,34 +85,34 @@ impl Family {
 
 impl Prefixes {
     pub(super) fn new(name: &str, nets: Vec<IpNet>) -> Rc<Self> {
-        // The complement of the complement: sorted and joined.
+        // Taking the complement twice sorts and merges the prefixes.
         let nets = if nets.len() > 1 { prefixes::others(&prefixes::others(&nets)) } else { nets };
         Rc::new(Prefixes { name: name.to_owned(), nets, written: OnceCell::new() })
     }
 
-    /// The one of them that overlaps with a prefix; the last, if several do.
+    /// Returns the last prefix in the list that overlaps `net`.
     fn at(&self, net: &IpNet) -> Option<&IpNet> {
         let behind = self.nets.partition_point(|own| own.network() <= net.broadcast());
         self.nets[..behind].last().filter(|own| own.contains(net) || net.contains(*own))
     }
 }
 
-/// Whether some address of a prefix is in these sets.
+/// Returns true if `net` overlaps any of the sets.
 pub(super) fn touch(sets: &[Rc<Prefixes>], net: &IpNet) -> bool {
     sets.iter().any(|set| set.at(net).is_some())
 }
 
-/// Whether all of a prefix is in one of these sets.
+/// Returns true if a single one of the sets contains all of `net`.
 pub(super) fn hold(sets: &[Rc<Prefixes>], net: &IpNet) -> bool {
     sets.iter().any(|set| set.at(net).is_some_and(|own| own.contains(net)))
 }
 
-/// The prefixes of these sets that are of IPv4.
+/// Returns the IPv4 prefixes of the sets.
 pub(super) fn v4(sets: &[Rc<Prefixes>]) -> impl Iterator<Item = &IpNet> {
     sets.iter().flat_map(|set| &set.nets).filter(|net| matches!(net, IpNet::V4(_)))
 }
 
-/// `192.0.2.0 255.255.255.0` or `192.0.2.0/24`, with the bits of the host.
+/// Parses `192.0.2.0 255.255.255.0` or `192.0.2.0/24`. Host bits are preserved.
 pub(super) fn subnet(words: &[String]) -> Option<IpNet> {
     match words {
         [one] => one.parse().ok().or_else(|| {
@@ -130,7 +134,7 @@ impl Address {
         Address { surely: both.clone(), possibly: both, doubts: BTreeSet::new() }
     }
 
-    /// One of which nothing is sure.
+    /// Returns an address that may match the prefixes in `possibly`, but is not certain to match anything.
     pub(super) fn unknown(possibly: Vec<IpNet>, doubts: impl IntoIterator<Item = Doubt>) -> Self {
         let (surely, possibly) = (Prefixes::new("", Vec::new()), Prefixes::new("", possibly));
         Address { surely, possibly, doubts: doubts.into_iter().collect() }
@@ -146,7 +150,7 @@ impl<'t> Addresses<'t> {
         Addresses { vdom, known: BTreeMap::new(), negated: BTreeMap::new(), work: 0 }
     }
 
-    /// What a name in a line stands for.
+    /// Resolves the name of an address or address group. `line` is the line that refers to the name.
     pub(super) fn find(
         &mut self,
         family: Family,
@@ -156,7 +160,8 @@ impl<'t> Addresses<'t> {
         self.within(family, name, line, 0)
     }
 
-    /// Every address of a family that is in none of these, which have those names.
+    /// Returns the complement of `members` within the address family. `names` are the names of the members,
+    /// and serve as the cache key.
     pub(super) fn negated(
         &mut self,
         family: Family,
@@ -229,7 +234,7 @@ impl<'t> Addresses<'t> {
         self.join(family, &entry.name, (&members, &excluded), entry.line)
     }
 
-    /// The members without the excluded ones.
+    /// Returns the union of `members` minus the union of `excluded`.
     fn join(
         &mut self,
         family: Family,
@@ -243,12 +248,12 @@ impl<'t> Addresses<'t> {
         let nets = |parts: &[Rc<Address>], reading| -> Vec<IpNet> {
             parts.iter().flat_map(|part| part.read(reading).nets.iter().copied()).collect()
         };
-        // What is surely left is what is surely in it, without all that may be excluded.
+        // The certain matches are the certain members minus all possible exclusions, and vice versa.
         let left = |reading, opposite| match excluded {
             [] => nets(members, reading),
             _ => family.others(&[family.others(&nets(members, reading)), nets(excluded, opposite)].concat()),
         };
-        // Each reason once: a block list has thousands of names.
+        // Deduplicate the reasons, because a block list can have thousands of members.
         let mut reasons = BTreeSet::new();
         let doubts = parts().flat_map(|part| &part.doubts).filter(|doubt| reasons.insert(&doubt.reason));
         let doubts: BTreeSet<Doubt> = doubts.cloned().collect();
@@ -313,7 +318,8 @@ fn single_address(family: Family, entry: &Entry) -> Address {
     }
 }
 
-/// The prefixes of `10.0.0.1 255.0.255.255`.
+/// Expands a wildcard address such as `10.0.0.1 255.0.255.255` to prefixes. Returns `None` if the address is
+/// invalid or needs too many prefixes.
 fn wildcard(words: &[String]) -> Option<Vec<IpNet>> {
     let [address, mask] = words else { return None };
     let wildcard = crate::import::junos::prefixes::Wildcard::parse(&format!("{address}/{mask}"))?;

@@ -1,4 +1,5 @@
-//! The commands of a text, each with the `config` and `edit` that it stands in.
+//! Splits a FortiOS configuration into commands, and tracks the `config` and `edit` blocks that enclose each
+//! command.
 
 use super::super::ImportRefusal;
 use super::super::words::{TextPiece, Words};
@@ -6,51 +7,52 @@ use super::super::words::{TextPiece, Words};
 const VERBS: [&str; 10] =
     ["config", "edit", "set", "unset", "append", "next", "end", "delete", "purge", "abort"];
 
-/// A block that a line stands in.
+/// A `config` or `edit` block that has not been closed yet.
 #[derive(Debug)]
 pub(super) enum OpenBlock {
     Config(String),
     Edit(String),
 }
 
-/// One line.
+/// One parsed command line.
 #[derive(Debug)]
 pub(super) struct Command<'c> {
     pub(super) line: u32,
     pub(super) verb: &'c str,
-    /// What follows the verb.
+    /// The arguments after the command keyword.
     pub(super) words: &'c [String],
-    /// Empty outside of `config vdom`.
+    /// The name of the enclosing VDOM. Empty outside `config vdom`.
     pub(super) vdom: &'c str,
-    /// The blocks around it, within its VDOM.
+    /// The enclosing blocks within the VDOM, outermost first.
     pub(super) within: &'c [OpenBlock],
-    /// A quote in it is not closed, so its words are not all there.
+    /// True if the line has an unterminated quote, so the arguments are incomplete.
     pub(super) is_torn: bool,
-    /// It is a prompt at which nothing was typed.
+    /// True if the line is a console prompt without a command.
     pub(super) is_prompt: bool,
 }
 
-/// What is known of a text as a whole.
+/// File-level information that is collected while the commands are parsed.
 #[derive(Debug, Default)]
 pub(super) struct Outline {
     pub(super) vdoms: Vec<String>,
     pub(super) has_config: bool,
-    /// The text ends within a block.
+    /// The error to report if the file ends inside a block.
     pub(super) cut_off: Option<ImportRefusal>,
 }
 
-/// `show` within a table of the firewall prints it from its `config` on. The blocks that were typed wait meanwhile.
+/// Handles `show` output in a console transcript. Inside a firewall table, `show` prints the table starting
+/// with its `config` line, so the blocks that the user had opened are suspended until the output ends.
 #[derive(Debug, Default)]
 struct Console {
-    /// The command before was `show`.
+    /// True if the previous command was `show`.
     is_asked: bool,
-    /// How many blocks are around the table, and the others.
+    /// The nesting depth outside the printed table, and the suspended blocks.
     waiting: Option<(usize, Vec<OpenBlock>)>,
-    /// The last command ended what was shown.
+    /// True if the `show` output has ended and only empty prompts have followed.
     has_shown: bool,
 }
 
-/// Hands every command to `take`, in order.
+/// Parses `text` and calls `take` for each command, in order.
 pub(super) fn walk(text: &str, mut take: impl FnMut(&Command<'_>)) -> Outline {
     let mut outline = Outline::default();
     let mut blocks: Vec<OpenBlock> = Vec::new();
@@ -80,7 +82,8 @@ pub(super) fn walk(text: &str, mut take: impl FnMut(&Command<'_>)) -> Outline {
             break;
         }
     }
-    // Who copies from a console seldom leaves the VDOM first.
+    // Console transcripts usually end inside a VDOM, so an open `vdom` or `global` block does not indicate
+    // truncation.
     let open = blocks.iter().find_map(|block| match block {
         OpenBlock::Config(path) if path != "vdom" && path != "global" => Some(path),
         _ => None,
@@ -135,11 +138,11 @@ impl Console {
     }
 }
 
-/// The words up to the end of the line, and whether a quote is left open.
+/// Returns the remaining tokens of the line, and true if a quote is unterminated.
 fn words_of_line(words: &mut Words<'_>) -> (Vec<String>, bool) {
     let mut all = Vec::new();
     loop {
-        // FortiOS has single quotes, too: `set comments ''`.
+        // FortiOS also uses single quotes, as in `set comments ''`.
         let rest = words.rest_of_line();
         let single = rest.trim_start().strip_prefix('\'').and_then(|inner| inner.split_once('\''));
         if let Some((word, behind)) = single {
@@ -155,7 +158,8 @@ fn words_of_line(words: &mut Words<'_>) -> (Vec<String>, bool) {
     }
 }
 
-/// Major, minor and patch release, from the first line of a backup: `#config-version=MODEL-7.2.5-FW-...`.
+/// Returns the major, minor and patch version from the first line of a backup:
+/// `#config-version=MODEL-7.2.5-FW-...`.
 pub(super) fn release(text: &str) -> Option<[u32; 3]> {
     let (_, rest) = text.split_once("#config-version=")?;
     let numbers = rest.lines().next()?.split('-').find(|part| part.contains('.'))?;
@@ -163,7 +167,7 @@ pub(super) fn release(text: &str) -> Option<[u32; 3]> {
     Some([numbers.next()??, numbers.next()??, numbers.next().unwrap_or(Some(0))?])
 }
 
-/// A line without the prompt before it: `edge (port) # `.
+/// Strips a leading console prompt, such as `edge (port) # `, from the line.
 fn without_prompt(line: &str) -> &str {
     let line = line.trim_start();
     let Some((host, rest)) = line.split_once(' ').filter(|(host, _)| !VERBS.contains(host)) else {

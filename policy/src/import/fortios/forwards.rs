@@ -1,7 +1,8 @@
-//! The `[[destination_nat]]` tables of the VIPs that policies name.
+//! Writes the `[[destination_nat]]` rules for the VIPs that policies refer to.
 //!
-//! A policy names a VIP, a rule only its server. Where two VIPs lead to one port of one server, a permit for one would open the
-//! other, too. So the tables of such twins take only the flows that their own policies permit.
+//! A FortiOS policy matches a VIP, but a Tidegate rule matches only the mapped server. If two VIPs map to the
+//! same server and port ("twins"), a rule that permits one would also permit the other. The NAT rules of such
+//! VIPs therefore match only the flows that their own policies permit.
 
 use super::super::draft::{DraftDestinationNat, NameBook};
 use super::super::report::Effect;
@@ -17,27 +18,28 @@ use std::collections::BTreeSet;
 use tidegate_rules::NAT_TABLES_MAX;
 use tidegate_rules::addr::proto;
 
-/// What became of a VIP.
+/// The result of importing a VIP.
 #[derive(Clone, Debug)]
 pub(super) enum Forward {
-    /// No policy that is enabled names it, or it is disabled itself.
+    /// The VIP is disabled, or no enabled policy refers to it.
     Unused,
-    /// Its tables take all its flows.
+    /// The NAT rules match all flows of the VIP.
     Whole(Target),
-    /// They take those that its policies permit.
+    /// The NAT rules match only the flows that the VIP's policies permit.
     Narrowed(Target),
-    /// It has no table.
+    /// The VIP could not be imported, and its flows are not translated.
     Lost(Doubt),
 }
 
-/// Flows that one table for each outside address takes.
+/// The match criteria of a NAT rule. One rule is written for each public address of the VIP.
 #[derive(Debug)]
 struct Match {
     from: String,
-    /// Empty: everybody.
+    /// Empty matches any source.
     source: Vec<String>,
     term: Term,
-    /// They keep their destination, so that no later table takes them.
+    /// True if the rule leaves the destination unchanged, which prevents later NAT rules from translating the
+    /// flows.
     is_denied: bool,
 }
 
@@ -50,7 +52,7 @@ impl Forward {
     }
 }
 
-/// Writes the tables. The answer has an element for each VIP.
+/// Writes the destination NAT rules. Returns one result for each VIP, in the order of `vips.all`.
 pub(super) fn write(
     policies: &[Policy<'_>],
     vips: &Vips<'_>,
@@ -100,7 +102,8 @@ pub(super) fn write(
                 }
             }
         };
-        // The device gives a flow to the first VIP that matches. What that one does not take here must not fall to a later one.
+        // FortiOS uses the first matching VIP. Flows of this VIP that are not translated must not fall
+        // through to a later VIP.
         let mut later = fitting.iter().filter(|later| **later > at).map(|later| &vips.all[*later]);
         let is_open = !matches!(forward, Forward::Whole(_)) && vip.entry.word("status") != Some("disable");
         if let Some(later) = later.find(|later| is_open && vip.competes_with(later)) {
@@ -113,7 +116,8 @@ pub(super) fn write(
                 );
                 let doubt = Doubt::new(vip.entry.line, said);
                 out.lacks(&doubt);
-                // Texts of the vendor disagree on whether a VIP that no policy names takes flows.
+                // Fortinet's documents disagree on whether a VIP that no policy refers to still captures
+                // flows.
                 if matches!(forward, Forward::Unused) {
                     forward = Forward::Lost(doubt);
                 }
@@ -144,12 +148,13 @@ fn tell(vip: &Vip<'_>, forward: &Forward, zones: &Zones<'_>, out: &mut Output<'_
     }
 }
 
-/// Twins that the same policies name need not be told apart.
+/// Returns true if both lists contain the same policies. VIPs that are used by the same policies need not be
+/// distinguished.
 fn are_same(one: &[&Policy<'_>], other: &[&Policy<'_>]) -> bool {
     one.iter().map(|policy| &policy.name).eq(other.iter().map(|policy| &policy.name))
 }
 
-/// All flows that a VIP takes; more, where a table cannot say which.
+/// Returns criteria that match all flows of the VIP, or a superset if a NAT rule cannot express them exactly.
 fn all_of(vip: &Vip<'_>) -> Vec<Match> {
     let source: Vec<String> = Prefixes::new("", vip.clients.clone()).nets.iter().map(short).collect();
     let of_zone = |from: &String| {
@@ -166,7 +171,9 @@ fn all_of(vip: &Vip<'_>) -> Vec<Match> {
     vip.from.iter().flat_map(of_zone).collect()
 }
 
-/// The flows of a VIP as its policies decide about them, in their order. `twins`: each with the policies that name it.
+/// Returns criteria that reproduce the permit and deny decisions of the VIP's policies, in policy order.
+/// `twins` lists the other VIPs that map to the same server and port, each with the policies that refer to
+/// it.
 fn permitted(
     (at, vip, target): (usize, &Vip<'_>, Target),
     twins: &[(&Vip<'_>, &[&Policy<'_>])],
@@ -190,7 +197,7 @@ fn permitted(
     for policy in policies.iter().filter(|policy| policy.is_enabled && policy.matches_flows()).filter(is_its)
     {
         let is_denied = !policy.permits();
-        // Tables do not ask for the zone of the server, and a policy for another one decides nothing.
+        // NAT rules do not match on the server's zone, so skip policies for a different destination zone.
         let is_for = |zone: &str| policy.to.iter().any(|to| to == zone || to == ANY);
         if behind.is_some_and(|zone| !is_for(zone)) {
             continue;
@@ -200,7 +207,7 @@ fn permitted(
             out.differs(&doubt, Effect::PermitsLess, &policy.name);
             continue;
         }
-        // Its rule denies flows of the twin, too.
+        // The rule for this policy also denies flows of the other VIPs that map to the same server and port.
         if is_denied && (policy.vips.contains(&at) || behind.is_none() && !is_for(ANY)) {
             out.differs(&doubt, Effect::DeniesMore, &policy.name);
         }
@@ -225,20 +232,20 @@ fn permitted(
     matches
 }
 
-/// The sources of a policy that the VIP is for. `None`: there are none.
+/// Returns the intersection of the policy's sources and the VIP's source filter, or `None` if it is empty.
 fn clients(vip: &Vip<'_>, policy: &Policy<'_>, out: &mut Output<'_>) -> Option<Vec<String>> {
     if vip.clients.is_empty() {
         return Some(out.addresses(&policy.source));
     }
     let filter = [Prefixes::new("", vip.clients.clone())];
-    // Of two prefixes that overlap one holds the other.
+    // If two prefixes overlap, one contains the other.
     let own = addresses::v4(&policy.source).filter(|net| addresses::hold(&filter, net));
     let both: Vec<IpNet> =
         own.chain(vip.clients.iter().filter(|net| addresses::hold(&policy.source, net))).copied().collect();
     (!both.is_empty()).then(|| out.addresses(&[Prefixes::new("", both)]))
 }
 
-/// The least that a table can match on and that holds a term.
+/// Returns the smallest superset of `term` that a NAT rule can match.
 fn widened(term: Term) -> Term {
     match term.protocol {
         proto::TCP | proto::UDP => Term::to(term.protocol, term.destination),
@@ -248,12 +255,14 @@ fn widened(term: Term) -> Term {
 
 struct TableWriter {
     names: NameBook,
-    /// A VIP found no room. No later one gets any: it might take that one's flows.
+    /// True once a VIP has exceeded the NAT rule limit. Later VIPs then get no rules, because their rules
+    /// might capture the flows of that VIP.
     is_full: bool,
 }
 
 impl TableWriter {
-    /// Writes all tables of a VIP, or none. Without a target, flows keep their destination.
+    /// Writes all NAT rules of a VIP. Writes nothing and returns false if the rule limit is reached. If
+    /// `target` is `None`, the rules leave the destination unchanged.
     fn write(
         &mut self,
         vip: &Vip<'_>,

@@ -1,40 +1,43 @@
-//! What each `set` of an entry means for traffic. One that is in no list here is a condition that cannot be followed.
+//! Classifies the `set` keys of FortiOS entries by their effect on traffic. A key that is not listed here is
+//! treated as an unsupported match condition.
 //!
-//! Lists are words between blanks. `key=value` is for that value only; `prefix*` for all keys that begin so.
+//! Each list is separated by whitespace. `key=value` matches only that value, and `prefix*` matches all keys
+//! with that prefix.
 
 use super::Doubt;
 use super::tables::Entry;
 use std::collections::BTreeSet;
 use std::sync::OnceLock;
 
-/// Of any entry: for people and for management.
+/// Descriptive and management keys, which are valid in any entry and do not affect traffic.
 const LABELS: &str = "uuid comment comments description color visibility tagging tags label global-label \
     fabric-object category id";
 
-/// The settings that a kind of entry may have.
+/// The recognized settings of one type of entry.
 #[derive(Debug)]
 pub(super) struct Keys {
-    /// Read by the module of that kind, or deciding nothing about what passes.
+    /// Settings that the importer handles, or that do not affect which traffic is permitted.
     known: &'static str,
-    /// They change how traffic passes, not which: named, and no condition. Unless `known` has them with their value.
+    /// Settings that affect how traffic is forwarded, but not which traffic matches. These are reported and
+    /// ignored, unless `known` lists the key with the same value.
     named: &'static str,
     index: OnceLock<[WordList; 2]>,
 }
 
-/// A list, ready for looking up.
+/// A key list, indexed for lookup.
 #[derive(Debug)]
 struct WordList {
-    /// With the value that it is for.
+    /// Each key with its required value, or `None` for any value.
     keys: BTreeSet<(&'static str, Option<&'static str>)>,
     prefixes: Vec<&'static str>,
 }
 
-/// Settings of an entry that are not carried over.
+/// The settings of an entry that are not imported.
 #[derive(Debug, Default)]
 pub(super) struct Unread {
-    /// The entry may match less than its other settings say.
+    /// Unsupported match conditions. The entry may match less traffic than its other settings imply.
     pub(super) conditions: Vec<Doubt>,
-    /// It matches the same without them.
+    /// Ignored settings that do not affect which traffic the entry matches.
     pub(super) missing: Vec<Doubt>,
 }
 
@@ -70,7 +73,7 @@ pub(super) static POLICY: Keys = Keys::new(
      ssl-mirror* decrypted-traffic-mirror pcp-* traffic-shaper* per-ip-shaper",
 );
 
-/// Settings of a policy that name a profile for inspection, and what is lost with each.
+/// The policy keys that select a security profile, each with the name of the inspection feature that is lost.
 pub(super) const PROFILES: [(&str, &str); 23] = [
     ("av-profile", "antivirus"),
     ("webfilter-profile", "web filter"),
@@ -133,13 +136,14 @@ impl Keys {
         Keys { known, named, index: OnceLock::new() }
     }
 
-    /// What is not carried over of an entry. `of` is for messages: "a policy".
+    /// Returns the settings of `entry` that are not imported. `of` describes the entry in messages, for
+    /// example "a policy".
     pub(super) fn unread(&self, entry: &Entry, of: &str) -> Unread {
         let [known, named] =
             self.index.get_or_init(|| [WordList::of(&[self.known, LABELS]), WordList::of(&[self.named])]);
         let mut unread = Unread::default();
         for (key, setting) in &entry.settings {
-            // A table within the entry counts as one setting.
+            // A nested table counts as one setting.
             let key = key.split(' ').next().unwrap_or(key);
             let value = setting.values.first().map_or("", String::as_str);
             if known.has(key, value) || PROFILES.iter().any(|(profile, _)| *profile == key) {

@@ -1,9 +1,11 @@
-//! What decides about traffic in the source, outside of policies, and is not here.
+//! Reports FortiOS tables and settings outside the firewall policies that affect traffic but are not
+//! imported.
 
 use super::super::report::{Effect, ImportReport};
 use super::tables::Vdom;
 
-/// Tables, and what they are. One of `firewall` that is neither here nor in [`OBJECTS`] is named by its path.
+/// Unsupported tables and their descriptions. A `firewall` table that is neither here nor in [`OBJECTS`] is
+/// reported by its path alone.
 const TABLES: [(&str, &str); 15] = [
     ("firewall central-snat-map", "central NAT"),
     ("firewall DoS-policy", "DoS policies"),
@@ -22,7 +24,7 @@ const TABLES: [(&str, &str); 15] = [
     ("vpn ipsec phase1-interface", "IPsec tunnels"),
 ];
 
-/// Begins of tables of `firewall` that do nothing until a policy names them.
+/// Name prefixes of `firewall` tables that have no effect unless a policy refers to their entries.
 const OBJECTS: [&str; 21] = [
     "address6-template",
     "city",
@@ -47,7 +49,7 @@ const OBJECTS: [&str; 21] = [
     "wildcard-fqdn",
 ];
 
-/// Settings: their table, their key, and the value with which there is nothing to say.
+/// Unsupported settings, as (table, key, value that needs no report).
 const SETTINGS: [(&str, &str, &str); 21] = [
     ("system settings", "central-nat", "disable"),
     ("system settings", "ngfw-mode", "profile-based"),
@@ -72,7 +74,7 @@ const SETTINGS: [(&str, &str, &str); 21] = [
     ("system interface", "ipmac", "disable"),
 ];
 
-/// Names all of it.
+/// Adds the VDOM's unsupported tables and settings to the report.
 pub(super) fn tell(vdom: Vdom<'_>, report: &mut ImportReport) {
     for (path, table) in vdom.other_tables() {
         let Some(first) = table.entries().find(|entry| entry.word("status") != Some("disable")) else {
@@ -108,7 +110,8 @@ pub(super) fn tell(vdom: Vdom<'_>, report: &mut ImportReport) {
     }
 }
 
-/// Of a VDOM without policies, only timeouts by port are taken: names those of its services.
+/// Reports per-service timeouts in a VDOM without policies, from which only `config system session-ttl` is
+/// imported.
 pub(super) fn tell_without_rules(vdom: Vdom<'_>, report: &mut ImportReport) {
     for service in vdom.entries("firewall service custom") {
         if service.word("session-ttl").is_some_and(|ttl| ttl != "0") {

@@ -1,17 +1,18 @@
-//! FortiOS: commands become tables, and the tables of one VDOM a policy.
+//! FortiOS importer. Parses the commands into configuration tables, and converts the tables of one VDOM to a
+//! policy.
 //!
-//! | file | holds |
+//! | Module | Responsibility |
 //! |---|---|
-//! | `commands`, `tables` | the lines of a text, and the tables that they make |
-//! | `keys` | what each `set` means for traffic |
-//! | `session_ttl` | timeouts by port |
-//! | `zones` | zones and interfaces |
-//! | `access`, `trusted_hosts` | which services of the firewall itself each zone may reach |
-//! | `addresses`, `services`, `terms`, `vips`, `pools` | what policies name |
-//! | `policy`, `read_policies` | each policy with its names looked up |
-//! | `forwards`, `rules`, `source_nat` | the tables that are written of them |
-//! | `output` | the file and the report that all write to |
-//! | `missing` | what decides about traffic and is not here |
+//! | `commands`, `tables` | Parse the commands and build the configuration tables |
+//! | `keys` | Classifies settings by their effect on traffic |
+//! | `session_ttl` | Converts per-port timeouts |
+//! | `zones` | Converts zones and interfaces |
+//! | `access`, `trusted_hosts` | Determine which of the firewall's own services each zone may reach |
+//! | `addresses`, `services`, `terms`, `vips`, `pools` | Resolve the objects that policies refer to |
+//! | `policy`, `read_policies` | Resolve each policy |
+//! | `forwards`, `rules`, `source_nat` | Write destination NAT, firewall rules and source NAT |
+//! | `output` | Collects the policy file and the report |
+//! | `missing` | Reports other configuration that affects traffic but is not imported |
 
 mod access;
 mod addresses;
@@ -45,19 +46,19 @@ const ONLY_TTL: &str =
     "only the session timeouts were imported from this file, because it has no firewall policies";
 const OTHER: &str = "the import does not use this line. It converts only the firewall policies, their \
     objects and the session timeouts of one VDOM";
-/// Groups within groups, at most.
+/// Maximum nesting depth of address and service groups.
 const DEPTH_MAX: usize = 32;
 
-/// Which reading of something that is not wholly known a rule takes.
+/// Selects the approximation to use for an object that cannot be imported exactly.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Reading {
-    /// What it surely means: for a permit.
+    /// Only the traffic that the object certainly matches. Used for permit rules.
     Surely,
-    /// Everything that it may mean: for a deny.
+    /// All traffic that the object may match. Used for deny rules.
     Possibly,
 }
 
-/// Why something is not wholly known.
+/// A construct that cannot be imported exactly, with its source line and the reason.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct Doubt {
     line: u32,
@@ -70,7 +71,7 @@ impl Doubt {
     }
 }
 
-/// Reads a configuration, or the VDOM that `options` names.
+/// Imports a FortiOS configuration. `options.context` selects the VDOM.
 pub(super) fn read(text: &str, options: &Options, report: &mut ImportReport) -> Result<Draft, ImportRefusal> {
     let (mut ttl, mut tables) = (TtlBlocks::default(), Tables::default());
     let outline = commands::walk(text, |command| {
@@ -87,7 +88,8 @@ pub(super) fn read(text: &str, options: &Options, report: &mut ImportReport) -> 
         };
         return Err(ImportRefusal::new(0, "the file is not a FortiOS configuration").help(help));
     }
-    // A fault matters where it may hide a deny.
+    // A syntax error is fatal only if the file has rule tables, because the error could then hide a deny
+    // policy.
     if let Some(fault) = tables.fault.take().or(outline.cut_off).filter(|_| tables.names_rules) {
         return Err(fault);
     }
@@ -118,7 +120,7 @@ pub(super) fn read(text: &str, options: &Options, report: &mut ImportReport) -> 
     Ok(Draft { session_ttl, ..draft })
 }
 
-/// Everything but the timeouts by port.
+/// Converts everything in the VDOM except `config system session-ttl`.
 fn write(
     vdom: Vdom<'_>,
     release: Option<[u32; 3]>,
@@ -141,7 +143,7 @@ fn write(
     Ok(out.draft)
 }
 
-/// The VDOM to import; empty where the file has none.
+/// Returns the name of the VDOM to import, or an empty string if the file has no VDOMs.
 fn choose(
     context: Option<&str>,
     vdoms: &[String],
@@ -168,7 +170,7 @@ fn choose(
     Ok(chosen.to_owned())
 }
 
-/// Says of every line outside `session-ttl` what became of it.
+/// Records each line outside `config system session-ttl` in the report as imported or not imported.
 fn tell_lines(tables: &Tables, read: Option<Vdom<'_>>, report: &mut ImportReport) {
     let mut judged = BTreeSet::new();
     report.not_taken.retain(|(line, _)| judged.insert(*line));

@@ -1,4 +1,5 @@
-//! The file and the report that an import writes to. Sets and applications are written when they are first named.
+//! Collects the policy file and the report of an import. Address sets and applications are written on first
+//! use.
 
 use super::super::draft::{Draft, DraftAddressSet, DraftApplication, DraftSeconds, DraftTerm, NameBook};
 use super::super::report::{Effect, ImportReport};
@@ -13,16 +14,16 @@ use std::net::Ipv4Addr;
 use std::rc::Rc;
 use tidegate_rules::{Ttl, predefined};
 
-/// Name, terms and timeout: what makes two services one application.
+/// Name, terms and timeout. Services with equal keys share one application.
 type ServiceKey = (String, Vec<Term>, Option<u32>);
 
 #[derive(Debug)]
 pub(super) struct Output<'r> {
     pub(super) draft: Draft,
     pub(super) report: &'r mut ImportReport,
-    /// Zones with hosts that see the address of its interfaces in translated flows.
+    /// Zones whose interface addresses are used for NAT and must therefore become virtual addresses.
     pub(super) own_addresses: BTreeSet<String>,
-    /// Other outside addresses for which the source answers.
+    /// Other public addresses for which the FortiOS device answers ARP.
     pub(super) answered: BTreeSet<Ipv4Addr>,
     set_names: NameBook,
     application_names: NameBook,
@@ -42,30 +43,30 @@ impl<'r> Output<'r> {
         }
     }
 
-    /// A rule differs from its policy.
+    /// Reports that `rule` behaves differently from its FortiOS policy, and marks the line as not imported.
     pub(super) fn differs(&mut self, doubt: &Doubt, effect: Effect, rule: &str) {
         self.report.finding(doubt.line, &doubt.reason, effect, Some(rule));
         self.pass_over(doubt);
     }
 
-    /// Something is not here, and no rule differs for it.
+    /// Reports a missing feature that is not tied to a particular rule, and marks the line as not imported.
     pub(super) fn lacks(&mut self, doubt: &Doubt) {
         self.report.finding(doubt.line, &doubt.reason, Effect::Missing, None);
         self.pass_over(doubt);
     }
 
-    /// Reports that a service of the firewall is closed to clients that may reach it in the source.
-    /// The service is listed like a rule that is left out, so the summary always shows it.
+    /// Reports that one of the firewall's own services is closed to clients that could reach it in FortiOS.
+    /// The service is listed like an omitted rule, so the summary always shows it.
     pub(super) fn omit_service(&mut self, cause: &Doubt, service: &str) {
         self.report.finding(cause.line, &cause.reason, Effect::LeftOut, Some(service));
     }
 
-    /// A line is not taken, and no traffic depends on it.
+    /// Marks a line as not imported, without reporting an effect on traffic.
     pub(super) fn pass_over(&mut self, doubt: &Doubt) {
         self.report.not_taken.push((doubt.line, doubt.reason.clone()));
     }
 
-    /// What a rule writes for these addresses.
+    /// Returns the address list of a rule that matches these prefixes. Writes address sets as needed.
     pub(super) fn addresses(&mut self, all: &[Rc<Prefixes>]) -> Vec<String> {
         let mut names = Vec::new();
         for set in all {
@@ -84,16 +85,17 @@ impl<'r> Output<'r> {
         if is_all || set.name.is_empty() || self.draft.address_set.len() == ADDRESS_SETS_MAX {
             return prefixes;
         }
-        // Objects are often called as their address, and a rule would read such a name as one.
+        // Objects are often named after their address, and a rule would parse such a name as a literal
+        // address.
         let name = self.set_names.name(&set.name, |name| !looks_like_address(name));
         self.draft.address_set.push(DraftAddressSet { name: name.clone(), prefixes });
         vec![name]
     }
 
-    /// What a rule writes for these services.
+    /// Returns the application list of a rule that matches these services. Writes applications as needed.
     pub(super) fn applications(&mut self, all: &[Rc<Service>]) -> Vec<String> {
         let any = || vec!["any".to_owned()];
-        // One with a timeout is written out, so that it keeps it.
+        // Do not collapse the list to `any` if a service has a timeout, because the timeout would be lost.
         let is_plain = |service: &Rc<Service>| service.timeout.is_none();
         if all.iter().all(is_plain) && all.iter().any(|service| service.terms.contains(&Term::ALL)) {
             return any();
@@ -120,7 +122,7 @@ impl<'r> Output<'r> {
     }
 }
 
-/// A prefix; one of a single host as its address.
+/// Formats a prefix, omitting the length for a single host.
 pub(super) fn short(prefix: &IpNet) -> String {
     match prefix.prefix_len() == prefix.max_prefix_len() {
         true => prefix.addr().to_string(),

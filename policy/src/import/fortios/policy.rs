@@ -1,4 +1,4 @@
-//! A policy with its names looked up, and with the verdict that it gets here.
+//! A FortiOS policy with its names resolved and its Tidegate action determined.
 
 use super::super::draft::DraftSeconds;
 use super::addresses::{self, Family, Prefixes};
@@ -9,7 +9,7 @@ use super::vips::{Outside, Target, Vip};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-/// The source address that permitted flows leave with.
+/// The source NAT setting for permitted flows.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(super) enum Leaves<'t> {
     Keep,
@@ -17,35 +17,36 @@ pub(super) enum Leaves<'t> {
     Pool(Pool<'t>),
 }
 
-/// Whether a deny is for flows to VIPs that it does not name.
+/// Specifies whether a deny policy also matches flows to VIPs that it does not refer to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum MatchVip {
     No,
     Yes,
-    /// That depends on the release, and the file does not say it.
+    /// The default depends on the FortiOS release, which the file does not state.
     Perhaps,
 }
 
-/// A policy as it is here: a permit with what it surely matches, a deny with all that it may.
+/// A resolved policy. A permit contains only the traffic that it certainly matches, and a deny contains all
+/// traffic that it may match.
 #[derive(Debug)]
 pub(super) struct Policy<'t> {
     pub(super) entry: &'t Entry,
-    /// What its rules are called.
+    /// The base name of the generated rules.
     pub(super) name: String,
     pub(super) action: &'static str,
     pub(super) is_enabled: bool,
-    /// It denies more than in the source.
+    /// True if the imported policy denies more traffic than the FortiOS policy did.
     pub(super) is_widened: bool,
-    /// Zones here, or `any`.
+    /// Tidegate zone names, or `any`.
     pub(super) from: Vec<String>,
     pub(super) to: Vec<String>,
     pub(super) source: Vec<Rc<Prefixes>>,
-    /// Without VIPs.
+    /// Destination addresses other than VIPs.
     pub(super) destination: Vec<Rc<Prefixes>>,
-    /// Places in the list of all VIPs.
+    /// Indices into `Vips::all`.
     pub(super) vips: BTreeSet<usize>,
     pub(super) match_vip: MatchVip,
-    /// An entry of an access list: it sees flows before translation.
+    /// True for an access list entry, which matches flows before NAT.
     pub(super) is_acl: bool,
     pub(super) services: Vec<Rc<Service>>,
     pub(super) session_ttl: Option<DraftSeconds>,
@@ -57,19 +58,22 @@ impl Policy<'_> {
         self.action == "permit"
     }
 
-    /// Whether it matches any flow here.
+    /// Returns true if the imported policy can match any flow.
     pub(super) fn matches_flows(&self) -> bool {
         let has_destination = !self.destination.is_empty() || !self.vips.is_empty();
         let lists = [self.from.len(), self.to.len(), self.source.len(), self.services.len()];
         has_destination && !lists.contains(&0)
     }
 
-    /// Whether it denies flows of a VIP by its addresses, and if so, whether that is sure.
+    /// Checks whether this deny policy matches the VIP through its destination addresses. Returns `None` if
+    /// not, `Some(true)` if it covers all relevant addresses of the VIP, and `Some(false)` if it covers only
+    /// some.
     pub(super) fn reaches(&self, vip: &Vip<'_>, target: Target) -> Option<bool> {
         if self.match_vip == MatchVip::No {
             return None;
         }
-        // Texts of the vendor disagree on whether a policy sees the outside address, or the server's: both count here.
+        // Fortinet's documents disagree on whether a policy matches the external or the mapped address, so
+        // check both.
         let mut nets = if self.is_acl { Vec::new() } else { target.servers.nets() };
         match vip.outside {
             Outside::Addresses(range) => nets.extend(range.nets()),
@@ -79,7 +83,8 @@ impl Policy<'_> {
         is_touched.then(|| nets.iter().all(|net| addresses::hold(&self.destination, net)))
     }
 
-    /// The flows of a VIP that one of its services matches, as the server gets them. Policies name the server's ports.
+    /// Returns the flows of the VIP that `service` matches, with ports after NAT. Policies specify the mapped
+    /// ports, but access lists specify the external ports.
     pub(super) fn real_terms(&self, service: &Service, vip: &Vip<'_>) -> Vec<Term> {
         match &vip.target {
             Ok(target) if self.is_acl => terms::common(&service.terms, &vip.terms)

@@ -1,4 +1,4 @@
-//! IP pools, and the `[[nat_pool]]` tables that are written of them.
+//! Converts FortiOS IP pools to `[[nat_pool]]` tables.
 
 use super::super::draft::{DraftNatPool, NameBook};
 use super::output::{Output, short};
@@ -7,18 +7,18 @@ use super::vips::Range;
 use super::{Doubt, keys};
 use tidegate_rules::{NAT_ADDRESSES_MAX, NAT_TABLES_MAX};
 
-/// What a pool may not be called: `address` in a table has a meaning of its own for it.
+/// Keywords of a NAT rule's `address` field, which cannot be used as pool names.
 const RESERVED: [&str; 3] = ["keep", "group", "interface"];
 
-/// Outside addresses that flows leave with.
+/// A range of public addresses for source NAT.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Pool<'t> {
-    /// Of an IP pool, or of a VIP.
+    /// The IP pool or VIP that defines the range.
     pub(super) entry: &'t Entry,
     pub(super) range: Range,
 }
 
-/// The pools that were written.
+/// The NAT pools that have been written to the policy so far.
 #[derive(Debug, Default)]
 pub(super) struct WrittenPools {
     all: Vec<(Range, String)>,
@@ -32,7 +32,7 @@ impl PartialEq for Pool<'_> {
 }
 
 impl<'t> Pool<'t> {
-    /// The pool of a policy with `set ippool enable`. What is not carried over is added to `missing`.
+    /// Returns the pool of a policy with `set ippool enable`. Appends ignored settings to `missing`.
     pub(super) fn of(vdom: Vdom<'t>, policy: &Entry, missing: &mut Vec<Doubt>) -> Result<Self, Doubt> {
         let line = policy.line_of("poolname");
         let name = policy
@@ -73,7 +73,9 @@ impl<'t> Pool<'t> {
 }
 
 impl WrittenPools {
-    /// The name of a pool here; it is written when it is first used. `None`: there is no room for it.
+    /// Returns the pool's name in the policy file, and writes the pool on first use. If an existing pool
+    /// overlaps the range, returns that pool's name instead. Returns `None` if the pool or address limit
+    /// would be exceeded.
     pub(super) fn name(&mut self, pool: Pool<'_>, out: &mut Output<'_>) -> Option<String> {
         let Pool { entry, range } = pool;
         if let Some((other, name)) = self.overlapping(range) {
@@ -112,7 +114,7 @@ impl WrittenPools {
         Some(name)
     }
 
-    /// The written pool that has some of these addresses.
+    /// Returns the range and name of an already written pool that overlaps `range`.
     pub(super) fn overlapping(&self, range: Range) -> Option<(Range, String)> {
         self.all.iter().find(|(other, _)| other.overlaps(range)).cloned()
     }

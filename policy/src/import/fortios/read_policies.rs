@@ -1,4 +1,4 @@
-//! Reads policies and access lists, and names how each differs here.
+//! Resolves policies and access lists, and reports how the imported rules differ from them.
 
 use super::super::draft::NameBook;
 use super::super::report::Effect;
@@ -17,10 +17,11 @@ use super::{Doubt, Reading, keys};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-/// From this release on a deny matches VIPs unless it says otherwise. Texts of the vendor name this one and the next.
+/// The first release in which deny policies match VIPs by default. Fortinet's documents variously name this
+/// release and the next.
 const MATCH_VIP_SINCE: [u32; 3] = [7, 2, 3];
 
-/// The tables that are read, in the order in which they decide: family of `srcaddr`, and whether it is an access list.
+/// The policy tables in evaluation order, as (path, address family of `srcaddr`, true for an access list).
 const TABLES: [(&str, Family, bool); 4] = [
     ("firewall acl", Family::V4, true),
     ("firewall acl6", Family::V6, true),
@@ -28,18 +29,18 @@ const TABLES: [(&str, Family, bool); 4] = [
     ("firewall policy6", Family::V6, false),
 ];
 
-/// What is found while a policy is read.
+/// The import problems found in one policy.
 #[derive(Debug, Default)]
 struct Found {
-    /// It matches only under these.
+    /// Unsupported conditions that restrict when the policy matches.
     conditions: Vec<Doubt>,
-    /// Parts of its lists are not known.
+    /// Members of the policy's lists that cannot be resolved exactly.
     doubts: Vec<Doubt>,
-    /// It matches the same without these.
+    /// Ignored settings that do not affect which traffic the policy matches.
     missing: Vec<Doubt>,
 }
 
-/// Looks up what policies name.
+/// Reads policies and resolves the objects that they refer to.
 pub(super) struct PolicyReader<'t, 'o> {
     vdom: Vdom<'t>,
     zones: &'o Zones<'t>,
@@ -49,7 +50,7 @@ pub(super) struct PolicyReader<'t, 'o> {
     release: Option<[u32; 3]>,
     without_inspection: bool,
     names: NameBook,
-    /// How many policies have inspection, and how many each kind of it.
+    /// The number of policies that use inspection, in total and for each type of inspection.
     inspected: (usize, BTreeMap<&'static str, usize>),
 }
 
@@ -74,7 +75,8 @@ impl<'t, 'o> PolicyReader<'t, 'o> {
         }
     }
 
-    /// All policies in order, also those that match nothing here: they still put their VIPs to use.
+    /// Returns all policies in evaluation order. Policies that match nothing after the import are included,
+    /// because they still activate their VIPs.
     pub(super) fn read(mut self, out: &mut Output<'_>) -> Result<Vec<Policy<'t>>, ImportRefusal> {
         let mut all = Vec::new();
         for (table, family, is_acl) in TABLES {
@@ -121,7 +123,8 @@ impl<'t, 'o> PolicyReader<'t, 'o> {
             .values()
             .min()
             .map(|line| Doubt::new(*line, "inspection with security profiles is not supported"));
-        // A deny in its place, so that no later rule lets the traffic pass without what it had.
+        // Replace an unsupported permit with a deny, so that no later rule permits the traffic without its
+        // inspection or VPN.
         let instead = match action {
             "accept" | "deny" => inspection.clone().filter(|_| !self.without_inspection),
             _ => Some(Doubt::new(
@@ -213,7 +216,8 @@ impl<'t, 'o> PolicyReader<'t, 'o> {
         zones.into_iter().collect()
     }
 
-    /// Source or destination, of both families. `vips`: where VIPs go, if the side can have some.
+    /// Resolves the source or destination addresses of a policy, for both address families. For the
+    /// destination, `vips` is `Some` and receives the indices of the VIPs in the list.
     fn side(
         &mut self,
         (entry, key, family): (&'t Entry, &str, Family),
@@ -228,7 +232,8 @@ impl<'t, 'o> PolicyReader<'t, 'o> {
             let (list, negate) = (format!("{key}{six}"), format!("{key}{six}-negate"));
             let (names, line) = (entry.list(&list), entry.line_of(&list));
             let unknown = |doubt: Option<Doubt>| Rc::new(Address::unknown(vec![family.all()], doubt));
-            // It stands in place of addresses, and is a condition already.
+            // An Internet service replaces the address list, and has already been recorded as an unsupported
+            // condition.
             if entry.is_on(&format!("internet-service{six}{suffix}")) {
                 is_said = true;
                 all.push(unknown(None));
@@ -246,7 +251,7 @@ impl<'t, 'o> PolicyReader<'t, 'o> {
                     _ => members.push(self.addresses.find(family, name, line)?),
                 }
             }
-            // Some releases have one switch for both families.
+            // In some releases, one `-negate` setting applies to both address families.
             let is_unclear =
                 !six.is_empty() && entry.word(&negate).is_none() && entry.is_on(&format!("{key}-negate"));
             if names.is_empty() || !entry.is_on(&negate) && !is_unclear {
@@ -286,7 +291,7 @@ impl<'t, 'o> PolicyReader<'t, 'o> {
         list.read(reading).to_vec()
     }
 
-    /// A condition, unless it is all day on all days.
+    /// Returns an unsupported condition unless the policy's schedule is always active.
     fn schedule(&self, entry: &Entry) -> Option<Doubt> {
         let name = entry.word("schedule").unwrap_or("always");
         let is_always =
@@ -312,7 +317,8 @@ impl<'t, 'o> PolicyReader<'t, 'o> {
         }
     }
 
-    /// Timeout and translation, and conditions that a deny does not have.
+    /// Reads the session timeout and source NAT settings of a permit policy, and checks the conditions that
+    /// apply only to permits.
     fn settings_of_permit(&self, policy: &mut Policy<'t>, family: Family, found: &mut Found) {
         let entry = policy.entry;
         let at = |key: &str, reason: &str| Doubt::new(entry.line_of(key), reason);
@@ -363,7 +369,8 @@ impl<'t, 'o> PolicyReader<'t, 'o> {
 }
 
 impl Found {
-    /// Names how the rules of a policy differ from it. `instead`: why it denies what it permits in the source.
+    /// Reports how the imported rules differ from the FortiOS policy. `instead` is the reason why a permit
+    /// was replaced with a deny, if it was.
     fn tell(self, policy: &Policy<'_>, instead: Option<Doubt>, out: &mut Output<'_>) {
         let (effect, doubts) = match (instead, policy.permits()) {
             (Some(instead), _) => {
@@ -390,7 +397,8 @@ impl Found {
     }
 }
 
-/// The value of a setting that has one of these; the first is the default. A guess might turn a deny round.
+/// Returns the value of an enumerated setting, which defaults to the first of `values`. An unknown value
+/// fails the import, because a guess could invert a deny.
 fn choice(entry: &Entry, key: &str, values: &[&'static str]) -> Result<&'static str, ImportRefusal> {
     let said = entry.list(key).join(" ");
     values.iter().copied().find(|value| said.is_empty() || *value == said).ok_or_else(|| {
@@ -399,16 +407,17 @@ fn choice(entry: &Entry, key: &str, values: &[&'static str]) -> Result<&'static 
     })
 }
 
-/// The kinds of inspection that a permit has, each with its line.
+/// Returns the types of inspection that a permit policy uses, each with its source line.
 fn inspection(entry: &Entry) -> BTreeMap<&'static str, u32> {
     let has = |key: &str| match key {
-        // It needs no `utm-status`.
+        // This setting works without `utm-status`.
         "scan-botnet-connections" => entry.word(key) == Some("block"),
         _ => entry.word(key).is_some() && entry.word("utm-status") != Some("disable"),
     };
     let profiles = keys::PROFILES.iter().filter(|(key, _)| has(key));
     let mut kinds: BTreeMap<_, _> = profiles.map(|(key, kind)| (*kind, entry.line_of(key))).collect();
-    // Policies get `certificate-inspection` unasked; it does nothing until inspection is on.
+    // FortiOS adds `certificate-inspection` to policies automatically. It has no effect unless inspection is
+    // enabled.
     let looks_at_tls = match entry.word("ssl-ssh-profile") {
         None | Some("no-inspection") => false,
         Some("certificate-inspection") => entry.is_on("utm-status") || !kinds.is_empty(),

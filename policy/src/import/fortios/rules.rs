@@ -1,8 +1,9 @@
-//! The rules.
+//! Writes the firewall rules.
 //!
-//! The device decides about a flow to a VIP only by policies that name the VIP, and by denies with `match-vip`; about any other
-//! flow only by the others. So the rules are in two parts, each in the order of the source: those for translated flows, which end
-//! with a deny, and then all others.
+//! FortiOS evaluates a flow to a VIP only against policies that refer to the VIP and deny policies with
+//! `match-vip`. Other flows are evaluated only against the policies for ordinary addresses. The rules
+//! therefore form two sections, each in source order: first the rules for translated flows, ending with a
+//! deny, and then all other rules.
 
 use super::super::ImportRefusal;
 use super::super::draft::{DraftRule, NameBook};
@@ -19,22 +20,22 @@ use crate::read_rules::RULES_MAX;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-/// Longest description of a rule, in bytes.
+/// Maximum length of a rule description, in bytes.
 const DESCRIPTION_MAX: usize = 255;
 
-/// Flows that a rule in force permits, for what they leave with.
+/// The flows that an enabled rule permits. Source NAT rules are derived from these.
 #[derive(Debug)]
 pub(super) struct Permit<'p, 't> {
     pub(super) from: String,
     pub(super) to: String,
-    /// None: it is for all within a zone.
+    /// `None` for the rule that permits all intrazone traffic.
     pub(super) policy: Option<&'p Policy<'t>>,
     pub(super) destination: Vec<Rc<Prefixes>>,
-    /// It is for all flows between its addresses.
+    /// True if the rule permits all flows between its addresses, regardless of service.
     pub(super) is_whole: bool,
 }
 
-/// What a policy matches, or a part of it.
+/// The match criteria of a policy, or a subset of them such as the flows to one VIP.
 struct Part<'a> {
     from: &'a [String],
     destination: &'a [Rc<Prefixes>],
@@ -45,12 +46,12 @@ struct Part<'a> {
 
 struct RuleWriter<'w, 'r, 'p, 't> {
     out: &'w mut Output<'r>,
-    /// By pair of zones.
+    /// Rule name allocators, one for each pair of source and destination zone.
     names: BTreeMap<(String, String), NameBook>,
     permits: Vec<Permit<'p, 't>>,
 }
 
-/// Writes all rules, and answers with those that permit.
+/// Writes all firewall rules, and returns the permitted flows for source NAT.
 pub(super) fn write<'p, 't>(
     policies: &'p [Policy<'t>],
     (vips, forwards): (&Vips<'t>, &[Forward]),
@@ -61,7 +62,8 @@ pub(super) fn write<'p, 't>(
     let policies: Vec<&Policy<'t>> = policies.iter().filter(|policy| policy.matches_flows()).collect();
     let live = vips.all.iter().zip(forwards).filter_map(|(vip, forward)| Some((vip, forward.target()?)));
     let live: Vec<(&Vip<'t>, Target)> = live.collect();
-    // By zone: the place of the last policy that opens a VIP to it. A deny behind that one changes nothing.
+    // For each source zone, find the index of the last policy that permits traffic to a VIP. A later deny has
+    // no effect.
     let mut last_permit: BTreeMap<&str, usize> = BTreeMap::new();
     for (at, policy) in
         policies.iter().enumerate().filter(|(_, policy)| policy.permits() && !policy.vips.is_empty())
@@ -97,7 +99,7 @@ impl<'a> Part<'a> {
 }
 
 impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
-    /// The rules of a policy for the VIPs that it names.
+    /// Writes the policy's rules for the VIPs that it refers to.
     fn named_vips(
         &mut self,
         policy: &'p Policy<'t>,
@@ -114,7 +116,7 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
                     lost.push(Doubt::new(policy.entry.line_of("dstaddr"), said));
                 }
                 (_, Some(target)) => self.vip(policy, (vip, target), policy.is_widened)?,
-                // It is there for whoever enables it.
+                // Write a disabled rule, so that the operator can enable it later.
                 _ if !policy.is_enabled => {
                     vip.target.iter().try_for_each(|target| self.vip(policy, (vip, *target), false))?;
                 }
@@ -128,7 +130,7 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
         Ok(())
     }
 
-    /// A deny with `match-vip`.
+    /// Writes the rules that apply a deny policy with `match-vip` to the imported VIPs.
     fn other_vips(
         &mut self,
         policy: &'p Policy<'t>,
@@ -164,7 +166,8 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
         Ok(())
     }
 
-    /// The rules of a policy for one VIP: its server, and only its ports, since other VIPs may lead to other ones.
+    /// Writes the policy's rules for one VIP. The rules match the server and only this VIP's mapped ports,
+    /// because other VIPs may map to other ports of the server.
     fn vip(
         &mut self,
         policy: &'p Policy<'t>,
@@ -193,7 +196,8 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
         self.rules(policy, &Part { from, destination, services: &services, is_translated: true, is_widened })
     }
 
-    /// Ends the rules for VIPs: a later one for `all` or for the server must not open them.
+    /// Ends the VIP section with deny rules, so that a later rule for `all` or for the server cannot permit
+    /// traffic to a VIP.
     fn close_vips(&mut self, vips: &Vips<'t>, forwards: &[Forward], live: &[(&Vip<'t>, Target)]) {
         if !live.is_empty() {
             let servers = live.iter().flat_map(|(_, target)| target.servers.nets()).collect();
@@ -209,7 +213,8 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
                 ..own_rule("other-vips", (ANY, ANY), "deny", said)
             });
         }
-        // The device takes these flows for the VIP. Without a table they would go to the outside address itself.
+        // FortiOS applies the VIP to these flows. Without a NAT rule, they would be forwarded to the external
+        // address itself, so deny them.
         for (vip, forward) in vips.all.iter().zip(forwards) {
             let (Outside::Addresses(range), Forward::Lost(_) | Forward::Narrowed(_)) = (vip.outside, forward)
             else {
@@ -236,7 +241,8 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
         }
     }
 
-    /// `intrazone allow`. Last, so that policies within the zone decide first.
+    /// Writes the rules for `intrazone allow`. These follow the policy rules, so that explicit intrazone
+    /// policies take precedence.
     fn within_zones(&mut self, zones: &Zones<'t>) {
         for zone in zones.all().filter(|zone| zone.allows_within) {
             zone.conditions.iter().for_each(|doubt| self.out.differs(doubt, Effect::LeftOut, "intrazone"));
@@ -249,7 +255,8 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
         }
     }
 
-    /// With `permit-any-host` the device lets callers reach an outside port without a policy. Here they need a rule.
+    /// Writes permit rules for inbound UDP flows through full-cone NAT. With `permit-any-host`, FortiOS lets
+    /// outside hosts reach a mapped port without a policy, but Tidegate requires a rule.
     fn full_cones(&mut self, policies: &[&Policy<'t>]) {
         let has_cone =
             |policy: &&&Policy<'t>| matches!(policy.leaves, Leaves::Pool(pool) if pool.is_full_cone());
@@ -273,7 +280,7 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
         }
     }
 
-    /// One rule for each pair of zones.
+    /// Writes one rule for each pair of source and destination zone.
     fn rules(&mut self, policy: &'p Policy<'t>, part: &Part<'_>) -> Result<(), ImportRefusal> {
         let entry = policy.entry;
         if self.out.draft.rule.len() + part.from.len() * policy.to.len() > RULES_MAX {
@@ -305,7 +312,8 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
             if !policy.permits() || !policy.is_enabled {
                 continue;
             }
-            // A neighbour of the server is seen with the group's address there, so that replies come back this way.
+            // Hairpin NAT: a client in the server's zone is translated to the virtual address in that zone,
+            // so that replies return through the firewall.
             if part.is_translated && from == to && to != ANY {
                 self.out.own_addresses.insert(to.clone());
             }
@@ -322,7 +330,8 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
     }
 }
 
-/// A rule for all flows that no policy stands for.
+/// Returns a rule that has no corresponding FortiOS policy and matches all flows between two zones. `why`
+/// becomes its description.
 fn own_rule(name: &str, (from, to): (&str, &str), action: &'static str, why: &str) -> DraftRule {
     let any = || vec![ANY.to_owned()];
     DraftRule {
@@ -338,7 +347,7 @@ fn own_rule(name: &str, (from, to): (&str, &str), action: &'static str, why: &st
     }
 }
 
-/// The number of the policy, by which people know it, and its comment.
+/// Returns a rule description with the policy's number, by which operators know it, and its comment.
 fn description(policy: &Policy<'_>) -> String {
     let comment = policy.entry.word("comments").map(|comment| format!(": {comment}")).unwrap_or_default();
     let kind = if policy.is_acl { "access list" } else { "policy" };

@@ -1,4 +1,5 @@
-//! Services and their groups: what each surely matches, and what it may match.
+//! Resolves services and service groups to the flows that they certainly match and the flows that they may
+//! match.
 
 use super::super::number;
 use super::output::Output;
@@ -20,7 +21,8 @@ const fn udp(port: u16) -> Term {
     Term::to(proto::UDP, (port, port))
 }
 
-/// The commonest services of a new device, for a text that holds its policies only. A backup holds all of them.
+/// The most common factory default services, used for files that contain only policies. A full backup defines
+/// all services.
 const FACTORY: [(&str, &[Term]); 21] = [
     ("ALL", &[Term::ALL]),
     ("ALL_TCP", &[Term::to(proto::TCP, (1, u16::MAX))]),
@@ -45,28 +47,28 @@ const FACTORY: [(&str, &[Term]); 21] = [
     ("TELNET", &[tcp(23)]),
 ];
 
-/// A list of services.
+/// A resolved service list, as a lower and an upper bound on the flows that it matches.
 #[derive(Debug, Default)]
 pub(super) struct ServiceList {
     surely: Vec<Rc<Service>>,
     possibly: Vec<Rc<Service>>,
-    /// Why the two differ.
+    /// The unsupported constructs that make `surely` and `possibly` differ.
     pub(super) doubts: Vec<Doubt>,
 }
 
-/// Looks names up, each once.
+/// Resolves service names and caches the results.
 #[derive(Debug)]
 pub(super) struct Services<'t> {
     vdom: Vdom<'t>,
     known: BTreeMap<&'t str, ServiceList>,
-    /// Settings of services in use that are not carried over.
+    /// Ignored settings of the services that are in use.
     missing: Vec<Doubt>,
-    /// Names that were taken from [`FACTORY`].
+    /// Undefined service names that were resolved from [`FACTORY`].
     assumed: Vec<&'t str>,
 }
 
 impl ServiceList {
-    /// One of which nothing is known.
+    /// Returns a list that may match any flow, but is not certain to match any.
     pub(super) fn unknown(doubt: Doubt) -> Self {
         let possibly = Service::of("ALL", vec![Term::ALL], None).into_iter().collect();
         ServiceList { surely: Vec::new(), possibly, doubts: vec![doubt] }
@@ -76,7 +78,7 @@ impl ServiceList {
         if reading == Reading::Surely { &self.surely } else { &self.possibly }
     }
 
-    /// All flows that are in none of them.
+    /// Returns the complement of the list.
     fn negated(self, line: u32) -> Self {
         let others = |all: &[Rc<Service>]| {
             let name = format!("not-{}", all.first().map_or("", |first| first.name.as_str()));
@@ -99,7 +101,7 @@ impl<'t> Services<'t> {
         Services { vdom, known: BTreeMap::new(), missing: Vec::new(), assumed: Vec::new() }
     }
 
-    /// What `set service` of an entry stands for.
+    /// Resolves the `set service` list of an entry.
     pub(super) fn of(&mut self, entry: &'t Entry) -> ServiceList {
         let mut list = ServiceList::default();
         self.add((entry, "service"), &mut list, &mut BTreeSet::new(), 0);
@@ -117,10 +119,10 @@ impl<'t> Services<'t> {
         }
     }
 
-    /// Says what there is to say about the services that were looked up.
+    /// Reports the ignored settings and assumed factory defaults of the resolved services.
     pub(super) fn tell(self, out: &mut Output<'_>) {
         self.missing.iter().for_each(|doubt| out.lacks(doubt));
-        // `ALL` cannot be meant otherwise.
+        // `ALL` is unambiguous and needs no remark.
         let assumed: Vec<&str> = self.assumed.into_iter().filter(|name| *name != "ALL").collect();
         if !assumed.is_empty() {
             let said = format!(
@@ -183,7 +185,7 @@ impl<'t> Services<'t> {
             let both = list(terms.to_vec(), None);
             return ServiceList { surely: both.clone(), possibly: both, doubts: Vec::new() };
         };
-        // These are for the explicit proxy: no forwarded flow matches them.
+        // Explicit proxy services never match forwarded traffic.
         if entry.is_on("proxy") || entry.is_on("explicit-proxy") {
             return ServiceList::default();
         }
@@ -210,11 +212,11 @@ impl<'t> Services<'t> {
     }
 }
 
-/// The terms of one service as they are read.
+/// Accumulates the terms of one service during parsing.
 #[derive(Debug, Default)]
 struct ReadTerms {
     exact: Vec<Term>,
-    /// What those that cannot be read may match.
+    /// An upper bound on the flows that the unsupported values may match.
     wider: Vec<Term>,
     doubts: Vec<Doubt>,
 }
@@ -237,14 +239,14 @@ impl ReadTerms {
         }
     }
 
-    /// Each word is `DESTINATION` or `DESTINATION:SOURCE`.
+    /// Parses a list of port ranges, each of the form `DESTINATION` or `DESTINATION:SOURCE`.
     fn ports(&mut self, entry: &Entry, key: &str, protocol: u8) {
         for word in entry.list(key) {
             let (destination, source) = word.split_once(':').unwrap_or((word, "0-65535"));
             match (terms::ports(destination), terms::ports(source)) {
-                // The service `NONE`.
+                // The predefined service `NONE` uses destination port 0.
                 (Some((0, 0)), _) => {}
-                // Whether source port 0 means none or all is not known.
+                // It is unknown whether FortiOS treats source port 0 as no port or as all ports.
                 (Some(destination), Some((0, 0))) => {
                     self.doubt(entry, key, Some(Term::to(protocol, destination)))
                 }
@@ -270,7 +272,8 @@ impl ReadTerms {
                 Some(_) => self.doubt(entry, "icmpcode", Some(term)),
             }
         } else if !is_error && !of_queries().any(|(.., reply)| *reply == kind) {
-            // Errors and replies pass with their session; other messages never do.
+            // ICMP errors and replies are forwarded as part of their session. Tidegate never forwards the
+            // remaining non-query types.
             self.doubt(entry, "icmptype", None);
         }
     }

@@ -1,4 +1,4 @@
-//! `config system session-ttl` (F1, F2).
+//! Imports the timeouts in `config system session-ttl` (F1, F2).
 
 use super::super::draft::{DraftPortTtl, DraftSeconds, DraftSessionTtl};
 use super::super::number;
@@ -7,13 +7,13 @@ use super::commands::{Command, OpenBlock};
 use std::collections::BTreeMap;
 use tidegate_rules::Ttl;
 
-/// What FortiOS uses when `default` is not set.
+/// The FortiOS session timeout if `default` is not set.
 const DEFAULT_S: u32 = 3600;
 const TCP: u32 = 6;
 const UDP: u32 = 17;
 const SCTP: u32 = 132;
 
-/// One `edit` of `config port`.
+/// One `edit` entry in `config port`.
 #[derive(Debug)]
 struct PortEdit {
     id: u32,
@@ -21,7 +21,7 @@ struct PortEdit {
     fields: BTreeMap<String, (u32, String)>,
 }
 
-/// The block of one VDOM.
+/// The `session-ttl` block of one VDOM.
 #[derive(Debug, Default)]
 struct VdomBlock {
     lines: u32,
@@ -29,15 +29,16 @@ struct VdomBlock {
     entries: Vec<PortEdit>,
 }
 
-/// The blocks of a file.
+/// All `session-ttl` blocks of a file.
 #[derive(Debug, Default)]
 pub(super) struct TtlBlocks {
-    /// By VDOM; without VDOMs the name is empty.
+    /// Keyed by VDOM name, which is empty in a file without VDOMs.
     blocks: BTreeMap<String, VdomBlock>,
 }
 
 impl TtlBlocks {
-    /// Takes a line of a `session-ttl` block in. Says whether it was one.
+    /// Processes a command of a `session-ttl` block. Returns false if the command is outside such a block or
+    /// is not recognized.
     pub(super) fn take(&mut self, command: &Command<'_>) -> bool {
         let &Command { line, verb, vdom, within: inner, .. } = command;
         let rest = command.words.join(" ");
@@ -74,12 +75,13 @@ impl TtlBlocks {
         true
     }
 
-    /// The VDOMs that have a block.
+    /// Returns the names of the VDOMs that have a `session-ttl` block.
     pub(super) fn vdoms(&self) -> Vec<&str> {
         self.blocks.keys().map(String::as_str).collect()
     }
 
-    /// The timeouts of a VDOM. `is_all`: nothing else is imported, so it is worth a word that there are none.
+    /// Returns the timeouts of a VDOM. If `is_all` is true, nothing else is being imported, so a missing
+    /// block is mentioned in the report.
     pub(super) fn write(mut self, vdom: &str, is_all: bool, report: &mut ImportReport) -> DraftSessionTtl {
         let mut ttl = DraftSessionTtl::default();
         match self.blocks.remove(vdom) {
@@ -99,7 +101,7 @@ impl TtlBlocks {
 }
 
 impl VdomBlock {
-    /// `edit 0` makes an entry with the next free number.
+    /// Opens or creates an entry. `edit 0` creates an entry with the next free ID.
     fn edit(&mut self, line: u32, id: &str) {
         let free = self.entries.iter().map(|entry| entry.id).max().unwrap_or(0).saturating_add(1);
         let id = if id == "0" { free } else { id.parse().unwrap_or(u32::MAX) };
@@ -153,7 +155,7 @@ impl VdomBlock {
 }
 
 impl PortEdit {
-    /// The entry here, or a line and why it has none.
+    /// Validates and converts the entry. On failure, returns the offending line and the reason.
     fn judge(&self) -> Result<DraftPortTtl, (u32, String)> {
         let at = self.lines[0];
         let mut numbers = [0u32; 3];
@@ -180,7 +182,7 @@ impl PortEdit {
             return Err((at, "the entry ID is not a number from 0 to 65535".into()));
         }
         let [protocol, start, end] = numbers;
-        // Both 0 is the vendor's way to say nothing about ports.
+        // In FortiOS, 0 for both values means that no ports are specified.
         let (start_port, end_port) = match (start, end) {
             (0, 0) => (None, None),
             _ if ![0, TCP, UDP, SCTP].contains(&protocol) => {
@@ -195,7 +197,7 @@ impl PortEdit {
     }
 }
 
-/// Seconds from `least` on, or `never`.
+/// Parses a timeout that is either `never` or at least `least` seconds.
 pub(super) fn time(text: &str, least: u32) -> Result<DraftSeconds, String> {
     if text == "never" {
         return Ok(DraftSeconds(Ttl::Never));

@@ -1,7 +1,8 @@
-//! The `[[source_nat]]` tables.
+//! Writes the `[[source_nat]]` rules.
 //!
-//! In the source each policy says what its flows leave with. Here a few tables say it, by zones and addresses. They need to be
-//! right only for flows that are permitted, so a pair of zones whose policies agree needs one table.
+//! FortiOS configures source NAT in each policy, whereas Tidegate has separate NAT rules that match on zones
+//! and addresses. The NAT rules need to be correct only for permitted flows, so one rule suffices for a zone
+//! pair whose policies all have the same NAT setting.
 
 use super::super::draft::{DraftSourceNat, NameBook};
 use super::super::report::Effect;
@@ -19,16 +20,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use tidegate_rules::NAT_TABLES_MAX;
 
-/// Policies of a pair of zones that may get a table, and later ones that each is compared with. Any behind them are named.
+/// Limit on the policies of a zone pair that may get their own NAT rule, and on the later policies that each
+/// is compared with. Exceeding the limit is reported.
 const COMPARED_MAX: usize = 2 * NAT_TABLES_MAX;
 
 type Side = Vec<Rc<Prefixes>>;
 
-/// A table before its names are written.
+/// A source NAT rule before its address sets and pool have been named.
 #[derive(Clone, Debug)]
 struct Table<'t> {
     name: String,
-    /// Of the first policy that it is for.
+    /// Source line of the first policy that the rule covers.
     line: u32,
     from: String,
     to: String,
@@ -58,7 +60,8 @@ pub(super) fn write<'t>(
         out.lacks(&Doubt::new(*line, said));
         tables.truncate(NAT_TABLES_MAX);
     }
-    // Flows keep their address without a table, unless a later one for `any` zone takes them.
+    // A `keep` rule is needed only if a later translating rule, such as one for zone `any`, would otherwise
+    // match its flows.
     let mut later: Vec<(String, String)> = Vec::new();
     let meet = |a: &str, b: &str| a == b || a == ANY || b == ANY;
     tables.reverse();
@@ -73,12 +76,12 @@ pub(super) fn write<'t>(
     put(&tables, zones, out);
 }
 
-/// The permits that a flow between two zones may meet, in order. Pairs with `any` stand behind those that they hold. Pairs in
-/// which no flow is translated are left out.
+/// Returns each zone pair with the permits that may match its flows, in rule order. Pairs with `any` follow
+/// the more specific pairs that they include. Pairs without translated flows are omitted.
 fn by_zones<'a, 'p, 't>(
     permits: &'a [Permit<'p, 't>],
 ) -> impl Iterator<Item = ((&'a str, &'a str), Vec<&'a Permit<'p, 't>>)> {
-    // Where all flows into a zone leave alike, it does not matter where they come from.
+    // If all flows into a zone have the same NAT setting, the source zone is irrelevant.
     let mut into: BTreeMap<&str, Vec<&Permit<'_, 't>>> = BTreeMap::new();
     permits.iter().for_each(|permit| into.entry(&permit.to).or_default().push(permit));
     let agree = |all: &[&Permit<'_, 't>]| {
@@ -112,7 +115,7 @@ fn by_zones<'a, 'p, 't>(
     })
 }
 
-/// The tables of one pair of zones. The last is for all its other flows.
+/// Returns the NAT rules of one zone pair. The last rule matches all remaining flows of the pair.
 fn of_pair<'t>(
     (from, to): (&str, &str),
     permits: &[&Permit<'_, 't>],
@@ -133,7 +136,8 @@ fn of_pair<'t>(
     let alike = own.iter().rev().take_while(|(table, _)| table.leaves == last.leaves).count();
     let mut tables: Vec<Table<'t>> = Vec::new();
     for (at, (table, is_whole)) in own[..own.len() - alike].iter().enumerate().take(COMPARED_MAX) {
-        // Tables know no services. Of a policy for some and a later one for all, the later one has more flows.
+        // NAT rules cannot match on services. If a policy for some services conflicts with a later policy for
+        // all services, prefer the later one, which covers more flows.
         let mut differing =
             own[at + 1..].iter().filter(|(later, _)| !is_whole && later.leaves != table.leaves);
         let compared = differing.by_ref().take(COMPARED_MAX);
@@ -179,8 +183,9 @@ fn of_pair<'t>(
     tables
 }
 
-/// A server whose VIP is for all ports leaves with that address in place of the interface's. With `nat-source-vip` any server
-/// does, and in place of a pool's, too.
+/// Inserts source NAT rules for the servers behind VIPs. A server whose VIP covers all ports uses the VIP's
+/// external address instead of the interface address. With `nat-source-vip`, the server of any VIP does so,
+/// and the VIP also overrides an IP pool.
 fn with_vips<'t>(
     tables: Vec<Table<'t>>,
     (vips, forwards): (&Vips<'t>, &[Forward]),
@@ -227,7 +232,8 @@ fn with_vips<'t>(
 
 fn put(tables: &[Table<'_>], zones: &Zones<'_>, out: &mut Output<'_>) {
     let (mut pools, mut names) = (WrittenPools::default(), NameBook::default());
-    // Pools first: the address of an interface that is in one is not the group's to give.
+    // Write the pools first, because an interface address that is in a pool cannot also be used through
+    // `group`.
     let pool =
         |table: &Table<'_>| if let Leaves::Pool(pool) = table.leaves { pools.name(pool, out) } else { None };
     let of_pools: Vec<Option<String>> = tables.iter().map(pool).collect();
@@ -244,7 +250,8 @@ fn put(tables: &[Table<'_>], zones: &Zones<'_>, out: &mut Output<'_>) {
     }
 }
 
-/// What stands here for the address of the outgoing interface.
+/// Returns the `address` value that corresponds to the egress interface's address: `interface`, `group`, or
+/// the name of a pool that contains the address.
 fn of_interface(table: &Table<'_>, zones: &Zones<'_>, pools: &WrittenPools, out: &mut Output<'_>) -> String {
     let fixed = zones.fixed_addresses(&table.to);
     if fixed.is_empty() {

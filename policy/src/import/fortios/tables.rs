@@ -1,10 +1,11 @@
-//! The tables that commands make, as the device would have them after the last one.
+//! Replays FortiOS commands to build the configuration tables that the device would have after the last
+//! command.
 
 use super::super::ImportRefusal;
 use super::commands::{Command, OpenBlock};
 use std::collections::BTreeMap;
 
-/// Tables that let traffic pass or translate it. Without one of them only timeouts are imported.
+/// Tables that permit or translate traffic. If a VDOM has none of them, only its timeouts are imported.
 const OF_RULES: [&str; 6] = [
     "firewall policy",
     "firewall policy6",
@@ -13,7 +14,7 @@ const OF_RULES: [&str; 6] = [
     "firewall vip",
     "system zone",
 ];
-/// Tables of entries that are read. In them a line that cannot be followed refuses the import.
+/// The tables that the importer reads. An invalid line in one of these tables fails the import.
 const READ: [&str; 20] = [
     "firewall acl",
     "firewall acl6",
@@ -40,14 +41,15 @@ const READ: [&str; 20] = [
 const READ_LENIENTLY: [&str; 3] = ["system admin", "system snmp community", "system snmp user"];
 const AS_SHOWN: &str = "correct the line, or import the output of `show` from the device";
 
-/// One `set`.
+/// The values of one `set` command.
 #[derive(Debug, Default)]
 pub(super) struct Setting {
     pub(super) line: u32,
     pub(super) values: Vec<String>,
 }
 
-/// One `edit`. A table within it is a setting with the names of its entries; their settings are `TABLE KEY`.
+/// One `edit` block. In `settings`, a nested table appears as a setting that lists its entry names, and the
+/// settings of those entries have keys of the form `TABLE KEY`.
 #[derive(Debug, Default)]
 pub(super) struct Entry {
     pub(super) name: String,
@@ -57,36 +59,36 @@ pub(super) struct Entry {
     pub(super) tables: BTreeMap<String, Table>,
 }
 
-/// One `config`.
+/// One `config` block.
 #[derive(Debug, Default)]
 pub(super) struct Table {
-    /// What is set in the table itself.
+    /// The settings outside any `edit` block.
     pub(super) own: Entry,
-    /// Deleted ones, too.
+    /// All entries, including deleted ones.
     entries: Vec<Entry>,
-    /// Places in `entries`, in the order of the device.
+    /// Indices into `entries`, in the order that the device uses.
     order: Vec<usize>,
     by_name: BTreeMap<String, usize>,
-    /// The entry that is being edited.
+    /// Index of the entry that is being edited.
     open: usize,
     highest_id: u32,
     lines: Vec<u32>,
 }
 
-/// All tables of a file.
+/// All configuration tables of a file.
 #[derive(Debug, Default)]
 pub(super) struct Tables {
-    /// By VDOM and path. A table directly within another one is `OUTER/INNER`.
+    /// Keyed by VDOM name and path. A table nested directly in another has the path `OUTER/INNER`.
     by_vdom: BTreeMap<String, BTreeMap<String, Table>>,
-    /// Every line that was taken in.
+    /// The line numbers of all processed commands.
     pub(super) lines: Vec<u32>,
-    /// The first line that cannot be followed.
+    /// The error for the first invalid line.
     pub(super) fault: Option<ImportRefusal>,
-    /// Whether a table of rules begins anywhere, if only in the wrong place.
+    /// True if a table in `OF_RULES` starts anywhere in the file, even if it is wrongly nested.
     pub(super) names_rules: bool,
 }
 
-/// The tables of one VDOM, and the global ones.
+/// A view of one VDOM's tables and the global tables.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Vdom<'t> {
     pub(super) name: &'t str,
@@ -94,12 +96,12 @@ pub(super) struct Vdom<'t> {
 }
 
 impl Entry {
-    /// The words of a setting; none if it is not set.
+    /// Returns the values of a setting, or an empty slice if it is not set.
     pub(super) fn list(&self, key: &str) -> &[String] {
         self.settings.get(key).map_or(&[], |setting| &setting.values)
     }
 
-    /// The first of them.
+    /// Returns the first value of a setting.
     pub(super) fn word(&self, key: &str) -> Option<&str> {
         self.list(key).first().map(String::as_str)
     }
@@ -113,7 +115,7 @@ impl Entry {
         self.tables.get(table).into_iter().flat_map(Table::entries)
     }
 
-    /// The line of a setting, else of the entry.
+    /// Returns the line of a setting, or the line of the entry if the key is not set.
     pub(super) fn line_of(&self, key: &str) -> u32 {
         self.settings.get(key).map_or(self.line, |setting| setting.line)
     }
@@ -140,7 +142,7 @@ impl Table {
         self.order.iter().map(|at| &self.entries[*at])
     }
 
-    /// `edit 0` makes an entry with the next free number.
+    /// Opens or creates an entry. `edit 0` creates an entry with the next free ID.
     fn edit(&mut self, line: u32, name: String) {
         let name = if name == "0" { self.highest_id.saturating_add(1).to_string() } else { name };
         self.highest_id = self.highest_id.max(name.parse().unwrap_or(0));
@@ -151,7 +153,7 @@ impl Table {
         }
     }
 
-    /// `move 3 before 1`.
+    /// Applies a command such as `move 3 before 1`. Returns `None` if the arguments are invalid.
     fn reorder(&mut self, words: &[String]) -> Option<()> {
         let [moved, side, other] = words else { return None };
         let behind = ["before", "after"].iter().position(|word| word == side)?;
@@ -164,7 +166,8 @@ impl Table {
         Some(())
     }
 
-    /// Follows a command that stands in these blocks of the table; else says why it cannot.
+    /// Applies a command to the table, or returns the reason why it is invalid. `within` lists the blocks
+    /// that are open inside the table.
     fn follow(&mut self, command: &Command<'_>, within: &[OpenBlock]) -> Result<(), String> {
         let &Command { line, verb, words, .. } = command;
         let is_change = ["set", "unset", "append", "select", "unselect", "clear"].contains(&verb);
@@ -176,7 +179,7 @@ impl Table {
             entry.tables.entry(name.clone()).or_default().follow(command, rest).ok();
         }
         match (within, verb) {
-            // A console confirms: `new entry '1' added`.
+            // `new` starts the console's confirmation message, `new entry '1' added`.
             (_, "config" | "next" | "end" | "show" | "get" | "new") => {}
             _ if command.is_prompt => {}
             ([], "edit") => self.edit(line, words.join(" ")),
@@ -220,7 +223,7 @@ impl Table {
 }
 
 impl Tables {
-    /// Takes a line in.
+    /// Applies a command to the table that it belongs to.
     pub(super) fn take(&mut self, command: &Command<'_>) {
         self.lines.push(command.line);
         self.check_nesting(command);
@@ -263,7 +266,8 @@ impl Tables {
         }
     }
 
-    /// A table that begins within another one would be passed over with it.
+    /// Records an error if a top-level table starts inside another table, because it could otherwise be
+    /// skipped with the outer table. Also updates `names_rules`.
     pub(super) fn check_nesting(&mut self, command: &Command<'_>) {
         if command.verb != "config" {
             return;
@@ -289,7 +293,7 @@ impl Tables {
 }
 
 impl<'t> Vdom<'t> {
-    /// Its own table, else the global one.
+    /// Returns the VDOM's table at `path`, falling back to the global table.
     pub(super) fn table(self, path: &str) -> Option<&'t Table> {
         [self.name, ""].into_iter().find_map(|vdom| self.tables.by_vdom.get(vdom)?.get(path))
     }
@@ -303,18 +307,18 @@ impl<'t> Vdom<'t> {
         table.by_name.get(name).map(|at| &table.entries[*at])
     }
 
-    /// A word of `config system settings`.
+    /// Returns the first value of a key in `config system settings`.
     pub(super) fn setting(self, key: &str) -> Option<&'t str> {
         self.table("system settings")?.own.word(key)
     }
 
-    /// Its own tables and the global ones, with their paths.
+    /// Returns the VDOM's tables and the global tables, with their paths.
     pub(super) fn tables(self) -> impl Iterator<Item = (&'t str, &'t Table)> {
         let its = self.tables.by_vdom.iter().filter(move |(vdom, _)| vdom.is_empty() || *vdom == self.name);
         its.flat_map(|(_, tables)| tables).map(|(path, table)| (path.as_str(), table))
     }
 
-    /// Those of them that are not read.
+    /// Returns the tables that are not listed in `READ`.
     pub(super) fn other_tables(self) -> impl Iterator<Item = (&'t str, &'t Table)> {
         self.tables().filter(|(path, _)| !READ.contains(path))
     }

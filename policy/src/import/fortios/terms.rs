@@ -1,26 +1,26 @@
-//! Protocols and ports as sets: what two have in common, and what is left of one.
+//! Set operations on protocols and port ranges: intersection, difference and complement.
 
 use super::super::draft::{DraftSeconds, DraftTerm};
 use std::rc::Rc;
 use tidegate_rules::addr::{ICMP_QUERIES, proto};
 
-/// The first and the last port.
+/// An inclusive port range.
 pub(super) type Ports = (u16, u16);
 pub(super) const ALL_PORTS: Ports = (0, u16::MAX);
-/// Most terms of an application.
+/// Maximum number of terms in an application.
 const TERMS_MAX: usize = 1000;
 
-/// Flows of one protocol.
+/// A set of flows, defined by a protocol and port ranges.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct Term {
-    /// 0: every protocol.
+    /// The IP protocol number, or 0 for all protocols.
     pub(super) protocol: u8,
     pub(super) source: Ports,
-    /// Of ICMP: types.
+    /// The destination ports or, for ICMP, the message types.
     pub(super) destination: Ports,
 }
 
-/// What becomes one application. It has terms.
+/// A service that becomes one application. It always has at least one term.
 #[derive(Debug)]
 pub(super) struct Service {
     pub(super) name: String,
@@ -39,7 +39,7 @@ impl Term {
         Term { protocol, source: ALL_PORTS, destination }
     }
 
-    /// The flows that are in both.
+    /// Returns the intersection of two terms, or `None` if it is empty.
     pub(super) fn common(self, other: Term) -> Option<Term> {
         let both =
             |a: Ports, b: Ports| Some((a.0.max(b.0), a.1.min(b.1))).filter(|(first, last)| first <= last);
@@ -51,19 +51,20 @@ impl Term {
         Some(Term { protocol, source, destination: both(self.destination, other.destination)? })
     }
 
-    /// Whether `[[destination_nat]]` can match on exactly these flows.
+    /// Returns true if a `[[destination_nat]]` rule can match exactly these flows.
     pub(super) fn fits_a_table(self) -> bool {
         let has_ports = [proto::TCP, proto::UDP].contains(&self.protocol);
         self.source == ALL_PORTS && (has_ports || self.destination == ALL_PORTS)
     }
 
-    /// The same flows after their ports were moved by so much.
+    /// Returns the term with `by` added to its destination ports, using wrapping arithmetic.
     pub(super) fn shifted(self, by: u16) -> Term {
         let (first, last) = self.destination;
         Term { destination: (first.wrapping_add(by), last.wrapping_add(by)), ..self }
     }
 
-    /// As a policy file says it. Of ICMP only queries count: nothing else needs a rule.
+    /// Converts the term to policy file terms. For ICMP, only query types are included, because no other type
+    /// needs a rule.
     pub(super) fn written(self) -> Vec<DraftTerm> {
         let whole = |protocol: u8| DraftTerm { protocol: protocol.into(), ..DraftTerm::default() };
         let (first, last) = self.destination;
@@ -87,7 +88,7 @@ impl Term {
         }
     }
 
-    /// What is left of one protocol's flows without those of another term.
+    /// Returns the terms that remain after subtracting `other`. `self` must be for a single protocol.
     fn without(self, other: Term) -> Vec<Term> {
         let Some(gone) = self.common(other) else { return vec![self] };
         let around = |all: Ports, hole: Ports| {
@@ -101,7 +102,8 @@ impl Term {
 }
 
 impl Service {
-    /// None, if there are no flows in it that a rule could match.
+    /// Creates a service with sorted, deduplicated terms. Returns `None` if the terms contain no flows that a
+    /// rule could match.
     pub(super) fn of(name: &str, mut terms: Vec<Term>, timeout: Option<DraftSeconds>) -> Option<Rc<Service>> {
         terms.retain(|term| *term == Term::ALL || !term.written().is_empty());
         terms.sort_unstable();
@@ -110,12 +112,12 @@ impl Service {
     }
 }
 
-/// The flows that are in both lists.
+/// Returns the intersection of two lists of terms.
 pub(super) fn common(one: &[Term], other: &[Term]) -> Vec<Term> {
     one.iter().flat_map(|a| other.iter().filter_map(|b| a.common(*b))).collect()
 }
 
-/// All flows that are in none of these. `None`: an application cannot hold so many terms.
+/// Returns the complement of `terms`, or `None` if it needs more terms than an application can have.
 pub(super) fn others(terms: impl Iterator<Item = Term>) -> Option<Vec<Term>> {
     let mut rest: Vec<Term> = (1..=u8::MAX).map(Term::whole).collect();
     for term in terms {
@@ -127,13 +129,13 @@ pub(super) fn others(terms: impl Iterator<Item = Term>) -> Option<Vec<Term>> {
     Some(rest)
 }
 
-/// `80` or `8000-8010`.
+/// Parses a port or range, such as `80` or `8000-8010`.
 pub(super) fn ports(text: &str) -> Option<Ports> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     Some((first.parse().ok()?, last.parse().ok()?)).filter(|(first, last)| first <= last)
 }
 
-/// The other way round; nothing for all ports.
+/// Formats a port or range. Returns `None` for all ports.
 pub(super) fn ports_text(ports: Ports) -> Option<String> {
     match ports {
         ALL_PORTS => None,

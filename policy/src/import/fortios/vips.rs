@@ -1,4 +1,4 @@
-//! Virtual IPs and their groups, as the source has them.
+//! Parses FortiOS virtual IPs (VIPs) and VIP groups.
 
 use super::super::junos::prefixes;
 use super::services::Services;
@@ -11,45 +11,45 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use tidegate_rules::addr::proto;
 
-/// The first and the last address.
+/// An inclusive range of IPv4 addresses.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct Range(pub(super) Ipv4Addr, pub(super) Ipv4Addr);
 
-/// What clients connect to.
+/// The external address of a VIP, to which clients connect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Outside {
     Addresses(Range),
-    /// Whatever address the interface gets.
+    /// The dynamically assigned address of the interface.
     Interface,
     Unknown,
 }
 
-/// Where a VIP leads.
+/// The mapped addresses and ports of a VIP.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Target {
-    /// As many as there are outside addresses.
+    /// The server addresses, one for each external address.
     pub(super) servers: Range,
-    /// What is added to a port, with overflow.
+    /// The offset from an external port to its mapped port, using wrapping arithmetic.
     pub(super) shift: u16,
 }
 
-/// A virtual IP. One that cannot be taken over still says which flows it may take.
+/// A FortiOS virtual IP. Even if the VIP cannot be imported, the fields describe the flows that it may match.
 #[derive(Debug)]
 pub(super) struct Vip<'t> {
     pub(super) entry: &'t Entry,
-    /// Zones here, or `any`.
+    /// Tidegate source zone names, or `any`.
     pub(super) from: Vec<String>,
-    /// Empty: everybody.
+    /// The source filter. Empty matches any source.
     pub(super) clients: Vec<IpNet>,
     pub(super) outside: Outside,
-    /// As clients see them.
+    /// The protocols and external ports, before NAT.
     pub(super) terms: Vec<Term>,
     pub(super) target: Result<Target, Doubt>,
-    /// It is for only some interfaces of a zone.
+    /// Set if the VIP applies to only some interfaces of a zone. The imported VIP applies to the entire zone.
     pub(super) wider: Option<Doubt>,
 }
 
-/// All VIPs, in the order in which the device tries them.
+/// All VIPs, in the order in which FortiOS evaluates them.
 #[derive(Debug)]
 pub(super) struct Vips<'t> {
     vdom: Vdom<'t>,
@@ -58,13 +58,13 @@ pub(super) struct Vips<'t> {
 }
 
 impl Range {
-    /// `192.0.2.1` or `192.0.2.1-192.0.2.9`.
+    /// Parses `192.0.2.1` or `192.0.2.1-192.0.2.9`.
     pub(super) fn parse(text: &str) -> Option<Range> {
         let (first, last) = text.split_once('-').unwrap_or((text, text));
         Some(Range(first.parse().ok()?, last.parse().ok()?)).filter(|range| range.0 <= range.1)
     }
 
-    /// How many addresses follow the first.
+    /// Returns the number of addresses minus one.
     pub(super) fn span(self) -> u32 {
         self.1.to_bits() - self.0.to_bits()
     }
@@ -83,7 +83,8 @@ impl Range {
 }
 
 impl<'t> Vips<'t> {
-    /// None with central NAT: policies name real addresses there, and no VIP.
+    /// Reads the VDOM's VIPs. The result is empty with central NAT, where policies refer to real addresses
+    /// instead of VIPs.
     pub(super) fn read(vdom: Vdom<'t>, zones: &Zones<'t>, services: &mut Services<'t>) -> Self {
         let is_central = vdom.setting("central-nat") == Some("enable");
         let entries = vdom.entries("firewall vip").filter(|_| !is_central);
@@ -92,7 +93,8 @@ impl<'t> Vips<'t> {
         Vips { vdom, all, by_name }
     }
 
-    /// The VIPs that a name stands for, by their places in `all`, and why there are not more. `None`: it is no VIP.
+    /// Resolves a VIP or VIP group name to indices into `all`, plus a problem for each undefined member.
+    /// Returns `None` if the name is neither a VIP nor a VIP group.
     pub(super) fn find(&self, name: &str) -> Option<(Vec<usize>, Vec<Doubt>)> {
         if let Some(at) = self.by_name.get(name) {
             return Some((vec![*at], Vec::new()));
@@ -111,7 +113,7 @@ impl<'t> Vips<'t> {
         Some((found, doubts))
     }
 
-    /// Settings of a group of VIPs that cannot be followed.
+    /// Returns the unsupported settings of a VIP group.
     pub(super) fn conditions(&self, name: &str) -> Vec<Doubt> {
         let group = self.vdom.entry("firewall vipgrp", name);
         group.map_or(Vec::new(), |group| keys::VIP_GROUP.unread(group, "a VIP group").conditions)
@@ -129,12 +131,13 @@ impl<'t> Vip<'t> {
             target: Err(Doubt::new(entry.line, "")),
             wider: None,
         };
-        // Each part is read even if another one fails, so that no more flows are closed than need be.
+        // Parse every part even if another part fails, so that no more flows are denied than necessary.
         vip.read_zones(zones);
         let (clients, servers, shift) =
             (vip.read_clients(), vip.read_addresses(zones), vip.read_ports(services));
         let unread = keys::VIP.unread(entry, "a VIP").conditions;
-        // Its type says more than the settings that come with it.
+        // Prefer to report an unsupported type, which is more informative than the settings that belong to
+        // that type.
         let unread = unread.iter().find(|doubt| doubt.line == entry.line_of("type")).or(unread.first());
         vip.target = match unread {
             Some(doubt) => Err(doubt.clone()),
@@ -143,13 +146,13 @@ impl<'t> Vip<'t> {
         vip
     }
 
-    /// Its flows as the server gets them.
+    /// Returns the VIP's protocols and ports after NAT.
     pub(super) fn real_terms(&self) -> Vec<Term> {
         let shift = self.target.as_ref().map_or(0, |target| target.shift);
         self.terms.iter().map(|term| term.shifted(shift)).collect()
     }
 
-    /// Whether a flow may be for both.
+    /// Returns true if a flow may match both VIPs.
     pub(super) fn competes_with(&self, other: &Vip<'_>) -> bool {
         let share_address = match (self.outside, other.outside) {
             (Outside::Addresses(own), Outside::Addresses(other)) => own.overlaps(other),
@@ -158,7 +161,8 @@ impl<'t> Vip<'t> {
         share_address && self.shares_zone(other) && !terms::common(&self.terms, &other.terms).is_empty()
     }
 
-    /// Whether flows of both may look the same after translation, which is all that rules see.
+    /// Returns true if flows of the two VIPs may be identical after NAT. Rules see only translated flows, so
+    /// they cannot distinguish such VIPs.
     pub(super) fn is_twin_of(&self, other: &Vip<'_>) -> bool {
         let (Ok(own), Ok(its)) = (&self.target, &other.target) else { return false };
         own.servers.overlaps(its.servers)
@@ -209,7 +213,7 @@ impl<'t> Vip<'t> {
         Ok(())
     }
 
-    /// Answers with the servers.
+    /// Sets `outside` to the external addresses, and returns the mapped addresses.
     fn read_addresses(&mut self, zones: &Zones<'t>) -> Result<Range, Doubt> {
         let servers = match self.entry.list("mappedip") {
             [one] => Range::parse(one).filter(|servers| !servers.0.is_unspecified()),
@@ -225,7 +229,7 @@ impl<'t> Vip<'t> {
             true => {
                 self.entry.word("extintf").and_then(|name| zones.address_of(name)).map(|own| Range(own, own))
             }
-            // The device counts the last address from the servers.
+            // FortiOS derives the last external address from the size of the mapped range.
             false if said.span() == 0 => Some(Range(said.0, said.0.to_bits().saturating_add(span).into())),
             false => Some(said),
         };
@@ -233,7 +237,8 @@ impl<'t> Vip<'t> {
         servers.filter(|_| outside.map_or(0, Range::span) == span).ok_or_else(|| self.doubt("mappedip"))
     }
 
-    /// Answers with what is added to a port.
+    /// Sets `terms` to the external protocols and ports, and returns the offset from external to mapped
+    /// ports.
     fn read_ports(&mut self, services: &mut Services<'t>) -> Result<u16, Doubt> {
         let entry = self.entry;
         if entry.word("service").is_some() {
@@ -267,7 +272,8 @@ impl<'t> Vip<'t> {
             return Err(self.doubt("protocol"));
         }
         let real = if entry.word("mappedport").is_some() { ports("mappedport") } else { Some(outside) };
-        // Here, too, the device counts the last one itself.
+        // If only the first mapped port is given, FortiOS derives the last from the size of the external
+        // range.
         let fits = |(first, last): &(u16, u16)| {
             let end = first.checked_add(outside.1 - outside.0);
             (*first > 0 || outside.0 == 0) && end.is_some_and(|end| first == last || end == *last)

@@ -1,4 +1,4 @@
-//! Zones: one for each zone of the source, and one for each interface that is in none.
+//! Creates a Tidegate zone for each FortiOS zone, and for each interface that is not in a zone.
 
 use super::super::ImportRefusal;
 use super::super::draft::{DraftGroup, NameBook};
@@ -14,37 +14,37 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use tidegate_rules::{ADDRESSES_MAX, TUNNEL_ZONE};
 
-/// Every zone, there and here.
+/// The wildcard zone name, in both FortiOS and Tidegate.
 pub(super) const ANY: &str = "any";
-/// The zone of SD-WAN members that name none.
+/// The default zone of SD-WAN members.
 const SDWAN: &str = "virtual-wan-link";
 
-/// An interface of the source.
+/// A FortiOS interface.
 #[derive(Debug)]
 struct Interface<'t> {
     name: &'t str,
-    /// None, if the file only names it.
+    /// `None` if the file refers to the interface but does not define it.
     entry: Option<&'t Entry>,
-    /// With the length of its subnet.
+    /// The static address and its prefix length.
     address: Option<Ipv4Net>,
 }
 
-/// A zone here.
+/// A zone of the imported policy.
 #[derive(Debug, Default)]
 pub(super) struct Zone<'t> {
     pub(super) name: String,
     interfaces: Vec<Interface<'t>>,
-    /// `intrazone allow`.
+    /// True if the zone has `set intrazone allow`.
     pub(super) allows_within: bool,
-    /// Flows from it pass only under conditions that do not exist here.
+    /// Unsupported conditions that FortiOS imposes on flows from this zone.
     pub(super) conditions: Vec<Doubt>,
 }
 
 #[derive(Debug)]
 pub(super) struct Zones<'t> {
-    /// By the name in the source.
+    /// Keyed by the FortiOS zone or interface name.
     all: BTreeMap<&'t str, Zone<'t>>,
-    /// The zone of each interface that is in one.
+    /// Maps each member interface to its FortiOS zone.
     members: BTreeMap<&'t str, &'t str>,
 }
 
@@ -59,7 +59,8 @@ impl<'t> Interface<'t> {
         Interface { name, entry, address }
     }
 
-    /// Whether it gets an address from elsewhere, for example by DHCP.
+    /// Returns true if the interface gets its address dynamically, for example by DHCP, or is not defined in
+    /// the file.
     fn is_dynamic(&self) -> bool {
         self.entry.is_none_or(|entry| {
             entry.word("mode").is_some_and(|mode| mode != "static") && entry.word("status") != Some("down")
@@ -93,7 +94,7 @@ impl<'t> Zones<'t> {
         let policies = vdom.entries("firewall policy").chain(vdom.entries("firewall policy6"));
         let named = policies.flat_map(|policy| [policy.list("srcintf"), policy.list("dstintf")]).flatten();
         let named: BTreeSet<&str> = named.map(String::as_str).collect();
-        // A device has many ports that nobody uses.
+        // Skip unused interfaces, of which a device typically has many.
         let in_use = vdom.entries("system interface").filter(|entry| {
             let is_its = vdom.name.is_empty() || entry.word("vdom").is_none_or(|its| its == vdom.name);
             let interface = Interface::new(vdom, &entry.name);
@@ -151,7 +152,7 @@ impl<'t> Zones<'t> {
         self.all.values()
     }
 
-    /// The zone that a name of the source is or is in, and whether it is all of that zone.
+    /// Returns the zone for a FortiOS zone or interface name, and true if the name covers the entire zone.
     pub(super) fn find(&self, name: &str) -> Option<(&Zone<'t>, bool)> {
         if let Some(zone) = self.all.get(name) {
             return Some((zone, true));
@@ -160,7 +161,8 @@ impl<'t> Zones<'t> {
         Some((zone, zone.interfaces.len() == 1))
     }
 
-    /// The zone whose interface has these addresses in its subnet. Routes are not read, so others are anywhere.
+    /// Returns the zone with a connected subnet that contains the address range, if there is exactly one.
+    /// Routes are not imported, so other addresses may be in any zone.
     pub(super) fn behind(&self, first: Ipv4Addr, last: Ipv4Addr) -> Option<&str> {
         let has = |interface: &Interface<'_>| {
             interface.address.is_some_and(|net| net.contains(&first) && net.contains(&last))
@@ -169,13 +171,14 @@ impl<'t> Zones<'t> {
         all.next().filter(|_| all.next().is_none()).map(|zone| zone.name.as_str())
     }
 
-    /// The fixed address of an interface.
+    /// Returns the static address of an interface.
     pub(super) fn address_of(&self, name: &str) -> Option<Ipv4Addr> {
         let (zone, _) = self.find(name)?;
         zone.interfaces.iter().find(|interface| interface.name == name)?.address.map(|net| net.addr())
     }
 
-    /// The addresses of the interfaces of a zone here, or of [`ANY`]. None, unless all are fixed: no group can have others.
+    /// Returns the interface addresses of a Tidegate zone, or of all zones for [`ANY`]. The result is empty
+    /// if any interface is dynamic, because a redundancy group can have only static addresses.
     pub(super) fn fixed_addresses(&self, zone: &str) -> Vec<Ipv4Addr> {
         let its =
             || self.all().filter(|own| zone == ANY || own.name == zone).flat_map(|zone| &zone.interfaces);
@@ -185,7 +188,7 @@ impl<'t> Zones<'t> {
         }
     }
 
-    /// Writes the group that answers for the addresses that translation uses.
+    /// Writes a redundancy group whose virtual addresses are the public addresses that NAT uses.
     pub(super) fn write_group(&self, out: &mut Output<'_>) {
         let mut addresses = BTreeMap::new();
         let (mut ports, mut held) = (NameBook::default(), BTreeSet::new());
@@ -194,7 +197,8 @@ impl<'t> Zones<'t> {
         {
             let Some(net) = interface.address else { continue };
             let is_seen = out.own_addresses.contains(&zone.name) || out.own_addresses.contains(ANY);
-            // Routers lead addresses of other subnets here. The interface's own is first: it is the one that all share.
+            // Addresses outside the connected subnet are routed to the firewall and need no ARP. The
+            // interface address goes first, because source NAT to `group` uses the first address.
             let others = out.answered.range(net.network()..=net.broadcast()).copied();
             let all = is_seen.then_some(net.addr()).into_iter().chain(others).filter(|one| can_be_held(*one));
             let all: Vec<String> = all
@@ -224,7 +228,7 @@ impl<'t> Zones<'t> {
     }
 }
 
-/// The zones that are in both lists, where each may be [`ANY`].
+/// Returns the intersection of two zone lists, either of which may be [`ANY`].
 pub(super) fn common(one: &[String], other: &[String]) -> Vec<String> {
     match (one, other) {
         ([any], rest) | (rest, [any]) if any == ANY => rest.to_vec(),
@@ -232,7 +236,7 @@ pub(super) fn common(one: &[String], other: &[String]) -> Vec<String> {
     }
 }
 
-/// Whether a group may have an address.
+/// Returns true if the address is valid as a virtual address of a redundancy group.
 fn can_be_held(address: Ipv4Addr) -> bool {
     matches!(address.octets(), [1..224, ..]) && !address.is_loopback() && !address.is_link_local()
 }
