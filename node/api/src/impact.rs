@@ -1,71 +1,68 @@
-//! What the loss of a member would do: `cluster impact`.
+//! API types for `cluster impact`, which predicts the effect of losing a member.
 
 use super::UnansweredNode;
 use serde::{Deserialize, Serialize};
 
-/// Which member.
+/// Selects the member whose loss is evaluated.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ImpactQuery {
-    /// Name or number; null: each of them.
+    /// Member name or number; null: each member in turn.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
 }
 
-/// `cluster impact`.
+/// Response of `cluster impact`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Impact {
-    /// Each member that was asked about.
+    /// One entry for each selected member.
     pub members: Vec<MemberImpact>,
-    /// Nodes whose sessions are not known.
+    /// Nodes that did not respond, so their sessions are unknown.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unanswered_nodes: Vec<UnansweredNode>,
 }
 
-/// What would happen if a member died now.
+/// The predicted effect if one member failed now.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct MemberImpact {
-    /// Its name.
     pub node: String,
-    /// Its number.
     pub node_id: u64,
-    /// Why traffic would suffer; empty: it goes on.
+    /// Reasons why traffic would be affected. Empty if traffic would continue.
     pub problems: Vec<String>,
-    /// Whether the policy could still be changed.
+    /// True if the remaining members would have the quorum needed for policy changes.
     pub can_change: bool,
-    /// Virtual addresses that another node would answer for.
+    /// Virtual addresses that would fail over.
     pub moves: Vec<AddressMove>,
-    /// Its sessions; null: a witness has none, or they are not known.
+    /// The member's sessions; null for a witness, or if they are unknown.
     pub sessions: Option<SessionsAtRisk>,
 }
 
-/// Virtual addresses on their way.
+/// The predicted failover of one redundancy group's virtual addresses.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct AddressMove {
-    /// Their group.
+    /// Redundancy group ID.
     pub group: u8,
-    /// The addresses.
     pub addresses: Vec<String>,
-    /// The node that would answer; null: none could.
+    /// The node that would become active; null if no node could take over.
     pub to: Option<String>,
 }
 
-/// The sessions that a node owns.
+/// Counts of the sessions that a node owns, by whether they would survive its loss.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct SessionsAtRisk {
-    /// Other nodes have them, and go on with them.
+    /// Sessions that are replicated and would survive.
     pub go_on: u64,
-    /// Policy keeps them to the node: they would break.
+    /// Sessions that the policy excludes from replication. They would be lost.
     pub kept_by_policy: u64,
-    /// Other nodes are told of them later (`min_age_s` in the policy): they would break.
+    /// Sessions that are too young to be replicated (`min_age_s` in the policy). They would be lost.
     pub too_young: u64,
 }
 
-/// Whether any one member may fail.
+/// Reports whether the cluster is redundant, that is, survives the loss of any one member.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Failover {
-    /// Traffic goes on, whichever it is.
+    /// True if traffic would continue whichever member failed.
     pub ok: bool,
-    /// Why not.
+    /// Reasons why the cluster is not redundant.
     pub problems: Vec<String>,
 }

@@ -1,17 +1,22 @@
-//! The JSON that daemon and command line exchange: snake_case, units in names, additive changes only.
+//! The JSON API between the daemon and the CLI. Keys are in snake_case and include their unit, and all
+//! changes must be additive.
 //!
-//! `-o json` prints these values as they are, so they are the interface for scripts too. Beside them stands what both ends
-//! share:
+//! `-o json` prints these types unchanged, so they are also the interface for scripts. To call the API, pick
+//! an endpoint from [`question`] and pass it to a [`client::ControlClient`]. The daemon serves its router
+//! with [`serve::serve`].
 //!
-//! | file | holds |
+//! The crate also holds code that client and server share:
+//!
+//! | Module | Contents |
 //! |---|---|
-//! | [`question`] | what can be asked: path, request, answer, and who may ask |
-//! | [`client`], [`serve`] | the two ends of a connection, over the control socket or the metrics address |
-//! | [`exit`] | exit codes |
-//! | [`files`] | the text of a file |
-//! | [`moment`], [`markup`] | times as they are shown, and text in pages |
+//! | [`question`] | API endpoints: path, request type, response type and permitted callers |
+//! | [`client`], [`serve`] | HTTP client and server, for the control socket or the metrics address |
+//! | [`exit`] | Exit codes |
+//! | [`files`] | Reading text files |
+//! | [`moment`], [`markup`] | Timestamp formatting, and escaping of text for HTML and XML |
 #![forbid(unsafe_code)]
-// The clock is an argument in the pure crates; this belongs to the shell that reads it.
+// The pure crates take the time as an argument. This crate is part of the I/O layer, which may read the
+// clock.
 #![allow(clippy::disallowed_methods)]
 
 mod ageing;
@@ -81,33 +86,33 @@ use crate::exit::Exit;
 use serde::{Deserialize, Serialize};
 use tidegate_policy::diagnostic::Diagnostic;
 
-/// Why a request failed.
+/// Response body of a failed request.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ErrorBody {
-    /// How the verb ends.
+    /// Exit code for the CLI.
     pub exit: Exit,
-    /// What happened and what to do.
+    /// Describes the error and what to do about it.
     pub message: String,
-    /// Findings in a file, when that is what is wrong.
+    /// Diagnostics, if the request failed because a file is invalid.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub diagnostics: Vec<Diagnostic>,
 }
 
-/// `tidegate version`, and part of the status.
+/// Response of `tidegate version`, and part of the status.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Version {
-    /// Release.
     pub version: String,
 }
 
 impl Version {
-    /// This program's.
+    /// Returns the version of this program.
     pub fn current() -> Self {
         Version { version: env!("CARGO_PKG_VERSION").to_owned() }
     }
 }
 
-/// A lock whose holder panicked is still a lock: what it guards is whole after each statement.
+/// Locks the mutex and ignores poisoning. The guarded data must be consistent after every statement, so that
+/// a panic cannot leave it invalid.
 pub fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }

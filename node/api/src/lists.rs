@@ -1,4 +1,4 @@
-//! Address lists and blocks.
+//! API types for address lists and blocks.
 
 use crate::UnansweredNode;
 use ipnet::IpNet;
@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::str::FromStr;
 pub use tidegate_sync::cluster::lists::{ListChange, ListEdit};
 
-/// What can stand in a list.
+/// An entry of an address list.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ListEntry {
     /// A prefix, or a single address.
@@ -30,7 +30,8 @@ impl FromStr for ListEntry {
             (1..=63).contains(&label.len())
                 && label.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_".contains(&b))
         };
-        // Neither a mistyped address nor a word of an error page is one.
+        // Require a top-level domain that starts with a letter, so that a mistyped address or text from an
+        // error page is not accepted as a host name.
         let has_domain =
             name.rsplit_once('.').is_some_and(|(_, top)| top.starts_with(|c: char| c.is_ascii_alphabetic()));
         match has_domain && name.len() <= 253 && name.split('.').all(is_label) {
@@ -43,120 +44,115 @@ impl FromStr for ListEntry {
     }
 }
 
-/// `list add`, `remove`, `replace`.
+/// Request of `list add`, `list remove` and `list replace`.
 #[derive(Serialize, Deserialize, Clone, Debug)]
 pub struct ListRequest {
-    /// The `[[address_list]]`.
+    /// Name of the `[[address_list]]`.
     pub list: String,
-    /// What is done.
     pub edit: ListEdit,
-    /// Each a [`ListEntry`].
+    /// Each string must parse as a [`ListEntry`].
     pub entries: Vec<String>,
 }
 
-/// What came of it.
+/// Response to a [`ListRequest`].
 #[derive(Serialize, Deserialize, Clone, Debug)]
 pub struct ListEdited {
-    /// The list.
     pub list: String,
-    /// Whether it holds anything else than before.
+    /// True if the edit changed the list's contents.
     pub changed: bool,
-    /// How many entries it has now.
+    /// Number of entries after the edit.
     pub entries: u64,
 }
 
-/// `list show`.
+/// Request of `list show`.
 #[derive(Serialize, Deserialize, Clone, Debug, Default)]
 pub struct ListQuery {
-    /// This one, with its entries; `None`: all, without them.
+    /// The list to return with its entries. `None` returns all lists, without entries.
     pub list: Option<String>,
 }
 
-/// Lists, as they are in force at the node that is asked.
+/// The address lists that are active on the queried node.
 #[derive(Serialize, Deserialize, Clone, Debug)]
 pub struct ListsShow {
-    /// By name.
+    /// Sorted by name.
     pub lists: Vec<ListShow>,
 }
 
-/// One of them.
+/// One address list.
 #[derive(Serialize, Deserialize, Clone, Debug)]
 pub struct ListShow {
-    /// Its name.
     pub name: String,
-    /// Whether the policy in force declares it. Entries stay when it does not, for a policy that may come back.
+    /// True if the active policy declares the list. An undeclared list keeps its entries, in case a policy
+    /// that declares it is restored.
     pub in_policy: bool,
-    /// How many entries it has.
     pub entries: u64,
-    /// Host names that have no address.
+    /// Host names that have not resolved to any address.
     pub unresolved: Vec<String>,
-    /// Its prefixes, if it was asked for by name.
+    /// Filled only if the list was requested by name.
     pub prefixes: Vec<IpNet>,
-    /// Its host names, likewise.
+    /// Filled only if the list was requested by name.
     pub hosts: Vec<ListedHost>,
 }
 
-/// A host name in a list.
+/// A host name in an address list.
 #[derive(Serialize, Deserialize, Clone, Debug)]
 pub struct ListedHost {
-    /// The name.
     pub name: String,
-    /// Those that it has, or had lately.
+    /// Addresses that the name resolves to, or resolved to recently.
     pub addresses: Vec<IpAddr>,
 }
 
-/// `block ADDRESS`.
+/// Request of `block ADDRESS`.
 #[derive(Serialize, Deserialize, Clone, Debug)]
 pub struct BlockRequest {
-    /// The addresses.
     pub prefix: IpNet,
-    /// For how long; `None`: until somebody ends it.
+    /// Duration of the block; `None`: until it is removed.
     pub for_s: Option<u64>,
-    /// For colleagues.
+    /// Free-text reason, shown to other operators.
     pub why: String,
-    /// Also if somebody is connected to a node from there.
+    /// Block even if a host in the prefix has a connection to a node.
     pub yes: bool,
 }
 
-/// `unblock`.
+/// Request of `unblock`.
 #[derive(Serialize, Deserialize, Clone, Debug)]
 #[serde(rename_all = "snake_case")]
 pub enum UnblockRequest {
-    /// All blocks of exactly this prefix.
+    /// Removes all blocks of exactly this prefix.
     Prefix(IpNet),
-    /// The one of that number.
+    /// Removes the block with this number.
     Number(String),
 }
 
-/// A block.
+/// One blocked prefix.
 #[derive(Serialize, Deserialize, Clone, Debug)]
 pub struct BlockShow {
-    /// Its number: 16 hexadecimal digits.
+    /// Block ID: 16 hexadecimal digits.
     pub number: String,
-    /// The addresses.
     pub prefix: IpNet,
-    /// Since when (RFC 3339).
+    /// Start time (RFC 3339).
     pub since: String,
-    /// Seconds until it ends; `None`: never by itself.
+    /// Seconds until the block expires; `None`: it does not expire.
     pub left_s: Option<f64>,
-    /// Who made it.
+    /// The operator who created the block.
     pub by: String,
-    /// Why.
+    /// The reason that the operator gave.
     pub why: String,
-    /// `false`: it waits for a quorum, and is in force at the nodes that have heard of it.
+    /// True once the block is committed. Until there is a quorum to commit it, only the nodes that have
+    /// received the block enforce it.
     pub agreed: bool,
 }
 
-/// Blocks: all that there are, or those that were just made or ended.
+/// A list of blocks: either all of them, or those that a request created or removed.
 #[derive(Serialize, Deserialize, Clone, Debug, Default)]
 pub struct Blocks {
-    /// The oldest first.
+    /// Oldest first.
     pub blocks: Vec<BlockShow>,
-    /// Why the cluster has not agreed on the change yet.
+    /// The reason why the change is not committed yet.
     pub not_agreed: Option<String>,
-    /// Nodes that have not heard of it then.
+    /// Nodes that have not received the uncommitted change.
     pub unanswered_nodes: Vec<UnansweredNode>,
-    /// Other blocks that still hold addresses of an ended one.
+    /// Other blocks that still cover addresses of a removed block.
     pub remaining: Vec<BlockShow>,
 }
 
@@ -164,7 +160,7 @@ pub struct Blocks {
 mod tests {
     use super::*;
 
-    /// Red when a mistyped address or a word of an error page goes into a list as a host name.
+    /// Fails if a mistyped address or text from an error page is accepted as a host name.
     #[test]
     fn entries_are_prefixes_or_whole_names() {
         let prefix = |text: &str| Ok(ListEntry::Prefix(text.parse().unwrap()));

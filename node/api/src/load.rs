@@ -1,9 +1,9 @@
-//! What a node has done lately, as members tell each other for the curves of the status page.
+//! A node's recent load history, which members exchange for the graphs on the status page.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// How far back.
+/// The period that a load history covers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LoadSpan {
@@ -15,7 +15,7 @@ pub enum LoadSpan {
 }
 
 impl LoadSpan {
-    /// Seconds of the whole.
+    /// Returns the length of the period in seconds.
     pub const fn length_s(self) -> u64 {
         match self {
             LoadSpan::Hour => 3_600,
@@ -23,7 +23,7 @@ impl LoadSpan {
         }
     }
 
-    /// Seconds of one step.
+    /// Returns the length of one step in seconds.
     pub const fn step_s(self) -> u64 {
         match self {
             LoadSpan::Hour => 10,
@@ -32,33 +32,32 @@ impl LoadSpan {
     }
 }
 
-/// What is asked for.
+/// Request for a node's load history.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct LoadQuery {
-    /// How far back.
     #[serde(default)]
     pub span: LoadSpan,
 }
 
-/// What a node counted in one step. There is none for a time in which its daemon did not run.
+/// A node's counters for one time step. No step exists for a period in which the daemon was not running.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LoadStep {
-    /// Its beginning, a multiple of its length.
+    /// Start time of the step, a multiple of the step length.
     pub unix_s: u64,
-    /// For how long the node counted.
+    /// The time within the step that the counters cover.
     pub ms: u64,
     /// IP bytes forwarded.
     pub bytes: u64,
     /// Packets forwarded.
     pub packets: u64,
-    /// Sessions made.
+    /// Sessions created.
     pub created: u64,
-    /// Most sessions that it owned at a look.
+    /// Highest sampled number of sessions that the node owned.
     pub sessions: u64,
     /// CPU time of the daemon.
     pub daemon_ms: u64,
-    /// Time in which an average CPU of the machine was busy.
+    /// Busy time averaged over all CPUs of the machine.
     pub machine_ms: u64,
     /// Packets dropped, by reason.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]

@@ -1,9 +1,11 @@
-//! Text in pages and reports, wherever it comes from: it hides nothing and changes nothing around it.
+//! Escapes untrusted text for pages and reports, so that it can neither hide content nor alter the
+//! surrounding markup.
 
-/// Characters of one name or sentence.
+/// Maximum length of a name or message, in characters.
 const TEXT_MAX: usize = 2000;
 
-/// Spells out characters that nobody sees, or that change how their neighbours are shown.
+/// Replaces invisible characters, and characters that affect how adjacent text is rendered, with escape
+/// sequences. Truncates the text after `TEXT_MAX` characters.
 pub fn visible(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for (n, c) in text.chars().enumerate() {
@@ -16,7 +18,8 @@ pub fn visible(text: &str) -> String {
     out
 }
 
-/// Control characters, line separators, zero widths, what turns the direction of writing, and what is no character.
+/// Returns true for control characters, line separators, zero-width characters, bidirectional controls and
+/// noncharacters.
 fn is_hidden(c: char) -> bool {
     c.is_control()
         || matches!(c,
@@ -25,7 +28,7 @@ fn is_hidden(c: char) -> bool {
             | '\u{fff9}'..='\u{fffb}' | '\u{fffe}' | '\u{ffff}' | '\u{e0000}'..='\u{e0fff}')
 }
 
-/// Escapes what has a meaning in HTML and XML, also within attributes.
+/// Escapes the special characters of HTML and XML. The result is also safe in attribute values.
 pub fn markup(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {
@@ -41,7 +44,7 @@ pub fn markup(text: &str) -> String {
     out
 }
 
-/// A name or a sentence for HTML, with nothing hidden in it.
+/// Escapes a name or message for HTML, and makes hidden characters visible.
 pub fn escaped(text: &str) -> String {
     markup(&visible(text))
 }

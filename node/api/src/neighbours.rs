@@ -1,17 +1,15 @@
-//! What nodes tell each other of the hosts behind their ports.
+//! Neighbour table entries that nodes share with each other.
 
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 
-/// A host and where it is. Ports have the same names on all nodes that share a group.
+/// A neighbour table entry sent to a peer. Nodes that share a redundancy group use the same `[[port]]` names.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ToldNeighbour {
-    /// The port behind which it is.
+    /// Name of the `[[port]]` through which the neighbour is reached.
     pub port: String,
-    /// Its address.
     pub address: IpAddr,
-    /// Its MAC address.
     pub mac: [u8; 6],
-    /// It has answered lately.
+    /// True if the neighbour has responded recently, so the entry is not stale.
     pub is_fresh: bool,
 }

@@ -1,16 +1,17 @@
-//! Who asks: the user at the other end of the control socket, for the audit history.
+//! Identifies the user on the control socket, for the audit history.
 
 use std::path::Path;
 
-/// What the kernel says of a process that nobody has logged in for.
+/// The value of `/proc/PID/loginuid` for a process that has no login session.
 const NO_LOGIN: u32 = u32::MAX;
 
-/// `uid 0 (root)`, or `uid 1000` for a user without a name. Behind `sudo` also who has logged in: `uid 0 (root), login 1000 (ann)`.
+/// Describes a user as `uid 0 (root)`, or as `uid 1000` if the user has no name. Under `sudo`, the login user
+/// is included: `uid 0 (root), login 1000 (ann)`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Operator(pub String);
 
 impl Operator {
-    /// The user with that number, by its name in `/etc/passwd`, and who has logged in for that process.
+    /// Describes the user `uid` and the login user of `process`, with names from `/etc/passwd`.
     pub fn user(uid: u32, process: Option<i32>) -> Self {
         let login = process.and_then(|pid| std::fs::read_to_string(format!("/proc/{pid}/loginuid")).ok());
         Operator::named(uid, login.and_then(|text| text.trim().parse().ok()), Path::new("/etc/passwd"))
@@ -28,7 +29,7 @@ impl Operator {
     }
 }
 
-/// A user's name, by the text of `/etc/passwd`.
+/// Looks up the name for `uid` in `users`, the contents of `/etc/passwd`.
 pub(crate) fn user_name(users: &str, uid: u32) -> Option<&str> {
     users.lines().find_map(|line| {
         let mut fields = line.split(':');
@@ -43,7 +44,7 @@ mod tests {
 
     #[test]
     fn a_user_is_named_by_the_third_field() {
-        // Take the group's number for the user's, and the second line says "staff".
+        // Fails if the GID is read as the UID: user 1000 would then be named "staff".
         let file = std::env::temp_dir().join(format!("tidegate-passwd-{}", std::process::id()));
         std::fs::write(&file, "root:x:0:0:root:/root:/bin/sh\nstaff:x:7:1000::/:\nann:x:1000:7::/:\n")
             .unwrap();
@@ -51,7 +52,7 @@ mod tests {
         assert_eq!(named(0, None), "uid 0 (root)");
         assert_eq!(named(1000, Some(1000)), "uid 1000 (ann)");
         assert_eq!(named(5, Some(NO_LOGIN)), "uid 5");
-        // Behind sudo.
+        // Under sudo.
         assert_eq!(named(0, Some(1000)), "uid 0 (root), login 1000 (ann)");
         std::fs::remove_file(file).unwrap();
     }

@@ -1,56 +1,51 @@
-//! The policy in force, and the checks of a policy file.
+//! API types for the `policy` commands: checking, showing and changing the policy.
 
 use serde::{Deserialize, Serialize};
 use tidegate_policy::diagnostic::Diagnostic;
 
-/// `policy check FILE`.
+/// Result of `policy check FILE`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PolicyCheck {
-    /// The file.
     pub file: String,
-    /// Whether it could be put in force.
+    /// True if the policy can be applied.
     pub ok: bool,
-    /// How many errors.
     pub errors: usize,
-    /// How many warnings.
     pub warnings: usize,
-    /// All findings, in the order of the file.
+    /// All diagnostics, in file order.
     pub diagnostics: Vec<Diagnostic>,
 }
 
-/// `policy show [REV]`.
+/// Response of `policy show [REV]`.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct PolicyShow {
-    /// Number of the policy.
     pub revision: u32,
-    /// SHA-256 of its text, hexadecimal.
+    /// SHA-256 of the policy text, in hexadecimal.
     pub sha256: String,
-    /// Where it came from: a file, or the cluster.
+    /// Origin of the policy: a file, or the cluster.
     pub source: String,
-    /// When it came in force here (RFC 3339, UTC); null for a revision that is not in force.
+    /// Time at which the revision became active on this node (RFC 3339, UTC); null for an inactive revision.
     pub loaded_at: Option<String>,
-    /// Rules in the order in which they are tried.
+    /// Rules in evaluation order.
     pub rules: Vec<RuleShow>,
-    /// First packets that no rule matched; null for a revision that is not in force.
+    /// First packets that matched no rule; null for an inactive revision.
     pub default_deny_hits: Option<u64>,
-    /// Every flow setting in force and where it comes from (`--effective`).
+    /// The effective value and origin of every flow setting (`--effective`).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub effective: Vec<Setting>,
-    /// Workers that did not answer: their counts are missing.
+    /// Workers that did not respond. Their counts are missing.
     pub unanswered_workers: Vec<u16>,
-    /// Nodes that did not answer: the use of rules is not known without them.
+    /// Nodes that did not respond. Rule usage is incomplete without them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unanswered_nodes: Vec<super::UnansweredNode>,
 }
 
-/// One rule.
+/// One rule in `policy show`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RuleShow {
     /// Ingress zone.
     pub from: String,
     /// Egress zone.
     pub to: String,
-    /// Name.
     pub name: String,
     /// Source address sets, prefixes, or `any`.
     pub source: Vec<String>,
@@ -60,46 +55,46 @@ pub struct RuleShow {
     pub application: Vec<String>,
     /// `permit`, `deny` or `reject`.
     pub action: String,
-    /// Idle timeout of its sessions in seconds, or `never`; null: none of its own.
+    /// Idle timeout of the rule's sessions in seconds, or `never`; null if the rule sets none.
     pub session_ttl: Option<String>,
-    /// Whether first packets are logged.
+    /// True if first packets are logged.
     pub log: bool,
-    /// Whether a TCP packet that is no SYN and belongs to no session is answered with a RST.
+    /// True if a non-SYN TCP packet that matches no session is answered with a RST.
     pub tcp_rst: bool,
-    /// Whether peers are told of its sessions; null: by `replication.protocols`.
+    /// True if the rule's sessions are replicated; null: `replication.protocols` decides.
     pub sync: Option<bool>,
-    /// Whether its first packets wait for peers: `none`, `one` or `all`; null: as `replication.setup_ack` says.
+    /// The number of peers that must acknowledge a session before its first packet is forwarded: `none`,
+    /// `one` or `all`; null: `replication.setup_ack` decides.
     pub setup_ack: Option<String>,
-    /// Whether its sessions may use the reserve of the table.
+    /// True if the rule's sessions may use the reserved slots of the session table.
     #[serde(default)]
     pub critical: bool,
-    /// Whether it matches only flows that came to an outside address.
+    /// True if the rule matches only flows that were addressed to a public (NAT) address.
     #[serde(default)]
     pub translated: bool,
-    /// A rule that is not enabled matches nothing.
+    /// A disabled rule matches nothing.
     pub enabled: bool,
-    /// First packets that it matched since its name first came in force; null in a revision that is not in
-    /// force.
+    /// First packets matched since a rule of this name first became active; null for an inactive revision.
     pub hits: Option<u64>,
-    /// Its use on all nodes; null unless that was asked.
+    /// Usage across all nodes; null unless requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<RuleUseShow>,
 }
 
-/// The use of a rule on all nodes, also before their daemons were started again.
+/// Usage of a rule across all nodes. The counts survive daemon restarts.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct RuleUseShow {
-    /// First packets that it matched.
+    /// First packets that the rule matched.
     pub hits: u64,
-    /// When it matched last (RFC 3339, UTC); null: not since it is counted.
+    /// Time of the last hit (RFC 3339, UTC); null if there was none since counting began.
     pub last_hit_at: Option<String>,
-    /// Seconds since then.
+    /// Seconds since `last_hit_at`.
     pub idle_s: Option<u64>,
-    /// Since when every node counts it (RFC 3339, UTC).
+    /// Time since which all nodes have counted hits on the rule (RFC 3339, UTC).
     pub counted_since: String,
-    /// Seconds since then.
+    /// Seconds since `counted_since`.
     pub counted_s: u64,
-    /// Sessions that it has let in and that live.
+    /// Live sessions that the rule permitted.
     pub sessions: u64,
 }
 
@@ -108,227 +103,222 @@ pub struct RuleUseShow {
 pub struct Setting {
     /// Key, as in the policy file.
     pub key: String,
-    /// Value in force.
+    /// Effective value.
     pub value: String,
-    /// `file` or `default`.
+    /// Origin of the value: `file` or `default`.
     pub from: String,
 }
 
-/// `policy export`, and what `policy diff` compares with.
+/// The text of a policy, for `policy export` and `policy diff`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PolicyText {
-    /// Number of the policy.
     pub revision: u32,
-    /// Where it came from: a file, or the cluster.
+    /// Origin of the policy: a file, or the cluster.
     pub source: String,
-    /// Its text, comments included.
+    /// The policy text, including comments.
     pub text: String,
-    /// The line that an exported file begins with: it says which revision of which cluster it comes from. Null on a node in
-    /// no cluster.
+    /// The first line of an exported file, which names the cluster and the revision. Null on a standalone
+    /// node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<String>,
 }
 
-/// `policy diff FILE|REV [REV]`.
+/// Result of `policy diff FILE|REV [REV]`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PolicyDiff {
-    /// Number of the policy that was compared: the one in force, unless two were named.
+    /// The revision on the `-` side: the active one, unless two revisions were given.
     pub revision: u32,
-    /// The file that it was compared with; null: another revision.
+    /// The file on the `+` side; null if that side is a revision.
     pub file: Option<String>,
-    /// The revision that it was compared with; null: a file.
+    /// The revision on the `+` side; null if that side is a file.
     pub with_revision: Option<u32>,
-    /// Whether the texts differ.
+    /// True if the texts differ.
     pub changed: bool,
-    /// The differences in the unified format: `-` is in the first, `+` in the second.
+    /// The differences as a unified diff.
     pub diff: String,
 }
 
-/// `policy reload`.
+/// Response of `policy reload`.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct PolicyReload {
-    /// Number of the policy now in force.
+    /// The revision that is now active.
     pub revision: u32,
-    /// The file that it was read from.
+    /// The file that the policy was read from.
     pub source: String,
-    /// Warnings about it.
     pub warnings: Vec<Diagnostic>,
-    /// Time until the policy before comes back, unless this one is confirmed; null: it stays.
+    /// Seconds until the policy is rolled back unless it is confirmed; null if no confirmation is needed.
     #[serde(default)]
     pub confirm_within_s: Option<f64>,
-    /// Workers that did not confirm it in time; they take it as soon as they run.
+    /// Workers that did not acknowledge the policy in time. They load it as soon as they run again.
     pub unanswered_workers: Vec<u16>,
 }
 
-/// Body of `policy apply`.
+/// Request body of `policy apply`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ApplyRequest {
-    /// The file, as the operator named it: for findings.
+    /// The file name as the operator gave it, for diagnostics.
     pub file: String,
-    /// Its text.
     pub text: String,
-    /// The revision that is to be in force now; null: whichever is.
+    /// Apply only if this revision is active; null: no precondition.
     #[serde(default)]
     pub base: Option<u32>,
-    /// Check, and say what would change.
+    /// Only check the policy and report what would change.
     #[serde(default)]
     pub dry_run: bool,
-    /// Fall back after so many milliseconds without a confirmation.
+    /// Roll back unless the change is confirmed within this many milliseconds.
     #[serde(default)]
     pub confirm_within_ms: Option<u64>,
-    /// Also if those who are connected to the nodes themselves could not connect again.
+    /// Proceed even if clients that are connected to the nodes themselves could not reconnect.
     #[serde(default, skip_serializing_if = "is_false")]
     pub yes: bool,
 }
 
-/// Body of `policy rollback`.
+/// Request body of `policy rollback`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RollbackRequest {
-    /// The revision whose text comes back.
+    /// The revision whose text is restored.
     pub revision: u32,
-    /// The revision that is to be in force now; null: whichever is.
+    /// Roll back only if this revision is active; null: no precondition.
     #[serde(default)]
     pub base: Option<u32>,
-    /// Fall back after so many milliseconds without a confirmation.
+    /// Undo the rollback unless it is confirmed within this many milliseconds.
     #[serde(default)]
     pub confirm_within_ms: Option<u64>,
-    /// Also if those who are connected to the nodes themselves could not connect again.
+    /// Proceed even if clients that are connected to the nodes themselves could not reconnect.
     #[serde(default, skip_serializing_if = "is_false")]
     pub yes: bool,
 }
 
-/// Body of `policy reload`.
+/// Request body of `policy reload`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ReloadRequest {
-    /// Also if those who are connected to the node itself could not connect again.
+    /// Proceed even if clients that are connected to the node itself could not reconnect.
     #[serde(default, skip_serializing_if = "is_false")]
     pub yes: bool,
-    /// Fall back after so many milliseconds without a confirmation.
+    /// Roll back unless the change is confirmed within this many milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub confirm_within_ms: Option<u64>,
 }
 
-/// Releases before do not know the field.
+/// Lets serde omit a false flag, because older releases do not know the field.
 fn is_false(yes: &bool) -> bool {
     !yes
 }
 
-/// Body of `policy confirm`.
+/// Request body of `policy confirm`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ConfirmRequest {
-    /// Which revision; null: the one that waits.
+    /// The revision to confirm; null: the one awaiting confirmation.
     #[serde(default)]
     pub revision: Option<u32>,
 }
 
-/// `policy apply`, `policy rollback` and `policy confirm`: what is in force now, and where.
+/// Response of `policy apply`, `policy rollback` and `policy confirm`: the active revision, and the nodes
+/// that enforce it.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct PolicyApplied {
-    /// The revision in force (with `dry_run`: before the change).
+    /// The active revision. With `dry_run`, this is the revision before the change.
     pub revision: u32,
-    /// SHA-256 of its text, hexadecimal.
+    /// SHA-256 of the policy text, in hexadecimal.
     pub sha256: String,
-    /// Whether the same text was in force already, and nothing changed.
+    /// True if the same text was already active, so nothing changed.
     pub unchanged: bool,
-    /// Whether this was only a check.
     pub dry_run: bool,
-    /// Seconds until it must be confirmed; null: it needs no confirmation.
+    /// Seconds left to confirm the revision; null if no confirmation is needed.
     pub confirm_within_s: Option<f64>,
-    /// The revision that was in force before; null: nothing was changed.
+    /// The previously active revision; null if nothing changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub previous_revision: Option<u32>,
-    /// The differences between that one and this one in the unified format, with `dry_run` those that the file would make;
-    /// null: nothing was changed, or so much that it would take long to compare.
+    /// Unified diff from the previous revision or, with `dry_run`, the changes that the file would make. Null
+    /// if nothing changed, or if the diff would take too long to compute.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub diff: Option<String>,
-    /// With `dry_run`: what it would do to the sessions of now; null on a witness.
+    /// With `dry_run`, the effect on existing sessions; null on a witness.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub effect: Option<PolicyEffect>,
-    /// With `--watch`: what it would have refused of the flows that came meanwhile.
+    /// With `--watch`, the new flows that the policy would have denied during the watch.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub watched: Option<WatchedFlows>,
-    /// Warnings about it.
     pub warnings: Vec<Diagnostic>,
-    /// Every full member, and whether it enforces the revision.
+    /// Enforcement status of every full member.
     pub nodes: Vec<NodeEnforcement>,
 }
 
-/// What a policy would do to live sessions.
+/// The effect that a candidate policy would have on existing sessions.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct PolicyEffect {
-    /// Sessions that the asked node holds, copies of other nodes' included.
+    /// Sessions on the queried node, including replicas.
     pub sessions: u64,
-    /// Those that would end.
+    /// Sessions that would be closed.
     pub ends: u64,
-    /// The same by the rule that has let them in, as `from/to/name`.
+    /// `ends` broken down by the rule that permitted the session, as `from/to/name`.
     pub by_rule: std::collections::BTreeMap<String, u64>,
-    /// Rules that never match, because others cover them.
+    /// Number of rules that can never match because other rules shadow them.
     #[serde(default)]
     pub never_match: u64,
-    /// Workers that did not answer: their sessions are missing.
+    /// Workers that did not respond. Their sessions are missing.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unanswered_workers: Vec<u16>,
 }
 
-/// Body of `POST /v1/policy/watch`.
+/// Request body of `POST /v1/policy/watch`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct CandidateRequest {
-    /// Name of the file, for findings.
+    /// The file name, for diagnostics.
     pub file: String,
-    /// The policy.
+    /// Text of the candidate policy.
     pub text: String,
 }
 
-/// A line of the answer to `POST /v1/policy/watch`.
+/// One line of the response stream of `POST /v1/policy/watch`.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub enum CandidateLine {
-    /// The first line: flows that begin from here on are judged by the candidate too.
+    /// The first line. From now on, new flows are also evaluated against the candidate policy.
     Watching {
-        /// Nodes whose flows are judged.
+        /// Nodes whose flows are evaluated.
         nodes: Vec<String>,
-        /// Nodes that did not answer: they are asked again.
+        /// Nodes that did not respond. They are retried.
         unanswered_nodes: Vec<super::UnansweredNode>,
     },
-    /// The first flow that a rule has let in, and the candidate would refuse.
+    /// For each active rule, the first permitted flow that the candidate would deny.
     Refused {
-        /// The rule that has let it in, as `from/to/name`.
+        /// The active rule that permitted the flow, as `from/to/name`.
         rule: String,
-        /// The rule of the candidate that refuses it, or `default`.
+        /// The candidate's rule that denies the flow, or `default`.
         by: String,
-        /// The flow.
         flow: Box<super::FlowRecord>,
     },
-    /// What was judged since the last such line, after each second in which something came. The sum is everything.
+    /// Counts since the previous line of this kind, sent after each second with activity. Add them up to get
+    /// the totals.
     Judged(WatchedFlows),
-    /// A node is not heard of any more; it is asked again.
+    /// A node stopped responding. It is retried.
     Lost(super::UnansweredNode),
-    /// A node that was lost, or did not answer at first, is heard of again.
+    /// A node that was lost, or did not respond initially, is reachable again.
     Found {
-        /// The node.
         node: String,
     },
 }
 
-/// New flows that a policy was tried on.
+/// Counts of the new flows that were evaluated against a candidate policy.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct WatchedFlows {
-    /// Flows that were judged.
+    /// Flows evaluated.
     pub flows: u64,
-    /// Those that it would refuse.
+    /// Flows that the candidate would deny.
     pub refused: u64,
-    /// The same by the rule that has let them in, as `from/to/name`.
+    /// `refused` broken down by the active rule that permitted the flow, as `from/to/name`.
     pub by_rule: std::collections::BTreeMap<String, u64>,
-    /// Events that came faster than they could be judged.
+    /// Events skipped because they arrived faster than they could be evaluated.
     pub left_out: u64,
 }
 
 impl WatchedFlows {
-    /// Adds what came later.
+    /// Adds the counts of a later interval.
     pub fn add(&mut self, later: WatchedFlows) {
         self.flows += later.flows;
         self.refused += later.refused;
@@ -337,25 +327,24 @@ impl WatchedFlows {
     }
 }
 
-/// Whether a member enforces a revision.
+/// Reports whether one member enforces a revision.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct NodeEnforcement {
-    /// Its number.
     pub node_id: u64,
-    /// Its name.
     pub node: String,
-    /// Whether it enforces that revision or a newer one.
+    /// True if the member enforces the revision or a newer one.
     pub enforced: bool,
-    /// Whether it was reached.
+    /// True if the member was reachable.
     pub connected: bool,
-    /// Why not.
+    /// The reason why the member is unreachable or does not enforce the revision.
     pub problem: Option<String>,
 }
 
-/// `policy history`.
+/// Response of `policy history`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct PolicyHistory {
-    /// Whether this is the newest state; otherwise, without quorum, what this node last knew.
+    /// True if the history is up to date. Without quorum, this is false and the history is the node's last
+    /// known state.
     pub current: bool,
     /// Oldest first.
     pub revisions: Vec<RevisionShow>,
@@ -364,50 +353,50 @@ pub struct PolicyHistory {
 /// One policy revision.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RevisionShow {
-    /// Its number.
     pub revision: u32,
-    /// Whether it is in force.
+    /// True for the active revision.
     pub in_force: bool,
-    /// `confirmed`, `pending`, `expired` (not confirmed in time) or `replaced` (before it was confirmed).
+    /// `confirmed`, `pending` (awaiting confirmation), `expired` (not confirmed in time) or `replaced`
+    /// (before it was confirmed).
     pub standing: String,
     /// `init`, `apply` or `rollback`.
     pub source: String,
-    /// Of a rollback: the revision whose text it has.
+    /// For a rollback, the revision whose text was restored.
     pub rollback_to: Option<u32>,
-    /// When, by the clock of the node that was asked (RFC 3339, UTC).
+    /// Time of the change, by the clock of the node that received the request (RFC 3339, UTC).
     pub at: String,
-    /// Who asked.
+    /// The operator who made the change.
     pub by: String,
-    /// The node that was asked.
+    /// The node that received the request.
     pub via: String,
-    /// SHA-256 of its text, hexadecimal.
+    /// SHA-256 of the policy text, in hexadecimal.
     pub sha256: String,
-    /// Length of its text in bytes.
+    /// Length of the policy text.
     pub bytes: u64,
-    /// Whether its text is kept: only then can it be shown, or come back.
+    /// True if the text is still stored, which is required to show the revision or roll back to it.
     pub text_kept: bool,
 }
 
-/// Which policy is to be shown, and how.
+/// Request of `policy show`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PolicyQuery {
-    /// With every setting.
+    /// Include the effective value of every setting.
     #[serde(default)]
     pub effective: bool,
-    /// With the use of rules on all nodes.
+    /// Include rule usage from all nodes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub usage: bool,
-    /// This revision, instead of the one in force.
+    /// Show this revision instead of the active one.
     #[serde(default)]
     pub revision: Option<u32>,
 }
 
-/// Which policy's text is meant.
+/// Request for the text of a policy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PolicyTextQuery {
-    /// This revision, instead of the one in force.
+    /// Return this revision instead of the active one.
     #[serde(default)]
     pub revision: Option<u32>,
 }

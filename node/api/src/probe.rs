@@ -1,105 +1,104 @@
-//! What `tidegate probe client` measures, as JSON over HTTP (`GET /v1/probe`).
+//! The measurements of `tidegate probe client`, served as JSON over HTTP (`GET /v1/probe`).
 
 use serde::{Deserialize, Serialize};
 
-/// A datagram that has not come back after so many seconds is lost. Nothing on the way holds one for so long: a node keeps
-/// packets for at most 2.5 s.
+/// A datagram counts as lost if no reply arrives within this many seconds. Nothing on the path delays a
+/// packet that long: a node queues packets for at most 2.5 s.
 pub const DATAGRAM_LOST_S: u64 = 5;
 
-/// All flows since the probe began.
+/// The probe client's report on all flows since it started.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct ProbeReport {
-    /// Release of the probe.
+    /// Software version of the probe client.
     pub version: String,
-    /// The server that it talks to.
+    /// The probe server in use.
     pub server: String,
-    /// Milliseconds since the probe began. `GET /v1/probe?since_ms=` wants such a time.
+    /// Milliseconds since the probe started. `GET /v1/probe?since_ms=` uses the same time base.
     pub at_ms: u64,
-    /// The longest gap of each flow since then.
+    /// Statistics over each flow's longest gap since `since_ms`.
     pub gaps_ms: super::Gaps,
-    /// From one chunk or datagram of a flow to the next. No gap is much shorter.
+    /// Send interval of each flow. No measured gap can be much shorter.
     #[serde(default)]
     pub every_ms: f64,
-    /// The longest time since then that the probe itself stood still. Gaps up to this length may be its own.
+    /// Longest stall of the probe itself since `since_ms`. Gaps up to this length may have been caused by the
+    /// probe.
     #[serde(default)]
     pub paused_max_ms: f64,
-    /// Datagrams and connections that were tried at ports that the policy must deny.
+    /// Datagrams and connection attempts sent to ports that the policy should deny.
     pub denied_sent: u64,
-    /// Of these so many came to the server.
+    /// The part of `denied_sent` that reached the server.
     pub denied_seen: u64,
-    /// Such ports at which the server does not listen: it would see nothing there.
+    /// Denied ports on which the server does not listen, so it could not detect a leak there.
     #[serde(default)]
     pub denied_unwatched: Vec<u16>,
-    /// Each flow.
     pub flows: Vec<ProbeFlow>,
 }
 
-/// One flow. Counts are since the probe began, gaps since `since_ms`.
+/// Statistics of one flow. Counters run from the start of the probe, and gaps are measured from `since_ms`.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct ProbeFlow {
-    /// Protocol and both ends: `tcp 10.0.0.2:40001 > 10.1.0.2:7600`. Stays the same when a connection is made again.
+    /// Protocol and endpoints, such as `tcp 10.0.0.2:40001 > 10.1.0.2:7600`. Unchanged after a reconnect.
     pub flow: String,
     /// `tcp` or `udp`.
     pub protocol: String,
-    /// `running`, `silent` (nothing comes back now) or `broken` (it is being connected again).
+    /// `running`, `silent` (currently no replies) or `broken` (reconnecting).
     pub state: String,
-    /// Chunks or datagrams that were sent.
+    /// TCP chunks or UDP datagrams sent.
     pub sent: u64,
-    /// Of these so many came back.
+    /// Chunks or datagrams that were echoed back.
     pub received: u64,
-    /// Datagrams that will not come back any more.
+    /// Datagrams that timed out without a reply.
     pub lost: u64,
-    /// Times that its connection broke.
+    /// Number of times that the connection broke.
     pub resets: u64,
-    /// Bytes that were not those that were sent.
+    /// Received bytes that differed from the bytes sent.
     pub corrupted_bytes: u64,
-    /// For how long nothing has come back.
+    /// Time since the last reply.
     pub gap_ms: f64,
-    /// The longest time between two answers. The present gap counts too.
+    /// Longest time between two replies, including the current gap.
     pub gap_max_ms: f64,
-    /// When that ended, as `at_ms` counts.
+    /// End time of the longest gap, in the time base of `at_ms`.
     #[serde(default)]
     pub gap_max_end_ms: u64,
-    /// Datagrams that came back more than once.
+    /// Datagrams whose reply was duplicated.
     #[serde(default)]
     pub doubled: u64,
-    /// Datagrams that came back after one that was sent later.
+    /// Datagrams whose reply arrived out of order.
     #[serde(default)]
     pub overtaken: u64,
-    /// Datagrams that came back when they counted as lost already.
+    /// Datagrams whose reply arrived after they were counted as lost.
     #[serde(default)]
     pub late: u64,
-    /// Why the connection broke last, or could not be made.
+    /// The last error that broke the connection or prevented connecting.
     #[serde(default)]
     pub problem: Option<String>,
 }
 
-/// What `tidegate probe server` has done since it began.
+/// Counters of `tidegate probe server` since it started.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ProbeServer {
-    /// Its release.
+    /// Software version of the probe server.
     pub version: String,
-    /// Where it listens, over TCP and UDP.
+    /// Listen address, for both TCP and UDP.
     pub listen: String,
-    /// Connections now.
+    /// Currently open connections.
     pub connections: u64,
-    /// Connections that were closed at once, because there were too many.
+    /// Connections closed immediately because the connection limit was reached.
     pub refused_connections: u64,
-    /// Chunks that were sent back over TCP.
+    /// Chunks echoed over TCP.
     pub chunks: u64,
-    /// Datagrams that were sent back.
+    /// Datagrams echoed over UDP.
     pub datagrams: u64,
-    /// What no client sends, and was not answered.
+    /// Messages that did not come from a probe client and got no reply.
     pub ignored: u64,
-    /// Ports that the policy must deny.
+    /// Ports that the policy should deny.
     pub denied: Vec<ProbeDenied>,
 }
 
-/// A port that the policy must deny.
+/// Traffic seen on a TCP and UDP port that the policy should deny.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ProbeDenied {
-    /// The port.
     pub port: u16,
-    /// Datagrams and connections that came there, whoever sent them.
+    /// Datagrams and connections that reached the port, from any sender.
     pub seen: u64,
 }

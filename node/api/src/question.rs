@@ -1,7 +1,7 @@
-//! Every question that a daemon answers: where it is asked, what is said with it, what comes back, and who may ask.
+//! The table of the daemon's API endpoints: path, request type, response type and permitted callers.
 //!
-//! The command line, other members and the daemon's own routers all go by this table. `tidegate VERB -o json` prints the answers,
-//! so paths and types only grow.
+//! The CLI, other members and the daemon's own HTTP routers all use this table. `tidegate COMMAND -o json`
+//! prints the responses, so changes to paths and types must be additive.
 
 use crate as api;
 use crate::NoChoice;
@@ -12,47 +12,47 @@ use tidegate_gateway::record::FederationRecord;
 use tidegate_gateway::wireguard::PeerNews;
 use tidegate_rules::OwnConnection;
 
-/// A question to a daemon.
+/// An API endpoint of the daemon.
 pub trait Question: Copy + Send + Sync + 'static {
-    /// What is said with it.
     type Request: Serialize + DeserializeOwned + Send + 'static;
-    /// What comes back: a value, or [`Lines`] of them.
+    /// The response type: a single value, or a stream of [`Lines`].
     type Answer: 'static;
-    /// Where it is asked.
+    /// URL path of the endpoint.
     const PATH: &'static str;
-    /// How the request gets there.
+    /// HTTP method and encoding of the request.
     const SENT: Sent;
 }
 
-/// Nothing is said with the question.
+/// The request type of an endpoint that takes no parameters.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Nothing {}
 
-/// How a request gets to the daemon.
+/// The HTTP method and encoding of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Sent {
-    /// GET, in the query string.
+    /// GET, with the parameters in the query string.
     InQuery,
-    /// POST, as JSON.
+    /// POST, with a JSON body.
     InBody,
-    /// The same, with as much as a policy's text in it.
+    /// POST, with a JSON body that may be as large as a policy text.
     WithPolicy,
 }
 
-/// An answer that comes line by line: one JSON value in each.
+/// A streamed response with one JSON value per line.
 #[derive(Debug)]
 pub struct Lines<T>(PhantomData<fn() -> T>);
 
-/// A question that they may ask.
+/// Marks an endpoint that the caller class `Who` may use.
 pub trait AskedBy<Who>: Question {}
-/// Whoever may use the control socket.
+/// Caller class: users with access to the control socket.
 #[derive(Debug)]
 pub enum Operators {}
-/// Other members of the cluster. They ask only about what a node owns or holds itself, and nothing that is asked further.
+/// Caller class: other cluster members. Their requests cover only the node's local state, and are never
+/// forwarded to further nodes.
 #[derive(Debug)]
 pub enum Members {}
 
-/// What is asked and with which body: the path has the query string, and a body makes it a POST.
+/// Encodes a request. Returns the path with any query string, and the body if the request is a POST.
 pub fn asked<Q: Question>(
     _: Q,
     request: &Q::Request,
@@ -63,7 +63,7 @@ pub fn asked<Q: Question>(
     }
 }
 
-/// A path with a query string from name and value pairs, percent-encoded.
+/// Appends the non-null fields of `query` to `path` as a percent-encoded query string.
 fn with_query(path: &str, query: &impl Serialize) -> Result<String, serde_json::Error> {
     let pairs = serde_json::to_value(query)?;
     let mut out = path.to_owned();
@@ -125,7 +125,7 @@ questions! {
     Members: SessionDigests InQuery "/v1/verify/digests", Nothing => api::Digests;
     Members: DigestedBucket InQuery "/v1/verify/bucket", api::BucketQuery => api::BucketSessions;
 
-    // A POST, so that those who may only read may not ask it: payloads hold passwords.
+    // A POST, so that read-only users cannot capture: payloads can contain passwords.
     Operators and Members: Capture InBody "/v1/sessions/capture", api::CaptureRequest => Lines<api::CaptureLine>;
     Members: Clock InQuery "/v1/clock", Nothing => i64;
     Operators and Members: WatchDrops InQuery "/v1/drops/watch", api::SessionQuery => Lines<api::DropLine>;
@@ -205,7 +205,7 @@ mod tests {
 
     #[test]
     fn queries_are_encoded() {
-        // Without percent-encoding the slash and the ampersand would change the request.
+        // Without percent-encoding, the slash and the ampersand would change the request.
         let query = api::SessionQuery {
             source_prefix: Some("10.0.0.0/8".into()),
             policy: Some("a&b".into()),

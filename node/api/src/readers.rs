@@ -1,21 +1,22 @@
-//! Who may read everything and change nothing: the members of a group of this machine.
+//! Read-only access to the API for the members of a local Unix group.
 
 use crate::operator::user_name;
 
-/// That group.
+/// The Unix group whose members have read-only access.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Readers {
     name: String,
 }
 
 impl Readers {
-    /// The group of that name; `None`: `/etc/group` has none.
+    /// Looks up the group by name. Returns `None` if it is not in `/etc/group`.
     pub fn find(name: &str) -> Option<Readers> {
         let groups = std::fs::read_to_string("/etc/group").unwrap_or_default();
         group(&groups, name).is_some().then(|| Readers { name: name.to_owned() })
     }
 
-    /// Whether a user is a member, or acts for the group. Both files are read each time: members come and go.
+    /// Returns true if the user is a member of the group, or if `gid` is the group's ID. Reads `/etc/group`
+    /// and `/etc/passwd` on every call, because membership can change.
     pub(crate) fn have(&self, uid: u32, gid: u32) -> bool {
         let read = |file| std::fs::read_to_string(file).unwrap_or_default();
         self.have_by((uid, gid), &read("/etc/group"), &read("/etc/passwd"))
@@ -28,7 +29,7 @@ impl Readers {
     }
 }
 
-/// Number and members of a group.
+/// Returns the GID and comma-separated members of a group, given the contents of `/etc/group`.
 fn group<'t>(groups: &'t str, name: &str) -> Option<(u32, &'t str)> {
     groups.lines().find_map(|line| {
         let mut fields = line.split(':');
@@ -42,7 +43,7 @@ fn group<'t>(groups: &'t str, name: &str) -> Option<(u32, &'t str)> {
 mod tests {
     use super::*;
 
-    /// Red when a user of another group gets in, or a member does not.
+    /// Fails if a user of another group gets access, or a member does not.
     #[test]
     fn members_are_told_from_others() {
         let readers = Readers { name: "monitoring".to_owned() };

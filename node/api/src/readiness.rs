@@ -1,112 +1,102 @@
-//! What a node lacks to do the work of another one: one word for each fact, and a sentence where it is printed.
+//! Readiness issues, which keep a node from fully taking over for another node. Each issue has a code for
+//! JSON and a sentence for display.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// One thing that a node lacks.
+/// A readiness issue of a node.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(tag = "code", rename_all = "snake_case")]
 pub enum Lack {
-    /// A port of that name.
+    /// The redundancy group requires a `[[port]]` that the node's configuration does not have.
     NoPort {
-        /// The port.
         port: String,
     },
-    /// A port is down. The code is `no_carrier` whatever the cause, because release 0.4.0 knows no other.
+    /// An interface is down. The code is `no_carrier` whatever the cause, because release 0.4.0 knows no
+    /// other.
     NoCarrier {
-        /// The port.
         port: String,
-        /// Why it is down. Release 0.4.0 does not send this.
+        /// Release 0.4.0 does not send this.
         #[serde(default)]
         cause: PortDownCause,
     },
-    /// An interface has carrier and does not forward.
+    /// An interface has carrier but does not forward.
     NotForwarding {
-        /// The port.
         port: String,
     },
-    /// Any packet at a port since it has its carrier: the switch may not pass frames yet.
+    /// An interface has received no packet since link-up. The switch may not be forwarding yet.
     NothingHeard {
-        /// The port.
         port: String,
     },
-    /// A port is in another zone than on other nodes.
+    /// An interface is in a different zone than on another node.
     OtherZone {
-        /// The port.
         port: String,
-        /// Its zone.
+        /// The zone on the affected node.
         zone: String,
-        /// That on another node.
+        /// The zone on the other node.
         elsewhere: String,
     },
-    /// A port carries shorter packets than on other nodes.
+    /// An interface has a smaller MTU than on another node.
     ShorterPackets {
-        /// The port.
         port: String,
-        /// The longest here, in bytes.
+        /// The MTU on the affected node, in bytes.
         mtu: u32,
-        /// The longest on another node.
+        /// The MTU on the other node, in bytes.
         elsewhere: u32,
     },
-    /// A virtual address is the machine's own.
+    /// A virtual address is also assigned to a local interface.
     OwnAddress {
-        /// The address.
         address: String,
     },
-    /// A monitored neighbour does not answer.
+    /// A monitored neighbour is unreachable.
     NoNeighbour {
-        /// Its address.
         address: String,
     },
-    /// A monitored route leads nowhere.
+    /// A monitored route is missing or has no usable next hop.
     NoMonitoredRoute {
-        /// Its prefix.
         prefix: String,
     },
-    /// A route of another node that leads into a zone.
+    /// Another node has a route through a zone, and this node does not.
     NoRoute {
-        /// Its prefix.
         prefix: String,
-        /// The zone.
         zone: String,
     },
-    /// Routes for sessions of other nodes.
+    /// The node has no route to the hosts of some replicated sessions.
     NoWay {
-        /// The zone that they do not lead to.
+        /// The zone of the unreachable hosts.
         zone: String,
-        /// How many sessions.
+        /// Number of affected sessions.
         sessions: u64,
-        /// A host of one of them.
+        /// An example of an unreachable host.
         host: String,
     },
-    /// Ports for new translated connections.
+    /// The node has no source port range for new NAT connections yet.
     NoNatPorts,
-    /// The tunnel gateway of the policy, or a part of it, does not run.
+    /// The VPN gateway that the policy configures, or a part of it, is not running.
     NoGateway,
-    /// Sessions of other nodes.
+    /// The sessions of other nodes have not been replicated to the node yet.
     NoSessions,
-    /// The newest policy.
+    /// The cluster's current policy is not active on the node.
     OldPolicy,
-    /// The store of what the cluster agrees on has failed: nothing new is heard.
+    /// The Raft store has failed, so the node receives no further updates.
     NoStore,
-    /// A monitor failed a short while ago.
+    /// A monitor failed recently, and the hold-down time has not expired.
     FailedLately,
-    /// Monitors that fail, as heartbeats count them.
+    /// Monitors are failing. Heartbeats report only their number.
     Monitors {
-        /// How many.
         count: u8,
     },
-    /// An operator has taken the node out.
+    /// An operator has drained the node.
     Drained,
-    /// The addresses cannot be answered for.
+    /// The node cannot serve any of the group's virtual addresses.
     Unable,
-    /// Something that only a newer release knows.
+    /// An issue that only a newer release knows.
     #[serde(other)]
     Other,
 }
 
-/// Why a port carries no traffic.
+/// The reason why an interface carries no traffic.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PortDownCause {
@@ -141,7 +131,7 @@ impl PortDownCause {
 }
 
 impl Lack {
-    /// Whether the traffic of a group suffers from it at once: as from a monitor that fails.
+    /// Returns true if the issue affects a redundancy group's traffic immediately, like a failing monitor.
     pub fn is_grave(&self) -> bool {
         matches!(
             self,
@@ -159,12 +149,13 @@ impl Lack {
         )
     }
 
-    /// Whether it ends by itself within a minute.
+    /// Returns true if the issue is transient and clears by itself within a minute.
     pub fn passes(&self) -> bool {
         matches!(self, Lack::NoNatPorts | Lack::NoSessions | Lack::NothingHeard { .. } | Lack::FailedLately)
     }
 
-    /// By which name an operator accepts it: a difference between nodes that is meant.
+    /// Returns the name with which an operator can accept the issue as an intended difference between nodes
+    /// (`node accept`), or `None` if the issue cannot be accepted.
     pub fn name(&self) -> Option<String> {
         Some(match self {
             Lack::OtherZone { port, .. } => format!("zone:{port}"),
@@ -174,7 +165,8 @@ impl Lack {
         })
     }
 
-    /// Whether both are about the same thing, whatever the numbers or the cause.
+    /// Returns true if `other` is the same issue, ignoring details such as counts and causes. For failing
+    /// monitors, `other` must have at least as many.
     pub fn is_like(&self, other: &Lack) -> bool {
         match (self, other) {
             (Lack::NoWay { zone, .. }, Lack::NoWay { zone: theirs, .. }) => zone == theirs,
@@ -186,7 +178,8 @@ impl Lack {
     }
 }
 
-/// A clause that can follow "not ready for group 1: ". Peers print it too, so it never says "this node".
+/// Formats the issue as a clause that can follow "not ready for group 1: ". Peers print it too, so it never
+/// says "this node".
 impl fmt::Display for Lack {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -266,108 +259,105 @@ impl fmt::Display for Lack {
     }
 }
 
-/// What a heir lacks that the holder has: only that makes a move a loss.
+/// Returns the readiness issues of the failover target that the active node does not have. Issues that both
+/// nodes share do not make a failover worse.
 pub fn lacks_beside(heir: &[Lack], holder: &[Lack]) -> Vec<Lack> {
     heir.iter().filter(|lack| !holder.iter().any(|other| lack.is_like(other))).cloned().collect()
 }
 
-/// The same for a planned move: a node that is out holds nothing anyway, and a monitor that is well again counts no more.
+/// Like `lacks_beside`, but for a planned switchover. Ignores `Drained`, because a drained node does not
+/// become active anyway, and `FailedLately`, because the monitor has recovered.
 pub fn loses_by_move(heir: &[Lack], holder: &[Lack]) -> Vec<Lack> {
     let mut lacks = lacks_beside(heir, holder);
     lacks.retain(|lack| !matches!(lack, Lack::Drained | Lack::FailedLately));
     lacks
 }
 
-/// Lacks in one sentence's end.
+/// Joins the issues with semicolons, to form the end of a sentence.
 pub fn lacks_in_words(lacks: &[Lack]) -> String {
     lacks.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
 }
 
-/// What members tell each other, so that each can compare.
+/// The readiness report that members exchange to compare their configuration and state.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct NodeReadiness {
-    /// Its ports.
     pub ports: Vec<PortReadiness>,
-    /// Its default routes.
+    /// The node's default routes.
     pub routes: Vec<ZoneRoute>,
-    /// Number of the policy in force.
+    /// The active policy revision.
     pub policy_revision: Option<u32>,
-    /// What it lacks whatever the group.
+    /// Issues that apply to every redundancy group.
     pub lacks: Vec<Lack>,
-    /// All that it lacks for each group.
+    /// All issues for each redundancy group, by group ID.
     pub groups: BTreeMap<u8, Vec<Lack>>,
-    /// Differences that an operator has accepted there.
+    /// Differences that an operator has accepted on that node.
     pub accepted: Vec<String>,
-    /// How well it would forward. An older release does not say.
+    /// The node's ability to forward. Older releases do not send this.
     #[serde(default)]
     pub fitness: Fitness,
 }
 
-/// How well a node would forward what routers send to it, the best first.
+/// A node's ability to forward the traffic that routers send to it, ordered from best to worst.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Fitness {
-    /// Nothing is wrong.
+    /// No issues.
     #[default]
     Fit,
-    /// An operator has taken it out.
+    /// An operator has drained the node.
     Drained,
-    /// It lacks sessions, or the newest policy.
+    /// The node is not in sync, or does not have the current policy.
     Behind,
-    /// It lacks something that another node has.
+    /// The node has a readiness issue that another node does not have.
     Lacking,
-    /// Nothing would pass; or a word of a newer release.
+    /// The node cannot forward at all. Unknown values from a newer release also map to this.
     #[serde(other)]
     Unable,
 }
 
-/// One port.
+/// The state of one interface in a readiness report.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct PortReadiness {
-    /// Its name.
     pub port: String,
-    /// Its zone.
     pub zone: String,
-    /// Whether it carries traffic.
+    /// True if the interface carries traffic.
     pub up: bool,
     /// True if `up` is false although the link is up. Release 0.4.0 does not send this.
     #[serde(default)]
     pub not_forwarding: bool,
-    /// Why the port is down, unless `up` or `not_forwarding` is true. Release 0.4.0 does not send this.
+    /// The reason why the interface is down, unless `up` or `not_forwarding` is true. Release 0.4.0 does not
+    /// send this.
     #[serde(default)]
     pub down_cause: PortDownCause,
-    /// Longest packet in bytes.
     pub mtu: Option<u32>,
 }
 
-/// A route, and the zone that it leads to.
+/// A route and its egress zone.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 pub struct ZoneRoute {
-    /// Its prefix.
     pub prefix: String,
-    /// The zone.
     pub zone: String,
 }
 
-/// `node accept`.
+/// Request of `node accept`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct AcceptRequest {
-    /// Names of differences; none: only show them.
+    /// Names of the differences to accept. If empty, the differences are only listed.
     #[serde(default)]
     pub names: Vec<String>,
-    /// They count again.
+    /// Undo the acceptance, so that the differences count as problems again.
     #[serde(default)]
     pub again: bool,
 }
 
-/// What `node accept` left.
+/// Response of `node accept`: the state after the change.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct AcceptReply {
-    /// This node.
+    /// Name of the responding node.
     pub node: String,
-    /// Accepted differences.
+    /// Names of the accepted differences.
     pub accepted: Vec<String>,
-    /// Differences that count.
+    /// Differences that still count as problems.
     pub open: Vec<Lack>,
 }
 

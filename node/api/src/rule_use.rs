@@ -1,21 +1,21 @@
-//! What nodes know of the use of rules.
+//! Rule usage statistics that nodes exchange.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The use of one rule.
+/// Hit statistics of one rule.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct RuleUse {
-    /// Since when it is counted, in Unix seconds.
+    /// Time at which counting began.
     pub since_unix_s: u64,
-    /// First packets that it decided about.
+    /// First packets that the rule matched.
     pub hits: u64,
-    /// When it did so last.
+    /// Time of the last hit.
     pub last_unix_s: Option<u64>,
 }
 
 impl RuleUse {
-    /// Of both times together.
+    /// Combines the usage of two consecutive periods.
     pub fn and(self, later: RuleUse) -> RuleUse {
         RuleUse {
             since_unix_s: self.since_unix_s,
@@ -24,20 +24,21 @@ impl RuleUse {
         }
     }
 
-    /// Of two nodes. What one of them does not know may have happened there.
+    /// Combines the usage of two nodes. Uses the later start time, because earlier hits on the node that
+    /// started later are unknown.
     pub fn with(self, other: RuleUse) -> RuleUse {
         RuleUse { since_unix_s: self.since_unix_s.max(other.since_unix_s), ..self.and(other) }
     }
 }
 
-/// What one node knows of a rule.
+/// One node's usage statistics for a rule.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub struct KnownRuleUse {
-    /// How often it has matched there.
+    /// Hits on that node.
     pub matched: RuleUse,
-    /// Sessions that it has let in, copies included.
+    /// Sessions that the rule permitted, including replicas.
     pub sessions: u64,
 }
 
-/// By `from/to/name`.
+/// Rule usage keyed by `from/to/name`.
 pub type KnownRuleUses = BTreeMap<String, KnownRuleUse>;

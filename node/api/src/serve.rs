@@ -1,4 +1,5 @@
-//! Accepts connections and answers them, within limits: a client that hangs costs one connection.
+//! The HTTP server for the control socket and the metrics address. Connections are limited, and a hung client
+//! ties up only its own connection.
 
 use crate::exit::Exit;
 use crate::{ErrorBody, Operator, Readers, lock};
@@ -18,26 +19,28 @@ use tokio::net::{TcpListener, UnixListener, UnixStream};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 
-/// Connections at a time; the next waits in the kernel's queue.
+/// Maximum number of concurrent connections. Further clients wait in the listen backlog.
 const CONNECTIONS_MAX: usize = 64;
-/// Connections of one host to the metrics address: it cannot keep others out.
+/// Maximum number of connections per host to the metrics address, so that one host cannot starve the others.
 const CONNECTIONS_OF_HOST_MAX: usize = 16;
-/// How long a client may take to send its request's head.
+/// Timeout for receiving the request headers.
 const HEAD_MAX: Duration = Duration::from_secs(5);
-/// How long a connection to the metrics address may last, whatever its client does: others want to ask too.
+/// Maximum lifetime of a connection to the metrics address, regardless of activity, so that other clients get
+/// a turn.
 const METRICS_LIFE_MAX: Duration = Duration::from_secs(10);
-/// How long running requests may take once the daemon ends.
+/// Grace period for in-flight requests at shutdown.
 const DRAIN_MAX: Duration = Duration::from_secs(1);
 
-/// Where requests come from.
+/// A socket on which the API is served.
 pub enum Listener {
-    /// The control socket: for root and the daemon's own user, and for those who may only read, if there are any.
+    /// The control socket. Root and the daemon's own user have full access, and the optional group has
+    /// read-only access.
     Control(UnixListener, Option<Readers>),
     /// The metrics address.
     Metrics(TcpListener),
 }
 
-/// Serves until `stop` is true, then lets running requests end, for a moment.
+/// Serves requests until `stop` is true, then waits up to `DRAIN_MAX` for in-flight requests.
 pub async fn serve(listener: Listener, router: Router, mut stop: watch::Receiver<bool>) {
     let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let (mut connections, hosts) = (JoinSet::new(), HostCounts::default());
@@ -67,7 +70,7 @@ pub async fn serve(listener: Listener, router: Router, mut stop: watch::Receiver
                     });
                 }
                 Err(error) => {
-                    // Out of file descriptors, most likely: wait instead of spinning.
+                    // Most likely out of file descriptors. Back off instead of spinning.
                     tracing::warn!(%error, "cannot accept a connection");
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
@@ -80,14 +83,15 @@ pub async fn serve(listener: Listener, router: Router, mut stop: watch::Receiver
     }
 }
 
-/// Connections by host.
+/// Number of open connections per host.
 type HostCounts = Arc<Mutex<BTreeMap<IpAddr, usize>>>;
 
-/// One of them; its place is free when this is dropped.
+/// Guard that counts one connection against its host's limit until it is dropped.
 struct HostPlace(HostCounts, Option<IpAddr>);
 
 impl HostPlace {
-    /// `None`: the host has as many as it may.
+    /// Reserves a connection slot. Returns `None` if the host is at its limit. A client without an IP address
+    /// has no limit.
     fn take(hosts: &HostCounts, from: Option<IpAddr>) -> Option<HostPlace> {
         if let Some(host) = from {
             let mut counts = lock(hosts);
@@ -112,7 +116,7 @@ impl Drop for HostPlace {
     }
 }
 
-/// Waits for the end. That the sender is gone is an end too.
+/// Waits until `stop` is true or its sender is dropped.
 async fn stopped(stop: &mut watch::Receiver<bool>) {
     drop(stop.wait_for(|s| *s).await);
 }
@@ -121,7 +125,7 @@ type ControlStream = Box<dyn Io>;
 trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 
-/// A connection that was accepted, the host that it is from, and who answers it.
+/// An accepted connection, the client's IP address (TCP only), and the router that serves it.
 type Accepted = (ControlStream, Option<IpAddr>, Router);
 
 async fn accept(listener: &Listener, router: &Router) -> std::io::Result<Accepted> {
@@ -144,15 +148,16 @@ async fn accept(listener: &Listener, router: &Router) -> std::io::Result<Accepte
     }
 }
 
-/// What a client may do.
+/// A client's access level.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum May {
     Read,
     Change,
 }
 
-/// Who the peer is, and what it may do. The file's mode keeps others out as well; this holds also when somebody changes the mode,
-/// or passes the socket on.
+/// Returns the client's access level and identity from the socket's peer credentials, or `None` if access is
+/// denied. The socket's file mode also restricts access, but this check still applies if the mode is changed
+/// or the socket is passed on.
 fn may(stream: &UnixStream, readers: Option<&Readers>) -> Option<(May, Operator)> {
     let own = rustix::process::geteuid().as_raw();
     let peer = stream.peer_cred().ok()?;
@@ -165,7 +170,7 @@ fn may(stream: &UnixStream, readers: Option<&Readers>) -> Option<(May, Operator)
     Some((may, Operator::user(uid, peer.pid())))
 }
 
-/// What asks is a GET, in all of the API.
+/// Middleware that rejects every method but GET. Throughout the API, read-only requests use GET.
 async fn reads_only(request: Request, next: Next) -> Response {
     if request.method() == Method::GET {
         return next.run(request).await;
@@ -195,7 +200,7 @@ async fn connection(stream: ControlStream, router: Router, mut stop: watch::Rece
         }
     };
     if let Err(error) = result {
-        // Clients that go away in the middle (`| head`) are everyday.
+        // Clients routinely disconnect in mid-response, for example with `| head`.
         tracing::debug!(%error, "a connection ended early");
     }
 }
@@ -206,7 +211,7 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
     use tokio::io::AsyncWriteExt;
 
-    /// Red when one host can take every place, and whoever reads metrics gets none.
+    /// Fails if one host can use every connection slot and lock out the metrics scraper.
     #[test]
     fn one_host_leaves_places_for_others() {
         let hosts = HostCounts::default();
@@ -220,7 +225,7 @@ mod tests {
         assert!(lock(&hosts).is_empty());
     }
 
-    /// Red when the end is looked for only once there is a place for the next connection.
+    /// Fails if the server checks for shutdown only after a connection slot becomes free.
     #[tokio::test]
     async fn clients_that_take_every_place_do_not_keep_the_daemon_from_ending() {
         let path = std::env::temp_dir().join(format!("tidegate-serve-{}.sock", std::process::id()));

@@ -1,77 +1,76 @@
-//! Sessions, and the filters that `list`, `summary`, `clear` and `watch` share.
+//! API types for sessions, and the filters that `list`, `summary`, `clear` and `watch` share.
 
 use clap::Args;
 use serde::{Deserialize, Serialize};
 
-/// One session, both wings (J11).
+/// One session, with both directions (J11).
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct SessionShow {
-    /// `origin-boot-counter`: never repeats.
+    /// Unique ID in the form `origin-incarnation-counter`. IDs are never reused.
     pub id: String,
-    /// Protocol name, or its number for those without one.
+    /// Protocol name, or the number if the protocol has no name.
     pub protocol: String,
-    /// Protocol number.
     pub protocol_number: u8,
-    /// TCP state (`syn_sent` to `reset`), or `one_way` or `replied` for the rest.
+    /// TCP state (`syn_sent` to `reset`), or `one_way` or `replied` for other protocols.
     pub state: String,
-    /// Zone of the first direction's ingress.
+    /// Ingress zone of the original direction.
     pub from_zone: String,
-    /// Zone of the reply's ingress.
+    /// Ingress zone of the reply direction.
     pub to_zone: String,
-    /// The rule that let it in, as `from/to/name`.
+    /// The rule that permitted the session, as `from/to/name`.
     pub policy: String,
-    /// Policy revision that rule and timeout come from.
+    /// The policy revision that the rule and timeout come from.
     pub revision: u32,
-    /// The application that it matched as, if the rule names one.
+    /// The matched application, if the rule names one.
     pub application: Option<String>,
-    /// Idle timeout in force, in seconds; null is `never`.
+    /// Effective idle timeout in seconds; null means `never`.
     pub timeout_s: Option<f64>,
-    /// What set the timeout (F5, J4, J6).
+    /// The setting that determined the timeout (F5, J4, J6).
     pub timeout_source: String,
-    /// Seconds until it ends if no packet comes; null with `never`.
+    /// Seconds until the session expires if it stays idle; null if the timeout is `never`.
     pub remaining_s: Option<f64>,
-    /// Seconds since its last packet.
+    /// Seconds since the last packet.
     pub idle_s: f64,
-    /// Seconds since its first packet.
+    /// Seconds since the first packet.
     pub age_s: f64,
-    /// When its first packet came (RFC 3339, UTC).
+    /// Time of the first packet (RFC 3339, UTC).
     pub started_at: String,
-    /// The first direction.
+    /// The original direction.
     pub forward: WingShow,
     /// The reply direction.
     pub reply: WingShow,
-    /// The worker whose shard holds it.
+    /// The worker whose shard contains the session.
     pub worker: u16,
-    /// The node that saw its first packet.
+    /// The node that saw the first packet.
     #[serde(default)]
     pub origin: String,
-    /// The node that decides its fate.
+    /// The session owner, which decides when the session expires.
     #[serde(default)]
     pub owner: String,
-    /// Other nodes that hold a copy.
+    /// Other nodes that have a replica.
     #[serde(default)]
     pub replicas: Vec<String>,
-    /// Only a multicast template has this: the ways out that its packets are copied to (J13).
+    /// The egress interfaces to which packets are copied. Present only for a multicast template (J13).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leaves: Option<Vec<Leaf>>,
-    /// Whether a helper opened it, as a data connection of FTP (J12).
+    /// True if an ALG opened the session, as for an FTP data connection (J12).
     #[serde(default)]
     pub resource_manager: bool,
-    /// The session that announced it; null for all that no helper opened.
+    /// ID of the control session that announced this one; null unless an ALG opened the session.
     #[serde(default)]
     pub parent: Option<String>,
 }
 
-/// One leaf of a multicast template. It lives as long as the template.
+/// One egress leaf of a multicast template. It has the same lifetime as the template.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Leaf {
-    /// Logical port that it leaves by.
+    /// Name of the egress `[[port]]`.
     pub port: String,
-    /// Zone of that port.
+    /// Egress zone.
     pub zone: String,
-    /// The rule that permits it, as `from/to/name`.
+    /// The rule that permits the leaf, as `from/to/name`.
     pub policy: String,
-    /// The application that it matched as, if the rule names one.
+    /// The matched application, if the rule names one.
     pub application: Option<String>,
     /// Always -1: a leaf has no timeout of its own.
     pub timeout_s: i64,
@@ -80,47 +79,45 @@ pub struct Leaf {
 /// One direction of a session.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct WingShow {
-    /// Source address.
     pub source: String,
-    /// Source port; for an ICMP query its identifier; null where the protocol has none.
+    /// Source port, or the identifier of an ICMP query; null if the protocol has neither.
     pub source_port: Option<u16>,
-    /// Destination address.
     pub destination: String,
-    /// Destination port; null where the protocol has none.
+    /// Null if the protocol has no ports.
     pub destination_port: Option<u16>,
-    /// Zone that its packets come in by.
+    /// Ingress zone.
     pub zone: String,
-    /// Logical port that its last packet came in by; before the first, the one that it would come by.
+    /// The `[[port]]` on which the last packet arrived or, before the first packet, the expected one.
     pub ingress_port: Option<String>,
-    /// Logical port that its packets leave by, where there is a way now.
+    /// The egress `[[port]]`, if a route currently exists.
     pub egress_port: Option<String>,
     /// Packets forwarded.
     pub packets: u64,
     /// IP bytes forwarded.
     pub bytes: u64,
-    /// What its sender's TCP said so far; null for other protocols.
+    /// TCP state of this direction's sender; null for other protocols.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tcp: Option<WingTcp>,
 }
 
-/// TCP facts of one direction: each only grows.
+/// TCP tracking state of one direction. The values never decrease.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct WingTcp {
-    /// Highest sequence number after a segment that it sent.
+    /// Highest end sequence number of any segment sent.
     pub sequence_max: u32,
-    /// Highest acknowledgement number that it sent.
+    /// Highest acknowledgement number sent.
     pub acknowledgement_max: u32,
-    /// Largest scaled window that it granted, in bytes.
+    /// Largest advertised window after scaling, in bytes.
     pub window_bytes_max: u32,
-    /// Window scale of its SYN; null: none seen.
+    /// Window scale option in the SYN; null if none was seen.
     pub window_scale: Option<u8>,
-    /// MSS that its SYN has offered the other end, in bytes, as `[mss]` of the policy left it; null: none seen.
+    /// MSS option in the SYN after clamping by the policy's `[mss]`, in bytes; null if none was seen.
     pub mss_bytes: Option<u16>,
 }
 
-/// Which sessions a verb is about, as the command line takes it and the API; all given parts must hold.
+/// Session filters for the command line and the API. A session must match all given filters.
 ///
-/// A field's description is its help text.
+/// A field's doc comment is its help text.
 #[derive(Args, Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[command(next_help_heading = "Filters (a session must match all of them; see docs/reference/cli.md)")]
 #[serde(default, deny_unknown_fields)]
@@ -181,11 +178,12 @@ pub struct SessionQuery {
     #[arg(long, value_name = "NODE")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
-    /// Only the table of the node that is asked: copies of other nodes' sessions too.
+    /// Query only the receiving node's table, including replicas of other nodes' sessions.
     #[arg(skip)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub local: bool,
-    /// Between nodes: who may own sessions, as the asking node believes (`node.boot`, with commas).
+    /// Used between nodes: the possible session owners in the requesting node's view, as comma-separated
+    /// `node.incarnation` pairs.
     #[arg(skip)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub view: Option<String>,
@@ -229,18 +227,18 @@ pub struct SessionQuery {
     #[arg(long)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub resource_manager: bool,
-    /// At most so many; a listing's.
+    /// Maximum number of sessions to return. Applies only to listings.
     #[arg(skip)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub limit: Option<u64>,
-    /// `FIELD` or `FIELD:desc`; a listing's.
+    /// Sort order, as `FIELD` or `FIELD:desc`. Applies only to listings.
     #[arg(skip)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sort: Option<String>,
 }
 
 impl SessionQuery {
-    /// Whether nothing narrows it: every session.
+    /// Returns true if no filter is set, so every session matches.
     pub fn is_unfiltered(&self) -> bool {
         let all = SessionQuery {
             limit: self.limit,
@@ -253,131 +251,127 @@ impl SessionQuery {
     }
 }
 
-/// One line of a session listing. The last line is always `end`: a listing without it was cut off.
+/// One line of a session listing. The last line is always `end`; a listing without it was truncated.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ListLine {
-    /// A session.
     Session(Box<SessionShow>),
-    /// The end.
     End(ListEnd),
 }
 
 impl ListLine {
-    /// Reads a line. A listing has a million of them: this is compiled here, where it is optimised.
+    /// Parses one line. A listing can have a million lines, so the parser is instantiated in this crate,
+    /// which is built with optimisation.
     ///
     /// # Errors
-    /// What serde says of a line of another version.
+    /// Returns serde's error if the line does not parse, for example because it comes from another release.
     pub fn read(line: &[u8]) -> serde_json::Result<ListLine> {
         serde_json::from_slice(line)
     }
 }
 
-/// [`ListLine`] with the session's JSON as it came, for those who pass it on.
+/// Like [`ListLine`], but leaves the session's JSON unparsed, for callers that only pass it on.
 #[derive(Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RawListLine {
-    /// A session's JSON.
     Session(Box<serde_json::value::RawValue>),
-    /// The end.
     End(ListEnd),
 }
 
 impl RawListLine {
-    /// As [`ListLine::read`].
-    ///
-    /// # Errors
-    /// The same.
+    /// Parses one line, like [`ListLine::read`].
     pub fn read(line: &[u8]) -> serde_json::Result<RawListLine> {
         serde_json::from_slice(line)
     }
 }
 
-/// How a listing ended.
+/// The trailer of a session listing.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ListEnd {
-    /// Sessions listed.
+    /// Number of sessions listed.
     pub listed: u64,
-    /// With `sort`: sessions that matched, of which those listed are the first.
+    /// With `sort`, the total number of matching sessions. The listing holds the first ones in sort order.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub matched: Option<u64>,
-    /// Workers of this node that did not answer: their sessions are missing.
+    /// Workers of this node that did not respond. Their sessions are missing.
     pub unanswered_workers: Vec<u16>,
-    /// Nodes that did not answer, or not to the end: their sessions are missing.
+    /// Nodes that did not respond, or whose response was truncated. Their sessions are missing.
     #[serde(default)]
     pub unanswered_nodes: Vec<super::UnansweredNode>,
 }
 
-/// `session summary`: sums over all nodes, each of which counts the sessions that it owns.
+/// Response of `session summary`: totals over all nodes, each of which counts the sessions that it owns.
 ///
-/// Every session is one of `valid`, `pending`, `invalidated`, `in_drop`. With filters these four, `unicast`,
-/// `multicast` and the breakdowns count what matches; the rest is the tables'.
+/// Every session counts as exactly one of `valid`, `pending`, `invalidated` and `in_drop`. Filters apply to
+/// these four, to `unicast` and `multicast`, and to the breakdowns. The other fields always describe the
+/// entire tables.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct SessionSummary {
-    /// Sessions between two hosts.
     #[serde(default)]
     pub unicast: u64,
     /// Multicast templates (J13).
     #[serde(default)]
     pub multicast: u64,
-    /// Sessions that forward.
+    /// Sessions that are forwarding traffic.
     #[serde(default)]
     pub valid: u64,
     /// TCP sessions whose handshake is not complete.
     #[serde(default)]
     pub pending: u64,
-    /// Expired sessions whose slots are not free yet; they match nothing.
+    /// Expired sessions whose slots have not been freed yet. They match no packets.
     #[serde(default)]
     pub invalidated: u64,
-    /// Sessions that the policy in force denies; their packets are dropped, and they are gone in a second.
+    /// Sessions that the active policy denies. Their packets are dropped, and they are removed within a
+    /// second.
     #[serde(default)]
     pub in_drop: u64,
     /// Live sessions without a timeout (F6).
     #[serde(default)]
     pub never: u64,
-    /// Sessions since start that were refused `never` by its cap and got 2764800 s (F6).
+    /// Sessions since startup that got a timeout of 2764800 s instead of `never`, because the limit on such
+    /// sessions was reached (F6).
     #[serde(default)]
     pub never_capped: u64,
-    /// The same numbers for each node.
+    /// Per-node counts.
     #[serde(default)]
     pub nodes: Vec<NodeSummary>,
-    /// Sessions that the table can hold (J14); of a cluster, whose nodes hold copies of each other's, what the
-    /// smallest table can.
+    /// Capacity of the session table (J14). In a cluster, every node stores every session, so this is the
+    /// capacity of the smallest table.
     pub maximum: u64,
-    /// Sessions in the table; of a cluster each once.
+    /// Sessions in the table. In a cluster, each session is counted once.
     pub in_use: u64,
-    /// Copies of sessions that another node owns, over all nodes.
+    /// Replicas, summed over all nodes.
     #[serde(default)]
     pub copies: u64,
-    /// Sessions that match the filters, when any were given; the two breakdowns count only these.
+    /// Sessions that match the filters, if any were given. The two breakdowns then count only these.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub matching: Option<u64>,
     /// Sessions in the table by protocol.
     pub by_protocol: std::collections::BTreeMap<String, u64>,
     /// Sessions in the table by state.
     pub by_state: std::collections::BTreeMap<String, u64>,
-    /// Sessions that were set up since start.
+    /// Sessions created since startup.
     pub created: u64,
     /// New sessions refused because the table was full (J14).
     pub failed: u64,
-    /// Sessions that ended since start, by cause.
+    /// Sessions ended since startup, by cause.
     pub ended: std::collections::BTreeMap<String, u64>,
-    /// Workers of this node that did not answer: their part is missing.
+    /// Workers of this node that did not respond. Their counts are missing.
     pub unanswered_workers: Vec<u16>,
-    /// Nodes that did not answer: their part is missing.
+    /// Nodes that did not respond. Their counts are missing.
     #[serde(default)]
     pub unanswered_nodes: Vec<super::UnansweredNode>,
 }
 
-/// `session summary` of one node; the names are those of [`SessionSummary`].
+/// One node's part of `session summary`. Fields have the same meaning as in [`SessionSummary`].
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct NodeSummary {
     pub node: String,
     pub node_id: u16,
     pub maximum: u64,
-    /// Slots of its table in use: copies of other nodes' sessions too.
+    /// Session slots in use, including replicas.
     pub in_use: u64,
-    /// Of these, sessions that another node owns.
+    /// The part of `in_use` that is replicas.
     #[serde(default)]
     pub copies: u64,
     pub unicast: u64,
@@ -388,47 +382,46 @@ pub struct NodeSummary {
     pub in_drop: u64,
     pub failed: u64,
     pub created: u64,
-    /// Live sessions that policy keeps to this node.
+    /// Live sessions that the policy excludes from replication.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kept_by_policy: Option<u64>,
-    /// Live sessions that other nodes are not told of yet (`min_age_s`).
+    /// Live sessions that are too young to be replicated (`min_age_s`).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub too_young: Option<u64>,
 }
 
-/// What `session clear` is asked to do.
+/// Request of `session clear`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClearRequest {
-    /// Which sessions.
     #[serde(default)]
     pub query: SessionQuery,
-    /// That every session is meant: without a filter this must be said.
+    /// Confirms that all sessions are to be cleared. Required if there is no filter.
     #[serde(default)]
     pub all: bool,
-    /// Count only, clear nothing; the operator's own connection is looked for.
+    /// Only count the matching sessions, and check whether the operator's own connection is among them.
     #[serde(default)]
     pub preview: bool,
-    /// The operator's own connection (SSH_CONNECTION): client address and port, server address
-    /// and port.
+    /// The operator's own connection, from `SSH_CONNECTION`: client address, client port, server address and
+    /// server port.
     #[serde(default)]
     pub own_connection: Option<[String; 4]>,
 }
 
-/// What `session clear` did, or would do.
+/// Response of `session clear`.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct ClearReply {
-    /// Sessions cleared, or that would be.
+    /// Sessions cleared or, with `preview`, sessions that would be cleared.
     pub cleared: u64,
-    /// How many on each node.
+    /// Per-node counts.
     #[serde(default)]
     pub nodes: Vec<NodeCleared>,
-    /// With `preview`: the operator's own connection, if it is among them.
+    /// With `preview`, the session of the operator's own connection, if it would be cleared.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub own_connection: Option<Box<SessionShow>>,
-    /// Workers of this node that did not answer: their sessions may still be there.
+    /// Workers of this node that did not respond. Their sessions may still exist.
     pub unanswered_workers: Vec<u16>,
-    /// Nodes that did not answer: their sessions may still be there.
+    /// Nodes that did not respond. Their sessions may still exist.
     #[serde(default)]
     pub unanswered_nodes: Vec<super::UnansweredNode>,
 }
@@ -436,10 +429,8 @@ pub struct ClearReply {
 /// Sessions cleared on one node.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct NodeCleared {
-    /// The node.
     pub node: String,
-    /// Its number.
     pub node_id: u16,
-    /// How many of its own sessions.
+    /// Counts only sessions that the node owned.
     pub cleared: u64,
 }

@@ -1,63 +1,60 @@
-//! The node's state: what runs, what forwards, what is wrong.
+//! API types for a node's status, interfaces, drop counters and health probes.
 
 use crate::words::{MemberRole, PortState, SocketMode, XdpMode};
 use serde::{Deserialize, Serialize};
 
-/// `tidegate status`.
+/// Response of `tidegate status`.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Status {
-    /// Release.
     pub version: String,
-    /// The node's name.
     pub node: String,
-    /// The node's number: in its cluster, or the configured one.
+    /// The node's number in its cluster, or else the configured number.
     pub node_id: u16,
     /// `node`, or `witness`, which votes and has no dataplane.
     pub role: MemberRole,
-    /// Process id of the daemon.
+    /// Process ID of the daemon.
     pub pid: u32,
     /// Seconds since the daemon started.
     pub uptime_s: f64,
-    /// Number of the policy in force; null: none is loaded.
+    /// The active policy revision; null if no policy is loaded.
     pub policy_revision: Option<u32>,
-    /// SHA-256 of its text, hexadecimal.
+    /// SHA-256 of the policy text, in hexadecimal.
     pub policy_sha256: Option<String>,
-    /// The cluster; null: the node is in none.
+    /// Null on a standalone node.
     pub cluster: Option<super::ClusterStatus>,
-    /// Replication; null: the node is in no cluster.
+    /// Replication status; null on a standalone node.
     #[serde(default)]
     pub sync: Option<super::SyncStatus>,
-    /// Whether any one member of the cluster may fail; null: there is none.
+    /// Reports whether the cluster survives the loss of any one member; null on a standalone node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failover: Option<super::Failover>,
     /// The active node and the standby of each redundancy group, as far as this member knows.
     #[serde(default)]
     pub groups: Vec<GroupSummary>,
-    /// Ports that carry traffic.
+    /// Number of interfaces that carry traffic.
     pub ports_up: u32,
-    /// Ports that are configured.
+    /// Number of configured interfaces.
     pub ports_configured: u32,
-    /// Workers that answered within their time.
+    /// Workers that responded in time.
     pub workers_alive: u16,
-    /// Workers that were started.
     pub workers_started: u16,
-    /// The session table.
+    /// Session table usage.
     pub table: TableUseShow,
-    /// Whether its sessions age aggressively.
+    /// State of aggressive ageing.
     #[serde(default)]
     pub ageing: super::AgeingShow,
-    /// The fragment cache.
+    /// Fragment cache usage.
     pub fragments: FragmentUse,
-    /// The express lane.
+    /// XDP fast path usage.
     #[serde(default)]
     pub express: ExpressUse,
-    /// What keeps transit from bypassing the dataplane.
+    /// State of the fail-closed guards, which keep transit traffic from bypassing the dataplane.
     pub walls: Walls,
-    /// The mirror of the kernel's tables.
+    /// State of the netlink mirror of the kernel's routing and neighbour tables.
     pub routes: RouteStatus,
-    /// Everything that should work and does not. Empty: the node is whole.
+    /// All current problems. Empty if the node is healthy.
     pub degraded: Vec<String>,
-    /// What an operator should know of though the node is whole.
+    /// Notices for the operator that do not make the node degraded.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
 }
@@ -65,7 +62,6 @@ pub struct Status {
 /// The roles in one redundancy group.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct GroupSummary {
-    /// The group's id.
     pub id: u8,
     /// Name of the active node; null: the group has none, or this member does not know which node it is.
     pub active: Option<String>,
@@ -73,54 +69,52 @@ pub struct GroupSummary {
     pub standby: Option<String>,
 }
 
-/// Use of the session table.
+/// Session table usage, in sessions.
 #[derive(Clone, Copy, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct TableUseShow {
-    /// Sessions that it can hold.
     pub capacity: u64,
-    /// Sessions that it holds.
     pub in_use: u64,
-    /// The share in percent.
     pub occupancy_percent: f64,
 }
 
-/// Use of the express lane.
+/// XDP fast path usage.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ExpressUse {
-    /// Sessions whose packets go by it.
+    /// Sessions offloaded to the fast path.
     pub sessions: u64,
-    /// Packets that have gone by it.
+    /// Packets that the fast path has forwarded.
     pub packets: u64,
-    /// Ports between which they do, by name.
+    /// Names of the interfaces that use the fast path.
     pub ports: Vec<String>,
-    /// The other ports, with the reason.
+    /// The remaining interfaces, each with the reason why it does not use the fast path.
     pub without: std::collections::BTreeMap<String, String>,
 }
 
-/// Use of the fragment cache.
+/// Fragment cache usage.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct FragmentUse {
-    /// Incomplete datagrams that it can hold (`fragments.datagrams`).
+    /// Maximum number of incomplete datagrams (`fragments.datagrams`).
     pub capacity: u64,
-    /// Incomplete datagrams that it holds.
+    /// Current number of incomplete datagrams.
     pub in_use: u64,
-    /// Datagrams given up since start because it was full.
+    /// Datagrams evicted since startup because the cache was full.
     pub evicted: u64,
 }
 
-/// Both walls of fail closed.
+/// State of the two fail-closed guards: the kernel settings and the XDP program.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Walls {
-    /// Kernel forwarding, redirects and router advertisements are off where they must be.
+    /// True if kernel forwarding is off wherever it must be. Wrong redirect and router advertisement settings
+    /// appear only in `wrong_settings`.
     pub kernel_forwarding_off: bool,
-    /// Settings that were wrong at the last check, each as `path = value`.
+    /// Kernel settings that were wrong at the last check and could not be corrected, each as `path = value`.
     pub wrong_settings: Vec<String>,
-    /// Times that a setting was found wrong and set right since start.
+    /// Number of times since startup that a wrong setting was corrected.
     pub settings_repaired: u64,
-    /// Every open port has the XDP program that drops transit when no daemon runs.
+    /// True if every open interface has the XDP program that drops transit traffic while no daemon runs.
     pub xdp_program_attached: bool,
-    /// Settings that should be 1 and cannot be set: without them the kernel does not call itself a router, and IPv6 hosts drop
-    /// a default route that they learned from a router advertisement.
+    /// Settings that should be 1 but cannot be set. Without them, the kernel does not identify itself as a
+    /// router, and IPv6 hosts drop a default route that they learned from a router advertisement.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub no_router: Vec<String>,
 }
@@ -128,125 +122,115 @@ pub struct Walls {
 /// State of the netlink mirror.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct RouteStatus {
-    /// Generation of the snapshot in force.
+    /// Generation of the active snapshot.
     pub generation: u32,
-    /// Routes in it.
+    /// Routes in the snapshot.
     pub routes: u64,
-    /// Resolved neighbours in it.
+    /// Resolved neighbours in the snapshot.
     pub neighbours: u64,
-    /// Times that the mirror lost events and read everything again.
+    /// Number of times that the mirror lost events and reread all tables.
     pub resyncs: u64,
-    /// Routes and rules that the dataplane cannot follow, in words.
+    /// Descriptions of routes and routing rules that the dataplane does not support.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
-    /// Why the mirror does not follow the kernel now.
+    /// The error that currently keeps the mirror from tracking the kernel.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
 }
 
-/// One port of `port list`.
+/// One `[[port]]` in `port list`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PortShow {
-    /// Logical name.
+    /// Name of the `[[port]]`.
     pub name: String,
-    /// Its number.
     pub id: u8,
-    /// Zone.
     pub zone: String,
-    /// How it selects its interface.
+    /// The configured selector for the Linux interface.
     pub select: String,
-    /// The interface, if one is there.
+    /// Name of the matching Linux interface, if there is one.
     pub interface: Option<String>,
-    /// Its index.
     pub ifindex: Option<u32>,
-    /// `up`, `down` (no carrier or set down) or `absent` (no such interface, or not opened).
+    /// `up`, `down` (no carrier, or administratively down) or `absent` (no such interface, or not opened).
     pub state: PortState,
-    /// Why it is not up, or does not carry all traffic.
+    /// The reason why the interface is not up, or does not carry all traffic.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
     /// True if the link is up and the interface does not forward; `problem` names the symptom.
     #[serde(default)]
     pub not_forwarding: bool,
-    /// `native` or `generic`; null while the port is not open.
+    /// `native` or `generic`; null while the interface is not open.
     #[serde(default)]
     pub xdp_mode: Option<XdpMode>,
-    /// `copy` or `zero-copy`; null while the port is not open.
+    /// `copy` or `zero-copy`; null while the interface is not open.
     #[serde(default)]
     pub socket_mode: Option<SocketMode>,
-    /// What to know of it though it works.
+    /// A notice about an interface that otherwise works.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
-    /// Whether packets of established sessions may go by the express lane here.
+    /// True if established sessions can use the XDP fast path on this interface.
     #[serde(default)]
     pub express: bool,
-    /// Why not.
+    /// The reason why the fast path is unavailable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub no_express: Option<String>,
-    /// Its MAC.
     pub mac: Option<String>,
-    /// Its MTU in bytes.
     pub mtu: Option<u32>,
-    /// Its addresses with prefix lengths.
+    /// IP addresses with prefix lengths.
     pub addresses: Vec<String>,
-    /// Queues bound.
+    /// Number of bound queues.
     pub queues: u16,
-    /// Whether frames may come with partial checksums.
+    /// True if frames may arrive with partial checksums.
     pub partial_checksums: bool,
-    /// Times that it was opened.
+    /// Number of times that the interface was opened.
     pub opened: u64,
-    /// Packets received.
     pub rx_packets: u64,
-    /// Bytes received.
     pub rx_bytes: u64,
-    /// Packets sent.
     pub tx_packets: u64,
-    /// Bytes sent.
     pub tx_bytes: u64,
-    /// What kernel and XDP program counted on it, by cause.
+    /// Counters from the kernel and the XDP program, by cause.
     pub kernel_counters: std::collections::BTreeMap<String, u64>,
 }
 
 impl PortShow {
-    /// Returns true if the port is up and shows no symptom of not forwarding.
+    /// Returns true if the interface is up and shows no symptom of not forwarding.
     pub fn carries_traffic(&self) -> bool {
         self.state == PortState::Up && !self.not_forwarding
     }
 }
 
-/// `port list`.
+/// Response of `port list`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct PortList {
-    /// In the order of the configuration.
+    /// In configuration order.
     pub ports: Vec<PortShow>,
 }
 
-/// `tidegate drops`.
+/// Response of `tidegate drops`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Drops {
     /// Sum over all reasons.
     pub total: u64,
-    /// Every reason.
+    /// One entry for every drop reason.
     pub reasons: Vec<Drop>,
-    /// Workers that stand still: their part is as old as that, or missing.
+    /// Stalled workers. Their counts date from before the stall, or are missing.
     pub unanswered_workers: Vec<u16>,
 }
 
-/// One reason to drop a packet.
+/// The counter for one drop reason.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Drop {
-    /// Stable name.
+    /// Stable name of the reason.
     pub reason: String,
-    /// Packets since start.
+    /// Packets dropped since startup.
     pub packets: u64,
-    /// One sentence.
+    /// A one-sentence explanation of the reason.
     pub description: String,
 }
 
-/// `/livez` and `/readyz`.
+/// Response of `/livez` and `/readyz`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct HealthProbe {
-    /// Whether all is well.
     pub ok: bool,
-    /// What is not.
+    /// The reasons why `ok` is false.
     pub problems: Vec<String>,
 }

@@ -1,63 +1,63 @@
-//! Replication: who is there, how far each peer is behind, and what copies differ in.
+//! API types for session replication: peer liveness, replication lag, and differences between replicas.
 
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// `sync status`, and part of `status`.
+/// Response of `sync status`, and part of `status`.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct SyncStatus {
-    /// The node.
     pub node: String,
-    /// Its number.
     pub node_id: u16,
-    /// Boot number of its engines, as in the ids of its sessions.
+    /// The node's incarnation number, as used in its session IDs.
     pub boot: u32,
-    /// Whether it holds all that it needs to take over, as it says to everybody.
+    /// True if the node has all sessions that it needs for a takeover. The node advertises this state to its
+    /// peers.
     pub in_sync: bool,
-    /// What it waits for when it is not: `start`, `paused`, `cut_off`.
+    /// The reason why the node is not in sync: `start`, `paused` (the daemon stalled) or `cut_off`
+    /// (partitioned).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub waiting: Option<String>,
-    /// Nodes in sync that have not sent all their sessions yet.
+    /// In-sync peers that have not yet sent all their sessions.
     #[serde(default)]
     pub missing: Vec<String>,
-    /// Whether its table has no room for sessions of others.
+    /// True if the session table has no free slots for replicas.
     #[serde(default)]
     pub no_room: bool,
-    /// Times that this process was stopped for longer than it takes to count as dead.
+    /// Number of times that this process stalled for longer than the failure detection time.
     #[serde(default)]
     pub pauses: u64,
-    /// Workers where nothing ages, because they were stopped and what they missed is still to come.
+    /// Workers that have suspended ageing after a stall, until they receive the updates that they missed.
     #[serde(default)]
     pub workers_held: u16,
-    /// Sessions whose end waits for other nodes' word.
+    /// Idle sessions whose expiry is waiting for peers to answer an idle query.
     #[serde(default)]
     pub asking: u64,
-    /// Early packets that wait for their session.
+    /// Packets that arrived before their session was replicated, and are queued until it arrives.
     #[serde(default)]
     pub parked_packets: u64,
-    /// First packets that wait until other nodes hold their session (`setup_ack`).
+    /// First packets that are held until peers acknowledge their session (`setup_ack`).
     #[serde(default)]
     pub held_packets: u64,
-    /// What became of such packets since the daemon's start, by name: as `tidegate_waiting_packets_total` has it.
+    /// Outcomes of parked and held packets since startup, named as in `tidegate_waiting_packets_total`.
     #[serde(default)]
     pub waited_packets: BTreeMap<String, u64>,
-    /// How long it takes until a dead node is noticed, in milliseconds.
+    /// Time needed to detect a dead node, in milliseconds.
     #[serde(default)]
     pub detection_ms: u32,
-    /// Who is there, as this node believes; this node too.
+    /// This node's view of the cluster, including itself.
     pub view: Vec<ViewNode>,
-    /// Every other full member.
+    /// All other full members.
     pub peers: Vec<SyncPeer>,
-    /// What the engines counted of replication, by name.
+    /// The engines' replication counters, by name.
     #[serde(default)]
     pub counters: BTreeMap<String, u64>,
-    /// Workers that stand still: their part is as old as that, or missing.
+    /// Stalled workers. Their counts date from before the stall, or are missing.
     #[serde(default)]
     pub unanswered_workers: Vec<u16>,
 }
 
 impl SyncStatus {
-    /// What of replication should work and does not.
+    /// Returns a message for each replication problem.
     pub fn degraded(&self) -> Vec<String> {
         let mut why: Vec<String> = self.not_in_sync().into_iter().collect();
         for p in &self.peers {
@@ -91,7 +91,7 @@ impl SyncStatus {
         why
     }
 
-    /// Why this node could not take over for another one.
+    /// Returns a message that explains why this node is not in sync, or `None` if it is.
     pub fn not_in_sync(&self) -> Option<String> {
         if self.in_sync {
             return None;
@@ -121,167 +121,155 @@ impl SyncStatus {
     }
 }
 
-/// One node of a view.
+/// One node in a view of the cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ViewNode {
-    /// Its number.
     pub node_id: u16,
-    /// Its name.
     pub node: String,
-    /// Its boot.
+    /// Incarnation number.
     pub boot: u32,
-    /// Whether it is alive.
     pub alive: bool,
-    /// Whether it is in sync: only such nodes own sessions.
+    /// Only nodes that are in sync own sessions.
     pub in_sync: bool,
 }
 
-/// One peer, sums over all workers.
+/// Replication status of one peer, summed over all workers.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct SyncPeer {
-    /// Its number.
     pub node_id: u16,
-    /// Its name.
     pub node: String,
-    /// Whether records can flow, both ways.
+    /// True if records can be exchanged in both directions.
     pub connected: bool,
-    /// Whether it counts as alive.
+    /// True if the peer is considered alive.
     pub alive: bool,
-    /// Whether it is in sync, with room for what this node owns.
+    /// True if the peer is in sync and has capacity for this node's sessions.
     pub in_sync: bool,
-    /// Its boot; null: never heard of.
+    /// The peer's incarnation number; null if the peer has never been seen.
     pub boot: Option<u32>,
-    /// What its heartbeats say: `unknown`, `one_way`, `hung`, `alive`, `silent`.
+    /// Heartbeat state: `unknown`, `one_way`, `hung`, `alive` or `silent`.
     pub heartbeat: String,
-    /// Whether only a third node hears it.
+    /// True if only a third node receives the peer's heartbeats.
     pub indirect: bool,
-    /// Age of its newest heartbeat in milliseconds; null: none yet.
+    /// Age of the peer's latest heartbeat in milliseconds; null if none has arrived.
     pub last_heartbeat_age_ms: Option<u64>,
-    /// It said that it has no room for what this node owns.
+    /// True if the peer reported that it has no capacity for this node's sessions.
     pub has_no_room: bool,
-    /// Whether all that it owns has come.
+    /// True if all sessions that the peer owns have been received.
     pub caught_up: bool,
-    /// Changes that were not sent to it yet.
+    /// Changes not yet sent to the peer.
     pub lag_entries: u64,
-    /// Bytes made for it that it has not acknowledged yet.
+    /// Bytes encoded for the peer and not yet acknowledged.
     pub pending_bytes: u64,
-    /// Batches that it has not acknowledged yet.
+    /// Batches that the peer has not yet acknowledged.
     pub pending_batches: u64,
-    /// Bytes sent to it.
     pub bytes_sent: u64,
-    /// Bytes received from it.
     pub bytes_received: u64,
-    /// Records sent, by kind: `changes`, `resync`, `ends`, `questions`.
+    /// Records sent, by kind: `changes`, `resync`, `ends` (deletions) and `questions` (idle queries).
     pub records_sent: BTreeMap<String, u64>,
-    /// Records received, by what became of them.
+    /// Records received, by outcome.
     pub records_received: BTreeMap<String, u64>,
-    /// Resyncs that were needed, by reason.
+    /// Number of resyncs, by reason.
     pub resyncs_by_reason: BTreeMap<String, u64>,
-    /// Records of it that were refused, by reason.
+    /// Records from the peer that were rejected, by reason.
     pub refused_by_reason: BTreeMap<String, u64>,
-    /// Sessions of the resync that is on its way to it; null: none is.
+    /// Sessions sent in the current outgoing resync; null if none is in progress.
     pub resync_sent_sessions: Option<u64>,
-    /// Whether a resync of it is coming in.
+    /// True while a resync from the peer is being received.
     pub resync_coming: bool,
-    /// Where it was reached.
+    /// The address at which the peer was reached.
     #[serde(default)]
     pub address: Option<String>,
-    /// Why it is not reached.
+    /// The reason why the peer is unreachable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
-    /// Round trip to it in microseconds.
+    /// Round-trip time in microseconds.
     #[serde(default)]
     pub rtt_us: Option<u64>,
 }
 
-/// `sync resync`.
+/// Request of `sync resync`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ResyncRequest {
-    /// Name or number of one peer; null: all.
+    /// Name or number of one peer; null: all peers.
     #[serde(default)]
     pub peer: Option<String>,
 }
 
-/// What it began.
+/// Response of `sync resync`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ResyncBegun {
-    /// Peers that exchange everything with this node now.
+    /// Peers with which a resync has started.
     pub peers: Vec<String>,
-    /// Peers that are not connected: they do when they are.
+    /// Peers that are not connected. They resync when they connect.
     pub unconnected: Vec<String>,
 }
 
-/// `session verify`.
+/// Response of `session verify`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Verification {
-    /// Whether all nodes that answered hold the same sessions.
+    /// True if all responding nodes have the same sessions.
     pub agree: bool,
-    /// Sessions on each node that answered.
+    /// Session count of each responding node.
     pub nodes: Vec<VerifiedNode>,
-    /// Sessions that are not the same everywhere, the first so many.
+    /// Sessions that differ between nodes, up to a limit.
     pub differing: Vec<DifferingSession>,
-    /// Buckets of sessions that differ: more than `differing` names when there are too many.
+    /// Number of hash buckets that differ. If there are many, `differing` does not cover them all.
     pub differing_buckets: u32,
-    /// How often it was compared: what is on its way is given a moment.
+    /// Number of comparison rounds. The comparison is repeated to let in-flight updates arrive.
     pub rounds: u32,
-    /// Nodes that did not answer.
     pub unanswered_nodes: Vec<UnansweredNode>,
 }
 
-/// One node's part.
+/// One node's session count in `session verify`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct VerifiedNode {
-    /// The node.
     pub node: String,
-    /// Its number.
     pub node_id: u16,
-    /// Sessions that others are to have too.
+    /// Sessions that are subject to replication.
     pub sessions: u64,
 }
 
-/// A session that is not the same everywhere.
+/// A session that differs between nodes.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct DifferingSession {
-    /// Its id.
     pub id: String,
-    /// Nodes that do not hold it.
+    /// Nodes that do not have the session.
     pub missing_on: Vec<String>,
-    /// Fields that differ: the value of each node that holds it.
+    /// For each differing field, its value on each node that has the session.
     pub fields: BTreeMap<String, BTreeMap<String, String>>,
 }
 
-/// A node that did not answer.
+/// A node that did not respond to a request.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct UnansweredNode {
-    /// Its name.
     pub node: String,
-    /// Its number.
     pub node_id: u16,
-    /// Why not.
+    /// The reason for the failure.
     pub why: String,
 }
 
-/// One node's digests, for `session verify`.
+/// One node's session table digests, for `session verify`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Digests {
-    /// Digest and number of sessions, by bucket.
+    /// Digest and session count of each bucket.
     pub buckets: Vec<(u64, u32)>,
 }
 
-/// One node's sessions of one bucket: their fields by name, by id.
+/// One node's sessions in one digest bucket.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct BucketSessions {
-    /// By id.
+    /// Maps each session ID to its field values by name.
     pub sessions: BTreeMap<String, BTreeMap<String, String>>,
-    /// Sessions that are here and idle beyond their timeout, as far as is known here.
+    /// IDs of sessions that are still in this node's table but, as far as the node knows, idle past their
+    /// timeout.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub idle: BTreeSet<String>,
 }
 
-/// Which bucket of sessions is asked for.
+/// Request for the sessions in one digest bucket.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct BucketQuery {
-    /// Its number.
+    /// Bucket index.
     pub number: usize,
 }

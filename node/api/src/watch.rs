@@ -1,4 +1,4 @@
-//! What happens to sessions and flows: a line of `session watch`, and a record of the log.
+//! Session and flow events, for `session watch` and the session log.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,131 +6,124 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub enum WatchLine {
-    /// The first line: from here on every event is told.
+    /// The first line. Every event from now on is reported.
     Watching {
-        /// The node.
+        /// The queried node.
         node: String,
-        /// Every node whose sessions are told of.
+        /// All nodes whose sessions are reported.
         #[serde(default)]
         nodes: Vec<String>,
-        /// Workers that did not answer: their sessions are not told of.
+        /// Workers that did not respond. Their sessions are not reported.
         unanswered_workers: Vec<u16>,
-        /// Nodes that did not answer: they are asked again.
+        /// Nodes that did not respond. They are retried.
         #[serde(default)]
         unanswered_nodes: Vec<super::UnansweredNode>,
     },
-    /// A node is not heard of any more; it is asked again. What happens there meanwhile is not told.
+    /// A node stopped responding and is retried. Its events are missed in the meantime.
     Lost(super::UnansweredNode),
-    /// A node that was lost, or did not answer at first, is heard of again.
+    /// A node that was lost, or did not respond initially, is reachable again.
     Found {
-        /// The node.
         node: String,
     },
-    /// A session was set up.
+    /// A session was created.
     Created(Box<FlowRecord>),
-    /// A session's state is another one.
+    /// A session changed state.
     Changed(Box<FlowRecord>),
-    /// A session is gone.
+    /// A session ended.
     Ended(Box<FlowRecord>),
-    /// The sessions of a node age aggressively from here on, or normally again.
+    /// A node started or stopped aggressive ageing.
     Ageing(Box<super::AgeingTurnShow>),
-    /// So many events were left out here, because they came faster than they were read. They are counted
-    /// before filters where a worker left them out.
+    /// Events were skipped here because they occurred faster than they were read. Events that a worker
+    /// skipped are counted before filtering.
     LeftOut {
-        /// How many.
         count: u64,
     },
 }
 
-/// Who takes part in a stream of all nodes: what [`WatchLine::Watching`] says.
+/// The participants of a cluster-wide stream, as reported in [`WatchLine::Watching`].
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Watched {
-    /// The node that was asked.
+    /// The queried node.
     pub node: String,
-    /// Every node that tells.
+    /// All nodes that contribute to the stream.
     pub nodes: Vec<String>,
-    /// Workers of the asked node that take no part.
+    /// Workers of the queried node that did not respond and do not contribute.
     pub unanswered_workers: Vec<u16>,
-    /// Nodes that did not answer: they are asked again.
+    /// Nodes that did not respond. They are retried.
     pub unanswered_nodes: Vec<super::UnansweredNode>,
 }
 
-/// What happened to a session or a refused flow, at one moment. Addresses and ports are those of the first
-/// direction.
+/// One event of a session or a denied flow. Addresses and ports are those of the original direction.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct FlowRecord {
-    /// When (RFC 3339, UTC).
+    /// Time of the event (RFC 3339, UTC).
     pub time: String,
-    /// The node that saw it.
+    /// The node that recorded the event.
     pub node: String,
-    /// Session id; null for a flow that was refused.
+    /// Session ID; null for a denied flow.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
     /// Protocol name or number.
     pub protocol: String,
-    /// Protocol number.
     pub protocol_number: u8,
-    /// State, of an ended session the last one.
+    /// Session state. For an ended session, this is its last state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state: Option<String>,
-    /// The state before, when it changed.
+    /// The previous state, if the state changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub previous_state: Option<String>,
-    /// Why the session ended: `aged`, `closed`, `reset`, `cleared`, `denied`, `superseded`, ...
+    /// The reason why the session ended: `aged`, `closed`, `reset`, `cleared`, `denied`, `superseded`, ...
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// Source address.
     pub source: String,
-    /// Source port, or identifier of an ICMP query.
+    /// Source port, or the identifier of an ICMP query.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source_port: Option<u16>,
-    /// Destination address.
     pub destination: String,
-    /// Destination port.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub destination_port: Option<u16>,
-    /// Source address that a translated flow leaves with.
+    /// Source address after source NAT.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nat_source: Option<String>,
-    /// Source port that it leaves with, or identifier.
+    /// Source port or ICMP identifier after source NAT.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nat_source_port: Option<u16>,
-    /// The server that a flow to an outside address leads to.
+    /// Destination address after destination NAT, which is the real address of the server.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nat_destination: Option<String>,
-    /// That server's port.
+    /// Destination port after destination NAT.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nat_destination_port: Option<u16>,
-    /// Zone that it comes from.
+    /// Ingress zone.
     pub from_zone: String,
-    /// Zone that it leads to.
+    /// Egress zone.
     pub to_zone: String,
-    /// Logical port that it comes in by.
+    /// Name of the ingress `[[port]]`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ingress_port: Option<String>,
-    /// Logical port that it leaves by.
+    /// Name of the egress `[[port]]`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub egress_port: Option<String>,
-    /// The rule, as `from/to/name`, or `default`.
+    /// The matched rule, as `from/to/name`, or `default`.
     pub policy: String,
-    /// The application that it matched as.
+    /// The matched application.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub application: Option<String>,
-    /// Policy revision that rule and timeout come from.
+    /// The policy revision that the rule and timeout come from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<u32>,
-    /// When the session's first packet came (RFC 3339, UTC).
+    /// Time of the session's first packet (RFC 3339, UTC).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub started_at: Option<String>,
-    /// Seconds since then.
+    /// Seconds since `started_at`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub duration_s: Option<f64>,
-    /// Packets of the first direction; of a refused flow the one that was refused.
+    /// Packets in the original direction. For a denied flow, this counts the denied packet.
     pub packets: u64,
-    /// IP bytes of the first direction.
+    /// IP bytes in the original direction.
     pub bytes: u64,
-    /// Packets of the reply.
+    /// Packets in the reply direction.
     pub reply_packets: u64,
-    /// IP bytes of the reply.
+    /// IP bytes in the reply direction.
     pub reply_bytes: u64,
 }

@@ -1,4 +1,5 @@
-//! Words in answers. One of a newer release is kept as it came, so that the rest of the answer is still understood.
+//! String enums for API responses. An unknown value from a newer release is preserved, so that the rest of
+//! the response still parses.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
@@ -9,12 +10,12 @@ macro_rules! words {
         #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
         pub enum $name {
             $($(#[$of])* $variant,)*
-            /// A word that this release does not know.
+            /// A value that this release does not know.
             Other(String),
         }
 
         impl $name {
-            /// As JSON has it.
+            /// Returns the value as it is spelled in JSON.
             pub fn as_str(&self) -> &str {
                 match self {
                     $($name::$variant => $word,)*
@@ -32,7 +33,7 @@ macro_rules! words {
             }
         }
 
-        /// None of them, as in an answer that says nothing.
+        /// An empty `Other`, as for a response that omits the value.
         impl Default for $name {
             fn default() -> $name {
                 $name::Other(String::new())
@@ -60,85 +61,81 @@ macro_rules! words {
 }
 
 words! {
-    /// What a member is for.
+    /// The role of a cluster member.
     MemberRole {
-        /// It forwards.
+        /// Forwards traffic.
         Node = "node",
-        /// It votes, and has no dataplane.
+        /// Votes, but has no dataplane.
         Witness = "witness",
     }
 
-    /// Whether a node still belongs to its cluster.
+    /// A node's membership state in its cluster.
     Standing {
-        /// It does.
+        /// The node is a member.
         Member = "member",
-        /// It was removed.
+        /// The node was removed from the cluster.
         Removed = "removed",
-        /// The cluster went on without it by force.
+        /// The node was excluded by a forced recovery of the cluster.
         Fenced = "fenced",
-        /// Its store cannot be written.
+        /// The node's Raft store cannot be written.
         StoreFailed = "store_failed",
     }
 
-    /// Whether a port works.
+    /// The operational state of an interface.
     PortState {
-        /// It does.
         Up = "up",
-        /// It has no carrier, or was set down.
+        /// No carrier, or administratively down.
         Down = "down",
-        /// There is no such interface, or it is not open.
+        /// The interface does not exist, or is not open.
         Absent = "absent",
     }
 
-    /// Where the XDP program of an interface runs.
+    /// The attach mode of an interface's XDP program.
     XdpMode {
-        /// In the driver.
+        /// The program runs in the driver.
         Native = "native",
-        /// In the kernel's receive path, which is slower.
+        /// The program runs in the kernel's receive path, which is slower.
         Generic = "generic",
     }
 
-    /// How frames get between an interface and its AF_XDP sockets.
+    /// The mode in which frames pass between an interface and its AF_XDP sockets.
     SocketMode {
-        /// The kernel copies them.
+        /// The kernel copies each frame.
         Copy = "copy",
         /// The NIC uses the daemon's buffers directly.
         ZeroCopy = "zero-copy",
     }
 
-    /// What a node is to a redundancy group.
+    /// A node's role in a redundancy group.
     GroupRole {
-        /// It answers for the addresses.
+        /// The active node.
         Holder = "holder",
-        /// It could.
+        /// The node can take over.
         Standby = "standby",
-        /// It cannot or must not.
+        /// The node cannot or must not become active.
         Unfit = "unfit",
-        /// Nothing is heard of it.
+        /// The node is unreachable.
         Unheard = "unheard",
     }
 
-    /// What an event is about.
+    /// The category of an event in the event log.
     EventKind {
         /// Aggressive ageing.
         Ageing = "ageing",
         /// A blocked address.
         Block = "block",
-        /// A rehearsed failure.
+        /// A failure drill.
         Drill = "drill",
-        /// The tunnel gateway.
+        /// The VPN gateway.
         Gateway = "gateway",
         /// A redundancy group.
         Group = "group",
-        /// The events themselves.
+        /// The event log itself.
         Journal = "journal",
-        /// Who is in the cluster.
+        /// Cluster membership.
         Member = "member",
-        /// A node.
         Node = "node",
-        /// The policy.
         Policy = "policy",
-        /// Sessions.
         Session = "session",
     }
 }
@@ -149,7 +146,7 @@ mod tests {
 
     #[test]
     fn a_word_of_a_newer_release_is_kept() {
-        // Refuse it, and an older command line understands nothing of a newer daemon's answer.
+        // If unknown values were rejected, an older CLI could not parse a newer daemon's response at all.
         let read = |word: &str| serde_json::from_str::<Vec<PortState>>(word).unwrap();
         let words = read("[\"up\",\"asleep\"]");
         assert_eq!(words, [PortState::Up, PortState::Other("asleep".to_owned())]);

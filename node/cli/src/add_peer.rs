@@ -1,4 +1,5 @@
-//! `gateway add-peer`: keys and an address for a peer of WireGuard, its table for the policy, and its own file.
+//! `gateway add-peer`: generates the keys, addresses, policy table and configuration file for a new WireGuard
+//! peer.
 
 use super::make_key::draw_key;
 use super::output::{print, print_json};
@@ -17,9 +18,11 @@ use tidegate_gateway::wireguard::public_key;
 use tidegate_policy::diagnostic::Severity;
 use tidegate_rules::{Endpoint, PolicyFile, SecretKey, WireGuardSettings};
 
-/// So often a peer keeps the way through its NAT open, in seconds: a new holder calls it by that way.
+/// The peer's `PersistentKeepalive`, in seconds. It keeps the peer's NAT mapping open, so that a new active
+/// node can initiate a handshake with the peer.
 const KEEPALIVE_S: u32 = 25;
-/// Black on white, whatever the terminal's colours are: an inverted code is not read.
+/// ANSI sequences that select black on white and then reset. Scanners cannot read an inverted QR code, so the
+/// terminal's colours must not apply.
 const QR_COLOURS: [&str; 2] = ["\x1b[38;5;16;48;5;231m", "\x1b[0m"];
 
 #[derive(Serialize)]
@@ -27,15 +30,15 @@ struct NewPeer {
     name: String,
     public_key: String,
     addresses: Vec<IpAddr>,
-    /// Its table for the policy.
+    /// The `[[wireguard.peer]]` table for the policy.
     table: String,
-    /// Its own file.
+    /// The peer's WireGuard configuration file.
     file: String,
-    /// The one that has it; `None`: nothing was applied.
+    /// The policy revision that contains the peer; `None` if nothing was applied.
     revision: Option<u32>,
 }
 
-/// `gateway add-peer`.
+/// Runs `gateway add-peer`.
 pub(super) async fn add_peer(
     client: &ControlClient,
     output: OutputFormat,
@@ -82,8 +85,9 @@ pub(super) async fn add_peer(
     Ok(exit)
 }
 
-/// Fails if `revision` awaits confirmation: applying its text with a peer added would make it permanent. A confirmed revision
-/// stays confirmed, and the apply names `revision` as its base, so no other change can come in between.
+/// Fails if `revision` awaits confirmation, because applying its text with a peer added would make it
+/// permanent. The check is not racy: a confirmed revision stays confirmed, and the apply uses `revision` as
+/// its base.
 async fn refuse_unconfirmed(client: &ControlClient, revision: u32) -> Result<(), VerbFailure> {
     let history: PolicyHistory = client.get(question::PolicyHistory).await?;
     if history.revisions.iter().any(|it| it.revision == revision && it.standing == "pending") {
@@ -97,7 +101,8 @@ async fn refuse_unconfirmed(client: &ControlClient, revision: u32) -> Result<(),
     Ok(())
 }
 
-/// Returns the new peer, and the text of the policy with it. `listed` holds the prefixes of address lists and blocks.
+/// Returns the new peer, and the policy text with the peer added. `listed` holds the prefixes of address
+/// lists and blocks.
 fn new_peer(
     policy: &str,
     listed: &[IpNet],
@@ -138,7 +143,7 @@ fn new_peer(
     checked(&text, "the peer was not added, because it would make the policy invalid")?;
     let everything = ["0.0.0.0/0", "::/0"].map(str::to_owned).to_vec();
     let routes = [&wanted.route, &settings.routes].into_iter().find(|routes| !routes.is_empty());
-    // A site's router keeps its own resolver.
+    // A site router keeps its own DNS resolver.
     let dns = if wanted.network.is_empty() { &settings.dns[..] } else { &[] };
     let file = [
         "[Interface]\n".to_owned(),
@@ -166,7 +171,8 @@ fn new_peer(
     ))
 }
 
-/// Findings name no line: nobody has this text before them.
+/// Parses and validates a policy. An error message starts with `otherwise` and has no line number, because
+/// the operator cannot see this text.
 fn checked(text: &str, otherwise: &str) -> Result<PolicyFile, VerbFailure> {
     let (found, file) = check_agreed("the policy", text);
     let first = found.iter().find(|it| it.severity == Severity::Error);
@@ -177,13 +183,15 @@ fn checked(text: &str, otherwise: &str) -> Result<PolicyFile, VerbFailure> {
     })
 }
 
-/// Nothing, without values.
+/// Formats a `key = a, b` line, or returns an empty string if there are no values.
 fn line(key: &str, values: &[impl ToString]) -> String {
     let values: Vec<String> = values.iter().map(ToString::to_string).collect();
     if values.is_empty() { String::new() } else { format!("{key} = {}\n", values.join(", ")) }
 }
 
-/// That of the policy, or the group's first address that is not behind `inside`: of IPv4, which every network has.
+/// Returns the endpoint that peers connect to: the configured `endpoint`, or else a virtual address of the
+/// group. Prefers an address that is not on the `inside` interface, and then IPv4, which every network
+/// supports.
 fn endpoint(file: &PolicyFile, settings: &WireGuardSettings) -> Result<Endpoint, VerbFailure> {
     let all =
         file.groups.iter().filter(|group| group.id == settings.group).flat_map(|group| &group.addresses);
@@ -199,7 +207,7 @@ fn endpoint(file: &PolicyFile, settings: &WireGuardSettings) -> Result<Endpoint,
     })
 }
 
-/// For a terminal; `None`: the text is too long.
+/// Renders `text` as a QR code for a terminal. Returns `None` if the text is too long.
 fn qr_code(text: &str) -> Option<String> {
     let code = QrCode::with_error_correction_level(text, EcLevel::L).ok()?;
     let [colours, plain] = QR_COLOURS;
@@ -235,7 +243,8 @@ dns = "10.0.2.53""#;
             .map_err(|it| format!("{it:?}"))
     }
 
-    /// Red when two peers get one address, a full pool gives its last one, or a private key goes to the cluster.
+    /// Fails if two peers get the same address, an exhausted pool hands out its last address, or a private
+    /// key ends up in the policy.
     #[test]
     fn each_peer_gets_the_next_free_addresses_until_there_are_none() {
         let (ann, policy) = add(POLICY, "ann", 16).unwrap();
@@ -252,7 +261,7 @@ dns = "10.0.2.53""#;
         assert!(add(&policy, "cy", 48).err().unwrap().contains("10.98.0.0/30 has no free address"));
     }
 
-    /// A new peer must not inherit what the policy still grants to the address of a removed one.
+    /// A new peer must not inherit access that the policy still grants to the address of a removed peer.
     #[test]
     fn referenced_addresses_are_skipped() {
         let rule = |source: &str, destination: &str| {
@@ -279,7 +288,7 @@ dns = "10.0.2.53""#;
                 "10.98.0.1/32, fd98::2/128",
             ),
             (forward.into(), "10.98.0.2/32, fd98::1/128"),
-            // These apply to every peer.
+            // Prefixes that cover the entire pool apply to every peer, so nothing is skipped.
             (rule("[\"10.98.0.0/30\", \"fd00::/8\"]", "\"any\""), "10.98.0.1/32, fd98::1/128"),
         ] {
             let (peer, _) = add(&format!("{POLICY}\n{tables}"), "ann", 16).unwrap();

@@ -1,4 +1,4 @@
-//! `policy apply|rollback|confirm|history`.
+//! The `policy apply`, `rollback`, `confirm` and `history` commands.
 
 use super::cluster::note_old;
 use super::output::{on_trial, print, print_json, print_table};
@@ -15,10 +15,10 @@ use tidegate_api::{
 };
 use tidegate_policy::diagnostic::{Diagnostic, render};
 
-/// Most lines of differences that are shown with a change.
+/// Maximum number of diff lines printed after a change.
 const DIFF_LINES_MAX: usize = 100;
 
-/// What `policy apply` was told.
+/// Arguments of `policy apply`.
 pub(super) struct Apply<'a> {
     pub(super) file: &'a Path,
     pub(super) dry_run: bool,
@@ -32,7 +32,8 @@ fn ms(duration: Option<Duration>) -> Option<u64> {
     duration.map(|d| d.as_millis() as u64)
 }
 
-/// `policy apply FILE`. Checked here first: findings show the line that they are about.
+/// Runs `policy apply FILE`. Validates the file locally first, so that diagnostics can show the offending
+/// line.
 pub(super) async fn apply(client: &ControlClient, output: OutputFormat, asked: Apply<'_>) -> VerbResult {
     let Apply { file, dry_run, watch, confirm_within, base, yes } = asked;
     let (file, text) = read_valid(file, "is not a valid policy; nothing was changed")?;
@@ -58,7 +59,7 @@ pub(super) async fn apply(client: &ControlClient, output: OutputFormat, asked: A
     ended
 }
 
-/// `policy rollback REV`.
+/// Runs `policy rollback REV`.
 pub(super) async fn rollback(
     client: &ControlClient,
     output: OutputFormat,
@@ -72,7 +73,7 @@ pub(super) async fn rollback(
     report(output, &applied, &format!("rollback to revision {revision}"))
 }
 
-/// `policy confirm [REV]`.
+/// Runs `policy confirm [REV]`.
 pub(super) async fn confirm(
     client: &ControlClient,
     output: OutputFormat,
@@ -100,7 +101,8 @@ fn report(output: OutputFormat, a: &PolicyApplied, how: &str) -> VerbResult {
     Ok(say_who_is_late(a))
 }
 
-/// Names the nodes that do not enforce a change yet.
+/// Reports on stderr the nodes that do not enforce the revision yet. Returns `Exit::Degraded` if any of them
+/// is connected.
 pub(super) fn say_who_is_late(a: &PolicyApplied) -> Exit {
     for n in a.nodes.iter().filter(|n| !n.enforced) {
         let why = n.problem.as_deref().unwrap_or("no answer");
@@ -121,7 +123,7 @@ pub(super) fn say_who_is_late(a: &PolicyApplied) -> Exit {
     if late { Exit::Degraded } else { Exit::Ok }
 }
 
-/// What a change has made of the policy before it.
+/// Formats the diff from the previous revision, truncated to `DIFF_LINES_MAX` lines.
 fn changes(a: &PolicyApplied) -> String {
     let Some(before) = a.previous_revision else { return String::new() };
     let whole = format!("`tidegate policy diff {before} {}` shows", a.revision);
@@ -162,7 +164,7 @@ fn in_words(a: &PolicyApplied, how: &str) -> String {
     text
 }
 
-/// `policy history`.
+/// Runs `policy history`.
 pub(super) async fn history(client: &ControlClient, output: OutputFormat) -> VerbResult {
     let h: PolicyHistory = client.get(question::PolicyHistory).await?;
     if output == OutputFormat::Json {
@@ -206,7 +208,8 @@ mod tests {
 
     #[test]
     fn a_change_shows_what_it_changes_and_a_long_one_where_to_see_it() {
-        // Red when a colleague's rule goes without a word, or a thousand lines hide what has become of the change.
+        // Fails if a change silently removes a colleague's rule, or if a very long diff hides the outcome of
+        // the change.
         let applied = |lines: Option<usize>| PolicyApplied {
             revision: 42,
             previous_revision: Some(40),

@@ -1,4 +1,4 @@
-//! The command line: verbs, filters, and help that teaches.
+//! Command-line definition: top-level commands, filters and help texts.
 
 use super::args_capture::CaptureArgs;
 use super::args_cluster::ClusterVerb;
@@ -463,7 +463,7 @@ mod tests {
 
     #[test]
     fn the_command_line_is_consistent() {
-        // clap's own check: duplicate flags or bad conflicts turn it red.
+        // Runs clap's own consistency check, which fails on duplicate flags or invalid conflicts.
         Cli::command().debug_assert();
     }
 }

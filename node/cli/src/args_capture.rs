@@ -1,4 +1,4 @@
-//! `session capture`: the command line.
+//! Command-line arguments of `session capture`.
 
 use super::args_policy::duration;
 use clap::Args;

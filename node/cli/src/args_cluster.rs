@@ -1,4 +1,4 @@
-//! `cluster`: the command line.
+//! Command-line arguments of `cluster`.
 
 use super::args_policy::duration;
 use clap::{Subcommand, ValueEnum};

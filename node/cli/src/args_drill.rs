@@ -1,4 +1,4 @@
-//! `drill`: the command line.
+//! Command-line arguments of `drill`.
 
 use clap::{Args, Subcommand};
 

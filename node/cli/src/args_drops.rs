@@ -1,4 +1,4 @@
-//! `drops`: the command line.
+//! Command-line arguments of `drops`.
 
 use clap::Args;
 use tidegate_api::SessionQuery;

@@ -1,4 +1,4 @@
-//! `gateway`: the command line.
+//! Command-line arguments of `gateway`.
 
 use clap::{Args, Subcommand};
 use ipnet::IpNet;

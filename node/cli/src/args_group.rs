@@ -1,4 +1,4 @@
-//! `group`, `node`: the command line.
+//! Command-line arguments of `group` and `node`.
 
 use clap::Subcommand;
 

@@ -1,4 +1,4 @@
-//! The verbs about address lists and blocks.
+//! Command-line arguments of `list`, `block` and `unblock`.
 
 use super::args_policy::duration;
 use clap::{Args, Subcommand};

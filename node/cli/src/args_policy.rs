@@ -1,4 +1,4 @@
-//! `policy`: the command line.
+//! Command-line arguments of `policy`.
 
 use clap::{Subcommand, ValueEnum};
 use std::net::IpAddr;

@@ -1,4 +1,4 @@
-//! `probe`: the command line.
+//! Command-line arguments of `probe`.
 
 use super::args_policy::duration;
 use clap::{Args, Subcommand};

@@ -1,4 +1,4 @@
-//! `top`: the command line.
+//! Command-line arguments of `top`.
 
 use super::args_policy::duration;
 use clap::{Args, ValueEnum};
