@@ -1,4 +1,5 @@
-//! A node for tests: real engines with real sessions on plain threads, no interface, no kernel.
+//! A test node that runs real engines and sessions on plain threads, without network interfaces or kernel
+//! state.
 
 use crate::control::answer::handler;
 use crate::node::Node;
@@ -48,7 +49,7 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-/// A user, for the end of a policy.
+/// A user and its authentication group, to append to a policy.
 pub(crate) const USER: &str = r#"
 [[auth_group]]
 name = "staff"
@@ -60,7 +61,7 @@ password = "$argon2id$v=19$m=19456,t=2,p=1$c29tZSBzYWx0IGhlcmU$AAECAwQFBgcICQoLD
 group = "staff"
 "#;
 
-/// Everything from outside to inside is permitted.
+/// A policy that permits all traffic from outside to inside.
 pub(crate) const POLICY: &str = r#"
 [[zone]]
 name = "outside"
@@ -78,22 +79,23 @@ action = "permit"
 
 const MAC: Mac = Mac([2, 0, 0, 0, 0, 1]);
 
-/// Workers as plain threads.
+/// Workers that run on plain threads, without packet I/O.
 pub(crate) struct FakeWorkers {
     senders: Vec<mpsc::SyncSender<WorkerCommand>>,
     boards: Vec<Arc<ArcSwap<WorkerNumbers>>>,
 }
 
-/// How often one publishes without a command.
+/// Interval at which an idle worker publishes its statistics.
 const PASS: Duration = Duration::from_millis(5);
 
 impl FakeWorkers {
-    /// Workers with engines of that capacity each; `hung` ones never run a command.
+    /// Starts workers with `capacity` session slots each. The workers listed in `hung` run no command for 60
+    /// s.
     pub(crate) fn start(workers: u16, capacity: u32, hung: &[u16]) -> FakeWorkers {
         FakeWorkers::start_with(workers, capacity, hung, Started::now(since_boot), flowlog::rings(workers).0)
     }
 
-    /// The same, with the engines' clock, and what takes their events.
+    /// Like `start`, but with an explicit engine clock and one event sender per worker.
     pub(crate) fn start_with(
         workers: u16,
         capacity: u32,
@@ -123,7 +125,7 @@ impl FakeWorkers {
                 let board = boards[usize::from(shard)].clone();
                 std::thread::spawn(move || {
                     if hung {
-                        // Holds the queue open without ever looking into it.
+                        // Keep the command queue open without reading it.
                         std::thread::sleep(Duration::from_secs(60));
                     }
                     loop {
@@ -168,7 +170,7 @@ impl CommandSink for FakeWorkers {
     }
 }
 
-/// A folder of its own for a test, empty.
+/// Creates an empty temporary directory for a test.
 pub(crate) fn folder(name: &str) -> PathBuf {
     let dir = std::env::temp_dir().join(format!("tidegate-{name}-{}", std::process::id()));
     let _ = std::fs::remove_dir_all(&dir);
@@ -176,23 +178,23 @@ pub(crate) fn folder(name: &str) -> PathBuf {
     dir
 }
 
-/// How its member runs: elections take less time than in a real cluster.
+/// Returns cluster options with faster elections than in production.
 pub(crate) fn member_options() -> Options {
     let (tick, leader_patience) = (Duration::from_millis(20), Duration::from_secs(2));
     Options { tick, leader_patience, ..Options::default() }
 }
 
-/// Generous: it only ends a hang.
+/// A generous timeout that only guards against hangs.
 const LONG: Duration = Duration::from_secs(60);
 
-/// Waits until a member leads its cluster.
+/// Waits until the member has quorum.
 pub(crate) async fn leads(cluster: &Cluster) {
     while !cluster.health().quorum {
         tokio::time::sleep(PASS).await;
     }
 }
 
-/// Admits a node that never answers: at its address is a socket that nobody reads.
+/// Admits a member that never answers. Its address is a socket that nothing reads.
 pub(crate) async fn admit(cluster: &Cluster, name: &str, role: Role) {
     static SILENT: LazyLock<UdpSocket> = LazyLock::new(|| UdpSocket::bind("127.0.0.1:0").unwrap());
     let token = cluster.create_token(role, LONG, "test", LONG).await.unwrap();
@@ -209,7 +211,8 @@ pub(crate) async fn admit(cluster: &Cluster, name: &str, role: Role) {
     assert_eq!(cluster.propose(redeem, "test", LONG).await, Ok(Outcome::Admitted { node }));
 }
 
-/// Makes all members voters, of which most never answer.
+/// Makes all members voters and waits until quorum is lost. Most members must be unresponsive ones from
+/// `admit`.
 pub(crate) async fn lose_quorum(cluster: &Cluster) {
     let voters = cluster.read(LONG).await.unwrap().members.keys().copied().collect();
     assert_eq!(cluster.propose(Command::SetVoters { voters }, "test", LONG).await, Ok(Outcome::Done));
@@ -218,7 +221,8 @@ pub(crate) async fn lose_quorum(cluster: &Cluster) {
     }
 }
 
-/// A node with two ports whose policy is [`POLICY`], in `dir`, where its identity would be.
+/// Builds a node with two interfaces and the policy [`POLICY`]. Its files and cluster directory are under
+/// `dir`.
 pub(crate) fn node(dir: &Path, workers: u16, capacity: u32, hung: &[u16]) -> (Arc<Node>, JoinSet<()>) {
     std::fs::write(dir.join("policy.toml"), POLICY).unwrap();
     let text = "policy = \"policy.toml\"\n[node]\nname = \"n1\"\n[[port]]\nname = \"outside\"\nzone = \"outside\"\n\
@@ -234,7 +238,7 @@ pub(crate) fn node(dir: &Path, workers: u16, capacity: u32, hung: &[u16]) -> (Ar
     let fake = FakeWorkers::start_with(workers, capacity, hung, started, event_senders);
     let workers = NodeWorkers::new(Arc::new(fake));
     let mut tasks = JoinSet::new();
-    // It sees nothing, but it is there.
+    // Keep the kernel mirror alive without running it.
     tasks.spawn(async move {
         let _kernel = kernel;
         std::future::pending().await
@@ -300,8 +304,7 @@ pub(crate) fn node(dir: &Path, workers: u16, capacity: u32, hung: &[u16]) -> (Ar
     (node, tasks)
 }
 
-/// Sets up `flows` UDP sessions: 10.0.a.b:1024+n -> 10.1.0.2:53, spread over the workers that they
-/// belong to.
+/// Creates `flows` UDP sessions, 10.0.a.b:1024+n -> 10.1.0.2:53, each on the worker that owns its shard.
 pub(crate) async fn fill(node: &Node, flows: u32) {
     let policy = node.core.policy.current().unwrap().policy.clone();
     let (_, silent) = node
@@ -321,7 +324,7 @@ pub(crate) async fn fill(node: &Node, flows: u32) {
     assert!(silent.is_empty() || flows == 0);
 }
 
-/// Sets up one TCP session by its SYN: 10.0.1.9:50000 -> 10.1.0.2:22.
+/// Creates one TCP session by sending its SYN: 10.0.1.9:50000 -> 10.1.0.2:22.
 pub(crate) async fn ssh(node: &Node) {
     let (_, silent) = node
         .core
@@ -358,7 +361,7 @@ fn snapshot() -> Snapshot {
     b.build()
 }
 
-/// A UDP packet of flow `n` without a payload; checksum 0, which IPv4 allows (RFC 768).
+/// Builds an empty UDP packet for flow `n`. The checksum is 0, which IPv4 allows (RFC 768).
 fn udp(n: u32) -> Vec<u8> {
     let mut l4 = [0; 8];
     l4[..2].copy_from_slice(&(1024 + (n & 0x3fff) as u16).to_be_bytes());
@@ -394,7 +397,7 @@ fn frame(protocol: u8, source: [u8; 4], l4: &[u8]) -> Vec<u8> {
     [&MAC.0[..], &[2, 0, 0, 0, 0, 8, 8, 0], &ip, l4].concat()
 }
 
-/// RFC 1071.
+/// Computes the Internet checksum (RFC 1071).
 fn checksum(bytes: &[u8]) -> u16 {
     let sum: u32 = bytes.chunks(2).map(|w| u32::from(u16::from_be_bytes([w[0], w[1]]))).sum();
     let folded = (sum & 0xffff) + (sum >> 16);
@@ -407,7 +410,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_hung_worker_is_named_and_the_others_answer() {
-        // Without the timeout this test would not end; without naming it, the silence is invisible.
+        // The call to the hung worker must time out, and the error must identify that worker.
         let workers = NodeWorkers::new(Arc::new(FakeWorkers::start(3, 1000, &[1])));
         let calls = (0..3).map(|w| {
             let workers = workers.clone();

@@ -1,24 +1,27 @@
-//! `tidegate run`: from the configuration to forwarding, and back in order.
+//! The daemon behind `tidegate run`. The entry point is [`run`].
 //!
-//! Start: configuration, capabilities, first wall, control socket's lock, cluster membership or policy file,
-//! workers, mirror, ports, control. Each step that fails ends the start with a message that says what to do.
-//! End (SIGTERM, SIGINT): control stops accepting, redundancy groups are handed over, peers hear what sessions did last, the
-//! lead of the cluster is handed over, workers stop, the socket's file goes; exit code 0. The XDP programs stay on their
-//! interfaces: between two runs nothing is forwarded.
+//! Startup handles these in order: configuration, capabilities, the first fail-closed guard, the control
+//! socket lock, cluster membership or the policy file, workers, the kernel mirror, interfaces and the control
+//! server. A step that fails aborts startup with a message that says what to do.
 //!
-//! | folder | holds |
+//! On SIGTERM or SIGINT, the control server stops accepting requests, redundancy groups are handed over, the
+//! latest session updates are sent to peers, and Raft leadership is transferred. Then the workers stop, the
+//! socket file is removed, and the process exits with code 0. The XDP programs stay attached, so nothing is
+//! forwarded between two runs.
+//!
+//! | Module | Contents |
 //! |---|---|
-//! | `process` | the process: its start and end, its threads' health, systemd, the log |
-//! | `parts` | what runs: each follows the node's core, and knows nothing of those who ask |
-//! | `node.rs` | the parts together |
-//! | `readiness` | whether this node could do another one's work |
-//! | `report` | what a node says of itself: status, metrics, the page |
-//! | `control` | answers to operators and to other members |
+//! | `process` | Startup and shutdown, thread health, systemd and logging |
+//! | `parts` | The running components, which use the node's core and do not depend on the API handlers |
+//! | `node.rs` | The struct that combines the components |
+//! | `readiness` | Checks whether this node could take over from another |
+//! | `report` | Status, metrics and the status page |
+//! | `control` | API handlers for operators and other members |
 //!
-//! The pure crates decide; this one connects them to a machine. Clocks and randomness are read here and handed down as
-//! arguments.
+//! The pure crates contain the logic, and this crate connects them to the system. Clocks and randomness are
+//! read here and passed down as arguments.
 #![forbid(unsafe_code)]
-// The clock is an argument in the pure crates; this is the shell that reads it.
+// The pure crates take the time as an argument. This crate reads the clock for them.
 #![allow(clippy::disallowed_methods)]
 
 pub(crate) mod control;

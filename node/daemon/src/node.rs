@@ -1,4 +1,4 @@
-//! The node, joined: one thread-safe value that the control side has.
+//! Combines all components into one thread-safe value for the control plane.
 
 use crate::parts::accepted::Accepted;
 use crate::parts::ageing::Ageing;
@@ -31,83 +31,87 @@ use tidegate_rules::PolicyFile;
 use tidegate_sync::cluster::NodeId;
 use tidegate_workers::ANSWER_MAX;
 
-/// As what it is shown that a policy was not confirmed.
+/// Key in `Troubles` for the warning that an unconfirmed policy was rolled back.
 const UNCONFIRMED: &str = "trial";
 
-/// All parts of a node. None of them knows this type: each has the core, and the parts that it needs.
+/// All components of a node. No component depends on this type. Each one references only the core and the
+/// other components that it needs.
 pub(crate) struct Node {
-    /// What all parts stand on.
+    /// State that all components share.
     pub core: Arc<NodeCore>,
-    /// Whether each worker answered at the last look.
+    /// For each worker, whether it answered the last health check.
     pub alive: Vec<AtomicBool>,
-    /// Workers' events.
+    /// Handles events that the workers raise.
     pub events: Arc<WorkerEvents>,
-    /// Those who watch sessions.
+    /// Subscribers to session events.
     pub(crate) hub: Arc<Watchers>,
-    /// Where records of flows go.
+    /// Destinations of flow log records.
     pub(crate) logs: Arc<Logs>,
-    /// What is open.
+    /// Runtime state of the open interfaces.
     pub port_table: PortRuntimes,
-    /// Both walls at the last look.
+    /// State of both fail-closed guards at the last check.
     pub walls: Mutex<api::Walls>,
-    /// How it becomes a member of a cluster.
+    /// Creates, joins or reopens this node's cluster membership.
     pub member_starter: MemberStarter,
-    /// Its sessions on other nodes, and theirs here.
+    /// Session replication to and from peers.
     pub(crate) replication: Arc<Replication>,
-    /// Its redundancy groups.
+    /// The redundancy groups.
     pub(crate) redundancy: Arc<Redundancy>,
-    /// Its tunnel gateway.
+    /// The tunnel gateway.
     pub(crate) gateway: Arc<Gateway>,
-    /// How full the tables are, and what follows from it.
+    /// Session table occupancy and aggressive ageing.
     pub(crate) ageing: Arc<Ageing>,
-    /// What drills do to it.
+    /// Faults that drills inject into this node.
     pub(crate) faults: Faults,
-    /// Drills that it conducts.
+    /// Drills that this node coordinates.
     pub(crate) drills: Drills,
-    /// How often its rules matched.
+    /// Hit counts of the rules.
     pub(crate) rule_book: Arc<RuleBook>,
-    /// What it has done in the last day.
+    /// Load history for the last 24 hours.
     pub(crate) load: Arc<LoadBook>,
-    /// Differences from other nodes that are meant.
+    /// Differences from other nodes that the operator has accepted.
     pub(crate) accepted: Accepted,
-    /// What is missing around it.
+    /// Current problems to report to the operator.
     pub(crate) troubles: Arc<Troubles>,
-    /// Whether its policy waits for a word.
+    /// Commit-confirm state of a standalone node's policy.
     pub(crate) trial: Trial,
-    /// What of itself zones may not reach.
+    /// Restricts which of the node's own services each zone may reach.
     pub(crate) services: Arc<Services>,
-    /// Takes changes of address lists.
+    /// Accepts changes to address lists.
     pub(crate) list_editor: ListEditor,
 }
 
 impl Node {
-    /// What it is called: in its cluster, or by its configuration.
+    /// Returns the node's member name, or its configured name if it is standalone.
     pub(crate) fn name(&self) -> String {
         self.core.name()
     }
 
-    /// Its number: in its cluster, or by its configuration.
+    /// Returns the node's member number, or its configured ID if it is standalone.
     pub(crate) fn id(&self) -> u16 {
         self.core.id()
     }
 
-    /// Whether it only votes.
     pub(crate) fn is_witness(&self) -> bool {
         self.core.is_witness()
     }
 
-    /// All other full members.
+    /// Returns all other forwarding nodes.
     pub(crate) fn others(&self) -> Vec<OtherMember> {
         members::others(&self.core, &self.replication)
     }
 
-    /// All other members, witnesses too.
+    /// Returns all other members, including witnesses.
     pub(crate) fn all_others(&self) -> Vec<OtherMember> {
         members::all_others(&self.core, &self.replication)
     }
 
-    /// Reads the policy file again and puts it in force everywhere, or leaves all as it is. It may refuse the like of
-    /// connections to the node itself only if that is meant. With a time it is on trial: see [`Node::fall_back`].
+    /// Reloads the policy file of a standalone node and activates it. On error, nothing changes. Returns the
+    /// new policy and the workers that have not acknowledged it yet.
+    ///
+    /// A policy that would refuse connections like the current ones to the node itself is rejected unless
+    /// `may_lock_out` is set. If `within` is given, the policy must be confirmed within that time. See
+    /// [`Node::fall_back`].
     pub(crate) async fn reload(
         &self,
         may_lock_out: bool,
@@ -133,7 +137,7 @@ impl Node {
         Ok((in_force, silent))
     }
 
-    /// Puts the policy from before a trial back in force, if that revision still waits for its word.
+    /// Rolls back to the previous policy if `revision` is still awaiting confirmation.
     pub(crate) async fn fall_back(&self, revision: u32) {
         let _one_at_a_time = self.core.reloading.lock().await;
         let Some(before) = self.trial.end(Some(revision)) else { return };
@@ -157,7 +161,8 @@ impl Node {
         }
     }
 
-    /// Hands a policy to all that go by it. Returns workers that have not taken it yet.
+    /// Distributes a policy to the kernel mirror, replication and the workers. Returns the workers that have
+    /// not acknowledged it yet.
     async fn enforce(&self, in_force: &Arc<PolicyInForce>, is_on_trial: bool) -> Vec<u16> {
         self.core.mirror.set_bindings(NodeCore::bindings(&self.core.config, Some(in_force)));
         self.replication.send_names();
@@ -175,7 +180,7 @@ impl Node {
         silent
     }
 
-    /// What this node noted, with the names that its cluster knows.
+    /// Returns events from this node's journal, with node numbers resolved to member names.
     pub(crate) fn events_here(&self, asked: &api::OwnEventQuery) -> api::OwnEvents {
         let mut own = self.core.journal.events(asked);
         let state = self.core.membership.cluster().map(|cluster| cluster.state().borrow().clone());
@@ -190,7 +195,8 @@ impl Node {
         own
     }
 
-    /// `session summary`, `drops` and others name sessions by the numbers of this policy's names.
+    /// Returns the tables that `session summary`, `drops` and other commands use to turn the numeric IDs in
+    /// sessions into names.
     pub(crate) fn names(&self) -> view::NamesView {
         view::NamesView {
             names: self.core.policy.names(),

@@ -1,4 +1,5 @@
-//! `cluster remove --stolen`: the node goes, and so does what it holds.
+//! Implements `cluster remove --stolen`, which removes a member and replaces the cluster CA if that member
+//! had the CA key.
 
 use super::apply::older_members;
 use super::cluster::{PROPOSE_MAX, done, member};
@@ -12,11 +13,11 @@ use tidegate_rules::PolicyFile;
 use tidegate_sync::cluster::{ClusterState, Command, NodeId, Role};
 use tidegate_sync_net::cluster::Cluster;
 
-/// A member that was away for so many looks, so far apart, does not come back by itself now.
+/// Number of polls, `BACK_LOOK` apart, for which a disconnected member is given the chance to reconnect.
 const BACK_LOOKS: u32 = 15;
 const BACK_LOOK: Duration = Duration::from_millis(200);
 
-/// The node that was stolen: a member, or one that was removed already.
+/// Finds the stolen node by name or number, among both current and removed members.
 fn find(state: &ClusterState, which: &str) -> Result<FormerMember, ApiError> {
     let called = |id: NodeId, name: &str| FormerMember { node_id: id.0, node: name.to_owned() };
     let members = state.members.iter().map(|(id, member)| called(*id, &member.name));
@@ -30,7 +31,7 @@ fn find(state: &ClusterState, which: &str) -> Result<FormerMember, ApiError> {
             "no current or former member has the name or number {which}\n  \
              help: see `tidegate cluster members`"
         ))),
-        // One of them may have taken the other's place.
+        // A replacement member may have reused the name of a removed one.
         (several, _) => {
             let is_member = |it: &FormerMember| state.members.contains_key(&NodeId(it.node_id));
             let one = |it: &&FormerMember| {
@@ -47,7 +48,8 @@ fn find(state: &ClusterState, which: &str) -> Result<FormerMember, ApiError> {
     }
 }
 
-/// Other members that do not hear of a new CA now: they go as well, and have to join again.
+/// Returns the other members that are disconnected and would miss the CA change. They are removed too, and
+/// must rejoin.
 fn away(cluster: &Cluster, state: &ClusterState, stolen: &FormerMember) -> Vec<FormerMember> {
     let health = cluster.health();
     let gone = health.peers.iter().filter(|peer| !peer.connected && peer.id.0 != stolen.node_id);
@@ -55,7 +57,8 @@ fn away(cluster: &Cluster, state: &ClusterState, stolen: &FormerMember) -> Vec<F
     gone.map(|peer| FormerMember { node_id: peer.id.0, node: peer.name.clone() }).collect()
 }
 
-/// The same once those had a moment to come back whose connection has just broken.
+/// Waits briefly for members whose connection has just broken to reconnect, and returns the members that are
+/// still disconnected.
 async fn still_away(
     cluster: &Cluster,
     state: &ClusterState,
@@ -72,7 +75,8 @@ async fn still_away(
     gone
 }
 
-/// What a full node knows and no new CA can take back.
+/// Returns a warning for each kind of secret that a forwarding node stores and that replacing the CA does not
+/// revoke.
 fn known_to_it(policy: Option<&PolicyFile>) -> Vec<String> {
     let mut known = Vec::new();
     if let Some(gateway) = policy.and_then(|file| file.gateway.as_ref()) {
@@ -125,7 +129,7 @@ pub(super) async fn remove(
         )));
     }
     let stolen_id = NodeId(stolen.node_id);
-    // A witness never had the key.
+    // A witness never has the CA key.
     let new_ca = state.members.get(&stolen_id).is_none_or(|member| member.role == Role::Node);
     let mut away = if new_ca { away(&cluster, &state, &stolen) } else { Vec::new() };
     if !preview {
@@ -148,9 +152,9 @@ pub(super) async fn remove(
     if preview {
         return Ok(removal);
     }
-    // To its end, also when the client goes away in the middle.
+    // Spawn a task so that the removal completes even if the client disconnects.
     let work = tokio::spawn(async move {
-        // The stolen one last: it may be a vote that is needed for the others.
+        // Remove the stolen node last, because its vote may be needed to remove the others.
         let away = removal.away.iter().map(|member| NodeId(member.node_id));
         let going = away.chain([stolen_id]);
         for id in going.filter(|id| state.members.contains_key(id)) {

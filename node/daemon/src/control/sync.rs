@@ -1,4 +1,4 @@
-//! `sync status`, `sync resync`.
+//! Handlers for `sync status` and `sync resync`.
 
 use super::cluster::member;
 use super::error::{Answer, ApiError};
@@ -7,14 +7,14 @@ use crate::node::Node;
 use std::sync::Arc;
 use tidegate_api::{ResyncBegun, ResyncRequest, SyncStatus};
 
-/// `question::SyncStatus`.
+/// Handles `question::SyncStatus`.
 pub(super) async fn status(node: Arc<Node>) -> Answer<SyncStatus> {
     member(&node)?;
     let status = node.replication.status(&node.core, &node.core.workers.numbers().await);
     status.ok_or_else(|| ApiError::degraded("session replication is still starting; try again in a moment"))
 }
 
-/// `question::Resync`: this node sends its peers everything that it owns, and asks them for the same.
+/// Handles `question::Resync`. This node sends all sessions that it owns to its peers, and requests theirs.
 pub(super) async fn resync(node: Arc<Node>, request: ResyncRequest) -> Answer<ResyncBegun> {
     member(&node)?;
     let wanted = request.peer.as_deref().map(|text| Vocabulary::of(&node).node("peer", text)).transpose()?;

@@ -1,4 +1,4 @@
-//! A tap in each engine of this node, and the way to what they take.
+//! Installs a packet tap in each worker's engine and collects what the taps record.
 
 use super::error::ApiError;
 use crate::node::Node;
@@ -12,30 +12,33 @@ use tidegate_dataplane::engine::{Engine, SessionFilter, TAPS_MAX, Tap, TapKind, 
 use tidegate_dataplane::route::{GATEWAY_PORT, PortId, WIREGUARD_PORT};
 use tidegate_workers::NodeWorkers;
 
-/// Between two looks at taps for drops.
+/// Polling interval for drop taps.
 pub(super) const DROPS_EVERY: Duration = Duration::from_millis(25);
-/// Drops that a worker notes from one look to the next: 160,000 a second. More are counted.
+/// Maximum number of drops that a worker records between two polls (about 160,000 per second). Further drops
+/// are only counted.
 const DROPS_MAX: usize = 4_096;
-/// A worker that stands still is waited for: what it has taken would be lost with an answer that nobody waits for.
+/// Timeout for a buffer swap. It is long enough to outlast a stalled worker, because the buffer in a late
+/// reply would be lost.
 const PATIENCE: Duration = Duration::from_secs(3_600);
 
-/// The taps of one reader. Engines forget them when this is dropped.
+/// The taps that belong to one client. The engines remove them when this value is dropped.
 pub(super) struct NodeTaps {
     workers: NodeWorkers,
     pub(super) owner: TapOwner,
-    /// Each worker that has one, with what it gave out last.
+    /// Each worker that has a tap, with the buffer that the worker returned last.
     takes: Vec<(u16, TapTake)>,
-    /// Workers that have none.
+    /// Workers that did not answer the request to add a tap.
     pub(super) unanswered_workers: Vec<u16>,
 }
 
 impl NodeTaps {
-    /// Taps for drops.
+    /// Opens taps that record dropped packets.
     pub(super) async fn for_drops(node: &Node, filter: SessionFilter) -> Result<NodeTaps, ApiError> {
         NodeTaps::open(node, TapKind::Drops, filter, || TapTake::with_room(DROPS_MAX, 0)).await
     }
 
-    /// `room` is called twice for each worker: one take is read while the other one fills.
+    /// Adds a tap to each worker. `room` allocates a buffer and is called twice per worker, so that one
+    /// buffer can be read while the other fills.
     pub(super) async fn open(
         node: &Node,
         kind: TapKind,
@@ -67,13 +70,13 @@ impl NodeTaps {
         Ok(taps)
     }
 
-    /// Workers that have one.
+    /// Returns the workers that have a tap.
     pub(super) fn workers(&self) -> Vec<u16> {
         self.takes.iter().map(|(worker, _)| *worker).collect()
     }
 
-    /// What each worker has taken since the last call. Until the next one each may take what costs `allowance`. `None`: the node
-    /// ends.
+    /// Swaps buffers and returns what each worker has recorded since the last call. Each worker may record up
+    /// to `allowance` bytes before the next call. Returns `None` if the node is shutting down.
     pub(super) async fn take(&mut self, allowance: usize) -> Option<Vec<&TapTake>> {
         let swapped = std::mem::take(&mut self.takes).into_iter().map(|(worker, read)| {
             let (empty, owner) = (handed(read.emptied(allowance)), self.owner.clone());
@@ -88,19 +91,21 @@ impl NodeTaps {
     }
 }
 
-/// Memory on its way to a worker, in a command that is cloned for each try.
+/// Wraps a value so that it can be moved to a worker in a command that is cloned for each retry. Only the
+/// first call of the closure returns the value.
 fn handed<T: Send>(value: T) -> impl Fn() -> Option<T> + Clone + Send {
     let place = Arc::new(Mutex::new(Some(value)));
     move || lock(&place).take()
 }
 
-/// Packets that the XDP program and the kernel have dropped since the start, by reason: no tap sees them.
+/// Returns the number of packets that the XDP program and the kernel have dropped since startup, by reason.
+/// Taps do not see these packets.
 pub(super) fn unseen_drops(node: &Node) -> Vec<(&'static str, u64)> {
     let below = node.core.ports.numbers(&node.core.workers.published()).lost_below();
     below.into_iter().map(|(reason, packets, _)| (reason, packets)).collect()
 }
 
-/// A port's name, also of those without a device.
+/// Returns the display name of an interface, including virtual interfaces that have no network device.
 pub(super) fn port_name(names: &NamesView, port: PortId) -> String {
     let unnamed = || {
         if matches!(port, GATEWAY_PORT | WIREGUARD_PORT) {
@@ -112,7 +117,7 @@ pub(super) fn port_name(names: &NamesView, port: PortId) -> String {
     names.port(Some(port)).unwrap_or_else(unnamed)
 }
 
-/// Source and destination port as they are shown. An ICMP error has none.
+/// Returns the source and destination ports for display. An ICMP error has no ports.
 pub(super) fn shown_ports(tuple: &Tuple) -> [Option<u16>; 2] {
     let is_icmp = matches!(tuple.protocol, proto::ICMP | proto::ICMPV6);
     let has_none = is_icmp && (tuple.src_port, tuple.dst_port) == (0, 0);

@@ -1,4 +1,4 @@
-//! Which nodes a question about sessions goes to.
+//! Selects the nodes to which a session query is sent.
 
 use super::error::ApiError;
 use super::query::Vocabulary;
@@ -6,13 +6,13 @@ use crate::node::Node;
 use crate::parts::members::OtherMember;
 use tidegate_api::SessionQuery;
 
-/// Whom a query is about: whether this node, and which others.
+/// The nodes that a query addresses: optionally this node, and any number of other members.
 pub(super) struct Targets {
     pub(super) here: bool,
     pub(super) others: Vec<OtherMember>,
 }
 
-/// All full members, or the one that `--node` or `--owner` names.
+/// Returns all forwarding nodes, or only the node named by `--node` or `--owner`.
 pub(super) fn targets(node: &Node, query: &SessionQuery) -> Result<Targets, ApiError> {
     let known = Vocabulary::of(node);
     let mut wanted: Option<u16> = None;

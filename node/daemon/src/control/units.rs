@@ -1,8 +1,8 @@
-//! Numbers with units, as filters take them.
+//! Parses durations, counts and sizes in filter options.
 
 use super::error::ApiError;
 
-/// Units of bytes: powers of 1000 and of 1024.
+/// Byte units with their multipliers, both decimal and binary.
 const BYTE_UNITS: [(&str, u64); 9] = [
     ("b", 1),
     ("kb", 1_000),
@@ -15,7 +15,8 @@ const BYTE_UNITS: [(&str, u64); 9] = [
     ("tib", 1 << 40),
 ];
 
-/// A duration in milliseconds: plain seconds, or such as `30s`, `5m`, `2h`, `1d 12h`.
+/// Parses a duration and returns it in milliseconds. Accepts plain seconds, or values such as `30s`, `5m`,
+/// `2h` and `1d 12h`.
 pub(super) fn duration_ms(flag: &str, text: &str) -> Result<u64, ApiError> {
     let plain = text.trim().parse::<u64>().ok().and_then(|s| s.checked_mul(1000));
     let with_unit =
@@ -28,14 +29,15 @@ pub(super) fn duration_ms(flag: &str, text: &str) -> Result<u64, ApiError> {
     })
 }
 
-/// A number of packets.
+/// Parses a packet count.
 pub(super) fn count(flag: &str, text: &str) -> Result<u64, ApiError> {
     text.trim().parse().map_err(|_| {
         ApiError::usage(format!("--{flag} {text}: invalid number\n  help: give a whole number, such as 1000"))
     })
 }
 
-/// A number of bytes: plain, or such as `10kB` (1000) or `10KiB` (1024).
+/// Parses a byte count: a plain number, or a size such as `10kB` (powers of 1000) or `10KiB` (powers of
+/// 1024).
 pub(super) fn bytes(flag: &str, text: &str) -> Result<u64, ApiError> {
     let text = text.trim();
     let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();

@@ -1,4 +1,4 @@
-//! The use of rules on all nodes: `policy show --unused`.
+//! Collects rule usage from all nodes for `policy show --unused`.
 
 use super::effect::judged;
 use super::error::{Answer, ApiError};
@@ -11,7 +11,7 @@ use tidegate_api::moment::{rfc3339_s, unix_ms};
 use tidegate_api::question::{self, Nothing};
 use tidegate_api::{KnownRuleUse, KnownRuleUses, PolicyShow, RuleUseShow};
 
-/// This node's part, for another member.
+/// Returns this node's rule usage to another member. Fails if any worker does not answer.
 pub(super) async fn own(node: Arc<Node>) -> Answer<KnownRuleUses> {
     match here(&node).await {
         (uses, silent) if silent.is_empty() => Ok(uses),
@@ -36,16 +36,17 @@ async fn here(node: &Node) -> (KnownRuleUses, Vec<u16>) {
     (known.collect(), silent)
 }
 
-/// Adds to each rule what all nodes know of it.
+/// Adds the cluster-wide usage of each rule to `shown`, and records the nodes and workers that did not
+/// answer.
 pub(super) async fn add(node: &Arc<Node>, in_force: &PolicyInForce, shown: &mut PolicyShow) {
     let others = node.others();
     let asked = ask_each(&node.core, &others, question::RuleUses, &Nothing {}, SOON);
     let ((mut uses, silent), answers) = tokio::join!(here(node), asked);
     for (_, theirs) in answers.given {
-        // A rule that it does not know is new there.
+        // Report no usage for a rule that the peer does not know, because the rule is new there.
         uses.retain(|name, mine| {
             let known = theirs.get(name).map(|theirs| {
-                // Most of them are the same sessions.
+                // Sessions are replicated, so take the maximum instead of the sum.
                 let sessions = mine.sessions.max(theirs.sessions);
                 *mine = KnownRuleUse { matched: mine.matched.with(theirs.matched), sessions };
             });

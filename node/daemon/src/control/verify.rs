@@ -1,7 +1,8 @@
-//! `session verify`: do all nodes hold the same sessions? Digests first, by buckets over a fixed hash of
-//! identity; then the sessions of the buckets that differ, field by field.
+//! Implements `session verify`, which checks that all nodes have the same sessions.
 //!
-//! What is on its way is given a moment: only what differs in the same way twice counts.
+//! Sessions are assigned to buckets by a fixed hash of their identity. The check first compares bucket
+//! digests, then compares the sessions of the differing buckets field by field. To allow for updates in
+//! flight, a difference counts only if it appears unchanged in two consecutive comparisons.
 
 use super::error::{Answer, ApiError};
 use crate::node::Node;
@@ -19,21 +20,22 @@ use tidegate_dataplane::names::ZoneId;
 use tidegate_dataplane::session::record::SessionId;
 use tidegate_dataplane::time::Now;
 
-/// How often digests are compared before what differs is looked at, and the pause between two looks.
+/// Maximum number of digest comparisons before individual sessions are compared. `PAUSE` is the delay between
+/// two comparisons.
 const ROUNDS: u32 = 6;
 const PAUSE: Duration = Duration::from_millis(400);
-/// Buckets that are looked into, and sessions that are named, at most.
+/// Maximum number of buckets to inspect. `NAMED_MAX` is the maximum number of sessions to report.
 const BUCKETS_MAX: usize = 64;
 const NAMED_MAX: usize = 1_000;
-/// Slots that a worker walks for one command.
+/// Number of session slots that a worker scans per command.
 const SLICE: u32 = 2_048;
 
-/// `question::SessionDigests`, asked by members.
+/// Handles `question::SessionDigests` from another member.
 pub(super) async fn digests(node: Arc<Node>) -> Answer<Digests> {
     own_digests(&node).await.map_err(ApiError::degraded)
 }
 
-/// `question::DigestedBucket`, asked by members.
+/// Handles `question::DigestedBucket` from another member.
 pub(super) async fn bucket(node: Arc<Node>, wanted: BucketQuery) -> Answer<BucketSessions> {
     if wanted.number >= VERIFY_BUCKETS {
         return Err(ApiError::usage("no such bucket"));
@@ -41,7 +43,7 @@ pub(super) async fn bucket(node: Arc<Node>, wanted: BucketQuery) -> Answer<Bucke
     own_bucket(&node, wanted.number).await.map_err(ApiError::degraded)
 }
 
-/// A fixed hash of each zone's name, by its number here (FNV-1a).
+/// Returns the FNV-1a hash of each zone name, indexed by this node's zone ID.
 fn zone_hashes(node: &Node) -> Arc<Vec<u64>> {
     let names = node.core.policy.names();
     let fnv = |text: &str| {
@@ -52,7 +54,7 @@ fn zone_hashes(node: &Node) -> Arc<Vec<u64>> {
     Arc::new(all.map(fnv).collect())
 }
 
-/// Walks all workers' tables.
+/// Scans every worker's session table in slices, and passes the result of each slice to `take`.
 async fn walk<T: Send + 'static>(
     node: &Node,
     slice: impl FnOnce(&mut Engine, Now, u32) -> (T, Option<u32>) + Clone + Send + 'static,
@@ -97,7 +99,8 @@ async fn own_bucket(node: &Node, number: usize) -> Result<BucketSessions, String
     Ok(BucketSessions { sessions: found.iter().map(|s| (s.id.to_string(), fields(s))).collect(), idle })
 }
 
-/// All nodes' answers to one question; this node's first.
+/// Sends a request to the other nodes. Returns all responses, with this node's first, and the nodes that did
+/// not answer.
 async fn all<Q>(
     node: &Node,
     others: &[OtherMember],
@@ -118,8 +121,8 @@ where
     (given, silent)
 }
 
-/// Buckets that are not the same on all nodes. First come those that are as they were `before`, and how many these are: in the
-/// others sessions come and go.
+/// Returns the buckets whose digests differ between nodes, and how many of those buckets are unchanged since
+/// `before`. The unchanged buckets come first, because the others may differ only through session churn.
 fn differing(digests: &[(u16, Digests)], before: &[(u16, Digests)]) -> (Vec<usize>, usize) {
     let Some(((_, first), rest)) = digests.split_first() else { return (Vec::new(), 0) };
     let is_unlike = |b: &usize| rest.iter().any(|(_, other)| other.buckets.get(*b) != first.buckets.get(*b));
@@ -134,7 +137,7 @@ fn differing(digests: &[(u16, Digests)], before: &[(u16, Digests)]) -> (Vec<usiz
     (still, count)
 }
 
-/// `question::VerifySessions`.
+/// Handles `question::VerifySessions`.
 pub(super) async fn verify(node: Arc<Node>) -> Answer<Verification> {
     let others = node.others();
     let mut names: BTreeMap<u16, String> = others.iter().map(|m| (m.id, m.name.clone())).collect();
@@ -175,8 +178,8 @@ pub(super) async fn verify(node: Arc<Node>) -> Answer<Verification> {
     })
 }
 
-/// The sessions of these buckets that are not the same on all nodes that answer; those that do not are noted, once each:
-/// what differs there is not known.
+/// Returns the sessions in `buckets` that differ among the nodes that answer. A node that does not answer
+/// cannot be compared, and is added to `unanswered` once.
 async fn look(
     node: &Node,
     others: &[OtherMember],
@@ -209,7 +212,7 @@ fn compare(answers: &[(u16, BucketSessions)], names: &BTreeMap<u16, String>) -> 
         let mut values: BTreeMap<&String, BTreeMap<String, String>> = BTreeMap::new();
         for (node, bucket) in answers {
             match bucket.sessions.get(*id) {
-                // It is about to go, and goes on one node after the other.
+                // The session is about to expire, and nodes remove it at slightly different times.
                 None if bucket.idle.contains(*id) => return None,
                 None => session.missing_on.push(name(node)),
                 Some(fields) => {
@@ -226,7 +229,7 @@ fn compare(answers: &[(u16, BucketSessions)], names: &BTreeMap<u16, String>) -> 
     ids.iter().filter_map(differs).collect()
 }
 
-/// `POST /v1/test/corrupt?id=&field=`: falsifies one field of one session in this node's memory.
+/// Handles `POST /v1/test/corrupt?id=&field=`, which corrupts one field of one session in this node's memory.
 #[cfg(feature = "corrupt")]
 pub(super) async fn corrupt(
     axum::extract::State(node): axum::extract::State<Arc<Node>>,
@@ -252,7 +255,7 @@ mod tests {
 
     #[test]
     fn what_stands_still_is_looked_at_before_what_moves() {
-        // Red when a busy cluster is said to differ, though none of its sessions does.
+        // Fails if session churn makes a busy cluster look inconsistent although no session differs.
         let digests = |sums: [u64; 4]| Digests { buckets: sums.map(|sum| (sum, 1)).to_vec() };
         let before = [(1, digests([5, 6, 7, 1])), (2, digests([5, 9, 8, 2]))];
         let now = [(1, digests([5, 7, 7, 1])), (2, digests([5, 6, 8, 2]))];
@@ -262,7 +265,8 @@ mod tests {
 
     #[test]
     fn what_differs_is_named_by_session_field_and_node() {
-        // Compare ids alone and the field is missed; fields alone, and the missing session is.
+        // Comparing only IDs would miss the differing field. Comparing only fields would miss the absent
+        // session.
         let names = BTreeMap::from([(1, "a".to_owned()), (2, "b".to_owned())]);
         let here =
             bucket(&[("1-1-1", &[("zone", "x"), ("mss", "1")]), ("1-1-2", &[]), ("1-1-3", &[("mss", "2")])]);
@@ -287,8 +291,8 @@ mod tests {
 
     #[test]
     fn what_is_about_to_age_differs_nowhere() {
-        // Red when a session is called missing that one node knows to be idle for a moment longer than another does:
-        // wherever sessions age all the time, some would be.
+        // Fails if a session is reported missing because one node considers it idle slightly earlier than
+        // another. That would give false reports on any cluster where sessions expire continuously.
         let names = BTreeMap::from([(1, "a".to_owned()), (2, "b".to_owned())]);
         let here = bucket(&[("1-1-1", &[]), ("1-1-2", &[])]);
         let there = BucketSessions { idle: BTreeSet::from(["1-1-1".to_owned()]), ..Default::default() };

@@ -1,7 +1,8 @@
-//! `question::WatchSessions`: what happens to sessions, one JSON object a line, until the reader goes away.
+//! Handles `question::WatchSessions`, which streams session events as JSON lines until the client
+//! disconnects.
 //!
-//! Each node tells of the sessions that it owns at that moment. Another node's lines are passed on as they come;
-//! a reader that is too slow for them loses some, and hears how many.
+//! Each node reports the sessions that it currently owns. Lines from other nodes are relayed as they arrive.
+//! A client that reads too slowly loses some events and receives the number lost.
 
 use super::error::{ApiError, StreamAnswer};
 use super::lines::{CHUNKS, Sender, line, lines};
@@ -18,7 +19,7 @@ use tidegate_api::{SessionQuery, WatchLine};
 use tidegate_dataplane::engine::SessionFilter;
 use tokio::sync::mpsc;
 
-/// Bytes of one chunk, about: what waits is sent together.
+/// Approximate maximum chunk size in bytes. Queued events are batched into one chunk.
 const CHUNK_BYTES: usize = 32 * 1024;
 
 pub(super) async fn watch(node: Arc<Node>, query: SessionQuery) -> StreamAnswer {
@@ -36,7 +37,7 @@ pub(super) async fn watch(node: Arc<Node>, query: SessionQuery) -> StreamAnswer 
     Ok(lines(move |sender| together(node, own, (targets.others, passed), is_everywhere, sender)))
 }
 
-/// What happens to the sessions of all nodes from now on, for this node's own use.
+/// Subscribes to the session events of all nodes, for use inside this daemon.
 pub(super) async fn listen(node: &Arc<Node>) -> AnswerLines {
     let own = match node.is_witness() {
         true => None,
@@ -48,7 +49,7 @@ pub(super) async fn listen(node: &Arc<Node>) -> AnswerLines {
     AnswerLines::here(receiver)
 }
 
-/// The same as another member asks it.
+/// Streams the events of the sessions that this node owns to another member.
 pub(super) async fn watch_own(node: Arc<Node>, query: SessionQuery) -> StreamAnswer {
     let filter = query::unordered(&query, &Vocabulary::of(&node))?;
     let watch = node.hub.watch(filter).await.ok_or_else(too_many)?;
@@ -63,7 +64,7 @@ pub(super) fn too_many() -> ApiError {
     ApiError::degraded(message)
 }
 
-/// This node's events and those of the others, until the reader goes away.
+/// Merges this node's events with those of the other nodes until the client disconnects.
 async fn together(
     node: Arc<Node>,
     own: Option<SessionWatcher>,
@@ -82,11 +83,11 @@ impl Relayed for WatchSessions {
     type Line = WatchLine;
 }
 
-/// This node's events.
+/// Sends this node's events to the client. If `owned` is set, skips sessions that another node owns.
 async fn tell(node: &Node, mut watch: SessionWatcher, owned: bool, sender: &Sender) {
     let clock = WallClock { start: node.core.started };
     loop {
-        // A reader that goes away while nothing happens is noticed too.
+        // Detect a client disconnect even while there are no events.
         let heard = tokio::select! {
             heard = watch.next() => heard,
             () = sender.closed() => return,
@@ -96,7 +97,7 @@ async fn tell(node: &Node, mut watch: SessionWatcher, owned: bool, sender: &Send
         let mut chunk = Vec::new();
         loop {
             let next = match heard {
-                // The node that owns a session tells of it.
+                // Only the session owner reports the event.
                 WatcherItem::Event(event)
                     if owned && names.view.as_ref().is_some_and(|v| !v.is_mine(event.id)) =>
                 {

@@ -1,6 +1,8 @@
-//! Which node answers for a session when all are asked: its owner in the view of the node that asks. Nodes may
-//! believe different things for a moment, when one of them has died or come; each by its own belief would answer for some
-//! sessions twice and for others not at all.
+//! Decides which node reports a session in a cluster-wide query: the owner according to the requesting node's
+//! cluster view.
+//!
+//! Views can differ briefly after a node fails or joins. If each node used its own view, some sessions would
+//! be reported twice and others not at all.
 
 use crate::node::Node;
 use std::sync::Arc;
@@ -8,17 +10,19 @@ use tidegate_api::SessionQuery;
 use tidegate_dataplane::engine::Whose;
 use tidegate_dataplane::session::owner::{Boot, ClusterView};
 
-/// More nodes than a cluster has.
+/// Parsing limit, larger than the maximum cluster size.
 const NODES_MAX: usize = 64;
 
-/// What this node believes, as it passes it on: `node.boot` of who may own sessions, with commas.
+/// Encodes this node's cluster view for a request, as a comma-separated list with one `node.boot` entry for
+/// each incarnation that may own sessions.
 pub(super) fn belief(node: &Node) -> Option<String> {
     let view = node.replication.view()?;
     let text: Vec<String> = view.owners().iter().map(|b| format!("{}.{}", b.node, b.boot)).collect();
     Some(text.join(","))
 }
 
-/// Whose sessions a query means here. A belief that is not understood, as of another version, counts as none.
+/// Returns the ownership filter for a query on this node. A view that cannot be parsed, for example from
+/// another release, is ignored.
 pub(super) fn whose(node: &Node, query: &SessionQuery, scope: ListScope) -> Whose {
     let own = match scope {
         ListScope::Table => return Whose::Anybodys,
@@ -31,7 +35,7 @@ pub(super) fn whose(node: &Node, query: &SessionQuery, scope: ListScope) -> Whos
     }
 }
 
-/// `None`: not understood.
+/// Parses a view encoded by `belief`. Returns `None` if the text is malformed.
 fn read(text: &str, me: Boot) -> Option<ClusterView> {
     let boot = |text: &str| {
         let (node, boot) = text.split_once('.')?;
@@ -41,12 +45,12 @@ fn read(text: &str, me: Boot) -> Option<ClusterView> {
     Some(ClusterView::new(me, [], owners, 0))
 }
 
-/// Which sessions of its table a node answers for.
+/// Selects which sessions of its table a node reports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum ListScope {
-    /// Those that it owns: what all nodes answer adds up.
+    /// Only the sessions that the node owns, so that the results of all nodes add up without duplicates.
     Owned,
-    /// All, copies of other nodes' sessions too.
+    /// All sessions, including replicas.
     Table,
 }
 
@@ -64,7 +68,7 @@ mod tests {
         }
     }
 
-    /// A node that the asker does not believe in owns nothing: others answer for its sessions.
+    /// A node that is absent from the requester's view owns nothing, and other nodes report its sessions.
     #[test]
     fn who_is_not_believed_in_owns_nothing() {
         use tidegate_dataplane::session::record::SessionId;

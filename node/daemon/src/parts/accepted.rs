@@ -1,23 +1,23 @@
-//! Differences between nodes that an operator has accepted, kept over restarts.
+//! Persists the differences between nodes that an operator has accepted.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use tidegate_api::lock;
 
-/// In the cluster's directory: one name a line.
+/// File in the cluster directory, with one name per line.
 const FILE: &str = "accepted";
-/// Most names.
+/// Maximum number of accepted differences.
 pub(crate) const ACCEPTED_MAX: usize = 64;
 
-/// Their names.
+/// The names of the accepted differences, such as `mtu:lan`.
 pub(crate) struct Accepted {
     file: PathBuf,
     names: Mutex<BTreeSet<String>>,
 }
 
 impl Accepted {
-    /// Those of before.
+    /// Loads the saved names. A missing or unreadable file gives an empty set.
     pub(crate) fn read(directory: &Path) -> Accepted {
         let file = directory.join(FILE);
         let text = std::fs::read_to_string(&file).unwrap_or_default();
@@ -25,15 +25,14 @@ impl Accepted {
         Accepted { file, names: Mutex::new(names.collect()) }
     }
 
-    /// All of them.
     pub(crate) fn names(&self) -> Vec<String> {
         lock(&self.names).iter().cloned().collect()
     }
 
-    /// Adds some, or takes them away.
+    /// Adds `names` if `is_accepted` is true, or otherwise removes them, and saves the result.
     ///
     /// # Errors
-    /// That cannot be kept; nothing has changed then.
+    /// Fails without changing anything if there would be too many names or the file cannot be written.
     pub(crate) fn change(&self, names: &[String], is_accepted: bool) -> std::io::Result<()> {
         let mut all = lock(&self.names);
         let mut next = all.clone();

@@ -1,9 +1,10 @@
-//! Work that takes long for a large policy, beside the threads that answer everybody.
+//! Runs slow work, such as compiling a large policy, without stalling other async tasks.
 
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::block_in_place;
 
-/// Has another thread take this one's other tasks for as long as the work takes.
+/// Runs blocking `work`. On a multi-threaded runtime, this thread's other tasks move to another thread in the
+/// meantime.
 pub(crate) fn beside<T>(work: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => block_in_place(work),

@@ -1,5 +1,5 @@
-//! What every part of a node stands on: its configuration, the workers, the policy, the kernel's tables, its place in a
-//! cluster, and its journal. The parts themselves are joined in [`crate::node`].
+//! State that all components of a node share: configuration, workers, policy, kernel tables, cluster
+//! membership and journal. [`crate::node`] combines the components themselves.
 
 use crate::parts::delivery::Delivery;
 use crate::parts::journal::Journal;
@@ -17,38 +17,35 @@ use tidegate_sync::cluster::Role;
 use tidegate_workers::NodeWorkers;
 use tidegate_workers::dataplane::Ports;
 
-/// Shared by all parts.
+/// State that all components share.
 pub(crate) struct NodeCore {
-    /// Its configuration.
     pub config: Config,
-    /// When the daemon started.
+    /// The daemon's start time, which is the origin of the engines' clock.
     pub started: Started,
-    /// The engines.
+    /// Handle for sending commands to the workers' engines.
     pub workers: NodeWorkers,
-    /// The policy.
     pub policy: Arc<PolicyStore>,
-    /// What its address lists hold, and what is blocked.
+    /// Contents of the address lists, and the blocked addresses.
     pub lists: ListStore,
-    /// Hands policies and routes to the workers.
+    /// Delivers policies and routes to the workers.
     pub delivery: Delivery,
-    /// The kernel's tables.
+    /// Mirror of the kernel's network tables.
     pub mirror: MirrorHandle,
-    /// Neighbour requests.
+    /// Requests neighbour resolution.
     pub resolver: Resolver,
-    /// The ports.
+    /// The dataplane's network interfaces.
     pub ports: Arc<dyn Ports>,
-    /// Its place in a cluster.
     pub membership: Arc<ClusterMembership>,
-    /// One policy reload at a time, from the file to the last worker; and no other while the node becomes
-    /// a member.
+    /// Serializes policy reloads, from reading the file to updating the last worker. Also excludes reloads
+    /// while the node becomes a cluster member.
     pub reloading: tokio::sync::Mutex<()>,
-    /// What happened to it.
+    /// The node's event journal.
     pub(crate) journal: Arc<Journal>,
 }
 
 impl NodeCore {
-    /// The ports with the zone numbers of the policy in force. A zone that it does not declare has
-    /// none: what comes in there is dropped (`no_zone`).
+    /// Maps each configured interface to its zone ID in `policy`. An interface whose zone the policy does not
+    /// declare gets no ID, and its packets are dropped (`no_zone`).
     pub(crate) fn bindings(config: &Config, policy: Option<&PolicyInForce>) -> Vec<PortBinding> {
         let zone = |name: &str| policy?.policy.zones().iter().find(|z| *z.name == *name).map(|z| z.id);
         config
@@ -63,28 +60,27 @@ impl NodeCore {
             .collect()
     }
 
-    /// A policy with the addresses that lists have now.
+    /// Returns `policy` with the current contents of the address lists.
     pub(crate) fn with_lists(&self, policy: &Policy) -> Policy {
         policy.with_lists(&self.lists.addresses().borrow())
     }
 
-    /// What it is called: in its cluster, or by its configuration.
+    /// Returns the node's member name, or its configured name if it is standalone.
     pub(crate) fn name(&self) -> String {
         self.membership.cluster().map_or_else(|| self.config.name.clone(), |c| c.name().to_owned())
     }
 
-    /// Its number: in its cluster, or by its configuration.
+    /// Returns the node's member number, or its configured ID if it is standalone.
     pub(crate) fn id(&self) -> u16 {
         let number = self.membership.cluster().and_then(|c| u16::try_from(c.id().0).ok());
         number.unwrap_or(self.config.node_id)
     }
 
-    /// Whether it only votes.
     pub(crate) fn is_witness(&self) -> bool {
         self.config.role == Role::Witness
     }
 
-    /// Number and name of each node that has sessions, this one first.
+    /// Returns the number and name of this node, followed by those of the other forwarding nodes.
     pub(crate) fn nodes_with_sessions(&self) -> Vec<(u16, String)> {
         let mut nodes = vec![(self.id(), self.name())];
         if let Some(cluster) = self.membership.cluster() {
@@ -95,7 +91,7 @@ impl NodeCore {
         nodes
     }
 
-    /// Names of nodes by number, former ones too.
+    /// Returns node names by number, including those of removed members.
     pub(crate) fn node_names(&self) -> BTreeMap<u16, String> {
         let mut names = BTreeMap::new();
         let mut put = |id: u64, name: &str| {

@@ -1,7 +1,8 @@
-//! Hands policies, address lists, route snapshots, virtual addresses and ageing epochs to the workers, and keeps at it until each has them.
+//! Delivers policies, address lists, route snapshots, virtual addresses and the ageing state to the workers,
+//! and retries until each worker has them.
 //!
-//! One task a worker, with what is wanted in a `watch`: a worker that is slow skips what has become
-//! old and gets the newest, and never misses the last.
+//! Each worker has one task per kind of update, which reads the desired state from a `watch` channel. A slow
+//! worker skips outdated values but always receives the latest.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,26 +15,26 @@ use tidegate_workers::{NoWorkerAnswer, NodeWorkers};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-/// Pause after a worker gave no answer.
+/// Delay before retrying a worker that did not answer.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// How soon a worker is asked again whether it has time for another walk over its sessions.
+/// Retry interval for starting a session scan while the worker's previous scan is still running.
 const WALK_LOOK: Duration = Duration::from_millis(25);
 
-/// What lists hold, as it changes.
+/// Receiver for the current contents of the address lists.
 type Listed = watch::Receiver<Arc<ListedAddresses>>;
 
-/// The policy that all workers should have; the count of such wishes tells them apart, as a revision
-/// cannot: it may come back.
+/// The policy that all workers should enforce. Requests are identified by `serial`, because a revision number
+/// can recur after a rollback.
 #[derive(Clone, Default)]
 pub(crate) struct WantedPolicy {
     serial: u64,
     pub(crate) policy: Option<Arc<Policy>>,
-    /// The one before may come back.
+    /// The policy is awaiting confirmation and may be rolled back.
     is_on_trial: bool,
 }
 
-/// What each worker has in force.
+/// Sends updates to the workers and tracks what each worker has acknowledged.
 #[derive(Clone)]
 pub(crate) struct Delivery {
     wanted: Arc<watch::Sender<WantedPolicy>>,
@@ -44,7 +45,7 @@ pub(crate) struct Delivery {
 }
 
 impl Delivery {
-    /// Starts the tasks. Workers are taken to have that policy already.
+    /// Starts the delivery tasks. Assumes that the workers already have `policy`.
     pub(crate) fn start(
         workers: &NodeWorkers,
         (policy, lists): (Option<Arc<Policy>>, Listed),
@@ -75,8 +76,8 @@ impl Delivery {
         Delivery { wanted, pressure, addresses, taken, routes }
     }
 
-    /// Workers that have no route snapshot yet in which all these ports are up: what they get for
-    /// one of them, they drop.
+    /// Returns the workers whose route snapshot does not yet show all of `ports` as up. Such a worker drops
+    /// packets for those interfaces.
     pub(crate) fn workers_without(&self, ports: impl Iterator<Item = PortId> + Clone) -> Vec<u16> {
         let lacks = |routes: &watch::Receiver<Option<Arc<Snapshot>>>| {
             let has = |snapshot: &Arc<Snapshot>, id| snapshot.port(id).is_some_and(|port| port.up);
@@ -86,18 +87,19 @@ impl Delivery {
         all.filter(|(_, routes)| lacks(routes)).map(|(worker, _)| worker as u16).collect()
     }
 
-    /// Has all workers take that policy for good, or none at all; they drop everything then. Returns the number to
-    /// ask [`Delivery::taken`] by.
+    /// Sends a confirmed policy to all workers. With `None`, they drop all traffic. Returns a serial number
+    /// for [`Delivery::taken`].
     pub(crate) fn put(&self, policy: Option<Arc<Policy>>) -> u64 {
         self.want(policy, false)
     }
 
-    /// The same for a policy on trial, until [`Delivery::confirm`] or another one comes: sessions that it denies wait for that.
+    /// Like `put`, for a policy that is awaiting confirmation. Sessions that it denies are suspended until
+    /// [`Delivery::confirm`] is called or another policy arrives.
     pub(crate) fn put_on_trial(&self, policy: Arc<Policy>) -> u64 {
         self.want(Some(policy), true)
     }
 
-    /// The policy that workers are to have stays, if it was on trial: sessions that it denies end.
+    /// Confirms the current policy if it is awaiting confirmation, which ends the sessions that it denies.
     pub(crate) fn confirm(&self) {
         self.wanted.send_if_modified(|wanted| {
             wanted.serial += u64::from(wanted.is_on_trial);
@@ -114,23 +116,24 @@ impl Delivery {
         serial
     }
 
-    /// Has all workers go by that from now on.
+    /// Sends the table pressure state to all workers if it has changed.
     pub(crate) fn press(&self, pressure: Pressure) {
         self.pressure.send_if_modified(|now| std::mem::replace(now, pressure) != pressure);
     }
 
-    /// Has all workers answer for these virtual addresses, while the node holds them.
+    /// Sends the virtual addresses to all workers, which answer for them while this node is the active node.
     pub(crate) fn address(&self, addresses: Arc<VirtualAddresses>) {
         self.addresses.send_replace(addresses);
     }
 
-    /// The policy that workers are to have, and a way to wait for the next.
+    /// Subscribes to the policy that the workers should enforce.
     pub(crate) fn policies(&self) -> watch::Receiver<WantedPolicy> {
         self.wanted.subscribe()
     }
 
-    /// Waits until every worker has taken what was put with that number, or something newer: whatever it
-    /// processes from then on goes by it, and a live session is judged again before its next packet.
+    /// Waits until every worker has acknowledged the policy with this serial number, or a newer one. From
+    /// then on, that policy applies to all packets, and each live session is re-evaluated before its next
+    /// packet.
     pub(crate) async fn taken(&self, serial: u64) {
         let waits = self.taken.iter().map(|taken| {
             let mut taken = taken.clone();
@@ -139,13 +142,14 @@ impl Delivery {
         futures::future::join_all(waits).await;
     }
 
-    /// Whether every worker has the policy that it should have, within that time.
+    /// Returns true if every worker acknowledges the latest policy within the timeout.
     pub(crate) async fn is_taken(&self, within: Duration) -> bool {
         let serial = self.wanted.borrow().serial;
         self.without(serial, within).await.is_empty()
     }
 
-    /// Workers that have not taken it within that time. They do as soon as they run again.
+    /// Returns the workers that do not acknowledge `serial` within the timeout. They receive the policy as
+    /// soon as they resume.
     pub(crate) async fn without(&self, serial: u64, patience: Duration) -> Vec<u16> {
         let waits = self.taken.iter().enumerate().map(|(worker, taken)| {
             let mut taken = taken.clone();
@@ -158,7 +162,7 @@ impl Delivery {
         all.into_iter().filter(|(_, reached)| !reached).map(|(worker, _)| worker).collect()
     }
 
-    /// Waits until every worker knows these ports by these zones.
+    /// Waits until every worker's route snapshot maps these interfaces to these zones.
     pub(crate) async fn zones(&self, bindings: &[PortBinding]) {
         let told = |snapshot: &Option<Arc<Snapshot>>| {
             let Some(snapshot) = snapshot else { return false };
@@ -181,7 +185,8 @@ async fn deliver_policies(
     while wanted.changed().await.is_ok() {
         loop {
             let WantedPolicy { serial, policy, is_on_trial } = wanted.borrow_and_update().clone();
-            // The policy before comes back, and is freed here when this was its last worker.
+            // The worker returns the previous policy, so that the last reference is dropped here and not on
+            // the worker.
             let lists = lists.clone();
             let set = workers.call(worker, move |engine, _| {
                 let listed = engine.book.set_lists(lists.borrow().clone());
@@ -202,7 +207,8 @@ async fn deliver_policies(
     }
 }
 
-/// New flows go by new lists at once. Live sessions follow in walks, each for all that has changed since the last one began.
+/// Delivers address list changes to one worker. New flows use the new lists at once. Live sessions are
+/// re-evaluated in scans, each covering all changes since the previous scan began.
 async fn deliver_lists(workers: NodeWorkers, worker: u16, mut wanted: Listed) {
     let (mut had, mut changed) = (wanted.borrow().clone(), Arc::<AddressRanges>::default());
     loop {
@@ -211,7 +217,8 @@ async fn deliver_lists(workers: NodeWorkers, worker: u16, mut wanted: Listed) {
                 if news.is_err() {
                     return;
                 }
-                // Read by the worker, as it is with a policy: so an older one never follows a newer one.
+                // The worker reads the channel itself, as in `deliver_policies`, so older lists can never
+                // replace newer ones.
                 let newest = wanted.clone();
                 let set = workers.call(worker, move |engine, _| {
                     let now = newest.borrow().clone();
@@ -258,7 +265,7 @@ async fn deliver_addresses(
     while wanted.changed().await.is_ok() {
         loop {
             let addresses = wanted.borrow_and_update().clone();
-            // Those before come back, and are freed here.
+            // The worker returns the previous addresses, so that they are freed here.
             match workers
                 .call(worker, move |engine, _| {
                     engine.forwarder.set_virtual_addresses(&mut engine.book, addresses)
@@ -323,7 +330,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_policy_reaches_every_worker_and_a_hung_one_is_named() {
-        // Count the send as done without the worker's answer, and the hung worker is not named.
+        // Fails if delivery counts as complete without the worker's acknowledgement, which would hide the
+        // hung worker.
         let (_, mirror) = tidegate_netlink::KernelMirror::new(Vec::new());
         let workers = NodeWorkers::new(Arc::new(FakeWorkers::start(3, 1000, &[2])));
         let mut tasks = JoinSet::new();
@@ -343,7 +351,8 @@ mod tests {
 
     #[tokio::test]
     async fn an_older_revision_and_none_at_all_are_taken_like_any_other() {
-        // Wait for a revision that is not lower, and going back to one counts as done before it is.
+        // Fails if delivery is tracked by revision number, because a rollback would then look complete before
+        // it is.
         let (_, mirror) = tidegate_netlink::KernelMirror::new(Vec::new());
         let workers = NodeWorkers::new(Arc::new(FakeWorkers::start(2, 1000, &[])));
         let mut tasks = JoinSet::new();

@@ -1,17 +1,18 @@
-//! Use of the session tables over the last minutes.
+//! History of session table occupancy over the last five minutes.
 
 use std::collections::VecDeque;
 use tidegate_dataplane::time::Now;
 use tidegate_sync::ageing::occupancy::{Occupancy, TableUse};
 
-/// How far it goes back, in ms.
+/// Maximum age of a sample.
 const KEPT_MS: u64 = 300_000;
-/// Most samples: one a second. Beyond that the oldest go.
+/// Maximum number of samples, which are taken once per second. The oldest are discarded first.
 const SAMPLES_MAX: usize = 300;
-/// What one value of the trend stands for, in ms. Values change only while their time runs, so who shows the trend has
-/// little to draw anew.
+/// Interval that one point of the trend covers. A point does not change after its interval, so a display has
+/// little to redraw.
 pub(super) const STEP_MS: u64 = 5_000;
-/// Growth is measured over so long, in ms: a burst of new sessions shows at once, and a single one does not.
+/// Window over which growth is measured. A burst of new sessions shows at once, but a single session does
+/// not.
 const GROWTH_MS: u64 = 10_000;
 
 struct OccupancySample {
@@ -19,7 +20,7 @@ struct OccupancySample {
     tables: Vec<TableUse>,
 }
 
-/// Samples, oldest first.
+/// Occupancy samples, oldest first.
 #[derive(Default)]
 pub(super) struct OccupancyHistory {
     samples: VecDeque<OccupancySample>,
@@ -28,7 +29,7 @@ pub(super) struct OccupancyHistory {
 impl OccupancyHistory {
     pub(super) fn push(&mut self, at: Now, tables: Vec<TableUse>) {
         self.samples.push_back(OccupancySample { at, tables });
-        // The clock goes on while the machine is suspended.
+        // Also expire by age, because the clock keeps running while the machine is suspended.
         while self.samples.len() > SAMPLES_MAX
             || self.samples.front().is_some_and(|s| at.since(s.at) > KEPT_MS)
         {
@@ -36,7 +37,8 @@ impl OccupancyHistory {
         }
     }
 
-    /// By how much something of the tables has grown in a second lately. `None`: not known long enough.
+    /// Returns the recent growth per second of the value that `of` extracts. Returns `None` if there are not
+    /// enough samples of that value.
     pub(super) fn growth(&self, of: impl Fn(&[TableUse]) -> Option<u64>) -> Option<f64> {
         let newest = self.samples.back()?;
         let (now, value) = (newest.at, of(&newest.tables)?);
@@ -46,7 +48,7 @@ impl OccupancyHistory {
         (passed_ms > 0).then(|| (value as f64 - before as f64) * 1e3 / passed_ms as f64)
     }
 
-    /// The cluster's occupancy in percent, oldest first: the highest of each [`STEP_MS`].
+    /// Returns the cluster's peak occupancy in percent for each [`STEP_MS`] interval, oldest first.
     pub(super) fn percents(&self) -> Vec<f64> {
         let mut steps: Vec<(u64, f64)> = Vec::new();
         for sample in &self.samples {
@@ -78,7 +80,7 @@ mod tests {
 
     #[test]
     fn growth_is_of_the_last_seconds_and_by_the_clock() {
-        // Count samples for seconds, or take all of them, and the growth is another one.
+        // Fails if growth assumes one sample per second, or uses samples outside the growth window.
         let mut history = OccupancyHistory::default();
         assert_eq!(history.growth(sessions), None);
         history.push(Now(0), tables(900));
@@ -92,7 +94,8 @@ mod tests {
 
     #[test]
     fn a_node_that_has_just_come_grows_from_its_first_sample_on() {
-        // Take a node that was not there for an empty one, and its whole table is growth.
+        // Fails if an absent node counts as empty, which would report its whole table as growth when it
+        // appears.
         let mut history = OccupancyHistory::default();
         history.push(Now(0), tables(10));
         let both = |used| [tables(10), vec![TableUse { node: 2, owned: 0, used, capacity: 1_000 }]].concat();
@@ -106,7 +109,7 @@ mod tests {
 
     #[test]
     fn the_trend_is_bounded_and_shows_the_highest_of_each_step() {
-        // Keep everything and it grows for ever; take the last of each step and a short peak is not seen.
+        // Fails if the history is unbounded, or if a step uses its last sample and so hides a short peak.
         let mut history = OccupancyHistory::default();
         for second in 0..1_000 {
             history.push(Now(second * 1_000), tables(if second == 997 { 500 } else { 100 }));
@@ -114,7 +117,7 @@ mod tests {
         let percents = history.percents();
         assert_eq!((percents.len() as u64, history.samples.len()), (KEPT_MS / STEP_MS, SAMPLES_MAX));
         assert_eq!((percents[0], percents.last()), (10.0, Some(&50.0)));
-        // An hour's sleep of the machine.
+        // The machine was suspended for about an hour.
         history.push(Now(5_000_000), tables(20));
         assert_eq!(history.percents(), [2.0]);
     }

@@ -1,10 +1,11 @@
-//! How full the cluster's session tables are, as this node sees it, and what the cluster does about it.
+//! Tracks the occupancy of the cluster's session tables as seen from this node, and controls aggressive
+//! ageing.
 //!
-//! | file | holds |
+//! | Module | Contents |
 //! |---|---|
-//! | `history` | the last minutes: trend and growth |
-//! | `report` | `cluster occupancy` |
-//! | `stance` | whether sessions age aggressively, and since when: decided by the cluster or by this node |
+//! | `history` | Trend and growth over the last minutes |
+//! | `report` | The output of `cluster occupancy` |
+//! | `stance` | The current ageing mode and its start time, as decided by the cluster or by this node |
 
 mod history;
 mod report;
@@ -24,10 +25,10 @@ use tidegate_api::lock;
 use tidegate_sync::ageing::occupancy::TableUse;
 use tokio::time::MissedTickBehavior;
 
-/// From one sample to the next.
+/// Sampling interval.
 const SAMPLE: Duration = Duration::from_secs(1);
 
-/// What a node knows of the tables, and what follows from it.
+/// This node's occupancy history and current ageing mode.
 pub(crate) struct Ageing {
     core: Arc<NodeCore>,
     replication: Arc<Replication>,
@@ -37,7 +38,7 @@ pub(crate) struct Ageing {
 }
 
 impl Ageing {
-    /// Ages normally. `hub`: who hears of a change.
+    /// Starts in normal ageing mode. Mode changes are announced to the subscribers in `hub`.
     pub(crate) fn new(core: Arc<NodeCore>, replication: Arc<Replication>, hub: Arc<Watchers>) -> Arc<Ageing> {
         Arc::new(Ageing { core, replication, hub, history: Mutex::default(), stance: Mutex::default() })
     }
@@ -50,13 +51,13 @@ impl Ageing {
         lock(&self.stance)
     }
 
-    /// Whether sessions age aggressively, since when, and why.
+    /// Returns the ageing mode, with its start time and cause.
     pub(crate) fn show(&self) -> api::AgeingShow {
         self.stance().show()
     }
 
-    /// The tables of all living full nodes, by number: this one's, and those of its peers as their heartbeats say. A node
-    /// that only a third one hears is not among them.
+    /// Returns the table usage of this node and of all live forwarding peers, sorted by node number. Peer
+    /// figures come from heartbeats, so a node that is reachable only from a third node is omitted.
     pub(crate) fn tables(&self) -> Vec<TableUse> {
         let mut tables = self.replication.peer_tables();
         tables.push(self.core.workers.table(self.core.id()));
@@ -65,10 +66,10 @@ impl Ageing {
     }
 }
 
-/// Takes a sample every second. Never ends.
+/// Records an occupancy sample every second. Never returns.
 pub(crate) async fn follow(ageing: Arc<Ageing>) {
     let mut tick = tokio::time::interval(SAMPLE);
-    // After a pause of the process there is one thing to see, not many.
+    // After a stall, take one sample instead of a burst.
     tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
     loop {
         tick.tick().await;

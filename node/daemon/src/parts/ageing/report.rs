@@ -1,4 +1,4 @@
-//! What is shown of the session tables.
+//! Builds the session table occupancy report.
 
 use super::Ageing;
 use super::history::STEP_MS;
@@ -6,7 +6,8 @@ use tidegate_api::{ClusterOccupancy, NodeOccupancy, TotalOccupancy, UnansweredNo
 use tidegate_sync::ageing::occupancy::{Occupancy, TableUse};
 
 impl Ageing {
-    /// `cluster occupancy`. Asks nobody: workers publish their figures anyway, and peers say theirs in each heartbeat.
+    /// Returns the data for `cluster occupancy`. Sends no requests, because workers publish their figures and
+    /// peers include theirs in every heartbeat.
     pub(crate) fn occupancy(&self) -> ClusterOccupancy {
         let tables = self.tables();
         let marks = super::stance::watermarks(&self.core);
@@ -49,7 +50,7 @@ impl Ageing {
         }
     }
 
-    /// Why a member's table is not known.
+    /// Explains why no table figures are available for a member.
     fn silence(&self, member: u16) -> String {
         let is_alive = self.replication.view().is_some_and(|v| v.alive().iter().any(|b| b.node == member));
         let why = if is_alive { "the node is up, but sent no data" } else { "the node is down" };

@@ -1,5 +1,5 @@
-//! Has all workers age by what the cluster agreed on, or by what this node decides while the cluster cannot; and proposes
-//! the next epoch when it is this node's turn.
+//! Applies the cluster's committed ageing mode to all workers, or a local decision while the cluster cannot
+//! commit. Also proposes the next ageing epoch when it is this node's turn.
 
 use super::Ageing;
 use crate::parts::core::NodeCore;
@@ -19,12 +19,12 @@ use tidegate_workers::NodeWorkers;
 use tokio::task::JoinHandle;
 use tokio::time::MissedTickBehavior;
 
-/// From one look at the tables to the next.
+/// Interval between occupancy checks.
 const LOOK: Duration = Duration::from_millis(50);
-/// How long a proposal may take; then the tables are looked at anew.
+/// Timeout for a proposal, after which a new one can be made from the current occupancy.
 const PROPOSE_MAX: Duration = Duration::from_secs(2);
 
-/// How this node ages, and why.
+/// This node's current ageing mode and its cause.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Stance {
     epoch: u64,
@@ -32,7 +32,7 @@ pub(super) struct Stance {
     by: DecidedBy,
     cause: Option<String>,
     since_unix_ms: Option<u64>,
-    /// What had been reaped when it began.
+    /// Counters of early-expired sessions when the current mode began.
     before: Reaped,
 }
 
@@ -48,7 +48,7 @@ impl Stance {
     }
 }
 
-/// Looks at the tables many times a second. Never ends.
+/// Checks occupancy periodically and updates the ageing mode. Never returns.
 pub(crate) async fn decide(ageing: Arc<Ageing>) {
     if ageing.core.is_witness() {
         return std::future::pending().await;
@@ -77,7 +77,8 @@ fn look(ageing: &Ageing, epochs: &mut Epochs, proposing: &mut Option<JoinHandle<
     }
 }
 
-/// What the cluster agreed on, and why, while it can agree on something else.
+/// Returns the committed ageing state and its cause. Returns `None` unless this node is a working member of a
+/// cluster with quorum.
 fn agreed(core: &NodeCore) -> Option<(Agreed, Option<String>)> {
     let cluster = core.membership.cluster()?;
     let counts = cluster.health().quorum && *cluster.standing().borrow() == MembershipState::Member;
@@ -87,7 +88,7 @@ fn agreed(core: &NodeCore) -> Option<(Agreed, Option<String>)> {
     counts.then_some((Agreed { epoch: ageing.epoch, on: ageing.on }, cause))
 }
 
-/// The policy's watermarks.
+/// Returns the watermarks of the active policy.
 pub(crate) fn watermarks(core: &NodeCore) -> Watermarks {
     let in_force = core.policy.current();
     let settings = in_force.as_ref().map(|p| p.policy.aging().clone()).unwrap_or_default();
@@ -98,7 +99,7 @@ pub(crate) fn watermarks(core: &NodeCore) -> Watermarks {
     }
 }
 
-/// What engines are told.
+/// Computes the table pressure state to send to the engines.
 fn pressure(core: &NodeCore, tables: &[TableUse], aggressive: bool) -> Pressure {
     let full_members = |state: &tidegate_sync::cluster::ClusterState| {
         state.members.values().filter(|m| m.role == Role::Node).count()
@@ -109,15 +110,15 @@ fn pressure(core: &NodeCore, tables: &[TableUse], aggressive: bool) -> Pressure 
     Pressure { aggressive, clustered, crowded }
 }
 
-/// Whether another live node has no more than its reserve left: what is set up here must find room there too. Without a
-/// reserve nothing is refused for others.
+/// Returns true if another live node has only its reserve left. This matters because sessions created here
+/// must also fit there. Always returns false if the reserve is 0.
 fn is_crowded(tables: &[TableUse], me: u16, reserve_percent: u32) -> bool {
     let open = u64::from(100 - reserve_percent);
     let mut others = tables.iter().filter(|table| table.node != me && table.capacity > 0);
     reserve_percent > 0 && others.any(|table| table.used * 100 >= table.capacity * open)
 }
 
-/// Notes the decision; says so when it is another one.
+/// Records the decision. If the mode changed, reports that to the log, the journal and session watchers.
 fn take(ageing: &Ageing, decision: &EpochDecision, agreed: Option<(Agreed, Option<String>)>) {
     let (core, mut stance) = (&ageing.core, ageing.stance());
     let (epoch, cause) = match agreed {
@@ -168,7 +169,7 @@ fn say(turn: &api::AgeingTurnShow) {
     }
 }
 
-/// What the workers have ended before its timeout.
+/// Returns the number of sessions that the workers have expired before their normal timeout.
 fn reaped(workers: &NodeWorkers) -> Reaped {
     let mut sum = Reaped::default();
     workers.published().iter().for_each(|n| sum.add(&n.pipeline.counters.reaped));
@@ -189,7 +190,7 @@ async fn propose(core: Arc<NodeCore>, change: EpochChange) {
     let command = Command::SetAgeing { epoch, on, reason: cause };
     let action = if on { "start" } else { "stop" };
     match cluster.propose(command, "the cluster", PROPOSE_MAX).await {
-        // Refused: another node was first. Its word has come by now, or comes.
+        // A refusal means that another node proposed first. Its change has arrived or will arrive.
         Ok(Outcome::Done | Outcome::Refused(_)) => {}
         Ok(other) => {
             tracing::debug!(
@@ -215,8 +216,9 @@ mod tests {
 
     #[test]
     fn another_nodes_reserve_is_minded_and_only_if_there_is_one() {
-        // Look at the own table, and the engine's exact count is of no use; refuse without a reserve, and one small table
-        // that is full stops the whole cluster, against the policy.
+        // Fails if the check includes the local table, which the engine counts exactly itself. Also fails if
+        // it applies without a reserve, because one small full table would then block the whole cluster,
+        // contrary to the policy.
         let table = |node, used| TableUse { node, owned: 0, used, capacity: 1_000 };
         let crowded = |others: u64, reserve| is_crowded(&[table(1, 1_000), table(2, others)], 1, reserve);
         assert_eq!([crowded(979, 2), crowded(980, 2), crowded(1_000, 0)], [false, true, false]);

@@ -1,8 +1,8 @@
-//! A member that knows of a newer policy and does not enforce it lets others forward.
+//! Moves traffic away from a member that knows of a newer policy but does not enforce it.
 //!
-//! It gives its redundancy groups to members that have less trouble, and refuses new flows while another member enforces
-//! what was agreed. If none does, it goes on by the policy that it has. A member that is cut off knows of no newer policy,
-//! so it is not behind.
+//! The member hands its redundancy groups to healthier members, and refuses new flows while another member
+//! enforces the committed policy. If no member does, it keeps forwarding with its current policy. A
+//! partitioned member knows of no newer policy, so it does not count as behind.
 
 use super::EnforcedView;
 use crate::parts::core::NodeCore;
@@ -11,19 +11,19 @@ use crate::parts::membership::RevisionKey;
 use std::time::Duration;
 use tidegate_sync_net::cluster::{Cluster, NodeReport};
 
-/// How long workers may take for a policy.
+/// Time that the workers have to activate a policy before the node counts as behind.
 const ENFORCE_MAX: Duration = Duration::from_secs(10);
-/// How often others are asked what they enforce.
+/// Interval at which other members are asked which policy they enforce.
 const ASK_EVERY: Duration = Duration::from_secs(2);
-/// How long they may take to answer.
+/// Timeout for the other members' answers.
 const REPORTS_MAX: Duration = Duration::from_secs(1);
 
-/// Never ends.
+/// Monitors whether this node is behind, and reacts when it is. Never returns.
 pub(super) async fn follow(core: &NodeCore, redundancy: &Redundancy) {
     follow_after(core, redundancy, ENFORCE_MAX).await;
 }
 
-/// The same, with the time that workers may take.
+/// Like `follow`, but gives the workers `patience` to activate a policy.
 pub(super) async fn follow_after(core: &NodeCore, redundancy: &Redundancy, patience: Duration) {
     let mut views = core.membership.views();
     loop {
@@ -51,7 +51,8 @@ pub(super) async fn follow_after(core: &NodeCore, redundancy: &Redundancy, patie
     }
 }
 
-/// Whether another member enforces what this one does not, and this one holds no group that they cannot take.
+/// Returns true if this node is active for no redundancy group and another member enforces the committed
+/// policy or a newer one.
 async fn others_forward(core: &NodeCore, redundancy: &Redundancy) -> bool {
     let Some(cluster) = core.membership.cluster() else { return false };
     !redundancy.holds_any() && is_enforced_elsewhere(&cluster, &core.membership.view()).await
@@ -67,7 +68,8 @@ async fn is_enforced_elsewhere(cluster: &Cluster, view: &EnforcedView) -> bool {
     others.any(|(.., report)| report.as_ref().is_ok_and(is_newer))
 }
 
-/// Workers that hang do not hear of it, and forward nothing.
+/// Sets whether the workers refuse new flows. A hung worker misses the update, but it forwards nothing
+/// anyway.
 async fn refuse_new_flows(core: &NodeCore, refuse: bool) {
     core.workers.all(move |engine, _| engine.forwarder.set_behind(refuse)).await;
 }

@@ -1,9 +1,9 @@
-//! From what was agreed to what every engine does.
+//! Activates the cluster's committed policy on every engine.
 //!
-//! One task. It compiles the policy that the member is to enforce, hands it to the workers, and says that
-//! it is enforced only once each worker has answered that it has it: a worker takes a policy between two
-//! batches, and judges each live session again before the session's next packet. Agreements that come
-//! faster than that are left out; the newest always comes next.
+//! A single task compiles the policy and sends it to the workers. The task reports the policy as enforced
+//! only after every worker has acknowledged it. A worker switches policies between two batches, and
+//! re-evaluates each live session before that session's next packet. If revisions arrive faster than they can
+//! be activated, the task skips to the newest.
 
 use super::{ClusterMembership, behind, secrets};
 use crate::parts::core::NodeCore;
@@ -19,10 +19,11 @@ use tidegate_sync_net::cluster::{Cluster, MembershipState, NodeHandler};
 use tidegate_workers::ANSWER_MAX;
 use tokio::sync::watch;
 
-/// How long a node that has joined waits for the cluster's policy before it denies everything.
+/// Time that a newly joined node waits for the cluster's policy before it denies all traffic.
 const FIRST_POLICY_MAX: Duration = Duration::from_secs(5);
 
-/// Follows whatever cluster the node is in. Never ends.
+/// Enforces the policy of whichever cluster the node belongs to, and answers other members' requests. Never
+/// returns.
 pub(crate) async fn follow(
     core: Arc<NodeCore>,
     replication: Arc<Replication>,
@@ -61,7 +62,8 @@ async fn enforce(
     }
 }
 
-/// A witness enforces nothing, and must not say that it does; others ask it what happened.
+/// Only answers other members' requests, for example for events. A witness enforces no policy and must not
+/// report one as enforced.
 async fn answer_only(answers: &NodeHandler, memberships: &mut watch::Receiver<Option<Cluster>>) {
     loop {
         if let Some(cluster) = memberships.borrow_and_update().as_ref() {
@@ -73,7 +75,7 @@ async fn answer_only(answers: &NodeHandler, memberships: &mut watch::Receiver<Op
     }
 }
 
-/// What waits for the workers' answers.
+/// A policy change that the workers have not all acknowledged yet.
 struct Underway {
     serial: u64,
     key: Option<RevisionKey>,
@@ -85,7 +87,8 @@ struct ClusterFollower<'a> {
     replication: &'a Replication,
     cluster: &'a Cluster,
     policies: watch::Receiver<Option<Arc<EnforcedPolicy>>>,
-    /// What was handed to the workers, or could not be.
+    /// The last revision that was sent to the workers or failed to compile. `Some(None)` means that the
+    /// cluster had no policy.
     handled: Option<Option<RevisionKey>>,
     underway: Option<Underway>,
 }
@@ -96,7 +99,7 @@ impl<'a> ClusterFollower<'a> {
         ClusterFollower { core, replication, cluster, policies, handled: None, underway: None }
     }
 
-    /// Until the node's seat is another one.
+    /// Activates committed policies until the node's cluster membership is replaced.
     async fn run(mut self, memberships: &mut watch::Receiver<Option<Cluster>>) {
         let membership: &ClusterMembership = &self.core.membership;
         membership.see(|view| *view = Default::default());
@@ -119,7 +122,7 @@ impl<'a> ClusterFollower<'a> {
                 }
             };
             tokio::select! {
-                // First what the workers say: however fast agreements come, this one counts.
+                // Poll the acknowledgement first, so that a stream of new revisions cannot starve it.
                 biased;
                 () = taken => self.acknowledge(),
                 changed = memberships.changed() => {
@@ -127,7 +130,7 @@ impl<'a> ClusterFollower<'a> {
                     return;
                 }
                 changed = self.policies.changed() => if changed.is_err() {
-                    // The member has stopped: what is in force stays until the seat is another one.
+                    // The member has stopped. Keep the active policy until the membership is replaced.
                     drop(memberships.changed().await);
                     return;
                 },
@@ -135,7 +138,8 @@ impl<'a> ClusterFollower<'a> {
         }
     }
 
-    /// Sessions made from now on carry the member's number: on a worker that hangs, once it runs again.
+    /// Sets the member number as every engine's node ID for new sessions. The returned tasks retry until a
+    /// stalled worker resumes.
     fn number(&self) -> tokio::task::JoinSet<()> {
         let mut tasks = tokio::task::JoinSet::new();
         let Ok(number) = u16::try_from(self.cluster.id().0) else {
@@ -157,8 +161,8 @@ impl<'a> ClusterFollower<'a> {
         tasks
     }
 
-    /// What is to be enforced now. A node that has just joined goes on by its own policy for a moment, until
-    /// the cluster's has come.
+    /// Returns the policy to enforce now. A newly joined node keeps its own policy for up to
+    /// `FIRST_POLICY_MAX` while it waits for the cluster's.
     async fn first_wanted(&mut self) -> Option<Arc<EnforcedPolicy>> {
         let own = || self.core.policy.current().is_some();
         if self.handled.is_none() && *self.cluster.standing().borrow() == MembershipState::Member && own() {
@@ -185,20 +189,20 @@ impl<'a> ClusterFollower<'a> {
         let in_force = match compiled {
             Ok(Ok(in_force)) => in_force,
             Ok(Err(error)) => return self.refuse(coming, wanted.revision, &error.in_full()),
-            // Broken off at the end of the process, or a panic: a bug, which must not pass in silence.
+            // The task was cancelled at shutdown, or it panicked. A panic is a bug and must be reported.
             Err(error) => return self.refuse(coming, wanted.revision, &error.to_string()),
         };
         let bindings = NodeCore::bindings(&self.core.config, Some(&in_force));
         self.core.mirror.set_bindings(bindings.clone());
         self.replication.send_names();
-        // No rule may meet its list empty.
+        // Load the address lists first, so that no rule is evaluated against a list that is still empty.
         self.core.lists.follow(Some(self.cluster));
         let serial = match wanted.confirm_until {
             Some(_) => self.core.delivery.put_on_trial(in_force.policy.clone()),
             None => self.core.delivery.put(Some(in_force.policy.clone())),
         };
-        // Ports of a zone that is new: what comes in there is dropped until the workers know it, so a mirror
-        // in trouble delays the word and does not prevent it.
+        // Workers drop packets from the interfaces of a new zone until they have the mapping. The wait is
+        // bounded, so a failing kernel mirror delays the acknowledgement but does not prevent it.
         if tokio::time::timeout(ANSWER_MAX, self.core.delivery.zones(&bindings)).await.is_err() {
             tracing::warn!(
                 revision = wanted.revision,
@@ -218,7 +222,8 @@ impl<'a> ClusterFollower<'a> {
         self.underway = Some(Underway { serial, key: Some((wanted.revision, wanted.sha256)), coming });
     }
 
-    /// A policy that was checked where it was applied does not compile here: another build, most likely.
+    /// Reports that a policy which was valid on the submitting node does not compile here. The most likely
+    /// cause is a different build.
     fn refuse(&mut self, coming: Coming, revision: u32, error: &str) {
         let message = format!(
             "policy revision {revision} cannot be enforced on this node, so its policy is unchanged: {error}"
@@ -240,7 +245,7 @@ impl<'a> ClusterFollower<'a> {
 }
 
 impl LoadError {
-    /// The message and all errors in the text, on one line.
+    /// Returns the message and all policy errors on one line.
     pub(crate) fn in_full(&self) -> String {
         let mut out = self.to_string();
         if let LoadError::Invalid { findings, .. } = self {

@@ -1,4 +1,4 @@
-//! `cluster init`, `join` and `recover`: how the node comes to its seat.
+//! Implements `cluster init`, `join` and `recover`, which make this node a cluster member.
 
 use super::MemberStarter;
 use super::secrets::sealed_by;
@@ -8,56 +8,52 @@ use std::time::{Duration, Instant};
 use tidegate_sync::cluster::{JoinToken, Role, TokenError};
 use tidegate_sync_net::cluster::{Cluster, FoundingOptions, Join, MemberOpenError, RecoverError};
 
-/// How long joining is tried, over all addresses of the token.
+/// Total timeout for joining, across all addresses in the token.
 const JOIN_MAX: Duration = Duration::from_secs(60);
-/// How long the addresses of the stopped member may stay in use, and the pause between two looks.
+/// Maximum wait for the stopped member's listen addresses to become free. `REOPEN_PAUSE` is the retry
+/// interval.
 const REOPEN_MAX: Duration = Duration::from_secs(10);
 const REOPEN_PAUSE: Duration = Duration::from_millis(50);
 
-/// What a cluster is founded or joined with.
+/// Parameters for creating or joining a cluster.
 #[derive(Clone, Debug)]
 pub(crate) struct Forming {
-    /// This node's name.
     pub node: String,
-    /// Where other nodes reach it.
+    /// Addresses at which other members reach this node.
     pub addresses: Vec<SocketAddr>,
-    /// Who asked.
+    /// The operator who made the request.
     pub by: String,
 }
 
-/// Why a cluster takes no such policy.
+/// Error text for a policy that uses an interface's own address for NAT.
 pub(crate) const NOT_IN_A_CLUSTER: &str = "the policy uses an interface's own address for NAT, but that \
     address cannot fail over in a cluster";
 
-/// Why the node did not become a member, or its cluster was not recovered.
+/// An error from creating, joining or recovering a cluster.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FormError {
-    /// The node is a member already.
     #[error(
         "this node is already a member of cluster {cluster}, as node {node}\n  help: to leave the cluster, \
          run `tidegate cluster remove {node}`, stop the daemon, and rename the directory {directory}"
     )]
     Member {
-        /// The cluster.
         cluster: String,
-        /// The node's name there.
         node: String,
-        /// Where its identity is.
+        /// The directory that contains the member's identity.
         directory: String,
     },
-    /// The node is in no cluster.
     #[error(
         "this node is not in a cluster\n  help: create one with `tidegate cluster init`, or join one with \
          `tidegate cluster join TOKEN`"
     )]
     NoMember,
-    /// A witness cannot be the first.
+    /// A witness cannot create a cluster.
     #[error(
         "a witness cannot create a cluster: it holds no policy and no CA key\n  help: run `tidegate cluster \
          init` on a forwarding node, then join this witness to that cluster"
     )]
     WitnessFounds,
-    /// The policy in force has what clusters do not.
+    /// The active policy uses an interface's own address for NAT, which clusters do not support.
     #[error(
         "{NOT_IN_A_CLUSTER}\n  \
          help: make the address a virtual address of a [[group]]. In source NAT, change `address = \
@@ -65,24 +61,24 @@ pub(crate) enum FormError {
          address"
     )]
     SharesInterfaces,
-    /// The token is for another role.
+    /// The join token is for a different role than the configured one.
     #[error(
         "the join token is for a {token}, but this daemon is configured as a {own}\n  help: create a token \
          with `tidegate cluster token create --role {own}`, or change `role` under [node]"
     )]
     Role {
-        /// The token's.
+        /// The role in the token.
         token: &'static str,
-        /// The configuration's.
+        /// The role in the configuration.
         own: &'static str,
     },
-    /// The text is no token.
+    /// The join token cannot be parsed.
     #[error("{0}")]
     Token(#[from] TokenError),
-    /// The member could not be made, or not be run.
+    /// The member could not be created or started.
     #[error("{0}")]
     Open(#[from] MemberOpenError),
-    /// Changes can still be agreed on.
+    /// Recovery was refused because the cluster has quorum. Contains the names of the other members.
     #[error(
         "recovery was refused, because the cluster still has a quorum. Recovery would remove all other \
          members ({0})\n  \
@@ -90,20 +86,19 @@ pub(crate) enum FormError {
          members are permanently lost"
     )]
     HasQuorum(String),
-    /// The recovery did not work.
     #[error("{0}")]
     Recover(#[from] RecoverError),
 }
 
 impl MemberStarter {
-    /// Founds a cluster with this node alone; the policy in force becomes its revision 1.
+    /// Creates a cluster with this node as its only member. The active policy becomes revision 1.
     pub(crate) async fn init(
         &self,
         core: &NodeCore,
         name: String,
         forming: Forming,
     ) -> Result<Cluster, FormError> {
-        // The policy must not change between the look at it and the founding.
+        // The policy must not change between checking it and creating the cluster.
         let _one_at_a_time = core.reloading.lock().await;
         Self::must_be_none(core)?;
         if core.config.role == Role::Witness {
@@ -122,7 +117,7 @@ impl MemberStarter {
         Ok(cluster)
     }
 
-    /// Joins the cluster that the token is of.
+    /// Joins the cluster that issued `token`.
     pub(crate) async fn join_by_token(
         &self,
         core: &NodeCore,
@@ -136,7 +131,7 @@ impl MemberStarter {
         if token.role != own {
             return Err(FormError::Role { token: token.role.name(), own: own.name() });
         }
-        // Who asked is known to the node that made the token.
+        // The node that issued the token already knows the operator.
         let Forming { node, addresses, by: _ } = forming;
         let join = Join { token, node, addresses, role: own, timeout: JOIN_MAX };
         let cluster = self.join(&core.config.cluster.directory, join).await?;
@@ -144,7 +139,7 @@ impl MemberStarter {
         Ok(cluster)
     }
 
-    /// Whether a recovery makes sense: this member hears no leader with a quorum.
+    /// Returns the cluster if recovery is allowed, which requires a forwarding node without quorum.
     pub(crate) fn may_recover(core: &NodeCore) -> Result<Cluster, FormError> {
         let cluster = core.membership.cluster().ok_or(FormError::NoMember)?;
         let health = cluster.health();
@@ -159,14 +154,15 @@ impl MemberStarter {
         Ok(cluster)
     }
 
-    /// Starts a new generation of the cluster with this node alone. Forwarding goes on meanwhile.
+    /// Starts a new generation of the cluster with this node as its only member. Forwarding continues in the
+    /// meantime.
     pub(crate) async fn recover(&self, core: &NodeCore, by: &str) -> Result<(Cluster, u32), FormError> {
         let _one_at_a_time = core.reloading.lock().await;
         let old = Self::may_recover(core)?;
         old.shutdown().await;
         let recovered = Self::start_generation(core, by).await;
-        // Also after a failure: the member that was stopped runs again, as it was. Until then the node keeps its
-        // seat, and its engines what they enforce.
+        // Restart the stopped member even if recovery failed, in which case it runs unchanged. Until then,
+        // the node keeps its old membership and the engines keep their policy.
         let cluster = self.open_again(core).await?;
         core.membership.take(Some(cluster.clone()));
         Ok((cluster, recovered?))

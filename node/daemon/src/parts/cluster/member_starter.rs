@@ -1,30 +1,30 @@
-//! Makes this node a member, and runs the member that it is.
+//! Creates, joins or reopens this node's cluster member.
 
 use std::path::Path;
 use tidegate_sync_net::cluster::{Cluster, FoundingOptions, Join, MemberOpenError, Options};
 use tidegate_sync_net::identity::Directory;
 use tokio::runtime::Handle;
 
-/// What every member of this process has: all that it does runs in one runtime, which is not the caller's.
+/// Starts cluster members with common options. They all run on one runtime, separate from the caller's.
 pub(crate) struct MemberStarter {
     network: Handle,
     options: Options,
-    /// The number of this start, once it has one.
+    /// The daemon's incarnation number, once it is known.
     boot: Option<u32>,
 }
 
 impl MemberStarter {
-    /// Members that run in `network`.
+    /// Creates a starter whose members run on the `network` runtime.
     pub(crate) fn new(network: Handle, options: Options) -> Self {
         MemberStarter { network, options, boot: None }
     }
 
-    /// The same for a start with that number.
+    /// Sets the incarnation number, which is saved when the node creates or joins a cluster.
     pub(crate) fn with_boot(self, boot: u32) -> Self {
         MemberStarter { boot: Some(boot), ..self }
     }
 
-    /// Founds a cluster.
+    /// Creates a new cluster.
     pub(crate) async fn found(
         &self,
         directory: &Path,
@@ -36,7 +36,7 @@ impl MemberStarter {
             .inspect(|_| self.keep_boot(directory))
     }
 
-    /// Joins one.
+    /// Joins an existing cluster.
     pub(crate) async fn join(&self, directory: &Path, join: Join) -> Result<Cluster, MemberOpenError> {
         let (own, options) = (directory.to_owned(), self.options.clone());
         self.run(async move { Cluster::join(&own, join, options).await })
@@ -50,7 +50,7 @@ impl MemberStarter {
         }
     }
 
-    /// Runs the member that the directory holds; `None`: it holds none.
+    /// Starts the member stored in `directory`. Returns `None` if there is none.
     pub(crate) async fn open(&self, directory: &Path) -> Result<Option<Cluster>, MemberOpenError> {
         if !Cluster::exists(directory) {
             return Ok(None);
@@ -67,7 +67,7 @@ impl MemberStarter {
             Ok(cluster) => cluster,
             Err(error) => match error.try_into_panic() {
                 Ok(panic) => std::panic::resume_unwind(panic),
-                // The daemon ends, and this with it.
+                // The task is cancelled only at shutdown, which also ends the caller.
                 Err(_cancelled) => std::future::pending().await,
             },
         }

@@ -1,8 +1,10 @@
-//! The node as a member of a cluster: what was agreed goes to the engines, and what they enforce is told.
+//! Connects the node to its cluster: sends committed policies to the engines and reports which one they
+//! enforce.
 //!
-//! The agreement itself is `tidegate-sync-net`'s. Here it is decided what a member enforces ([`follow`]), who it is
-//! ([`ClusterMembership`]), what a member does that cannot enforce it ([`behind`]), what an operator sees of it
-//! ([`report`]), and what of the policy witnesses must not read ([`secrets`]).
+//! Consensus itself is in `tidegate-sync-net`. This module covers policy activation ([`follow`]), the node's
+//! membership ([`ClusterMembership`]), the reaction to a policy that cannot be enforced ([`behind`]), status
+//! for operators ([`report`]), and encryption of the policy secrets that witnesses must not read
+//! ([`secrets`]).
 
 mod behind;
 mod follow;

@@ -1,4 +1,4 @@
-//! The cluster as an operator sees it from this node.
+//! Builds the cluster status as seen from this node.
 
 use super::{ClusterMembership, EnforcedView};
 use crate::parts::view::{hex, name_of};
@@ -13,21 +13,21 @@ use tidegate_sync::format::Format;
 use tidegate_sync_net::clock::since_boot;
 use tidegate_sync_net::cluster::{Cluster, Health, MembershipState, NodeReport};
 
-/// A member's number, its name, and what it says of itself.
+/// A member's number and name, with its report or the reason why there is none.
 pub(crate) type MemberReport = (NodeId, String, Result<NodeReport, String>);
 
-/// How long members may take to say what they enforce.
+/// Timeout for collecting the members' reports.
 const REPORTS_MAX: Duration = Duration::from_secs(1);
-/// A certificate that ends within this time without a renewal is a matter for the operator.
+/// The status warns if the certificate expires within this time.
 const EXPIRY_WARNING_S: i64 = 14 * 24 * 3_600;
 
-/// The cluster's part of `status`, with what the members say of themselves.
+/// Collects the members' reports and returns the cluster section of `status`.
 pub(crate) async fn status(cluster: &Cluster, membership: &ClusterMembership) -> ClusterStatus {
     let reports = cluster.reports(REPORTS_MAX).await;
     status_with(cluster, &membership.view(), reports)
 }
 
-/// [`status`] with what is known here, without asking other members.
+/// Like [`status`], but uses the given reports instead of querying other members.
 pub(crate) fn status_with(
     cluster: &Cluster,
     view: &EnforcedView,
@@ -97,7 +97,8 @@ pub(super) fn changes_refused(health: &Health, state: &ClusterState) -> Option<S
     Some(why)
 }
 
-/// Enough voters are reached, but no leader is heard. What a member says comes on the connection that it dialled itself.
+/// Explains why there is no leader although enough voters are reachable. A member sends only on connections
+/// that it opened itself, so a missing inbound connection is a likely cause.
 fn no_leader(health: &Health, state: &ClusterState) -> String {
     let silent = health.peers.iter().filter(|p| p.connected && !p.connected_from);
     let silent: Vec<_> = silent.filter(|p| state.voters().contains(&p.id)).map(|p| p.name.as_str()).collect();
@@ -114,7 +115,7 @@ fn no_leader(health: &Health, state: &ClusterState) -> String {
     format!("no quorum: this node has no contact with a Raft leader. {cause}")
 }
 
-/// Seconds that are left of a trial, as this node counts them.
+/// Returns the seconds left to confirm the pending revision, by this node's clock.
 pub(crate) fn trial_left_s(cluster: &Cluster, lease: &Lease) -> f64 {
     let until = cluster.policy().borrow().as_ref().and_then(|p| p.confirm_until);
     let agreed = Duration::from_millis(lease.within_ms);
@@ -124,10 +125,10 @@ pub(crate) fn trial_left_s(cluster: &Cluster, lease: &Lease) -> f64 {
 fn policy(cluster: &Cluster, view: &EnforcedView, state: &ClusterState) -> ClusterPolicy {
     let effective = cluster.policy().borrow().clone();
     let pending = state.policy.pending().filter(|(r, _)| {
-        // A node without a quorum may have fallen back already.
+        // A node without quorum may already have rolled back.
         effective.as_ref().is_some_and(|e| e.revision == r.number)
     });
-    // A witness follows nothing; it knows what was agreed on all the same.
+    // A witness does not enforce the policy, but it still knows the committed revision.
     let known = || effective.as_ref().map(|e| (e.revision, e.sha256));
     let agreed = if cluster.role() == Role::Witness { known() } else { view.agreed };
     ClusterPolicy {
@@ -145,7 +146,7 @@ fn policy(cluster: &Cluster, view: &EnforcedView, state: &ClusterState) -> Clust
     }
 }
 
-/// All members as this node sees them.
+/// Returns the status of all members as seen from this node.
 pub(crate) fn members(
     health: &Health,
     state: &ClusterState,
@@ -214,7 +215,7 @@ fn member(
     }
 }
 
-/// What of the cluster should work and does not.
+/// Returns a message for each cluster problem that degrades this node's status.
 pub(crate) fn degraded(s: &ClusterStatus) -> Vec<String> {
     let mut why = Vec::new();
     match &s.standing_note {
@@ -254,7 +255,7 @@ pub(crate) fn degraded(s: &ClusterStatus) -> Vec<String> {
     why
 }
 
-/// Other members that have said that they enforce something else than was agreed.
+/// Returns a message for each other member that reports enforcing a policy other than the committed one.
 fn behind(s: &ClusterStatus) -> impl Iterator<Item = String> {
     let agreed = s.policy.agreed_revision.zip(s.policy.agreed_sha256.as_ref());
     let others = s.members.iter().filter(|member| !member.this_node);
@@ -282,7 +283,8 @@ fn behind(s: &ClusterStatus) -> impl Iterator<Item = String> {
     })
 }
 
-/// Why a full member does not enforce what was agreed.
+/// Returns the reason why this node does not enforce the committed policy. Returns `None` if it does, or if
+/// it is a witness.
 pub(crate) fn not_enforced(s: &ClusterStatus) -> Option<String> {
     let p = &s.policy;
     if s.role == MemberRole::Witness {

@@ -1,4 +1,5 @@
-//! Secrets of the policy on their way into the cluster's log, which witnesses keep too, and out of it.
+//! Encrypts and decrypts the secrets in a policy. Witnesses also store the Raft log and must not be able to
+//! read them.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -7,19 +8,20 @@ use tidegate_policy::hidden::{seal, unseal};
 use tidegate_sync::cluster::Command;
 use tidegate_sync_net::cluster::{Cluster, Sealer};
 
-/// A policy's text as the log may hold it.
+/// Returns the policy text with its secrets encrypted for the Raft log.
 pub(crate) fn sealed_by(sealer: &Sealer, text: &Arc<str>) -> Arc<str> {
     as_shared(seal(text, |hash| sealer.seal(hash)), text)
 }
 
-/// The same for a running cluster: members of older releases would not know what to do with it.
+/// Encrypts the policy's secrets for a running cluster. Returns the text unchanged if there is no key, or if
+/// the cluster format is too old, because older releases could not decrypt it.
 pub(crate) fn sealed(cluster: &Cluster, text: Arc<str>) -> Arc<str> {
     let since = Command::ChangeCa { ca_sha256: [0; 32], holders: BTreeSet::new() }.format();
     let sealer = cluster.sealer().filter(|_| cluster.state().borrow().format >= since);
     sealer.map_or_else(|| text.clone(), |sealer| sealed_by(&sealer, &text))
 }
 
-/// An agreed text as this node enforces it. A witness opens nothing.
+/// Returns a committed policy text with its secrets decrypted. On a witness, returns the text unchanged.
 pub(crate) fn opened(cluster: &Cluster, text: &Arc<str>) -> Arc<str> {
     let Some(sealer) = cluster.sealer() else { return text.clone() };
     as_shared(

@@ -1,34 +1,33 @@
-//! Every drill, in words.
+//! The catalogue of drills, with their descriptions and required permissions.
 
-/// One drill.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Drill {
-    /// What `drill run` calls it.
+    /// The name to pass to `drill run`.
     pub(crate) name: &'static str,
     /// A short description for `drill list`.
     pub(crate) summary: &'static str,
-    /// `{node}` stands for the node that it hurts.
+    /// Description of the fault. `{node}` is a placeholder for the target node.
     pub(crate) does: &'static str,
     pub(crate) expects: &'static str,
-    /// What `drill.allow` of the nodes that it hurts must name.
+    /// Permissions that `drill.allow` must list on the target nodes.
     pub(crate) needs: &'static [&'static str],
     pub(crate) hurts: Hurts,
 }
 
-/// Which nodes a drill hurts, when nobody names one.
+/// The nodes that a drill targets unless the operator names one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Hurts {
-    /// The one that answers for the virtual addresses.
+    /// The active node.
     Holder,
-    /// The one that leads the cluster.
+    /// The Raft leader.
     Leader,
-    /// One that answers for no virtual address, if there is one.
+    /// A node that is not active for any virtual address, if there is one.
     Standby,
-    /// All that forward, one after the other, but the one that conducts the drill.
+    /// All forwarding nodes except the drill's coordinator, one after another.
     EachInTurn,
-    /// All members, at once, but the one that conducts the drill.
+    /// All members except the drill's coordinator, at the same time.
     Others,
-    /// All that forward, at once.
+    /// All forwarding nodes at the same time.
     All,
 }
 
@@ -45,13 +44,13 @@ impl Hurts {
         }
     }
 
-    /// Whether it is one node, that an operator may name.
+    /// Returns true if the drill targets a single node, which the operator may choose.
     pub(crate) fn is_one(self) -> bool {
         !matches!(self, Hurts::EachInTurn | Hurts::Others | Hurts::All)
     }
 }
 
-/// In the order of `drill list`: the harmless ones first.
+/// All drills in the order of `drill list`, with the least disruptive first.
 pub(crate) const DRILLS: [Drill; 15] = [
     Drill {
         name: "switchover",
@@ -185,7 +184,6 @@ pub(crate) const DRILLS: [Drill; 15] = [
     },
 ];
 
-/// The drill of that name.
 pub(crate) fn find(name: &str) -> Option<&'static Drill> {
     DRILLS.iter().find(|drill| drill.name == name)
 }

@@ -13,7 +13,7 @@ const REACTION_MS: u64 = 3_000;
 /// How many slots of a worker's table are filled and aged out per millisecond, with a margin.
 const SLOTS_PER_MS: u64 = 250;
 
-/// What the conductor observed before it removed any dummy session.
+/// Observations that the drill's coordinator made before it removed any dummy session.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FloodResult {
     /// The time from the start of the flood until the flooded table was below the low watermark.
@@ -22,10 +22,8 @@ pub(crate) struct FloodResult {
     pub(crate) after: Scene,
 }
 
-/// Checks that aggressive ageing can start, and that ending the dummy sessions is enough to end it.
-///
-/// # Errors
-/// Returns the reason for refusing the drill.
+/// Checks that aggressive ageing can start, and that expiring the dummy sessions is enough to stop it. The
+/// error is the reason for refusing the drill.
 pub(super) fn check_preconditions(scene: &Scene) -> Result<(), String> {
     let high: u32 = scene.forwarding().map(|node| node.high_watermark).max().unwrap_or(0);
     if high >= FILLED_PERCENT.into() {

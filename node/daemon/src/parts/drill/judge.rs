@@ -1,4 +1,4 @@
-//! From what was measured to a verdict.
+//! Evaluates a drill's measurements and produces its verdict.
 
 use super::flood::{self, FloodResult};
 use super::plan::{AddressHolder, Promise};
@@ -11,38 +11,40 @@ use tidegate_api::{
     ProbeReport,
 };
 
-/// How soon after the last fault the cluster is whole again.
+/// Time within which the cluster must be healthy again after the last fault.
 pub(crate) const WHOLE_S_MAX: u64 = 10;
-/// A machine that lets the conductor wait for longer than this says nothing about a node that was late.
+/// If the coordinator or the probe stalls for longer than this, a failed timing check can be inconclusive.
 const LATE_MS_MAX: u64 = 250;
-/// Flows that a report names.
+/// Maximum number of flows in a report.
 const FLOWS_MAX: usize = 100;
 
-/// What a conductor saw.
+/// Observations that the coordinator made during a drill.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Measured {
     pub(crate) before: Scene,
     pub(crate) after: Scene,
-    /// What the nodes noted since the first fault.
+    /// Events that the nodes recorded since the first fault.
     pub(crate) events: Vec<EventShow>,
-    /// By how much the conductor was late at most when it wanted to wake up.
+    /// The coordinator's longest delay in waking up from a timer.
     pub(crate) late_ms: u64,
-    /// From the end of the last fault until the cluster was whole; `None`: it was not in time.
+    /// Time from the end of the last fault until the cluster was healthy. `None` if it did not recover in
+    /// time.
     pub(crate) whole_ms: Option<u64>,
-    /// Whether all nodes hold the same sessions; an error: nobody could say.
+    /// Whether all nodes have the same sessions, or an error if that could not be verified.
     pub(crate) same_sessions: Option<Result<bool, String>>,
     pub(crate) sessions: DrillSessions,
-    /// What the probe said before the first fault and at the end; an error: it did not answer at the end.
+    /// The probe's reports from before the first fault and from the end of the drill. The second is an error
+    /// if the probe did not answer.
     pub(crate) probe: Option<(ProbeReport, Result<ProbeReport, String>)>,
-    /// Acknowledged by the cluster during the drill: revision, and SHA-256 of the text.
+    /// Revision number and SHA-256 of a policy that the cluster acknowledged during the drill.
     pub(crate) applied: Option<(u32, String)>,
     /// `None` unless the drill is a flood and its epoch has ended.
     pub(crate) flood: Option<FloodResult>,
-    /// Why a step did not do what it should.
+    /// Error messages of the steps that failed.
     pub(crate) failed_steps: Vec<String>,
 }
 
-/// Puts checks, flows, sessions and the verdict into a report.
+/// Fills in the report's checks, flows, sessions and verdict.
 pub(crate) fn judge(report: &mut DrillReport, promise: &Promise, it: &Measured) {
     let mut checks = Vec::new();
     checks.extend(it.failed_steps.iter().map(|why| check("steps", false, "no errors", error(why))));
@@ -70,7 +72,8 @@ pub(crate) fn judge(report: &mut DrillReport, promise: &Promise, it: &Measured) 
         Some((_, Ok(probe))) => it.late_ms.max(probe.paused_max_ms as u64),
         _ => it.late_ms,
     };
-    // What a slow machine explains is not held against the cluster. Sessions and bytes are never lost by that.
+    // A timing failure that a slow machine can explain is inconclusive. A slow machine never excuses lost
+    // sessions or corrupted bytes.
     if late_ms > LATE_MS_MAX {
         let is_excused = |check: &&mut DrillCheck| {
             let is_gap = check.name == GAPS;
@@ -111,11 +114,11 @@ fn is_about_time(name: &str) -> bool {
     matches!(name, "cluster whole" | "virtual addresses" | "datagrams" | "ageing")
 }
 
-/// The check of the longest gap.
+/// Name of the check for the longest traffic gap.
 const GAPS: &str = "gaps";
 
-/// Whether a pause so long accounts for what the longest gap is too long: TCP waits for up to twice an outage before it
-/// sends again.
+/// Returns true if a stall of `late_ms` can explain why the longest gap exceeds its limit. After an outage,
+/// TCP backoff can delay the next retransmission by up to twice the length of the outage.
 fn explains(late_ms: u64, promise: &Promise, flows: &[DrillFlow]) -> bool {
     let longest = flows.first().map_or(0.0, |flow| flow.gap_max_ms);
     longest <= (promise.gap_ms_max + 3 * late_ms) as f64
@@ -153,7 +156,7 @@ fn whole(it: &Measured) -> DrillCheck {
     }
 }
 
-/// What was acknowledged is in force, everywhere.
+/// Checks that every forwarding node enforces the last acknowledged revision or a later one.
 fn policy(it: &Measured) -> DrillCheck {
     let of = |scene: &Scene| {
         let known = |it: &tidegate_api::NodeLook| {
@@ -165,7 +168,7 @@ fn policy(it: &Measured) -> DrillCheck {
         return check("policy", true, "no policy", "no policy");
     };
     let has = |node: &&tidegate_api::NodeLook| {
-        // A later revision has its own text.
+        // A later revision has a different text, so its hash is not compared.
         let now = node.status.policy_revision.unwrap_or(0);
         now > revision || now == revision && node.status.policy_sha256.as_ref() == Some(&sha256)
     };
@@ -207,7 +210,7 @@ fn holder(promise: &Promise, it: &Measured) -> Option<DrillCheck> {
 
 fn tables(it: &Measured) -> DrillCheck {
     let full = |node: &tidegate_api::NodeLook| {
-        // A daemon that was started since then counts from 0.
+        // A daemon that was restarted in between counts from 0.
         let before =
             it.before.member(&node.status.node).filter(|then| then.status.uptime_s <= node.status.uptime_s);
         node.table_full.saturating_sub(before.map_or(0, |then| then.table_full))
@@ -224,10 +227,11 @@ fn sessions(it: &Measured) -> DrillCheck {
     check("sessions", unknown == 0, "none lost", found)
 }
 
-/// Cause of an end that nobody told.
+/// Cause given to a session that disappeared without an end event.
 pub(crate) const UNKNOWN: &str = "unknown";
 
-/// Sessions before and after, by id; `ends`: why some ended.
+/// Compares the session IDs from before and after a drill, and counts the missing sessions by cause. `ends`
+/// maps session IDs to their reported end causes.
 pub(crate) fn compare(
     before: &[String],
     after: &std::collections::BTreeSet<String>,
@@ -274,7 +278,7 @@ fn ageing(promise: &Promise, it: &Measured) -> Option<DrillCheck> {
     Some(check("ageing", found.is_ok(), expected, found.unwrap_or_else(|why| why)))
 }
 
-/// Each flow during the drill, those with the longest gaps first.
+/// Returns each flow's results for the drill, sorted by longest gap, descending.
 fn flows(before: &ProbeReport, after: &ProbeReport) -> Vec<DrillFlow> {
     let then: BTreeMap<&str, &ProbeFlow> = before.flows.iter().map(|flow| (&*flow.flow, flow)).collect();
     let none = ProbeFlow::default();
@@ -296,10 +300,10 @@ fn flows(before: &ProbeReport, after: &ProbeReport) -> Vec<DrillFlow> {
     flows
 }
 
-/// Of flows that are sorted by their gaps.
+/// Returns the gap percentiles. `flows` must be sorted by longest gap, descending.
 fn gaps(flows: &[DrillFlow]) -> Gaps {
     let at = |percent: usize| {
-        // The smallest gap that so many have none above.
+        // The percentile is the smallest gap that `percent` percent of the flows do not exceed.
         let longer = flows.len() * (100 - percent) / 100;
         flows.get(longer).map_or(0.0, |flow| flow.gap_max_ms)
     };
@@ -335,7 +339,7 @@ fn traffic(
     checks
 }
 
-/// What the nodes noted, as steps of the timeline that begins at `began_unix_ms`.
+/// Converts the nodes' events to timeline steps, with times relative to `began_unix_ms`.
 pub(crate) fn steps(events: &[EventShow], began_unix_ms: u64, hurts: &[String]) -> Vec<DrillStep> {
     let (mut detected, mut decided) = (false, false);
     let mut what = |event: &EventShow| match (&event.kind, &*event.what) {
@@ -364,8 +368,8 @@ pub(crate) fn steps(events: &[EventShow], began_unix_ms: u64, hurts: &[String]) 
     events.iter().filter(is_news).map(step).collect()
 }
 
-/// When the flow with the longest gap went on: `began_ms` is the first fault, by the probe's clock. `None`: no flow had
-/// a gap to speak of.
+/// Returns the timeline step at which the flow with the longest gap resumed. `began_ms` is the time of the
+/// first fault on the probe's clock. Returns `None` if no flow had a significant gap.
 pub(crate) fn first_packet(probe: &ProbeReport, began_ms: u64) -> Option<DrillStep> {
     let flow = probe.flows.iter().max_by(|a, b| a.gap_max_ms.total_cmp(&b.gap_max_ms))?;
     let is_gap = flow.gap_max_ms > 3.0 * probe.every_ms && flow.gap_max_end_ms > began_ms;
@@ -380,7 +384,7 @@ pub(crate) fn first_packet(probe: &ProbeReport, began_ms: u64) -> Option<DrillSt
     })
 }
 
-/// Keeps what a report has room for.
+/// Truncates the report's flow list to `FLOWS_MAX` entries.
 pub(crate) fn bound(report: &mut DrillReport) {
     report.flows.truncate(FLOWS_MAX);
 }
@@ -428,7 +432,7 @@ mod tests {
 
     #[test]
     fn each_promise_that_is_broken_fails_the_drill() {
-        // A check that finds nothing wrong here would find nothing wrong anywhere.
+        // Each case violates one expectation, and exactly the corresponding check must fail.
         let report = judged(&PROMISE, &good());
         assert_eq!(report.verdict, DrillVerdict::Passed, "{}", report.summary);
         assert_eq!(report.gaps_ms, Some(Gaps { p50: 210.0, p99: 210.0, max: 210.0 }));

@@ -1,4 +1,4 @@
-//! Reports on disk: a file each, the newest ones.
+//! Stores the most recent drill reports on disk, one file per report.
 
 use std::fs;
 use std::io;
@@ -7,21 +7,20 @@ use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 use tidegate_api::{DrillReport, DrillVerdict, lock};
 
-/// Reports that a node keeps. The oldest goes.
+/// Maximum number of stored reports. The oldest are deleted first.
 const KEPT_MAX: usize = 100;
 
-/// The reports of one node.
+/// This node's store of drill reports.
 #[derive(Clone)]
 pub(crate) struct ReportKeeper {
     directory: Arc<PathBuf>,
     proven: Arc<Mutex<Option<PassedDrill>>>,
 }
 
-/// A drill that passed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct PassedDrill {
     pub(crate) name: String,
-    /// When it began (RFC 3339, UTC).
+    /// Start time in RFC 3339 format, in UTC.
     pub(crate) started_at: String,
 }
 
@@ -45,12 +44,12 @@ impl ReportKeeper {
         keeper
     }
 
-    /// The last drill that passed here.
+    /// Returns the last drill that this node coordinated and that passed.
     pub(crate) fn proven(&self) -> Option<PassedDrill> {
         lock(&self.proven).clone()
     }
 
-    /// Keeps a report; the log says so when that is not possible.
+    /// Saves a report. A write failure is only logged.
     pub(crate) async fn keep(&self, report: DrillReport) {
         if let Some(passed) = PassedDrill::of(&report) {
             *lock(&self.proven) = Some(passed);
@@ -74,7 +73,7 @@ impl ReportKeeper {
         Ok(())
     }
 
-    /// Newest first.
+    /// Returns the report files, newest first.
     fn files(&self) -> io::Result<Vec<PathBuf>> {
         let mut files = Vec::new();
         for entry in fs::read_dir(&*self.directory)? {
@@ -87,14 +86,14 @@ impl ReportKeeper {
         Ok(files.into_iter().map(|(_, path)| path).collect())
     }
 
-    /// Those that are kept, newest first; or just one.
+    /// Returns up to `most` stored reports, newest first, or only the report with the given `id`.
     pub(crate) async fn reports(&self, id: Option<&str>, most: usize) -> Vec<DrillReport> {
         let (keeper, id) = (self.clone(), id.map(str::to_owned));
         tokio::task::spawn_blocking(move || keeper.read(id.as_deref(), most)).await.unwrap_or_default()
     }
 
     fn read(&self, id: Option<&str>, most: usize) -> Vec<DrillReport> {
-        // No file yet: no report.
+        // The directory does not exist until the first report is saved.
         let files = self.files().unwrap_or_default();
         let is_meant = |path: &PathBuf| id.is_none_or(|id| path.file_stem().is_some_and(|stem| stem == id));
         let whole = |report: &DrillReport| report.verdict != DrillVerdict::Running;
@@ -131,7 +130,7 @@ mod tests {
         assert_eq!(keeper.reports(None, 1_000).await.len(), KEPT_MAX);
         fs::write(directory.join("b.json"), "{").unwrap();
         assert_eq!(keeper.reports(None, 1_000).await.len(), KEPT_MAX);
-        // What proves the cluster is known after a restart too, and a failure takes nothing back.
+        // The last passed drill survives a restart, and a later failure does not replace it.
         let failed = DrillReport { verdict: DrillVerdict::Failed, ..report(999) };
         let later = DrillReport { started_at: "2026-01-31T03:00:00Z".to_owned(), ..report(998) };
         keeper.keep(later).await;

@@ -1,11 +1,12 @@
-//! Drills: what each one does to a cluster, and what should come of it. Pure: `control/drills` conducts them.
+//! Defines the faults that each drill injects and the results that it expects. `control/drills` runs the
+//! drills.
 //!
-//! | file | holds |
+//! | Module | Contents |
 //! |---|---|
-//! | `catalogue` | every drill in words, and what it needs of nodes |
-//! | `scene` | the cluster as a drill finds it |
-//! | `plan` | from a drill's name and a scene to steps |
-//! | `judge` | from what was measured to a verdict |
+//! | `catalogue` | Descriptions of all drills, and the permissions that they need |
+//! | `scene` | A snapshot of the cluster |
+//! | `plan` | Builds the steps from a drill name and a snapshot |
+//! | `judge` | Evaluates the measurements and produces the verdict |
 
 pub(crate) mod catalogue;
 pub(crate) mod flood;
