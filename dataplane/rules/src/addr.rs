@@ -1,12 +1,12 @@
-//! Addresses, ports and tuples: the identity of a flow as the packet path sees it.
+//! Addresses, ports and tuples, which identify a flow in the packet path.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
-/// An IPv4 or IPv6 address in one 128-bit value; IPv4 is held v4-mapped (`::ffff:a.b.c.d`, RFC 4291
-/// section 2.5.5.2). A packet that carries a v4-mapped address in an IPv6 header is refused by the
-/// parser, so the family can be told from the value.
+/// An IPv4 or IPv6 address as one 128-bit value. IPv4 addresses are stored v4-mapped (`::ffff:a.b.c.d`, RFC
+/// 4291 section 2.5.5.2). The parser rejects IPv6 packets with v4-mapped addresses, so the value determines
+/// the family.
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, FromBytes, IntoBytes, Immutable, KnownLayout,
 )]
@@ -16,37 +16,35 @@ pub struct Addr(pub u128);
 const V4_MAPPED: u128 = 0xffff << 32;
 
 impl Addr {
-    /// From the four bytes of an IPv4 header field.
+    /// Creates an address from IPv4 bytes in network order.
     #[inline]
     pub fn from_v4(bytes: [u8; 4]) -> Self {
         Addr(V4_MAPPED | u128::from(u32::from_be_bytes(bytes)))
     }
 
-    /// From the sixteen bytes of an IPv6 header field.
+    /// Creates an address from IPv6 bytes in network order.
     #[inline]
     pub fn from_v6(bytes: [u8; 16]) -> Self {
         Addr(u128::from_be_bytes(bytes))
     }
 
-    /// Whether this is an IPv4 address.
     #[inline]
     pub fn is_v4(self) -> bool {
         self.0 >> 32 == 0xffff
     }
 
-    /// The IPv4 bytes, if this is an IPv4 address.
+    /// Returns the bytes of an IPv4 address, or `None` for IPv6.
     #[inline]
     pub fn to_v4(self) -> Option<[u8; 4]> {
         self.is_v4().then_some((self.0 as u32).to_be_bytes())
     }
 
-    /// Whether this is the address of a group (RFC 5771, RFC 4291 section 2.7).
+    /// Returns true for a multicast address of either family (RFC 5771, RFC 4291 section 2.7).
     #[inline]
     pub fn is_multicast(self) -> bool {
         self.0 >> 120 == 0xff || (self.0 >> 28) == ((V4_MAPPED >> 28) | 0xe)
     }
 
-    /// The address as the standard library's type.
     pub fn to_ip(self) -> IpAddr {
         match self.to_v4() {
             Some(v4) => IpAddr::V4(Ipv4Addr::from(v4)),
@@ -81,7 +79,7 @@ impl fmt::Debug for Addr {
 pub struct Mac(pub [u8; 6]);
 
 impl Mac {
-    /// Where frames to a group go (RFC 1112 section 6.4, RFC 2464 section 7).
+    /// Returns the MAC address of a multicast group (RFC 1112 section 6.4, RFC 2464 section 7).
     #[inline]
     pub fn of_group(group: Addr) -> Mac {
         match group.to_v4() {
@@ -107,25 +105,20 @@ impl fmt::Debug for Mac {
     }
 }
 
-/// Internet protocol numbers that have a meaning of their own here (IANA registry).
+/// The IP protocol numbers that Tidegate treats specially (IANA registry).
 pub mod proto {
-    /// ICMP for IPv4.
     pub const ICMP: u8 = 1;
-    /// TCP.
     pub const TCP: u8 = 6;
-    /// UDP.
     pub const UDP: u8 = 17;
     /// Generic routing encapsulation.
     pub const GRE: u8 = 47;
     /// IPsec encapsulating security payload.
     pub const ESP: u8 = 50;
-    /// ICMP for IPv6.
     pub const ICMPV6: u8 = 58;
-    /// SCTP.
     pub const SCTP: u8 = 132;
 }
 
-/// Messages of ICMP and ICMPv6 that ask for a reply and name it by an identifier: protocol, type, type of the reply.
+/// ICMP and ICMPv6 queries whose replies are matched by identifier, as (protocol, request type, reply type).
 pub const ICMP_QUERIES: [(u8, u8, u8); 7] = [
     (proto::ICMP, 8, 0),
     (proto::ICMP, 13, 14),
@@ -136,12 +129,14 @@ pub const ICMP_QUERIES: [(u8, u8, u8); 7] = [
     (proto::ICMPV6, 160, 161),
 ];
 
-/// The port of an echo request's far side ([`icmp_query_port`]).
+/// The pseudo destination port of an echo request (see [`icmp_query_port`]).
 pub const ICMP_ECHO_PORT: u16 = 0xffff;
 
-/// The port that stands on the far side of an ICMP query's tuple, by the query's type: rules tell queries apart by it.
-/// With the identifier on the near side it makes the key hold the direction: a ping from A to B and one from B to A with
-/// the same identifier are two sessions, not one.
+/// Returns the pseudo destination port for an ICMP query of type `kind`. Rules distinguish query types by
+/// this port.
+///
+/// The identifier serves as the source port, so the session key includes the direction: a ping from A to B
+/// and a ping from B to A are separate sessions even if they use the same identifier.
 pub const fn icmp_query_port(protocol: u8, kind: u8) -> u16 {
     match (protocol, kind) {
         (proto::ICMP, 8) | (proto::ICMPV6, 128) => ICMP_ECHO_PORT,
@@ -149,37 +144,34 @@ pub const fn icmp_query_port(protocol: u8, kind: u8) -> u16 {
     }
 }
 
-/// Whether a port can be that of a query's far side.
+/// Returns true if `port` is the pseudo destination port of a known ICMP query type.
 pub fn is_icmp_query_port(protocol: u8, port: u16) -> bool {
     ICMP_QUERIES.iter().any(|(of, kind, _)| *of == protocol && icmp_query_port(protocol, *kind) == port)
 }
 
 /// One direction of a flow, as read from a packet.
 ///
-/// Ports are 0 for protocols without them. An ICMP query (echo, timestamp, ...) has
-/// `src_port = identifier, dst_port = icmp_query_port(..)`; its reply has the two the other way round.
+/// Both ports are 0 for protocols without ports. An ICMP query, such as echo or timestamp, has `src_port =
+/// identifier` and `dst_port = icmp_query_port(..)`. In the reply they are swapped.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
 pub struct Tuple {
-    /// Source address.
     pub src: Addr,
-    /// Destination address.
     pub dst: Addr,
-    /// Source port, or 0.
     pub src_port: u16,
-    /// Destination port, or 0.
     pub dst_port: u16,
     /// Upper-layer protocol number.
     pub protocol: u8,
 }
 
 impl Tuple {
-    /// The same flow seen from the other end.
+    /// Returns the tuple of the opposite direction.
     #[inline]
     pub fn reversed(self) -> Self {
         Tuple { src: self.dst, dst: self.src, src_port: self.dst_port, dst_port: self.src_port, ..self }
     }
 
-    /// The direction-free key, and whether this tuple runs from the key's low end to its high end.
+    /// Returns the direction-independent key, and true if this tuple goes from the key's low endpoint to its
+    /// high endpoint.
     #[inline]
     pub fn canonical(self) -> (Key, bool) {
         let forward = (self.src, self.src_port) <= (self.dst, self.dst_port);
@@ -197,23 +189,21 @@ impl Tuple {
     }
 }
 
-/// The canonical key of a session: both of its wings have the same one.
+/// The canonical key of a session, which is the same for both directions.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
 pub struct Key {
-    /// The lower of the two (address, port) ends.
+    /// Address of the endpoint that sorts first by (address, port).
     pub low: Addr,
-    /// The higher end.
+    /// Address of the other endpoint.
     pub high: Addr,
-    /// Port of the lower end.
     pub low_port: u16,
-    /// Port of the higher end.
     pub high_port: u16,
     /// Upper-layer protocol number.
     pub protocol: u8,
 }
 
 impl Key {
-    /// The tuple that runs from the low end to the high end (`forward`), or back.
+    /// Returns the tuple from the low to the high endpoint if `forward` is true, or else the reverse.
     #[inline]
     pub fn tuple(self, forward: bool) -> Tuple {
         let t = Tuple {
@@ -254,7 +244,7 @@ mod tests {
         for host in ["223.255.255.255", "240.0.0.1", "::1", "fe80::1", "::e000:1", "2001:db8::ff"] {
             assert!(!addr(host).is_multicast(), "{host}");
         }
-        // Only 23 bits of an IPv4 group are in its MAC.
+        // Only the low 23 bits of an IPv4 group address appear in the MAC address.
         assert_eq!(Mac::of_group(addr("239.129.2.3")).to_string(), "01:00:5e:01:02:03");
         assert_eq!(Mac::of_group(addr("ff05::1:2345")).to_string(), "33:33:00:01:23:45");
     }

@@ -1,24 +1,25 @@
-//! `[aging]` and `[limits]`: when the cluster ages aggressively and what goes first (J20 to J22), and what keeps room in
-//! the table. Which sessions go by a cutoff of their own is compiled into their timeout classes.
+//! The `[aging]` and `[limits]` settings: when aggressive ageing starts and which sessions it ends first (J20
+//! to J22), and the limits that keep the session table from filling up. Per-application and per-protocol
+//! cutoffs are compiled into timeout classes.
 
 use crate::objects::ApplicationRef;
 use crate::timeouts::Cutoff;
 
-/// Entries of `aging.early`.
+/// Maximum number of entries in `aging.early`.
 pub const EARLY_MAX: usize = 16;
 
 /// `[aging]` (J20 to J22).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AgingSettings {
-    /// Percent of occupancy above which ageing becomes aggressive.
+    /// Table occupancy, in percent, above which aggressive ageing starts.
     pub high_watermark: u32,
-    /// Percent below which it becomes normal again.
+    /// Table occupancy, in percent, below which aggressive ageing stops.
     pub low_watermark: u32,
-    /// What has less time left than this goes while ageing is aggressive, in seconds.
+    /// During aggressive ageing, a session ends when less than this many seconds of its timeout remain.
     pub early_ageout_s: u32,
-    /// Shortest time from becoming aggressive to becoming normal, in seconds.
+    /// Minimum duration of aggressive ageing, in seconds.
     pub dwell_s: u32,
-    /// Cutoffs that go before `early_ageout`.
+    /// Cutoffs that override `early_ageout` for specific sessions.
     pub early: Vec<EarlyAgeout>,
 }
 
@@ -35,7 +36,7 @@ impl Default for AgingSettings {
 }
 
 impl AgingSettings {
-    /// Whether ageing never becomes aggressive.
+    /// Returns true if aggressive ageing is disabled.
     pub fn is_never(&self) -> bool {
         self.high_watermark >= 100
     }
@@ -44,39 +45,38 @@ impl AgingSettings {
 /// One entry of `aging.early` (J22).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct EarlyAgeout {
-    /// Which sessions.
     pub scope: EarlyScope,
-    /// What they must have left.
+    /// A session in `scope` ends when less than this much of its timeout remains.
     pub cutoff: Cutoff,
 }
 
-/// Which sessions a cutoff is for; the more exact goes first.
+/// The sessions to which a cutoff applies. The most specific scope takes precedence.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum EarlyScope {
-    /// Of that application.
     Application(ApplicationRef),
-    /// Of that protocol.
+    /// Sessions with this IP protocol number.
     Protocol(u8),
-    /// Whose timeout is their protocol's.
+    /// Sessions that use their protocol's default timeout.
     Defaults,
 }
 
-/// `[limits]`: what keeps room for others. A 0 is no limit.
+/// `[limits]`: restrictions on the use of the session table. 0 means no limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct LimitSettings {
-    /// Percent of the table that only replicas and `critical` rules may use; `None`: 2 in a cluster, 0 alone.
+    /// Percentage of the table reserved for replicas and `critical` rules. `None` means 2 in a cluster and 0
+    /// on a standalone node.
     pub reserve_percent: Option<u32>,
-    /// Sessions that one source may have.
+    /// Maximum number of sessions per source address.
     pub sessions_per_source: u32,
-    /// Percent of the table that unfinished handshakes may take.
+    /// Maximum percentage of the table that half-open connections may use.
     pub half_open_percent: u32,
 }
 
-/// `reserve_percent` of a node that has others.
+/// Default of `reserve_percent` in a cluster.
 pub const RESERVE_PERCENT_CLUSTERED: u32 = 2;
 
 impl LimitSettings {
-    /// The reserve in force.
+    /// Returns the effective reserve, in percent.
     pub fn reserve(&self, clustered: bool) -> u32 {
         self.reserve_percent.unwrap_or(if clustered { RESERVE_PERCENT_CLUSTERED } else { 0 })
     }

@@ -1,4 +1,5 @@
-//! Applications in compiled form: which of a rule's matches a flow, its label, and its own timeout.
+//! Compiled applications: finds which of a rule's applications matches a flow, and that application's label
+//! and timeout.
 
 use crate::Ttl;
 use crate::addr::{Tuple, proto};
@@ -10,21 +11,20 @@ use crate::predefined::FTP_CONTROL_PORT;
 use crate::predefined::PREDEFINED;
 use crate::timeouts::TimeoutSource;
 
-/// What matching an application says about a flow.
+/// The properties that a flow gets from the application that it matches.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(crate) struct Label {
-    /// Its name.
     pub(crate) id: AppId,
-    /// `inactivity_timeout`, when it is written in the policy.
+    /// The `inactivity_timeout` of an application defined in the policy.
     pub(crate) own: Option<ClassId>,
-    /// A predefined one's timeout.
+    /// The timeout of a predefined application.
     pub(crate) predefined: Option<ClassId>,
-    /// Which helper reads the flow.
+    /// The ALG that inspects the flow.
     pub(crate) alg: Alg,
 }
 
 impl Label {
-    /// Whether the flow is an FTP control connection, for a helper to read (J12).
+    /// Returns true if the flow is an FTP control connection that the ALG must inspect (J12).
     #[inline]
     pub(crate) fn is_ftp(&self, tuple: &Tuple) -> bool {
         tuple.protocol == proto::TCP
@@ -50,7 +50,7 @@ pub(crate) struct Applications {
     labels: Box<[(Service, Label)]>,
 }
 
-/// Protocol and destination ports of the flows that a predefined application labels. No two overlap.
+/// A protocol and destination port range of a predefined application. These ranges never overlap.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct Service {
     protocol: u8,
@@ -80,13 +80,13 @@ impl Applications {
         Ok(Applications { predefined: predefined.into(), own: own.into(), labels })
     }
 
-    /// Every timeout class that an application brings.
+    /// Returns the timeout classes of all applications.
     pub(crate) fn classes(&self) -> impl Iterator<Item = ClassId> {
         let all = self.predefined.iter().chain(&self.own);
         all.flat_map(|compiled| compiled.label.own.into_iter().chain(compiled.label.predefined))
     }
 
-    /// The first of a rule's applications that matches the flow.
+    /// Returns the label of the first application in `wanted` that matches the flow.
     #[inline]
     pub(crate) fn first(&self, wanted: &[ApplicationRef], tuple: &Tuple) -> Option<Label> {
         wanted.iter().find_map(|application| {
@@ -95,8 +95,9 @@ impl Applications {
         })
     }
 
-    /// The label of all flows that protocol and destination port bring to a rule with these applications, when it is
-    /// one application that leaves the source port open.
+    /// Returns the label if `wanted` is a single application that does not restrict the source port. Every
+    /// flow that matches the rule by protocol and destination port then has this label, without a further
+    /// check.
     pub(crate) fn only(&self, wanted: &[ApplicationRef]) -> Option<Label> {
         let [application] = wanted else { return None };
         let compiled = self.compiled(*application)?;
@@ -111,7 +112,8 @@ impl Applications {
         }
     }
 
-    /// The label of a flow under `any`: the predefined application of its port, if there is one.
+    /// Returns the label of a flow that matched `any`: the predefined application for its destination port,
+    /// or the empty label.
     fn resolve(&self, tuple: &Tuple) -> Label {
         let wanted = (tuple.protocol, tuple.dst_port);
         let after = self.labels.partition_point(|(service, _)| (service.protocol, service.first) <= wanted);
@@ -124,7 +126,7 @@ impl Applications {
     }
 }
 
-/// What labels flows under `any`, ascending. These terms leave the source port open.
+/// Builds the sorted table that labels flows matching `any`. None of its terms restricts the source port.
 fn labels(predefined: &[Compiled]) -> Box<[(Service, Label)]> {
     let labelling = PREDEFINED.iter().zip(predefined).filter(|(p, _)| p.labels_any);
     let mut labels: Vec<_> = labelling

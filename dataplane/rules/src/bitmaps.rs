@@ -1,27 +1,27 @@
-//! Sets of rules as sparse bitmaps that are intersected word by word.
+//! Sets of rules, stored as sparse bitmaps and intersected one 64-bit word at a time.
 //!
-//! Why it exists: the first matching rule is the lowest bit in the intersection of "rules for this
-//! source zone", "... destination zone", "... source address", and so on. 10,000 rules are 157
-//! words; a summary with one bit for each word skips the empty ones, so the cost hardly depends on
-//! the number of rules, as long as few words are in every set ([`crate::order`] sees to that). Equal
-//! sets are stored once.
+//! The first matching rule is the lowest bit in the intersection of the sets for the flow's source zone,
+//! destination zone, source address and so on. 10,000 rules take 157 words. A summary with one bit per word
+//! lets the search skip empty words. The cost therefore hardly depends on the number of rules, provided that
+//! few words are non-empty in all sets, which [`crate::order`] ensures. Equal sets are stored only once.
 
 use crate::error::CompileError;
 use siphasher::sip128::{Hasher128, SipHasher13};
 use std::collections::BTreeMap;
 use std::hash::Hasher;
 
-/// Number of a set in [`Bitmaps`].
+/// Index of a set in [`Bitmaps`].
 pub(crate) type SetId = u32;
 
-/// Upper bound on stored words (256 MiB). Only a policy with very many rules over very many
-/// differently overlapping address sets gets there; it is refused ([`CompileError::TooComplex`]).
+/// Maximum number of stored words (256 MiB). Only a policy with very many rules over very many differently
+/// overlapping address sets reaches this limit. It is rejected with [`CompileError::TooComplex`].
 const WORDS_MAX: usize = 1 << 25;
 
-/// Upper bound on the words of unions that are stored only to be faster (32 MiB).
+/// Maximum number of words for precomputed unions, which are only an optimisation (32 MiB).
 const UNION_WORDS_MAX: usize = 1 << 22;
 
-/// 64 words of a set: which are not empty, and where the first of those is.
+/// Summarises 64 words of a set: a bitmask of the non-empty words, and the index at which the first of them
+/// is stored.
 #[derive(Clone, Copy, Default, Debug)]
 struct WordSummary {
     words_present: u64,
@@ -31,32 +31,33 @@ struct WordSummary {
 /// All sets of one policy.
 #[derive(Debug, Default)]
 pub(crate) struct Bitmaps {
-    /// Summaries in one set.
+    /// Number of summaries per set.
     stride: usize,
     summaries: Vec<WordSummary>,
     words: Vec<u64>,
 }
 
 impl Bitmaps {
-    /// How many summaries a set has: the outer loop of an intersection.
+    /// Returns the number of summaries per set, which bounds the outer loop of an intersection.
     #[inline]
     pub(crate) fn stride(&self) -> usize {
         self.stride
     }
 
-    /// Something that has to be read to answer for these sets: see [`crate::Policy::place`].
+    /// Reads the first summary of each set to bring it into the cache (see [`crate::Policy::place`]). The
+    /// return value has no meaning.
     #[inline]
     pub(crate) fn touch(&self, union: &[SetId]) -> u32 {
         union.iter().fold(0, |sum, id| sum ^ self.summaries[*id as usize * self.stride].first)
     }
 
-    /// Which of the 64 words of summary `s` are not empty in the union of the sets.
+    /// Returns the bitmask of non-empty words in summary `s` of the union of the sets.
     #[inline]
     pub(crate) fn summary(&self, union: &[SetId], s: usize) -> u64 {
         union.iter().fold(0, |acc, id| acc | self.summaries[*id as usize * self.stride + s].words_present)
     }
 
-    /// Word `bit` of summary `s` in the union of the sets.
+    /// Returns word number `bit` of summary `s` in the union of the sets.
     #[inline]
     pub(crate) fn word(&self, union: &[SetId], s: usize, bit: u32) -> u64 {
         union.iter().fold(0, |acc, id| {
@@ -70,22 +71,23 @@ impl Bitmaps {
     }
 }
 
-/// Collects sets and stores equal ones once.
+/// Builds [`Bitmaps`], deduplicating equal sets.
 #[derive(Debug)]
 pub(crate) struct Builder {
     bitmaps: Bitmaps,
-    /// By a hash of their words.
+    /// The stored sets, keyed by a hash of their words.
     known: BTreeMap<u128, SetId>,
     union_words: usize,
-    /// The set that is being put together: all words, and which of them are not empty.
+    /// Scratch space for the set being built: all its words, and in `present` a bitmask of the non-empty
+    /// ones.
     gathered: Vec<u64>,
     present: Vec<u64>,
 }
 
 impl Builder {
-    /// For rules `0..rules`.
+    /// Creates a builder for sets of the rule numbers `0..rules`.
     pub(crate) fn new(rules: usize) -> Self {
-        // Four summaries are a cache line: no set has one more than it needs.
+        // Four summaries fill a cache line. Round 3 up, so that no set spans more lines than necessary.
         let stride = match rules.div_ceil(64).div_ceil(64).max(1) {
             3 => 4,
             stride => stride,
@@ -99,7 +101,7 @@ impl Builder {
         }
     }
 
-    /// The set of these rules, in any order.
+    /// Stores the set of `rules`, which may be in any order, and returns its ID.
     pub(crate) fn add(&mut self, rules: impl IntoIterator<Item = u32>) -> Result<SetId, CompileError> {
         for rule in rules {
             let word = (rule / 64) as usize;
@@ -135,7 +137,7 @@ impl Builder {
         Ok(id)
     }
 
-    /// A set with the rules of both, or `None` when there is no more room for such.
+    /// Stores the union of two sets. Returns `None` if `UNION_WORDS_MAX` has been reached.
     pub(crate) fn union(&mut self, a: SetId, b: SetId) -> Option<SetId> {
         if self.union_words >= UNION_WORDS_MAX {
             return None;
@@ -157,7 +159,6 @@ impl Builder {
         Some(id)
     }
 
-    /// No more sets.
     pub(crate) fn finish(self) -> Bitmaps {
         self.bitmaps
     }
@@ -167,7 +168,7 @@ impl Builder {
 mod tests {
     use super::*;
 
-    /// Goes red when rank, summary or word arithmetic is off by one anywhere.
+    /// Fails on any off-by-one error in the rank, summary or word arithmetic.
     #[test]
     fn sets_read_back_across_words_and_summaries() {
         let rules = vec![0, 1, 63, 64, 4095, 4096, 4097, 9000, 65_534];

@@ -1,5 +1,5 @@
-//! The compiled policy: immutable, shared by every engine, replaced as a whole (a commit is atomic
-//! for a packet).
+//! The compiled policy. It is immutable, shared by all engines and replaced as a unit, so each packet sees a
+//! commit atomically.
 
 use crate::Action;
 use crate::addr::{Addr, Tuple};
@@ -23,11 +23,11 @@ use std::collections::BTreeMap;
 use std::hash::Hasher;
 use std::sync::Arc;
 
-/// `never` sessions may take this share of the table; beyond it [`Policy::never_fallback`] is used
-/// and counted (F6).
+/// Maximum percentage of the table for sessions with timeout `never`. Further sessions get the timeout of
+/// [`Policy::never_fallback`] and are counted (F6).
 pub const NEVER_SHARE_PERCENT: u32 = 10;
 
-/// What `evaluate` reads of a rule.
+/// The parts of a rule that `evaluate` reads.
 #[derive(Debug)]
 struct RuleVerdict {
     id: RuleId,
@@ -40,15 +40,16 @@ struct RuleVerdict {
     translated: bool,
     has_lists: bool,
     session_ttl: Option<ClassId>,
-    /// What labels each of its flows, when protocol and destination port decide that one application matches.
+    /// The label of all the rule's flows, if protocol and destination port alone determine the application.
     only: Option<Label>,
 }
 
-/// A compiled policy revision, with the addresses that its lists have at one moment. Immutable; share it as `Arc<Policy>`.
+/// A compiled policy revision with a snapshot of its address lists. It is immutable. Share it as
+/// `Arc<Policy>`.
 #[derive(Debug)]
 pub struct Policy {
     compiled: Arc<Compiled>,
-    /// In the order of the file.
+    /// The contents of each address list, in file order.
     lists: Box<[Arc<AddressRanges>]>,
     blocked: Option<Arc<AddressRanges>>,
 }
@@ -61,14 +62,14 @@ impl std::ops::Deref for Policy {
     }
 }
 
-/// What stays of a [`Policy`] when lists change.
+/// The part of a [`Policy`] that does not depend on the contents of address lists.
 #[derive(Debug)]
 pub struct Compiled {
     revision: u32,
     conditions: ListConditions,
     matcher: Matcher,
     verdicts: Box<[RuleVerdict]>,
-    /// Those of each rule. Apart from the verdicts, which are read for every flow.
+    /// The applications of each rule. They are kept separate from `verdicts`, which is read for every flow.
     rule_applications: Box<[Box<[ApplicationRef]>]>,
     applications: Applications,
     ttl: TtlTable,
@@ -86,10 +87,10 @@ pub struct Compiled {
     /// Index of each zone in the policy, by its `ZoneId`.
     zone_index: Box<[Option<u16>]>,
     zones: Box<[ZoneInfo]>,
-    /// Of each zone, by its index; `None`: everybody.
+    /// The sources that may ping virtual addresses, by zone index. `None` allows all sources.
     pingers: Box<[Option<Pingers>]>,
     rules: Box<[RuleInfo]>,
-    /// Index of each rule, by its `RuleId`; `u32::MAX`: not in this policy.
+    /// Index of each rule by its `RuleId`, or `u32::MAX` if this policy does not have the rule.
     rule_places: Box<[u32]>,
     never_fallbacks: BTreeMap<ClassId, ClassId>,
     classes: Arc<[TimeoutClass]>,
@@ -98,8 +99,8 @@ pub struct Compiled {
     fingerprint: u128,
 }
 
-/// Compiles a checked file as that revision. New names are numbered in `names`; when it fails, the
-/// numbers given out so far stay, which harms nobody.
+/// Compiles a validated policy file as `revision`. New names are assigned IDs in `names`. On failure those
+/// IDs stay assigned, which is harmless.
 pub fn compile(file: &PolicyFile, revision: u32, names: &mut Names) -> Result<Policy, CompileError> {
     let matcher = Matcher::new(file)?;
     let zones = file
@@ -167,44 +168,49 @@ pub fn compile(file: &PolicyFile, revision: u32, names: &mut Names) -> Result<Po
 }
 
 impl Policy {
-    /// The same rules with these addresses in their lists. Compiles nothing.
+    /// Returns this policy with new contents for its address lists, without recompiling the rules.
     pub fn with_lists(&self, addresses: &ListedAddresses) -> Policy {
         let blocked = Some(addresses.blocked.clone()).filter(|blocked| !blocked.is_empty());
         Policy { compiled: self.compiled.clone(), lists: self.conditions.bind(addresses), blocked }
     }
 
-    /// Whether nothing may come from that address, or go to it.
+    /// Returns true if all traffic from and to `address` is blocked.
     #[inline]
     pub fn blocks(&self, address: Addr) -> bool {
         self.blocked.as_ref().is_some_and(|blocked| blocked.holds(address))
     }
 
-    /// What happens to a flow whose first packet has this tuple, comes from zone `from` and leads to
-    /// zone `to`: the first enabled rule that matches in file order (J1), with the idle timeout of F5.
-    /// A zone that the policy does not declare matches no rule, not even one for `any`. Both addresses are of one
-    /// family, as in every packet.
+    /// Evaluates the policy for a flow from zone `from` to zone `to` whose first packet has `tuple`. The
+    /// first enabled matching rule in file order decides (J1), and the idle timeout follows F5. A zone that
+    /// the policy does not declare matches no rule, not even `any`. Both addresses must be of the same
+    /// family.
     ///
-    /// Once for each new flow, and again for a live one after a commit. Does not allocate.
+    /// This is called once for each new flow, and again for existing flows after a commit. It does not
+    /// allocate.
     pub fn evaluate(&self, from: ZoneId, to: ZoneId, tuple: &Tuple) -> Judgement {
         self.evaluate_dnat(from, to, tuple, false)
     }
 
-    /// The same of a flow that may have come to an outside address, from which a table led it to this destination (`is_dnat`).
+    /// Like `evaluate`. `is_dnat` is true if the destination in `tuple` is the result of translating a public
+    /// address.
     pub fn evaluate_dnat(&self, from: ZoneId, to: ZoneId, tuple: &Tuple, is_dnat: bool) -> Judgement {
         self.evaluate_at(from, to, (tuple, is_dnat), self.matcher.place_one(tuple))
     }
 
-    /// Finds out where flows stand among all prefixes, before they are evaluated: with many prefixes
-    /// that is a few cache misses a flow, which overlap when it is done for a batch at once.
+    /// Looks up the addresses of `flows` in the prefix index and writes the results to `places`, for use with
+    /// `evaluate_at`. With many prefixes, each lookup causes a few cache misses, and batching lets the misses
+    /// overlap.
     ///
     /// # Panics
-    /// When the slices are not of one length.
+    ///
+    /// Panics if the slices differ in length.
     pub fn place(&self, flows: &[Tuple], places: &mut [PrefixPlace]) {
         assert_eq!(flows.len(), places.len());
         self.matcher.place(flows, places);
     }
 
-    /// [`Policy::evaluate_dnat`] of a flow whose place this very policy has found.
+    /// Like [`Policy::evaluate_dnat`], with the prefix lookup already done. `place` must come from this same
+    /// policy.
     pub fn evaluate_at(
         &self,
         from: ZoneId,
@@ -230,15 +236,15 @@ impl Policy {
         }
     }
 
-    /// What a rule says of a flow for which this very policy has found it before: [`Policy::evaluate`] without the search.
-    /// `None`: the policy has no such rule, or that is for other applications.
+    /// Like [`Policy::evaluate`], but skips the search because this same policy has already matched the flow
+    /// to `rule`. Returns `None` if the policy has no such rule, or if the rule's applications do not match.
     pub fn evaluate_by(&self, rule: RuleId, tuple: &Tuple) -> Option<Judgement> {
         let rule = self.rule_places.get(rule.0 as usize).copied().filter(|place| *place != u32::MAX)?;
         let label = self.label(rule, tuple)?;
         Some(self.judgement(rule, label, tuple))
     }
 
-    /// As what a rule lets a flow through; `None`: as nothing.
+    /// Returns the label of the rule's application that matches the flow, or `None` if none matches.
     #[inline]
     fn label(&self, rule: u32, tuple: &Tuple) -> Option<Label> {
         let verdict = &self.verdicts[rule as usize];
@@ -265,88 +271,84 @@ impl Policy {
         }
     }
 
-    /// Whether a flow may pass.
+    /// Returns true if the policy permits the flow.
     pub fn permits(&self, from: ZoneId, to: ZoneId, tuple: &Tuple) -> bool {
         self.evaluate(from, to, tuple).action == Action::Permit
     }
 
-    /// The revision that it was compiled as.
     #[inline]
     pub fn revision(&self) -> u32 {
         self.revision
     }
 
-    /// The timeout of a protocol (J2), whatever more specific settings say.
+    /// Returns the default timeout class of a protocol (J2), ignoring more specific settings.
     #[inline]
     pub fn protocol_class(&self, protocol: u8) -> ClassId {
         self.ttl.protocol(protocol)
     }
 
-    /// The TCP settings.
     #[inline]
     pub fn tcp(&self) -> &TcpPolicy {
         &self.tcp
     }
 
-    /// The replication settings.
     #[inline]
     pub fn replication(&self) -> &ReplicationSettings {
         &self.replication
     }
 
-    /// The ageing settings (J20 to J22).
+    /// Returns the ageing settings (J20 to J22).
     #[inline]
     pub fn aging(&self) -> &AgingSettings {
         &self.aging
     }
 
-    /// What keeps room in the table.
+    /// Returns the session table limits.
     #[inline]
     pub fn limits(&self) -> &LimitSettings {
         &self.limits
     }
 
-    /// Its redundancy groups.
+    /// Returns the redundancy groups.
     pub fn groups(&self) -> &[crate::Group] {
         &self.groups
     }
 
-    /// Translation of addresses, if it has any.
+    /// Returns the compiled NAT rules, or `None` if the policy has none.
     #[inline]
     pub fn nat(&self) -> Option<&Arc<crate::Nat>> {
         self.nat.as_ref()
     }
 
-    /// Its `[gateway]`.
     pub fn gateway(&self) -> Option<&Arc<crate::GatewaySettings>> {
         self.gateway.as_ref()
     }
 
-    /// Its `[wireguard]`.
     pub fn wireguard(&self) -> Option<&Arc<crate::WireGuardSettings>> {
         self.wireguard.as_ref()
     }
 
-    /// Where its tunnel gateway is reached, if it has one.
+    /// Returns the redundancy group and UDP ports of the VPN gateways, or `None` if the policy has no
+    /// gateway.
     pub fn gateway_place(&self) -> Option<crate::GatewayPlace> {
         crate::GatewayPlace::of(self.gateway.as_deref(), self.wireguard.as_deref())
     }
 
-    /// The class with the timeout of `class` for a session whose service class is `service`: they go by one cutoff while
-    /// ageing is aggressive (J22).
+    /// Returns the variant of `class` that has the same aggressive-ageing cutoff as the session's service
+    /// class `service` (J22).
     #[inline]
     pub fn class_like(&self, class: ClassId, service: ClassId) -> ClassId {
         self.early.like(class, service)
     }
 
-    /// `timeouts.icmp_reply` (J2). It shortens the protocol's own timeout only: see
-    /// [`Policy::icmp_reply_class_for`].
+    /// Returns the class of `timeouts.icmp_reply` (J2), which only shortens the protocol's default timeout.
+    /// See [`Policy::icmp_reply_class_for`].
     pub fn icmp_reply_class(&self) -> ClassId {
         self.icmp_reply
     }
 
-    /// The class of an answered ICMP query whose service class is `service`. `timeouts.icmp_reply`
-    /// is a protocol's value, so by F5 anything more specific stays in force.
+    /// Returns the timeout class of an answered ICMP query whose service class is `service`.
+    /// `timeouts.icmp_reply` is a protocol-level setting, so any more specific timeout takes precedence (F5).
     pub fn icmp_reply_class_for(&self, service: ClassId) -> ClassId {
         match self.classes.get(usize::from(service.0)).map(|c| c.source) {
             Some(TimeoutSource::Protocol) => self.icmp_reply,
@@ -354,55 +356,55 @@ impl Policy {
         }
     }
 
-    /// For a `never` class, the class of 2764800 s with the same source that is used beyond
-    /// [`NEVER_SHARE_PERCENT`] (F6); `None` for every other class.
+    /// Returns the class that replaces a `never` class beyond [`NEVER_SHARE_PERCENT`] (F6). It has the same
+    /// source and a timeout of 2764800 s. Returns `None` for any other class.
     pub fn never_fallback(&self, class: ClassId) -> Option<ClassId> {
         self.never_fallbacks.get(&class).copied()
     }
 
-    /// Every timeout class of the process, by number, as of this revision.
+    /// Returns all timeout classes known to the process when this revision was compiled, indexed by
+    /// `ClassId`.
     #[inline]
     pub fn classes(&self) -> &Arc<[TimeoutClass]> {
         &self.classes
     }
 
-    /// The zones that the policy declares, in file order.
+    /// Returns the declared zones, in file order.
     pub fn zones(&self) -> &[ZoneInfo] {
         &self.zones
     }
 
-    /// Whether virtual addresses answer pings of that address in that zone.
+    /// Returns true if virtual addresses answer pings from `source` in `zone`.
     pub fn answers_ping(&self, zone: ZoneId, source: Addr) -> bool {
         let pingers = self.zone(zone).and_then(|zone| self.pingers[usize::from(zone)].as_ref());
         !self.blocks(source) && pingers.is_none_or(|pingers| pingers.hold(source))
     }
 
-    /// The rules in file order, those that are not enabled included.
+    /// Returns all rules in file order, including disabled ones.
     pub fn rules(&self) -> &[RuleInfo] {
         &self.rules
     }
 
-    /// One above the highest number of its rules.
+    /// Returns the highest `RuleId` in this policy plus one.
     pub fn rule_ids_end(&self) -> usize {
         self.rule_places.len()
     }
 
-    /// Whether it has a rule of that number.
     pub fn has_rule(&self, rule: RuleId) -> bool {
         self.rule_places.get(rule.0 as usize).is_some_and(|place| *place != u32::MAX)
     }
 
-    /// Of the names that it was compiled with: [`Names::turn`].
+    /// Returns the value of [`Names::turn`] when the policy was compiled.
     pub fn names_turn(&self) -> u32 {
         self.names_turn
     }
 
-    /// The text that it was compiled from.
     pub fn source_text(&self) -> &Arc<str> {
         &self.source_text
     }
 
-    /// Tells texts apart in show and logs (SipHash-1-3, 128 bits, no key: not a signature).
+    /// Returns a hash of the policy text for `show` output and logs. It is an unkeyed 128-bit SipHash-1-3,
+    /// not a signature.
     pub fn fingerprint(&self) -> u128 {
         self.fingerprint
     }
@@ -474,7 +476,7 @@ fn verdicts(
         .collect()
 }
 
-/// A fallback for every `never` class of the process, so that one from an older revision has one too.
+/// Creates a fallback for every `never` class known to the process, including those of older revisions.
 fn never_fallbacks(names: &mut Names) -> Result<BTreeMap<ClassId, ClassId>, NamesFull> {
     names.never_classes().into_iter().map(|(id, c)| Ok((id, names.class(c.fallback())?))).collect()
 }

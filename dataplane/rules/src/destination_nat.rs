@@ -1,4 +1,4 @@
-//! `[[destination_nat]]` and `[[static_nat]]`: flows that lead to another host than the one that they name.
+//! `[[destination_nat]]` and `[[static_nat]]`: rules that translate the destination of a flow.
 
 use crate::objects::{AddressRef, PortRange, ZoneRef};
 use crate::prefix_nat::PrefixMap;
@@ -6,53 +6,50 @@ use ipnet::Ipv4Net;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-/// A `[[destination_nat]]`: flows to outside addresses lead to a server inside.
+/// A `[[destination_nat]]` rule, which forwards flows for public addresses to an internal server.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DestinationNat {
-    /// Its name.
     pub name: Arc<str>,
-    /// Zone that the flow comes from.
+    /// The source zone to match.
     pub from: ZoneRef,
-    /// The client is in one of them.
+    /// The client addresses to match.
     pub source: Vec<AddressRef>,
-    /// The addresses that clients name.
+    /// The public addresses to match.
     pub destination: Vec<Ipv4Net>,
-    /// They name those of this node's interfaces, too.
+    /// Also match the addresses of this node's interfaces.
     pub of_interfaces: bool,
-    /// Protocols of the flow; none: any.
+    /// The IP protocols to match. Empty matches all.
     pub protocols: Vec<u8>,
-    /// The ports that clients name; none: all, and protocols without ports.
+    /// The destination ports to match. Empty matches all ports, and also protocols without ports.
     pub ports: Vec<PortRange>,
-    /// The server; `None`: flows go where they say, whatever later tables say.
+    /// The server's address. `None` exempts matching flows from translation, even if a later rule matches.
     pub address: Option<Ipv4Addr>,
-    /// The server's port for the first of the only range of `ports`; the others follow it. `None`: the one that clients name.
+    /// The server port to which the first port in `ports` maps. `ports` then has a single range, and its
+    /// other ports map consecutively. `None` leaves the port unchanged.
     pub port: Option<u16>,
-    /// Place in the text.
+    /// Byte offset in the policy text.
     pub at: usize,
 }
 
-/// A `[[static_nat]]`: hosts inside that have outside addresses of their own.
+/// A `[[static_nat]]` rule, which maps internal hosts one-to-one to public addresses.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct StaticNat {
-    /// Its name.
     pub name: Arc<str>,
-    /// Zone in which they have these.
+    /// The zone in which the hosts appear with their public addresses.
     pub zone: ZoneRef,
-    /// The outside addresses.
+    /// The public addresses.
     pub outside: Ipv4Net,
-    /// The hosts' own ones: as many, in the same order.
+    /// The hosts' real addresses. This prefix has the same size as `outside`, and addresses map in order.
     pub inside: Ipv4Net,
-    /// Place in the text.
+    /// Byte offset in the policy text.
     pub at: usize,
 }
 
-/// A `[[static_nat]]` of IPv6: hosts inside have another prefix outside.
+/// An IPv6 `[[static_nat]]` rule, which maps an internal prefix to a public prefix.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PrefixNat {
-    /// Its name.
     pub name: Arc<str>,
-    /// Zone in which they have it.
+    /// The zone in which the hosts appear with the public prefix.
     pub zone: ZoneRef,
-    /// Both prefixes.
     pub map: PrefixMap,
 }

@@ -1,4 +1,4 @@
-//! Which sessions go by a cutoff of their own while ageing is aggressive (J22), compiled into timeout classes.
+//! Compiles the aggressive-ageing cutoffs of `aging.early` (J22) into timeout classes.
 
 use crate::aging::EarlyScope;
 use crate::model::PolicyFile;
@@ -6,7 +6,7 @@ use crate::names::{AppId, ClassId, Names, NamesFull};
 use crate::timeouts::{TimeoutClass, TimeoutSource};
 use std::collections::BTreeSet;
 
-/// A scope in numbers of this process.
+/// An `EarlyScope` with its application resolved to a process-wide ID.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum CutoffScope {
     Application(AppId),
@@ -14,18 +14,19 @@ enum CutoffScope {
     Defaults,
 }
 
-/// Which class a flow has instead of its timeout's own, because it has a cutoff of its own.
+/// Maps a timeout class to the variant that carries a flow's specific cutoff.
 #[derive(Debug, Default)]
 pub(crate) struct EarlyClasses {
     scopes: Box<[CutoffScope]>,
-    /// By class, then by scope; a class that the policy does not use stands for itself.
+    /// Variants indexed by class, then by scope. A class that the policy does not use maps to itself.
     variants: Box<[ClassId]>,
-    /// By class: one more than the scope that it is a variant for; 0 is none.
+    /// For each class, one plus the index of the scope for which it is a variant, or 0 if it is not a
+    /// variant.
     scope_of: Box<[u8]>,
 }
 
 impl EarlyClasses {
-    /// Makes a variant of each class of the policy for each cutoff.
+    /// Creates a variant of each class in `used` for each cutoff.
     pub(crate) fn new(
         file: &PolicyFile,
         used: &BTreeSet<ClassId>,
@@ -48,7 +49,7 @@ impl EarlyClasses {
         let mut made = Vec::new();
         for class in used {
             let known = names.classes()[usize::from(class.0)];
-            // What never ends by being idle is exempt.
+            // Sessions with timeout `never` are exempt from aggressive ageing.
             if known.timeout_ms.is_none() {
                 continue;
             }
@@ -68,7 +69,8 @@ impl EarlyClasses {
         Ok(EarlyClasses { scopes, variants, scope_of })
     }
 
-    /// The class of a flow whose timeout is that of `class`.
+    /// Returns the variant of `class` for the most specific scope that matches the flow, or `class` if none
+    /// matches.
     #[inline]
     pub(crate) fn of_flow(
         &self,
@@ -89,7 +91,7 @@ impl EarlyClasses {
         scope.map_or(class, |scope| self.variant(class, scope))
     }
 
-    /// The class with the timeout of `class` and the cutoff by which `service` goes.
+    /// Returns the class that has the timeout of `class` and the cutoff of `service`.
     #[inline]
     pub(crate) fn like(&self, class: ClassId, service: ClassId) -> ClassId {
         match self.scope_of.get(usize::from(service.0)) {
@@ -103,11 +105,12 @@ impl EarlyClasses {
     }
 }
 
-/// Whether the cutoffs would make more classes than there is room for.
+/// Returns true if the cutoffs in `aging.early` could create more timeout classes than allowed.
 pub fn are_too_many(file: &PolicyFile) -> bool {
     let timeouts = file.session_ttl.ports.len() + file.applications.len() + file.rules.len() + 20;
     file.aging.early.len() * timeouts > VARIANTS_MAX
 }
 
-/// Classes that cutoffs may add: timeouts of the policy times entries.
+/// Maximum number of classes that cutoffs may add, counted as the policy's timeouts times its `aging.early`
+/// entries.
 const VARIANTS_MAX: usize = 16_300;

@@ -1,14 +1,14 @@
-//! Why a policy cannot be compiled.
+//! Policy compilation errors.
 
 use crate::names::NamesFull;
 
-/// Why a policy that passed its checks could not be compiled.
+/// The reason why a validated policy could not be compiled.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum CompileError {
-    /// Names or timeouts ran out.
+    /// There are no free IDs for names or timeout classes.
     #[error(transparent)]
     Names(#[from] NamesFull),
-    /// The rules overlap in too many different ways to be held in memory.
+    /// The rules overlap in so many different ways that their bitmaps exceed the memory limit.
     #[error(
         "the rules need more than 256 MiB when compiled, which exceeds the limit; use fewer \
          overlapping rules"

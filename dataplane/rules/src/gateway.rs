@@ -1,4 +1,4 @@
-//! `[gateway]`, `[[auth_group]]` and `[[user]]`: the tunnel gateway, and who may come in (B1 to B7).
+//! `[gateway]`, `[[auth_group]]` and `[[user]]`: the settings of the tunnel gateway and its users (B1 to B7).
 
 use crate::{GroupId, WireGuardSettings};
 use ipnet::IpNet;
@@ -7,22 +7,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-/// The zone that tunnels are in. A policy with `[gateway]` or `[wireguard]` declares it.
+/// The zone of VPN tunnels. A policy with `[gateway]` or `[wireguard]` declares this zone.
 pub const TUNNEL_ZONE: &str = "tunnel";
 
-/// Where clients and peers reach the tunnel gateway.
+/// The addresses and ports at which clients and peers reach the VPN gateways.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct GatewayPlace {
-    /// At this group's addresses.
+    /// The redundancy group on whose virtual addresses the gateways listen.
     pub group: GroupId,
-    /// The UDP port of CONNECT-IP there.
+    /// The UDP port for CONNECT-IP, if enabled.
     pub connect_ip: Option<u16>,
-    /// That of WireGuard.
+    /// The UDP port for WireGuard, if enabled.
     pub wireguard: Option<u16>,
 }
 
 impl GatewayPlace {
-    /// Of a policy with these sections; `None`: it has neither.
+    /// Combines a policy's `[gateway]` and `[wireguard]` sections. Returns `None` if it has neither.
     pub fn of(gateway: Option<&GatewaySettings>, wireguard: Option<&WireGuardSettings>) -> Option<Self> {
         let group = gateway.map(|it| it.group).or(wireguard.map(|it| it.group))?;
         Some(GatewayPlace {
@@ -32,109 +32,109 @@ impl GatewayPlace {
         })
     }
 
-    /// Its UDP ports.
+    /// Returns the UDP ports of the enabled gateways.
     pub fn ports(self) -> impl Iterator<Item = u16> {
         self.connect_ip.into_iter().chain(self.wireguard)
     }
 
-    /// Whether that is one of them.
+    /// Returns true if a gateway listens on this UDP port.
     #[inline]
     pub fn has_port(self, port: u16) -> bool {
         self.connect_ip == Some(port) || self.wireguard == Some(port)
     }
 }
 
-/// `[gateway]`, with all that belongs to it.
+/// `[gateway]`, together with its auth groups, users and RADIUS servers.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct GatewaySettings {
-    /// Clients reach it at this group's addresses (B8).
+    /// The redundancy group on whose virtual addresses the gateway listens (B8).
     pub group: GroupId,
-    /// The UDP port there.
+    /// The UDP port on which the gateway listens.
     pub port: u16,
-    /// The port, as nodes name it, behind whose virtual address the other nodes reach the pools (B8).
+    /// Name of the interface on which standby nodes forward traffic for the client pools to the group's
+    /// virtual address (B8).
     pub inside: Arc<str>,
-    /// What it shows to clients: PEM, its own certificate first.
+    /// The server certificate chain in PEM format, leaf first.
     pub certificate: Arc<str>,
     /// `[[auth_group]]`, in file order.
     pub auth_groups: Vec<AuthGroup>,
-    /// `[[user]]`, by name.
+    /// `[[user]]`, sorted by name.
     pub users: Vec<GatewayUser>,
-    /// `[[radius]]`, in file order: who knows users that are not in the policy.
+    /// `[[radius]]`, in file order. These servers authenticate users that are not in the policy.
     pub radius: Vec<RadiusServer>,
 }
 
-/// An `[[auth_group]]`: users and settings that belong together.
+/// An `[[auth_group]]`: the settings shared by a set of users.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AuthGroup {
-    /// Its name.
     pub name: Arc<str>,
-    /// Whoever has a certificate of this CA belongs to it: PEM (B2).
+    /// A CA certificate in PEM format. Clients with a certificate from this CA belong to the group (B2).
     pub ca: Option<Arc<str>>,
-    /// Addresses for clients, of one family or both (B1).
+    /// Addresses to assign to clients, from one or both families (B1).
     pub pool: Vec<IpNet>,
-    /// What an app tunnel reaches (B1).
+    /// The destinations that an app tunnel may reach (B1).
     pub targets: Vec<IpNet>,
-    /// Whether clients may have full tunnels, which reach whatever the rules permit.
+    /// Allows full tunnels, which can reach any destination that the rules permit.
     pub full_tunnel: bool,
-    /// A tunnel from which nothing came for so long is closed (B5).
+    /// Dead peer detection: a tunnel is closed after receiving nothing for this long (B5).
     pub dpd_s: u32,
-    /// A federation through which nothing passed for so long is dormant; 0: never for that (B4).
+    /// A federation becomes dormant after this long without traffic. 0 disables the timeout (B4).
     pub inactivity_s: u32,
-    /// A federation that is dormant for so long is destroyed (B6).
+    /// A federation is destroyed after being dormant for this long (B6).
     pub dormant_timeout_s: u32,
-    /// A federation ends so long after its last full authentication; 0: never for that (B6).
+    /// A federation ends this long after its last full authentication. 0 disables the limit (B6).
     pub max_duration_min: u32,
-    /// Whether apps may come back by a token (B7).
+    /// Allows apps to reconnect with a token (B7).
     pub reconnect_enable: bool,
-    /// Certificates that are good no more.
+    /// Revoked client certificates.
     pub revoked: Arc<BTreeSet<CertificateId>>,
-    /// The CAs of `ca` and of `crl`.
+    /// The CAs that appear in the `ca` and `crl` settings.
     pub issuers: Vec<Issuer>,
-    /// DNS servers, for clients that ask.
+    /// DNS servers for clients that request DNS settings.
     pub dns: Vec<IpAddr>,
-    /// Domains in which such a client looks for short names.
+    /// DNS search domains for those clients.
     pub search: Vec<Arc<str>>,
 }
 
-/// A CA that a group names, and its revocation list.
+/// A CA named by an auth group, and the state of its revocation list.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Issuer {
-    /// Its name, for people.
+    /// The CA's display name.
     pub name: Arc<str>,
-    /// Whether `ca` has its certificate. Clients may bring that of an intermediate CA themselves.
+    /// True if `ca` contains this CA's certificate. Clients may supply the certificate of an intermediate CA
+    /// themselves.
     pub is_in_ca: bool,
-    /// When its newest list expires, as Unix time in seconds; `None`: it has no list.
+    /// Expiry of the CA's newest revocation list as Unix time in seconds, or `None` if there is no list.
     pub list_until_unix_s: Option<i64>,
 }
 
-/// A certificate among all that any CA has issued: a digest of its issuer's name and its serial number.
+/// Identifies a certificate across all CAs by a digest of its issuer name and serial number.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct CertificateId(pub [u8; 16]);
 
-/// A `[[radius]]`: a server that knows users and their passwords.
+/// A `[[radius]]` server, which authenticates users by password.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RadiusServer {
-    /// Where it listens.
     pub address: SocketAddr,
-    /// The group of users for whom its answer names none, as an index into [`GatewaySettings::auth_groups`].
+    /// The auth group to use if the server's response names none, as an index into
+    /// [`GatewaySettings::auth_groups`].
     pub group: Option<u16>,
-    /// How long one answer is waited for, in seconds.
+    /// Timeout of each attempt, in seconds.
     pub timeout_s: u32,
-    /// How often it is asked before the next server is.
+    /// Number of attempts before the next server is tried.
     pub tries: u32,
 }
 
 /// A `[[user]]`.
 #[derive(Clone, PartialEq, Eq)]
 pub struct GatewayUser {
-    /// Name.
     pub name: Arc<str>,
-    /// Argon2id hash of the password, in PHC format. In a file from outside it may be hidden (see `hide` of the policy language):
-    /// then no password fits.
+    /// Argon2id hash of the password, in PHC format. In an exported policy the hash may be redacted (see
+    /// `hide` in the policy crate), and then no password matches.
     pub password: Arc<str>,
     /// Index into [`GatewaySettings::auth_groups`].
     pub group: u16,
-    /// IPv4 and IPv6 address that the user always gets, if any.
+    /// The user's fixed IPv4 and IPv6 address, if any.
     pub addresses: [Option<IpAddr>; 2],
 }
 
@@ -145,20 +145,19 @@ impl std::fmt::Debug for GatewayUser {
 }
 
 impl GatewaySettings {
-    /// The user of that name, and the group that it belongs to.
+    /// Looks up a user by name, and returns the user with its auth group.
     pub fn user(&self, name: &str) -> Option<(&GatewayUser, &AuthGroup)> {
         let place = self.users.binary_search_by(|user| (*user.name).cmp(name)).ok()?;
         let user = self.users.get(place)?;
         Some((user, self.auth_groups.get(usize::from(user.group))?))
     }
 
-    /// Addresses that are kept for one user each.
+    /// Returns all fixed addresses, each with the name of the user it is reserved for.
     pub fn kept_addresses(&self) -> BTreeMap<IpAddr, &str> {
         let of = |user: &'_ GatewayUser| user.addresses.into_iter().flatten();
         self.users.iter().flat_map(|user| of(user).map(|address| (address, &*user.name))).collect()
     }
 
-    /// The group of that name.
     pub fn auth_group(&self, name: &str) -> Option<&AuthGroup> {
         self.auth_groups.iter().find(|group| *group.name == *name)
     }

@@ -1,54 +1,54 @@
-//! `[[group]]`: virtual addresses that one node holds at a time.
+//! `[[group]]`: redundancy groups, whose virtual addresses are active on one node at a time.
 
 use ipnet::IpNet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-/// Most groups of a policy.
+/// Maximum number of redundancy groups in a policy.
 pub const GROUPS_MAX: usize = 32;
-/// Most virtual addresses of a policy.
+/// Maximum number of virtual addresses in a policy.
 pub const ADDRESSES_MAX: usize = 256;
 
-/// Number of a redundancy group, as the policy gives it: 1 to 255.
+/// The number of a redundancy group in the policy, from 1 to 255.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct GroupId(pub u8);
 
-/// Priority of a node that a group does not name.
+/// Priority of a node that is not listed in a group's `priority`.
 pub const PRIORITY_DEFAULT: u8 = 100;
 
-/// A `[[group]]`.
+/// A redundancy group (`[[group]]`).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Group {
-    /// Its number.
     pub id: GroupId,
-    /// Its addresses, by the names of the ports behind which hosts use them.
+    /// The virtual addresses, each with the name of its interface.
     pub addresses: Vec<(Arc<str>, IpAddr)>,
-    /// By node name; 0: that node never holds it. Others have [`PRIORITY_DEFAULT`].
+    /// Priorities by node name. A node with priority 0 never becomes active. Unlisted nodes have
+    /// [`PRIORITY_DEFAULT`].
     pub priority: Vec<(Arc<str>, u8)>,
-    /// Whether a node of higher priority takes it back.
+    /// If true, a node with higher priority takes the group back.
     pub preempt: bool,
-    /// How long a node must be the better one without a break before the group moves there by `preempt`, and how long a
-    /// monitor that failed counts against its node, in seconds.
+    /// Hold-down time in seconds. A node must be the better candidate continuously for this long before it
+    /// preempts, and a failed monitor counts against its node for this long.
     pub hold_s: u32,
-    /// What a node that holds it should have. Ports of its addresses are always among them.
+    /// Health checks that the active node should pass. The interfaces of `addresses` are always included.
     pub monitors: Vec<Monitor>,
-    /// Whether router advertisements name its link-local addresses as gateways.
+    /// If true, router advertisements announce the group's link-local addresses as gateways.
     pub advertise: bool,
 }
 
-/// Something that a node should have.
+/// A health check of a redundancy group.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Monitor {
-    /// A port of that name has a carrier.
+    /// The named interface has carrier.
     Port(Arc<str>),
-    /// That neighbour answers.
+    /// The neighbour responds.
     Neighbour(IpAddr),
-    /// There is a route to exactly that prefix, and a way by it.
+    /// A route to exactly this prefix exists and has a usable next hop.
     Route(IpNet),
 }
 
 impl Group {
-    /// The priority of a node.
+    /// Returns the priority of the named node.
     pub fn priority_of(&self, node: &str) -> u8 {
         self.priority.iter().find(|(name, _)| **name == *node).map_or(PRIORITY_DEFAULT, |(_, p)| *p)
     }

@@ -1,4 +1,4 @@
-//! Which idle timeout a flow gets: the precedence of F5, compiled to timeout classes.
+//! Selects a flow's idle timeout class, in the order of precedence of F5.
 
 use crate::addr::{Tuple, proto};
 use crate::model::{PolicyFile, PortTtl};
@@ -6,29 +6,29 @@ use crate::names::{ClassId, Names, NamesFull};
 use crate::objects::{PortRange, Ttl};
 use crate::timeouts::{TimeoutClass, TimeoutSource};
 
-/// Protocols whose flows have ports: those a port entry with ports is about (F2).
+/// The protocols that have ports, and to which `[[session_ttl.port]]` entries with a port range apply (F2).
 pub const PORT_PROTOCOLS: [u8; 3] = [proto::TCP, proto::UDP, proto::SCTP];
 
-/// What a policy's own settings say about a flow's timeout, by level of F5.
+/// The timeouts that a flow gets from its rule and application, one for each precedence level of F5.
 #[derive(Clone, Copy, Default, Debug)]
 pub(crate) struct Levels {
-    /// `inactivity_timeout` of an application written in the policy.
+    /// The `inactivity_timeout` of an application defined in the policy.
     pub(crate) application: Option<ClassId>,
     /// The rule's `session_ttl`.
     pub(crate) rule: Option<ClassId>,
-    /// A predefined application's own.
+    /// The timeout of a predefined application.
     pub(crate) predefined: Option<ClassId>,
 }
 
-/// Destination ports where an entry starts to count, ascending, and its class.
+/// Consecutive destination port ranges in ascending order, each as its first port and its class.
 type TtlByPort = Box<[(u16, Option<ClassId>)]>;
 
-/// The levels that depend on protocol and port alone.
+/// The precedence levels that depend only on protocol and port.
 #[derive(Debug)]
 pub(crate) struct TtlTable {
-    /// For each of [`PORT_PROTOCOLS`].
+    /// One table for each of [`PORT_PROTOCOLS`].
     ports: [TtlByPort; 3],
-    /// For protocols without ports, by protocol number.
+    /// Classes for protocols without ports, indexed by protocol number.
     portless: Box<[Option<ClassId>]>,
     default: Option<ClassId>,
     tcp: ClassId,
@@ -63,14 +63,14 @@ impl TtlTable {
         })
     }
 
-    /// Every class that it gives out.
+    /// Returns all classes in the table.
     pub(crate) fn classes(&self) -> impl Iterator<Item = ClassId> {
         let ports = self.ports.iter().flat_map(|table| table.iter().filter_map(|(_, class)| *class));
         let rest = [self.tcp, self.udp, self.icmp, self.sctp, self.other];
         ports.chain(self.portless.iter().copied().flatten()).chain(self.default).chain(rest)
     }
 
-    /// The class of a flow's first direction (F5).
+    /// Returns the timeout class of a flow (F5). `tuple` is the original direction.
     #[inline]
     pub(crate) fn class(&self, tuple: &Tuple, levels: Levels) -> ClassId {
         levels
@@ -82,7 +82,8 @@ impl TtlTable {
             .unwrap_or_else(|| self.protocol(tuple.protocol))
     }
 
-    /// F2 to F4: by the destination port of the first direction.
+    /// Returns the class of the `[[session_ttl.port]]` entry for the destination port of the original
+    /// direction (F2 to F4).
     #[inline]
     fn port_entry(&self, tuple: &Tuple) -> Option<ClassId> {
         let Some(i) = PORT_PROTOCOLS.iter().position(|p| *p == tuple.protocol) else {
@@ -93,7 +94,7 @@ impl TtlTable {
         after.checked_sub(1).and_then(|at| table[at].1)
     }
 
-    /// J2.
+    /// Returns the default class of a protocol (J2).
     pub(crate) fn protocol(&self, protocol: u8) -> ClassId {
         match protocol {
             proto::TCP => self.tcp,
@@ -105,17 +106,19 @@ impl TtlTable {
     }
 }
 
-/// A class from a setting.
+/// Creates a timeout class without a specific aggressive-ageing cutoff.
 pub(crate) fn class(timeout: Ttl, source: TimeoutSource) -> TimeoutClass {
     TimeoutClass { timeout_ms: timeout.timeout_ms(), source, early: None }
 }
 
-/// F4: the smaller, the sooner it counts. An entry without ports is as wide as can be.
+/// Returns the sort key of an entry, where a lower key takes precedence (F4). An entry without ports counts
+/// as the widest possible range.
 pub fn precedence(entry: &PortTtl) -> (bool, u32, u16) {
     (entry.protocol == 0, entry.ports.unwrap_or(PortRange::ALL).width(), entry.id)
 }
 
-/// Paints the entries that cover a protocol over its ports, the weakest first.
+/// Builds the port table of a protocol. Entries are applied from lowest to highest precedence, each
+/// overwriting the earlier ones.
 fn port_table(entries: &[PortTtl], classes: &[ClassId], protocol: u8) -> TtlByPort {
     let mut covering: Vec<_> =
         entries.iter().zip(classes).filter(|(e, _)| e.protocol == protocol || e.protocol == 0).collect();
@@ -137,7 +140,7 @@ fn port_table(entries: &[PortTtl], classes: &[ClassId], protocol: u8) -> TtlByPo
     table.into()
 }
 
-/// The entry for a protocol without ports: only one that names no ports can cover it.
+/// Returns the class for a protocol without ports. Only entries without a port range can apply.
 fn portless(entries: &[PortTtl], classes: &[ClassId], protocol: u8) -> Option<ClassId> {
     entries
         .iter()

@@ -1,12 +1,12 @@
-//! From an address or a port to the sets of rules whose prefixes hold it.
+//! Maps an address or port to the sets of rules whose prefixes contain it.
 //!
-//! Why it exists: prefixes either nest or are apart, so all prefixes of a policy cut the number line
-//! into at most two intervals each, and each interval has one innermost prefix. A lookup is one search
-//! for the interval, and there is the list of sets; port ranges become prefixes of 16 bits.
+//! Any two prefixes are either nested or disjoint. The prefixes of a policy therefore divide the address
+//! space into at most two intervals per prefix, and each interval has one innermost prefix. A lookup is a
+//! single search for the interval, which yields a list of sets. Port ranges are converted to 16-bit prefixes.
 //!
-//! A list names the sets of all prefixes around the interval. So that it stays short, a prefix with
-//! many others inside it stands for those around it too, as one united set: there are few such, and
-//! every other has at most [`INSIDE_MIN`] lists that name it.
+//! An interval's list has the sets of all enclosing prefixes. To keep lists short, a prefix that contains
+//! many others gets a precomputed union of its own set and those of its enclosing prefixes. Few prefixes need
+//! such a union, and every other prefix appears in at most [`INSIDE_MIN`] lists.
 
 use crate::addr::Addr;
 use crate::bitmaps::{Builder, SetId};
@@ -14,52 +14,50 @@ use crate::objects::PortRange;
 use crate::search::{Number, Search};
 use ipnet::IpNet;
 
-/// So many ranges inside a range make it worth a united set.
+/// A range that contains at least this many other ranges gets a precomputed union.
 const INSIDE_MIN: u32 = 32;
 
 const NONE: u32 = u32::MAX;
 
-/// One nesting range and the set of rules that it stands for.
+/// An inclusive range and the set of rules that match it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct Nested<T> {
-    /// Lowest value.
     pub(crate) first: T,
-    /// Highest value.
     pub(crate) last: T,
-    /// What it carries.
     pub(crate) set: SetId,
 }
 
-/// An immutable index over ranges of which any two either nest or are apart.
+/// An immutable index of ranges in which any two are either nested or disjoint.
 #[derive(Debug)]
 pub(crate) struct Intervals<T: Number> {
-    /// Where each interval starts; an interval ends where the next starts.
+    /// The start of each interval. An interval ends where the next one starts.
     starts: T::Search,
-    /// Where the list of each interval is in `sets`; first that of what is below all intervals.
+    /// The position of each interval's list in `sets`. Entry 0 is for values below all intervals.
     lists: Box<[List]>,
     sets: Box<[SetId]>,
 }
 
-/// A part of the sets.
+/// A slice of `Intervals::sets`.
 #[derive(Clone, Copy, Debug)]
 struct List {
     at: u32,
     len: u32,
 }
 
-/// A range while the index is built: the one around it, how many are inside it, and its set.
+/// The state of a range during the build: the index of its enclosing range, the number of ranges it contains,
+/// and its set.
 #[derive(Clone, Copy)]
 struct Stored {
     outer: u32,
     inside: u32,
     set: SetId,
-    /// The set is united with those of all ranges around it.
+    /// True if `set` also includes the sets of all enclosing ranges.
     united: bool,
 }
 
 impl<T: Number> Intervals<T> {
-    /// Builds the index; `any` is in every list. No two ranges may be equal, and none may overlap
-    /// without nesting.
+    /// Builds the index, and adds `any` to every list. The ranges must be distinct, and must not overlap
+    /// unless they are nested.
     pub(crate) fn new(mut ranges: Vec<Nested<T>>, any: Option<SetId>, builder: &mut Builder) -> Self {
         // The outer of two ranges with the same start comes first.
         ranges.sort_unstable_by(|a, b| a.first.cmp(&b.first).then(b.last.cmp(&a.last)));
@@ -96,31 +94,32 @@ impl<T: Number> Intervals<T> {
         }
     }
 
-    /// Number of the interval that the value is in.
+    /// Returns the index of the interval that contains `value`.
     #[inline]
     pub(crate) fn interval(&self, value: T) -> u32 {
         self.starts.at_or_below(value) as u32
     }
 
-    /// The sets of every range around an interval, and `any`.
+    /// Returns the sets of all ranges that enclose an interval, plus `any`.
     #[inline]
     pub(crate) fn around(&self, interval: u32) -> &[SetId] {
         let List { at, len } = self.lists[interval as usize];
         &self.sets[at as usize..(at + len) as usize]
     }
 
-    /// The sets of every range that holds the value, and `any`.
+    /// Returns the sets of all ranges that contain `value`, plus `any`.
     #[inline]
     pub(crate) fn holding(&self, value: T) -> &[SetId] {
         self.around(self.interval(value))
     }
 }
 
-/// Makes a range's set hold those of all ranges around it, if there is room.
+/// Merges the sets of all enclosing ranges into the set of `range`, unless the memory for unions is
+/// exhausted.
 fn unite(range: &mut Stored, around: Option<Stored>, builder: &mut Builder) {
     match around {
         None => range.united = true,
-        // The one around it has more inside it, and so is united already unless there was no room.
+        // The enclosing range contains more ranges, so it already has its union unless memory ran out.
         Some(outer) if outer.united => {
             if let Some(set) = builder.union(range.set, outer.set) {
                 (range.set, range.united) = (set, true);
@@ -130,7 +129,8 @@ fn unite(range: &mut Stored, around: Option<Stored>, builder: &mut Builder) {
     }
 }
 
-/// The starts of all intervals with the innermost range of each (or `NONE`), and the ranges.
+/// Splits the value space into intervals. Returns the start and innermost range (or `NONE`) of each interval,
+/// and the build state of each range.
 fn cut_line<T: Number>(ranges: &[Nested<T>]) -> (Vec<(T, u32)>, Vec<Stored>) {
     let mut cuts: Vec<(T, u32)> = Vec::with_capacity(ranges.len() * 2);
     let mut stored = Vec::with_capacity(ranges.len());
@@ -157,7 +157,7 @@ fn cut_line<T: Number>(ranges: &[Nested<T>]) -> (Vec<(T, u32)>, Vec<Stored>) {
     (cuts, stored)
 }
 
-/// Starts an interval; a later cut at the same place replaces the earlier one.
+/// Starts an interval at `at`, replacing any interval that already starts there.
 fn cut<T: PartialEq>(cuts: &mut Vec<(T, u32)>, at: T, innermost: u32) {
     match cuts.last_mut() {
         Some(last) if last.0 == at => last.1 = innermost,
@@ -165,18 +165,18 @@ fn cut<T: PartialEq>(cuts: &mut Vec<(T, u32)>, at: T, innermost: u32) {
     }
 }
 
-/// First and last address, disjoint and ascending.
+/// Disjoint, inclusive address ranges in ascending order.
 type Ranges = Vec<(u128, u128)>;
 
-/// Prefixes by family (IPv4, IPv6).
+/// Address ranges for IPv4 and for IPv6, in that order.
 pub type PrefixesByFamily = [Ranges; 2];
 
-/// First and last address of a prefix, in the space of [`Addr`].
+/// Returns the first and last address of a prefix as [`Addr`] values.
 pub(crate) fn prefix_bounds(prefix: &IpNet) -> (u128, u128) {
     (Addr::from(prefix.network()).0, Addr::from(prefix.broadcast()).0)
 }
 
-/// Prefixes as disjoint ranges in ascending order, adjacent ones joined.
+/// Converts prefixes to sorted, disjoint ranges for each family, merging adjacent ranges.
 pub fn families(prefixes: &[IpNet]) -> PrefixesByFamily {
     let mut families = PrefixesByFamily::default();
     for prefix in prefixes {
@@ -185,7 +185,7 @@ pub fn families(prefixes: &[IpNet]) -> PrefixesByFamily {
     families.map(joined)
 }
 
-/// The same of any ranges.
+/// Sorts ranges and merges those that overlap or are adjacent.
 pub(crate) fn joined(mut ranges: Ranges) -> Ranges {
     ranges.sort_unstable();
     let mut joined = Ranges::with_capacity(ranges.len());
@@ -198,7 +198,8 @@ pub(crate) fn joined(mut ranges: Ranges) -> Ranges {
     joined
 }
 
-/// The prefixes of 16 bits that make up a port range: at most 30, none adjacent to be joined.
+/// Calls `emit` for each prefix in the minimal set of 16-bit prefixes that covers a port range. There are at
+/// most 30.
 pub(crate) fn port_prefixes(range: PortRange, mut emit: impl FnMut(PortRange)) {
     let (mut at, end) = (u32::from(range.first), u32::from(range.last) + 1);
     while at < end {
@@ -217,7 +218,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// Ranges with a set of one rule each, and which rule.
+    /// Builds ranges that each have a one-rule set, and returns them with their rule numbers.
     fn ranges(list: &[(u8, u8)], builder: &mut Builder) -> Vec<(Nested<u16>, u32)> {
         let mut v: Vec<_> = list
             .iter()
@@ -242,8 +243,8 @@ mod tests {
     }
 
     proptest! {
-        /// Goes red when the sweep forgets to return to the outer prefix, loses a boundary, or a united
-        /// set lacks one of those around it (with 200 ranges in 256 values many are united).
+        /// Fails if the sweep does not return to the enclosing prefix, if it loses a boundary, or if a union
+        /// omits an enclosing range. With 200 ranges in 256 values, many ranges get unions.
         #[test]
         fn holding_finds_exactly_the_ranges_around_a_value(
             list in proptest::collection::vec((any::<u8>(), any::<u8>()), 0..200),
@@ -263,7 +264,7 @@ mod tests {
             }
         }
 
-        /// Goes red when a piece is misaligned, missing or covers a port twice.
+        /// Fails if a prefix is misaligned or missing, or if a port is covered twice.
         #[test]
         fn port_prefixes_are_aligned_and_cover_the_range_once(a: u16, b: u16) {
             let range = PortRange { first: a.min(b), last: a.max(b) };
@@ -289,7 +290,7 @@ mod tests {
         assert_eq!(index.holding(u128::MAX), [9, 7]);
     }
 
-    /// Goes red when long lists are made where one united set would do.
+    /// Fails if a long list is built where a single union would do.
     #[test]
     fn lists_stay_short_inside_wide_ranges() {
         let mut builder = Builder::new(1000);

@@ -1,4 +1,4 @@
-//! What a compiled policy answers: about a flow, and about its zones and rules.
+//! The results of querying a compiled policy: the decision for a flow, and information about zones and rules.
 
 use crate::Action;
 use crate::names::{AppId, ClassId, RuleId, ZoneId};
@@ -6,58 +6,54 @@ use crate::replication::SetupAck;
 use serde::Serialize;
 use std::sync::Arc;
 
-/// What the policy says about a flow's first packet.
+/// The policy decision for a flow's first packet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Judgement {
-    /// What to do.
     pub action: Action,
-    /// The rule that said so; `None` is the default deny.
+    /// The matching rule, or `None` for the default deny.
     pub rule: Option<RuleId>,
-    /// Whether the rule wants its flows logged.
+    /// True if the flow is to be logged.
     pub log: bool,
-    /// Whether the rule answers a TCP packet that is no SYN and belongs to no session (J7).
+    /// True if a non-SYN TCP packet without a session is answered with a RST (J7).
     pub tcp_rst: bool,
-    /// Whether peers are told of the flow's session.
+    /// True if the session is replicated to peers.
     pub sync: bool,
-    /// Whether its first packet waits for peers; never so without `sync`.
+    /// The peer acknowledgements that the first packet waits for. Always `None` if `sync` is false.
     pub setup_ack: SetupAck,
-    /// Whether its session may use the reserve of the table.
+    /// True if the session may use the table's reserve.
     pub critical: bool,
-    /// The application that matched; 0 is none.
+    /// The matching application, or 0 for none.
     pub application: AppId,
     /// Idle timeout of the flow's session (F5).
     pub class: ClassId,
-    /// Whether it is an FTP control connection, for a helper to read (J12).
+    /// True for an FTP control connection that the ALG must inspect (J12).
     pub ftp: bool,
-    /// Whether one of its ends is blocked: then no rule was asked.
+    /// True if the source or destination address is blocked, in which case no rule was evaluated.
     pub is_blocked: bool,
 }
 
-/// A zone of the policy, for show.
+/// A zone of the policy, for `show` output.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct ZoneInfo {
-    /// Its number.
     #[serde(skip)]
     pub id: ZoneId,
-    /// Its name.
     pub name: Arc<str>,
-    /// What an operator says about it.
     pub description: Option<Arc<str>>,
 }
 
-/// A rule of the policy, for hit counters; what it says is in the file at the same place.
+/// Identifies a rule for hit counters. The rule's contents are at the same index in the policy file.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct RuleInfo {
-    /// Its number; its name in [`Names`] is `from/to/name`.
+    /// The rule's ID. Its name in [`Names`] is `from/to/name`.
     #[serde(skip)]
     pub id: RuleId,
-    /// Its name within its zones.
+    /// The rule's name, unique within its pair of zones.
     pub name: Arc<str>,
     /// Zone name, or `any`.
     pub from: Arc<str>,
     /// Zone name, or `any`.
     pub to: Arc<str>,
-    /// A rule that is not enabled matches nothing.
+    /// A disabled rule matches nothing.
     pub enabled: bool,
     /// Line in the policy file.
     pub line: u32,

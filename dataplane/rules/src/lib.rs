@@ -1,11 +1,14 @@
-//! Rules as data, and the search for the one that decides about a flow.
+//! The policy's data model, its compiler, and the search for the rule that matches a flow.
 //!
-//! Why it exists: an engine must answer "may this flow pass, and how long may it idle?" for every first packet. A
-//! [`PolicyFile`] says what an operator has written; [`compile`] turns it into an immutable [`Policy`], which engines
-//! evaluate. The text and its checks are the policy language, a crate that needs this one: what reads a file is not
-//! compiled into the packet path.
+//! For each first packet, an engine must decide whether the flow may pass and what its idle timeout is:
 //!
-//! It must not do I/O, and [`Policy::evaluate`] must not allocate, block or log.
+//! 1. The policy crate, which depends on this one, parses and validates the text into a [`PolicyFile`]. This
+//!    keeps file parsing out of the packet path.
+//! 2. [`compile`] turns the file into an immutable [`Policy`].
+//! 3. [`Policy::with_lists`] adds the current contents of the address lists.
+//! 4. Engines call [`Policy::evaluate`] for each new flow.
+//!
+//! This crate must not do I/O, and [`Policy::evaluate`] must not allocate, block or log.
 #![forbid(unsafe_code)]
 
 pub mod addr;

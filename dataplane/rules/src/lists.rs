@@ -1,4 +1,5 @@
-//! Address lists and blocks as rules see them: they change without a new policy, so they are asked after the search.
+//! Address lists and blocked addresses. They change without a new policy revision, so they are checked
+//! outside the compiled rule index.
 
 use crate::addr::{Addr, Tuple};
 use crate::intervals::{PrefixesByFamily, families, joined};
@@ -8,22 +9,21 @@ use ipnet::IpNet;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Addresses of both families.
+/// A set of IPv4 and IPv6 addresses.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct AddressRanges(PrefixesByFamily);
 
 impl AddressRanges {
-    /// Those of these prefixes.
+    /// Creates the set of addresses covered by `prefixes`.
     pub fn of(prefixes: &[IpNet]) -> AddressRanges {
         AddressRanges(families(prefixes))
     }
 
-    /// Whether there is none.
     pub fn is_empty(&self) -> bool {
         self.0.iter().all(Vec::is_empty)
     }
 
-    /// Whether it is one of them.
+    /// Returns true if the set contains `address`.
     #[inline]
     pub fn holds(&self, address: Addr) -> bool {
         let ranges = &self.0[usize::from(!address.is_v4())];
@@ -31,10 +31,11 @@ impl AddressRanges {
         ranges.get(place).is_some_and(|(first, _)| *first <= address.0)
     }
 
-    /// Adds those that are in one of the two only.
+    /// Adds the symmetric difference of `a` and `b` to this set.
     fn add_difference(&mut self, a: &AddressRanges, b: &AddressRanges) {
         for (family, ranges) in self.0.iter_mut().enumerate() {
-            // Where one of the two begins or ends, and not both. Behind the last address there is no such place.
+            // Find the boundaries at which exactly one of the two sets starts or ends. A range that ends at
+            // the maximum address has no end boundary.
             let edges = |it: &AddressRanges| -> Vec<u128> {
                 it.0[family]
                     .iter()
@@ -43,7 +44,7 @@ impl AddressRanges {
                     .collect()
             };
             let mut all = [edges(a), edges(b)].concat();
-            // It merges the two runs.
+            // The stable sort merges the two sorted runs.
             all.sort();
             let single: Vec<u128> =
                 all.chunk_by(|x, y| x == y).filter(|same| same.len() == 1).map(|it| it[0]).collect();
@@ -54,17 +55,18 @@ impl AddressRanges {
     }
 }
 
-/// The addresses of all lists at one moment.
+/// A snapshot of the contents of all address lists.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ListedAddresses {
-    /// By the names of the lists.
+    /// The contents of each list, by name.
     pub lists: BTreeMap<String, Arc<AddressRanges>>,
-    /// Those that are denied before the first rule.
+    /// Addresses that are denied before any rule is evaluated.
     pub blocked: Arc<AddressRanges>,
 }
 
 impl ListedAddresses {
-    /// Adds the addresses to `changed` about which a rule may decide otherwise than with those `before`.
+    /// Adds to `changed` every address that was added to or removed from a list since `before`. The policy
+    /// decision for these addresses may have changed.
     pub fn note_changes(&self, before: &ListedAddresses, changed: &mut AddressRanges) {
         let none = Arc::default();
         let gone = before
@@ -88,17 +90,17 @@ struct Side {
     others: Box<[Arc<AddressRanges>]>,
 }
 
-/// What the rules of a policy ask of lists.
+/// The address list conditions of a policy's rules.
 #[derive(Debug)]
 pub(crate) struct ListConditions {
     names: Box<[Arc<str>]>,
-    /// Source and destination, by the rule's index.
+    /// The source and destination conditions, by rule index.
     of_rules: BTreeMap<u32, [Option<Side>; 2]>,
 }
 
 impl ListConditions {
     pub(crate) fn new(file: &PolicyFile) -> ListConditions {
-        // A large set may stand in many rules.
+        // Share the ranges of each address set, because a large set may appear in many rules.
         let mut known: BTreeMap<AddressRef, Arc<AddressRanges>> = BTreeMap::new();
         let mut compile = |side: &ListedSide| {
             let ranges = |address: &AddressRef| {
@@ -116,12 +118,14 @@ impl ListConditions {
         }
     }
 
-    /// The addresses of each of the policy's lists.
+    /// Returns the contents of each of the policy's lists, in file order. A list missing from `addresses` is
+    /// empty.
     pub(crate) fn bind(&self, addresses: &ListedAddresses) -> Box<[Arc<AddressRanges>]> {
         self.names.iter().map(|name| addresses.lists.get(&**name).cloned().unwrap_or_default()).collect()
     }
 
-    /// Whether the sides of a rule that name lists hold a flow.
+    /// Returns true if the flow satisfies the rule's list conditions on source and destination, or if the
+    /// rule has none.
     pub(crate) fn hold(&self, rule: u32, tuple: &Tuple, lists: &[Arc<AddressRanges>]) -> bool {
         let holds = |(side, address): (&Option<Side>, Addr)| {
             side.as_ref().is_none_or(|side| {
@@ -139,7 +143,7 @@ mod tests {
     use proptest::prelude::*;
     use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-    /// One of the last 256 addresses of a family.
+    /// Returns one of the last 256 addresses of a family.
     fn address(is_v4: bool, low: u8) -> IpAddr {
         match is_v4 {
             true => Ipv4Addr::new(255, 255, 255, low).into(),
@@ -157,7 +161,8 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig { rng_seed: prop::test_runner::RngSeed::Fixed(1), failure_persistence: None, ..ProptestConfig::default() })]
 
-        /// Red when a session keeps a verdict that has changed, also only for a moment, or is judged again for nothing.
+        /// Fails if a changed address is missed, even one that changed only briefly, so that a session keeps
+        /// a stale verdict. Also fails if an unchanged address would be re-evaluated.
         #[test]
         fn changes_are_the_addresses_that_came_or_went(a in prefixes(), b in prefixes(), c in prefixes()) {
             let listed = |all: &[IpNet]| {

@@ -1,12 +1,11 @@
 //! Finds the first rule that matches a flow.
 //!
-//! Four dimensions (pair of zones, service, source, destination) each give a few sets of rules whose
-//! union could match; the first rule in the intersection of the four unions is the answer, once its
-//! application has confirmed the source port, which no dimension covers. Nothing here allocates
-//! after the build.
+//! Each of four dimensions (zone pair, service, source and destination) yields a few sets of candidate rules.
+//! The result is the first rule in the intersection of the dimensions' unions whose application also matches
+//! the source port, which no dimension covers. Lookups do not allocate.
 //!
-//! Rules are numbered anew for this, by [`crate::order`]: rules that match the same flows stand
-//! together, so that whole words drop out of the intersection.
+//! [`crate::order`] renumbers the rules so that rules matching the same flows are adjacent. Entire bitmap
+//! words then drop out of the intersection.
 
 use crate::addr::{Addr, Tuple};
 use crate::bitmaps::{Bitmaps, Builder, SetId};
@@ -18,39 +17,40 @@ use crate::order::RuleOrder;
 use std::collections::BTreeMap;
 use std::hint::black_box;
 
-/// A flow as the rules see it; zones are indices into the policy's own list.
+/// A flow to match against the rules. Zones are indices into the policy's zone list.
 #[derive(Clone, Copy, Debug)]
 pub struct Flow<'a> {
-    /// Zone that its first packet comes from.
+    /// The source zone.
     pub from: u16,
-    /// Zone that it leads to.
+    /// The destination zone.
     pub to: u16,
-    /// Its first direction.
+    /// The tuple of the original direction.
     pub tuple: &'a Tuple,
 }
 
-/// Where the addresses of a flow are among the prefixes of one policy ([`crate::Policy::place`]).
+/// The positions of a flow's addresses in one policy's prefix index (see [`crate::Policy::place`]).
 #[derive(Clone, Copy, Default, Debug)]
 pub struct PrefixPlace {
     source: u32,
     destination: u32,
 }
 
-/// One zone dimension: rules for any zone, and for each zone.
+/// The source or destination zone dimension: the rule sets for `any` and for each zone.
 #[derive(Debug)]
 struct ZoneSide {
     any: Box<[SetId]>,
     zones: Box<[Box<[SetId]>]>,
 }
 
-/// One address dimension. The families have an index each: `::/0` holds no IPv4 address.
+/// The source or destination address dimension. Each family has its own index, because `::/0` must not match
+/// IPv4 addresses.
 #[derive(Debug)]
 struct AddressSide {
     v4: Intervals<u32>,
     v6: Intervals<u128>,
 }
 
-/// The ports of one protocol.
+/// The destination port index of one protocol.
 #[derive(Debug)]
 struct ServicePorts {
     protocol: u8,
@@ -89,10 +89,10 @@ impl Matcher {
         Ok(Matcher { order, bitmaps: sets.finish(), from, to, source, destination, services })
     }
 
-    /// Finds the places of many flows at once.
+    /// Looks up the addresses of a batch of flows in the prefix index, and prefetches their rule sets.
     #[inline]
     pub(crate) fn place(&self, flows: &[Tuple], places: &mut [PrefixPlace]) {
-        // Searching and reading are apart, so that the misses of all flows are under way at once.
+        // Searching and reading use separate loops, so that the cache misses of all flows overlap.
         for (flow, place) in flows.iter().zip(&mut *places) {
             place.source = self.source.interval(flow.src);
             place.destination = self.destination.interval(flow.dst);
@@ -114,7 +114,7 @@ impl Matcher {
         black_box(sum);
     }
 
-    /// The place of one flow.
+    /// Looks up the addresses of one flow in the prefix index.
     #[inline]
     pub fn place_one(&self, flow: &Tuple) -> PrefixPlace {
         PrefixPlace {
@@ -123,8 +123,9 @@ impl Matcher {
         }
     }
 
-    /// The first rule in file order, before rule `before`, whose zones, addresses, protocol and
-    /// destination port hold the flow and for which `visit` returns something.
+    /// Finds the first rule in file order, with an index below `before`, that matches the flow's zones,
+    /// addresses, protocol and destination port and for which `visit` returns `Some`. Returns the rule's
+    /// index and that value.
     #[inline]
     pub fn first<T>(
         &self,
@@ -133,7 +134,7 @@ impl Matcher {
         before: u32,
         mut visit: impl FnMut(u32) -> Option<T>,
     ) -> Option<(u32, T)> {
-        // Those that rule out most come first.
+        // The most selective dimensions come first.
         let unions = [
             self.services.union(flow.tuple),
             self.source.around(flow.tuple.src, place.source),
@@ -149,7 +150,7 @@ impl Matcher {
                 let bit = words.trailing_zeros();
                 words &= words - 1;
                 let word = s as u32 * 64 + bit;
-                // Words stand in the order of their first rules.
+                // Words are sorted by their first rule, so no later word has a better match.
                 if self.order.first_rule(word) >= best {
                     return found;
                 }
@@ -172,7 +173,7 @@ impl Matcher {
     }
 }
 
-/// What is in all unions.
+/// Returns the bitwise AND of `bits` over all unions.
 #[inline]
 fn intersect(unions: &[&[SetId]; 5], mut bits: impl FnMut(&[SetId]) -> u64) -> u64 {
     let mut all = u64::MAX;
@@ -227,7 +228,8 @@ impl AddressSide {
         side: impl Fn(&Rule) -> &[AddressRef],
     ) -> Result<Self, CompileError> {
         let mut any = Vec::new();
-        // Rules by address set first: a set of 100,000 prefixes in 1,000 rules stays 100,000 entries.
+        // Group rules by address set first, so that a set of 100,000 prefixes used in 1,000 rules yields only
+        // 100,000 entries.
         let mut by_address: BTreeMap<AddressRef, Vec<u32>> = BTreeMap::new();
         for (i, rule) in order.rules(file) {
             let addresses = side(rule);

@@ -1,5 +1,5 @@
-//! The policy file as a trusted value: every number is in its range, every reference points at something. Outside tests only
-//! the check of a policy's text makes one, so the fields are for reading.
+//! The validated policy file: every number is in range and every reference resolves. Outside tests, only the
+//! policy checker constructs these types, so treat the fields as read-only.
 
 use crate::aging::{AgingSettings, LimitSettings};
 use crate::objects::{
@@ -12,24 +12,22 @@ use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Most bytes of a policy that a cluster agrees on.
+/// Maximum size in bytes of a policy that a cluster accepts.
 pub const CLUSTER_BYTES_MAX: usize = 8 << 20;
-/// How a policy gets shorter.
+/// Help text for a policy that is too long.
 pub const LONG_HELP: &str = "to shorten the policy, remove comments and descriptions, and move \
      repeated addresses into an [[address_set]]";
 
 /// `[timeouts]`: idle timeouts by protocol, in seconds (J2).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Timeouts {
-    /// TCP once the handshake is done.
+    /// Applies to established TCP connections.
     pub tcp_s: u32,
-    /// UDP.
     pub udp_s: u32,
     /// ICMP and ICMPv6.
     pub icmp_s: u32,
     /// ICMP and ICMPv6 queries that were answered.
     pub icmp_reply_s: u32,
-    /// SCTP.
     pub sctp_s: u32,
     /// GRE, ESP and all others.
     pub other_s: u32,
@@ -44,7 +42,7 @@ impl Default for Timeouts {
 /// `tcp.time_wait` (J6).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TimeWaitSetting {
-    /// So many seconds (2..600).
+    /// A timeout in seconds (2..600).
     Seconds(u32),
     /// A closed session keeps its service timeout.
     Ageout,
@@ -53,34 +51,34 @@ pub enum TimeWaitSetting {
 /// `[tcp]` (J4 to J7).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct TcpSettings {
-    /// Until the handshake completes, in seconds (J4).
+    /// Timeout until the handshake completes, in seconds (J4).
     pub initial_timeout_s: u32,
-    /// A valid RST ends the session at once (J5).
+    /// A valid RST ends the session immediately (J5).
     pub rst_invalidate: bool,
-    /// The completed close ends the session at once (J6).
+    /// A completed FIN exchange ends the session immediately (J6).
     pub fin_invalidate: bool,
     /// Idle timeout after the second FIN (J6).
     pub time_wait: TimeWaitSetting,
     /// `time_wait` counts from the first FIN (J6).
     pub half_close_time_wait: bool,
-    /// A first packet that is no SYN is dropped (J7).
+    /// Drop a first packet that is not a SYN (J7).
     pub syn_check: bool,
-    /// Payload before the handshake is done is dropped (J7).
+    /// Drop payload sent before the handshake completes (J7).
     pub strict_syn_check: bool,
-    /// A segment outside its window is dropped (J7).
+    /// Drop out-of-window segments (J7).
     pub sequence_check: bool,
-    /// A RST outside its window is dropped (J7).
+    /// Drop out-of-window RSTs (J7).
     pub rst_sequence_check: bool,
-    /// As `syn_check`, for packets that come out of a tunnel (J7).
+    /// Like `syn_check`, for packets from a tunnel (J7).
     pub syn_check_in_tunnel: bool,
 }
 
 /// `[mss]` (J8).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct MssSettings {
-    /// Largest MSS option that a SYN passes on, in bytes (64..65535); unset: as it is.
+    /// Clamps the MSS option of SYNs to this many bytes (64..65535). `None` leaves the option unchanged.
     pub all_tcp: Option<u16>,
-    /// The same for SYNs into or out of a tunnel, in place of `all_tcp`.
+    /// Overrides `all_tcp` for SYNs that enter or leave a tunnel.
     pub tunnel: Option<u16>,
 }
 
@@ -104,22 +102,22 @@ impl Default for TcpSettings {
 /// A `[[session_ttl.port]]` entry (F2).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PortTtl {
-    /// Its unique number.
+    /// The entry's unique ID.
     pub id: u16,
-    /// Protocol number; 0 is any.
+    /// IP protocol number, or 0 for any protocol.
     pub protocol: u8,
-    /// Destination ports of the first direction (F3); `None`: every flow of the protocol.
+    /// Destination ports of the original direction (F3). `None` matches every flow of the protocol.
     pub ports: Option<PortRange>,
     /// The idle timeout.
     pub timeout: Ttl,
-    /// Place in the text.
+    /// Byte offset in the policy text.
     pub at: usize,
 }
 
 /// `[session_ttl]` (F1, F2).
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct SessionTtl {
-    /// For TCP and SCTP sessions that nothing more specific covers; `None`: the protocol's own.
+    /// Timeout for TCP and SCTP sessions without a more specific setting. `None` uses the protocol's timeout.
     pub default: Option<Ttl>,
     /// Port entries, in file order.
     pub ports: Vec<PortTtl>,
@@ -128,66 +126,64 @@ pub struct SessionTtl {
 /// `[log]`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct LogSettings {
-    /// First packets that no rule matches are logged, as those of a rule with `log = true`.
+    /// Log first packets that match no rule, in the same way as for a rule with `log = true`.
     pub default_deny: bool,
 }
 
-/// What a rule does with a flow (J1).
+/// The action that a rule applies to a flow (J1).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Action {
-    /// Let it pass and set up a session.
+    /// Forward the packet and create a session.
     Permit,
-    /// Drop it in silence.
+    /// Drop the packet silently.
     Deny,
-    /// Drop it and tell the sender: TCP RST, or ICMP unreachable.
+    /// Drop the packet and reply with a TCP RST or an ICMP unreachable error.
     Reject,
 }
 
 /// A `[[rule]]` (J1).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Rule {
-    /// Its name, unique for its zones.
+    /// The rule's name, unique within its pair of zones.
     pub name: Arc<str>,
-    /// Zone that the flow's first packet comes from.
+    /// The source zone.
     pub from: ZoneRef,
-    /// Zone that it leads to.
+    /// The destination zone.
     pub to: ZoneRef,
-    /// The source is in one of them.
+    /// The source address must match one of these entries.
     pub source: Vec<AddressRef>,
-    /// The destination is in one of them.
+    /// The destination address must match one of these entries.
     pub destination: Vec<AddressRef>,
-    /// The first of them that matches names the flow's application.
+    /// The first matching entry determines the flow's application.
     pub application: Vec<ApplicationRef>,
-    /// What happens to the flow.
     pub action: Action,
-    /// Idle timeout of its sessions (second in F5).
+    /// Idle timeout of the rule's sessions (second in the precedence of F5).
     pub session_ttl: Option<Ttl>,
-    /// Whether its flows are logged.
     pub log: bool,
-    /// A TCP packet that would be its first but is no SYN is answered with a RST (J7).
+    /// Reply with a RST to a first TCP packet that is not a SYN (J7).
     pub tcp_rst: bool,
-    /// Whether peers are told of its sessions; `None`: by `replication.protocols`.
+    /// True if the rule's sessions are replicated. `None` defers to `replication.protocols`.
     pub sync: Option<bool>,
-    /// Whether its flows' first packets wait for peers; `None`: as `replication.setup_ack` says.
+    /// The peer acknowledgements that first packets wait for. `None` defers to `replication.setup_ack`.
     pub setup_ack: Option<SetupAck>,
-    /// Its sessions may use the reserve of the table (`limits.reserve_percent`).
+    /// Allows the rule's sessions to use the table's reserve (`limits.reserve_percent`).
     pub critical: bool,
-    /// It matches only flows that came to an outside address, from which a table led them on.
+    /// Match only flows whose destination was translated from a public address.
     pub translated: bool,
-    /// Its source and its destination, where they name lists. The search goes by `source` and `destination`, which are `any` then.
+    /// The source and destination conditions, if they refer to address lists. The corresponding `source` or
+    /// `destination` field, which the rule index uses, is then `any`.
     pub listed: [Option<ListedSide>; 2],
-    /// A rule that is not enabled matches nothing.
+    /// A disabled rule matches nothing.
     pub enabled: bool,
-    /// What an operator says about it.
     pub description: Option<Arc<str>>,
     /// Line in the file.
     pub line: u32,
-    /// Place in the text.
+    /// Byte offset in the policy text.
     pub at: usize,
 }
 
-/// A policy file that passed its check.
+/// A validated policy file.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct PolicyFile {
     /// `[timeouts]`.
@@ -214,9 +210,9 @@ pub struct PolicyFile {
     pub source_nat: Vec<crate::SourceNat>,
     /// `[[destination_nat]]`, in file order: the order in which they are matched.
     pub destination_nat: Vec<crate::DestinationNat>,
-    /// `[[static_nat]]` of IPv4, in file order.
+    /// IPv4 `[[static_nat]]` rules, in file order.
     pub static_nat: Vec<crate::StaticNat>,
-    /// `[[static_nat]]` of IPv6, in file order.
+    /// IPv6 `[[static_nat]]` rules, in file order.
     pub prefix_nat: Vec<crate::PrefixNat>,
     /// `[gateway]`.
     pub gateway: Option<Arc<crate::GatewaySettings>>,
@@ -232,26 +228,27 @@ pub struct PolicyFile {
     pub applications: Vec<Application>,
     /// `[[rule]]`, in file order: the order in which they are matched.
     pub rules: Vec<Rule>,
-    /// The key that came last of all that it has, if a member of an older release may not know one.
+    /// The key in this policy that needs the newest cluster format, or `None` if members of all releases know
+    /// every key.
     pub newest_key: Option<NewerKey>,
-    /// The text that it was read from.
+    /// The source text.
     pub text: Arc<str>,
-    /// Address sets that `targets` of auth groups name.
+    /// Indices of the address sets used in the `targets` of auth groups.
     pub target_sets: BTreeSet<u32>,
-    /// Rules that match no flow, each with the one before it that covers it, if that is why: no flow need be
-    /// compared with them.
+    /// Indices of the rules that can never match, which the matcher omits. The value is the earlier rule that
+    /// shadows the rule, or `None` if there is another reason.
     pub shadowed: BTreeMap<u32, Option<u32>>,
 }
 
 impl Rule {
-    /// Whether it names an address list.
+    /// Returns true if the rule refers to an address list.
     pub fn has_lists(&self) -> bool {
         self.listed.iter().any(Option::is_some)
     }
 }
 
 impl PolicyFile {
-    /// A rule's source and destination, as they are written.
+    /// Returns the entries of a rule's source and destination as they are written in the policy.
     pub fn sides_of(&self, rule: &Rule) -> [Vec<String>; 2] {
         [(&rule.source, &rule.listed[0]), (&rule.destination, &rule.listed[1])].map(|(plain, listed)| {
             let (lists, others) =
@@ -264,23 +261,23 @@ impl PolicyFile {
         })
     }
 
-    /// Whether translated flows have addresses of the node's interfaces.
+    /// Returns true if any NAT rule uses the addresses of the node's interfaces.
     pub fn shares_interfaces(&self) -> bool {
         self.source_nat.iter().any(|nat| nat.address == crate::NatAddress::Interface)
             || self.destination_nat.iter().any(|nat| nat.of_interfaces)
     }
 
-    /// Whether a pool lets any host send to what another one was given.
+    /// Returns true if any pool uses full-cone NAT, which lets any remote host send to a mapped port.
     pub fn has_full_cone(&self) -> bool {
         self.nat_pools.iter().any(|pool| pool.full_cone)
     }
 
-    /// The text that it was read from.
+    /// Returns the source text.
     pub fn text(&self) -> &Arc<str> {
         &self.text
     }
 
-    /// The name of a zone in a rule.
+    /// Returns the name of a zone reference.
     pub fn zone_name(&self, zone: ZoneRef) -> &str {
         match zone {
             ZoneRef::Any => "any",
@@ -288,7 +285,7 @@ impl PolicyFile {
         }
     }
 
-    /// An address of a rule, as written.
+    /// Returns an address reference as it is written in the policy.
     pub fn address_name(&self, address: AddressRef) -> String {
         match address {
             AddressRef::Any => "any".into(),
@@ -299,7 +296,7 @@ impl PolicyFile {
         }
     }
 
-    /// An application of a rule, as written.
+    /// Returns the name of an application reference.
     pub fn application_name(&self, application: ApplicationRef) -> &str {
         match application {
             ApplicationRef::Any => "any",
@@ -308,7 +305,7 @@ impl PolicyFile {
         }
     }
 
-    /// The prefixes of an address in a rule; `None` is every address.
+    /// Returns the prefixes of an address reference, or `None` for `any`.
     pub fn prefixes<'a>(&'a self, address: &'a AddressRef) -> Option<&'a [IpNet]> {
         match address {
             AddressRef::Any => None,
@@ -317,7 +314,7 @@ impl PolicyFile {
         }
     }
 
-    /// The terms of an application in a rule; `None` is every flow.
+    /// Returns the terms of an application reference, or `None` for `any`.
     pub fn terms(&self, application: ApplicationRef) -> Option<&[Term]> {
         match application {
             ApplicationRef::Any => None,
@@ -331,15 +328,15 @@ impl PolicyFile {
     }
 }
 
-/// A key that members of a cluster know only from a format on. Who does not know it refuses the whole policy, and would
-/// go on with the one before.
+/// A policy key that requires a minimum cluster format. A member that does not know the key would reject the
+/// entire policy and keep enforcing the previous one.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NewerKey {
-    /// Number of the cluster's format that came with it.
+    /// The cluster format that introduced the key.
     pub format: u16,
-    /// The key and its table.
+    /// The name of the key and of its table, for messages.
     pub name: String,
-    /// Its line in the file.
+    /// Line in the policy file.
     pub line: u32,
 }
 

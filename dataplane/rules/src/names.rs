@@ -1,8 +1,8 @@
-//! Names that live as long as the process: zones, rules and applications as small numbers.
+//! Interns the names of zones, rules and applications as small, process-wide IDs.
 //!
-//! A session holds numbers; a record, a log line or a CLI shows names. A number keeps its meaning from one policy revision
-//! to the next, so a session that was set up under an older one still says which rule let it in. When numbers become few,
-//! those that neither the policy nor a session has are given out again: [`Names::make_room`].
+//! Sessions store IDs, whereas records, logs and the CLI show names. An ID keeps its meaning across policy
+//! revisions, so a session created under an older revision still identifies the rule that permitted it. When
+//! IDs run low, [`Names::make_room`] frees those that neither the active policy nor any session uses.
 
 use crate::timeouts::TimeoutClass;
 use crate::used_numbers::{NumberKind, UsedNumbers};
@@ -10,42 +10,43 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
-/// Number of a zone name.
+/// The ID of a zone name.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 #[repr(transparent)]
 #[derive(FromBytes, IntoBytes, Immutable, KnownLayout)]
 pub struct ZoneId(pub u16);
 
-/// Number of a rule name (a policy's rule, by its `from/to/name`).
+/// The ID of a rule, which is named `from/to/name`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 #[repr(transparent)]
 #[derive(FromBytes, IntoBytes, Immutable, KnownLayout)]
 pub struct RuleId(pub u32);
 
-/// Number of an application name. 0 is "none": no rule names an application for this flow.
+/// The ID of an application name. 0 means that the flow has no application.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 #[repr(transparent)]
 #[derive(FromBytes, IntoBytes, Immutable, KnownLayout)]
 pub struct AppId(pub u16);
 
-/// Number of a timeout class: one (timeout, what set it) pair.
+/// The ID of a timeout class, which is a timeout together with the setting that it came from.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 #[repr(transparent)]
 #[derive(FromBytes, IntoBytes, Immutable, KnownLayout)]
 pub struct ClassId(pub u16);
 
 impl ClassId {
-    /// Numbers from here on are no policy's: an engine gives them to timeouts that others have told it.
+    /// Policies only use IDs below this value. Engines use the remaining IDs for timeouts received from
+    /// peers.
     pub const END: u16 = 0xff80;
 }
 
-/// Distinct values and their numbers.
+/// An interner that assigns an ID to each distinct value.
 #[derive(Clone, Debug)]
 struct Numbered<T> {
-    /// By number. A free one shows its last value until it has another.
+    /// Indexed by ID. A freed ID keeps its last value until it is reused.
     values: Vec<T>,
     index: BTreeMap<T, u32>,
-    /// The one that has been free for the longest time comes first.
+    /// Freed IDs, oldest first.
     free: VecDeque<u32>,
 }
 
@@ -56,7 +57,7 @@ impl<T> Default for Numbered<T> {
 }
 
 impl<T: Ord + Clone> Numbered<T> {
-    /// The number of a value; a new one below `end` if it is new.
+    /// Returns the ID of `value`, assigning one below `end` if the value is new.
     fn number(&mut self, value: &T, end: u32) -> Result<u32, NamesFull> {
         if let Some(n) = self.index.get(value) {
             return Ok(*n);
@@ -72,7 +73,7 @@ impl<T: Ord + Clone> Numbered<T> {
         Ok(n)
     }
 
-    /// How many new values there is room for.
+    /// Returns the number of IDs that are still available.
     fn room(&self, end: u32) -> usize {
         end as usize - self.values.len() + self.free.len()
     }
@@ -81,7 +82,7 @@ impl<T: Ord + Clone> Numbered<T> {
         self.index.contains_key(value)
     }
 
-    /// Frees all other numbers.
+    /// Frees every ID for which `is_kept` returns false.
     fn keep(&mut self, is_kept: impl Fn(&T, u32) -> bool) {
         let free = &mut self.free;
         self.index.retain(|value, n| {
@@ -94,7 +95,7 @@ impl<T: Ord + Clone> Numbered<T> {
     }
 }
 
-/// More names of one kind than a process can number.
+/// The process has run out of IDs for one kind of name.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
     "there are too many different zones, rules, applications or timeouts. Earlier policies also count \
@@ -103,24 +104,26 @@ impl<T: Ord + Clone> Numbered<T> {
 )]
 pub struct NamesFull;
 
-/// Every name and timeout class that a policy or a session of this process uses, and many that were used before.
+/// The IDs of all names and timeout classes that a policy or session in this process uses. Entries that are
+/// no longer used remain until `make_room` frees them.
 #[derive(Clone, Debug)]
 pub struct Names {
     zones: Numbered<Arc<str>>,
     rules: Numbered<Arc<str>>,
     applications: Numbered<Arc<str>>,
     classes: Numbered<TimeoutClass>,
-    /// How often numbers became free.
+    /// The number of times that unused IDs were freed.
     turn: u32,
 }
 
-/// Numbers of each kind end there. Other nodes take no higher ones.
+/// Exclusive upper bounds for each kind of ID. Peers reject higher IDs.
 const ZONES_END: u32 = 0xffff;
 const RULES_END: u32 = 1 << 20;
 const APPLICATIONS_END: u32 = 0xffff;
 const CLASSES_END: u32 = ClassId::END as u32;
 
-/// Most that the checks of a policy allow it, by [`NumberKind`]. There is room for two.
+/// The maximum number of IDs that one valid policy can need, by [`NumberKind`]. Each ID space fits two such
+/// policies.
 const POLICY_MAX: [usize; NumberKind::ALL.len()] = [1_030, 65_535, 17_000, CLASSES_END as usize / 2];
 
 impl Default for Names {
@@ -132,64 +135,64 @@ impl Default for Names {
             classes: Numbered::default(),
             turn: 0,
         };
-        // Number 0 of applications is "none".
+        // Application ID 0 means "none".
         let _ = names.applications.number(&Arc::from(""), 1);
         names
     }
 }
 
 impl Names {
-    /// The number of a zone name; a new one if it is new.
+    /// Returns the ID of a zone name, assigning one if necessary.
     pub fn zone(&mut self, name: &str) -> Result<ZoneId, NamesFull> {
         self.zones.number(&Arc::from(name), ZONES_END).map(|n| ZoneId(n as u16))
     }
 
-    /// The number of a rule name; a new one if it is new.
+    /// Returns the ID of a rule name, assigning one if necessary.
     pub fn rule(&mut self, name: &str) -> Result<RuleId, NamesFull> {
         self.rules.number(&Arc::from(name), RULES_END).map(RuleId)
     }
 
-    /// The number of an application name; a new one if it is new.
+    /// Returns the ID of an application name, assigning one if necessary.
     pub fn application(&mut self, name: &str) -> Result<AppId, NamesFull> {
         self.applications.number(&Arc::from(name), APPLICATIONS_END).map(|n| AppId(n as u16))
     }
 
-    /// The number of a timeout class; a new one if it is new.
+    /// Returns the ID of a timeout class, assigning one if necessary.
     pub fn class(&mut self, class: TimeoutClass) -> Result<ClassId, NamesFull> {
         self.classes.number(&class, CLASSES_END).map(|n| ClassId(n as u16))
     }
 
-    /// The zone of that name, if it was ever used.
+    /// Returns the ID of a zone name, if it currently has one.
     pub fn find_zone(&self, name: &str) -> Option<ZoneId> {
         self.zones.index.get(name).map(|n| ZoneId(*n as u16))
     }
 
-    /// The rule of that name, if it was ever used.
+    /// Returns the ID of a rule name, if it currently has one.
     pub fn find_rule(&self, name: &str) -> Option<RuleId> {
         self.rules.index.get(name).map(|n| RuleId(*n))
     }
 
-    /// The application of that name, if it was ever used.
+    /// Returns the ID of an application name, if it currently has one.
     pub fn find_application(&self, name: &str) -> Option<AppId> {
         self.applications.index.get(name).map(|n| AppId(*n as u16))
     }
 
-    /// The name of a zone, or "?" for a number that was never handed out.
+    /// Returns the name of a zone, or "?" for an ID that was never assigned.
     pub fn zone_name(&self, id: ZoneId) -> &str {
         self.zones.values.get(usize::from(id.0)).map_or("?", |n| n)
     }
 
-    /// The name of a rule, or "?" for a number that was never handed out.
+    /// Returns the name of a rule, or "?" for an ID that was never assigned.
     pub fn rule_name(&self, id: RuleId) -> &str {
         self.rules.values.get(id.0 as usize).map_or("?", |n| n)
     }
 
-    /// The name of an application ("" for none).
+    /// Returns the name of an application: "" for ID 0, or "?" for an ID that was never assigned.
     pub fn application_name(&self, id: AppId) -> &str {
         self.applications.values.get(usize::from(id.0)).map_or("?", |n| n)
     }
 
-    /// The text of a zone's, a rule's or an application's number, as it is held here.
+    /// Returns the interned name for a zone, rule or application ID. Timeout classes have no name.
     pub fn shared(&self, kind: NumberKind, number: u32) -> Option<&Arc<str>> {
         let names = match kind {
             NumberKind::Zone => &self.zones,
@@ -200,18 +203,19 @@ impl Names {
         names.values.get(number as usize)
     }
 
-    /// Every timeout class, by number. Engines hold a copy, replaced with each policy revision.
+    /// Returns all timeout classes, indexed by ID. Engines keep a snapshot, which is replaced with each
+    /// policy revision.
     pub fn classes(&self) -> &[TimeoutClass] {
         &self.classes.values
     }
 
-    /// The classes without a timeout whose numbers are not free.
+    /// Returns the classes with timeout `never` whose IDs have not been freed.
     pub(crate) fn never_classes(&self) -> Vec<(ClassId, TimeoutClass)> {
         let never = self.classes.index.iter().filter(|(class, _)| class.timeout_ms.is_none());
         never.map(|(class, n)| (ClassId(*n as u16), *class)).collect()
     }
 
-    /// Whether there is room for the names and timeouts of any other policy.
+    /// Returns true if enough IDs are available for any further valid policy.
     pub fn have_room(&self) -> bool {
         let room = [
             self.zones.room(ZONES_END),
@@ -222,14 +226,15 @@ impl Names {
         room.iter().zip(POLICY_MAX).all(|(room, wanted)| *room >= wanted)
     }
 
-    /// Frees the numbers that neither the policy in force nor a session uses. `policy` has the names of that policy alone.
+    /// Frees the IDs that neither the active policy nor any session uses. `policy` must contain only the
+    /// names of the active policy.
     pub fn make_room(&mut self, policy: &Names, sessions: &UsedNumbers) {
         let is_used = |kind, n| sessions.has(kind, n);
         self.zones.keep(|name, n| policy.zones.holds(name) || is_used(NumberKind::Zone, n));
         self.rules.keep(|name, n| policy.rules.holds(name) || is_used(NumberKind::Rule, n));
         self.applications
             .keep(|name, n| policy.applications.holds(name) || is_used(NumberKind::Application, n));
-        // A session without a timeout may get the one that stands in for it.
+        // Keep the fallbacks of `never` classes in use, because a session may still be moved to its fallback.
         let never =
             self.never_classes().into_iter().filter(|(id, _)| is_used(NumberKind::Class, id.0.into()));
         let stand_ins: Vec<TimeoutClass> = never.map(|(_, class)| class.fallback()).collect();
@@ -239,7 +244,7 @@ impl Names {
         self.turn += 1;
     }
 
-    /// Changes whenever a number may get another meaning.
+    /// Returns a generation counter that changes whenever IDs are freed and may thus be reused.
     pub fn turn(&self) -> u32 {
         self.turn
     }
@@ -267,7 +272,8 @@ mod tests {
 
     #[test]
     fn what_no_policy_and_no_session_uses_makes_room() {
-        // Red when a node must restart because policies have changed often, or when a session shows another rule's name.
+        // Fails if frequent policy changes exhaust the IDs and force a restart, or if a session ends up with
+        // another rule's name.
         let mut names = Names::default();
         let kept = (names.rule("kept").unwrap(), names.class(timeout(1)).unwrap());
         let mut sessions = UsedNumbers::default();

@@ -1,5 +1,5 @@
-//! Which ends a flow leaves with: `[[static_nat]]`, `[[destination_nat]]` and `[[source_nat]]`, compiled. Of IPv6 only
-//! prefixes are translated: see [`PrefixMap`].
+//! The compiled `[[static_nat]]`, `[[destination_nat]]` and `[[source_nat]]` rules, which determine a flow's
+//! translated addresses and ports. IPv6 supports only prefix translation (see [`PrefixMap`]).
 
 use crate::addr::{Addr, Tuple};
 use crate::destination_nat::{DestinationNat, StaticNat};
@@ -12,28 +12,28 @@ use crate::source_nat::NatAddress;
 use ipnet::{IpNet, Ipv4Net};
 use std::net::IpAddr;
 
-/// Translation of addresses, as engines go by it. Static tables count before all others.
+/// The NAT rules in the form that engines use. Static NAT takes precedence over all other rules.
 #[derive(Debug)]
 pub struct Nat {
     statics: Box<[StaticMatch]>,
     destinations: Box<[DestinationMatch]>,
     sources: Box<[SourceMatch]>,
     pools: Box<[PoolAddresses]>,
-    /// Every address that a flow may leave with, as ascending ranges.
+    /// All addresses that NAT may use as a translated source, as sorted ranges.
     outside: Box<[(u128, u128)]>,
-    /// Every address that a table leads elsewhere, likewise.
+    /// All public addresses of static and destination NAT rules, as sorted ranges.
     public: Box<[(u128, u128)]>,
-    /// Every host that a table leads to, likewise.
+    /// All real addresses of static and destination NAT rules, as sorted ranges.
     servers: Box<[(u128, u128)]>,
     shares_interfaces: bool,
-    /// Prefixes of IPv6, each with the zone in which hosts see the outside one; `None`: any.
+    /// IPv6 prefix mappings, each with the zone that sees the public prefix (`None` for any zone).
     prefixes: Box<[(Option<ZoneId>, PrefixMap)]>,
 }
 
 /// A `[[static_nat]]`, compiled.
 #[derive(Debug)]
 struct StaticMatch {
-    /// `None`: any.
+    /// `None` matches any zone.
     zone: Option<ZoneId>,
     outside: (u128, u128),
     inside: (u128, u128),
@@ -42,25 +42,26 @@ struct StaticMatch {
 /// A `[[destination_nat]]`, compiled.
 #[derive(Debug)]
 struct DestinationMatch {
-    /// `None`: any.
+    /// `None` matches any zone.
     zone: Option<ZoneId>,
-    /// Ascending ranges; `None`: any.
+    /// Sorted ranges. `None` matches any source.
     source: Option<Box<[(u128, u128)]>>,
-    /// Ascending ranges.
+    /// Sorted ranges.
     destination: Box<[(u128, u128)]>,
     of_interfaces: bool,
-    /// None: any.
+    /// Empty matches any protocol.
     protocols: Box<[u8]>,
-    /// None: all.
+    /// Empty matches any port.
     ports: Box<[PortRange]>,
-    /// `None`: the flow goes where it says.
+    /// The server's address. `None` exempts matching flows from translation.
     address: Option<Addr>,
-    /// What is added to a port.
+    /// Offset added to the destination port, with wraparound.
     shift: u16,
 }
 
 impl DestinationMatch {
-    /// Whether clients may name that address.
+    /// Returns true if `address` is one of this rule's public addresses. `is_own` is true if it is an
+    /// interface address.
     fn names(&self, address: Addr, is_own: bool) -> bool {
         is_own && self.of_interfaces || holds(&self.destination, address)
     }
@@ -73,7 +74,7 @@ impl DestinationMatch {
         self.ports.is_empty() || self.ports.iter().any(|ports| ports.contains(port))
     }
 
-    /// The port that clients name for that port of its server.
+    /// Returns the public port that this rule maps to the given server address and port, if any.
     fn named_port(&self, address: Addr, port: u16, protocol: u8) -> Option<u16> {
         let named = port.wrapping_sub(self.shift);
         (self.address == Some(address) && self.has_protocol(protocol) && self.has_port(named))
@@ -81,42 +82,43 @@ impl DestinationMatch {
     }
 }
 
-/// Where a flow leads that names an outside address.
+/// The result of translating a flow's public destination.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RealDestination {
-    /// The flow, with the server's own address and port.
+    /// The flow's tuple with the server's real address and port.
     pub tuple: Tuple,
-    /// Flows that others began may have the same outside ends: the table leaves no port out.
+    /// True if the rule covers all ports, so the public address and port may also be in use by flows that
+    /// other hosts initiated.
     pub is_shared: bool,
 }
 
 /// A `[[source_nat]]` with its references resolved.
 #[derive(Debug)]
 struct SourceMatch {
-    /// `None`: any.
+    /// The source and destination zone. `None` matches any zone.
     zones: [Option<ZoneId>; 2],
-    /// Ascending ranges; `None`: any.
+    /// Sorted ranges. `None` matches any address.
     source: Option<Box<[(u128, u128)]>>,
     destination: Option<Box<[(u128, u128)]>>,
     address: NatAddress,
 }
 
-/// The addresses of a pool, by number.
+/// The addresses of a NAT pool, accessible by index.
 #[derive(Debug)]
 pub struct PoolAddresses {
-    /// Ascending ranges.
+    /// Sorted ranges.
     ranges: Box<[(u128, u128)]>,
     count: u32,
     full_cone: bool,
 }
 
 impl PoolAddresses {
-    /// How many there are; at least 1.
+    /// Returns the number of addresses, which is at least 1.
     pub fn count(&self) -> u32 {
         self.count
     }
 
-    /// One of them. Numbers begin anew behind the last.
+    /// Returns the address at index `number`, modulo the size of the pool.
     pub fn address(&self, number: u32) -> Addr {
         let mut left = u128::from(number % self.count.max(1));
         for (first, last) in &self.ranges {
@@ -129,14 +131,14 @@ impl PoolAddresses {
         Addr::default()
     }
 
-    /// Whether an address is one of them.
+    /// Returns true if the pool contains `address`.
     pub fn holds(&self, address: Addr) -> bool {
         holds(&self.ranges, address)
     }
 }
 
 impl Nat {
-    /// Translation by a file's tables; `None` when it has none.
+    /// Compiles the NAT rules of a policy. Returns `None` if there are none.
     pub(crate) fn new(file: &PolicyFile, names: &mut Names) -> Result<Option<Nat>, NamesFull> {
         let has_none =
             file.source_nat.is_empty() && file.destination_nat.is_empty() && file.static_nat.is_empty();
@@ -198,7 +200,8 @@ impl Nat {
             }
         }
         if shares_groups {
-            // Also for who reaches a server by an outside address from where the server is.
+            // Hairpin NAT also uses these addresses, for clients that reach a server by its public address
+            // from the server's own network.
             let addresses = file.groups.iter().flat_map(|group| &group.addresses);
             outside.extend(addresses.filter_map(|(_, address)| match address {
                 IpAddr::V4(v4) => Some(Ipv4Net::from(*v4)),
@@ -224,19 +227,19 @@ impl Nat {
         }))
     }
 
-    /// Whether new flows get ports that no other node gives out.
+    /// Returns true if source NAT allocates ports, which must not collide with those of other nodes.
     pub fn draws_ports(&self) -> bool {
         self.sources.iter().any(|source| source.address != NatAddress::Keep)
     }
 
-    /// Whether translated flows have addresses of this node's interfaces.
+    /// Returns true if any NAT rule uses the addresses of this node's interfaces.
     #[inline]
     pub fn shares_interfaces(&self) -> bool {
         self.shares_interfaces
     }
 
-    /// Where a new flow from a zone really leads; `None`: where it says. The first table that matches decides. `is_own`: its
-    /// destination is an address of an interface.
+    /// Translates the destination of a new flow from zone `from`, using the first matching rule. Returns
+    /// `None` if the destination is unchanged. `is_own` is true if the destination is an interface address.
     pub fn destination(&self, from: ZoneId, tuple: &Tuple, is_own: bool) -> Option<RealDestination> {
         if !is_own && !holds(&self.public, tuple.dst) {
             return None;
@@ -257,21 +260,22 @@ impl Nat {
         Some(RealDestination { tuple, is_shared: nat.ports.is_empty() })
     }
 
-    /// Whether others may reach the destination of a flow by an outside address too: the ends of the two could be the same.
+    /// Returns true if the flow's destination is also reachable through a public address. A direct flow and a
+    /// translated flow could then have the same tuple.
     pub fn is_server(&self, tuple: &Tuple) -> bool {
         self.leads_to(tuple.dst)
             && (self.statics.iter().any(|nat| is_in(nat.inside, tuple.dst))
                 || self.is_forwarded_to(tuple.dst, tuple.dst_port, tuple.protocol))
     }
 
-    /// Whether a port forward leads to that port of a server.
+    /// Returns true if a destination NAT rule forwards to this server address and port.
     pub fn is_forwarded_to(&self, address: Addr, port: u16, protocol: u8) -> bool {
         self.leads_to(address)
             && self.destinations.iter().any(|nat| nat.named_port(address, port, protocol).is_some())
     }
 
-    /// The port of an outside address that leads to the host and the port that a flow comes from. What that host sends itself
-    /// leaves with it, too.
+    /// Returns the port of the public address `outside` that is forwarded to the flow's source address and
+    /// port. The server's own outbound flows use this port as well.
     pub fn named_port(&self, outside: Addr, is_own: bool, flow: &Tuple) -> Option<u16> {
         if !self.leads_to(flow.src) {
             return None;
@@ -280,7 +284,8 @@ impl Nat {
         naming.find_map(|nat| nat.named_port(flow.src, flow.src_port, flow.protocol))
     }
 
-    /// Whether a port of an outside address leads to a server, so that no other host's flow may leave with it.
+    /// Returns true if this port of a public address is explicitly forwarded to a server. Source NAT must not
+    /// allocate such a port to another host.
     pub fn is_forwarded(&self, address: Addr, port: u16, protocol: u8, is_own: bool) -> bool {
         (is_own || holds(&self.public, address))
             && self.destinations.iter().any(|nat| {
@@ -292,8 +297,9 @@ impl Nat {
             })
     }
 
-    /// Ports of the node's own addresses, towards a zone, that lead to a server whoever asks. A forward of everything leaves
-    /// to the node's programs what they wait for.
+    /// Returns the ports of the node's interface addresses that are forwarded to a server for every client in
+    /// zone `from`. Rules that forward all ports are not included, because they leave local programs the
+    /// ports on which they listen.
     pub fn ports_of_interfaces(&self, from: ZoneId, protocol: u8) -> impl Iterator<Item = PortRange> {
         let is_its = move |nat: &&DestinationMatch| {
             nat.of_interfaces
@@ -305,24 +311,25 @@ impl Nat {
         self.destinations.iter().filter(is_its).flat_map(|nat| nat.ports.iter().copied())
     }
 
-    /// Whether a table leads to a host.
+    /// Returns true if `address` is the real address of a static or destination NAT rule.
     #[inline]
     pub fn leads_to(&self, address: Addr) -> bool {
         holds(&self.servers, address)
     }
 
-    /// The outside address that a host has for itself in a zone.
+    /// Returns the public address that static NAT gives `host` in zone `to`.
     pub fn own_address(&self, to: ZoneId, host: Addr) -> Option<Addr> {
         let is_its = |nat: &&StaticMatch| nat.zone.is_none_or(|zone| zone == to) && is_in(nat.inside, host);
         self.statics.iter().find(is_its).map(|nat| moved(host, nat.inside, nat.outside))
     }
 
-    /// Whether an outside address is that of one host.
+    /// Returns true if `address` is a public address of a static NAT rule, and thus belongs to a single host.
     pub fn is_own_address(&self, address: Addr) -> bool {
         self.statics.iter().any(|nat| is_in(nat.outside, address))
     }
 
-    /// What the source address of a new flow becomes. The first table that matches decides; without one it is kept.
+    /// Returns the source translation for a new flow, from the first matching rule. Returns `Keep` if no rule
+    /// matches.
     pub fn source(&self, from: ZoneId, to: ZoneId, tuple: &Tuple) -> NatAddress {
         let is = |zone: Option<ZoneId>, other| zone.is_none_or(|zone| zone == other);
         let has =
@@ -336,49 +343,51 @@ impl Nat {
         matching.map_or(NatAddress::Keep, |nat| nat.address)
     }
 
-    /// The addresses of a pool.
+    /// Returns the pool with this index.
     pub fn pool(&self, pool: u16) -> Option<&PoolAddresses> {
         self.pools.get(usize::from(pool))
     }
 
-    /// Whether an address is one of a pool.
+    /// Returns true if any pool contains `address`.
     pub fn is_of_pool(&self, address: Addr) -> bool {
         self.pools.iter().any(|pool| pool.holds(address))
     }
 
-    /// Whether any host may send to the port of an address that another one was given.
+    /// Returns true if `address` is in a full-cone pool, so that any remote host may send to its mapped
+    /// ports.
     pub fn is_full_cone(&self, address: Addr) -> bool {
         self.pools.iter().any(|pool| pool.full_cone && pool.holds(address))
     }
 
-    /// Whether there are such addresses.
+    /// Returns true if there is a full-cone pool.
     pub fn has_full_cone(&self) -> bool {
         self.pools.iter().any(|pool| pool.full_cone)
     }
 
-    /// Whether prefixes of IPv6 are translated.
+    /// Returns true if there is any IPv6 prefix translation.
     #[inline]
     pub fn has_prefixes(&self) -> bool {
         !self.prefixes.is_empty()
     }
 
-    /// The address of IPv6 that hosts in a zone see in place of an inside one.
+    /// Translates an internal IPv6 address to the public address that zone `to` sees.
     pub fn outward(&self, to: ZoneId, address: Addr) -> Option<Addr> {
         let mut its = self.prefixes.iter().filter(|(zone, _)| zone.is_none_or(|zone| zone == to));
         its.find_map(|(_, map)| map.outward(address))
     }
 
-    /// The same for a neighbour of the host, who named the other's outside address.
+    /// Like `outward`, but ignores the zone. This is for hairpin traffic, where an internal host has
+    /// addressed another by its public address.
     pub fn outward_anywhere(&self, address: Addr) -> Option<Addr> {
         self.prefixes.iter().find_map(|(_, map)| map.outward(address))
     }
 
-    /// The inside address that an outside one of IPv6 stands for.
+    /// Translates a public IPv6 address to its internal address.
     pub fn inward(&self, address: Addr) -> Option<Addr> {
         self.prefixes.iter().find_map(|(_, map)| map.inward(address))
     }
 
-    /// Whether flows may leave with that address.
+    /// Returns true if NAT may use `address` as a translated source.
     #[inline]
     pub fn gives_out(&self, address: Addr) -> bool {
         holds(&self.outside, address)
@@ -403,12 +412,12 @@ fn is_in((first, last): (u128, u128), address: Addr) -> bool {
     (first..=last).contains(&address.0)
 }
 
-/// The address that has the same place in another range.
+/// Maps an address to the same offset in another range.
 fn moved(address: Addr, (from, _): (u128, u128), (to, _): (u128, u128)) -> Addr {
     Addr(address.0 - from + to)
 }
 
-/// Whether one of these ranges, which ascend, holds an address.
+/// Returns true if one of the sorted `ranges` contains `address`.
 #[inline]
 fn holds(ranges: &[(u128, u128)], address: Addr) -> bool {
     let behind = ranges.partition_point(|(first, _)| *first <= address.0);
@@ -423,7 +432,7 @@ mod tests {
         text.parse::<IpAddr>().unwrap().into()
     }
 
-    // Red when an address of a pool is never given out, or one that is in none.
+    // Fails if a pool skips one of its addresses, or returns an address that it does not contain.
     #[test]
     fn a_pool_has_each_of_its_addresses_once() {
         let prefixes = ["192.0.2.10/31", "192.0.2.20/32"].map(|text| text.parse().unwrap());

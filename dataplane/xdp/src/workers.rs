@@ -1,4 +1,4 @@
-//! The control side's hold on the workers: starting them, commands, numbers, the frame audit, the end.
+//! The control plane's handle to the workers: startup, commands, statistics, the frame audit and shutdown.
 
 use crate::area::{Area, AreaConfig, PortFrame};
 use crate::error::WorkerError;
@@ -16,24 +16,22 @@ use std::time::Duration;
 use tidegate_dataplane::express::ExpressMemory;
 use tidegate_dataplane::time::{Now, Started};
 
-/// Commands that may wait for one worker. A sender finds [`WorkerError::Busy`] beyond that: the
-/// control side is to slow down, not to pile up.
+/// Maximum number of queued commands per worker. Beyond that, `Workers::send` fails with
+/// [`WorkerError::Busy`], which applies backpressure to the control plane.
 const COMMANDS_MAX: usize = 64;
-/// A worker that does not carry out a command for this long is reported as stopped.
+/// A worker that does not complete a command within this time is reported as stopped.
 const ANSWER_WAIT: Duration = Duration::from_secs(10);
 
-/// How to run workers.
 #[derive(Clone, Debug)]
 pub struct WorkerThreadsConfig {
-    /// Packet memory, and the number of workers.
+    /// The layout of the packet memory, and the number of workers.
     pub area: AreaConfig,
-    /// CPU of each worker, in order; workers beyond the list run where the scheduler puts them.
+    /// The CPU to pin each worker to, by worker index. Workers beyond the end of the list are not pinned.
     pub cpus: Vec<usize>,
-    /// Spinning and sleeping.
     pub idle: Idle,
-    /// Zero of the engines' clock.
+    /// The epoch of the engines' clock.
     pub start: Started,
-    /// What the workers share with the XDP programs for the express lane.
+    /// Memory that the workers share with the XDP programs for the fast path.
     pub express: Option<ExpressMemory>,
 }
 
@@ -42,22 +40,24 @@ struct WorkerThread<P: Pipeline, Q: PacketIo> {
     thread: Option<JoinHandle<P>>,
 }
 
-/// All workers of a node. Shared between threads; every call blocks for microseconds at most, or as
-/// long as it says.
+/// All workers of a node. The handle can be shared between threads. A call blocks for microseconds at most,
+/// unless its documentation says that it waits.
 pub struct Workers<P: Pipeline, Q: PacketIo> {
     area: Arc<Area>,
     bells: Arc<[Bell]>,
     boards: Vec<Board<P::Figures>>,
     handles: Vec<WorkerThread<P, Q>>,
-    /// Held while frames are with the control side (a port is opened or closed) or counted.
+    /// Held during a frame audit, and while the control plane has frames because it is opening or closing an
+    /// interface.
     pub(crate) frames_moving: Mutex<()>,
 }
 
 impl<P: Pipeline, Q: PacketIo> Workers<P, Q> {
-    /// Starts a worker for each engine. `sink` makes the way of a worker's events to the control side.
+    /// Starts one worker thread per engine. `sink` creates the event sink for the worker with the given
+    /// index.
     ///
-    /// A panic in a worker ends the process: a node that forwards with half of its shards would be
-    /// worse than one that is gone.
+    /// A panic in a worker aborts the process, because a node that forwards for only some of its shards is
+    /// worse than a dead node.
     pub fn spawn(
         config: &WorkerThreadsConfig,
         pipelines: Vec<P>,
@@ -111,7 +111,6 @@ impl<P: Pipeline, Q: PacketIo> Workers<P, Q> {
         Ok(Workers { area, bells, boards, handles, frames_moving: Mutex::new(()) })
     }
 
-    /// How many there are.
     pub fn count(&self) -> u16 {
         self.handles.len() as u16
     }
@@ -120,21 +119,21 @@ impl<P: Pipeline, Q: PacketIo> Workers<P, Q> {
         &self.bells
     }
 
-    /// The packet memory.
+    /// Returns the packet memory.
     pub fn area(&self) -> &Arc<Area> {
         &self.area
     }
 
-    /// Wakes a worker if it sleeps: to be called after something was put where its pipeline looks. Costs next to
-    /// nothing while it is awake.
+    /// Wakes a worker if it is sleeping. Call this after queueing input for the worker's pipeline. It is very
+    /// cheap if the worker is awake.
     pub fn ring(&self, worker: u16) {
         if let Some(bell) = self.bells.get(usize::from(worker)) {
             bell.ring();
         }
     }
 
-    /// Has a worker run `f` between two batches, without waiting for it. It must be short: packets
-    /// wait meanwhile.
+    /// Queues `f` to run on a worker between two batches, and returns without waiting. `f` must be short,
+    /// because it delays packets.
     pub fn send(&self, worker: u16, f: impl FnOnce(&mut P, Now) + Send + 'static) -> Result<(), WorkerError> {
         let handle = self.handle(worker)?;
         handle.tasks.try_send(Box::new(move |w, now| f(&mut w.pipeline, now))).map_err(|e| match e {
@@ -145,7 +144,7 @@ impl<P: Pipeline, Q: PacketIo> Workers<P, Q> {
         Ok(())
     }
 
-    /// Has a worker run `f` between two batches and waits for its result.
+    /// Runs `f` on a worker between two batches and waits for the result.
     pub fn call<R: Send + 'static>(
         &self,
         worker: u16,
@@ -154,24 +153,28 @@ impl<P: Pipeline, Q: PacketIo> Workers<P, Q> {
         self.call_worker(worker, move |w, now| f(&mut w.pipeline, now))
     }
 
-    /// Passes through each worker's loop so far. One that stands still over a second is stuck.
+    /// Returns the number of loop passes of each worker. A worker whose count does not advance for a second
+    /// is stuck.
     pub fn heartbeats(&self) -> Vec<u64> {
         self.bells.iter().map(Bell::heartbeat).collect()
     }
 
-    /// What each worker published last, in order. Asks and stops none of them.
+    /// Returns the statistics that each worker last published, by worker index, without interrupting any
+    /// worker.
     pub fn published(&self) -> Vec<Arc<Published<P::Figures>>> {
         self.boards.iter().map(|board| board.load_full()).collect()
     }
 
-    /// Counts all frames while every worker stands still, for a fraction of a millisecond: right after a
-    /// port was closed. For numbers that are read all the time, [`Workers::published`] has them without a stop.
+    /// Pauses all workers for a fraction of a millisecond and accounts for every frame. This is meant for use
+    /// right after an interface is closed. For continuous monitoring use [`Workers::published`], which pauses
+    /// nothing.
     pub fn frame_audit(&self) -> Result<FrameAudit, WorkerError> {
         let _moving = self.frames_moving.lock().unwrap_or_else(PoisonError::into_inner);
         self.audit_now()
     }
 
-    /// The same, by a caller that holds `frames_moving` and no frame.
+    /// Like `frame_audit`, for a caller that already holds `frames_moving`. The caller must not have any
+    /// frames.
     pub(crate) fn audit_now(&self) -> Result<FrameAudit, WorkerError> {
         let round = Arc::new(FrameCount::new(self.area.frames_total(), self.handles.len()));
         let mut answers = Vec::new();
@@ -192,21 +195,21 @@ impl<P: Pipeline, Q: PacketIo> Workers<P, Q> {
         Ok(round.result())
     }
 
-    /// Stops all workers and gives the engines back. Sockets are closed; the XDP programs stay on their
-    /// ports and drop transit.
+    /// Stops all workers, closes their sockets and returns the engines. The XDP programs stay attached and
+    /// drop transit traffic.
     pub fn stop(mut self) -> Vec<P> {
         self.end()
     }
 
     fn end(&mut self) -> Vec<P> {
         for worker in 0..self.count() {
-            // A worker that is gone already needs no telling.
+            // An error means that the worker has already stopped.
             let _ = self.start_call(worker, |w, _| w.stop());
         }
         self.handles.iter_mut().filter_map(|h| h.thread.take()?.join().ok()).collect()
     }
 
-    /// Has a worker do something that concerns more than its engine, and waits.
+    /// Like `call`, but gives `f` the worker itself instead of only its engine.
     pub(crate) fn call_worker<R: Send + 'static>(
         &self,
         worker: u16,
@@ -224,7 +227,7 @@ impl<P: Pipeline, Q: PacketIo> Workers<P, Q> {
         let handle = self.handle(worker)?;
         let (reply, answer) = sync_channel(1);
         let task: Task<P, Q> = Box::new(move |w, now| {
-            // Nobody waits any more: the result is of no use.
+            // The send fails only if the caller has stopped waiting for the result.
             let _ = reply.try_send(f(w, now));
         });
         handle.tasks.send(task).map_err(|_| WorkerError::Stopped(worker))?;
@@ -232,7 +235,7 @@ impl<P: Pipeline, Q: PacketIo> Workers<P, Q> {
         Ok(answer)
     }
 
-    /// Gives frames back to the workers whose they are.
+    /// Returns frames to the pools of the workers that own them.
     pub(crate) fn give_home(&self, frames: Vec<PortFrame>) -> Result<(), WorkerError> {
         let mut by_home: Vec<Vec<PortFrame>> = (0..self.count()).map(|_| Vec::new()).collect();
         for frame in frames {
@@ -255,7 +258,7 @@ impl<P: Pipeline, Q: PacketIo> Drop for Workers<P, Q> {
     }
 }
 
-/// Ends the process when its worker's thread unwinds.
+/// A guard that aborts the process if its worker thread panics.
 struct EndProcessOnPanic(u16);
 
 impl Drop for EndProcessOnPanic {
@@ -284,12 +287,12 @@ mod tests {
     use tidegate_dataplane::engine::{BATCH_MAX, Event, Outbox, Verdict};
     use tidegate_dataplane::route::PortId;
 
-    /// Worker 0 hands everything to worker 1, which sends it by port 1. The last are what came from other
-    /// nodes, and what of it was taken.
+    /// A test pipeline: worker 0 hands every frame to worker 1, which transmits it on interface 1. The last
+    /// field counts the messages that arrived from other nodes and the messages that were consumed.
     struct HandOn(u16, Outbox, u64, Arc<[AtomicU64; 2]>);
 
     impl Pipeline for HandOn {
-        /// Sweeps.
+        /// The number of sweeps.
         type Figures = u64;
 
         fn process(&mut self, f: &mut [PortFrame], verdicts: &mut ArrayVec<Verdict, BATCH_MAX>, _: Now) {
@@ -351,7 +354,8 @@ mod tests {
         (workers, inward, outward)
     }
 
-    /// What the workers publish after this call. These may sleep for an hour.
+    /// Waits for every worker to publish new statistics and returns them. Keeps waking the workers, which may
+    /// otherwise sleep for an hour.
     fn new_figures(workers: &Workers<HandOn, FakeQueue>) -> Vec<Arc<Published<u64>>> {
         let before = workers.published();
         loop {
@@ -364,7 +368,7 @@ mod tests {
         }
     }
 
-    // Red when a packet, a hand-over or a command does not wake a sleeper: each sleep lasts an hour.
+    // Fails if a packet, a handover or a command does not wake a sleeping worker. Each sleep lasts an hour.
     #[test]
     fn packets_handovers_and_commands_wake_sleepers() {
         let (workers, inward, outward) = start(3_600_000);
@@ -374,7 +378,7 @@ mod tests {
                 std::thread::yield_now();
             }
             if round % 16 == 0 {
-                // Long enough that both sleep for certain.
+                // Wait until both workers are certainly asleep.
                 std::thread::sleep(Duration::from_millis(3));
                 assert_eq!(workers.call(1, |p, _| p.0).unwrap(), 1);
             }
@@ -388,7 +392,8 @@ mod tests {
         assert_eq!(workers.stop().len(), 2);
     }
 
-    // Red when a word from another node does not wake a sleeper, or one that came while it lay down is slept over.
+    // Fails if a message from another node does not wake a sleeping worker, or is missed because it arrives
+    // just as the worker goes to sleep.
     #[test]
     fn words_from_other_nodes_wake_a_sleeper() {
         let (workers, ..) = start(3_600_000);
@@ -403,7 +408,7 @@ mod tests {
         workers.ring(2);
     }
 
-    // Red when an idle worker does not come round to sweep, or its heartbeat stands still.
+    // Fails if an idle worker does not sweep, or if its heartbeat stops.
     #[test]
     fn an_idle_worker_sweeps_and_beats() {
         let (workers, _inward, _outward) = start(1);
@@ -414,7 +419,8 @@ mod tests {
         }
     }
 
-    // Red when a reader asks the worker (it would wait here for ever), or a worker does not publish what it did.
+    // Fails if reading statistics needs the worker to respond (the test would hang), or if a worker does not
+    // publish its counters.
     #[test]
     fn the_numbers_of_a_worker_that_stands_still_are_there() {
         let (workers, inward, outward) = start(1);
@@ -440,7 +446,7 @@ mod tests {
         assert!(new_figures(&workers)[0].pipeline > published[0].pipeline, "it publishes again");
     }
 
-    // Red when a command beyond the bound blocks or vanishes instead of being refused.
+    // Fails if a command beyond the queue limit blocks or is lost instead of being refused.
     #[test]
     fn commands_are_bounded() {
         let (workers, ..) = start(1);
@@ -456,7 +462,7 @@ mod tests {
         assert!(matches!(workers.send(7, |_, _| {}), Err(WorkerError::Stopped(7))));
     }
 
-    // Red when a number of workers or engines that cannot work is taken.
+    // Fails if an invalid number of workers or engines is accepted.
     #[test]
     fn impossible_numbers_of_workers_are_refused() {
         let config = |workers| WorkerThreadsConfig {

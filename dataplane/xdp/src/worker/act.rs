@@ -1,4 +1,5 @@
-//! What a worker does with frames: receiving, verdicts, hand-overs, sending, and the way home.
+//! Frame handling in a worker: receiving, acting on verdicts, handing frames to other workers, transmitting,
+//! and returning frames to their pools.
 
 use super::hold::RETRY_MS;
 use super::mesh::{HANDOVER_RING, Passed};
@@ -15,7 +16,8 @@ use tidegate_dataplane::route::PortId;
 use tidegate_dataplane::time::Now;
 
 impl<P: Pipeline, Q: PacketIo> Worker<P, Q> {
-    /// A batch from its queues, beginning with another one each time.
+    /// Receives and processes one batch, starting at a different queue on each call for fairness. Returns
+    /// true if any frame was received.
     pub(super) fn receive(&mut self, now: Now) -> bool {
         let n = self.queues.len();
         if n == 0 {
@@ -35,7 +37,8 @@ impl<P: Pipeline, Q: PacketIo> Worker<P, Q> {
         any
     }
 
-    /// Frames that other workers handed over: at most a batch, in turn.
+    /// Processes at most one batch of frames from other workers, and transmits the frames that they passed
+    /// for sending. The first ring to be read rotates. Returns true if there was any frame.
     pub(super) fn take_passed(&mut self, now: Now) -> bool {
         let n = self.links.handover_in.len();
         if n < 2 {
@@ -45,7 +48,8 @@ impl<P: Pipeline, Q: PacketIo> Worker<P, Q> {
         let mut batch = std::mem::take(&mut self.batch);
         for i in 0..n {
             let from = (self.turn + i) % n;
-            // Bounded: frames to send do not fill the batch, and the other worker goes on adding.
+            // The loop needs a bound: frames passed for transmission do not fill the batch, and the other
+            // worker may keep adding them.
             for _ in 0..HANDOVER_RING {
                 if batch.is_full() {
                     break;
@@ -70,7 +74,7 @@ impl<P: Pipeline, Q: PacketIo> Worker<P, Q> {
         any
     }
 
-    /// Gives the engine a batch and acts on what it says; leaves the batch empty.
+    /// Runs a batch through the engine and acts on the verdicts. Leaves the batch empty.
     pub(super) fn process(&mut self, batch: &mut Batch, now: Now) {
         if batch.is_empty() {
             return;
@@ -85,8 +89,8 @@ impl<P: Pipeline, Q: PacketIo> Worker<P, Q> {
         self.send_outbox(now);
     }
 
-    /// Sends copies of frames that leave by more than one port (J13). In the order of the batch, so that no port sees
-    /// packets change places.
+    /// Transmits copies of multicast frames that leave on more than one interface (J13). Copies are sent in
+    /// batch order, so that packets are not reordered on any interface.
     fn copy_frames(&mut self, batch: &Batch) {
         for at in 0..self.pipeline.outbox().copies().len() {
             let FrameCopy { frame, port, src_mac } = self.pipeline.outbox().copies()[at];
@@ -121,7 +125,7 @@ impl<P: Pipeline, Q: PacketIo> Worker<P, Q> {
         }
     }
 
-    /// Sends by a port, by whichever worker has a queue of it.
+    /// Transmits a frame on an interface, through another worker if this one has no queue for the interface.
     fn transmit(&mut self, port: PortId, frame: PortFrame) {
         match self.egress.get(usize::from(port.0)) {
             Some(TransmitPath::Queue(_)) => self.transmit_here(port, frame),
@@ -133,7 +137,8 @@ impl<P: Pipeline, Q: PacketIo> Worker<P, Q> {
         }
     }
 
-    /// Sends by a queue of its own, or not at all: a frame that was passed here is not passed on.
+    /// Transmits a frame on one of this worker's queues, or drops it. A frame is never passed to a further
+    /// worker from here.
     fn transmit_here(&mut self, port: PortId, frame: PortFrame) {
         let at = usize::from(port.0);
         let (Some(TransmitPath::Queue(_)), Some(Some(segment))) =
@@ -180,7 +185,7 @@ impl<P: Pipeline, Q: PacketIo> Worker<P, Q> {
         self.free(frame);
     }
 
-    /// Takes a frame home: into the pool, or back to the worker whose it is.
+    /// Returns a frame to the pool of the worker that owns it.
     pub(crate) fn free(&mut self, frame: PortFrame) {
         if self.own.contains(&self.area.number(&frame)) {
             self.pool.push(frame);
@@ -189,8 +194,8 @@ impl<P: Pipeline, Q: PacketIo> Worker<P, Q> {
         let home = usize::from(self.area.home(&frame));
         match self.links.return_out[home].push(frame) {
             Ok(()) => self.links.bells[home].ring_if_short(),
-            // Cannot be: the ring has a place for each frame of that home. A frame that stays here is
-            // not lost, and goes home the next time that it is freed.
+            // Unreachable: the ring has a slot for every frame of the owner. The frame is not leaked by
+            // keeping it here, because it returns to its owner the next time it is freed.
             Err(rtrb::PushError::Full(frame)) => {
                 debug_assert!(false, "return ring full");
                 self.pool.push(frame);
@@ -198,7 +203,7 @@ impl<P: Pipeline, Q: PacketIo> Worker<P, Q> {
         }
     }
 
-    /// Frames that were sent.
+    /// Frees the frames whose transmission has completed. Returns true if there were any.
     pub(super) fn take_sent(&mut self) -> bool {
         let mut any = false;
         let mut batch = std::mem::take(&mut self.batch);
@@ -213,7 +218,7 @@ impl<P: Pipeline, Q: PacketIo> Worker<P, Q> {
         any
     }
 
-    /// Frames of its own that other workers freed.
+    /// Moves this worker's frames that other workers have freed back into its pool.
     pub(super) fn take_returned(&mut self) {
         self.take_returned_into(|_, _| {});
     }
@@ -244,7 +249,8 @@ impl<P: Pipeline, Q: PacketIo> Worker<P, Q> {
         self.links.bells[usize::from(self.index)].set_short_of_frames(short);
     }
 
-    /// Frames that wait for a neighbour: given up when they waited too long, else tried again.
+    /// Reprocesses the frames that are waiting for neighbour resolution, and drops held frames and fragments
+    /// that have timed out. Does nothing before `retry_at`.
     pub(super) fn try_held_again(&mut self, now: Now) {
         if self.hold.len() + self.fragments.len() == 0 || now < self.retry_at {
             return;
@@ -269,7 +275,8 @@ impl<P: Pipeline, Q: PacketIo> Worker<P, Q> {
         self.batch = batch;
     }
 
-    /// Sends the packets that the engine wrote itself, and deals with those that it gave back.
+    /// Drains the engine's outbox: transmits the packets that the engine generated, and applies the verdicts
+    /// of those that it released from its queues.
     pub(super) fn send_outbox(&mut self, now: Now) {
         if self.pipeline.outbox().is_empty() {
             return;

@@ -21,13 +21,14 @@ impl<P: Pipeline, Q: PacketIo> Worker<P, Q> {
     /// Returns the buffers that each socket may hold for receiving, and as many for sending, once `adding` more sockets are
     /// installed.
     pub(crate) fn share(&self, adding: u32) -> u32 {
-        // Ports without an interface hold few buffers, whatever their share.
+        // Ports that have no network interface, and thus no socket, hold few buffers regardless of their
+        // share.
         let installed: u32 = self.queues.iter().filter(|queue| queue.io.fd().is_some()).count() as u32;
         let sockets: u32 = (installed + adding).max(self.planned_sockets).max(1);
         (self.own.len() as u32 / 2 / sockets).max(SHARE_MIN)
     }
 
-    /// Tells each socket its share.
+    /// Sets each socket's buffer limit to its share.
     pub(super) fn share_frames(&mut self) {
         let share: u32 = self.share(0);
         self.queues.iter_mut().for_each(|queue| queue.io.limit(share));

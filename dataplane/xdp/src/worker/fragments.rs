@@ -1,4 +1,4 @@
-//! Frames that wait until the first fragment of their datagram has come.
+//! Holds IP fragments that arrive before the first fragment of their datagram.
 
 use super::Worker;
 use crate::area::{AreaConfig, PortFrame};
@@ -10,7 +10,7 @@ use tidegate_dataplane::engine::Frame;
 use tidegate_dataplane::fragment::{Datagram, Settled, WAITING_MAX};
 use tidegate_dataplane::time::Now;
 
-/// Most frames that wait in one worker.
+/// Maximum number of fragments that one worker holds.
 const HELD_MAX: usize = 256;
 
 struct HeldFragment {
@@ -19,29 +19,30 @@ struct HeldFragment {
     until: Now,
 }
 
-/// The bounded queue, allocated once.
+/// A bounded queue of fragments that are waiting for their first fragment. It is allocated once.
 pub(super) struct FragmentHold {
     waiting: VecDeque<HeldFragment>,
     places: usize,
 }
 
 impl FragmentHold {
-    /// Places for an eighth of one worker's frames, shared by all workers, for all of them may hold
-    /// frames of the one that receives; but always for one whole datagram.
+    /// Creates a queue whose capacity is an eighth of one worker's frames, divided by the number of workers,
+    /// because all workers may hold frames of the same receiving worker. The queue always fits one complete
+    /// datagram.
     pub(super) fn new(area: AreaConfig) -> FragmentHold {
         let share = area.frames_per_worker as usize / 8 / usize::from(area.workers.max(1));
         let places = share.clamp(usize::from(WAITING_MAX), HELD_MAX);
         FragmentHold { waiting: VecDeque::with_capacity(places + 1), places }
     }
 
-    /// Adds a frame; gives back the one that has waited longest when there are too many. So fragments
-    /// whose first never comes do not keep others from waiting.
+    /// Adds a frame. If the queue overflows, evicts and returns the oldest frame, so that fragments whose
+    /// first fragment never arrives cannot block the queue.
     pub(super) fn push(&mut self, frame: PortFrame, datagram: Datagram, until: Now) -> Option<PortFrame> {
         self.waiting.push_back(HeldFragment { frame, datagram, until });
         if self.waiting.len() > self.places { self.waiting.pop_front().map(|held| held.frame) } else { None }
     }
 
-    /// Takes out, in the order they came, frames that `wanted` names, as many as fit.
+    /// Moves the frames that match `wanted` to `out` in arrival order, until `out` is full.
     fn take(&mut self, out: &mut Batch, wanted: impl Fn(&HeldFragment) -> bool) {
         for _ in 0..self.waiting.len() {
             let Some(held) = self.waiting.pop_front() else { return };
@@ -69,7 +70,8 @@ impl<P: Pipeline, Q: PacketIo> Worker<P, Q> {
         }
     }
 
-    /// Lets fragments go on whose first has come, and drops those whose datagram is given up.
+    /// Processes held fragments whose first fragment has arrived, and drops those whose datagram was rejected
+    /// or abandoned.
     pub(super) fn settle_fragments(&mut self, now: Now) {
         while let Some(Settled { datagram, outcome }) = self.pipeline.next_settled() {
             loop {
@@ -91,7 +93,7 @@ impl<P: Pipeline, Q: PacketIo> Worker<P, Q> {
         }
     }
 
-    /// Drops fragments that have waited too long.
+    /// Drops held fragments that have timed out, at most one batch per call.
     pub(super) fn give_fragments_up(&mut self, now: Now) {
         let mut batch = std::mem::take(&mut self.batch);
         self.fragments.take(&mut batch, |held| held.until <= now);

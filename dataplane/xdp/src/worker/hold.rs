@@ -1,4 +1,4 @@
-//! Frames that wait until the MAC of their next hop is known.
+//! Holds frames until the MAC address of their next hop is resolved.
 
 use crate::area::PortFrame;
 use crate::io::Batch;
@@ -8,16 +8,19 @@ use tidegate_dataplane::engine::BATCH_MAX;
 use tidegate_dataplane::route::PortId;
 use tidegate_dataplane::time::Now;
 
-/// Most frames that wait in one worker: what one batch can try again. The next one is dropped as
-/// `neighbour_queue_full`; its sender will send it again.
+/// Maximum number of frames that one worker holds, chosen so that a single batch can retry them all. Further
+/// frames are dropped as `neighbour_queue_full`, and their senders must retransmit.
 pub(super) const HELD_MAX: usize = BATCH_MAX;
-/// Most that wait for the same next hop, so that one dead host cannot take all places. A burst of new
-/// connections to one server that is not known yet fits: what is dropped here costs its sender a second.
+/// Maximum number of held frames per next hop, so that one dead host cannot fill the queue. It is large
+/// enough for a burst of new connections to an unresolved server, where each drop would delay a client by a
+/// second.
 pub(super) const HELD_PER_HOP: usize = HELD_MAX / 2;
-/// A frame that waited this long is dropped as `neighbour_unresolved`, and its sender told that the host is unreachable.
-/// The kernel asks three times, a second apart: a request or an answer that is lost must not look like a dead host.
+/// After this time a held frame is dropped as `neighbour_unresolved`, and its sender gets an ICMP host
+/// unreachable error. The kernel sends three probes, one second apart, and a lost probe or reply must not be
+/// mistaken for a dead host.
 pub(super) const HELD_MS: u64 = 2_500;
-/// Frames are tried again after each command (new routes come by one), and at this pace anyway.
+/// Interval between retries of held frames. They are also retried after every command, because route updates
+/// arrive as commands.
 pub(super) const RETRY_MS: u64 = 100;
 
 type HopKey = (PortId, Addr);
@@ -28,14 +31,14 @@ struct HeldFrame {
     since: Now,
 }
 
-/// The bounded queue.
+/// A bounded queue of frames that are waiting for neighbour resolution.
 #[derive(Default)]
 pub(super) struct NeighbourQueue {
     waiting: ArrayVec<HeldFrame, HELD_MAX>,
 }
 
 impl NeighbourQueue {
-    /// Adds a frame. Given back when all places, or those of its next hop, are taken.
+    /// Adds a frame. Returns it as the error if the queue is full or the limit for its next hop is reached.
     pub(super) fn push(&mut self, frame: PortFrame, next_hop: HopKey, since: Now) -> Result<(), PortFrame> {
         let same = self.waiting.iter().filter(|h| h.next_hop == next_hop).count();
         if self.waiting.is_full() || same >= HELD_PER_HOP {
@@ -45,7 +48,7 @@ impl NeighbourQueue {
         Ok(())
     }
 
-    /// Takes all frames out, in the order they came, with the time since which each has waited.
+    /// Moves all frames to `frames` in arrival order, and the time at which each was first queued to `since`.
     pub(super) fn take(&mut self, frames: &mut Batch, since: &mut ArrayVec<Now, BATCH_MAX>) {
         for held in self.waiting.drain(..) {
             frames.push(held.frame);
@@ -53,7 +56,7 @@ impl NeighbourQueue {
         }
     }
 
-    /// Takes every frame out that has waited too long.
+    /// Moves all frames that have waited for `HELD_MS` or longer to `out`.
     pub(super) fn take_expired(&mut self, now: Now, out: &mut Batch) {
         let mut i = 0;
         while i < self.waiting.len() {
@@ -79,7 +82,7 @@ mod tests {
     use super::*;
     use crate::area::{Area, AreaConfig};
 
-    // Red without the bound for each next hop, or without the one for all.
+    // Fails if the per-hop limit or the total limit is missing.
     #[test]
     fn places_are_bounded_by_hop_and_in_all() {
         let (_area, mut pools) =

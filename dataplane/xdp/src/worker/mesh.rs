@@ -1,9 +1,9 @@
-//! How workers reach each other: rings for frames, and a way to wake a sleeper.
+//! Communication between workers: rings for frames, and wakeups for sleeping workers.
 //!
-//! Between every two workers runs one single-producer ring for hand-overs and one for frames that go
-//! home. A hand-over that finds its ring full is dropped as `handover_full`: the other worker is
-//! overloaded, and blocking would only spread that. A return never finds its ring full, because the
-//! ring has a place for every frame of the home pool.
+//! Each ordered pair of workers has two single-producer rings: one for handovers, and one for returning
+//! frames to their owner. If a handover ring is full, the frame is dropped as `handover_full`, because the
+//! other worker is overloaded and blocking would only spread the overload. A return ring is never full,
+//! because it has a slot for every frame in the owner's pool.
 
 use crate::area::PortFrame;
 use crate::sys::EventFd;
@@ -13,14 +13,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering, fence};
 use tidegate_dataplane::route::PortId;
 
-/// Hand-overs that can wait between two workers: eight batches, half a millisecond of work.
+/// Capacity of the handover ring between two workers: eight batches, or half a millisecond of work.
 pub(crate) const HANDOVER_RING: usize = 512;
 
-/// A frame from another worker.
+/// A frame passed from one worker to another.
 pub(super) enum Passed {
-    /// Its flow is of the receiving worker's shard.
+    /// The frame's flow belongs to the receiving worker's shard.
     Process(PortFrame),
-    /// Processed; it leaves by a port that only the receiving worker has a transmit queue of.
+    /// The frame is already processed, but the sending worker has no transmit queue for its egress interface.
     Transmit(PortFrame, PortId),
 }
 
@@ -32,7 +32,8 @@ impl Passed {
     }
 }
 
-/// What others see of a worker. Lines of its own, so that workers do not slow each other down.
+/// A worker's wakeup handle and the state that other threads can read. It has its own cache lines to avoid
+/// false sharing.
 #[repr(align(128))]
 #[derive(Debug)]
 pub(crate) struct Bell {
@@ -52,9 +53,9 @@ impl Bell {
         })
     }
 
-    /// Wakes the worker if it sleeps. To be called after its ring or queue was written: the fence here
-    /// and the one in [`Bell::lie_down`] make sure that either the sleeper sees what was written, or
-    /// the writer sees the sleeper.
+    /// Wakes the worker if it is sleeping. Call this after writing to the worker's ring or queue. The fence
+    /// here pairs with the one in [`Bell::lie_down`], so either the worker sees the write or the writer sees
+    /// that the worker is sleeping.
     #[inline]
     pub(crate) fn ring(&self) {
         fence(Ordering::SeqCst);
@@ -63,7 +64,7 @@ impl Bell {
         }
     }
 
-    /// Wakes the worker if it sleeps for want of frames.
+    /// Wakes the worker if it is sleeping and has run out of free frames.
     #[inline]
     pub(super) fn ring_if_short(&self) {
         if self.short_of_frames.load(Ordering::Relaxed) {
@@ -71,14 +72,14 @@ impl Bell {
         }
     }
 
-    /// Announces sleep. The worker looks at its rings once more after this.
+    /// Marks the worker as sleeping. The worker must check its rings once more before it blocks.
     pub(super) fn lie_down(&self) {
         self.sleeping.store(true, Ordering::Relaxed);
         fence(Ordering::SeqCst);
     }
 
-    /// Ends it. `rang` says that poll found the eventfd readable: only then is its mark taken off, for
-    /// a late ring may still be on its way (it ends the next sleep early, which does no harm).
+    /// Marks the worker as awake. `rang` is true if `poll` found the eventfd readable, and only then is the
+    /// eventfd cleared. A late wakeup may still be in flight, but it merely ends the next sleep early.
     pub(super) fn rise(&self, rang: bool) {
         self.sleeping.store(false, Ordering::Relaxed);
         if rang {
@@ -97,7 +98,7 @@ impl Bell {
     }
 
     pub(super) fn beat(&self) {
-        // The worker alone writes it.
+        // Only the worker writes this counter, so it needs no atomic increment.
         self.heartbeat.store(self.heartbeat.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
     }
 
@@ -106,7 +107,8 @@ impl Bell {
     }
 }
 
-/// One worker's ends of all rings, by the number of the other worker; its own place is never used.
+/// One worker's producers and consumers for all rings, indexed by the other worker's number. The entry at the
+/// worker's own index is unused.
 pub(crate) struct WorkerRings {
     pub(super) bells: Arc<[Bell]>,
     pub(super) handover_out: Vec<Producer<Passed>>,
@@ -116,7 +118,7 @@ pub(crate) struct WorkerRings {
 }
 
 impl WorkerRings {
-    /// The rings between `bells.len()` workers.
+    /// Creates the full mesh of rings between `bells.len()` workers. Returns one `WorkerRings` per worker.
     pub(crate) fn mesh(
         bells: &Arc<[Bell]>,
         frames_per_worker: u32,

@@ -1,12 +1,19 @@
-//! A worker: the thread that feeds one engine from its queues.
+//! The worker: a thread that feeds one engine from its queues.
 //!
-//! One pass of the loop reads the clock once, then: commands, sweep, a batch from its queues, frames
-//! from other workers, frames that waited for their first fragment or a neighbour; then it talks to other
-//! nodes, sends, wakes whom it handed something, takes sent frames back and refills; some times a second it publishes
-//! its numbers. No lock, no allocation and no log for a packet.
+//! Each pass of the loop reads the clock once and then does the following:
 //!
-//! It spins for some microseconds when there is nothing to do, less and less when that wins nothing,
-//! then sleeps in one poll over all its sockets and its eventfd.
+//! 1. Runs commands and the session sweep.
+//! 2. Processes a batch from its queues, frames from other workers, and frames that were waiting for a first
+//!    fragment or for neighbour resolution.
+//! 3. Exchanges replication messages with other nodes.
+//! 4. Transmits, and wakes the workers to which it passed frames.
+//! 5. Reclaims transmitted frames and refills the receive queues.
+//! 6. Publishes its statistics, a few times per second.
+//!
+//! Packet processing never locks, allocates or logs.
+//!
+//! An idle worker spins for some microseconds, and shortens the spin if spinning does not pay off. It then
+//! sleeps in a single `poll` on all its sockets and its eventfd.
 
 mod act;
 mod buffers;
@@ -40,25 +47,26 @@ use tidegate_dataplane::engine::{BATCH_MAX, Event, Verdict};
 use tidegate_dataplane::route::{PORT_NUMBERS, PortId};
 use tidegate_dataplane::time::{Now, Started};
 
-/// What the control side has a worker do between two batches.
+/// A command from the control plane, which the worker runs between two batches.
 pub(crate) type Task<P, Q> = Box<dyn FnOnce(&mut Worker<P, Q>, Now) + Send>;
 
-/// Takes events to the control side. Must not block; false when there was no room.
+/// Delivers an event to the control plane. Must not block. Returns false if the event was dropped because the
+/// queue is full.
 pub type EventSink = Box<dyn FnMut(Event) -> bool + Send>;
 
-/// Commands carried out in one pass, so that a burst of them does not hold up packets.
+/// Maximum number of commands per pass, so that a burst of commands does not delay packets.
 const TASKS_PER_PASS: usize = 4;
 
 /// How long the XDP fast path keeps forwarding after the start of a worker's last pass. This is several times the worker's
 /// longest sleep, and short enough that a hung node stops forwarding before its peers take over.
 const LEASE_NS: u64 = 50_000_000;
 
-/// When a worker spins and how long it sleeps.
+/// Spin and sleep limits of an idle worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Idle {
-    /// Longest spin before sleep. 0 never spins.
+    /// Maximum time to spin before sleeping. 0 disables spinning.
     pub spin_us: u32,
-    /// Longest sleep: the pace of the sweep when no packet comes.
+    /// Maximum sleep time, and thus the sweep interval when no packets arrive.
     pub sleep_ms: u32,
 }
 
@@ -68,14 +76,14 @@ impl Default for Idle {
     }
 }
 
-/// How a worker sends by a port.
+/// The path by which a worker transmits on an interface.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TransmitPath {
-    /// It cannot: the port is not open.
+    /// The interface is not open.
     None,
-    /// By a queue of its own (its receive queue number).
+    /// The worker's own queue, identified by its receive queue number.
     Queue(u32),
-    /// Through another worker, which has a transmit queue.
+    /// Another worker, which has a transmit queue for the interface.
     Via(u16),
 }
 
@@ -84,28 +92,28 @@ pub(crate) struct Worker<P: Pipeline, Q> {
     pub(crate) area: Arc<Area>,
     pub(crate) pipeline: P,
     pub(crate) pool: Vec<PortFrame>,
-    /// Numbers of its own frames.
+    /// The range of frame numbers that this worker owns.
     own: std::ops::Range<u32>,
     queues: Vec<DeviceQueue<Q>>,
-    /// The number of sockets that it will have once all configured interfaces are open.
+    /// The number of sockets that the worker will have once all configured interfaces are open.
     planned_sockets: u32,
-    /// Where each port's frames are.
+    /// The device and VLAN of each interface, indexed by `PortId`.
     segments: [Option<PortSegment>; PORT_NUMBERS],
     egress: [TransmitPath; PORT_NUMBERS],
-    /// `egress` resolved to a place in `queues`.
+    /// For each interface, the index in `queues` of the queue that `egress` names.
     place: [u16; PORT_NUMBERS],
     links: WorkerRings,
-    /// Workers that were handed something in this pass.
+    /// Bitmask of the workers that were passed a frame in this pass and need a wakeup.
     touched: u64,
     hold: NeighbourQueue,
     fragments: FragmentHold,
     retry_at: Now,
     tasks: Receiver<Task<P, Q>>,
-    /// Taken out of `tasks` while going to sleep.
+    /// A command that was taken from `tasks` during the last check before sleeping.
     next_task: Option<Task<P, Q>>,
     sink: EventSink,
     stats: WorkerStats,
-    /// What queues had counted that are no more.
+    /// Accumulated counters from the queues that each interface has been disconnected from.
     closed: BTreeMap<PortId, QueueStats>,
     board: Board<P::Figures>,
     publish_at: Now,
@@ -114,9 +122,10 @@ pub(crate) struct Worker<P: Pipeline, Q> {
     turn: usize,
     idle: Idle,
     spin_us: u32,
-    /// Within how many milliseconds the pipeline wants to talk to other nodes again.
+    /// Milliseconds until the pipeline needs its next exchange with other nodes.
     exchange_ms: u32,
-    /// Until when the express lane may forward the packets of its sessions, in nanoseconds of `CLOCK_MONOTONIC`.
+    /// Deadline until which the XDP fast path may forward this worker's sessions, in nanoseconds of
+    /// `CLOCK_MONOTONIC`.
     lease: Option<&'static AtomicU64>,
     polls: Vec<libc::pollfd>,
     stop: bool,
@@ -176,7 +185,7 @@ impl<P: Pipeline, Q: PacketIo> Worker<P, Q> {
         worker
     }
 
-    /// Works until it is told to stop; gives the engine back.
+    /// Runs the worker loop until it is stopped, then revokes the fast path lease and returns the engine.
     pub(crate) fn run(mut self, start: Started) -> P {
         let mut last_work_us = 0;
         while !self.stop {
@@ -190,7 +199,8 @@ impl<P: Pipeline, Q: PacketIo> Worker<P, Q> {
                 if self.sleep() {
                     self.adapt_spin(start.elapsed().saturating_sub(slept_from));
                 }
-                // The next pass finds out why it woke; it is worth a spin only if there was work.
+                // The next pass finds the cause of the wakeup. The worker spins again only if that pass has
+                // work.
             }
         }
         if let Some(lease) = self.lease {
@@ -215,7 +225,7 @@ impl<P: Pipeline, Q: PacketIo> Worker<P, Q> {
         (us, has_worked)
     }
 
-    /// One pass of the loop; whether there was anything to do.
+    /// Runs one pass of the loop. Returns true if there was any work.
     pub(crate) fn pass(&mut self, now: Now) -> bool {
         let mut work = self.run_tasks(now);
         self.pipeline.begin_pass(now);
@@ -241,8 +251,9 @@ impl<P: Pipeline, Q: PacketIo> Worker<P, Q> {
         work
     }
 
-    /// Sleeps until a packet, a hand-over, a command or another node's word comes, or the time for a sweep or
-    /// for what waits to be told to other nodes; whether it did.
+    /// Sleeps until a packet, a handover, a command or a message from another node arrives, or until the next
+    /// sweep or replication flush is due. Returns false without sleeping if work is already pending or the
+    /// worker is stopping.
     fn sleep(&mut self) -> bool {
         let bells = Arc::clone(&self.links.bells);
         let bell = &bells[usize::from(self.index)];
@@ -258,19 +269,20 @@ impl<P: Pipeline, Q: PacketIo> Worker<P, Q> {
             bell.rise(false);
             return false;
         }
-        // What is left in a transmit ring, and what waits for a neighbour, is not reported by poll.
+        // `poll` reports neither frames left in a transmit ring nor frames waiting for neighbour resolution.
         let soon = self.queues.iter().any(|q| q.io.busy());
         let timeout_ms = if soon { 1 } else { self.idle.sleep_ms.min(self.exchange_ms).max(1) };
         self.stats.sleeps += 1;
         self.polls[0].revents = 0;
         sys::poll(&mut self.polls, i32::try_from(timeout_ms).unwrap_or(i32::MAX));
-        // The bell is the first of them.
+        // The wakeup eventfd is the first entry.
         bell.rise(self.polls[0].revents != 0);
         true
     }
 
-    /// A sleep shorter than a spin would have been better spun; a spin that ended in a long sleep was
-    /// wasted, and halves the next one.
+    /// Adapts the spin time to the length of the last sleep. A short sleep would have been better spent
+    /// spinning, and restores the full spin time. A long sleep means that the spin was wasted, and halves the
+    /// next one.
     fn adapt_spin(&mut self, slept: Duration) {
         self.spin_us = if slept.as_micros() < 2 * u128::from(self.idle.spin_us) {
             self.idle.spin_us
@@ -296,23 +308,23 @@ impl<P: Pipeline, Q: PacketIo> Worker<P, Q> {
             self.pipeline.begin_task(now);
             task(self, now);
             self.stats.commands += 1;
-            // Routes come by command: what waits for a neighbour may go now.
+            // The command may have updated the routes, so retry the frames that are waiting for a neighbour.
             self.retry_at = now;
             any = true;
         }
         any
     }
 
-    /// Adds queues of a device. Their frames are nobody's until a port is connected.
+    /// Adds queues of a device. Their frames belong to no interface until `connect` is called.
     pub(crate) fn install(&mut self, queues: Vec<DeviceQueue<Q>>) {
         self.queues.extend(queues);
         self.share_frames();
         self.resolve();
-        // A packet may be there already; it needs a frame.
+        // A packet may already be waiting for a receive buffer.
         self.refill();
     }
 
-    /// Takes the queues of a device away. Its ports have been disconnected.
+    /// Removes and returns the queues of a device. The device's interfaces must already be disconnected.
     pub(crate) fn remove(&mut self, device: u32) -> Vec<DeviceQueue<Q>> {
         let (gone, kept) = std::mem::take(&mut self.queues).into_iter().partition(|q| q.device == device);
         self.queues = kept;
@@ -321,7 +333,7 @@ impl<P: Pipeline, Q: PacketIo> Worker<P, Q> {
         gone
     }
 
-    /// A port is on this segment from now on, and sends in this way.
+    /// Attaches an interface to `segment` and sets its transmit path.
     pub(crate) fn connect(&mut self, port: PortId, segment: PortSegment, egress: TransmitPath) {
         let at = usize::from(port.0);
         if at >= PORT_NUMBERS {
@@ -332,14 +344,14 @@ impl<P: Pipeline, Q: PacketIo> Worker<P, Q> {
         self.resolve();
     }
 
-    /// What comes by a segment is the port's.
+    /// Assigns the frames received on `segment` to the interface `port`.
     pub(crate) fn receive_by(&mut self, port: PortId, segment: PortSegment) {
         for queue in self.queues.iter_mut().filter(|queue| queue.device == segment.device) {
             queue.connect(port, segment.vlan);
         }
     }
 
-    /// Nothing comes or goes by a port any more.
+    /// Stops receiving and transmitting on an interface, and keeps its counters.
     pub(crate) fn disconnect(&mut self, port: PortId) {
         let at = usize::from(port.0);
         if at >= PORT_NUMBERS {
@@ -352,14 +364,14 @@ impl<P: Pipeline, Q: PacketIo> Worker<P, Q> {
         self.resolve();
     }
 
-    /// The queue of its own by which it sends what leaves by a port.
+    /// Returns this worker's own transmit queue for an interface, if it has one.
     pub(crate) fn queue_to(&mut self, port: PortId) -> Option<&mut Q> {
         let at = usize::from(port.0);
         let place = matches!(self.egress.get(at)?, TransmitPath::Queue(_)).then_some(self.place[at])?;
         Some(&mut self.queues.get_mut(usize::from(place))?.io)
     }
 
-    /// Finds the places of all egress queues anew, and what to poll.
+    /// Recomputes the index of each interface's transmit queue, and the list of file descriptors to poll.
     fn resolve(&mut self) {
         for (port, egress) in self.egress.iter_mut().enumerate() {
             if let (TransmitPath::Queue(queue), Some(PortSegment { device, .. })) =
@@ -384,7 +396,8 @@ impl<P: Pipeline, Q: PacketIo> Worker<P, Q> {
         self.stop = true;
     }
 
-    /// Counts every frame that it has, at a moment when no worker moves any.
+    /// Reports every frame that this worker has to `seen`. All workers must be paused, so that no frame
+    /// moves.
     pub(crate) fn audit(&mut self, seen: &crate::frame_audit::FrameCount) {
         use crate::frame_audit::FramePlace;
         for frame in &self.pool {
@@ -396,8 +409,8 @@ impl<P: Pipeline, Q: PacketIo> Worker<P, Q> {
         for frame in self.hold.frames().chain(self.fragments.frames()).chain(&self.batch) {
             seen.report(self.area.number(frame), FramePlace::Held);
         }
-        // A ring cannot be looked through, only emptied: what it holds is taken in and passed on. The
-        // other workers stand still, so nothing is added meanwhile.
+        // A ring can only be inspected by reading from it, so returned frames are moved to the pool as they
+        // are counted. The other workers are paused and add nothing in the meantime.
         self.take_returned_into(|area, frame| seen.report(area.number(frame), FramePlace::Ring));
         for ring in &mut self.links.handover_in {
             let n = ring.slots();
@@ -407,7 +420,7 @@ impl<P: Pipeline, Q: PacketIo> Worker<P, Q> {
                     let (Passed::Process(frame) | Passed::Transmit(frame, _)) = passed;
                     seen.report(self.area.number(frame), FramePlace::Ring);
                 }
-                // Not committed: everything stays in the ring.
+                // The chunk is not committed, so the frames stay in the ring.
             }
         }
     }

@@ -1,4 +1,4 @@
-//! A worker's numbers, and when it publishes them.
+//! Collection and periodic publication of a worker's statistics.
 
 use super::Worker;
 use crate::io::PacketIo;
@@ -9,7 +9,8 @@ use std::sync::Arc;
 use tidegate_dataplane::time::Now;
 
 impl<P: Pipeline, Q: PacketIo> Worker<P, Q> {
-    /// At the end of a pass: all that it did is counted, and no frame is in its hands.
+    /// Publishes the statistics if `PUBLISH_MS` has elapsed. Called at the end of a pass, when the counters
+    /// are complete and no frame is being processed.
     #[inline]
     pub(super) fn publish_when_due(&mut self, now: Now) {
         if now >= self.publish_at {
@@ -30,7 +31,7 @@ impl<P: Pipeline, Q: PacketIo> Worker<P, Q> {
         }));
     }
 
-    /// Its numbers, and those of its queues.
+    /// Returns the statistics of the worker and of its queues.
     pub(crate) fn report(&mut self) -> (WorkerStats, Vec<QueueReport>) {
         let lent: u64 = self.queues.iter().map(|q| u64::from(q.io.frames())).sum();
         let stats = WorkerStats {

@@ -1,5 +1,5 @@
-//! Which port a frame came in by: its device and its VLAN say so. The tag is taken out on the way in and put in on the
-//! way out, so everything else sees frames without.
+//! Maps a frame's device and VLAN to its ingress interface. The VLAN tag is stripped on receive and inserted
+//! on transmit, so all other code sees untagged frames.
 
 use crate::area::PortFrame;
 use crate::io::{Batch, PacketIo};
@@ -7,42 +7,42 @@ use crate::stats::QueueStats;
 use tidegate_dataplane::engine::Frame;
 use tidegate_dataplane::route::PortId;
 
-/// Where the two addresses end: a tag or the EtherType follows.
+/// Offset of the VLAN tag or EtherType, after the two MAC addresses.
 const TAG_AT: usize = 12;
-/// Bytes of a tag.
+/// Length of a VLAN tag in bytes.
 pub(crate) const TAG_LEN: usize = 4;
 /// EtherType of a VLAN tag (IEEE 802.1Q).
 const VLAN: [u8; 2] = [0x81, 0x00];
-/// No port: the engine drops its frames as `no_zone`.
+/// Marks a frame that belongs to no interface. The engine drops it as `no_zone`.
 const NOBODY: PortId = PortId(u8::MAX);
 
-/// The Ethernet segment that a port is on.
+/// The Ethernet segment of an interface: a device and a VLAN.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct PortSegment {
-    /// Number of the interface whose queues receive and send.
+    /// Index of the network device whose queues receive and transmit.
     pub(crate) device: u32,
-    /// Its VLAN there; 0 for frames without a tag.
+    /// VLAN ID on that device, or 0 for untagged frames.
     pub(crate) vlan: u16,
 }
 
-/// One queue of a device that a worker serves.
+/// One device queue served by a worker.
 pub(crate) struct DeviceQueue<Q> {
     pub(crate) device: u32,
     pub(crate) queue: u32,
     pub(crate) io: Q,
-    /// The port of frames without a tag.
+    /// The interface that receives untagged frames.
     untagged: Option<PortId>,
-    /// The ports of the others, by VLAN.
+    /// The VLAN interfaces, sorted by VLAN ID.
     tagged: Vec<Tagged>,
-    /// What ports had counted that have left it.
+    /// Accumulated counters of the interfaces that were disconnected from this queue.
     left: QueueStats,
 }
 
-/// A VLAN's port on a queue.
+/// A VLAN interface on a queue.
 struct Tagged {
     vlan: u16,
     port: PortId,
-    /// Only what was received and sent: all else concerns the whole queue.
+    /// Receive and transmit counters only. All other counters apply to the queue as a whole.
     stats: QueueStats,
 }
 
@@ -51,7 +51,7 @@ impl<Q: PacketIo> DeviceQueue<Q> {
         DeviceQueue { device, queue, io, untagged: None, tagged: Vec::new(), left: QueueStats::default() }
     }
 
-    /// Frames of this VLAN are the port's from now on.
+    /// Assigns the frames of `vlan` (0 for untagged) to the interface `port`.
     pub(super) fn connect(&mut self, port: PortId, vlan: u16) {
         if vlan == 0 {
             self.untagged = Some(port);
@@ -60,7 +60,7 @@ impl<Q: PacketIo> DeviceQueue<Q> {
         }
     }
 
-    /// Its frames are nobody's any more. What it had counted here.
+    /// Detaches an interface from this queue and returns its counters.
     pub(super) fn disconnect(&mut self, port: PortId) -> QueueStats {
         let all = self.stats();
         let Some((_, counted)) = all.into_iter().find(|(other, _)| *other == port) else {
@@ -72,7 +72,7 @@ impl<Q: PacketIo> DeviceQueue<Q> {
         counted
     }
 
-    /// Receives, and says of each frame whose it is.
+    /// Appends received frames to `batch` and sets the ingress interface of each.
     #[inline]
     pub(super) fn receive(&mut self, batch: &mut Batch) {
         let first = batch.len();
@@ -86,12 +86,13 @@ impl<Q: PacketIo> DeviceQueue<Q> {
         }
     }
 
-    /// A frame of a VLAN that is no port keeps its tag, for which the engine drops it.
+    /// Returns the interface of a tagged frame and strips the tag. A frame with an unknown VLAN keeps its
+    /// tag, which makes the engine drop it.
     fn port_by_tag(&mut self, frame: &mut PortFrame) -> PortId {
         let stranger = self.untagged.or(self.tagged.first().map(|t| t.port)).unwrap_or(NOBODY);
         let Some(control) = frame.data().get(TAG_AT + 2..TAG_AT + TAG_LEN) else { return stranger };
         let vlan = u16::from_be_bytes([control[0], control[1]]) & 0x0fff;
-        // VLAN 0 says something of the priority, and nothing of a VLAN.
+        // VLAN 0 is a priority tag, so the frame counts as untagged.
         if vlan == 0 {
             take_tag_out(frame);
             return self.untagged.unwrap_or(NOBODY);
@@ -104,7 +105,8 @@ impl<Q: PacketIo> DeviceQueue<Q> {
         *port
     }
 
-    /// Stages a frame for sending in a VLAN, or without a tag. It comes back when there is no room.
+    /// Queues a frame for transmission, tagged unless `vlan` is 0. Returns the frame as the error if the ring
+    /// is full or the tag does not fit.
     #[inline]
     pub(super) fn transmit(&mut self, frame: PortFrame, vlan: u16) -> Result<(), PortFrame> {
         if vlan == 0 { self.io.transmit(frame) } else { self.transmit_tagged(frame, vlan) }
@@ -123,7 +125,8 @@ impl<Q: PacketIo> DeviceQueue<Q> {
         Ok(())
     }
 
-    /// What each port on it has counted. What concerns the whole queue stands at the first.
+    /// Returns the counters of each interface on this queue. Queue-wide counters are attributed to the first
+    /// interface.
     pub(super) fn stats(&mut self) -> Vec<(PortId, QueueStats)> {
         let whole = self.untagged_stats();
         let mut all: Vec<(PortId, QueueStats)> = self.tagged.iter().map(|t| (t.port, t.stats)).collect();
@@ -137,7 +140,7 @@ impl<Q: PacketIo> DeviceQueue<Q> {
         all
     }
 
-    /// All that the queue has counted, but for what is other ports'.
+    /// Returns the queue's counters, minus those of its VLAN interfaces and of disconnected interfaces.
     fn untagged_stats(&mut self) -> QueueStats {
         let mut stats = self.io.stats();
         for other in self.tagged.iter().map(|t| &t.stats).chain([&self.left]) {
@@ -153,7 +156,7 @@ fn take_tag_out(frame: &mut PortFrame) {
     frame.set_len(len - TAG_LEN);
 }
 
-/// Whether it fits.
+/// Inserts a VLAN tag. Returns false if the frame is too short or its buffer has no space for the tag.
 fn put_tag_in(frame: &mut PortFrame, vlan: u16) -> bool {
     let len = frame.data().len();
     if len < TAG_AT || len + TAG_LEN > frame.capacity() {
