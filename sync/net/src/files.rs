@@ -1,54 +1,46 @@
-//! Files with secrets: written whole or not at all, and read only when nobody else could have.
+//! File helpers for secrets. Writes are atomic, and a secret is read only if other users have no access to
+//! its file.
 
 use std::fs::{File, Metadata, OpenOptions};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-/// Why a file cannot be used.
+/// An error from reading or writing a state file.
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {
-    /// The file could not be read or written.
     #[error("cannot {what} {}: {error}", .path.display())]
     Io {
-        /// `read`, `write`, ...
+        /// The operation that failed, such as `read` or `write`.
         what: &'static str,
-        /// The file.
         path: PathBuf,
-        /// Why.
         error: io::Error,
     },
-    /// Others than its owner may read or write it.
+    /// Users other than the owner have access to the file or directory.
     #[error(
         "{} has mode {mode:03o}, which gives other users access: run `chmod {} {}`. If another user may \
          have read the contents, remove this node from the cluster and join it again",
         .path.display(), if *.directory { "700" } else { "600" }, .path.display()
     )]
     Mode {
-        /// The file.
         path: PathBuf,
-        /// Its mode.
         mode: u32,
-        /// Whether it is a directory.
+        /// True if `path` is a directory.
         directory: bool,
     },
-    /// It is longer than anything that belongs there.
+    /// The file is larger than any valid state file.
     #[error("{} is too large for a Tidegate state file (the limit is {limit} bytes)", .path.display())]
     TooLong {
-        /// The file.
         path: PathBuf,
-        /// The longest that is read, in bytes.
+        /// The maximum file size, in bytes.
         limit: u64,
     },
 }
 
-/// Longest file that is read here, in bytes.
+/// Maximum size of a file that [`read()`] accepts, in bytes.
 const LIMIT: u64 = 1 << 20;
 
-/// Refuses what others than the owner may use.
-///
-/// # Errors
-/// [`FileError::Mode`].
+/// Returns [`FileError::Mode`] if the group or other users have any permission on the file.
 pub(crate) fn check_private(path: &Path, metadata: &Metadata) -> Result<(), FileError> {
     let mode = metadata.permissions().mode() & 0o777;
     match mode & 0o077 {
@@ -57,27 +49,25 @@ pub(crate) fn check_private(path: &Path, metadata: &Metadata) -> Result<(), File
     }
 }
 
-/// Where a file is built before it gets its name.
+/// Returns the temporary path (`path` with `.new` appended) at which a file is written before it is renamed.
 pub(crate) fn beside(path: &Path) -> PathBuf {
     let mut name = path.file_name().unwrap_or_default().to_owned();
     name.push(".new");
     path.with_file_name(name)
 }
 
-/// Makes the names in a file's directory durable.
+/// Syncs the parent directory of `path`, which makes a rename or removal durable.
 pub(crate) fn sync_parent(path: &Path) -> io::Result<()> {
     let parent = path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
     File::open(parent)?.sync_all()
 }
 
-/// Replaces a file: after a crash either the old or the new one is there, whole.
-///
-/// # Errors
-/// The file system's; the old file is as it was, then.
+/// Replaces a file atomically: after a crash, either the old or the new contents are present in full. An
+/// error before the final directory sync leaves the old file unchanged.
 pub(crate) fn write(path: &Path, bytes: &[u8], mode: u32) -> Result<(), FileError> {
     let new = beside(path);
     let written = (|| {
-        // Not to inherit the mode of what an earlier attempt left.
+        // Remove any temporary file left by an earlier attempt, so that its mode is not inherited.
         match std::fs::remove_file(&new) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
@@ -89,16 +79,13 @@ pub(crate) fn write(path: &Path, bytes: &[u8], mode: u32) -> Result<(), FileErro
         sync_parent(path)
     })();
     written.map_err(|error| {
-        // Best effort: a full disk is the likely reason.
+        // Clean up on a best-effort basis, because the likely cause is a full disk.
         let _ = std::fs::remove_file(&new);
         FileError::Io { what: "write", path: path.to_owned(), error }
     })
 }
 
-/// Removes a file, if there is one.
-///
-/// # Errors
-/// The file system's.
+/// Removes a file and syncs its directory. A missing file is not an error.
 pub(crate) fn remove(path: &Path) -> Result<(), FileError> {
     match std::fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -111,10 +98,11 @@ pub(crate) fn remove(path: &Path) -> Result<(), FileError> {
     }
 }
 
-/// Reads a file; `None` if there is none. A `secret` one must be its owner's alone.
+/// Reads a file, or returns `None` if it does not exist.
 ///
 /// # Errors
-/// The file system's, a looser mode, or too long.
+/// Fails on an I/O error, if the file is too large, or if `secret` is set and other users have access to the
+/// file.
 pub(crate) fn read(path: &Path, secret: bool) -> Result<Option<Vec<u8>>, FileError> {
     let fault = |error| FileError::Io { what: "read", path: path.to_owned(), error };
     let file = match File::open(path) {

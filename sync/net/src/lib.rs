@@ -1,7 +1,16 @@
-//! The shell around `tidegate-sync`: QUIC between nodes, certificates and join tokens, and the durable
+//! The I/O layer for `tidegate-sync`: QUIC between members, certificates and join tokens, and the durable
 //! Raft store.
+//!
+//! Start with [`cluster::Cluster`]:
+//!
+//! 1. Call `found` to create a cluster, `join` to join one with a token, or `open` to restart an existing
+//!    member from its [`identity`] directory.
+//! 2. Watch `policy` for the revision to enforce, and report it with `enforced`. Use `propose` to change the
+//!    cluster state and `read` to query it.
+//! 3. Call `exchange` to start session replication and heartbeats (see [`replicate`]).
+//! 4. Call `shutdown` to stop the member.
 #![forbid(unsafe_code)]
-// A shell: it reads clocks, and gives them to the pure crates as arguments.
+// This crate reads the clocks and passes the time to the sans-I/O crates as an argument.
 #![allow(clippy::disallowed_methods)]
 
 pub mod clock;

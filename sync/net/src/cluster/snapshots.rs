@@ -1,4 +1,4 @@
-//! The bytes of the messages between members.
+//! Snapshot tests for the wire encoding of messages between members.
 //!
 //! Within a sample, no two fields have the same value, so that swapping two fields changes the bytes.
 

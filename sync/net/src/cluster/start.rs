@@ -1,4 +1,4 @@
-//! A member's parts, put together and started.
+//! Assembles the components of a cluster member and starts its tasks and the Raft thread.
 
 use super::handle::MemberHandle;
 use super::lease::LeaseClock;
@@ -26,25 +26,28 @@ use tidegate_sync::raft::{RaftMember, RaftStatus, ReplicaConfig, Store};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-/// Log lines on one subject at most so often.
+/// Minimum interval between rate-limited log messages on the same subject.
 const LOG_EVERY: Duration = Duration::from_secs(30);
 
-/// A policy on trial is looked at so often.
+/// Polling interval for the commit-confirm deadline while a revision awaits confirmation.
 const LEASE_LOOK: Duration = Duration::from_secs(1);
 
-/// Everything that a start needs.
+/// The arguments of [`start()`].
 pub(crate) struct Start<S> {
     pub(crate) directory: Directory,
     pub(crate) identity: Identity,
     pub(crate) store: S,
-    /// The members as the node was told when it joined, until its log tells.
+    /// The cluster state received when the node joined. It is used until the Raft log provides a state.
     pub(crate) seed: Arc<ClusterState>,
     pub(crate) sockets: Vec<UdpSocket>,
     pub(crate) options: Options,
 }
 
-/// Binds all addresses; a port 0 becomes a real one in `addresses`. Who is a member already does not wait for those that this
-/// machine lacks (`early`).
+/// Binds a socket to each address in `listen`, or to each in `addresses` if `listen` is empty. In the second
+/// case, port 0 in `addresses` is replaced with the assigned port.
+///
+/// With `early`, binding succeeds even if the host does not have an address yet, so that an existing member
+/// can start without waiting for the address.
 pub(crate) fn bind(
     addresses: &mut [SocketAddr],
     listen: &[SocketAddr],
@@ -67,7 +70,7 @@ pub(crate) fn bind(
     Ok(sockets)
 }
 
-/// Starts the member; within a tokio runtime.
+/// Starts the member's tasks and Raft thread. Must be called within a tokio runtime.
 pub(crate) fn start<S: Store + Send + 'static>(start: Start<S>) -> Result<Cluster, MemberOpenError> {
     let Start { directory, identity, store, seed, sockets, options } = start;
     let replica = open_replica(identity.node, store, &options)?;
@@ -99,7 +102,7 @@ fn open_replica<S: Store>(
         ..ReplicaConfig::new(node, rand::random())
     };
     let mut replica = RaftMember::open(config, store).map_err(|e| MemberOpenError::Store(e.to_string()))?;
-    // Applies what is known to be committed: the first policy that is published is the last agreed one.
+    // Apply the entries known to be committed, so that the first published policy is the last committed one.
     replica.drive().map_err(|e| MemberOpenError::Store(e.to_string()))?;
     Ok(replica)
 }
@@ -124,7 +127,8 @@ fn share(
         id: identity.node,
         name: identity.node_name,
         role: identity.role,
-        // The store's word counts: it is written first when a generation begins.
+        // The store's generation is authoritative, because a recovery updates the store before the identity
+        // file.
         generation: state.generation,
         store: identity.store,
         boot: rand::random(),
@@ -159,7 +163,8 @@ fn share(
     })
 }
 
-/// Takes connections from now on, and can dial.
+/// Creates the QUIC endpoints and starts accepting connections. Outbound connections are possible from then
+/// on.
 fn listen(shared: &Arc<MemberShared>, sockets: Vec<UdpSocket>) -> Result<(), MemberOpenError> {
     let tls = shared.tls.load();
     let endpoints = Endpoints::new(sockets, &tls.server, &tls.reset_key, &shared.options.impairments);
@@ -175,7 +180,7 @@ fn listen(shared: &Arc<MemberShared>, sockets: Vec<UdpSocket>) -> Result<(), Mem
     Ok(())
 }
 
-/// Dials who joined, drops who was removed.
+/// Tracks the membership: connects to members that join and disconnects from members that are removed.
 async fn follow_members(shared: Arc<MemberShared>) {
     let mut state = shared.state.subscribe();
     loop {
@@ -188,7 +193,9 @@ async fn follow_members(shared: Arc<MemberShared>) {
     }
 }
 
-/// Publishes what is in force: by the log, and by the clock while something is on trial and there may be no quorum.
+/// Publishes the active policy whenever the cluster state or this node's membership changes. While a revision
+/// awaits confirmation, also polls the deadline, because the cluster may have no quorum to commit the
+/// rollback.
 async fn follow_policy(shared: Arc<MemberShared>, mut clock: LeaseClock) {
     let (mut state, mut standing) = (shared.state.subscribe(), shared.standing.subscribe());
     loop {

@@ -1,4 +1,4 @@
-//! The Raft thread: owns the replica and its store, and is the only one that waits for the disk.
+//! The Raft thread, which owns the Raft member and its store. No other thread blocks on the store's disk I/O.
 
 use super::MembershipState;
 use crate::clock::since_boot;
@@ -16,15 +16,16 @@ use tidegate_sync::raft::{
 };
 use tokio::sync::oneshot;
 
-/// Inputs that wait for the thread.
+/// Capacity of the Raft thread's input queue.
 pub(crate) const QUEUE: usize = 4_096;
-/// Inputs that one turn takes: then come ticks, and the disk.
+/// Number of inputs processed per loop iteration before the thread handles ticks and disk writes.
 const TURN: usize = 256;
-/// Reads that wait for the leader's word; more are refused, and asked again.
+/// Maximum number of linearizable reads awaiting the leader's confirmation. Further reads are dropped, and
+/// their callers retry.
 const READS: usize = 1_024;
 
-/// Nobody believes in a lead or a quorum after the thread has ended; and when it ended by a panic, it says
-/// so: a member that is silently deaf would be worse.
+/// Drop guard that clears the published leader and quorum when the Raft thread exits. If the thread panicked,
+/// the guard also reports the failure, so that the member does not stop responding silently.
 struct ThreadEnd(Arc<MemberShared>);
 
 impl Drop for ThreadEnd {
@@ -39,25 +40,23 @@ impl Drop for ThreadEnd {
     }
 }
 
-/// The thread's own.
+/// State owned by the Raft thread.
 pub(crate) struct RaftThread<S: Store> {
     replica: RaftMember<S>,
     shared: Arc<MemberShared>,
     input: Receiver<ThreadInput>,
     reads: BTreeMap<ReadId, oneshot::Sender<Arc<ClusterState>>>,
     next_read: u64,
-    /// Set by a message that shows that the store is not what it was.
+    /// Set when a message from the leader shows that the store has lost acknowledged entries. The thread then
+    /// exits.
     lost: Option<StoreError>,
-    /// What the cluster itself proposed last, and when.
+    /// The request ID and time of the pending housekeeping proposal, if any.
     tidied: Option<(RequestId, Instant)>,
     next_tick: Instant,
 }
 
 impl<S: Store + Send + 'static> RaftThread<S> {
-    /// Runs until the member stops. The store is released when the thread has ended.
-    ///
-    /// # Errors
-    /// The system gives no thread.
+    /// Spawns the thread, which runs until the member stops. The store is released when the thread exits.
     pub(crate) fn spawn(
         replica: RaftMember<S>,
         shared: Arc<MemberShared>,
@@ -84,10 +83,11 @@ impl<S: Store + Send + 'static> RaftThread<S> {
                 break;
             }
         }
-        // Reads and calls that wait learn it from their dropped replies.
+        // Pending reads and proposals fail when their reply channels are dropped.
     }
 
-    /// Waits for inputs until the next tick; `false`: nobody can give any more.
+    /// Waits for input until the next tick is due, and processes one batch. Returns false if all senders are
+    /// gone.
     fn take_inputs(&mut self) -> bool {
         let wait = self.next_tick.saturating_duration_since(Instant::now());
         let mut next = match self.input.recv_timeout(wait) {
@@ -112,7 +112,8 @@ impl<S: Store + Send + 'static> RaftThread<S> {
                 if let Err(error) = self.replica.step(&message, from) {
                     count(&self.shared.counting.messages_refused);
                     if let StepError::Lost { counted, last } = error {
-                        // It may have voted, and acknowledged what is gone: it must not do so again.
+                        // The node may have forgotten votes and acknowledged entries, so it must not vote or
+                        // acknowledge again.
                         self.lost = Some(StoreError::Corrupt(format!(
                             "Raft log entries are missing, probably because the Raft store was replaced \
                              with an older copy. The Raft log ends at entry {last}, but this node had \
@@ -144,8 +145,8 @@ impl<S: Store + Send + 'static> RaftThread<S> {
         }
     }
 
-    /// As many ticks as are due, but after a long wait for the disk or the processor not all of them: what
-    /// peers sent meanwhile is still to be read.
+    /// Runs at most two of the ticks that are due. Any further ticks missed during a disk or CPU stall are
+    /// skipped, because the messages that peers sent in the meantime have not been read yet.
     fn tick(&mut self) {
         let (now, tick) = (Instant::now(), self.shared.options.tick);
         for _ in 0..2 {
@@ -161,7 +162,8 @@ impl<S: Store + Send + 'static> RaftThread<S> {
         }
     }
 
-    /// What the cluster itself wants: proposed by its leader, one after the other.
+    /// Proposes the next housekeeping command if this member is the leader. Waits up to 40 ticks for the
+    /// outcome of the previous proposal first.
     fn tidy(&mut self, now: Instant) {
         if let Some((id, since)) = self.tidied {
             let answered = self.replica.state().is_some_and(|s| s.answer(&id).is_some());
@@ -185,7 +187,8 @@ impl<S: Store + Send + 'static> RaftThread<S> {
         }
     }
 
-    /// Everything that is due: the disk, messages, answers.
+    /// Performs pending Raft work: persists the log, sends messages, publishes the new state and answers
+    /// reads.
     fn drive(&mut self) -> Result<(), StoreError> {
         let shared = self.shared.clone();
         let mut lost = Vec::new();
@@ -200,8 +203,8 @@ impl<S: Store + Send + 'static> RaftThread<S> {
             send(to, message);
         }
         if state_changed && let Some(state) = self.replica.state() {
-            // The handshakes' view first; and before the reads: a reader never sees an older state than
-            // it was promised.
+            // Update the membership used by TLS handshakes first. Publish the state before answering reads,
+            // so that a reader never sees an older state than its read returned.
             self.shared.follow_membership(state);
             self.shared.state.send_replace(state.clone());
             if state.removed.contains_key(&self.shared.id) {
@@ -254,7 +257,8 @@ impl<S: Store + Send + 'static> RaftThread<S> {
         }
     }
 
-    /// Nothing that depended on the failed write has left. Forwarding goes on; deciding does not.
+    /// Reports a store failure. No message that depended on the failed write has been sent. The node keeps
+    /// forwarding, but no longer takes part in Raft.
     fn failed(&mut self, error: &StoreError) {
         let remedy = crate::store::remedy(error);
         let message = format!(

@@ -1,26 +1,29 @@
-//! Boot numbers: which start of a node something belongs to.
+//! Incarnation numbers, which distinguish successive starts of a node.
 
 use super::{Directory, IdentityError};
 use crate::files::{self, FileError};
 use std::io;
 
-/// The number of a start.
+/// The incarnation number assigned to one start of the daemon.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BootNumber {
-    /// The number.
     pub number: u32,
-    /// Whether the next start will know of it.
+    /// True if the number was saved to disk, where the next start will find it.
     pub is_kept: bool,
 }
 
 impl Directory {
-    /// The boot number of a start at `clock_s` (seconds since 1970): that, unless an earlier start had it or a later
-    /// one, because two followed one another within a second or the clock was set back. Written down before this returns, so
-    /// that no number is used twice; if it cannot be, only the clock sees to that: wait until it is past the number. Where nothing
-    /// is written down, the start in which the node became a member may have been in this very second.
+    /// Allocates the incarnation number for a start at `clock_s` (Unix time in seconds).
+    ///
+    /// The number is `clock_s`, or the saved number plus one if that is higher, as happens after two starts
+    /// within a second or after the clock was set back. If no number is saved, the result is `clock_s + 1`,
+    /// because the incarnation that joined the cluster may have started in the same second.
+    ///
+    /// The number is saved before this function returns, so that it is never reused. If saving fails,
+    /// `is_kept` is false, and the caller must wait until the clock has passed the number.
     ///
     /// # Errors
-    /// What is there cannot be read, or there are no numbers left.
+    /// Fails if the saved number cannot be read or would overflow.
     pub fn next_boot(&self, clock_s: u32) -> Result<BootNumber, IdentityError> {
         let path = self.path().join(super::BOOT);
         let unreadable = |reason: String| IdentityError::Unreadable { path: path.clone(), reason };
@@ -49,8 +52,9 @@ impl Directory {
         Ok(BootNumber { number, is_kept: self.write_boot(number) })
     }
 
-    /// Writes down the start in which the node has become a member, which the clock alone has numbered. If the next one had a
-    /// lower number, other members would take its heartbeats for those of a start that is over.
+    /// Saves the number of the incarnation in which the node became a member, unless a number is already
+    /// saved. That number came from the clock alone. If the next incarnation had a lower number, peers would
+    /// treat its heartbeats as stale.
     pub fn keep_first_boot(&self, number: u32) {
         if !self.path().join(super::BOOT).exists() {
             self.write_boot(number);
@@ -67,14 +71,14 @@ impl Directory {
 mod tests {
     use super::*;
 
-    /// Goes red when the clock alone says which boot it is, or what is no number passes for one.
+    /// Fails if the incarnation number depends only on the clock, or if an invalid saved number is accepted.
     #[test]
     fn no_boot_number_comes_twice_whatever_the_clock_says() {
         let dir = tempfile::tempdir().unwrap();
         let directory = Directory::create(&dir.path().join("id")).unwrap();
         let boots: Vec<u32> =
             [100, 100, 90, 300].iter().map(|clock| directory.next_boot(*clock).unwrap().number).collect();
-        // 100 is the start in which it joined.
+        // 100 is reserved for the incarnation that joined the cluster.
         assert_eq!(boots, [101, 102, 103, 300]);
         let joined = Directory::create(&dir.path().join("joined")).unwrap();
         [100, 50].into_iter().for_each(|number| joined.keep_first_boot(number));

@@ -1,5 +1,7 @@
-//! The CA in a node's directory, and how another one takes its place: first every member holds the new one, then each
-//! takes it into use, and the old one stays good until nobody shows a certificate of it any more.
+//! Storage and rotation of the CA in a node's directory.
+//!
+//! During a rotation, every member first stores the new CA, and then each member activates it. The old CA
+//! remains trusted until no member presents a certificate issued by it.
 
 use super::IdentityError;
 use super::directory::{Directory, read_text};
@@ -17,20 +19,20 @@ impl Directory {
         self.path().join("ca.key")
     }
 
-    /// A CA that is held and not in use yet: certificate, then keys.
+    /// Returns the path of the staged CA, which is stored but not yet active. The file holds the certificate
+    /// followed by the keys.
     fn next_ca_path(&self) -> PathBuf {
         self.path().join("ca.next")
     }
 
-    /// The CA before, while some member may still show a certificate of it.
+    /// Returns the path of the previous CA's certificate, which is kept while a member may still present a
+    /// certificate issued by that CA.
     fn old_ca_path(&self) -> PathBuf {
         self.path().join("ca.old.pem")
     }
 
-    /// Refuses a CA key that others may read, also where nothing is to be signed yet. None at all is fine.
-    ///
-    /// # Errors
-    /// Its mode, or the file system's.
+    /// Checks that other users have no access to the CA key, so that a wrong mode is detected before anything
+    /// needs to be signed. A missing key is not an error.
     pub fn check_ca_key(&self) -> Result<(), IdentityError> {
         let path = self.ca_key_path();
         match std::fs::metadata(&path) {
@@ -40,10 +42,11 @@ impl Directory {
         }
     }
 
-    /// Writes the CA's certificate; on full members with its key (PEM).
+    /// Writes the CA certificate and its PEM key. If `key_pem` is `None`, as on a witness, removes any
+    /// existing key.
     ///
     /// # Errors
-    /// The file system's, or the key is not the certificate's.
+    /// Fails on an I/O error, or if the key does not match the certificate.
     pub fn write_ca(&self, certificate: &CaCertificate, key_pem: Option<&str>) -> Result<(), IdentityError> {
         let path = self.ca_key_path();
         match key_pem {
@@ -58,20 +61,17 @@ impl Directory {
         Ok(files::write(&self.ca_path(), certificate.pem().as_bytes(), 0o644)?)
     }
 
-    /// The CA's certificate.
-    ///
-    /// # Errors
-    /// It is missing or cannot be read.
+    /// Reads the certificate of the active CA.
     pub fn ca_certificate(&self) -> Result<CaCertificate, IdentityError> {
         let path = self.ca_path();
         CaCertificate::from_pem(&read_text(&path, false)?).map_err(|error| IdentityError::Pki { path, error })
     }
 
-    /// The CA with its key.
+    /// Reads the certificate and private key of the active CA.
     ///
     /// # Errors
-    /// [`PkiError::NoCaKey`] without a key; else as [`Directory::ca_certificate`], or others can read the
-    /// key.
+    /// Fails with [`PkiError::NoCaKey`] if there is no key. Also fails if a file cannot be read or other
+    /// users have access to the key.
     pub fn ca(&self) -> Result<Ca, IdentityError> {
         let certificate = self.ca_certificate()?;
         let path = self.ca_key_path();
@@ -85,24 +85,20 @@ impl Directory {
         }
     }
 
-    /// The keys of all CAs that the cluster had, the newest first, in PEM: what was sealed with an old one stays readable.
-    ///
-    /// # Errors
-    /// As [`Directory::ca`].
+    /// Returns the PEM keys of the active CA and all earlier CAs, newest first. The earlier keys are kept to
+    /// decrypt secrets that were encrypted with them.
     pub fn ca_keys(&self) -> Result<String, IdentityError> {
         read_text(&self.ca_key_path(), true)
     }
 
-    /// What secrets in the log are sealed with, the key in use first. One of a CA that is about to be in use may have sealed
-    /// some already.
-    ///
-    /// # Errors
-    /// The file system's.
+    /// Returns the PEM keys used to encrypt secrets in the Raft log, with the active key first. The staged
+    /// CA's keys are included, because other members may already encrypt with them.
     pub fn sealing_keys(&self) -> Result<String, IdentityError> {
         Ok(self.ca_keys()? + &self.held_ca()?.map(|(_, keys)| keys).unwrap_or_default())
     }
 
-    /// The CA that is to be the next one, and its keys; empty on a witness.
+    /// Returns the staged CA's certificate and PEM keys, or `None` if no CA is staged. The keys are empty on
+    /// a witness.
     fn held_ca(&self) -> Result<Option<(CaCertificate, String)>, IdentityError> {
         let path = self.next_ca_path();
         if !path.exists() {
@@ -114,10 +110,10 @@ impl Directory {
         Ok(Some((next, keys)))
     }
 
-    /// Keeps a CA that is to take the place of this one; with its keys on full members.
+    /// Stages the CA that will replace the active one. `keys_pem` is `None` on a witness.
     ///
     /// # Errors
-    /// The file system's, or the first key is not the certificate's.
+    /// Fails on an I/O error, or if the first key does not match the certificate.
     pub fn hold_ca(&self, next: &CaCertificate, keys_pem: Option<&str>) -> Result<(), IdentityError> {
         let path = self.next_ca_path();
         if let Some(pem) = keys_pem {
@@ -128,10 +124,8 @@ impl Directory {
         Ok(files::write(&path, (next.pem() + keys_pem.unwrap_or_default()).as_bytes(), 0o600)?)
     }
 
-    /// Takes the CA with this fingerprint into use, if it is held; whether it is in use now. Broken off, it can be done again.
-    ///
-    /// # Errors
-    /// The file system's.
+    /// Activates the staged CA if it has this fingerprint. Returns true if the CA with this fingerprint is
+    /// now active. An interrupted call can safely be repeated.
     pub fn take_ca(&self, ca_sha256: [u8; 32]) -> Result<bool, IdentityError> {
         let now = self.ca_certificate()?;
         if let Some((next, keys)) = self.held_ca()?.filter(|(next, _)| next.sha256() == ca_sha256) {
@@ -145,10 +139,7 @@ impl Directory {
         Ok(now.sha256() == ca_sha256)
     }
 
-    /// The CA before is good no more; whether there was one.
-    ///
-    /// # Errors
-    /// The file system's.
+    /// Removes the previous CA's certificate, so that it is no longer trusted. Returns true if there was one.
     pub fn drop_old_ca(&self) -> Result<bool, IdentityError> {
         let path = self.old_ca_path();
         let is_there = path.exists();
@@ -156,7 +147,8 @@ impl Directory {
         Ok(is_there)
     }
 
-    /// Whose certificates are good beside those of the CA in use.
+    /// Returns the CAs that are trusted in addition to the active one: the previous CA and the staged CA, if
+    /// present.
     pub(super) fn other_cas(&self) -> Result<Vec<CaCertificate>, IdentityError> {
         let paths = [(self.old_ca_path(), false), (self.next_ca_path(), true)];
         let there = paths.into_iter().filter(|(path, _)| path.exists());

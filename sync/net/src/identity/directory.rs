@@ -1,4 +1,4 @@
-//! The directory with a node's identity.
+//! Access to the directory that stores a node's identity.
 
 use super::{Identity, IdentityError, IdentityFile};
 use crate::files::{self, FileError};
@@ -11,17 +11,17 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use tidegate_sync::cluster::{StoreId, TokenId};
 
-/// Where a node's identity lies. See the module's text.
+/// The directory that stores a node's identity, keys and Raft store. See [`crate::identity`] for an overview.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Directory {
     path: PathBuf,
 }
 
 impl Directory {
-    /// An existing directory; `None` if there is none.
+    /// Opens the directory, or returns `None` if it does not exist.
     ///
     /// # Errors
-    /// It cannot be read, or others than its owner can use it.
+    /// Fails if the directory cannot be read, or if other users have access to it.
     pub fn open(path: &Path) -> Result<Option<Self>, IdentityError> {
         let fault = |error| FileError::Io { what: "use the directory", path: path.to_owned(), error };
         let metadata = match std::fs::metadata(path) {
@@ -35,10 +35,11 @@ impl Directory {
         Ok(Some(Directory { path: path.to_owned() }))
     }
 
-    /// A directory that is made if there is none, mode 0700; its parents keep what they are.
+    /// Opens the directory, creating it with mode 0700 if necessary. Missing parents are created with mode
+    /// 0755, and existing parents are not changed.
     ///
     /// # Errors
-    /// As [`Directory::open`], or it cannot be made.
+    /// Fails if the directory cannot be created, or if [`Directory::open`] fails.
     pub fn create(path: &Path) -> Result<Self, IdentityError> {
         let fault = |error| FileError::Io { what: "create the directory", path: path.to_owned(), error };
         match DirBuilder::new().mode(0o700).create(path) {
@@ -53,12 +54,11 @@ impl Directory {
         Self::open(path)?.ok_or_else(|| fault(io::ErrorKind::NotFound.into()).into())
     }
 
-    /// Its path.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Where the Raft store is.
+    /// Returns the path of the Raft store.
     pub fn store_path(&self) -> PathBuf {
         self.path.join("raft.redb")
     }
@@ -75,10 +75,7 @@ impl Directory {
         self.path.join("join.json")
     }
 
-    /// Who this node is; `None`: no member.
-    ///
-    /// # Errors
-    /// The file cannot be read.
+    /// Reads this node's identity. Returns `None` if there is no identity file.
     pub fn identity(&self) -> Result<Option<Identity>, IdentityError> {
         let path = self.identity_path();
         let Some(bytes) = files::read(&path, false)? else { return Ok(None) };
@@ -89,15 +86,12 @@ impl Directory {
         }
     }
 
-    /// Why a member without its identity cannot start.
+    /// Returns the error to report when a member's identity file is missing.
     pub(crate) fn missing_identity(&self) -> IdentityError {
         IdentityError::Missing(self.identity_path())
     }
 
-    /// Makes this node that member. To be written last.
-    ///
-    /// # Errors
-    /// The file system's.
+    /// Writes the identity file, which makes this node a member. Call this after all other files are written.
     pub fn write_identity(&self, identity: &Identity) -> Result<(), IdentityError> {
         let path = self.identity_path();
         let text = serde_json::to_vec_pretty(&IdentityFile::from(identity))
@@ -105,18 +99,12 @@ impl Directory {
         Ok(files::write(&path, &[&text[..], b"\n"].concat(), 0o600)?)
     }
 
-    /// Takes the identity away: what is left belongs to no member.
-    ///
-    /// # Errors
-    /// The file system's.
+    /// Removes the identity file, after which the remaining files belong to no member.
     pub fn forget_identity(&self) -> Result<(), IdentityError> {
         Ok(files::remove(&self.identity_path())?)
     }
 
-    /// Replaces the node's certificate and key, both at once.
-    ///
-    /// # Errors
-    /// The file system's; the old pair is still there then.
+    /// Atomically replaces the node's certificate and key. A failed write leaves the old pair in place.
     pub fn write_certificate(
         &self,
         certificate: &NodeCertificate,
@@ -126,10 +114,10 @@ impl Directory {
         Ok(files::write(&self.node_path(), text.as_bytes(), 0o600)?)
     }
 
-    /// What this node shows to others.
+    /// Loads the node's certificate and key, and the certificates of the trusted CAs.
     ///
     /// # Errors
-    /// A file is missing, cannot be read, can be read by others, or belongs to another node.
+    /// Fails if a file is missing, unreadable, accessible to other users, or belongs to another node.
     pub fn credentials(&self) -> Result<Credentials, IdentityError> {
         let ca = self.ca_certificate()?;
         let path = self.node_path();
@@ -149,11 +137,12 @@ impl Directory {
         Ok(Credentials { others, ..Credentials::new(certificate, key, ca).map_err(pki)? })
     }
 
-    /// Key and store id to join with. The same again for the same token, also after a restart, so that a
-    /// node whose answer was lost is the one that was admitted.
+    /// Returns the key and store ID to use in a join request, and saves them. The same token yields the same
+    /// values, even after a restart, so that the cluster recognises an admitted node that retries after a
+    /// lost response.
     ///
     /// # Errors
-    /// The file system's, or what an earlier attempt left cannot be read.
+    /// Fails on an I/O error, or if the file from an earlier attempt cannot be parsed.
     pub fn begin_join(&self, token: TokenId) -> Result<PendingJoin, IdentityError> {
         let path = self.join_path();
         if let Some(bytes) = files::read(&path, true)? {
@@ -177,21 +166,18 @@ impl Directory {
         Ok(pending)
     }
 
-    /// Forgets what [`Directory::begin_join`] kept: the node is a member, or gave up.
-    ///
-    /// # Errors
-    /// The file system's.
+    /// Removes the state saved by [`Directory::begin_join`], once the node has joined or given up.
     pub fn end_join(&self) -> Result<(), IdentityError> {
         Ok(files::remove(&self.join_path())?)
     }
 }
 
-/// What a node joins with.
+/// The key and store ID of a node that is joining a cluster.
 #[derive(Debug)]
 pub struct PendingJoin {
-    /// The key of its first certificate.
+    /// The private key for the node's first certificate.
     pub key: NodeKey,
-    /// The id of the store that it will create.
+    /// The ID of the Raft store that the node will create.
     pub store: StoreId,
 }
 
@@ -203,11 +189,11 @@ struct JoinFile {
     key: String,
 }
 
-/// A new key and certificate for the node of this directory, made with the CA's key here: also when every
-/// certificate of the cluster has expired. The daemon must not run.
+/// Generates a new key for the node and signs a certificate with the local CA key. This works even if every
+/// certificate in the cluster has expired. The daemon must be stopped.
 ///
 /// # Errors
-/// The daemon runs, there is no identity or no CA key, or the file system's.
+/// Fails if the daemon is running, if the identity or the CA key is missing, or on an I/O error.
 pub fn reissue(
     directory: &Directory,
     now_unix_s: u64,

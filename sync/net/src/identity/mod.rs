@@ -1,8 +1,9 @@
-//! A node's identity on disk: who it is, its certificate and keys, and where its Raft store is.
+//! A node's identity on disk: its IDs, certificate and keys, and the location of its Raft store.
 //!
-//! One directory, its owner's alone. Every file is replaced whole; what must change together lies in one
-//! file (`node.pem` holds certificate and key). `identity.json` is written last: with it the node is a
-//! member, without it nothing else there counts.
+//! All files are in one directory that only its owner can access. Each file is replaced atomically, and data
+//! that must change together shares a file (`node.pem` holds both the certificate and the key).
+//! `identity.json` is written last and marks the node as a member. Without that file, the other files are not
+//! used.
 
 mod boot;
 mod ca;
@@ -19,77 +20,66 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use tidegate_sync::cluster::{ClusterId, NodeId, Role, StoreId};
 
-/// Where it is unless configured otherwise.
+/// The default location of the identity directory.
 pub const DEFAULT_DIRECTORY: &str = "/var/lib/tidegate";
 
-/// Who a node is.
+/// The persistent identity of a cluster member.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Identity {
-    /// Its cluster.
     pub cluster: ClusterId,
-    /// The cluster's name.
     pub cluster_name: String,
-    /// Its number.
     pub node: NodeId,
-    /// Its name.
     pub node_name: String,
-    /// What it does.
     pub role: Role,
-    /// Where peers reach it.
+    /// The addresses at which peers reach this node.
     pub addresses: Vec<SocketAddr>,
-    /// The cluster's generation, as far as the node knows.
+    /// The cluster's recovery generation, as last known to this node.
     pub generation: u32,
-    /// Its store: one that was put in its place is noticed.
+    /// The ID of the node's Raft store, used to detect a replaced store.
     pub store: StoreId,
 }
 
-/// Why the identity cannot be used or written.
+/// An error from reading or writing the identity directory.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// A file.
     #[error(transparent)]
     File(#[from] files::FileError),
-    /// A key or a certificate.
+    /// A key or certificate is unusable.
     #[error("{}: {error}", .path.display())]
     Pki {
-        /// In which file.
         path: PathBuf,
-        /// Why.
         error: PkiError,
     },
-    /// What should be there is not.
+    /// A required file is missing.
     #[error(
         "{} is missing: restore the file, or remove this node from the cluster and join it again",
         .0.display()
     )]
     Missing(PathBuf),
-    /// The file says something else than was written.
+    /// The contents of a file are invalid.
     #[error("{}: {reason}", .path.display())]
     Unreadable {
-        /// The file.
         path: PathBuf,
-        /// Why.
         reason: String,
     },
-    /// Files of two nodes or two clusters are mixed.
+    /// The directory contains files from different nodes or clusters.
     #[error(
         "{} belongs to {found}, but identity.json belongs to {wanted}: restore a matching set of files",
         .path.display()
     )]
     Mixed {
-        /// The file.
         path: PathBuf,
-        /// The node or cluster that it belongs to.
+        /// The node and cluster that the file belongs to.
         found: String,
-        /// The node or cluster that it should belong to.
+        /// The node and cluster named in `identity.json`.
         wanted: String,
     },
-    /// The store: another process has it open.
+    /// The Raft store cannot be locked, for example because another process has it open.
     #[error(transparent)]
     Store(#[from] store::StoreOpenError),
 }
 
-/// `identity.json`.
+/// The contents of `identity.json`.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct IdentityFile {
@@ -106,12 +96,12 @@ struct IdentityFile {
 
 const FORMAT: u32 = 1;
 
-/// Files that only a member's directory holds. A node where one of them is left was a member: it does not begin anew by a
-/// policy file of its own.
+/// Files that exist only in a member's directory. If any of them remains, the node was a member, and must not
+/// start as a standalone node with its local policy file.
 pub(crate) const MEMBERS_ONLY: [&str; 3] = [IDENTITY, BOOT, OWN_ADDRESSES];
 const IDENTITY: &str = "identity.json";
 const BOOT: &str = "boot";
-/// The mark that no translation stands between the member and others: see `cluster::addresses`.
+/// Marker file that records that there is no NAT between this member and its peers. See `cluster::addresses`.
 pub(crate) const OWN_ADDRESSES: &str = "addresses-own";
 
 impl From<&Identity> for IdentityFile {

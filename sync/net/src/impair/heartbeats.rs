@@ -1,28 +1,28 @@
-//! Heartbeats on their delayed way.
+//! A delay queue for outgoing heartbeats.
 
 use std::collections::VecDeque;
 use std::net::{SocketAddr, UdpSocket};
 use std::time::Instant;
 use tidegate_sync::replication::heartbeat::HEARTBEAT_BYTES_MAX;
 
-/// So many at once: a minute of them to sixteen peers. Further ones are lost.
+/// Capacity of the queue, sized for one minute of heartbeats to 16 peers. Further heartbeats are dropped.
 const LATE_MAX: usize = 131_072;
 
 struct LateHeartbeat {
     due: Instant,
-    /// Which of the thread's sockets.
+    /// Index into the heartbeat thread's sockets.
     socket: usize,
     to: SocketAddr,
     length: usize,
     bytes: [u8; HEARTBEAT_BYTES_MAX],
 }
 
-/// Those of one thread. A delay that changes keeps their order.
+/// The delayed heartbeats of one thread. They are sent in FIFO order, even if the delay changes.
 #[derive(Default)]
 pub(crate) struct LateHeartbeats(VecDeque<LateHeartbeat>);
 
 impl LateHeartbeats {
-    /// Keeps one until it is due.
+    /// Queues a heartbeat to be sent at `due`. Drops the heartbeat if the queue is full.
     pub(crate) fn keep(&mut self, due: Instant, socket: usize, to: SocketAddr, packet: &[u8]) {
         if self.0.len() < LATE_MAX && packet.len() <= HEARTBEAT_BYTES_MAX {
             let mut bytes = [0; HEARTBEAT_BYTES_MAX];
@@ -31,14 +31,15 @@ impl LateHeartbeats {
         }
     }
 
-    /// Sends those that are due; returns when the next one is.
+    /// Sends the heartbeats that are due. Returns the due time of the next one, or `None` if the queue is
+    /// empty.
     pub(crate) fn send(&mut self, sockets: &[UdpSocket], now: Instant) -> Option<Instant> {
         while let Some(late) = self.0.front() {
             if late.due > now {
                 return Some(late.due);
             }
             if let Some(socket) = sockets.get(late.socket) {
-                // No route, a full queue: lost, as any other.
+                // Treat a send error (no route, full queue) as ordinary packet loss.
                 let _ = socket.send_to(&late.bytes[..late.length], late.to);
             }
             self.0.pop_front();

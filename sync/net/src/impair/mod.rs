@@ -1,12 +1,12 @@
-//! What a drill does to packets between members: they get lost, or leave later.
+//! Packet loss and delay between members, injected by drills.
 //!
-//! | file | holds |
+//! | Module | Contents |
 //! |---|---|
-//! | `socket` | the same for QUIC: a runtime whose sockets ask here |
-//! | `heartbeats` | heartbeats that leave later |
+//! | `socket` | A quinn runtime whose sockets apply the impairment to QUIC packets |
+//! | `heartbeats` | The queue of delayed heartbeats |
 //!
-//! Raft, session records and heartbeats all pass by here, so a member that is cut off is cut off whole. An impairment
-//! ends by its own clock, whatever becomes of who ordered it.
+//! Raft messages, session records and heartbeats all pass through this module, so a partition isolates a
+//! member completely. An impairment expires at its own deadline, even if the requester has disappeared.
 
 mod heartbeats;
 mod socket;
@@ -19,26 +19,26 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// What packets to and from some members suffer, from one moment to another.
+/// Loss or delay applied to the packets exchanged with some members, for a limited time.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Impairment {
-    /// Addresses of the members; empty: all.
+    /// Addresses of the affected members. An empty list matches all members.
     pub peers: Vec<IpAddr>,
-    /// Nothing that they send arrives.
+    /// Drop all packets from the affected members.
     pub stops_in: bool,
-    /// Nothing that is sent to them arrives.
+    /// Drop all packets to the affected members.
     pub stops_out: bool,
-    /// So many packets of a hundred get lost, each way.
+    /// Percentage of packets dropped at random, in each direction.
     pub loss_percent: u8,
-    /// What is sent to them leaves so much later.
+    /// Delay added to packets sent to the affected members.
     pub delay: Duration,
-    /// From then on it counts: who ordered it is answered before.
+    /// The start time, which leaves time to answer the requester before the impairment takes effect.
     pub from: Instant,
-    /// From then on nothing of it does.
+    /// The time at which the impairment expires.
     pub until: Instant,
 }
 
-/// What becomes of a packet that is about to leave.
+/// The verdict for an outgoing packet: send, drop or delay.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum PacketFate {
     Leaves,
@@ -46,33 +46,33 @@ pub(crate) enum PacketFate {
     LeavesAfter(Duration),
 }
 
-/// The impairment of one node, if there is one. Shared by all of its sockets to other members.
+/// The node's current impairment, if any. Shared by all of the node's sockets to other members.
 #[derive(Default, Debug)]
 pub struct Impairments(ArcSwapOption<Impairment>);
 
 impl Impairments {
-    /// This counts from now on, and what was before does not.
+    /// Replaces the current impairment. `None` clears it.
     pub fn set(&self, impairment: Option<Impairment>) {
         self.0.store(impairment.map(Arc::new));
     }
 
-    /// What counts for packets to and from an address.
+    /// Returns the impairment that currently applies to packets to and from `address`, if any.
     fn of(&self, address: IpAddr) -> Option<Arc<Impairment>> {
         let address = address.to_canonical();
         let concerns = |it: &Arc<Impairment>| {
             (it.peers.is_empty() || it.peers.contains(&address))
                 && (it.from..it.until).contains(&Instant::now())
         };
-        // Mostly there is none: one load, and no clock.
+        // In the common case with no impairment, this is one atomic load and no clock read.
         self.0.load().as_ref().filter(|it| concerns(it)).cloned()
     }
 
-    /// Whether packets must be looked at one by one.
+    /// Returns true if an impairment is set, in which case packets must be checked individually.
     fn is_any(&self) -> bool {
         self.0.load().is_some()
     }
 
-    /// What becomes of a packet to that address.
+    /// Returns the verdict for a packet sent to `to`.
     pub(crate) fn fate(&self, to: IpAddr) -> PacketFate {
         match self.of(to) {
             None => PacketFate::Leaves,
@@ -82,7 +82,7 @@ impl Impairments {
         }
     }
 
-    /// Whether a packet from that address has arrived.
+    /// Returns true if a packet from `from` should be delivered, or false if it should be dropped.
     pub(crate) fn lets_in(&self, from: IpAddr) -> bool {
         self.of(from).is_none_or(|it| !it.stops_in && !it.draws_loss())
     }
@@ -119,7 +119,7 @@ mod tests {
         assert_eq!((impairments.fate(a), impairments.lets_in(a)), (PacketFate::Leaves, true));
         impairments.set(Some(cut(&["10.0.0.1"])));
         assert_eq!((impairments.fate(a), impairments.lets_in(a)), (PacketFate::Lost, true));
-        // As a socket for both families names it.
+        // A dual-stack socket reports the address in IPv4-mapped form.
         assert_eq!(impairments.fate("::ffff:10.0.0.1".parse().unwrap()), PacketFate::Lost);
         assert_eq!(impairments.fate(b), PacketFate::Leaves);
         impairments.set(Some(Impairment { stops_in: true, stops_out: false, ..cut(&[]) }));
@@ -139,7 +139,7 @@ mod tests {
         impairments.set(Some(some));
         let fates: Vec<PacketFate> = (0..2_000).map(|_| impairments.fate(a)).collect();
         let lost = fates.iter().filter(|fate| **fate == PacketFate::Lost).count();
-        // Ten standard deviations to each side.
+        // The range extends about ten standard deviations on each side of the mean.
         assert!((400..800).contains(&lost), "{lost} of 2000 at 30 %");
         assert!(fates.iter().all(|fate| matches!(fate, PacketFate::Lost | PacketFate::LeavesAfter(LONG))));
     }

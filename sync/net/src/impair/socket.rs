@@ -1,4 +1,4 @@
-//! QUIC sockets whose packets may be impaired.
+//! QUIC sockets that apply a drill's packet loss and delay.
 
 use super::{Impairments, PacketFate};
 use quinn::udp::{EcnCodepoint, RecvMeta, Transmit};
@@ -12,10 +12,10 @@ use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 
-/// Packets of one socket that are on their delayed way; further ones are lost, as on a full link.
+/// Capacity of a socket's delay queue, in packets. Further packets are dropped, as on a congested link.
 const LATE_MAX: usize = 16_384;
 
-/// Tokio, with sockets that ask what becomes of each packet.
+/// A wrapper around quinn's tokio runtime whose sockets check each packet against the current impairment.
 #[derive(Debug)]
 pub(crate) struct ImpairedRuntime(pub(crate) Arc<Impairments>);
 
@@ -42,11 +42,11 @@ impl Runtime for ImpairedRuntime {
 struct ImpairedSocket {
     inner: Arc<dyn AsyncUdpSocket>,
     impairments: Arc<Impairments>,
-    /// To the task that sends what is delayed; from the first such packet on.
+    /// The queue to the task that sends delayed packets. Both are created when the first packet is delayed.
     late: OnceLock<mpsc::Sender<LatePacket>>,
 }
 
-/// A packet that leaves later.
+/// A packet in the delay queue.
 #[derive(Debug)]
 struct LatePacket {
     due: Instant,
@@ -63,7 +63,7 @@ impl ImpairedSocket {
             tokio::spawn(send_late(self.inner.clone(), receiver));
             sender
         });
-        // No room: lost.
+        // If the queue is full, the packet is dropped.
         let _ = late.try_send(LatePacket {
             due: Instant::now() + delay,
             to: it.destination,
@@ -74,13 +74,13 @@ impl ImpairedSocket {
     }
 }
 
-/// Sends what is delayed, in order, until the socket is gone.
+/// Sends delayed packets in order until the impaired socket is dropped.
 async fn send_late(socket: Arc<dyn AsyncUdpSocket>, mut late: mpsc::Receiver<LatePacket>) {
     while let Some(it) = late.recv().await {
         tokio::time::sleep_until(it.due.into()).await;
         let LatePacket { to: destination, from: src_ip, ecn, contents, .. } = &it;
         let (destination, src_ip, ecn) = (*destination, *src_ip, *ecn);
-        // A packet that the socket does not take now is lost.
+        // If the socket cannot send immediately, the packet is dropped.
         let _ = socket.try_send(&Transmit { destination, ecn, contents, segment_size: None, src_ip });
     }
 }
@@ -95,7 +95,8 @@ impl AsyncUdpSocket for ImpairedSocket {
             PacketFate::Leaves => self.inner.try_send(transmit),
             PacketFate::Lost => Ok(()),
             PacketFate::LeavesAfter(delay) => {
-                // quinn may still hand over several datagrams of one size as one, as it does while nothing is impaired.
+                // quinn may still pass a GSO batch of equal-sized datagrams, as it does when no impairment is
+                // set.
                 let size = transmit.segment_size.unwrap_or(transmit.contents.len()).max(1);
                 for contents in transmit.contents.chunks(size) {
                     let one = Transmit {
@@ -122,7 +123,7 @@ impl AsyncUdpSocket for ImpairedSocket {
         if self.impairments.is_any() {
             for it in &mut meta[..received] {
                 if !self.impairments.lets_in(it.addr.ip()) {
-                    // Nobody reads an empty one.
+                    // Drop the datagram by making it empty, which quinn ignores.
                     it.len = 0;
                 }
             }
@@ -135,7 +136,7 @@ impl AsyncUdpSocket for ImpairedSocket {
     }
 
     fn max_transmit_segments(&self) -> usize {
-        // One by one, so that each is lost or not by itself.
+        // Disable GSO during an impairment, so that each datagram is dropped independently.
         if self.impairments.is_any() { 1 } else { self.inner.max_transmit_segments() }
     }
 
@@ -162,7 +163,7 @@ mod tests {
         (ImpairedRuntime(impairments.clone()).wrap_udp_socket(socket).unwrap(), address)
     }
 
-    /// What comes next: its bytes, as far as they are to be read.
+    /// Receives the next datagram. The result is empty if the impairment dropped the datagram.
     async fn next(socket: &Arc<dyn AsyncUdpSocket>) -> Vec<u8> {
         let (mut bytes, mut meta) = ([0; 2048], [RecvMeta::default()]);
         let received = poll_fn(|cx| {
@@ -194,7 +195,7 @@ mod tests {
         send(&here, to, b"never", None);
         impair(false, false, 50);
         let sent = Instant::now();
-        // Two packets of three bytes that the caller gave as one.
+        // Send two 3-byte datagrams as one GSO batch.
         send(&here, to, b"onetwo", Some(3));
         assert_eq!((next(&there).await, next(&there).await), (b"one".to_vec(), b"two".to_vec()));
         assert!(sent.elapsed() >= Duration::from_millis(50));

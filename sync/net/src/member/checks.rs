@@ -1,13 +1,13 @@
-//! Names and addresses that a node may have.
+//! Validation of member names and addresses.
 
 use std::net::SocketAddr;
 
-/// Longest node name.
+/// Maximum length of a name, in bytes.
 const NAME_LONGEST: usize = 63;
-/// Most addresses of a node.
+/// Maximum number of addresses per member.
 const ADDRESSES: usize = 8;
 
-/// A name that can stand in tables, certificates and command lines.
+/// Checks that a name is safe to use in tables, certificates and command lines.
 pub(crate) fn check_name(name: &str) -> Result<(), String> {
     let fine = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     let begins = name.chars().next().is_some_and(|c| c.is_ascii_alphabetic());
@@ -21,7 +21,7 @@ pub(crate) fn check_name(name: &str) -> Result<(), String> {
     }
 }
 
-/// Addresses that peers can dial.
+/// Checks that there are 1 to [`ADDRESSES`] addresses and that peers can connect to each of them.
 pub(crate) fn check_addresses(addresses: &[SocketAddr]) -> Result<(), String> {
     if addresses.is_empty() || addresses.len() > ADDRESSES {
         return Err(format!(

@@ -1,4 +1,4 @@
-//! What was refused or dropped, and log lines at a bounded rate.
+//! Counters for a member's connections, and a rate limiter for log messages.
 
 use super::health::ConnectionCounters;
 use std::collections::BTreeMap;
@@ -6,7 +6,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-/// The counters behind [`ConnectionCounters`].
+/// The atomic counters behind [`ConnectionCounters`].
 #[derive(Default)]
 pub(crate) struct Counting {
     pub(crate) handshakes_refused: AtomicU64,
@@ -18,7 +18,7 @@ pub(crate) struct Counting {
     pub(crate) elections: AtomicU64,
 }
 
-/// Adds one.
+/// Increments a counter.
 pub(crate) fn count(counter: &AtomicU64) {
     counter.fetch_add(1, Relaxed);
 }
@@ -38,8 +38,9 @@ impl Counting {
     }
 }
 
-/// Lets one line a subject through in an interval, and says how many it held back; and so many lines of all
-/// subjects together, because strangers can think of any number of them.
+/// A log rate limiter that allows one message per subject per interval and counts the suppressed ones. It
+/// also limits the total across all subjects, because unauthenticated peers can generate any number of
+/// subjects.
 pub(crate) struct LogGate {
     interval: Duration,
     seen: Mutex<ErrorSeen>,
@@ -48,11 +49,11 @@ pub(crate) struct LogGate {
 #[derive(Default)]
 struct ErrorSeen {
     subjects: BTreeMap<String, (Instant, u64)>,
-    /// When the interval of all subjects began, and how many lines passed in it.
+    /// The start of the current global interval, and the number of messages allowed in it so far.
     window: Option<(Instant, usize)>,
 }
 
-/// Lines of all subjects in an interval.
+/// Maximum number of messages per interval, across all subjects.
 const LINES: usize = 100;
 
 impl LogGate {
@@ -60,14 +61,15 @@ impl LogGate {
         LogGate { interval, seen: Mutex::default() }
     }
 
-    /// `Some(n)`: log it, n lines like it were held back before.
+    /// Returns `Some(n)` if the message should be logged, where `n` is the number of messages suppressed for
+    /// this subject since the last one. Returns `None` if the message should be suppressed.
     pub(crate) fn pass(&self, subject: &str, now: Instant) -> Option<u64> {
         let mut seen = self.seen.lock().unwrap_or_else(|e| e.into_inner());
         let ErrorSeen { subjects, window } = &mut *seen;
         let (since, lines) = window.get_or_insert((now, 0));
         if now.duration_since(*since) >= self.interval {
             (*since, *lines) = (now, 0);
-            // Older ones may speak again, so nothing is remembered that says otherwise.
+            // Forget old subjects, which are no longer rate-limited anyway.
             subjects.retain(|_, (last, _)| now.duration_since(*last) < 2 * self.interval);
         }
         if *lines >= LINES {
@@ -103,7 +105,8 @@ mod tests {
         assert_eq!(gate.pass("b", at(1)), Some(0));
         assert_eq!(gate.pass("a", at(9)), None);
         assert_eq!(gate.pass("a", at(10)), Some(2));
-        // Red without the bound of all together: memory and log grow with what strangers think of.
+        // Fails without the global limit, which stops unauthenticated peers from growing the map and the log
+        // without bound.
         let passed = (0..10_000).filter(|n| gate.pass(&n.to_string(), at(25)).is_some()).count();
         assert_eq!(passed, LINES);
         assert!(gate.seen.lock().unwrap().subjects.len() <= LINES + 2);

@@ -1,4 +1,4 @@
-//! How a member reaches another one: its addresses in turn, until one answers as the member that was meant.
+//! Outbound connections: tries a member's addresses in turn until the expected member answers.
 
 use super::peer::{DialledPeer, LastDial};
 use super::shared::MemberShared;
@@ -16,19 +16,20 @@ use std::time::Duration;
 use tidegate_sync::cluster::{Member, NodeId};
 use tokio::time::timeout;
 
-/// How long hellos may take: the other side may look for a while whether an older process of this node is still alive.
+/// Timeout for the hello exchange. It allows for the time that the peer may spend checking whether an older
+/// process of this node is still alive.
 const HELLO: Duration = Duration::from_secs(6);
 
-/// What connections are dialled for.
+/// Dial settings for one kind of connection (control or session replication).
 pub(crate) struct Purpose {
-    /// For log lines, behind "not reached".
+    /// Text that follows "cannot connect to node N" in log messages.
     pub(crate) words: &'static str,
-    /// First and longest pause between rounds over a peer's addresses.
+    /// The initial and maximum backoff between rounds over a peer's addresses.
     pub(crate) pauses: (Duration, Duration),
     pub(crate) config: fn(&Tls) -> &quinn::ClientConfig,
 }
 
-/// Why there is no connection.
+/// An error from connecting to a member.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DialError {
     #[error("{0}")]
@@ -41,7 +42,8 @@ pub(crate) enum DialError {
     Late,
 }
 
-/// Dials until a connection stands and `meet` has come to an end on it: hellos, and whatever else the two say first.
+/// Connects to a peer, retrying with exponential backoff until a connection is established and `meet`
+/// succeeds on it. `meet` performs the hello exchange and any other initial messages.
 pub(crate) async fn dial<T, F: Future<Output = Result<T, DialError>>>(
     shared: &Arc<MemberShared>,
     peer: &DialledPeer,
@@ -52,7 +54,8 @@ pub(crate) async fn dial<T, F: Future<Output = Result<T, DialError>>>(
     let mut addresses = peer.addresses.subscribe();
     loop {
         let mut round = addresses.borrow_and_update().clone();
-        // One that was given another address calls from there, and tells the cluster only once it is reached.
+        // Also try the source address of the peer's inbound connection. A peer whose address has changed can
+        // announce the new one to the cluster only after it has been reached.
         round.extend(shared.peers.calls_from(peer.id, &round));
         let mut errors = Vec::new();
         for address in round {
@@ -77,14 +80,15 @@ fn failed(peer: &DialledPeer, shared: &MemberShared, purpose: &Purpose, error: S
     peer.failures.fetch_add(1, Relaxed);
     let words = purpose.words;
     let is_new = peer.last().error.replace(error.clone()).as_ref() != Some(&error);
-    // The same again is told at the gate's rate, something new at once.
+    // Log a new error immediately, and rate-limit a repeated one.
     let held = shared.may_log(&format!("dial {}{words} {error}", peer.id));
     if let Some(held) = held.or_else(|| is_new.then(String::new)) {
         tracing::warn!("cannot connect to node {}{words}: {error}{held}", peer.id);
     }
 }
 
-/// Half to all of a pause, so that nodes that lost each other at once do not meet at once.
+/// Sleeps for a random 50% to 100% of `pause`, so that nodes that disconnected together do not reconnect at
+/// the same moment.
 pub(crate) async fn pause_about(pause: Duration) {
     tokio::time::sleep(pause.mul_f64(rand::random_range(0.5..1.0))).await;
 }
@@ -109,7 +113,7 @@ async fn dial_at<T, F: Future<Output = Result<T, DialError>>>(
     met
 }
 
-/// One handshake.
+/// Performs one QUIC handshake with `address`, with a timeout of [`CONNECT`].
 pub(crate) async fn connect(
     endpoint: &Endpoint,
     address: SocketAddr,
@@ -123,14 +127,16 @@ pub(crate) async fn connect(
     }
 }
 
-/// Who answered, the members that it knows, and the stream on which it may say more.
+/// A peer's acceptance of a hello: its own hello, its member list, and the stream on which more data may
+/// follow.
 pub(crate) struct Answered {
     pub(crate) hello: Hello,
     pub(crate) members: BTreeMap<NodeId, Member>,
     pub(crate) receive: RecvStream,
 }
 
-/// Says hello, with `more` behind it, and checks that the peer answers.
+/// Sends this node's hello followed by `more`, and verifies that the response comes from `peer`. If the peer
+/// reports that this node was removed or fenced, this node may leave the cluster.
 pub(crate) async fn say_hello(
     shared: &Arc<MemberShared>,
     peer: NodeId,
@@ -154,12 +160,13 @@ pub(crate) async fn say_hello(
             learn(shared, peer, &refusal);
             Err(DialError::Refused(refusal))
         }
-        // If the certificate was refused, the reason is the connection's, not the stream's.
+        // If the certificate was rejected, the connection's close reason explains the failure and the stream
+        // error does not.
         Err(error) => Err(connection.close_reason().map_or(error.into(), closed)),
     }
 }
 
-/// What a refusal means for this node.
+/// Updates this node's membership state if the refusal says that the node was removed or fenced.
 fn learn(shared: &Arc<MemberShared>, peer: NodeId, refusal: &HelloRefusal) {
     match refusal.code {
         HelloCode::Removed => shared.learn_removal(peer),
@@ -168,7 +175,8 @@ fn learn(shared: &Arc<MemberShared>, peer: NodeId, refusal: &HelloRefusal) {
     }
 }
 
-/// Whether the one who answered is the member that was dialled.
+/// Verifies the protocol version, identity, generation and store ID in the response from `peer`. A newer
+/// generation may fence this node.
 fn check(shared: &Arc<MemberShared>, peer: NodeId, version: u16, it: &Hello) -> Result<(), DialError> {
     let wrong = |what: &str| Err(DialError::Failed(what.to_owned()));
     if version < shared.versions.min || version > shared.versions.max {

@@ -1,18 +1,20 @@
-//! The digest of the state, for whoever asks what a member says of itself.
+//! Caches the digest of the cluster state for node reports.
 //!
-//! It is over every text and list of the state, and the thread that is asked also carries Raft's messages and session
-//! records. So it is computed on another one, and once for each state.
+//! The digest covers every text and list in the state, and the thread that serves the request also carries
+//! Raft messages and session records. The digest is therefore computed on a blocking thread, and only once
+//! per state.
 
 use std::sync::{Arc, Weak};
 use tidegate_sync::cluster::ClusterState;
 use tokio::sync::Mutex;
 
-/// The last digest, and the state that it is of.
+/// The most recent digest and the state from which it was computed.
 #[derive(Default)]
 pub(crate) struct LastDigest(Mutex<(Weak<ClusterState>, [u8; 32])>);
 
 impl LastDigest {
-    /// [`ClusterState::digest`]. One is computed at a time.
+    /// Returns [`ClusterState::digest`] for `state`, from the cache if possible. Concurrent calls are
+    /// serialised.
     pub(crate) async fn of(&self, state: &Arc<ClusterState>) -> [u8; 32] {
         self.by(state, ClusterState::digest).await
     }
@@ -23,7 +25,8 @@ impl LastDigest {
         if !last.0.ptr_eq(&this) {
             let held = state.clone();
             let computed = tokio::task::spawn_blocking(move || compute(&held)).await;
-            // A runtime that ends gives no thread.
+            // A runtime that is shutting down cannot spawn a blocking task, so compute the digest here in
+            // that case.
             *last = (this, computed.unwrap_or_else(|_| compute(state)));
         }
         last.1
@@ -38,7 +41,8 @@ mod tests {
 
     thread_local!(static IS_ASKED: Cell<bool> = const { Cell::new(false) });
 
-    /// Red when the thread that is asked computes it, when it is computed twice for one state, or is kept for the next.
+    /// Fails if the digest is computed on the calling thread, computed twice for one state, or reused for a
+    /// different state.
     #[tokio::test]
     async fn a_digest_is_computed_elsewhere_and_once_for_each_state() {
         let mut state = Arc::new(ClusterState::founded(Founding {

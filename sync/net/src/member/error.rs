@@ -1,26 +1,25 @@
-//! Why a call of the cluster handle failed.
+//! Errors returned by the cluster handle, and this node's membership state.
 
 use std::path::PathBuf;
 use std::time::Duration;
 use tidegate_sync::cluster::{ClusterId, NodeId, ProposalRefusal, RequestId, TokenError};
 
-/// Why a cluster could not be founded, joined or opened.
+/// An error from creating, joining or opening a cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum MemberOpenError {
-    /// There is an identity already.
+    /// The directory already contains a member identity.
     #[error(
         "{} already holds a member identity (node {node} of cluster {cluster}). To create or join another \
          cluster, first remove this node from cluster {cluster} and move that directory aside", path.display()
     )]
     Member {
-        /// The directory.
         path: PathBuf,
         /// The cluster's name.
         cluster: String,
         /// The node's name.
         node: String,
     },
-    /// There is no identity.
+    /// The directory contains no member identity.
     #[error(
         "{} holds no member identity: run `tidegate cluster init` or `tidegate cluster join` first",
         .0.display()
@@ -39,41 +38,39 @@ pub enum MemberOpenError {
          again", .0.display()
     )]
     WipedStore(PathBuf),
-    /// No socket on that address.
+    /// A socket cannot be bound to the address.
     #[error("cannot listen on {address}: {message}")]
     Listen {
-        /// The address.
         address: std::net::SocketAddr,
-        /// What the system said.
+        /// The error from the operating system.
         message: String,
     },
-    /// A name or address that a member cannot have.
+    /// A member name or address is invalid.
     #[error("{0}")]
     Invalid(String),
-    /// The token is none.
+    /// The join token is malformed.
     #[error(transparent)]
     Token(#[from] TokenError),
     /// The cluster refused the node.
     #[error("{}", tidegate_sync::cluster::display_text(&.0.to_string()))]
     Refused(ProposalRefusal),
-    /// The member that was asked refused before anything was committed.
+    /// The contacted member refused the join request before anything was committed.
     #[error("{address} refused the join request: {message}")]
     JoinRefused {
-        /// The address of that member.
+        /// The address of the contacted member.
         address: std::net::SocketAddr,
-        /// Why.
         message: String,
     },
-    /// Nobody let the node in; each address with what became of it.
+    /// No member admitted the node.
     #[error(
         "could not join the cluster{}:{}",
         .within.map(|w| format!(" within {} s", w.as_secs())).unwrap_or_default(),
         lines(.tried)
     )]
     Join {
-        /// How long it was tried; `None`: it was given up, because waiting does not help.
+        /// How long the node kept trying, or `None` if it gave up early because retrying would not help.
         within: Option<Duration>,
-        /// Addresses, and the last error of each.
+        /// Each address that was tried, with its last error.
         tried: Vec<(std::net::SocketAddr, String)>,
     },
 }
@@ -82,10 +79,10 @@ fn lines(tried: &[(std::net::SocketAddr, String)]) -> String {
     tried.iter().map(|(address, why)| format!("\n  {address}: {why}")).collect()
 }
 
-/// Why a proposal was not answered.
+/// An error that prevented a proposal from returning an outcome.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ProposeError {
-    /// No leader took it; it will not take effect.
+    /// No leader accepted the proposal, so it will not take effect.
     #[error("{0}. Nothing was changed, and forwarding continues with the last agreed policy")]
     NoQuorum(String),
     /// The proposal may or may not take effect.
@@ -94,23 +91,23 @@ pub enum ProposeError {
          Check whether the change took effect before you try again", .within.as_secs()
     )]
     OutcomeUnknown {
-        /// The proposal's id, under which its answer is kept.
+        /// The request ID under which the cluster records the outcome.
         id: RequestId,
-        /// How long an answer was waited for.
+        /// How long this node waited for the outcome.
         within: Duration,
     },
-    /// The leader cannot take it as it is.
+    /// The leader rejected the proposal as invalid.
     #[error("{0}")]
     Invalid(String),
-    /// A witness changes nothing.
+    /// This node is a witness, which cannot propose changes.
     #[error(
         "this node is a witness, which only votes and cannot make changes\n  help: run the command on {ask}"
     )]
     Witness {
-        /// Names of the nodes that can.
+        /// The names of the nodes that can propose changes.
         ask: String,
     },
-    /// This node takes no part any more.
+    /// This node no longer takes part in Raft.
     #[error("{0}")]
     Standing(MembershipState),
 }
@@ -125,24 +122,24 @@ impl ProposeError {
     }
 }
 
-/// Why a read was not answered.
+/// An error from a linearizable read.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ReadError {
-    /// No leader confirmed that the copy is the newest.
+    /// No leader confirmed that the local state is up to date.
     #[error("no quorum: {0}")]
     NoQuorum(String),
-    /// This node takes no part any more.
+    /// This node no longer takes part in Raft.
     #[error("{0}")]
     Standing(MembershipState),
 }
 
-/// Why a certificate was not renewed.
+/// An error from renewing this node's certificate.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum RotateError {
-    /// No full member signed it.
+    /// No firewall node signed the certificate request.
     #[error("no new certificate could be issued: {0}")]
     NotSigned(String),
-    /// It is good from later on, and nobody changed that.
+    /// The new certificate is not valid yet, and no member reissued it with an earlier start time.
     #[error("{0}")]
     NotYetGood(String),
     /// The certificate could not be written.
@@ -151,7 +148,7 @@ pub enum RotateError {
     /// This node can no longer make changes, for example because it was removed.
     #[error("the certificate was not renewed: {0}")]
     NotAMember(ProposeError),
-    /// It is in use here, but the cluster did not take note of it.
+    /// This node uses the new certificate, but the cluster did not confirm that it recorded the certificate.
     #[error(
         "this node has a new certificate, but the cluster did not confirm that it registered the \
          certificate ({}). Run `tidegate cluster rotate` again",
@@ -160,29 +157,28 @@ pub enum RotateError {
     NotRecorded(ProposeError),
 }
 
-/// Why the cluster's CA was not changed.
+/// An error from changing the cluster's CA.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ChangeCaError {
-    /// The new one could not be made or kept here.
+    /// The new CA could not be created or stored on this node.
     #[error("cannot change the cluster's CA: {0}")]
     Identity(String),
-    /// A member does not hold the new one.
+    /// A member did not store the new CA.
     #[error("cannot change the cluster's CA, because node {member} could not store the new CA: {why}")]
     NotHeld {
         /// The member's name.
         member: String,
-        /// Why not.
         why: String,
     },
-    /// It was not agreed on.
+    /// The proposal to change the CA failed.
     #[error("cannot change the cluster's CA: {0}")]
     NotAgreed(#[from] ProposeError),
-    /// This node is at it already.
+    /// This node is already changing the CA.
     #[error(
         "this node is already changing the cluster's CA: wait up to two minutes for that change to finish"
     )]
     UnderWay,
-    /// It is in use, and the old one is as well.
+    /// The new CA is active, but the old CA is still trusted.
     #[error(
         "the new CA is in use, but the old CA is still trusted, probably because the cluster has lost \
          quorum. The old CA will be retired automatically once the cluster has quorum"
@@ -190,32 +186,31 @@ pub enum ChangeCaError {
     OldStays,
 }
 
-/// What this node is to the cluster.
+/// This node's membership state in the cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum MembershipState {
-    /// A member.
     Member,
-    /// The node was removed for good.
+    /// The node was permanently removed.
     Removed {
-        /// Who said so; `None`: its own copy of the log.
+        /// The peer that reported the removal, or `None` if the node learned of it from its own Raft log.
         told_by: Option<NodeId>,
     },
-    /// The cluster was recovered without it.
+    /// The cluster was recovered without this node.
     Fenced {
-        /// The generation that it belongs to.
+        /// The generation that this node belongs to.
         own: u32,
-        /// The cluster's generation now.
+        /// The cluster's current generation.
         now: u32,
     },
-    /// Its store failed; it forwards on, but takes no part in decisions.
+    /// The Raft store failed. The node keeps forwarding, but no longer takes part in Raft.
     StoreFailed {
-        /// What failed, and what to do.
+        /// A description of the failure and how to fix it.
         message: String,
     },
 }
 
 impl MembershipState {
-    /// Whether it takes part in the cluster at all: a failed store does not end that.
+    /// Returns true unless the node was removed or fenced. A node whose store failed is still a member.
     pub(crate) fn takes_part(&self) -> bool {
         matches!(self, MembershipState::Member | MembershipState::StoreFailed { .. })
     }
@@ -240,15 +235,15 @@ impl std::fmt::Display for MembershipState {
     }
 }
 
-/// Why a recovery was refused.
+/// An error from a forced cluster recovery.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoverError {
-    /// A witness cannot carry a cluster.
+    /// A witness has no CA key, so it cannot recover the cluster.
     #[error(
         "cannot recover the cluster from a witness, which has no CA key: run the command on a firewall node"
     )]
     Witness,
-    /// This node is no member.
+    /// This node is not listed as a member in its own cluster state.
     #[error(
         "cannot recover the cluster from this node: the node is not listed as a member in its own copy of \
          the cluster state"
@@ -257,7 +252,7 @@ pub enum RecoverError {
     /// The directory or the store cannot be used.
     #[error(transparent)]
     Open(#[from] MemberOpenError),
-    /// The cluster is another one.
+    /// The cluster ID differs from the expected one.
     #[error("cluster {0} was expected")]
     Cluster(ClusterId),
 }

@@ -1,4 +1,5 @@
-//! Who calls: a member's hello is heard, judged and answered before anything else is read from its connection.
+//! Inbound connections: reads, validates and answers a member's hello before anything else is read from its
+//! connection.
 
 use super::lobby::{CROWDED, HANDSHAKE, LobbyPlace};
 use super::peers::Inbound;
@@ -13,10 +14,11 @@ use std::time::Duration;
 use tidegate_sync::cluster::{Member, NodeId};
 use tokio::time::{Instant, timeout};
 
-/// How long a new process of a node waits for signs of life of the old one: above the keep-alive interval.
+/// How long a hello from a peer's new process is held while this node checks whether the old process is still
+/// alive. Must exceed the QUIC keep-alive interval.
 const OLD_ALIVE: Duration = Duration::from_millis(1_500);
 
-/// Why a caller is not let in.
+/// The reason for rejecting an inbound connection.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CallerError {
     #[error("{0}")]
@@ -28,13 +30,13 @@ pub(crate) enum CallerError {
 }
 
 impl CallerError {
-    /// Whether the caller broke the protocol.
+    /// Returns true if the connecting node violated the protocol.
     pub(crate) fn is_violation(&self) -> bool {
         matches!(self, CallerError::Message(error) if error.is_violation())
     }
 }
 
-/// A member whose hello was accepted, and the stream of it.
+/// A connecting member whose hello was accepted but not yet answered, with the stream that carried the hello.
 pub(crate) struct Caller {
     version: u16,
     pub(crate) hello: Hello,
@@ -43,7 +45,7 @@ pub(crate) struct Caller {
 }
 
 impl Caller {
-    /// Answers its hello, with these members and `more` behind them.
+    /// Accepts the hello: sends this node's hello and `members`, followed by `more`, and finishes the stream.
     pub(crate) async fn answer(
         mut self,
         shared: &MemberShared,
@@ -58,7 +60,8 @@ impl Caller {
     }
 }
 
-/// Lets a caller take as long as greetings may, unless another one gets its place.
+/// Runs `greeting` with the handshake timeout. Fails early if the connection is evicted from its pending
+/// handshake slot.
 pub(crate) async fn in_time<T>(
     place: &LobbyPlace,
     greeting: impl Future<Output = Result<T, CallerError>>,
@@ -72,7 +75,8 @@ pub(crate) async fn in_time<T>(
     }
 }
 
-/// Ends the connection of a caller that is not let in. `purpose`: what it called for, as log lines name it.
+/// Logs the rejection of an inbound connection and closes the connection. `purpose` describes the kind of
+/// connection in the log message.
 pub(crate) async fn turn_away(
     shared: &MemberShared,
     id: NodeId,
@@ -89,12 +93,13 @@ pub(crate) async fn turn_away(
             printable(&why.to_string(), 400)
         );
     }
-    // The refusal is read before the connection goes.
+    // Give the peer up to a second to read the refusal before closing the connection.
     let _ = timeout(Duration::from_secs(1), connection.closed()).await;
     connection.close(Close::Refused.code(), why.to_string().as_bytes());
 }
 
-/// Hears the hello of a member that its certificate shows as `id`. One that is refused is told why.
+/// Reads and validates the hello of the member whose certificate identifies it as `id`. If the hello is
+/// refused, sends the reason to the peer.
 pub(crate) async fn hear_hello(
     shared: &Arc<MemberShared>,
     id: NodeId,
@@ -127,7 +132,8 @@ pub(crate) async fn hear_hello(
     Err(why)
 }
 
-/// The newest protocol version that a peer and this node speak; or why the two cannot talk.
+/// Returns the newest protocol version that both this node and the peer support. Fails if there is none, or
+/// if the peer does not support the cluster's current format.
 pub(crate) fn common_version(shared: &MemberShared, it: Versions) -> Result<u16, String> {
     let (own, build, agreed) = (shared.versions, &shared.options.build, shared.state.borrow().format);
     match own.common(it) {
@@ -147,7 +153,8 @@ pub(crate) fn common_version(shared: &MemberShared, it: Versions) -> Result<u16,
     }
 }
 
-/// Whether a peer that the certificate shows as `id` may come in with that hello.
+/// Validates a hello against the certificate's node `id`, the generation, the member list and the recorded
+/// store ID. A newer generation from a firewall node fences this node.
 fn judge(shared: &Arc<MemberShared>, id: NodeId, hello: &Hello) -> Result<(), HelloRefusal> {
     let no = |code, text: String| Err(HelloRefusal::new(code, text));
     if (hello.cluster, hello.node) != (shared.cluster, id) {
@@ -213,13 +220,14 @@ fn judge(shared: &Arc<MemberShared>, id: NodeId, hello: &Hello) -> Result<(), He
     Ok(())
 }
 
-/// Two processes with one identity (a copied directory) would vote twice. A restarted one is let in as soon
-/// as the old one is silent.
+/// Refuses the hello if another process with the same node ID is still connected and sending packets. Two
+/// processes with one identity (from a copied directory) would vote twice. A restarted process is admitted
+/// once the old connection closes or has been silent for [`OLD_ALIVE`].
 async fn only_one(shared: &Arc<MemberShared>, id: NodeId, hello: &Hello) -> Result<(), HelloRefusal> {
     let Some(old) = shared.peers.inbound_of(id).filter(|old| old.boot != hello.boot) else { return Ok(()) };
     let until = Instant::now() + OLD_ALIVE;
     let heard = |old: &Inbound| old.connection.stats().udp_rx.datagrams;
-    // What was on its way when the old process died.
+    // Let packets that were in flight when the old process died arrive first.
     tokio::time::sleep(Duration::from_millis(150)).await;
     let before = heard(&old);
     while Instant::now() < until {

@@ -1,4 +1,4 @@
-//! What a member knows of itself and its peers.
+//! Status types that describe a member and its peers.
 
 use super::error::MembershipState;
 use std::net::SocketAddr;
@@ -8,129 +8,117 @@ use tidegate_sync::cluster::{ClusterId, NodeId, Role};
 use tidegate_sync::format::Format;
 use tidegate_sync::raft::RaftRole;
 
-/// One look at a member.
+/// A snapshot of this member's status.
 #[derive(Clone, Debug)]
 pub struct Health {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// The cluster's name.
     pub cluster_name: String,
-    /// This node.
     pub node: NodeId,
-    /// This node's name.
     pub node_name: String,
-    /// What it does.
     pub role: Role,
-    /// The generation that it belongs to.
+    /// The recovery generation that this node belongs to.
     pub generation: u32,
-    /// What it is to the cluster.
+    /// Whether this node is a member, was removed or fenced, or has a failed store.
     pub standing: MembershipState,
-    /// Its part in Raft.
     pub raft: RaftRole,
-    /// The leader that it knows.
+    /// The Raft leader, if this node knows of one.
     pub leader: Option<NodeId>,
     /// Raft term.
     pub term: u64,
-    /// Whether a change can be agreed on, as far as this node can see: a leader with a quorum is heard.
+    /// True if this node is in contact with a leader that has quorum, so that changes can be committed.
     pub quorum: bool,
-    /// Index of the last committed entry that it knows.
+    /// Index of the last log entry known to be committed.
     pub commit: u64,
-    /// Index of the last entry that it applied.
+    /// Index of the last applied log entry.
     pub applied: u64,
     /// All other members.
     pub peers: Vec<PeerHealth>,
-    /// End of its certificate, Unix time in seconds.
+    /// Expiry of this node's certificate, as Unix time in seconds.
     pub certificate_not_after_unix_s: u64,
-    /// Why the certificate could not be renewed the last time.
+    /// The error from the last certificate renewal, if it failed.
     pub renewal_error: Option<String>,
-    /// What was refused or dropped since the start.
     pub counters: ConnectionCounters,
 }
 
-/// The connection to another member.
+/// The status of the connections to and from another member.
 #[derive(Clone, Debug)]
 pub struct PeerHealth {
-    /// The other member.
     pub id: NodeId,
-    /// Its name.
     pub name: String,
-    /// What it does.
     pub role: Role,
-    /// Whether this node's own connection to it stands.
+    /// True if this node's outbound connection to the peer is established.
     pub connected: bool,
-    /// Whether its connection to this node stands.
+    /// True if the peer's inbound connection to this node is established.
     pub connected_from: bool,
-    /// Where it was reached last.
+    /// The address at which the peer was last reached.
     pub address: Option<SocketAddr>,
-    /// Round trip time in milliseconds, as QUIC estimates it.
+    /// QUIC's estimate of the round-trip time, in milliseconds.
     pub rtt_ms: Option<f64>,
-    /// Why it was not reached the last time; `None` while connected.
+    /// The last connection error, or `None` while connected.
     pub last_error: Option<String>,
-    /// Its build, as it said.
+    /// The build string that the peer reported.
     pub build: Option<String>,
-    /// The newest format that it speaks, as it said when it came last; `None`: not since this node's start.
+    /// The newest cluster format that the peer supported when it last connected. `None` if the peer has not
+    /// connected since this node started.
     pub format: Option<Format>,
 }
 
-/// What was refused or dropped since the start.
+/// Counters for connections and Raft activity since the member started.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub struct ConnectionCounters {
-    /// Handshakes that failed: a strange certificate, no common protocol.
+    /// Failed handshakes, for example because of an untrusted certificate or no common protocol.
     pub handshakes_refused: u64,
-    /// Hellos that were refused: version, membership, generation, store.
+    /// Hellos refused because of their version, membership, generation or store ID.
     pub hellos_refused: u64,
     /// Messages that were malformed, too long, or from the wrong sender.
     pub messages_refused: u64,
-    /// Raft messages that were dropped because a queue was full; Raft sends again.
+    /// Raft messages dropped because a queue was full. Raft retransmits them.
     pub messages_dropped: u64,
-    /// Join requests that were refused.
     pub joins_refused: u64,
-    /// Proposals that this node was asked for.
+    /// Proposals submitted through this node.
     pub proposals: u64,
-    /// Elections that this node saw: changes of the leader's term.
+    /// Changes of the Raft term that this node observed.
     pub elections: u64,
 }
 
-/// Whether a member enforces a revision.
+/// The result of checking whether a member enforces a policy revision.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Enforcement {
-    /// The member.
     pub node: NodeId,
-    /// Its name.
     pub name: String,
-    /// `Ok`: it does; otherwise why not, or why that is not known.
+    /// `Ok` if the member enforces the revision. The error says why it does not, or why its status is
+    /// unknown.
     pub result: Result<(), String>,
 }
 
-/// What a member says of itself.
+/// The status that a member reports to its peers.
 #[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 pub struct NodeReport {
-    /// Its build.
     pub build: String,
-    /// Revision and SHA-256 of the policy that its engines enforce; `None`: none, it denies.
+    /// Revision and SHA-256 of the policy that the member's engines enforce. `None` if there is no policy and
+    /// all traffic is denied.
     pub enforced: Option<(u32, [u8; 32])>,
-    /// End of its certificate, Unix time in seconds.
+    /// Expiry of the member's certificate, as Unix time in seconds.
     pub certificate_not_after_unix_s: u64,
-    /// Index of the last entry that it applied.
+    /// Index of the last applied log entry.
     pub applied: u64,
-    /// SHA-256 over its copy of the state at that index.
+    /// SHA-256 of the member's cluster state at index `applied`.
     pub state_sha256: [u8; 32],
-    /// Seconds since it started.
     pub uptime_s: u64,
 }
 
-/// The policy that this node is to enforce now: what the cluster agreed on, or the last confirmed one when the newest
-/// one's trial is over and there is no quorum to say so.
+/// The policy that this node must enforce now. This is normally the committed revision. If that revision's
+/// commit-confirm deadline has passed and there is no quorum to commit the rollback, it is the last confirmed
+/// revision.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct EnforcedPolicy {
-    /// Its number.
     pub revision: u32,
-    /// Its text.
     pub text: Arc<str>,
-    /// SHA-256 of the text.
+    /// SHA-256 of `text`.
     pub sha256: [u8; 32],
-    /// The newer revision that this node has left by itself.
+    /// The unconfirmed revision that this node rolled back locally, if any.
     pub fell_back_from: Option<u32>,
-    /// Until when it must be confirmed, by [`crate::clock::since_boot`].
+    /// The commit-confirm deadline on the [`crate::clock::since_boot`] clock, or `None` if no confirmation is
+    /// pending.
     pub confirm_until: Option<Duration>,
 }

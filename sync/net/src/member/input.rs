@@ -1,4 +1,4 @@
-//! What the Raft thread is given.
+//! Messages to the Raft thread.
 
 use bytes::Bytes;
 use std::sync::Arc;
@@ -6,16 +6,16 @@ use tidegate_sync::cluster::{ClusterState, NodeId, Proposal};
 use tidegate_sync::raft::NotProposed;
 use tokio::sync::oneshot;
 
-/// What the thread is given.
 pub(crate) enum ThreadInput {
-    /// A peer's message.
+    /// A Raft message from a peer.
     Step { from: NodeId, message: Bytes },
-    /// A proposal; the reply says whether it is in the log. Its answer comes with the state.
+    /// A proposal. The reply says only whether it was appended to the log. The outcome is published later in
+    /// the cluster state.
     Propose { proposal: Box<Proposal>, reply: oneshot::Sender<Result<(), NotProposed>> },
-    /// A linearizable read; dropped when it must be asked again.
+    /// A linearizable read. If `reply` is dropped, the caller must retry.
     Read { reply: oneshot::Sender<Arc<ClusterState>> },
-    /// Hand the lead over, if this node has it.
+    /// Transfers leadership to another member, if this node is the leader.
     Transfer,
-    /// A peer's connection is gone, with all that was on its way.
+    /// The connection to a peer was lost, along with all messages in flight.
     Unreachable(NodeId),
 }

@@ -1,8 +1,9 @@
-//! Callers who have not shown yet that they belong here: so many places, whatever they do.
+//! A bounded table of pending handshakes: inbound connections that have not yet proved that they belong to
+//! the cluster.
 //!
-//! Nobody is shut out by those who are in. When all places are taken, the next caller gets that of the one who has
-//! waited longest, of the address that holds most: who floods takes places from itself, and who has something to say
-//! says it in its first packets.
+//! A new connection always gets a slot. When the table is full, it evicts the oldest entry of the source
+//! address that has the most entries. A flood therefore evicts its own connections, while a legitimate peer
+//! identifies itself in its first few packets.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -11,29 +12,31 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// Callers at a time. Each costs some tens of KiB: the state of a handshake, and what it may send ahead.
+/// Maximum number of pending handshakes. Each uses tens of KiB for the handshake state and the receive
+/// window.
 const PLACES: usize = 64;
-/// How long a handshake may take, and the first message after it.
+/// Timeout for a handshake, and for the first message after it.
 pub(crate) const HANDSHAKE: Duration = Duration::from_secs(5);
-/// Why a caller lost its place.
+/// The error message for an evicted connection.
 pub(crate) const CROWDED: &str = "too many handshakes are pending on the cluster's UDP port";
 
-/// The places.
+/// The table of pending handshakes.
 #[derive(Default)]
 pub(crate) struct Lobby {
     callers: Mutex<BTreeMap<u64, WaitingCaller>>,
-    /// How many have come: a number is never used again, for who was sent away may still be leaving.
+    /// The next slot number. Numbers are never reused, because an evicted connection may still hold its slot
+    /// guard.
     numbers: AtomicU64,
 }
 
 struct WaitingCaller {
     from: IpAddr,
     leave: Arc<Notify>,
-    /// What it said is being answered: it is not sent away.
+    /// True while the connection's request is being processed, which exempts it from eviction.
     is_protected: bool,
 }
 
-/// A caller's place until it is dropped.
+/// A guard for a slot in the table of pending handshakes. Dropping the guard frees the slot.
 pub(crate) struct LobbyPlace {
     lobby: Arc<Lobby>,
     number: u64,
@@ -41,7 +44,7 @@ pub(crate) struct LobbyPlace {
 }
 
 impl Lobby {
-    /// Takes a place; the last one is taken from another caller.
+    /// Allocates a slot. If the table is full, evicts another connection first.
     pub(crate) fn enter(self: &Arc<Self>, from: IpAddr) -> LobbyPlace {
         let mut callers = self.callers();
         if callers.len() >= PLACES
@@ -63,12 +66,13 @@ impl Lobby {
 }
 
 impl LobbyPlace {
-    /// Ends when another caller got the place.
+    /// Completes when this connection has been evicted.
     pub(crate) async fn taken(&self) {
         self.leave.notified().await;
     }
 
-    /// Whether it is safe from other callers: while it is answered, of which there is a bound of its own.
+    /// Sets whether the connection is exempt from eviction. Used while its request is being processed,
+    /// because the number of such requests has its own limit.
     pub(crate) fn protect(&self, is_protected: bool) {
         if let Some(caller) = self.lobby.callers().get_mut(&self.number) {
             caller.is_protected = is_protected;
@@ -82,7 +86,8 @@ impl Drop for LobbyPlace {
     }
 }
 
-/// Of those who may go the first of the address that has most of them.
+/// Selects the slot to evict: among the unprotected slots, the oldest one of the source address that has the
+/// most.
 fn who_goes(callers: &BTreeMap<u64, WaitingCaller>) -> Option<u64> {
     let mut addresses: BTreeMap<IpAddr, (usize, u64)> = BTreeMap::new();
     for (number, caller) in callers.iter().filter(|(_, caller)| !caller.is_protected) {
@@ -92,7 +97,8 @@ fn who_goes(callers: &BTreeMap<u64, WaitingCaller>) -> Option<u64> {
     most.map(|(_, first)| first)
 }
 
-/// Whoever has one IPv6 address has its /64.
+/// Returns the key by which sources are grouped: the IPv4 address, or the /64 of an IPv6 address, because one
+/// host can use its entire /64.
 fn network(from: IpAddr) -> IpAddr {
     match from.to_canonical() {
         IpAddr::V6(v6) => Ipv6Addr::from_bits(v6.to_bits() >> 64 << 64).into(),
@@ -116,12 +122,13 @@ mod tests {
         let quiet = from("192.0.2.1");
         let mut flood: Vec<_> = (0..PLACES - 1).map(|_| from("2001:db8::1")).collect();
         assert!(!flood.iter().any(taken));
-        // Red when the oldest goes whosever it is, or when each address of a /64 counts as somebody else.
+        // Fails if the oldest slot is evicted regardless of its source, or if addresses in one /64 count as
+        // separate sources.
         flood.extend((0..PLACES).map(|n| from(&format!("2001:db8::{n:x}"))));
         assert!(!taken(&quiet));
         assert_eq!(flood.iter().filter(|place| taken(place)).count(), PLACES);
         assert_eq!(lobby.callers().len(), PLACES);
-        // One that is answered stays, and goes again afterwards.
+        // A protected slot is not evicted until the protection is removed.
         let first = &flood[PLACES];
         first.protect(true);
         let next = from("198.51.100.1");
@@ -129,7 +136,7 @@ mod tests {
         first.protect(false);
         let another = from("198.51.100.2");
         assert!(taken(first));
-        // Who leaves late takes nobody's place along.
+        // Dropping the guard of an evicted connection must not free another connection's slot.
         flood.iter().for_each(|place| place.protect(true));
         [&quiet, &next].iter().for_each(|place| place.protect(true));
         let last = from("198.51.100.3");

@@ -1,16 +1,16 @@
-//! One member as all of its tasks see it, and how it meets the others.
+//! The state shared by a member's tasks, and connection setup with other members.
 //!
-//! | file | holds |
+//! | Module | Contents |
 //! |---|---|
-//! | `shared` | what the tasks share |
-//! | `input` | what the Raft thread is given |
-//! | `peers`, `peer` | the table of the other members; one of them, as it is dialled |
-//! | `dial`, `greet`, `lobby` | hellos with members that this node dials, and with those that dial it; callers that have not said hello yet |
-//! | `tls` | certificates in use |
-//! | `request` | what daemons ask each other |
-//! | `digest` | the digest of the state, for reports |
-//! | `checks` | names and addresses that a node may have |
-//! | `error`, `health`, `standing`, `options`, `counters` | what the node hears of its member, and what it sets |
+//! | `shared` | State shared by all tasks |
+//! | `input` | Messages to the Raft thread |
+//! | `peers`, `peer` | The peer table, and the dial state of one peer |
+//! | `dial`, `greet`, `lobby` | The outbound and inbound hello exchanges, and the table of pending handshakes |
+//! | `tls` | TLS configurations for the current certificate |
+//! | `request` | Requests between daemons |
+//! | `digest` | The cached digest of the cluster state, for reports |
+//! | `checks` | Validation of member names and addresses |
+//! | `error`, `health`, `standing`, `options`, `counters` | Errors, status, persistent membership state, settings and counters |
 
 pub(crate) mod checks;
 pub(crate) mod counters;

@@ -7,29 +7,29 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How a member runs. The defaults are what a cluster on a LAN wants.
+/// Runtime settings of a member. The defaults suit a cluster on a LAN.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Where it listens; empty: on the addresses that it advertises.
+    /// The addresses to listen on. If empty, the member listens on its advertised addresses.
     pub listen: Vec<SocketAddr>,
-    /// The build, as peers are shown it.
+    /// The build string reported to peers.
     pub build: String,
-    /// The protocol versions that it speaks; others than the default are for tests.
+    /// The supported protocol versions. Only tests change the default.
     pub versions: Versions,
     /// Length of one Raft tick.
     pub tick: Duration,
-    /// Shortest election timeout in ticks; the longest is twice that.
+    /// Minimum election timeout, in ticks. The maximum is twice this value.
     pub election_ticks: u32,
-    /// Ticks from one heartbeat of the leader to the next.
+    /// Interval between the Raft leader's heartbeats, in ticks.
     pub heartbeat_ticks: u32,
-    /// How long a certificate is good.
+    /// Validity period of newly issued certificates.
     pub certificate_life: Duration,
-    /// The time of day, by which certificates are judged and issued.
+    /// The wall clock used to verify and issue certificates.
     pub clock: DayClock,
-    /// How long a call looks for a leader before it says that there is no quorum; a call's own timeout may
-    /// end it earlier.
+    /// How long a call waits for a leader before it reports that there is no quorum. The call's own timeout
+    /// may expire earlier.
     pub leader_patience: Duration,
-    /// What a drill does to packets between members.
+    /// Packet loss and delay between members, injected by drills.
     pub impairments: Arc<Impairments>,
 }
 

@@ -1,4 +1,4 @@
-//! Another member, as this node dials it.
+//! Per-peer state for outbound connections.
 
 use std::net::SocketAddr;
 use std::sync::atomic::AtomicU64;
@@ -6,13 +6,13 @@ use std::sync::{Mutex, MutexGuard};
 use tidegate_sync::cluster::{Member, NodeId};
 use tokio::sync::{Notify, watch};
 
-/// Another member, as this node dials it.
+/// The addresses and dial status of another member.
 pub(crate) struct DialledPeer {
     pub(crate) id: NodeId,
     pub(super) addresses: watch::Sender<Vec<SocketAddr>>,
-    /// It has just shown that it is there: no pause is needed.
+    /// Notified when the peer connects to this node, to cut the dial backoff short.
     pub(crate) is_there: Notify,
-    /// Rounds over its addresses that reached nobody.
+    /// Number of dial rounds in which all of the peer's addresses failed.
     pub(crate) failures: AtomicU64,
     last: Mutex<LastDial>,
     removed: watch::Sender<bool>,
@@ -30,7 +30,7 @@ impl DialledPeer {
         }
     }
 
-    /// Follows the addresses that the membership names.
+    /// Updates the peer's addresses from its membership entry, and wakes the dial loop if they changed.
     pub(crate) fn follow(&self, member: &Member) {
         self.addresses.send_if_modified(|addresses| {
             let changed = *addresses != member.addresses;
@@ -39,12 +39,12 @@ impl DialledPeer {
         });
     }
 
-    /// Ends the dialling: the peer is no member any more.
+    /// Marks the peer as removed from the cluster, which stops the dial loop.
     pub(crate) fn remove(&self) {
         self.removed.send_replace(true);
     }
 
-    /// Ends when it is no member any more.
+    /// Completes when the peer has been marked as removed.
     pub(crate) async fn removed(&self) {
         let _ = self.removed.subscribe().wait_for(|removed| *removed).await;
     }
@@ -54,11 +54,11 @@ impl DialledPeer {
     }
 }
 
-/// What came of dialling it.
+/// The result of the latest attempt to connect to a peer.
 #[derive(Clone, Default)]
 pub(crate) struct LastDial {
-    /// Where it was reached last.
+    /// The address at which the peer was last reached.
     pub(crate) address: Option<SocketAddr>,
-    /// Why it is not reached; `None` while it is.
+    /// The last connection error, or `None` while connected.
     pub(crate) error: Option<String>,
 }

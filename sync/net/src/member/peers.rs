@@ -1,4 +1,4 @@
-//! The table of the other members: queues towards them, connections from them, and how they are.
+//! The peer table: send queues, inbound and outbound connections, and status for each other member.
 
 use super::health::PeerHealth;
 use super::peer::DialledPeer;
@@ -17,29 +17,33 @@ use tidegate_sync::format::Format;
 use tidegate_sync::raft::{Follows, INFLIGHT, follows};
 use tokio::sync::{mpsc, watch};
 
-/// Raft messages that wait for a peer's connection to take them; more are dropped, Raft sends again.
+/// Capacity of a peer's queue of short Raft messages. Further messages are dropped, and Raft retransmits
+/// them.
 const QUEUE: usize = 1_024;
-/// Long messages that wait: batches of entries, up to 1 MiB or one long policy each, while a peer catches up. Of snapshots
-/// only one is under way. There is room for all of a log that a leader holds in memory, so that nothing of it is dropped,
-/// and sent again, because the peer is slow; at the bound Raft is told and begins again where the peer is.
+/// Capacity of a peer's queue of large Raft messages, which fills while the peer catches up. Each message is
+/// a batch of entries of up to 1 MiB, or one large policy. At most one snapshot is in flight.
+///
+/// The queue can hold all of the log that a leader keeps in memory, so that a slow peer does not cause drops
+/// and retransmissions. If the queue does overflow, Raft is notified and resumes from the peer's position in
+/// the log.
 const BULK: usize = 4 * INFLIGHT;
 
-/// Another member, as this node dials it.
+/// The outbound connection and Raft send queues for another member.
 pub(crate) struct MemberPeer {
     pub(crate) dialled: DialledPeer,
     /// Short messages, sent in order on one stream.
     queue: mpsc::Sender<Vec<u8>>,
-    /// Long ones, each on a stream of its own, and what must not overtake them.
+    /// Large messages, each sent on its own stream, and any messages that must not overtake them.
     bulk: mpsc::Sender<Vec<u8>>,
-    /// A long message is on its way.
+    /// True while a message from the `bulk` queue is being sent.
     pub(crate) bulk_leaves: AtomicBool,
-    /// The connection that this node dialled.
+    /// The outbound connection, if established.
     pub(crate) connection: watch::Sender<Option<Connection>>,
-    /// What the process said of itself that was reached last.
+    /// The hello from the peer process that was last reached.
     hello: Mutex<Option<Hello>>,
 }
 
-/// The receiving ends of a peer's queues, for its dialling task.
+/// The receivers of a peer's send queues, owned by its dial task.
 pub(crate) struct PeerQueues {
     pub(crate) queue: mpsc::Receiver<Vec<u8>>,
     pub(crate) bulk: mpsc::Receiver<Vec<u8>>,
@@ -60,7 +64,8 @@ impl MemberPeer {
         (Arc::new(peer), PeerQueues { queue: queue_rx, bulk: bulk_rx })
     }
 
-    /// The queue that a message belongs into; none: it is not worth a place behind long ones.
+    /// Selects the queue for a Raft message. Returns `None` if the message should be dropped, because it only
+    /// updates the commit index and would have to wait behind large messages.
     fn queue_for(&self, message: &[u8]) -> Option<&mpsc::Sender<Vec<u8>>> {
         if message.len() > RAFT_LONGEST {
             return Some(&self.bulk);
@@ -78,19 +83,19 @@ impl MemberPeer {
     }
 }
 
-/// A connection that a peer dialled.
+/// An inbound connection, with the random process ID from the peer's hello.
 #[derive(Clone)]
 pub(crate) struct Inbound {
     pub(crate) connection: Connection,
     pub(crate) boot: [u8; 16],
 }
 
-/// All other members, with the connections from and to them.
+/// All other members, with their inbound and outbound connections.
 #[derive(Default)]
 pub(crate) struct Peers {
     dialled: Mutex<BTreeMap<NodeId, Arc<MemberPeer>>>,
     inbound: Mutex<BTreeMap<NodeId, Inbound>>,
-    /// The newest format that each said it speaks; kept while it is down.
+    /// The newest cluster format that each peer reported. Entries are kept while a peer is down.
     formats: Mutex<BTreeMap<NodeId, Format>>,
 }
 
@@ -107,20 +112,18 @@ impl Peers {
         self.formats.lock().unwrap_or_else(|e| e.into_inner())
     }
 
-    /// A peer said up to which format it speaks.
+    /// Records the newest cluster format that a peer supports.
     pub(crate) fn speaks(&self, id: NodeId, newest: Format) {
         self.formats().insert(id, newest);
     }
 
-    /// Up to which format a peer said that it speaks.
+    /// Returns the newest cluster format that a peer has reported, if any.
     pub(crate) fn spoken_by(&self, id: NodeId) -> Option<Format> {
         self.formats().get(&id).copied()
     }
 
-    /// Hands a Raft message to a peer's queue.
-    ///
-    /// # Errors
-    /// The message: the peer is not connected, or the queue is full.
+    /// Queues a Raft message for a peer. Returns the message as the error if the peer is not connected or its
+    /// queue is full.
     pub(crate) fn send(&self, to: NodeId, message: Vec<u8>, counting: &Counting) -> Result<(), Vec<u8>> {
         let Some(peer) = self.dialled().get(&to).cloned() else { return Err(message) };
         if peer.connection.borrow().is_none() {
@@ -133,7 +136,7 @@ impl Peers {
         })
     }
 
-    /// This node's own connection to a peer, or why there is none.
+    /// Returns the outbound connection to a peer, or the reason why there is none.
     pub(crate) fn connection(&self, to: NodeId) -> Result<Connection, String> {
         let peer = self
             .dialled()
@@ -147,7 +150,7 @@ impl Peers {
         })
     }
 
-    /// [`Peers::connection`], once it is up; waited for so long.
+    /// Waits up to `within` for the outbound connection, then returns the result of [`Peers::connection`].
     pub(crate) async fn connected(&self, to: NodeId, within: Duration) -> Result<Connection, String> {
         let peer = self.dialled().get(&to).cloned();
         if let Some(peer) = peer {
@@ -161,15 +164,16 @@ impl Peers {
         self.inbound().get(&id).cloned()
     }
 
-    /// Where a peer calls from, with the port at which it listened, if it is none of these addresses.
+    /// Returns the source IP address of the peer's inbound connection, with the port of the first `known`
+    /// address. Returns `None` if there is no inbound connection or its IP address is already in `known`.
     pub(crate) fn calls_from(&self, id: NodeId, known: &[SocketAddr]) -> Option<SocketAddr> {
         let from = self.inbound_of(id)?.connection.remote_address().ip().to_canonical();
         let port = known.first()?.port();
         known.iter().all(|address| address.ip() != from).then(|| SocketAddr::new(from, port))
     }
 
-    /// Takes note of a connection that a peer dialled; the one before it is closed, and this node's own if it
-    /// leads to a process that is no more.
+    /// Registers an inbound connection and closes the previous one. If the peer has restarted, also closes
+    /// the outbound connection to its old process.
     pub(crate) fn arrived(&self, id: NodeId, inbound: Inbound) {
         let peer = self.dialled().get(&id).cloned();
         if let Some(peer) = peer {
@@ -185,7 +189,7 @@ impl Peers {
         }
     }
 
-    /// Forgets a connection that ended, unless a newer one took its place.
+    /// Unregisters a closed inbound connection, unless a newer one has replaced it.
     pub(crate) fn left(&self, id: NodeId, connection: &Connection) {
         let mut inbound = self.inbound();
         if inbound.get(&id).is_some_and(|i| i.connection.stable_id() == connection.stable_id()) {
@@ -193,7 +197,7 @@ impl Peers {
         }
     }
 
-    /// Lets go of the connections that peers dialled: the member has ended.
+    /// Drops all inbound connections. Called when the member has stopped.
     pub(crate) fn forget_inbound(&self) {
         self.inbound().clear();
     }
@@ -209,7 +213,7 @@ impl Peers {
         }
     }
 
-    /// Health of all other members of a state.
+    /// Returns the connection status of every member in `state` except `me`.
     pub(crate) fn health(&self, me: NodeId, state: &ClusterState) -> Vec<PeerHealth> {
         let (dialled, inbound, formats) = (self.dialled(), self.inbound(), self.formats());
         let others = state.members.iter().filter(|(id, _)| **id != me);

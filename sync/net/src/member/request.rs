@@ -1,4 +1,4 @@
-//! What members' daemons ask each other.
+//! Requests and responses between the daemons of cluster members.
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -10,21 +10,21 @@ use tidegate_sync::cluster::NodeId;
 /// A request from one member's daemon to another's.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct NodeRequest {
-    /// What it wants.
+    /// The API path.
     pub path: String,
-    /// What goes with it; `None`: it only reads.
+    /// The request body, or `None` for a read-only request.
     pub body: Option<Vec<u8>>,
-    /// Who asks there: `uid 0 (root)`.
+    /// The user who made the request on the sending node, such as `uid 0 (root)`.
     pub by: String,
 }
 
-/// What a daemon answers: a number that the two daemons understand, and a body as it is made.
+/// A daemon's response: a status code and a streamed body.
 pub struct NodeAnswer {
-    /// As in HTTP.
+    /// An HTTP status code.
     pub status: u16,
-    /// The body; an error in it breaks the answer off.
+    /// The body. An error item aborts the response.
     pub body: BoxStream<'static, Result<Bytes, String>>,
 }
 
-/// Answers other members' daemons.
+/// A handler for requests from other members' daemons.
 pub type NodeHandler = Arc<dyn Fn(NodeId, NodeRequest) -> BoxFuture<'static, NodeAnswer> + Send + Sync>;

@@ -1,4 +1,4 @@
-//! What all tasks of one member share.
+//! State shared by all tasks of a member.
 
 use super::checks;
 use super::digest::LastDigest;
@@ -30,9 +30,10 @@ use tidegate_sync::cluster::{ClusterId, ClusterState, Member, NodeId, Role, Stor
 use tidegate_sync::raft::{RaftRole, RaftStatus};
 use tokio::sync::watch;
 
-/// Takes the connections that other members dial for session records.
+/// A handler for inbound session replication connections.
 pub(crate) trait RecordsServer: Send + Sync {
-    /// Serves one; its certificate shows that member. It keeps its place until its hello was accepted.
+    /// Serves a connection whose certificate identifies member `id`. The handler must hold the pending
+    /// handshake slot `place` until the hello is accepted.
     fn serve(
         self: Arc<Self>,
         id: NodeId,
@@ -41,7 +42,6 @@ pub(crate) trait RecordsServer: Send + Sync {
     ) -> BoxFuture<'static, ()>;
 }
 
-/// One member, as its tasks see it.
 pub(crate) struct MemberShared {
     pub(crate) options: Options,
     pub(crate) directory: Directory,
@@ -52,16 +52,18 @@ pub(crate) struct MemberShared {
     pub(crate) role: Role,
     pub(crate) generation: u32,
     pub(crate) store: StoreId,
-    /// Drawn at this start.
+    /// A random ID for this process, which lets peers detect a restart.
     pub(crate) boot: [u8; 16],
     pub(crate) addresses: Vec<SocketAddr>,
     pub(crate) versions: Versions,
     pub(crate) started: Instant,
-    /// Where it was opened: all of its tasks run there, whoever starts them.
+    /// The runtime in which the member was opened. All of its tasks run there, regardless of which thread
+    /// spawns them.
     pub(crate) runtime: tokio::runtime::Handle,
-    /// To the Raft thread. Bounded: at the bound peers' messages are dropped, and calls answered `Busy`.
+    /// The bounded input queue of the Raft thread. When it is full, peers' messages are dropped and requests
+    /// are answered with `Busy`.
     pub(crate) raft: SyncSender<ThreadInput>,
-    /// The Raft thread ends at its next turn.
+    /// Set to make the Raft thread exit at its next loop iteration.
     pub(crate) halt: AtomicBool,
     pub(crate) state: watch::Sender<Arc<ClusterState>>,
     pub(crate) status: watch::Sender<RaftStatus>,
@@ -77,22 +79,22 @@ pub(crate) struct MemberShared {
     pub(crate) gate: LogGate,
     pub(crate) digest: LastDigest,
     pub(crate) renewal_error: Mutex<Option<String>>,
-    /// One renewal at a time.
+    /// Serialises certificate renewals.
     pub(crate) renewing: tokio::sync::Mutex<()>,
-    /// One change of the cluster's CA at a time: each member holds one next CA.
+    /// Serialises CA changes, because each member can stage only one new CA.
     pub(crate) changing_ca: tokio::sync::Mutex<()>,
-    /// Members that a full member told of and that this node's own log does not know yet.
+    /// Members that a firewall node has reported but that are not in this node's Raft log yet.
     pub(crate) newer: Mutex<BTreeMap<NodeId, Member>>,
-    /// Who takes the connections for session records, while the node exchanges them.
+    /// The handler for inbound replication connections. `None` while replication is not running.
     pub(crate) records: Mutex<Option<Arc<dyn RecordsServer>>>,
-    /// `newer` has others.
+    /// Notified when members are added to `newer`.
     pub(crate) told: tokio::sync::Notify,
-    /// Answers other daemons' requests, once there is one.
+    /// The handler for requests from other daemons, once it is registered.
     pub(crate) handler: OnceLock<NodeHandler>,
 }
 
 impl MemberShared {
-    /// The newest applied state.
+    /// Returns the latest applied cluster state.
     pub(crate) fn state(&self) -> Arc<ClusterState> {
         self.state.borrow().clone()
     }
@@ -105,7 +107,7 @@ impl MemberShared {
         self.standing.borrow().takes_part()
     }
 
-    /// Hands something to the Raft thread; `false`: it is full or gone.
+    /// Queues an input for the Raft thread. Returns false if the queue is full or the thread has exited.
     pub(crate) fn input(&self, input: ThreadInput) -> bool {
         match self.raft.try_send(input) {
             Ok(()) => true,
@@ -117,7 +119,7 @@ impl MemberShared {
         }
     }
 
-    /// Runs a task until it ends or the member stops.
+    /// Spawns a task that is cancelled when the member stops.
     pub(crate) fn spawn(self: &Arc<Self>, task: impl Future<Output = ()> + Send + 'static) {
         let mut stop = self.stop.subscribe();
         self.runtime.spawn(async move {
@@ -129,12 +131,12 @@ impl MemberShared {
         });
     }
 
-    /// Who takes connections for session records.
+    /// Locks and returns the handler for inbound replication connections.
     pub(crate) fn records(&self) -> MutexGuard<'_, Option<Arc<dyn RecordsServer>>> {
         self.records.lock().unwrap_or_else(|e| e.into_inner())
     }
 
-    /// How this node says hello.
+    /// Returns this node's hello message.
     pub(crate) fn hello(&self) -> Hello {
         Hello {
             cluster: self.cluster,
@@ -146,32 +148,36 @@ impl MemberShared {
         }
     }
 
-    /// A full member holds the CA key and could do anything, so its word that this node was removed or
-    /// fenced is taken. A witness's word is not: it would be a switch for the whole cluster.
+    /// Returns true if `node` is a firewall node, and not a witness.
+    ///
+    /// Only a firewall node is trusted to report that this node was removed or fenced, because it has the CA
+    /// key and full control anyway. Trusting a witness would let the witness shut down the entire cluster.
     pub(crate) fn is_full_member(&self, node: NodeId) -> bool {
         self.state.borrow().members.get(&node).is_some_and(|m| m.role == Role::Node)
     }
 
-    /// A peer says that this node was removed.
+    /// Handles a peer's report that this node was removed. Reports from witnesses are ignored.
     pub(crate) fn learn_removal(&self, by: NodeId) {
         if self.is_full_member(by) {
             self.is_out(MembershipState::Removed { told_by: Some(by) });
         }
     }
 
-    /// A peer says that the cluster is at that generation.
+    /// Handles a peer's report of the cluster's generation. Fences this node if the generation is newer and
+    /// the peer is a firewall node.
     pub(crate) fn learn_generation(&self, by: NodeId, now: u32) {
         if now > self.generation && self.is_full_member(by) {
             self.is_out(MembershipState::Fenced { own: self.generation, now });
         }
     }
 
-    /// Ends when this node takes no part in the cluster any more.
+    /// Completes when this node has been removed or fenced.
     pub(crate) async fn out(&self) {
         let _ = self.standing.subscribe().wait_for(|standing| !standing.takes_part()).await;
     }
 
-    /// This node is out, for good: its part in Raft ends now.
+    /// Permanently marks this node as removed or fenced: saves the state to disk, stops the Raft thread and
+    /// closes the peer table's connections. Does nothing if the node is already removed or fenced.
     pub(crate) fn is_out(&self, standing: MembershipState) {
         let changed = self.standing.send_if_modified(|now| match now {
             MembershipState::Removed { .. } | MembershipState::Fenced { .. } => false,
@@ -191,7 +197,8 @@ impl MemberShared {
         }
     }
 
-    /// From now on handshakes are judged by this state's membership.
+    /// Updates the membership that TLS handshakes check against, and removes entries from `newer` that
+    /// `state` now covers.
     pub(crate) fn follow_membership(&self, state: &ClusterState) {
         let mut newer = self.newer();
         newer.retain(|id, _| !state.members.contains_key(id) && !state.removed.contains_key(id));
@@ -206,9 +213,10 @@ impl MemberShared {
         self.newer.lock().unwrap_or_else(|e| e.into_inner())
     }
 
-    /// Takes note of members that a peer knows and this node does not: it was away while they joined.
+    /// Records members that a peer knows and this node does not, because they joined while this node was
+    /// offline. Reports from witnesses are ignored.
     pub(crate) fn learn_members(&self, from: NodeId, members: BTreeMap<NodeId, Member>) {
-        /// Members that may have joined meanwhile.
+        /// Maximum number of members to record.
         const MOST: usize = 64;
         if !self.is_full_member(from) {
             return;
@@ -231,7 +239,7 @@ impl MemberShared {
         }
     }
 
-    /// The members that this node's log names, and those that it was told of.
+    /// Returns the members in this node's Raft log, plus those that peers have reported.
     pub(crate) fn known_members(&self) -> BTreeMap<NodeId, Member> {
         let mut members = self.state().members.clone();
         for (id, member) in self.newer().iter() {
@@ -240,9 +248,9 @@ impl MemberShared {
         members
     }
 
-    /// Whom a joining node asks: full members, this one first.
+    /// Returns the addresses for a join token: those of the firewall nodes, with this node's first.
     pub(crate) fn join_addresses(&self) -> Vec<SocketAddr> {
-        /// So many fit into a token that can still be copied by hand.
+        /// Limits the addresses so that the token stays short enough to copy by hand.
         const MOST: usize = 8;
         let state = self.state.borrow();
         let full = |(id, m): &(&NodeId, &Member)| m.role == Role::Node && **id != self.id;
@@ -274,7 +282,8 @@ impl MemberShared {
         }
     }
 
-    /// The Raft thread has ended: this node decides nothing any more until it is started again.
+    /// Logs and records a fatal failure of the Raft thread. The node takes no part in Raft until it is
+    /// restarted.
     pub(crate) fn store_failed(&self, message: String) {
         tracing::error!("{message}");
         self.standing.send_if_modified(|now| {
@@ -286,7 +295,7 @@ impl MemberShared {
         });
     }
 
-    /// The Raft thread has ended: it knows of no leader any more.
+    /// Clears the leader, quorum and peers in the published Raft status. Called when the Raft thread exits.
     pub(crate) fn no_part(&self) {
         self.status.send_modify(|status| {
             (status.leader, status.has_quorum) = (None, false);
@@ -297,7 +306,7 @@ impl MemberShared {
         });
     }
 
-    /// What this node says of itself.
+    /// Builds this node's status report.
     pub(crate) async fn report(&self) -> NodeReport {
         let state = self.state();
         let state_sha256 = self.digest.of(&state).await;
@@ -311,14 +320,16 @@ impl MemberShared {
         }
     }
 
-    /// Whether to log a line about `subject` now; adds how many were held back.
+    /// Applies the log rate limit for `subject`. Returns `None` if the message should be suppressed.
+    /// Otherwise returns a suffix for the message that counts the suppressed ones, and is empty if there were
+    /// none.
     pub(crate) fn may_log(&self, subject: &str) -> Option<String> {
         let held = self.gate.pass(subject, Instant::now())?;
         Some(if held == 0 { String::new() } else { format!(" ({held} similar messages suppressed)") })
     }
 }
 
-/// Unix time in milliseconds.
+/// Returns the current Unix time in milliseconds.
 pub(crate) fn unix_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)

@@ -1,5 +1,5 @@
-//! What this node is to its cluster, over restarts: a node that was told that it is out stays out, also
-//! when it starts where nobody can tell it again.
+//! Persists this node's removal or fencing, so that the node stays out of the cluster after a restart even if
+//! it cannot reach a peer.
 
 use super::error::MembershipState;
 use crate::files;
@@ -19,7 +19,7 @@ fn path(directory: &Directory) -> PathBuf {
     directory.path().join("out.json")
 }
 
-/// Remembers that this node is out.
+/// Saves the membership state if it is `Removed` or `Fenced`. A write error is only logged.
 pub(crate) fn keep(directory: &Directory, standing: &MembershipState) {
     let out = match standing {
         MembershipState::Removed { told_by } => LeftCluster::Removed { told_by: told_by.map(|id| id.0) },
@@ -36,7 +36,7 @@ pub(crate) fn keep(directory: &Directory, standing: &MembershipState) {
     }
 }
 
-/// What this node is when it starts.
+/// Returns this node's membership state at startup, from the marker file and the cluster state.
 pub(crate) fn read(directory: &Directory, id: NodeId, state: &ClusterState) -> MembershipState {
     match files::read(&path(directory), false) {
         Ok(None) => {}
@@ -49,7 +49,7 @@ pub(crate) fn read(directory: &Directory, id: NodeId, state: &ClusterState) -> M
                 Err(_) => MembershipState::Removed { told_by: None },
             };
         }
-        // The file is there, so this node was told that it is out.
+        // The file is unreadable, but it exists only if this node was removed or fenced.
         Err(_) => return MembershipState::Removed { told_by: None },
     }
     match state.removed.contains_key(&id) {
@@ -58,7 +58,7 @@ pub(crate) fn read(directory: &Directory, id: NodeId, state: &ClusterState) -> M
     }
 }
 
-/// A recovery made this node a member again.
+/// Removes the marker file after a recovery has made this node a member again.
 pub(crate) fn forget(directory: &Directory) -> Result<(), files::FileError> {
     files::remove(&path(directory))
 }

@@ -1,4 +1,5 @@
-//! Certificates in use: the configurations of both sides, and what a connection says of its other end.
+//! Client and server TLS configurations for the current certificate, and helpers that inspect a connection's
+//! peer and close reason.
 
 use super::error::MemberOpenError;
 use crate::clock::DayClock;
@@ -16,22 +17,22 @@ use tidegate_sync::cluster::{ClusterState, Member, NodeId};
 /// The configurations that new connections use.
 pub(crate) struct Tls {
     pub(crate) client: quinn::ClientConfig,
-    /// To dial for session records.
+    /// The client configuration for session replication connections.
     pub(crate) sync: quinn::ClientConfig,
     pub(crate) server: quinn::ServerConfig,
-    /// Beginning and end of the certificate, Unix times in seconds.
+    /// Start and end of the certificate's validity period, as Unix time in seconds.
     pub(crate) not_before_unix_s: u64,
     pub(crate) not_after_unix_s: u64,
-    /// When to take a new one.
+    /// The time at which the certificate should be renewed.
     pub(crate) renewal_due_unix_s: u64,
     /// Fingerprint of the CA.
     pub(crate) ca_sha256: [u8; 32],
-    /// For stateless resets.
+    /// The key for QUIC stateless resets.
     pub(crate) reset_key: [u8; 32],
 }
 
 impl Tls {
-    /// Reads the directory's certificate and key.
+    /// Builds the configurations from the certificate and key in `directory`.
     pub(crate) fn load(
         directory: &Directory,
         membership: &Arc<ArcSwap<Membership>>,
@@ -60,15 +61,16 @@ impl Tls {
     }
 }
 
-/// Whom a TLS handshake lets through: members, and those that were removed, which the hello then tells so.
-/// Nothing else is read from them.
+/// Returns the nodes that may complete a TLS handshake. Removed nodes are included so that the hello exchange
+/// can notify them of their removal. Nothing but the hello is read from a removed node.
 pub(crate) fn membership(state: &ClusterState, newer: &BTreeMap<NodeId, Member>) -> Membership {
     let members = state.members.iter().chain(newer).map(|(id, m)| (*id, m.name.clone()));
     let removed = state.removed.iter().map(|(id, name)| (*id, name.clone()));
     Membership::new(state.cluster, members.chain(removed))
 }
 
-/// The configuration to join with; the CA that was seen comes out of the second value.
+/// Returns the client configuration for joining a cluster, and a handle that yields the CA presented during
+/// the handshake.
 pub(crate) fn joining(
     ca_sha256: [u8; 32],
     clock: &DayClock,
@@ -78,10 +80,10 @@ pub(crate) fn joining(
     Ok((endpoint::client(tls)?, seen))
 }
 
-/// The name to dial when joining: any node of the cluster may answer.
+/// The TLS server name used when joining. Any member of the cluster may answer.
 pub(crate) const JOIN_NAME: &str = "join.tidegate";
 
-/// Who is at the other end.
+/// Identifies the peer of a connection from the negotiated protocol and its certificate.
 pub(crate) fn accepted(connection: &Connection) -> Result<Accepted, String> {
     let data = connection.handshake_data();
     let data = data.and_then(|d| d.downcast::<quinn::crypto::rustls::HandshakeData>().ok());
@@ -91,7 +93,7 @@ pub(crate) fn accepted(connection: &Connection) -> Result<Accepted, String> {
     pki::accepted(alpn.as_deref(), &certificates).map_err(|e| e.to_string())
 }
 
-/// Why a connection ended or never stood, in words that fit into a log line.
+/// Formats a connection error for a log message, sanitised and truncated to 400 characters.
 pub(crate) fn close_reason(error: &ConnectionError) -> String {
     let text = match error {
         ConnectionError::TransportError(e) if !e.reason.is_empty() => plain(&e.reason).to_owned(),
@@ -109,13 +111,13 @@ pub(crate) fn close_reason(error: &ConnectionError) -> String {
     printable(&text, 400)
 }
 
-/// Our own reason without what rustls wraps it in.
+/// Strips the wrapper text that rustls adds around this crate's certificate errors.
 fn plain(reason: &str) -> &str {
     let own = reason.strip_prefix("invalid peer certificate: Other(OtherError(");
     own.and_then(|own| own.strip_suffix("))")).unwrap_or(reason)
 }
 
-/// SHA-256 of the key in a certificate request whose signature is right.
+/// Verifies the signature of a certificate request, and returns the SHA-256 of its public key.
 pub(crate) fn request_key(csr: &[u8]) -> Result<[u8; 32], String> {
     Ok(Csr::from_der(csr).map_err(|e| e.to_string())?.key_sha256())
 }

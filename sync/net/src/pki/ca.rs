@@ -1,4 +1,4 @@
-//! The CA of a cluster.
+//! The cluster's certificate authority.
 
 use super::{
     BACKDATED_S, CA_VALIDITY_S, CaCertificate, Csr, NodeCertificate, NodeKey, PkiError, crypto, name, peer,
@@ -12,7 +12,7 @@ use std::ops::Range;
 use tidegate_sync::cluster::{ClusterId, NodeId};
 use time::OffsetDateTime;
 
-/// A CA with its key: on full members only.
+/// A CA certificate with its private key. Witnesses do not have the key.
 #[derive(Debug)]
 pub struct Ca {
     certificate: CaCertificate,
@@ -20,10 +20,8 @@ pub struct Ca {
 }
 
 impl Ca {
-    /// A new CA for a new cluster. It may sign names of this cluster only, and no other CA.
-    ///
-    /// # Errors
-    /// The crypto library's.
+    /// Creates a self-signed CA for a cluster. The CA is constrained to this cluster's names and cannot sign
+    /// another CA.
     pub fn create(cluster: ClusterId, cluster_name: &str, now_unix_s: u64) -> Result<Self, PkiError> {
         let key = NodeKey::generate()?;
         let subject = format!("Tidegate cluster {cluster_name}");
@@ -38,10 +36,7 @@ impl Ca {
         Ok(Ca { certificate: CaCertificate::from_der(certificate.der())?, key })
     }
 
-    /// A CA from its certificate and its key.
-    ///
-    /// # Errors
-    /// The key is not the certificate's.
+    /// Combines a CA certificate with its private key. Fails if the key does not match the certificate.
     pub fn new(certificate: CaCertificate, key: NodeKey) -> Result<Self, PkiError> {
         match certificate.key_sha256() == key.sha256() {
             true => Ok(Ca { certificate, key }),
@@ -49,21 +44,20 @@ impl Ca {
         }
     }
 
-    /// Its certificate.
     pub fn certificate(&self) -> &CaCertificate {
         &self.certificate
     }
 
-    /// Its key in PEM.
+    /// Returns the private key in PEM format.
     pub fn key_pem(&self) -> String {
         self.key.pem()
     }
 
-    /// A certificate for that node, good for `validity_s` seconds from now. The clock of a node may be a
-    /// day behind.
+    /// Issues a certificate for `node` that expires `validity_s` seconds from now. The start time is
+    /// backdated by one day, to tolerate nodes whose clocks are behind.
     ///
     /// # Errors
-    /// The name cannot stand in a certificate.
+    /// Fails if the name cannot be encoded in a certificate.
     pub fn issue(
         &self,
         csr: &Csr,
@@ -75,11 +69,12 @@ impl Ca {
         self.issue_between(csr, node, node_name, now_unix_s..now_unix_s.saturating_add(validity_s))
     }
 
-    /// A certificate of this CA, good from now instead of from later. Key and end stay, so its holder gets
-    /// nothing that it does not have, and a clock that is wrong now cannot shorten what is good.
+    /// Reissues a certificate that is not valid yet, so that it is valid from now. The key and the expiry
+    /// time stay the same, so the node gains no new rights, and a wrong clock cannot bring the expiry
+    /// forward.
     ///
     /// # Errors
-    /// It is not of this CA, or it has expired.
+    /// Fails if this CA did not issue the certificate, or if the certificate has expired.
     pub fn antedate(
         &self,
         certificate: &NodeCertificate,
@@ -140,7 +135,8 @@ fn params(subject: &str, dns_name: String, good: Range<u64>) -> Result<Certifica
     Ok(params)
 }
 
-/// RFC 5280, 4.1.2.2: positive, at most 20 octets.
+/// Returns a random serial number. RFC 5280, section 4.1.2.2, requires it to be positive and at most 20
+/// octets long.
 fn serial() -> [u8; 16] {
     let mut serial: [u8; 16] = rand::random();
     serial[0] = serial[0] & 0x7F | 0x40;

@@ -1,4 +1,4 @@
-//! Certificates as they are read.
+//! Parsed CA and node certificates.
 
 use super::{BACKDATED_S, PkiError, VALIDITY_S, name};
 use rustls::pki_types::CertificateDer;
@@ -18,10 +18,7 @@ pub struct CaCertificate {
 }
 
 impl CaCertificate {
-    /// Reads one.
-    ///
-    /// # Errors
-    /// It is none of a Tidegate cluster.
+    /// Parses a DER certificate. Fails if it is not the CA certificate of a Tidegate cluster.
     pub fn from_der(der: &[u8]) -> Result<Self, PkiError> {
         const FOREIGN: PkiError = PkiError::Foreign("a cluster CA certificate was expected");
         let facts = facts(der)?;
@@ -34,40 +31,35 @@ impl CaCertificate {
         })
     }
 
-    /// Reads what [`CaCertificate::pem`] writes.
-    ///
-    /// # Errors
-    /// It is none of a Tidegate cluster.
+    /// Parses the output of [`CaCertificate::pem`]. Fails if it is not the CA certificate of a Tidegate
+    /// cluster.
     pub fn from_pem(pem: &str) -> Result<Self, PkiError> {
         Self::from_der(&der_of(pem)?)
     }
 
-    /// In PEM.
     pub fn pem(&self) -> String {
         pem_of(&self.der)
     }
 
-    /// In DER.
     pub fn der(&self) -> &CertificateDer<'static> {
         &self.der
     }
 
-    /// The cluster that it is the CA of.
     pub fn cluster(&self) -> ClusterId {
         self.cluster
     }
 
-    /// Its fingerprint: SHA-256 of its DER. Join tokens carry it.
+    /// Returns the fingerprint: the SHA-256 of the DER encoding. Join tokens carry this value.
     pub fn sha256(&self) -> [u8; 32] {
         Sha256::digest(&self.der).into()
     }
 
-    /// Its end: Unix time in seconds.
+    /// Returns the expiry time, as Unix time in seconds.
     pub fn not_after_unix_s(&self) -> u64 {
         self.not_after_unix_s
     }
 
-    /// SHA-256 of its public key.
+    /// Returns the SHA-256 of the public key.
     pub(super) fn key_sha256(&self) -> [u8; 32] {
         self.key_sha256
     }
@@ -85,10 +77,8 @@ pub struct NodeCertificate {
 }
 
 impl NodeCertificate {
-    /// Reads one. Who signed it is not looked at.
-    ///
-    /// # Errors
-    /// It does not name a node of a Tidegate cluster.
+    /// Parses a DER certificate without verifying its signature. Fails if it does not name a node of a
+    /// Tidegate cluster.
     pub fn from_der(der: &[u8]) -> Result<Self, PkiError> {
         const FOREIGN: PkiError = PkiError::Foreign("the cluster ID and node ID are missing");
         let facts = facts(der)?;
@@ -103,70 +93,66 @@ impl NodeCertificate {
         })
     }
 
-    /// Reads what [`NodeCertificate::pem`] writes.
-    ///
-    /// # Errors
-    /// As [`NodeCertificate::from_der`].
+    /// Parses the output of [`NodeCertificate::pem`], with the same checks as [`NodeCertificate::from_der`].
     pub fn from_pem(pem: &str) -> Result<Self, PkiError> {
         Self::from_der(&der_of(pem)?)
     }
 
-    /// In PEM.
     pub fn pem(&self) -> String {
         pem_of(&self.der)
     }
 
-    /// In DER.
     pub fn der(&self) -> &CertificateDer<'static> {
         &self.der
     }
 
-    /// The cluster that it names.
     pub fn cluster(&self) -> ClusterId {
         self.cluster
     }
 
-    /// The node that it names.
     pub fn node(&self) -> NodeId {
         self.node
     }
 
-    /// From when it is good: Unix time in seconds.
+    /// Returns the start of the validity period, as Unix time in seconds.
     pub fn not_before_unix_s(&self) -> u64 {
         self.not_before_unix_s
     }
 
-    /// Until when it is good: Unix time in seconds.
+    /// Returns the expiry time, as Unix time in seconds.
     pub fn not_after_unix_s(&self) -> u64 {
         self.not_after_unix_s
     }
 
-    /// SHA-256 of its public key (SubjectPublicKeyInfo, DER).
+    /// Returns the SHA-256 of the public key (SubjectPublicKeyInfo, DER).
     pub fn key_sha256(&self) -> [u8; 32] {
         self.key_sha256
     }
 
-    /// Its public key (SubjectPublicKeyInfo, DER).
+    /// Returns the public key (SubjectPublicKeyInfo, DER).
     pub(super) fn public_key(&self) -> Result<Vec<u8>, PkiError> {
         let (_, parsed) = X509Certificate::from_der(&self.der).map_err(|e| malformed(e.to_string()))?;
         Ok(parsed.public_key().raw.to_vec())
     }
 
-    /// From when it is to be renewed: see [`renewal_due_unix_s`].
+    /// Returns the time at which renewal is due. See [`renewal_due_unix_s`].
     pub fn renewal_due_unix_s(&self) -> u64 {
         renewal_due_unix_s(self.not_before_unix_s, self.not_after_unix_s)
     }
 }
 
-/// When a certificate is to be renewed: after two thirds of its life. Unix times in seconds. One that was antedated lives
-/// longer than others, and is renewed when they are.
+/// Returns the time at which a certificate should be renewed: two thirds of the way through its validity
+/// period. All values are Unix times in seconds.
+///
+/// The period is capped at the normal length, so that a certificate extended by an earlier start time is
+/// renewed at the same age as any other.
 pub fn renewal_due_unix_s(not_before_unix_s: u64, not_after_unix_s: u64) -> u64 {
     let life_s = not_after_unix_s.saturating_sub(not_before_unix_s).min(VALIDITY_S + BACKDATED_S);
     not_before_unix_s + life_s / 3 * 2
 }
 
 struct CertificateFacts {
-    /// The one DNS name, if it has exactly one name.
+    /// The DNS name, if it is the certificate's only subject alternative name.
     name: Option<String>,
     not_before_unix_s: u64,
     not_after_unix_s: u64,

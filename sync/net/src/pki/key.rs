@@ -1,4 +1,4 @@
-//! Private keys, and requests for certificates.
+//! Private keys and certificate signing requests.
 
 use super::{PkiError, crypto};
 use rcgen::{
@@ -9,10 +9,10 @@ use rustls::pki_types::{CertificateSigningRequestDer, PrivateKeyDer, PrivatePkcs
 use sha2::{Digest, Sha256};
 use x509_parser::prelude::{FromDer, X509CertificationRequest};
 
-/// A private key: of a node or a CA. ECDSA P-256.
+/// The private key of a node or a CA. Generated keys are ECDSA P-256.
 pub struct NodeKey(pub(super) KeyPair);
 
-/// Without the key.
+/// Omits the key material.
 impl std::fmt::Debug for NodeKey {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("NodeKey")
@@ -20,18 +20,13 @@ impl std::fmt::Debug for NodeKey {
 }
 
 impl NodeKey {
-    /// A new one.
-    ///
-    /// # Errors
-    /// The system gives no randomness.
+    /// Generates an ECDSA P-256 key. Fails if the system's random number generator fails.
     pub fn generate() -> Result<Self, PkiError> {
         KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map(NodeKey).map_err(crypto("generate a key"))
     }
 
-    /// Reads what [`NodeKey::pem`] writes. Other PEM blocks before or behind it do not matter.
-    ///
-    /// # Errors
-    /// It is none, or of a kind that is not taken.
+    /// Parses the output of [`NodeKey::pem`], ignoring any other PEM blocks before or after it. Fails if
+    /// there is no valid key or its algorithm is unsupported.
     pub fn from_pem(pem: &str) -> Result<Self, PkiError> {
         let malformed = |reason: String| PkiError::Malformed { what: "the private key", reason };
         let der =
@@ -42,35 +37,30 @@ impl NodeKey {
         Ok(NodeKey(key))
     }
 
-    /// All keys in a text, in their order.
-    ///
-    /// # Errors
-    /// As [`NodeKey::from_pem`].
+    /// Parses all private keys in `pem`, in order, with the same checks as [`NodeKey::from_pem`].
     pub(super) fn all_from_pem(pem: &str) -> Result<Vec<Self>, PkiError> {
         const END: &str = "-----END PRIVATE KEY-----";
         pem.split_inclusive(END).filter(|block| block.contains(END)).map(Self::from_pem).collect()
     }
 
-    /// PKCS #8 in PEM.
+    /// Returns the key in PKCS #8 PEM format.
     pub fn pem(&self) -> String {
         self.0.serialize_pem()
     }
 
-    /// SHA-256 of the public key (SubjectPublicKeyInfo, DER).
+    /// Returns the SHA-256 of the public key (SubjectPublicKeyInfo, DER).
     pub fn sha256(&self) -> [u8; 32] {
         Sha256::digest(self.0.subject_public_key_info()).into()
     }
 
-    /// A secret of this key for another use: the same for the same label, until the key changes.
+    /// Derives a secret for another purpose. The result depends only on this key and `label`.
     pub fn derive(&self, label: &str) -> [u8; 32] {
         let parts = Sha256::new().chain_update(b"tidegate derive\n").chain_update(label).chain_update(b"\n");
         parts.chain_update(self.0.serialized_der()).finalize().into()
     }
 
-    /// A certificate request (DER), signed with this key. Only its key counts, not the name in it.
-    ///
-    /// # Errors
-    /// The crypto library's.
+    /// Returns a DER certificate signing request signed with this key. The issuer uses only the public key,
+    /// and ignores the name in the request.
     pub fn csr(&self, node_name: &str) -> Result<Vec<u8>, PkiError> {
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
@@ -84,7 +74,7 @@ impl NodeKey {
     }
 }
 
-/// A request for a certificate whose signature was checked: its sender has the key.
+/// A certificate signing request with a verified signature, which proves that the sender has the private key.
 pub struct Csr {
     pub(super) key: rcgen::PublicKey,
     sha256: [u8; 32],
@@ -97,13 +87,11 @@ impl std::fmt::Debug for Csr {
 }
 
 impl Csr {
-    /// Longest request, in bytes.
+    /// Maximum size of a request, in bytes.
     pub const LONGEST: usize = 8 << 10;
 
-    /// Reads and checks a request.
-    ///
-    /// # Errors
-    /// It is none, was changed, or its key is of a kind that is not taken.
+    /// Parses and verifies a DER request. Fails if it is malformed, its signature is invalid or its key
+    /// algorithm is unsupported.
     pub fn from_der(der: &[u8]) -> Result<Self, PkiError> {
         let malformed = |reason: String| PkiError::Malformed { what: "the certificate request", reason };
         if der.len() > Self::LONGEST {
@@ -118,7 +106,8 @@ impl Csr {
         let request = CertificateSigningRequestParams::from_der(&CertificateSigningRequestDer::from(der));
         let key = request.map_err(|e| malformed(e.to_string()))?.public_key;
         check_algorithm(&key)?;
-        // What is issued holds the key as rcgen writes it; it must be the one that was hashed.
+        // The issued certificate contains the key as rcgen encodes it, which must match the encoding that was
+        // hashed.
         let written: [u8; 32] = Sha256::digest(key.subject_public_key_info()).into();
         match written == sha256 {
             true => Ok(Csr { key, sha256 }),
@@ -126,8 +115,8 @@ impl Csr {
         }
     }
 
-    /// SHA-256 of the public key (SubjectPublicKeyInfo, DER): asked twice with the same key, a node is
-    /// admitted once.
+    /// Returns the SHA-256 of the public key (SubjectPublicKeyInfo, DER). A node that repeats its join
+    /// request with the same key is admitted only once.
     pub fn key_sha256(&self) -> [u8; 32] {
         self.sha256
     }

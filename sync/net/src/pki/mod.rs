@@ -1,9 +1,9 @@
-//! Certificates: a CA for each cluster, a certificate for each node, and who is let in.
+//! The cluster's PKI: one CA per cluster, one certificate per node, and peer authentication.
 //!
-//! TLS itself, signatures and chains are rustls's and webpki's. What is ours: names that carry cluster
-//! and node id, the check of those against the committed membership in every handshake, and reasons that
-//! an operator understands. rustls is told to keep no sessions: a resumed one would pass without any of
-//! these checks.
+//! rustls and webpki implement TLS, signatures and chain validation. This module adds certificate names that
+//! carry the cluster and node IDs, a check of those IDs against the committed membership in every handshake,
+//! and error messages for operators. TLS session resumption is disabled, because a resumed session would
+//! bypass these checks.
 
 mod ca;
 mod certificate;
@@ -24,64 +24,64 @@ pub(crate) use peer::{date, is_issued_by};
 pub use seal::Sealer;
 pub use tls::{Accepted, Credentials, SeenCa, accepted, client_config, join_config, reason, server_config};
 
-/// Protocol between members: both show a certificate.
+/// ALPN protocol for control connections between members. Both sides present a certificate.
 pub const ALPN: &[u8] = b"tidegate/1";
-/// Protocol of session records between members: a connection of its own, so that bulk data and Raft share nothing.
+/// ALPN protocol for session replication. Replication uses separate connections, so that bulk data does not
+/// delay Raft.
 pub const ALPN_SYNC: &[u8] = b"tidegate-sync/1";
-/// Protocol between a joining node and a member: only the member shows a certificate.
+/// ALPN protocol between a joining node and a member. Only the member presents a certificate.
 pub const ALPN_JOIN: &[u8] = b"tidegate-join/1";
-/// How long a node's certificate is good, in seconds: 90 days.
+/// Validity period of a node certificate, in seconds (90 days).
 pub const VALIDITY_S: u64 = 90 * DAY_S;
-/// How long a CA's certificate is good, in seconds: 30 years.
+/// Validity period of a CA certificate, in seconds (30 years).
 const CA_VALIDITY_S: u64 = 30 * 365 * DAY_S;
-/// How far the clock of a node may be behind that of the one that issues, in seconds. A hardware clock that holds local
-/// time is up to 14 hours off.
+/// How far a certificate's start time is backdated, in seconds, to tolerate nodes whose clocks are behind the
+/// issuer's. A hardware clock set to local time can be up to 14 hours off.
 const BACKDATED_S: u64 = DAY_S;
 const DAY_S: u64 = 24 * 60 * 60;
 
-/// Why a key, certificate or request cannot be used.
+/// An error from using a key, certificate or certificate request.
 #[derive(Debug, thiserror::Error)]
 pub enum PkiError {
-    /// A key, certificate or request cannot be read.
+    /// A key, certificate or request cannot be parsed.
     #[error("{what} cannot be read: {reason}")]
     Malformed {
-        /// What it should have been.
+        /// The kind of object that was expected.
         what: &'static str,
-        /// Why.
         reason: String,
     },
-    /// The certificate request was changed, or its sender does not have the key.
+    /// The request's signature is invalid: the request was modified, or its sender does not have the private
+    /// key.
     #[error("the certificate request has an invalid signature: it may have been modified in transit")]
     Request,
-    /// Keys of that kind are not taken.
+    /// The key algorithm is not supported.
     #[error("{0} keys are not supported: use ECDSA P-256 or Ed25519")]
     Algorithm(String),
-    /// Key and certificate do not belong together.
+    /// The private key does not match the certificate.
     #[error("{key} does not match {certificate}: restore the matching key and certificate")]
     Mismatch {
-        /// The key.
+        /// The location of the key, for the error message.
         key: &'static str,
-        /// The certificate.
+        /// The location of the certificate, for the error message.
         certificate: &'static str,
     },
-    /// The certificate does not have what ours have.
+    /// The certificate is not a valid certificate for a Tidegate cluster.
     #[error("the certificate is not a valid Tidegate cluster certificate: {0}")]
     Foreign(&'static str),
-    /// The certificate is not let in either, whatever its beginning.
+    /// The certificate fails verification for a reason other than its start time.
     #[error(transparent)]
     Refused(#[from] PeerError),
-    /// There is no CA key here.
+    /// This node has no CA key.
     #[error(
         "no CA key was found (a witness never has one), so this node cannot sign certificates. To get a \
          new certificate, remove this node from the cluster and join it again"
     )]
     NoCaKey,
-    /// The crypto library refused.
+    /// The crypto library returned an error.
     #[error("cannot {what}: {reason}")]
     Crypto {
-        /// What was tried.
+        /// The operation that failed.
         what: &'static str,
-        /// Why not.
         reason: String,
     },
 }

@@ -1,4 +1,4 @@
-//! Who a peer is, by its certificate, and whether it is let in.
+//! Verification of a peer's certificate and cluster membership.
 
 use super::{CaCertificate, NodeCertificate};
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
@@ -12,7 +12,8 @@ use tidegate_sync::cluster::{ClusterId, ClusterState, NodeId};
 use time::OffsetDateTime;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-/// Who may come in: from the committed state, swapped at each change of it.
+/// The nodes that may complete a TLS handshake. Built from the committed cluster state, and replaced whenever
+/// the membership changes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Membership {
     cluster: ClusterId,
@@ -21,12 +22,13 @@ pub struct Membership {
 }
 
 impl Membership {
-    /// These members: what a node knows that has just joined.
+    /// Creates a membership with the given members and no removed nodes, as known to a node that has just
+    /// joined.
     pub fn new(cluster: ClusterId, members: impl IntoIterator<Item = (NodeId, String)>) -> Self {
         Membership { cluster, members: members.into_iter().collect(), removed: BTreeMap::new() }
     }
 
-    /// What the state says.
+    /// Builds the membership from the cluster state.
     pub fn of(state: &ClusterState) -> Self {
         let members = state.members.iter().map(|(id, m)| (*id, m.name.clone()));
         let mut membership = Membership::new(state.cluster, members);
@@ -34,8 +36,9 @@ impl Membership {
         membership
     }
 
-    /// Adds members that joined while this node was away, as a member that it knows told it: else it
-    /// would refuse a new leader, and never learn of it. What it knows to be removed stays out.
+    /// Adds members that joined while this node was offline, as reported by a known member. Without them,
+    /// this node could reject a new leader and never learn that it had joined. Nodes known to be removed are
+    /// not added.
     pub fn with_newer(mut self, members: impl IntoIterator<Item = (NodeId, String)>) -> Self {
         for (id, name) in members {
             if !self.removed.contains_key(&id) {
@@ -50,10 +53,7 @@ impl Membership {
         self.removed.extend(removed);
     }
 
-    /// Whether that node is a member.
-    ///
-    /// # Errors
-    /// [`PeerError::Removed`] or [`PeerError::Unknown`].
+    /// Checks that `node` is a member. Fails with [`PeerError::Removed`] or [`PeerError::Unknown`] otherwise.
     pub fn check(&self, node: NodeId) -> Result<(), PeerError> {
         match (self.members.contains_key(&node), self.removed.get(&node)) {
             (true, _) => Ok(()),
@@ -63,7 +63,7 @@ impl Membership {
     }
 }
 
-/// Why a peer is not let in. The other side gets the same words when the handshake fails.
+/// The reason for rejecting a peer. The peer receives the same message when the handshake fails.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PeerError {
     /// The certificate has expired.
@@ -74,14 +74,13 @@ pub enum PeerError {
         date(*.not_after_unix_s), date(*.now_unix_s)
     )]
     Expired {
-        /// The certificate's node.
         node: NodeId,
-        /// Its end: Unix time in seconds.
+        /// The certificate's expiry time, as Unix time in seconds.
         not_after_unix_s: u64,
-        /// The time here: Unix time in seconds.
+        /// The local time, as Unix time in seconds.
         now_unix_s: u64,
     },
-    /// The certificate is good from later on only.
+    /// The certificate is not valid yet.
     #[error(
         "the certificate of node {node} is not valid until {}, but the node that checked it has the time \
          {}. Check the clocks of both nodes, and correct the wrong one. Node {node} then reissues its \
@@ -89,80 +88,73 @@ pub enum PeerError {
         date(*.not_before_unix_s), date(*.now_unix_s)
     )]
     NotYetValid {
-        /// The certificate's node.
         node: NodeId,
-        /// Its beginning: Unix time in seconds.
+        /// The start of the certificate's validity period, as Unix time in seconds.
         not_before_unix_s: u64,
-        /// The time here: Unix time in seconds.
+        /// The local time, as Unix time in seconds.
         now_unix_s: u64,
     },
-    /// The certificate is of another cluster.
+    /// The certificate belongs to another cluster.
     #[error(
         "the certificate belongs to cluster {theirs}, not to cluster {ours}: check whether two clusters are \
          using the same addresses"
     )]
     OtherCluster {
-        /// The one in the certificate.
+        /// The cluster named in the certificate.
         theirs: ClusterId,
         /// This node's cluster.
         ours: ClusterId,
     },
-    /// The certificate is signed by itself.
     #[error("the certificate is self-signed, not issued by this cluster's CA")]
     SelfSigned,
-    /// The certificate is signed by somebody else.
+    /// The certificate was not signed by a trusted CA.
     #[error(
         "the certificate is not signed by this cluster's CA. If a node was offline while the CA was \
          changed, remove that node and join it again"
     )]
     NotIssued,
-    /// It is for another use, or of an unknown kind.
+    /// The certificate has the wrong purpose or an unsupported form.
     #[error("the certificate cannot be used: {0}")]
     Unusable(String),
-    /// The node was removed.
+    /// The node was removed from the cluster.
     #[error("node {node} ({name}) was removed from the cluster: it can join again as a new node")]
     Removed {
-        /// The removed node.
         node: NodeId,
-        /// Its name.
         name: String,
     },
-    /// The node never was a member, as far as is known here.
+    /// The node is neither a current nor a former member, as far as this node knows.
     #[error("node {node} is not a member of the cluster")]
     Unknown {
-        /// The unknown node.
         node: NodeId,
     },
-    /// Another node answered than was dialled.
+    /// A different node answered at the dialled node's address.
     #[error(
         "the wrong node answered (node {answered} answered at the address of node {dialled}). Check the \
          sync network addresses of both nodes"
     )]
     OtherNode {
-        /// The one that was dialled.
         dialled: NodeId,
-        /// The one that answered.
         answered: NodeId,
     },
-    /// No certificate.
+    /// The peer presented no certificate.
     #[error("the connecting node did not present a certificate")]
     Missing,
-    /// The CA is not the one of the join token.
+    /// The CA does not match the fingerprint in the join token.
     #[error("the join token is for a different cluster: the CA fingerprint does not match")]
     OtherCa,
-    /// The peer offers none of the protocols.
+    /// The peer offered none of the supported ALPN protocols.
     #[error("the peer supports none of the protocols `tidegate/1`, `tidegate-sync/1` and `tidegate-join/1`")]
     Protocol,
 }
 
-/// rustls shows errors of others by `Debug`.
+/// Delegates to `Display`, because rustls formats custom errors with `Debug`.
 impl fmt::Debug for PeerError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
     }
 }
 
-/// A moment as messages name it.
+/// Formats a Unix time as a UTC date and time for error messages.
 pub(crate) fn date(unix_s: u64) -> String {
     let at = i64::try_from(unix_s).ok().and_then(|s| OffsetDateTime::from_unix_timestamp(s).ok());
     at.map_or_else(
@@ -171,7 +163,7 @@ pub(crate) fn date(unix_s: u64) -> String {
     )
 }
 
-/// The same as [`verify`] with the CA alone, at that Unix time in seconds.
+/// Runs [`verify`] with `ca` as the only trust anchor, at the given Unix time in seconds.
 pub(super) fn verify_at(
     ca: &CaCertificate,
     end_entity: &CertificateDer<'_>,
@@ -181,12 +173,12 @@ pub(super) fn verify_at(
     verify(ca, &roots, end_entity, UnixTime::since_unix_epoch(Duration::from_secs(at_unix_s)))
 }
 
-/// Whether that CA signed it, whatever the date.
+/// Returns true if `ca` issued the certificate, regardless of the current time.
 pub(crate) fn is_issued_by(certificate: &NodeCertificate, ca: &CaCertificate) -> bool {
     verify_at(ca, certificate.der(), certificate.not_before_unix_s()).is_ok()
 }
 
-/// Checks chain, dates and name; whose it is.
+/// Verifies the certificate's chain, validity period and cluster name, and returns the parsed certificate.
 pub(super) fn verify(
     ca: &CaCertificate,
     roots: &RootCertStore,
@@ -195,7 +187,7 @@ pub(super) fn verify(
 ) -> Result<NodeCertificate, PeerError> {
     let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms.all;
     let parsed = ParsedCertificate::try_from(end_entity).map_err(|e| PeerError::Unusable(e.to_string()))?;
-    // Every certificate of ours is good for both sides, so one check serves for both.
+    // Node certificates are valid for both server and client authentication, so the server check covers both.
     verify_server_cert_signed_by_trust_anchor(&parsed, roots, &[], now, algorithms)
         .map_err(|error| explain(ca, end_entity, now.as_secs(), &error))?;
     let node = NodeCertificate::from_der(end_entity).map_err(|e| PeerError::Unusable(e.to_string()))?;
@@ -205,7 +197,7 @@ pub(super) fn verify(
     }
 }
 
-/// The reason in our words.
+/// Converts a rustls verification error to a [`PeerError`] that an operator can act on.
 fn explain(
     ca: &CaCertificate,
     end_entity: &CertificateDer<'_>,
@@ -223,7 +215,8 @@ fn explain(
         (CertificateError::NotValidYetContext { .. } | CertificateError::NotValidYet, Some(it)) => {
             PeerError::NotYetValid { node: it.node(), not_before_unix_s: it.not_before_unix_s(), now_unix_s }
         }
-        // Which of the two depends on whether the CAs have the same name.
+        // rustls reports `BadSignature` if the other CA has the same name as this cluster's, and
+        // `UnknownIssuer` otherwise.
         (CertificateError::UnknownIssuer | CertificateError::BadSignature, node) => match node {
             Some(it) if it.cluster() != ca.cluster() => {
                 PeerError::OtherCluster { theirs: it.cluster(), ours: ca.cluster() }

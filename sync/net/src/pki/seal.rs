@@ -1,16 +1,17 @@
-//! Secrets that are agreed on, and that witnesses must not read: sealed with a key that only full members have.
+//! Encrypts secrets in the Raft log so that witnesses cannot read them. The key is derived from the CA key,
+//! which only firewall nodes have. Keys derived from earlier CAs can still decrypt.
 //!
-//! The same secret always gives the same bytes, so that all members store the same log and an unchanged policy is seen to
-//! be unchanged: the nonce is drawn from the secret itself. The key comes from the CA's. Those of earlier CAs still open.
+//! Encryption is deterministic, because the nonce is an HMAC of the secret. All members therefore store the
+//! same log, and an unchanged policy is recognised as unchanged.
 
 use super::{NodeKey, PkiError};
 use data_encoding::BASE64URL_NOPAD;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::hmac;
 
-/// Seals and opens. On full members only.
+/// Encrypts and decrypts secrets. Not available on witnesses.
 pub struct Sealer {
-    /// The newest first.
+    /// One key per CA, newest first.
     keys: Vec<SealKey>,
 }
 
@@ -26,16 +27,14 @@ impl std::fmt::Debug for Sealer {
 }
 
 impl Sealer {
-    /// By the keys of all CAs that the cluster had, the newest first (PEM).
-    ///
-    /// # Errors
-    /// They cannot be read.
+    /// Derives the encryption keys from the PEM keys of the current and all earlier CAs, newest first. Fails
+    /// if a key cannot be parsed.
     pub fn new(ca_keys_pem: &str) -> Result<Sealer, PkiError> {
         let keys = NodeKey::all_from_pem(ca_keys_pem)?;
         Ok(Sealer { keys: keys.iter().filter_map(SealKey::of).collect() })
     }
 
-    /// The sealed secret, as text.
+    /// Encrypts `secret` with the newest key and returns it in base64url. Returns `None` if there is no key.
     pub fn seal(&self, secret: &str) -> Option<String> {
         let key = self.keys.first()?;
         let tag = hmac::sign(&key.nonce, secret.as_bytes());
@@ -47,7 +46,8 @@ impl Sealer {
         Some(BASE64URL_NOPAD.encode(&[&nonce[..], &bytes].concat()))
     }
 
-    /// What [`Sealer::seal`] sealed; `None`: it was changed, or the key is another cluster's.
+    /// Decrypts the output of [`Sealer::seal`]. Returns `None` if the data was modified or was encrypted with
+    /// another cluster's key.
     pub fn open(&self, sealed: &str) -> Option<String> {
         let bytes = BASE64URL_NOPAD.decode(sealed.as_bytes()).ok()?;
         let (nonce, body) = bytes.split_first_chunk::<NONCE_LEN>()?;
@@ -74,7 +74,8 @@ mod tests {
 
     #[test]
     fn the_same_secret_gives_the_same_bytes_and_only_its_key_opens_them() {
-        // With a random nonce each apply would be another policy; without the old keys a new CA would end every login.
+        // With a random nonce, every apply would produce a different policy. Without the old keys, a CA
+        // change would break every login.
         let (old, new) = (NodeKey::generate().unwrap().pem(), NodeKey::generate().unwrap().pem());
         let (before, after) = (Sealer::new(&old).unwrap(), Sealer::new(&(new.clone() + &old)).unwrap());
         let sealed = before.seal("secret").unwrap();

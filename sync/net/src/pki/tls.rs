@@ -1,4 +1,4 @@
-//! rustls, as the nodes use it.
+//! rustls configurations and certificate verifiers for connections between nodes.
 
 use super::certificate::roots;
 use super::peer::date;
@@ -20,24 +20,20 @@ use rustls::{
 use std::sync::{Arc, OnceLock};
 use tidegate_sync::cluster::NodeId;
 
-/// What a member shows.
+/// A member's TLS credentials and trusted CAs.
 #[derive(Debug)]
 pub struct Credentials {
-    /// Its certificate.
     pub certificate: NodeCertificate,
-    /// The key of it.
     pub key: NodeKey,
-    /// The cluster's CA.
+    /// The cluster's active CA.
     pub ca: CaCertificate,
-    /// Others whose certificates are good as well, while the CA changes.
+    /// Additional CAs that are trusted during a CA change.
     pub others: Vec<CaCertificate>,
 }
 
 impl Credentials {
-    /// Puts them together.
-    ///
-    /// # Errors
-    /// They do not belong together.
+    /// Creates credentials with no additional CAs. Fails if the key does not match the certificate, or if the
+    /// certificate and the CA belong to different clusters.
     pub fn new(certificate: NodeCertificate, key: NodeKey, ca: CaCertificate) -> Result<Self, PkiError> {
         if certificate.key_sha256() != key.sha256() {
             let (key, certificate) = ("the key in node.pem", "the certificate in node.pem");
@@ -52,11 +48,9 @@ impl Credentials {
     }
 }
 
-/// For dialling members by this protocol ([`ALPN`] or [`ALPN_SYNC`]): shows a certificate, and checks that the node of the
-/// dialled name ([`super::server_name`]) answers and is a member.
-///
-/// # Errors
-/// The credentials cannot be used.
+/// Returns the client configuration for connecting to members with `alpn` ([`ALPN`] or [`ALPN_SYNC`]). The
+/// client presents its certificate, and verifies that the server is a member and matches the dialled name
+/// ([`super::server_name`]).
 pub fn client_config(
     credentials: &Credentials,
     membership: Arc<ArcSwap<Membership>>,
@@ -68,11 +62,9 @@ pub fn client_config(
     Ok(dialling(config, alpn))
 }
 
-/// For accepting members and those who join. Whoever shows a certificate must be a member; whoever shows
-/// none may only join: ask [`accepted`] before anything is read from the connection.
-///
-/// # Errors
-/// The credentials cannot be used.
+/// Returns the server configuration for accepting members and joining nodes. A client that presents a
+/// certificate must be a member. A client without one may only join, so call [`accepted`] before reading
+/// anything from the connection.
 pub fn server_config(
     credentials: &Credentials,
     membership: Arc<ArcSwap<Membership>>,
@@ -91,33 +83,32 @@ pub fn server_config(
     Ok(config)
 }
 
-/// For joining: shows nothing, and checks that any node of the cluster whose CA has this fingerprint
-/// answers. Dial with any name. The CA's certificate is in the second value once the handshake is over.
-///
-/// # Errors
-/// The crypto library's.
+/// Returns the client configuration for joining a cluster. The client presents no certificate, and accepts
+/// any node whose CA has the fingerprint `ca_sha256`. The server name is ignored. After the handshake, the
+/// returned [`SeenCa`] holds the CA certificate.
 pub fn join_config(ca_sha256: [u8; 32]) -> Result<(ClientConfig, SeenCa), PkiError> {
     let seen = SeenCa(Arc::new(OnceLock::new()));
     let trust = Trust::Fingerprint { ca_sha256, seen: seen.clone() };
     Ok((dialling(client_builder(trust)?.with_no_client_auth(), ALPN_JOIN), seen))
 }
 
-/// The CA that a joining node was shown.
+/// The result of verifying the CA that a server presented to a joining node.
 #[derive(Clone, Debug)]
 pub struct SeenCa(Arc<OnceLock<Result<CaCertificate, PeerError>>>);
 
 impl SeenCa {
-    /// The CA, once the handshake has succeeded.
+    /// Returns the CA certificate, once the server's certificate has been verified.
     pub fn ca(&self) -> Option<&CaCertificate> {
         self.0.get()?.as_ref().ok()
     }
 
-    /// Whether another CA than the token's was shown.
+    /// Returns true if the server presented a CA that does not match the join token.
     pub fn is_foreign(&self) -> bool {
         matches!(self.0.get(), Some(Err(PeerError::OtherCa)))
     }
 
-    /// The certificate that was shown is good at another time than this node's clock says: both times, and what to do.
+    /// Returns an error message if the server's certificate is expired or not yet valid by this node's clock.
+    /// The message gives both times and the fix.
     pub fn clocks_differ(&self) -> Option<String> {
         let (good, now_unix_s) = match self.0.get()?.as_ref().err()? {
             PeerError::NotYetValid { node, not_before_unix_s, now_unix_s } => (
@@ -137,22 +128,22 @@ impl SeenCa {
     }
 }
 
-/// Who came in.
+/// The kind of peer on an accepted connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Accepted {
-    /// A member, by its certificate.
+    /// A control connection from a member, authenticated by its certificate.
     Member(NodeId),
-    /// A member that sends session records, by its certificate.
+    /// A session replication connection from a member, authenticated by its certificate.
     Sync(NodeId),
-    /// Somebody who wants to join: no more is known.
+    /// An unauthenticated node that wants to join.
     Joining,
 }
 
-/// Who is at the other end of a connection after its handshake: by the protocol that was agreed on and
-/// the certificates that the peer showed.
+/// Identifies the peer after the handshake, from the negotiated ALPN protocol and the peer's certificates.
 ///
 /// # Errors
-/// No protocol of ours, or a member without a certificate.
+/// Fails if the protocol is unknown, or if the peer negotiated a member protocol without presenting a
+/// certificate.
 pub fn accepted(alpn: Option<&[u8]>, certificates: &[CertificateDer<'_>]) -> Result<Accepted, PeerError> {
     match alpn {
         Some(ALPN_JOIN) => Ok(Accepted::Joining),
@@ -162,14 +153,14 @@ pub fn accepted(alpn: Option<&[u8]>, certificates: &[CertificateDer<'_>]) -> Res
     }
 }
 
-/// The node of the first certificate.
+/// Returns the node ID in the first certificate.
 fn shown(certificates: &[CertificateDer<'_>]) -> Result<NodeId, PeerError> {
     let first = certificates.first().ok_or(PeerError::Missing)?;
     let it = NodeCertificate::from_der(first).map_err(|e| PeerError::Unusable(e.to_string()))?;
     Ok(it.node())
 }
 
-/// What a failed handshake is to be logged as: our reason if it has one.
+/// Formats a handshake error for the log, using this crate's own message if the error wraps one.
 pub fn reason(error: &Error) -> String {
     match error {
         Error::InvalidCertificate(CertificateError::Other(OtherError(reason))) => reason.to_string(),
@@ -194,7 +185,8 @@ fn dialling(mut config: ClientConfig, alpn: &[u8]) -> ClientConfig {
     config
 }
 
-/// With the CA, which a joining node does not have yet.
+/// Returns the certificate chain to present. It includes the CA certificate, which a joining node does not
+/// have yet.
 fn chain(credentials: &Credentials) -> Vec<CertificateDer<'static>> {
     vec![credentials.certificate.der().clone(), credentials.ca.der().clone()]
 }
@@ -207,12 +199,12 @@ fn refuse(error: PeerError) -> Error {
     Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(error))))
 }
 
-/// Whom a handshake lets in.
+/// A certificate verifier that decides which peers may complete a handshake.
 #[derive(Debug)]
 enum Trust {
-    /// Members of this node's cluster.
+    /// Accepts members of this node's cluster.
     Members { ca: CaCertificate, roots: RootCertStore, membership: Arc<ArcSwap<Membership>> },
-    /// Any node of the cluster whose CA has this fingerprint: for a node that joins.
+    /// Accepts any node whose CA has this fingerprint. Used by a joining node.
     Fingerprint { ca_sha256: [u8; 32], seen: SeenCa },
 }
 
@@ -223,7 +215,7 @@ impl Trust {
         Ok(Trust::Members { ca: ca.clone(), roots, membership })
     }
 
-    /// Checks a certificate, and returns its node.
+    /// Verifies a certificate and returns its node ID.
     fn check(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -236,14 +228,14 @@ impl Trust {
                 membership.load().check(node).map(|()| node)
             }
             Trust::Fingerprint { ca_sha256, seen } => {
-                // The fingerprint decides; what a stranger's certificate says does not matter.
+                // Trust a presented CA only if its fingerprint matches, whatever else the certificate claims.
                 let mut shown = intermediates.iter().filter_map(|der| CaCertificate::from_der(der).ok());
                 let ca = shown.find(|ca| ca.sha256() == *ca_sha256).ok_or(PeerError::OtherCa);
                 let checked = ca.and_then(|ca| {
                     let roots = roots([&ca]).map_err(|e| PeerError::Unusable(e.to_string()))?;
                     Ok((peer::verify(&ca, &roots, end_entity, now)?.node(), ca))
                 });
-                // Set by the first handshake; later ones check the same fingerprint.
+                // Only the first handshake's result is recorded. Later handshakes check the same fingerprint.
                 let _ = seen.0.set(checked.clone().map(|(_, ca)| ca));
                 checked.map(|(node, _)| node)
             }
@@ -251,7 +243,6 @@ impl Trust {
     }
 }
 
-/// For the one that dials.
 impl ServerCertVerifier for Trust {
     fn verify_server_cert(
         &self,
@@ -300,9 +291,9 @@ impl ServerCertVerifier for Trust {
     }
 }
 
-/// For the one that is dialled.
 impl ClientCertVerifier for Trust {
-    /// Whoever joins has none; [`accepted`] asks for it.
+    /// Returns false, because a joining node has no certificate. [`accepted`] requires one for the member
+    /// protocols.
     fn client_auth_mandatory(&self) -> bool {
         false
     }

@@ -1,4 +1,4 @@
-//! Sockets and transport settings.
+//! QUIC endpoints, their sockets and their transport settings.
 
 use crate::impair::{ImpairedRuntime, Impairments};
 use quinn::{AckFrequencyConfig, Endpoint, EndpointConfig, IdleTimeout, TransportConfig, VarInt};
@@ -10,34 +10,36 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long a connection may be silent.
+/// The QUIC idle timeout.
 const IDLE: Duration = Duration::from_secs(5);
-/// How often a silent peer is asked for a sign of life.
+/// The interval between keep-alive packets on an idle connection.
 const KEEP_ALIVE: Duration = Duration::from_secs(1);
-/// What the way to a peer is taken to last before it is measured. A first packet that is lost is sent again after three
-/// times that: early enough to try twice more before the address is given up, and late enough for another continent.
+/// The RTT estimate used before the first measurement. A lost initial packet is retransmitted after three
+/// times this value. That allows two retries before the connect timeout, and is long enough for an
+/// intercontinental path.
 const FIRST_RTT: Duration = Duration::from_millis(100);
-/// Bytes that a member may send ahead on one connection.
+/// The connection receive window for an authenticated member, in bytes.
 const RECEIVED: u32 = 16 << 20;
-/// Bytes that a caller may send ahead before it has shown who it is: a hello, or a join request.
+/// The connection receive window for an unauthenticated peer, in bytes. It only needs to carry a hello or a
+/// join request.
 const STRANGER: u32 = 16 << 10;
-/// How long one address is tried.
+/// The connect timeout for one address.
 pub(crate) const CONNECT: Duration = Duration::from_secs(2);
 
-/// Why a connection is closed, as its peer is told.
+/// The application close codes sent to the peer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Close {
-    /// The node stops.
+    /// The node is shutting down.
     Shutdown = 1,
     /// The peer was removed from the cluster.
     Removed = 2,
-    /// The peer broke the protocol.
+    /// The peer violated the protocol.
     Violation = 3,
-    /// A newer connection of the same process took its place.
+    /// A newer connection replaced this one.
     Replaced = 4,
     /// The hello was refused.
     Refused = 5,
-    /// The exchange is over.
+    /// The exchange has finished.
     Done = 6,
 }
 
@@ -46,20 +48,22 @@ impl Close {
         VarInt::from_u32(self as u32)
     }
 
-    /// Whether an error says that the peer closed for this reason.
+    /// Returns true if `error` shows that the peer closed the connection with this code.
     pub(crate) fn is(self, error: &quinn::ConnectionError) -> bool {
         matches!(error, quinn::ConnectionError::ApplicationClosed(c) if c.error_code == self.code())
     }
 }
 
-/// How soon a peer acknowledges packets. Its maximum delay rules the probe timer: 25 ms by default.
+/// Returns settings that ask the peer to acknowledge packets within 1 ms. The maximum ACK delay, 25 ms by
+/// default, dominates the probe timeout.
 fn acknowledgements() -> AckFrequencyConfig {
     let mut ack = AckFrequencyConfig::default();
     ack.max_ack_delay(Some(Duration::from_millis(1)));
     ack
 }
 
-/// Transport settings, with limits for what a peer may open and send ahead.
+/// Returns the common transport settings. The peer may open up to `bidi` bidirectional and `uni`
+/// unidirectional streams.
 fn settings(bidi: u32, uni: u32) -> TransportConfig {
     let mut transport = TransportConfig::default();
     transport
@@ -76,8 +80,8 @@ fn settings(bidi: u32, uni: u32) -> TransportConfig {
     transport
 }
 
-/// For accepting. Whoever calls is a stranger at first, and may send what introduces it: see [`trust`] and
-/// [`limit_sync`].
+/// Returns the QUIC server configuration. A new connection gets one stream and a small receive window, enough
+/// for the peer to identify itself. [`trust`] or [`limit_sync`] sets the final limits afterwards.
 pub(crate) fn server(tls: rustls::ServerConfig) -> Result<quinn::ServerConfig, String> {
     let crypto = quinn::crypto::rustls::QuicServerConfig::try_from(tls).map_err(|e| e.to_string())?;
     let mut config = quinn::ServerConfig::with_crypto(Arc::new(crypto));
@@ -92,17 +96,18 @@ pub(crate) fn server(tls: rustls::ServerConfig) -> Result<quinn::ServerConfig, S
     Ok(config)
 }
 
-/// Lets a member that said who it is open and send what a member does.
+/// Raises the stream limits and the receive window for an authenticated member.
 pub(crate) fn trust(connection: &quinn::Connection) {
     connection.set_max_concurrent_bi_streams(VarInt::from_u32(64));
     connection.set_max_concurrent_uni_streams(VarInt::from_u32(4));
     connection.set_receive_window(VarInt::from_u32(RECEIVED));
 }
 
-/// For dialling. The other side opens nothing on a connection that this side dialled.
+/// Returns the QUIC client configuration for control and join connections. The server may not open streams.
 pub(crate) fn client(tls: rustls::ClientConfig) -> Result<quinn::ClientConfig, String> {
     let mut transport = settings(0, 0);
-    // Only answers come here: long ones that wait for a slow reader leave the others room.
+    // Only responses arrive on this connection. A small stream window stops a large response with a slow
+    // reader from using up the connection window.
     transport.stream_receive_window(VarInt::from_u32(1 << 20));
     client_with(tls, transport)
 }
@@ -114,12 +119,12 @@ fn client_with(tls: rustls::ClientConfig, transport: TransportConfig) -> Result<
     Ok(config)
 }
 
-/// For dialling to send session records. What is on its way is bounded, so that a slow peer coalesces at the source; the
-/// other side opens one stream, for its acknowledgements.
+/// Returns the QUIC client configuration for session replication. The send window is limited, so that updates
+/// for a slow peer are coalesced at the source. The server opens one stream, for its acknowledgements.
 pub(crate) fn sync_client(tls: rustls::ClientConfig) -> Result<quinn::ClientConfig, String> {
     let mut transport = settings(0, 1);
-    // The packets of a batch come together, and are acknowledged while the peer is awake for them. An acknowledgement that
-    // waited for more packets would wake it once more.
+    // The packets of a batch arrive together and are acknowledged while the peer is still awake. Delaying the
+    // ACK to wait for more packets would cost the peer another wakeup.
     transport
         .send_window(2 << 20)
         .stream_receive_window(VarInt::from_u32(256 << 10))
@@ -127,23 +132,24 @@ pub(crate) fn sync_client(tls: rustls::ClientConfig) -> Result<quinn::ClientConf
     client_with(tls, transport)
 }
 
-/// Cuts down what a peer may open and send ahead on a connection for session records: one stream for each of its
-/// workers.
+/// Sets the limits for an inbound replication connection: one unidirectional stream for each of the peer's
+/// workers, and an 8 MiB receive window.
 pub(crate) fn limit_sync(connection: &quinn::Connection, streams: u16) {
     connection.set_max_concurrent_bi_streams(VarInt::from_u32(0));
     connection.set_max_concurrent_uni_streams(VarInt::from_u32(u32::from(streams)));
     connection.set_receive_window(VarInt::from_u32(8 << 20));
 }
 
-/// A socket, and the address that it really has.
+/// Binds a UDP socket and returns it with its actual local address.
 pub(crate) fn bind(address: SocketAddr) -> io::Result<(UdpSocket, SocketAddr)> {
     let socket = UdpSocket::bind(address)?;
     let address = socket.local_addr()?;
     Ok((socket, address))
 }
 
-/// The same, also while this machine does not have the address: a cable may be out, or DHCP late. What comes for it is heard
-/// once it is there.
+/// Binds like [`bind`], but falls back to `IP_FREEBIND` if the host does not have the address yet, for
+/// example because a cable is unplugged or DHCP is slow. The socket starts receiving once the address is
+/// configured.
 pub(crate) fn bind_early(address: SocketAddr) -> io::Result<(UdpSocket, SocketAddr)> {
     match bind(address) {
         Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {}
@@ -161,14 +167,14 @@ pub(crate) fn bind_early(address: SocketAddr) -> io::Result<(UdpSocket, SocketAd
     Ok((socket, address))
 }
 
-/// Whether this machine has an address.
+/// Returns true if the IP address is configured on this host.
 pub(crate) fn is_here(address: &SocketAddr) -> bool {
     let bound = UdpSocket::bind(SocketAddr::new(address.ip(), 0));
     !bound.is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
 }
 
-/// All sockets of a node: one a listening address, and one a family to dial from. Replies to those come to
-/// whatever address the kernel chose by its routes.
+/// A node's QUIC endpoints: one per listening address, and one per address family for outbound connections.
+/// The outbound endpoints use the wildcard address, so the kernel's routes select the source address.
 pub(crate) struct Endpoints {
     listeners: Vec<Endpoint>,
     v4: Option<Endpoint>,
@@ -176,11 +182,9 @@ pub(crate) struct Endpoints {
 }
 
 impl Endpoints {
-    /// Takes bound sockets; `reset_key` stays the same over restarts, so that peers notice one at once. Their packets
-    /// suffer what `impairments` say.
-    ///
-    /// # Errors
-    /// A socket cannot be used.
+    /// Creates the endpoints from bound listening sockets, and applies `impairments` to all of their packets.
+    /// `reset_key` must stay the same across restarts, so that stateless resets let peers detect a restart
+    /// immediately.
     pub(crate) fn new(
         sockets: Vec<UdpSocket>,
         server: &quinn::ServerConfig,
@@ -189,7 +193,8 @@ impl Endpoints {
     ) -> io::Result<Self> {
         let runtime = Arc::new(ImpairedRuntime(impairments.clone()));
         let mut listeners = Vec::new();
-        // A reset is sent only for ids that the node knows for its own: also those of the process before.
+        // quinn sends a stateless reset only for connection IDs that it recognises. A stable key lets it
+        // recognise those of the previous process.
         let ids = Sha256::digest(reset_key).first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
         for socket in sockets {
             let key = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, reset_key);
@@ -205,34 +210,35 @@ impl Endpoints {
         &self.listeners
     }
 
-    /// New handshakes use this from now on; connections stay.
+    /// Replaces the server configuration for new handshakes. Existing connections are not affected.
     pub(crate) fn set_server(&self, server: &quinn::ServerConfig) {
         for listener in &self.listeners {
             listener.set_server_config(Some(server.clone()));
         }
     }
 
-    /// The endpoint to dial that address from.
+    /// Returns the outbound endpoint for the family of `address`.
     pub(crate) fn to(&self, address: SocketAddr) -> Result<&Endpoint, String> {
         pick(&self.v4, &self.v6, address)
     }
 
-    /// Closes everything, and tells the peers.
+    /// Closes all connections, notifies the peers and releases the listening addresses.
     pub(crate) async fn close(&self) {
         let all = || self.listeners.iter().chain(&self.v4).chain(&self.v6);
         for endpoint in all() {
             endpoint.close(Close::Shutdown.code(), b"shutting down");
         }
         for endpoint in all() {
-            // Waits until the last words are out, but not for those who do not listen.
+            // Wait for the close frames to be sent, with a timeout for unresponsive peers.
             let _ = tokio::time::timeout(Duration::from_secs(1), endpoint.wait_idle()).await;
         }
         self.listeners.iter().for_each(release);
     }
 }
 
-/// Gives an endpoint's address back at once: who still holds the member, or a connection to a silent peer, would keep the
-/// socket. Twice, because quinn keeps the one before the newest.
+/// Frees an endpoint's listening address immediately by rebinding the endpoint to loopback. Otherwise, a
+/// remaining handle to the member or a connection to an unresponsive peer would keep the socket open. Rebinds
+/// twice, because quinn keeps the previous socket.
 fn release(endpoint: &Endpoint) {
     let anywhere: SocketAddr = match endpoint.local_addr() {
         Ok(SocketAddr::V6(_)) => (Ipv6Addr::LOCALHOST, 0).into(),
@@ -245,7 +251,8 @@ fn release(endpoint: &Endpoint) {
     }
 }
 
-/// Endpoints to dial from; a family that the host does not have is left out.
+/// Creates the IPv4 and IPv6 endpoints for outbound connections. An endpoint is `None` if the host does not
+/// support its family.
 pub(crate) fn dialling(impairments: &Arc<Impairments>) -> (Option<Endpoint>, Option<Endpoint>) {
     let runtime = Arc::new(ImpairedRuntime(impairments.clone()));
     let open = |address: SocketAddr| {
@@ -255,7 +262,7 @@ pub(crate) fn dialling(impairments: &Arc<Impairments>) -> (Option<Endpoint>, Opt
     (open((Ipv4Addr::UNSPECIFIED, 0).into()), open((Ipv6Addr::UNSPECIFIED, 0).into()))
 }
 
-/// The one of the address's family.
+/// Returns the endpoint for the family of `address`, or an error if that family is unavailable.
 pub(crate) fn pick<'a>(
     v4: &'a Option<Endpoint>,
     v6: &'a Option<Endpoint>,
