@@ -1,15 +1,14 @@
-//! `[[log.ipfix]]`.
+//! Validates `[[log.ipfix]]`.
 
 use std::net::SocketAddr;
 use tidegate_policy::place::quote;
 use tidegate_policy::reader::{Section, TableKeys};
 use tidegate_policy::report::Reporter;
 
-/// Most collectors.
 const COLLECTORS_MAX: usize = 4;
-/// Flows in a second when nothing else is written, and most.
+/// The default and the maximum export rate, in flow records per second.
 const RATE_PER_S: (u32, u32) = (20_000, 300_000);
-/// Seconds between two times that templates are sent when nothing else is written, and most.
+/// The default and the maximum interval between template retransmissions, in seconds.
 const TEMPLATE_INTERVAL_S: (u32, u32) = (30, 3_600);
 
 const IPFIX: TableKeys =
@@ -17,31 +16,29 @@ const IPFIX: TableKeys =
 const SESSIONS: [(&str, ExportedSessions); 2] =
     [("all", ExportedSessions::All), ("logged", ExportedSessions::Logged)];
 
-/// One `[[log.ipfix]]`.
+/// The settings for one IPFIX collector (`[[log.ipfix]]`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct IpfixConfig {
-    /// Its address (UDP).
+    /// The collector's UDP address.
     pub collector: SocketAddr,
-    /// Which sessions it hears of.
     pub sessions: ExportedSessions,
-    /// Flows in a second, at most.
+    /// Maximum number of flow records per second.
     pub rate_per_s: u32,
-    /// Between two times that templates are sent.
+    /// Interval between template retransmissions.
     pub template_interval_s: u32,
     /// Observation domain ID (RFC 7011 section 3.1).
     pub observation_domain: u32,
 }
 
-/// `log.ipfix.sessions`.
+/// Selects the sessions that are exported to a collector (`log.ipfix.sessions`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ExportedSessions {
-    /// Every one.
     All,
-    /// Those of rules with `log = true`.
+    /// Only sessions of rules with `log = true`.
     Logged,
 }
 
-/// All collectors under `[log]`.
+/// Validates and returns all collectors under `[log]`. `forwards` is false on a witness.
 pub(super) fn collectors(log: &Section<'_>, forwards: bool, r: &mut Reporter<'_>) -> Vec<IpfixConfig> {
     let tables = log.tables("ipfix", "log.ipfix", r);
     if let Some((at, _)) = tables.first().filter(|_| !forwards) {

@@ -1,4 +1,4 @@
-//! `[log]` and `[[log.syslog]]`.
+//! Validates `[log]` and `[[log.syslog]]`.
 
 use super::check_ipfix::{IpfixConfig, collectors};
 use super::{LogFormat, LogLevel, SyslogConfig, SyslogTls, Transport};
@@ -9,15 +9,14 @@ use tidegate_policy::place::quote;
 use tidegate_policy::reader::{Section, TableKeys, at};
 use tidegate_policy::report::Reporter;
 
-/// Records of flows on stderr in a second when nothing else is written.
+/// Default rate limit for flow records on stderr, in records per second.
 const RATE_DEFAULT: u32 = 200;
-/// The same for a syslog server.
+/// Default rate limit for each syslog server, in records per second.
 const SYSLOG_RATE_DEFAULT: u32 = 1_000;
-/// Highest rate.
+/// Maximum value of `rate_per_s`.
 const RATE_MAX: u32 = 100_000;
-/// Most syslog servers.
 const SERVERS_MAX: usize = 8;
-/// The number that RFC 5612 sets aside for documentation: Tidegate has none of its own.
+/// The private enterprise number that RFC 5612 reserves for documentation. Tidegate has no number of its own.
 const ENTERPRISE_DEFAULT: u32 = 32_473;
 
 const LEVELS: [(&str, LogLevel); 5] = [
@@ -29,9 +28,9 @@ const LEVELS: [(&str, LogLevel); 5] = [
 ];
 const FORMATS: [(&str, LogFormat); 2] = [("text", LogFormat::Text), ("json", LogFormat::Json)];
 const TRANSPORTS: [(&str, &str); 3] = [("udp", "udp"), ("tcp", "tcp"), ("tls", "tls")];
-/// Keys that only `transport = "tls"` has.
+/// Keys that are only valid with `transport = "tls"`.
 const OF_TLS: [&str; 4] = ["server_name", "ca", "certificate", "key"];
-/// RFC 5424 section 6.2.1, by the names of syslog.conf.
+/// Facility codes (RFC 5424 section 6.2.1), with the names that syslog.conf uses.
 const FACILITIES: [(&str, u8); 20] = [
     ("kern", 0),
     ("user", 1),
@@ -56,7 +55,7 @@ const FACILITIES: [(&str, u8); 20] = [
 ];
 const LOCAL0: u8 = 16;
 
-/// What is configured of logs.
+/// The validated `[log]` section.
 pub(super) struct LogConfig {
     pub(super) level: LogLevel,
     pub(super) format: LogFormat,
@@ -167,7 +166,8 @@ fn tls(section: &Section<'_>, server: Option<SocketAddr>, r: &mut Reporter<'_>) 
     Some(SyslogTls { server_name, ca, certificate_and_key: certificate.zip(key) })
 }
 
-/// An address, no name: a firewall's log must not wait for name servers.
+/// Parses `server` as an IP address and port. Host names are rejected, because logging must not depend on
+/// DNS.
 fn server(section: &Section<'_>, r: &mut Reporter<'_>) -> Option<SocketAddr> {
     let (at, text) = section.string("server", r)?;
     let parsed = text.parse().ok();

@@ -1,4 +1,4 @@
-//! `[[multicast]]`: groups, and the ports that their packets come in and leave by (J13).
+//! Validates `[[multicast]]`: static multicast routes with their incoming and outgoing interfaces (J13).
 
 use super::MulticastConfig;
 use std::net::{IpAddr, Ipv6Addr};
@@ -15,7 +15,8 @@ const GROUP_HELP: &str = "use a group from 224.0.1.0 to 239.255.255.255, or an I
 
 const MULTICAST: TableKeys = TableKeys::new(&["source", "group", "in", "out"]);
 
-/// All entries. Ports are known by the names that are written, whatever else is wrong with them.
+/// Validates and returns all multicast routes. Interface names are resolved against the raw `[[port]]`
+/// entries, so that an unrelated error in one of those does not cause another error here.
 pub(super) fn multicast(root: &Section<'_>, r: &mut Reporter<'_>) -> Vec<MulticastConfig> {
     let ports = root.get("port").and_then(|value| value.get_ref().as_array());
     let name =
@@ -144,7 +145,7 @@ fn port_named(
     found.map(PortId)
 }
 
-/// Whether packets to be forwarded can come from that address.
+/// Returns true if `ip` is a valid source address for a forwarded packet.
 fn is_host(ip: IpAddr) -> bool {
     let is_link_local = match ip {
         IpAddr::V4(v4) => v4.is_link_local() || v4.is_broadcast(),
@@ -161,7 +162,7 @@ mod tests {
     use std::path::Path;
     use tidegate_dataplane::route::PortId;
 
-    /// Three ports, and these entries.
+    /// Parses a configuration with three interfaces and the given multicast entries.
     fn read(entries: &str) -> Result<Config, Vec<String>> {
         let port = |name: &str, n: u8| {
             format!("[[port]]\nname = \"{name}\"\nzone = \"z\"\ninterface = \"eth{n}\"\n")
@@ -186,7 +187,7 @@ mod tests {
 
     #[test]
     fn entries_lead_from_one_port_to_others() {
-        // Red when ports are counted in another order than they are written, or a source is lost.
+        // Fails if interfaces are not numbered in file order, or if the source address is dropped.
         let text =
             entry("source = \"10.0.0.9\"\ngroup = \"239.1.1.1\"\nin = \"up\"\nout = [\"right\", \"left\"]")
                 + &entry("group = \"ff05::7\"\nin = \"left\"\nout = [\"up\"]");
@@ -200,7 +201,7 @@ mod tests {
 
     #[test]
     fn what_cannot_be_meant_is_refused_with_a_remedy() {
-        // Each is taken without its check.
+        // Each case would be accepted if its check were missing.
         let cases = [
             (
                 "group = \"10.1.1.1\"\nin = \"up\"\nout = [\"left\"]",

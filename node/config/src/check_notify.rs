@@ -1,13 +1,13 @@
-//! `[group.notify]`.
+//! Validates `[group.notify]`.
 
 use super::NotifyConfig;
 use std::path::Path;
 use tidegate_policy::reader::{Section, TableKeys, at};
 use tidegate_policy::report::Reporter;
 
-/// Seconds that a command may take when nothing else is written, and most.
+/// The default and the maximum timeout for the command, in seconds.
 const TIMEOUT_S: (u32, u32) = (30, 600);
-/// Most words of a command.
+/// Maximum number of entries in `command`, including the program.
 const WORDS_MAX: usize = 64;
 
 const GROUP: TableKeys = TableKeys::new(&["notify"]);

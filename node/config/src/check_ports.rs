@@ -1,4 +1,4 @@
-//! `[[port]]`.
+//! Validates `[[port]]`.
 
 use super::name::name;
 use super::{PartialChecksumsConfig, PortConfig, Select};
@@ -9,13 +9,13 @@ use tidegate_policy::report::Reporter;
 use tidegate_policy::toml_repair::{address_help, has_leading_zeros};
 use toml::de::DeValue;
 
-/// Most letters of an interface name (IFNAMSIZ less its final NUL).
+/// Maximum length of an interface name: IFNAMSIZ minus the terminating NUL.
 const IFNAME_LEN_MAX: usize = 15;
 
 const PORT: TableKeys =
     TableKeys::new(&["name", "zone", "interface", "address", "prefix", "partial_checksums"]);
 
-/// The ports, in the order of the file.
+/// Validates and returns the interfaces, in file order.
 pub(super) fn ports(root: &Section<'_>, r: &mut Reporter<'_>) -> Vec<PortConfig> {
     let tables = root.tables("port", "port", r);
     if let Some((at, _)) = tables.get(PORTS_MAX) {
@@ -46,7 +46,7 @@ fn port(section: &Section<'_>, r: &mut Reporter<'_>) -> Option<PortConfig> {
     section.require("name", "add name = \"outside\", or any other name", r);
     section.require("zone", "add zone = \"...\", a zone that is defined in the policy", r);
     let port = name(section, "name", "-_", r);
-    // As the policy may call it.
+    // Allow the same characters as in the policy's zone names.
     let zone = name(section, "zone", "-_.", r);
     let select = select(section, r);
     let partial_checksums = partial_checksums(section, r);

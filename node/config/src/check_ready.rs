@@ -1,4 +1,4 @@
-//! `[ready]`.
+//! Validates `[ready]`.
 
 use super::ReadyConfig;
 use std::path::PathBuf;
@@ -6,7 +6,7 @@ use tidegate_policy::place::quote;
 use tidegate_policy::reader::{Section, TableKeys};
 use tidegate_policy::report::Reporter;
 
-/// Seconds that a node goes on forwarding at its end when nothing else is written, and most.
+/// The default and the maximum time that a node keeps forwarding during shutdown, in seconds.
 const LINGER_S: (u32, u32) = (3, 60);
 
 const READY: TableKeys = TableKeys::new(&["file", "linger_s"]);

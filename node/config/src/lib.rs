@@ -1,7 +1,12 @@
-//! `node.toml`: what this machine is to the cluster, its ports, its workers, its table.
+//! Parses and validates `node.toml`, the per-machine configuration: cluster role, interfaces, workers,
+//! session table and logging.
 //!
-//! Nothing is read and then ignored: an unknown key is an error, and every error names its file,
-//! line and column, and what to write instead. What comes out of [`load`] needs no further check.
+//! Call [`load`] to read a file, or [`parse`] for text. The resulting [`Config`] needs no further validation.
+//! No setting is silently ignored: an unknown key is an error, and every error gives the file, line and
+//! column, and suggests a fix.
+//!
+//! The [`policy`] module checks and compares policy files, and [`programs`] finds local sockets that conflict
+//! with a policy.
 #![forbid(unsafe_code)]
 
 mod check;
@@ -36,143 +41,136 @@ use tidegate_policy::toml_repair::mend;
 pub use tidegate_sync::cluster::Role;
 use toml::de::DeTable;
 
-/// Tables that are written `[[name]]`.
+/// Arrays of tables, which are written as `[[name]]`.
 const LISTS: [&str; 4] = ["port", "multicast", "log.syslog", "log.ipfix"];
 
-/// Largest configuration file.
 const FILE_BYTES_MAX: usize = 4 << 20;
 
-/// Capacity of the session table when none is written (J14).
+/// Default capacity of the session table (J14).
 pub const CAPACITY_DEFAULT: u32 = 262_144;
-/// Least and most that `table.capacity` takes (J14).
+/// Valid range of `table.capacity` (J14).
 pub const CAPACITY_RANGE: std::ops::RangeInclusive<u32> = 1_000..=50_000_000;
-/// Where the control socket is when none is written.
+/// Default path of the control socket.
 pub const SOCKET_DEFAULT: &str = "/run/tidegate/control.sock";
-/// Where a member keeps its identity, keys and Raft store when no other place is written.
+/// Default directory for a member's identity, keys and Raft store.
 pub const CLUSTER_DIRECTORY_DEFAULT: &str = "/var/lib/tidegate";
-/// Port on which members reach one another when none is written (UDP).
+/// Default UDP port for traffic between members.
 pub const CLUSTER_PORT: u16 = 7400;
-/// Most addresses of a member.
+/// Maximum number of addresses per member.
 pub const CLUSTER_ADDRESSES_MAX: usize = 8;
-/// Most workers of a node.
+/// Maximum number of workers per node.
 pub const WORKERS_MAX: u16 = 64;
-/// Least and most frames of a worker's packet memory.
+/// Valid range for the number of packet buffers (frames) per worker.
 pub const FRAMES_RANGE: std::ops::RangeInclusive<u32> = 4_096..=4_194_304;
-/// Most frames of all workers together.
+/// Maximum number of frames across all workers.
 pub const FRAMES_TOTAL_MAX: u32 = 4_194_304;
-/// Least and most datagrams of the fragment cache, for the whole node.
+/// Valid range for the capacity of the fragment cache, in datagrams per node.
 pub const FRAGMENT_DATAGRAMS_RANGE: std::ops::RangeInclusive<u32> = 64..=262_144;
-/// Least and most milliseconds that the fragments of a datagram may lie apart.
+/// Valid range for the fragment reassembly timeout.
 pub const FRAGMENT_TIMEOUT_MS_RANGE: std::ops::RangeInclusive<u32> = 100..=60_000;
-/// Most frames that a worker has when none are written, however many sockets it has.
+/// Maximum number of frames per worker if `frames.per_worker` is not set, regardless of the number of
+/// sockets.
 pub const FRAMES_UNWRITTEN_MAX: u32 = 65_536;
 
-/// What `drill.allow` may name: `switchover`, and the faults.
+/// Valid values in `drill.allow`: `switchover` and the names of the injectable faults.
 pub const DRILL_WORDS: [&str; 8] =
     ["switchover", "exit", "freeze", "cut", "loss", "delay", "step-down", "fill"];
 
-/// Files with secrets of the tunnel gateway, which only the daemon may read.
+/// Paths of the VPN gateways' secret files, which only the daemon may read.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct GatewayFiles {
-    /// The private key of its certificate (B8).
+    /// The private key for the tunnel gateway's certificate (B8).
     pub key: Option<PathBuf>,
-    /// What it shares with the RADIUS servers of the policy (B2).
+    /// The shared secret for the policy's RADIUS servers (B2).
     pub radius_secret: Option<PathBuf>,
-    /// The private key of `[wireguard]`.
+    /// The private key for `[wireguard]`.
     pub wireguard_key: Option<PathBuf>,
 }
 
-/// A checked configuration.
+/// A validated node configuration.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Config {
-    /// Where it was read from.
+    /// The path from which the configuration was read.
     pub file: PathBuf,
-    /// The node's name.
     pub name: String,
-    /// The node's number while it is in no cluster, from 1; a cluster gives its members theirs.
+    /// The node ID while the node is standalone, starting at 1. A cluster assigns the IDs of its members.
     pub node_id: u16,
-    /// What it does. A witness has no ports, no workers and no policy of its own.
+    /// Node or witness. A witness has no interfaces, workers or local policy.
     pub role: Role,
-    /// Membership in a cluster.
     pub cluster: ClusterConfig,
-    /// Ports, in the order of the file; a port's place is its `PortId`.
+    /// The interfaces, in file order. An interface's index is its `PortId`.
     pub ports: Vec<PortConfig>,
-    /// What is run when a redundancy group comes or goes.
+    /// The command to run when this node becomes, or stops being, active for a redundancy group.
     pub notify: Option<NotifyConfig>,
-    /// How routers hear whether it can forward.
+    /// The ready file, which signals to routing daemons that this node can forward.
     pub ready: Option<ReadyConfig>,
-    /// Secrets of the tunnel gateway.
     pub gateway: GatewayFiles,
-    /// Ways of multicast groups (J13).
+    /// Static multicast routes (J13).
     pub multicast: Vec<MulticastConfig>,
-    /// Worker threads.
     pub workers: WorkersConfig,
-    /// Sessions that the table holds (J14).
+    /// Capacity of the session table, in sessions (J14).
     pub capacity: u32,
-    /// Packet memory.
+    /// Packet buffer settings.
     pub frames: FramesConfig,
-    /// The fragment cache.
     pub fragments: FragmentConfig,
-    /// The express lane.
+    /// The mode of the XDP fast path.
     pub express: ExpressMode,
-    /// What drills may do to this node (`drill.allow`): words of [`DRILL_WORDS`].
+    /// The actions that drills may perform on this node (`drill.allow`), a subset of [`DRILL_WORDS`].
     pub drill_allow: Vec<&'static str>,
-    /// The control socket.
     pub control_socket: PathBuf,
-    /// Group of this machine whose members may ask there, and change nothing.
+    /// The Unix group whose members may run read-only commands on the control socket.
     pub read_group: Option<String>,
-    /// Where `/metrics` is served, if anywhere.
+    /// The address on which `/metrics` is served, or `None` if metrics are disabled.
     pub metrics_listen: Option<SocketAddr>,
-    /// Whether the status page may name people and hosts.
+    /// If true, the status page may show user names and host addresses.
     pub show_names: bool,
-    /// Log level.
     pub log_level: LogLevel,
-    /// Log format.
     pub log_format: LogFormat,
-    /// Records of flows on stderr in a second, at most.
+    /// Maximum number of flow records per second on stderr.
     pub log_rate_per_s: u32,
-    /// Servers that records of flows go to.
+    /// Syslog servers that receive flow records.
     pub syslog: Vec<SyslogConfig>,
-    /// Collectors that flows are exported to.
+    /// IPFIX collectors that receive flow records.
     pub ipfix: Vec<IpfixConfig>,
-    /// The policy file, relative paths taken from the configuration's folder. In force while the node is
-    /// in no cluster, and the first revision of one that it founds.
+    /// The policy file. A relative path has been resolved against the configuration file's directory. This
+    /// policy is active while the node is standalone, and becomes the first revision if the node creates a
+    /// cluster.
     pub policy: Option<PathBuf>,
 }
 
 impl Config {
-    /// Whether engines must tell of every session, for a collector.
+    /// Returns true if an IPFIX collector needs the engines to report every session, not only the logged
+    /// ones.
     pub fn exports_all_sessions(&self) -> bool {
         self.ipfix.iter().any(|it| it.sessions == ExportedSessions::All)
     }
 }
 
-/// `[cluster]`.
+/// The `[cluster]` section.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ClusterConfig {
-    /// Identity, keys, certificates and Raft store.
+    /// The directory for the identity, keys, certificates and Raft store.
     pub directory: PathBuf,
-    /// Where it listens for other members; empty: on the addresses by which it founded or joined.
+    /// Addresses on which to listen for other members. If empty, the addresses given to `cluster init` or
+    /// `cluster join` are used.
     pub listen: Vec<SocketAddr>,
 }
 
-/// One `[[port]]`.
+/// A firewall interface (`[[port]]`).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PortConfig {
-    /// Logical name.
+    /// The logical name, which is independent of the Linux interface name.
     pub name: String,
-    /// Zone that it belongs to.
     pub zone: String,
-    /// Which network interface it is.
     pub select: Select,
-    /// Whether frames may come with partial checksums.
+    /// Whether received frames may have partial checksums.
     pub partial_checksums: PartialChecksumsConfig,
 }
 
-/// How a port finds its network interface.
+/// Selects the Linux network interface for a `[[port]]`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Select {
-    /// By name.
+    /// The interface with this name.
     Interface(String),
     /// The interface that has this address.
     Address(IpAddr),
@@ -190,82 +188,80 @@ impl std::fmt::Display for Select {
     }
 }
 
-/// One `[[multicast]]`: where packets to a group lead.
+/// A static multicast route (`[[multicast]]`).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct MulticastConfig {
-    /// Their source; `None` for any.
+    /// The sender's address, or `None` to match any sender.
     pub source: Option<IpAddr>,
-    /// The group.
     pub group: IpAddr,
-    /// The port that they come in by, and those that they leave by.
+    /// The incoming interface and the outgoing interfaces.
     pub way: MulticastWay,
 }
 
-/// `partial_checksums` of a port.
+/// The `partial_checksums` setting of an interface.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PartialChecksumsConfig {
-    /// As the daemon finds best for the interface.
+    /// The daemon chooses the setting for the interface.
     Auto,
-    /// Frames may carry only the pseudo-header sum: complete it.
+    /// Frames may carry only the pseudo-header sum, and Tidegate completes the checksum.
     On,
     /// Every frame carries a full checksum.
     Off,
 }
 
-/// `[group.notify]`.
+/// The `[group.notify]` section.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NotifyConfig {
     /// A program and its arguments.
     pub command: Vec<String>,
-    /// How long it may take.
+    /// Time limit for one run of the command.
     pub timeout_s: u32,
 }
 
-/// `[ready]`.
+/// The `[ready]` section.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ReadyConfig {
-    /// There while routers should send traffic to the node.
+    /// A file that exists while routers should send traffic to this node.
     pub file: PathBuf,
-    /// How long a daemon that ends goes on forwarding without it.
+    /// Time for which the daemon keeps forwarding at shutdown after it has removed the file.
     pub linger_s: u32,
 }
 
-/// `[workers]`.
+/// The `[workers]` section.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WorkersConfig {
-    /// How many.
     pub count: u16,
-    /// The CPU of each, when written; otherwise the scheduler's choice.
+    /// The CPU to pin each worker to. If `None`, workers are not pinned.
     pub cpus: Option<Vec<u16>>,
-    /// How long an idle worker looks before it sleeps, in microseconds.
+    /// Time for which an idle worker busy-polls before it sleeps, in microseconds.
     pub spin_us: u32,
-    /// Whether CPUs that have just received packets are kept from halting.
+    /// If true, CPUs that have recently received packets are prevented from halting.
     pub keep_awake: bool,
 }
 
-/// `[frames]`.
+/// The `[frames]` section, which configures the packet buffers.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FramesConfig {
-    /// Frames of each worker, when written; otherwise its sockets decide.
+    /// Number of frames per worker. If `None`, it is derived from the worker's sockets.
     pub per_worker: Option<u32>,
-    /// Bytes of a frame, 2048 or 4096.
+    /// Frame size: 2048 or 4096.
     pub size_bytes: u32,
-    /// Whether sockets use zero-copy mode on the interfaces that can. It implies 4096-byte frames.
+    /// If true, sockets use zero-copy mode on interfaces that support it. This implies 4096-byte frames.
     pub zero_copy: bool,
 }
 
-/// `express.mode`.
+/// Controls the XDP fast path (`express.mode`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ExpressMode {
-    /// Packets of established sessions go by the express lane wherever both ports can.
+    /// Established sessions use the fast path if both interfaces support it.
     Auto,
-    /// The same. On kernels before Linux 6.3, the far ends of veth pairs are taken to take redirected frames.
+    /// Like `Auto`, but also assumes that veth peers accept redirected frames on kernels before Linux 6.3.
     On,
-    /// Every packet goes through an engine.
+    /// Workers process every packet.
     Off,
 }
 
-/// `log.level`.
+/// The `log.level` setting.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LogLevel {
     Error,
@@ -275,54 +271,52 @@ pub enum LogLevel {
     Trace,
 }
 
-/// `log.format`.
+/// The `log.format` setting.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LogFormat {
-    /// One readable line for each event.
+    /// One human-readable line per event.
     Text,
-    /// One JSON object for each event.
+    /// One JSON object per event.
     Json,
 }
 
-/// One `[[log.syslog]]`.
+/// The settings for one syslog server (`[[log.syslog]]`).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SyslogConfig {
-    /// Its address.
     pub server: SocketAddr,
-    /// How messages travel.
     pub transport: Transport,
     /// Facility number (RFC 5424 section 6.2.1).
     pub facility: u8,
-    /// Records in a second, at most.
+    /// Maximum number of records per second.
     pub rate_per_s: u32,
-    /// Private enterprise number in the name of the structured data.
+    /// The private enterprise number in the structured data ID.
     pub enterprise_number: u32,
 }
 
-/// `log.syslog.transport`.
+/// The `log.syslog.transport` setting.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Transport {
-    /// One datagram a message (RFC 5426).
+    /// One message per datagram (RFC 5426).
     Udp,
-    /// A connection, with octet counting (RFC 6587).
+    /// TCP with octet-counting framing (RFC 6587).
     Tcp,
-    /// The same in TLS (RFC 5425).
+    /// TLS with octet-counting framing (RFC 5425).
     Tls(SyslogTls),
 }
 
-/// How a node and a syslog server know each other.
+/// TLS authentication settings for a syslog server.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SyslogTls {
-    /// What the server's certificate must name.
+    /// The name that the server's certificate must contain.
     pub server_name: rustls_pki_types::ServerName<'static>,
-    /// File with the CAs of that certificate; `None`: those of the system.
+    /// The file of trusted CA certificates, or `None` for the system's trust store.
     pub ca: Option<PathBuf>,
-    /// Files with the node's certificate and its key, for a server that asks.
+    /// The client certificate and key files, for a server that requires client authentication.
     pub certificate_and_key: Option<(PathBuf, PathBuf)>,
 }
 
 impl Transport {
-    /// As written.
+    /// Returns the name that `node.toml` uses for this transport.
     pub fn name(&self) -> &'static str {
         match self {
             Transport::Udp => "udp",
@@ -332,24 +326,22 @@ impl Transport {
     }
 }
 
-/// Why a configuration cannot be used.
+/// An error from reading or validating a configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// The file cannot be read.
     #[error("cannot read {}: {source}\n  help: specify an existing file with `--config`; \
              deploy/examples/node.toml is a commented example", file.display())]
     Read {
-        /// The file.
         file: PathBuf,
-        /// What the system said.
         source: std::io::Error,
     },
-    /// The file is wrong; every finding.
+    /// The file's contents are invalid.
     #[error("{}", in_full(findings, text))]
     Invalid {
-        /// What is wrong.
+        /// All errors that were found.
         findings: Vec<Diagnostic>,
-        /// The file's text.
+        /// The file's text, for quoting in the error message.
         text: String,
     },
 }
@@ -361,11 +353,9 @@ fn in_full(findings: &[Diagnostic], text: &str) -> String {
     out
 }
 
-/// An address at which other nodes reach this one: `10.0.0.1`, `10.0.0.1:7400`, `[2001:db8::1]:7400`. Without
-/// a port, [`CLUSTER_PORT`].
-///
-/// # Errors
-/// What is wrong with it, and what to write.
+/// Parses an address at which other nodes can reach this node, such as `10.0.0.1`, `10.0.0.1:7400` or
+/// `[2001:db8::1]:7400`. The port defaults to [`CLUSTER_PORT`]. The error is a message for the operator that
+/// includes a fix.
 pub fn cluster_address(text: &str) -> Result<SocketAddr, String> {
     let address = socket_address(text)?;
     if address.ip().is_unspecified() || address.ip().is_multicast() {
@@ -377,7 +367,7 @@ pub fn cluster_address(text: &str) -> Result<SocketAddr, String> {
     Ok(address)
 }
 
-/// An address with a port, or without one for [`CLUSTER_PORT`].
+/// Parses an IP address with an optional port, which defaults to [`CLUSTER_PORT`].
 fn socket_address(text: &str) -> Result<SocketAddr, String> {
     let with_port = text.parse::<SocketAddr>().ok();
     let without = || Some(SocketAddr::new(text.trim_matches(['[', ']']).parse().ok()?, CLUSTER_PORT));
@@ -389,7 +379,7 @@ fn socket_address(text: &str) -> Result<SocketAddr, String> {
     })
 }
 
-/// Reads and checks a configuration file.
+/// Reads and validates a configuration file.
 pub fn load(file: &Path) -> Result<Config, ConfigError> {
     let text = read_utf8(file, FILE_BYTES_MAX).map_err(|error| match error {
         TextError::Read(source) => ConfigError::Read { file: file.to_owned(), source },
@@ -401,7 +391,8 @@ pub fn load(file: &Path) -> Result<Config, ConfigError> {
     parse(file, text)
 }
 
-/// Checks a configuration's text.
+/// Validates the text of a configuration file. `file` is used in error messages and to resolve the policy
+/// path.
 pub fn parse(file: &Path, text: String) -> Result<Config, ConfigError> {
     let name = file.display().to_string();
     let read = |text: &str, mut r: Reporter<'_>| {

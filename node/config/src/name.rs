@@ -1,10 +1,10 @@
-//! Names of nodes, ports and zones.
+//! Validates the names of nodes, interfaces and zones.
 
 use tidegate_policy::place::quote;
 use tidegate_policy::reader::Section;
 use tidegate_policy::report::Reporter;
 
-/// A name of letters, digits, and `others`.
+/// Reads `key` as a name of 1 to 63 ASCII letters, digits and characters from `others`.
 pub(super) fn name(section: &Section<'_>, key: &str, others: &str, r: &mut Reporter<'_>) -> Option<String> {
     let (at, name) = section.string(key, r)?;
     let ok = |c: char| c.is_ascii_alphanumeric() || others.contains(c);

@@ -1,4 +1,5 @@
-//! What is wrong with a policy's text, in the order of the file, and what only a clock can tell of it.
+//! Checks and compares policy texts. Supplies the current time for expiry checks, and sorts diagnostics by
+//! position in the file.
 
 use similar::{Algorithm, TextDiff};
 use std::borrow::Cow;
@@ -7,29 +8,30 @@ use tidegate_policy::diagnostic::Diagnostic;
 use tidegate_policy::hidden;
 use tidegate_rules::PolicyFile;
 
-/// Every finding in a policy's text, and the file if there is no error among them.
+/// All diagnostics for a policy, and the parsed policy if none of them is an error.
 pub type CheckedPolicy = (Vec<Diagnostic>, Option<PolicyFile>);
 
-/// Checks a policy's text, and what only a clock can tell of it.
+/// Checks a policy, including the checks that depend on the current time.
 pub fn check(name: &str, text: &str) -> CheckedPolicy {
     sorted(tidegate_policy::check_at(text, name, now_unix_s()))
 }
 
-/// The time by which certificates and revocation lists expire.
+/// Returns the wall-clock time against which the expiry of certificates and revocation lists is checked.
 #[expect(clippy::disallowed_methods, reason = "they expire by the clock of the machine")]
 pub fn now_unix_s() -> i64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() as i64
 }
 
-/// [`check`] of a policy that was in force already: the cluster has agreed on it, or the node starts with it.
+/// Like [`check`], but for a policy that has already been accepted: the cluster has committed it, or the node
+/// starts with it.
 pub fn check_agreed(name: &str, text: &str) -> CheckedPolicy {
     sorted(tidegate_policy::check_agreed(text, name))
 }
 
-/// A text from outside with the secrets that were hidden in it, as the policy in force has them.
+/// Replaces the `hidden:` placeholders in `text` with the secrets from the active policy, `in_force`.
 ///
 /// # Errors
-/// A finding for each that it does not have.
+/// Returns a diagnostic for each secret that the active policy does not contain.
 pub fn reveal<'t>(
     name: &str,
     text: &'t str,
@@ -38,15 +40,17 @@ pub fn reveal<'t>(
     hidden::reveal(text, name, in_force)
 }
 
-/// How long it may take to find the smallest difference. After that what is left counts as replaced.
+/// Time limit for finding a minimal diff. After that, the remaining lines are shown as replaced.
 const DIFF_MAX: Duration = Duration::from_millis(500);
 
-/// What differs between two policies, each with its name, as a unified diff; nothing if they are equal.
+/// Returns the unified diff of two policies, each given as a name and a text. Returns an empty string if they
+/// are equal.
 pub fn diff((from, before): (&str, &str), (to, after): (&str, &str)) -> String {
     if before == after {
         return String::new();
     }
-    // Lines that are there once in both, as names are, hold the rest together: so each rule is compared with itself.
+    // Patience diff anchors on unique lines such as rule names, so each rule is compared with its own earlier
+    // version.
     let by_lines = Algorithm::Patience;
     let found = TextDiff::configure().algorithm(by_lines).timeout(DIFF_MAX).diff_lines(before, after);
     found.unified_diff().header(from, to).to_string()
@@ -64,13 +68,13 @@ mod tests {
 
     #[test]
     fn a_diff_names_both_sides_and_equal_ones_have_none() {
-        // Red when equal policies have a header, or a side another name.
+        // Fails if equal policies produce a header, or if a side has the wrong name.
         let found = diff(("revision 1 in force", "a\n\nb\n"), ("p.toml", "a\n\nc\n"));
         assert_eq!(found, "--- revision 1 in force\n+++ p.toml\n@@ -1,3 +1,3 @@\n a\n \n-b\n+c\n");
         assert_eq!(diff(("x", "a"), ("y", "a")), "");
     }
 
-    /// Of the year 2000.
+    /// A certificate that was valid during the year 2000.
     const EXPIRED: &str = "-----BEGIN CERTIFICATE-----
 MIIBCDCBr6ADAgECAgEBMAoGCCqGSM49BAMCMA4xDDAKBgNVBAMMA29sZDAeFw0w
 MDAxMDEwMDAwMDBaFw0wMTAxMDEwMDAwMDBaMA4xDDAKBgNVBAMMA29sZDBZMBMG
@@ -82,7 +86,8 @@ yVPm8OXj5qCSLkB63x1IQeARCv9ez+n6JRqXcQ==
 
     #[test]
     fn an_expired_certificate_is_seen_before_clients_see_it() {
-        // Red when the policy goes into force without a word, and no client comes in any more.
+        // Fails if an expired certificate is accepted without a warning, although clients can no longer
+        // connect.
         let text = format!(
             r#"[[zone]]
 name = "tunnel"

@@ -1,28 +1,27 @@
-//! Programs of this machine and the ports at which they wait, as the kernel lists them. A forward of such a port of an interface
-//! gets nothing: what a program waits for goes to the program.
+//! Lists this host's listening sockets from `/proc/net`, to detect conflicts with port forwarding. If a local
+//! program listens on a forwarded port of an interface address, the program receives the traffic and the
+//! destination NAT rule has no effect.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use tidegate_policy::diagnostic::{Diagnostic, Severity};
 use tidegate_rules::addr::proto;
 use tidegate_rules::{DestinationNat, PolicyFile};
 
-/// As the kernel writes the states of sockets.
+/// Socket state codes in `/proc/net`.
 const ESTABLISHED: u8 = 1;
 const LISTENS: u8 = 10;
 const UNCONNECTED: u8 = 7;
 
-/// A socket of IPv4 or IPv6.
+/// An IPv4 or IPv6 socket, as listed in `/proc/net`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Socket {
-    /// Where it is bound.
     pub local: SocketAddr,
-    /// With whom it speaks.
     pub remote: SocketAddr,
     state: u8,
     inode: u64,
 }
 
-/// The sockets of a protocol, TCP or UDP.
+/// Returns this host's TCP sockets if `protocol` is TCP, and its UDP sockets otherwise.
 pub fn sockets(protocol: u8) -> Vec<Socket> {
     let files = match protocol {
         proto::TCP => ["/proc/net/tcp", "/proc/net/tcp6"],
@@ -35,12 +34,13 @@ pub fn sockets(protocol: u8) -> Vec<Socket> {
         .collect()
 }
 
-/// The UDP ports at which programs wait for anybody.
+/// Returns the ports of all unconnected UDP sockets that are not bound to a loopback address.
 pub fn udp_ports() -> impl Iterator<Item = u16> {
     sockets(proto::UDP).into_iter().filter(Socket::waits).map(|socket| socket.local.port())
 }
 
-/// Forwards of ports of the interfaces that programs of this machine keep from their servers.
+/// Returns a warning for each destination NAT rule that forwards a port of an interface address on which a
+/// local program is listening.
 pub fn in_the_way(name: &str, file: &PolicyFile) -> Vec<Diagnostic> {
     let own = |nat: &&DestinationNat| nat.of_interfaces && nat.address.is_some() && !nat.ports.is_empty();
     let forwards: Vec<&DestinationNat> = file.destination_nat.iter().filter(own).collect();
@@ -69,17 +69,19 @@ impl Socket {
         Some(Socket { local, remote, state, inode: words.get(9)?.parse().ok()? })
     }
 
-    /// Whether it takes what comes from anybody outside of the machine.
+    /// Returns true if the socket accepts traffic from any remote host: it is listening or unconnected, and
+    /// not bound to a loopback address.
     pub fn waits(&self) -> bool {
         [LISTENS, UNCONNECTED].contains(&self.state) && !self.local.ip().is_loopback()
     }
 
-    /// The same at every address: one that waits at an inside address only is in nobody's way.
+    /// Returns true if the socket listens on the wildcard address. A socket that is bound only to an internal
+    /// address does not conflict with port forwarding.
     fn waits_everywhere(&self) -> bool {
         self.waits() && self.local.ip().is_unspecified()
     }
 
-    /// Whether it is one end of a connection.
+    /// Returns true if the socket is in the ESTABLISHED state.
     pub fn is_connected(&self) -> bool {
         self.state == ESTABLISHED
     }
@@ -105,7 +107,7 @@ impl Socket {
         }
     }
 
-    /// The name of the process that has it, as far as this one may look.
+    /// Returns the name of the process that owns the socket, if this process has permission to find it.
     fn program(&self) -> Option<String> {
         let wanted = format!("socket:[{}]", self.inode);
         let has_it = |process: &std::path::Path| {
@@ -120,7 +122,8 @@ impl Socket {
     }
 }
 
-/// The kernel writes an address as words of 32 bits, each in the machine's own order.
+/// Parses an address and port from `/proc/net`. The kernel prints the address as hexadecimal 32-bit words in
+/// host byte order.
 fn address(text: &str) -> Option<SocketAddr> {
     let (ip, port) = text.split_once(':')?;
     let port = u16::from_str_radix(port, 16).ok()?;
@@ -140,7 +143,8 @@ fn address(text: &str) -> Option<SocketAddr> {
 mod tests {
     use super::*;
 
-    /// Red when addresses are read in the wrong order, or one of IPv4 on an IPv6 socket keeps its long form.
+    /// Fails if addresses are parsed in the wrong byte order, or if an IPv4-mapped address is not converted
+    /// to IPv4.
     #[cfg(target_endian = "little")]
     #[test]
     fn sockets_are_read_as_the_kernel_writes_them() {
@@ -155,7 +159,7 @@ mod tests {
         assert!(waiting.waits() && !waiting.waits_everywhere(), "who follows the advice is not warned again");
     }
 
-    /// Red when an operator is not told why a forward leads to the machine itself.
+    /// Fails if the operator is not warned that a local program intercepts a forwarded port.
     #[test]
     fn a_program_at_a_forwarded_port_is_named() {
         let listener = std::net::TcpListener::bind("0.0.0.0:0").unwrap();

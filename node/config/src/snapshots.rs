@@ -1,4 +1,4 @@
-//! The snapshots of the keys in `node.toml` and in the policy.
+//! Snapshot tests of the keys in `node.toml` and in the policy.
 //!
 //! The keys are discovered from the parser: its error for an unknown key lists the keys of that table.
 
@@ -18,7 +18,7 @@ fn keys(errors: &dyn Fn(&str) -> String, text: &str) -> Vec<String> {
 fn add(snapshot: &mut Snapshot, errors: &dyn Fn(&str) -> String, text: &str, path: &str) {
     for key in keys(errors, text) {
         snapshot.add(if path.is_empty() { "(top)" } else { path.trim_end_matches('.') }, &key);
-        // Some tables are only read if these are there.
+        // These tables are only parsed if `[gateway]` is present.
         let before = if path.is_empty() && ["auth_group", "user", "radius"].contains(&&*key) {
             "[gateway]\n"
         } else {

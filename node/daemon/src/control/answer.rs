@@ -1,4 +1,5 @@
-//! Answers other members' daemons: only about what this node owns or holds, and nothing that is asked further.
+//! Handles API requests from other cluster members. Responses cover only this node's own state, and requests
+//! are never forwarded to further members.
 
 use super::dispatch::Dispatch;
 use super::error::ApiError;
@@ -19,7 +20,8 @@ use tidegate_api::question::{self, Members};
 use tidegate_sync_net::cluster::{NodeAnswer, NodeHandler, NodeRequest};
 use tower::util::ServiceExt;
 
-/// Answers other members for this node. Holds the node no longer than an answer takes.
+/// Returns the handler for requests from other members. The handler keeps a strong reference to the node only
+/// while it serves a request.
 pub(crate) fn handler(node: &Arc<Node>) -> NodeHandler {
     let node = Arc::downgrade(node);
     Arc::new(move |_, request| answer(node.clone(), request).boxed())
@@ -44,7 +46,7 @@ async fn answer(node: Weak<Node>, request: NodeRequest) -> NodeAnswer {
     NodeAnswer { status, body: body.map(|part| part.map_err(|e| e.to_string())).boxed() }
 }
 
-/// What members may ask.
+/// Builds the router for the endpoints that members may call.
 fn router(node: Arc<Node>) -> Router {
     Dispatch::<Members>::new()
         .stream(question::Sessions, sessions::list_own)

@@ -1,5 +1,5 @@
-//! Changes of the cluster's policy: checked here, agreed on by the cluster, and reported once the members
-//! enforce them.
+//! Changes the cluster's policy: validates it locally, commits it through Raft, and responds once the members
+//! enforce it.
 
 mod change;
 mod places;
@@ -32,13 +32,14 @@ use tidegate_sync::cluster::{ClusterState, Command, Lease, Outcome, PolicyLog, P
 use tidegate_sync::format::Format;
 use tidegate_sync_net::cluster::Cluster;
 
-/// How long members may take to enforce a revision before they are named as late.
+/// Time to wait for members to enforce a revision before they are reported as late.
 const ENFORCE_MAX: Duration = Duration::from_secs(10);
-/// The first look at what they enforce, in which one that is gone costs all of its time.
+/// Timeout for the first enforcement poll. It is short, because an unreachable member uses up the entire
+/// timeout.
 const ENFORCE_LOOK: Duration = Duration::from_millis(250);
-/// How long this node's copy of the state may be behind an answer of the leader.
+/// Time to wait for this node's replica of the cluster state to catch up with the leader's response.
 const CATCH_UP_MAX: Duration = Duration::from_secs(2);
-/// How long a policy may wait for its confirmation.
+/// Valid range of the commit-confirm timeout.
 const LEASE_MS: std::ops::RangeInclusive<u64> = 1_000..=24 * 3_600 * 1_000;
 
 pub(super) fn lease(within_ms: Option<u64>) -> Result<Option<Lease>, ApiError> {
@@ -51,7 +52,8 @@ pub(super) fn lease(within_ms: Option<u64>) -> Result<Option<Lease>, ApiError> {
     }
 }
 
-/// The warnings about a policy that can be put in force, and what it says; otherwise all findings.
+/// Validates a policy for use in a cluster. Returns the warnings and the parsed policy, or an error with all
+/// diagnostics.
 fn checked(name: &str, text: &str) -> Result<(Vec<Diagnostic>, PolicyFile), ApiError> {
     let bytes = text.len();
     if bytes > PolicyLog::LONGEST {
@@ -76,7 +78,7 @@ fn checked(name: &str, text: &str) -> Result<(Vec<Diagnostic>, PolicyFile), ApiE
     Ok((findings, file))
 }
 
-/// Members that are not known to speak this format, each with why.
+/// Returns the members that are not known to support `format`, each with the reason.
 pub(super) fn older_members(cluster: &Cluster, format: Format) -> Vec<String> {
     let health = cluster.health();
     let older = health.peers.iter().filter(|peer| peer.format.is_none_or(|newest| newest < format));
@@ -88,7 +90,8 @@ pub(super) fn older_members(cluster: &Cluster, format: Format) -> Vec<String> {
         .collect()
 }
 
-/// A member that does not know a key refuses the whole policy, and would go on permitting what it revokes.
+/// Fails if the policy uses a key that needs a newer cluster format. A member that does not know a key would
+/// reject the entire policy, and keep permitting the traffic that the policy revokes.
 fn known_to_all(cluster: &Cluster, newest: Option<&NewerKey>) -> Result<(), ApiError> {
     let agreed = cluster.state().borrow().format;
     let Some(key) = newest.filter(|key| Format(key.format) > agreed) else { return Ok(()) };
@@ -112,7 +115,8 @@ fn known_to_all(cluster: &Cluster, newest: Option<&NewerKey>) -> Result<(), ApiE
     )))
 }
 
-/// What only the nodes know: who is connected to them, and which ports they have. Returns warnings.
+/// Runs the checks that need information from the nodes: their management connections and their interfaces.
+/// Returns warnings. `is_meant` is true if the operator passed `--yes`.
 async fn fits_the_nodes(
     node: &Arc<Node>,
     text: (&str, &str),
@@ -124,7 +128,8 @@ async fn fits_the_nodes(
     Ok(found)
 }
 
-/// Nobody locks themselves out by accident: who is connected to any of the nodes themselves could connect again.
+/// Guards against accidental lockout: fails if `next` would prevent a client that is now connected to any
+/// node from reconnecting. `is_meant` (`--yes`) skips the check.
 async fn keeps_a_way_in(node: &Arc<Node>, next: &PolicyFile, is_meant: bool) -> Result<(), ApiError> {
     if is_meant || next.zones.iter().all(|zone| zone.services.is_none()) {
         return Ok(());
@@ -144,19 +149,19 @@ async fn keeps_a_way_in(node: &Arc<Node>, next: &PolicyFile, is_meant: bool) -> 
     }
 }
 
-/// Who is connected to this node itself, for a member that is asked to change the policy.
+/// Returns the connections to this node's own services, for a member that is validating a policy change.
 pub(super) async fn own_connections(node: Arc<Node>) -> Answer<Vec<OwnConnection>> {
     Ok(connections::own(&node.core))
 }
 
-/// The ports of this node itself, for a member that is asked to change the policy.
+/// Returns this node's interfaces, for a member that is validating a policy change.
 pub(super) async fn own_ports(node: Arc<Node>) -> Answer<PortList> {
     let numbers = node.core.workers.numbers().await;
     Ok(node.port_list(&node.core.ports.numbers(&numbers.workers)))
 }
 
-/// The revision to start from: as the cluster has it, which must be the one that the operator saw if one
-/// was named.
+/// Returns the number of the active revision, on which the change will be based. Fails if the operator
+/// specified a different base revision (`seen`).
 fn base(state: &ClusterState, seen: Option<u32>) -> Result<u32, ApiError> {
     unmoved(state.policy.in_force().map_or(0, |r| r.number), seen)
 }
@@ -204,7 +209,7 @@ pub(super) async fn apply(
     changed(&cluster, (outcome, warnings), &state, text).await
 }
 
-/// On a node in no cluster: what a reload of its file would do if this were its text.
+/// Performs a dry run on a standalone node: reports what a reload would do if the policy file had this text.
 async fn try_here(node: &Arc<Node>, request: ApplyRequest) -> Answer<PolicyApplied> {
     let ApplyRequest { file, text, base: seen, dry_run: _, confirm_within_ms, yes } = request;
     lease(confirm_within_ms)?;
@@ -222,7 +227,7 @@ async fn try_here(node: &Arc<Node>, request: ApplyRequest) -> Answer<PolicyAppli
     Ok(PolicyApplied { effect: effect(node, next).await?, ..preview })
 }
 
-/// What a text would change. What is in force comes with its number.
+/// Builds the dry-run response, including the diff. `now` is the number and text of the active revision.
 fn preview(now: Option<(u32, &str)>, file: &str, text: &str, warnings: Vec<Diagnostic>) -> PolicyApplied {
     let (number, before) = now.unwrap_or_default();
     let (before, after) = (split(before).1, split(text).1);
@@ -252,7 +257,7 @@ pub(super) async fn rollback(
     let text = state.policy.get(revision).and_then(|r| r.text.clone());
     let text =
         text.ok_or_else(|| ApiError::not_found(ProposalRefusal::NoSuchRevision(revision).to_string()))?;
-    // An old text may be none to this release.
+    // An old revision may be invalid in this release, so validate it again.
     let (name, opened) = (format!("revision {revision}"), opened(&cluster, &text));
     let (mut warnings, next) = checked(&name, &opened)?;
     known_to_all(&cluster, next.newest_key.as_ref())?;
@@ -289,7 +294,7 @@ pub(super) async fn confirm(
     settled(&cluster, outcome, Vec::new()).await
 }
 
-/// On a node in no cluster.
+/// Confirms the pending revision on a standalone node.
 fn confirm_here(node: &Node, revision: Option<u32>) -> Answer<PolicyApplied> {
     let kept = node.trial.end(revision).and_then(|_| node.core.policy.current());
     let kept = kept.ok_or_else(|| {
@@ -311,8 +316,8 @@ fn confirm_here(node: &Node, revision: Option<u32>) -> Answer<PolicyApplied> {
     })
 }
 
-/// The same for a text that took the place of the one in force in `before`, with what it has changed. The differences are
-/// looked for while the members take it, so that nobody waits for them.
+/// Like `settled`, but also reports the diff between the active policy in `before` and `text`. The diff is
+/// computed while the members apply the revision, so that it adds no delay.
 async fn changed(
     cluster: &Cluster,
     (outcome, warnings): (Outcome, Vec<Diagnostic>),
@@ -333,7 +338,7 @@ async fn changed(
     Ok(PolicyApplied { previous_revision, diff: compared.await.ok().flatten(), ..applied })
 }
 
-/// What is in force now, once the members enforce it or were waited for long enough.
+/// Waits until the members enforce the committed revision or the wait times out, and builds the response.
 async fn settled(
     cluster: &Cluster,
     outcome: Outcome,
@@ -343,7 +348,7 @@ async fn settled(
         return Err(ApiError::conflict(format!("unexpected response from the cluster: {outcome:?}")));
     };
     let nodes = enforcement(cluster, number).await;
-    // This node's own copy may be a moment behind the answer.
+    // This node's replica of the state may briefly lag behind the leader's response.
     let mut states = cluster.state();
     let here = states.wait_for(|s| s.policy.get(number).is_some());
     drop(tokio::time::timeout(CATCH_UP_MAX, here).await);
@@ -360,8 +365,8 @@ async fn settled(
     })
 }
 
-/// What each full member enforces, once those that are connected enforce the revision or were waited for long
-/// enough. One that is not connected is not waited for: it may be gone for good.
+/// Waits up to `ENFORCE_MAX` for the connected members to enforce `revision`, and returns the status of each
+/// full member. Disconnected members are not waited for, because they may never return.
 async fn enforcement(cluster: &Cluster, revision: u32) -> Vec<NodeEnforcement> {
     let end = Instant::now() + ENFORCE_MAX;
     let mut within = ENFORCE_LOOK;
@@ -372,7 +377,7 @@ async fn enforcement(cluster: &Cluster, revision: u32) -> Vec<NodeEnforcement> {
             |id| id == health.node || health.peers.iter().any(|peer| peer.id == id && peer.connected);
         let late = members.iter().any(|m| m.result.is_err() && connected(m.node));
         if late && Instant::now() < end {
-            // A first look ends soon for the sake of members that are gone; the next ones need not hurry.
+            // The first poll is short because of unreachable members. Later polls can back off.
             within = (within * 2).min(end.saturating_duration_since(Instant::now()));
             continue;
         }

@@ -1,7 +1,8 @@
-//! `question::TryPolicy`: what a policy would refuse of the flows that come from now on, until the reader goes away.
+//! Handles `question::TryPolicy`: streams the new flows that a candidate policy would deny, until the client
+//! disconnects.
 //!
-//! New sessions of all nodes are judged as `session watch` tells of them, beside the traffic and not in its way: what
-//! comes faster than that is left out, and counted.
+//! The new sessions of all nodes are taken from the `session watch` stream and evaluated outside the packet
+//! path. Sessions that arrive too fast to be evaluated are skipped and counted.
 
 use super::effect::compiled;
 use super::error::{ApiError, StreamAnswer};
@@ -21,9 +22,10 @@ use tidegate_dataplane::names::Names;
 use tidegate_rules::{Action, Policy};
 use tokio::time::{MissedTickBehavior, interval};
 
-/// How often it is told what was judged.
+/// Interval at which the evaluation counters are sent to the client.
 const TOLD_EVERY: Duration = Duration::from_secs(1);
-/// Rules of one line, which readers take up to 1 MiB of: names are of 200 bytes at most.
+/// Maximum number of rules per line. Clients accept lines of up to 1 MiB, and a rule name has at most 200
+/// bytes.
 const RULES_TOLD: usize = 4_000;
 
 pub(super) async fn watch(
@@ -52,13 +54,13 @@ pub(super) async fn watch(
     }))
 }
 
-/// A policy that is tried on new flows.
+/// A candidate policy that is evaluated against new flows.
 struct Candidate {
     policy: Arc<Policy>,
     names: Names,
-    /// Not told yet.
+    /// Counters that have not been sent to the client yet.
     seen: WatchedFlows,
-    /// Rules that have let in what it refuses.
+    /// Rules of the active policy for which a flow that the candidate denies has already been reported.
     named: BTreeSet<String>,
 }
 
@@ -84,13 +86,14 @@ impl Candidate {
         }
     }
 
-    /// What was judged and is not told yet, if it is due.
+    /// If `is_due`, takes the unsent counters and returns them as a line. Returns `None` if there is nothing
+    /// to report.
     fn judged(&mut self, is_due: bool) -> Option<CandidateLine> {
         (is_due && self.seen != WatchedFlows::default())
             .then(|| CandidateLine::Judged(std::mem::take(&mut self.seen)))
     }
 
-    /// What the reader hears of an event at once.
+    /// Processes one `session watch` event. Returns a line if the client must be notified immediately.
     fn note(&mut self, node: &Node, event: &[u8]) -> Option<CandidateLine> {
         match serde_json::from_slice(event).ok()? {
             WatchLine::Created(flow) => self.judge(node, flow),
@@ -114,7 +117,8 @@ impl Candidate {
             let [Some(from), Some(to)] = zones else { return None };
             Some(policy.evaluate(from, to, &tuple))
         };
-        // A helper's data connection comes with its control connection, which is judged.
+        // Skip flows that no active rule permits, such as ALG data connections. They depend on their control
+        // connection, which is evaluated.
         let in_force = node.core.policy.current()?;
         judged(&in_force.policy, &node.core.policy.names()).filter(|it| it.action == Action::Permit)?;
         self.seen.flows += 1;
@@ -132,7 +136,7 @@ impl Candidate {
     }
 }
 
-/// A flow as rules see it: with the server's own address.
+/// Returns the tuple that rules match on, with the server's real address and port after destination NAT.
 fn tuple(flow: &FlowRecord) -> Option<Tuple> {
     let address = |text: &str| text.parse::<IpAddr>().ok().map(Into::into);
     let is_query = matches!(flow.protocol_number, proto::ICMP | proto::ICMPV6);

@@ -1,5 +1,5 @@
-//! Clear: the sessions that an operator means end, worker by worker, in slices between batches; or they are only
-//! counted, so that they can be confirmed first.
+//! Implements `session clear`. Each worker removes the matching sessions in slices between packet batches. A
+//! preview only counts them, so that the operator can confirm first.
 
 use super::error::{Answer, ApiError};
 use super::query;
@@ -11,25 +11,26 @@ use std::sync::Arc;
 use tidegate_api::{ClearReply, ClearRequest, NodeCleared, SessionQuery, SessionShow};
 use tidegate_dataplane::engine::{Children, Engine, SessionFilter};
 
-/// Slots in which a worker ends sessions with one command. The engine's list of events has room for it.
+/// Number of slots that a worker clears per command. The engine's event queue has enough capacity for one
+/// slice.
 const CLEAR_SLICE: u32 = 1_024;
 
-/// The same as another member asks it.
+/// Clears sessions on this node on behalf of another member.
 pub(super) async fn clear_own(node: Arc<Node>, request: ClearRequest) -> Answer<ClearReply> {
     let filter = meant_by_member(&node, &request.query);
     Ok(clear_meant(&node, &request, filter).await)
 }
 
-/// This node's part.
+/// Performs this node's share of an operator's clear request.
 pub(super) async fn clear_here(node: &Node, request: &ClearRequest) -> Result<ClearReply, ApiError> {
     let filter = meant(node, &request.query, ListScope::Owned)?;
     Ok(clear_meant(node, request, filter).await)
 }
 
-/// Sessions that a helper opened are cleared by their own filter, by their id, or with their parents; not even so where
-/// everything is meant (J10).
+/// Decides how the query treats sessions that an ALG opened. They are cleared by the `resource_manager`
+/// filter, by ID, or together with their parent session. An unfiltered clear leaves them running (J10).
 fn children(query: &SessionQuery) -> Children {
-    // Which node is asked does not narrow what is meant there.
+    // Selecting a node does not count as a filter.
     let query = &SessionQuery { node: None, owner: None, ..query.clone() };
     match query {
         SessionQuery { resource_manager: true, .. } => Children::Only,
@@ -81,8 +82,7 @@ fn per_node(node: &Node, cleared: u64) -> Vec<NodeCleared> {
     vec![NodeCleared { node: node.name(), node_id: node.id(), cleared }]
 }
 
-/// The operator's SSH connection, if the filter means it: the session with exactly its tuple that
-/// also matches the filter.
+/// Returns the session of the operator's SSH connection, if it exists and matches `filter`.
 async fn own_session(
     node: &Node,
     filter: &SessionFilter,
@@ -96,7 +96,8 @@ async fn own_session(
         destination_port: Some(server_port.clone()),
         ..SessionQuery::default()
     };
-    // An address with an interface (fe80::1%eth0) is link-local: it never passes through.
+    // An address with a scope (fe80::1%eth0) does not parse. It is link-local, so it never has a transit
+    // session.
     let Ok(own) = query::filter(&own, &Vocabulary::of(node)) else { return None };
     let (Some(session), _) = first(node, own).await else { return None };
     let Ok(id) = session.id.parse() else { return None };

@@ -1,4 +1,4 @@
-//! The cluster's verbs.
+//! Handles the `tidegate cluster` subcommands.
 
 use super::error::{Answer, ApiError};
 use crate::node::Node;
@@ -17,26 +17,27 @@ use tidegate_config::{CLUSTER_ADDRESSES_MAX, cluster_address};
 use tidegate_sync::cluster::{ClusterState, Command, JoinToken, Outcome, Role, Token, TokenId};
 use tidegate_sync_net::cluster::Cluster;
 
-/// How long a change may take to be agreed on, elections included.
+/// Timeout for committing a change, including any Raft elections.
 pub(super) const PROPOSE_MAX: Duration = Duration::from_secs(10);
-/// How long a read waits for the newest state before it shows what this node knows.
+/// Time that a read waits for the latest state before it falls back to this node's local state.
 const READ_MAX: Duration = Duration::from_secs(2);
-/// How long members may take for a new certificate.
+/// Timeout for members to rotate their certificates.
 const ROTATE_MAX: Duration = Duration::from_secs(30);
-/// How long a node that has joined is waited for until it enforces the cluster's policy, and between two looks.
+/// Time to wait for a newly joined node to enforce the cluster's policy. `FIRST_POLICY_LOOK` is the polling
+/// interval.
 const FIRST_POLICY_MAX: Duration = Duration::from_secs(5);
 const FIRST_POLICY_LOOK: Duration = Duration::from_millis(10);
-/// How long a join token may be good.
+/// Valid range for the lifetime of a join token.
 const TTL_MS: std::ops::RangeInclusive<u64> = 1_000..=7 * 24 * 3_600 * 1_000;
-/// Longest name of a cluster.
+/// Maximum length of a cluster or node name.
 const NAME_LEN_MAX: usize = 63;
 
-/// The cluster, or what to do about it that there is none.
+/// Returns the cluster handle, or an error for the operator if this node is not a member.
 pub(super) fn member(node: &Node) -> Result<Cluster, ApiError> {
     Ok(node.core.membership.cluster().ok_or(FormError::NoMember)?)
 }
 
-/// The newest state, or what this node knows while there is no quorum; and which it is.
+/// Returns the latest cluster state and `true`. Without quorum, returns this node's local state and `false`.
 pub(super) async fn look(cluster: &Cluster) -> (Arc<ClusterState>, bool) {
     match cluster.read(READ_MAX).await {
         Ok(state) => (state, true),
@@ -44,7 +45,7 @@ pub(super) async fn look(cluster: &Cluster) -> (Arc<ClusterState>, bool) {
     }
 }
 
-/// An outcome that is no refusal.
+/// Converts a refused proposal into an error.
 pub(super) fn done(outcome: Outcome) -> Result<Outcome, ApiError> {
     match outcome {
         Outcome::Refused(refusal) => Err(refusal.into()),
@@ -96,7 +97,7 @@ fn forming(
     Ok(Forming { node: own, addresses: addresses(all)?, by })
 }
 
-/// Runs to its end also when the client goes away in the middle.
+/// Runs `work` in its own task, so that it completes even if the client disconnects.
 async fn whole<T: Send + 'static>(
     work: impl Future<Output = Result<T, FormError>> + Send + 'static,
 ) -> Result<T, ApiError> {
@@ -141,7 +142,8 @@ pub(super) async fn join(node: Arc<Node>, asker: Operator, request: JoinRequest)
     let cluster =
         whole(async move { member.member_starter.join_by_token(&member.core, &token, forming).await })
             .await?;
-    // It has joined, whatever comes of this; but who is told so expects it to forward.
+    // The join has already succeeded. Wait for the policy anyway, because the operator expects the node to
+    // forward once the command returns.
     let end = Instant::now() + FIRST_POLICY_MAX;
     while cluster.role() == Role::Node
         && node.core.membership.view().enforced.is_none()
@@ -221,7 +223,7 @@ pub(super) async fn revoke_token(
     Ok(NoChoice {})
 }
 
-/// Members with what each says of itself.
+/// Returns the status of all members, including the report that each member sends about itself.
 async fn all(cluster: &Cluster, node: &Node, state: &ClusterState) -> Vec<MemberStatus> {
     let reports = cluster.reports(READ_MAX).await;
     report::members(&cluster.health(), state, &node.core.membership.view(), reports)

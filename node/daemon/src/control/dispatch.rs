@@ -1,4 +1,4 @@
-//! Brings questions to the functions that answer them, which see neither paths nor HTTP.
+//! Routes API requests to typed handler functions, which do not need to know about paths or HTTP.
 
 use super::error::{Answer, ApiError, StreamAnswer};
 use crate::node::Node;
@@ -14,12 +14,13 @@ use tidegate_api::Operator;
 use tidegate_api::question::{AskedBy, Lines, Question, Sent};
 use tidegate_sync::cluster::PolicyLog;
 
-/// Largest request body: a filter is a few hundred bytes.
+/// Maximum size of a request body. A filter needs only a few hundred bytes.
 const BODY_BYTES_MAX: usize = 64 * 1024;
-/// Largest body with a policy: its text may double in JSON.
+/// Maximum size of a request body that contains a policy. JSON escaping can double the size of the text.
 const POLICY_BYTES_MAX: usize = 2 * PolicyLog::LONGEST + BODY_BYTES_MAX;
 
-/// A function that answers a question. It takes the node, then who asks and the request, as far as it needs them.
+/// A handler for the endpoint `Q`. A handler takes the node, optionally followed by the request, or by the
+/// operator and the request.
 pub(super) trait Answers<Q: Question, Takes>: Clone + Send + Sync + 'static {
     fn answer(
         self,
@@ -74,7 +75,7 @@ where
     }
 }
 
-/// The answers that a node has for those who ask.
+/// A builder for the router that serves one kind of caller, `Who`.
 pub(super) struct Dispatch<Who> {
     router: Router<Arc<Node>>,
     who: PhantomData<fn(Who)>,
@@ -85,7 +86,7 @@ impl<Who> Dispatch<Who> {
         Dispatch { router: Router::new(), who: PhantomData }
     }
 
-    /// That function answers the question.
+    /// Registers a handler that returns a single JSON response.
     pub(super) fn answer<Q, Takes>(self, question: Q, answer: impl Answers<Q, Takes>) -> Self
     where
         Q: AskedBy<Who> + Question<Answer: Serialize>,
@@ -96,7 +97,7 @@ impl<Who> Dispatch<Who> {
         })
     }
 
-    /// That function answers the question line by line.
+    /// Registers a handler that streams its response line by line.
     pub(super) fn stream<Q, T, R>(
         self,
         question: Q,
@@ -109,7 +110,7 @@ impl<Who> Dispatch<Who> {
         self.stream_for(question, move |node, _, request| answer(node, request))
     }
 
-    /// The same where it matters who asks.
+    /// Like `stream`, but also passes the operator's identity to the handler.
     pub(super) fn stream_for<Q, T, R>(
         self,
         question: Q,
@@ -136,7 +137,8 @@ impl<Who> Dispatch<Who> {
             Sent::WithPolicy => (MethodFilter::POST, POLICY_BYTES_MAX),
         };
         let handler = async move |State(node): State<Arc<Node>>, request: Request| {
-            // Members say in the request for whom they ask.
+            // Requests from members have no `Operator` extension. A member names the operator in the request
+            // itself.
             let by = request.extensions().get::<Operator>().cloned();
             let by = by.unwrap_or_else(|| Operator("another member".to_owned()));
             match read::<Q>(request).await {
@@ -159,7 +161,7 @@ async fn read<Q: Question>(request: Request) -> Result<Q::Request, Response> {
         return query.map(|Query(request)| request).map_err(IntoResponse::into_response);
     }
     let body = Bytes::from_request(request, &()).await.map_err(IntoResponse::into_response)?;
-    // Whoever has nothing to choose may leave the body out.
+    // The body is optional if the request has no required parameters.
     let text = if body.is_empty() || &body[..] == b"null" { b"{}" } else { &body[..] };
     serde_json::from_slice(text)
         .map_err(|e| ApiError::usage(format!("cannot parse the request: {e}")).into_response())

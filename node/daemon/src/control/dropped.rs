@@ -1,4 +1,5 @@
-//! `question::WatchDrops`: dropped flows of all nodes, one JSON object a line, until the reader goes away.
+//! Handles `question::WatchDrops`: streams the dropped flows of all nodes as JSON lines until the client
+//! disconnects.
 
 use super::error::StreamAnswer;
 use super::everywhere;
@@ -20,9 +21,9 @@ use tidegate_dataplane::drops::DropReason;
 use tidegate_dataplane::engine::{PacketFate, TappedPacket};
 use tokio::time::{Instant, sleep};
 
-/// How often further drops of a flow are told.
+/// Interval at which repeated drops of the same flow are reported.
 const REPEATS_EVERY: Duration = Duration::from_secs(1);
-/// Flows that a node tells of in that time. Packets of others are counted.
+/// Maximum number of flows that a node reports per interval. Drops of further flows are only counted.
 const FLOWS_MAX: usize = 1_000;
 
 impl Relayed for WatchDrops {
@@ -50,12 +51,12 @@ pub(super) async fn follow(node: Arc<Node>, query: SessionQuery) -> StreamAnswer
     }))
 }
 
-/// The same as another member asks it.
+/// Streams only this node's drops, on behalf of another member.
 pub(super) async fn follow_own(node: Arc<Node>, query: SessionQuery) -> StreamAnswer {
     follow(node, SessionQuery { local: true, ..query }).await
 }
 
-/// This node's drops.
+/// Streams this node's drops. If `wants_all` is true, also reports drops that are only visible in counters.
 async fn tell(node: &Node, mut taps: NodeTaps, wants_all: bool, sender: &Sender) {
     let unseen = || {
         let (service, refused, _) = node.services.refused();
@@ -110,7 +111,8 @@ fn flow_of(packet: &TappedPacket) -> Option<(Tuple, DropReason)> {
     Some((packet.seen.tuple?, reason))
 }
 
-/// `began_ms`: when the engines' clock was 0, in Unix time.
+/// Converts a dropped packet to an output line. `began_ms` is the Unix time at which the engines' clock was
+/// zero.
 fn shown(packet: &TappedPacket, packets: u64, names: &NamesView, began_ms: u64) -> Option<DropLine> {
     let (tuple, reason) = flow_of(packet)?;
     let [source_port, destination_port] = shown_ports(&tuple);
@@ -133,7 +135,7 @@ fn shown(packet: &TappedPacket, packets: u64, names: &NamesView, began_ms: u64) 
     })))
 }
 
-/// Flows that were told of lately, each with its last packet and how many have come since.
+/// Recently reported flows, each with its latest packet and the number of drops since its last report.
 #[derive(Default)]
 struct DroppedFlows {
     told: BTreeMap<(Tuple, DropReason), (TappedPacket, u64)>,
@@ -141,7 +143,7 @@ struct DroppedFlows {
 }
 
 impl DroppedFlows {
-    /// Notes a packet. Whether it is to be told at once.
+    /// Records a dropped packet. Returns true if its flow is new and should be reported immediately.
     fn is_new(&mut self, packet: &TappedPacket) -> bool {
         let Some(flow) = flow_of(packet) else { return false };
         if let Some((last, since)) = self.told.get_mut(&flow) {
@@ -156,7 +158,8 @@ impl DroppedFlows {
         has_room
     }
 
-    /// Flows that have gone on since they were told of. The others are forgotten.
+    /// Returns the flows with further drops since their last report, and resets their counts. All other flows
+    /// are removed.
     fn repeats(&mut self) -> Vec<(TappedPacket, u64)> {
         self.told.retain(|_, (_, since)| *since > 0);
         self.told.values_mut().map(|(last, since)| (*last, std::mem::take(since))).collect()
@@ -171,7 +174,8 @@ mod tests {
 
     #[test]
     fn a_flood_is_a_bounded_number_of_lines_and_no_packet_is_lost_from_sight() {
-        // Red when each packet is a line, repeats are not told, or flows beyond the limit are not counted.
+        // Fails if every packet produces a line, if repeats are not reported, or if flows over the limit are
+        // not counted.
         let from = |src_port| TappedPacket {
             at_us: 0,
             port: PortId(0),

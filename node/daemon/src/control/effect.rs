@@ -1,4 +1,4 @@
-//! What a policy would do to the sessions that live now: `policy apply --dry-run`.
+//! Calculates the effect of a policy on the existing sessions, for `policy apply --dry-run`.
 
 use super::error::ApiError;
 use crate::node::Node;
@@ -9,10 +9,11 @@ use tidegate_dataplane::engine::{Engine, PolicyTrial};
 use tidegate_dataplane::names::Names;
 use tidegate_rules::{Policy, PolicyFile};
 
-/// Slots that a worker judges between two batches: some tens of microseconds.
+/// Number of slots that a worker evaluates between two packet batches. A slice takes tens of microseconds.
 const SLICE: u32 = 256;
 
-/// By the table of this node, which holds copies of the others' sessions as well; `None` on a witness.
+/// Evaluates the policy against this node's session table, which includes the replicas of other nodes'
+/// sessions. Returns `None` on a witness.
 pub(super) async fn effect(node: &Node, file: PolicyFile) -> Result<Option<PolicyEffect>, ApiError> {
     if node.is_witness() {
         return Ok(None);
@@ -31,8 +32,8 @@ pub(super) async fn effect(node: &Node, file: PolicyFile) -> Result<Option<Polic
     }))
 }
 
-/// A policy that is not in force, with the names that it goes by: what is new in it gets numbers that are forgotten
-/// afterwards.
+/// Compiles a candidate policy against a copy of the name table, and returns both. The IDs of new names exist
+/// only in that copy.
 pub(super) fn compiled(node: &Node, file: PolicyFile) -> Result<(Arc<Policy>, Names), ApiError> {
     let mut names = Names::clone(&node.core.policy.names());
     let compiled = beside(|| tidegate_rules::compile(&file, 0, &mut names));
@@ -41,7 +42,8 @@ pub(super) fn compiled(node: &Node, file: PolicyFile) -> Result<(Arc<Policy>, Na
         .map_err(|why| ApiError::usage(why.to_string()))
 }
 
-/// What a policy says of all sessions that this node holds; and workers whose sessions are missing.
+/// Evaluates a policy against all sessions on this node. Also returns the workers that did not respond, whose
+/// sessions are missing from the result.
 pub(super) async fn judged(node: &Node, policy: &Arc<Policy>) -> (PolicyTrial, Vec<u16>) {
     let (mut sum, mut silent) = (PolicyTrial::default(), Vec::new());
     for worker in 0..node.core.workers.count() {

@@ -1,4 +1,4 @@
-//! A request's failure, as the client gets it.
+//! API errors, and their mapping to HTTP status codes and CLI exit codes.
 
 use crate::parts::cluster::FormError;
 use crate::parts::policy::LoadError;
@@ -11,13 +11,13 @@ use tidegate_policy::diagnostic::Diagnostic;
 use tidegate_sync::cluster::ProposalRefusal;
 use tidegate_sync_net::cluster::{MemberOpenError, ProposeError, ReadError};
 
-/// The answer to a question, or why there is none.
+/// The result of an API handler.
 pub(super) type Answer<T> = Result<T, ApiError>;
 
-/// The same line by line.
+/// The result of an API handler that streams its response.
 pub(super) type StreamAnswer = Result<Response, ApiError>;
 
-/// What went wrong.
+/// An error response, with its HTTP status and the exit code for the CLI.
 #[derive(Debug)]
 pub(super) struct ApiError {
     status: StatusCode,
@@ -29,37 +29,37 @@ impl ApiError {
         ApiError { status, body: ErrorBody { exit, message: message.into(), diagnostics: Vec::new() } }
     }
 
-    /// The request makes no sense: exit code 2.
+    /// Creates an error for an invalid request (exit code 2).
     pub(super) fn usage(message: impl Into<String>) -> Self {
         ApiError::new(StatusCode::BAD_REQUEST, Exit::Usage, message)
     }
 
-    /// What it asks for does not exist: exit code 1.
+    /// Creates an error for an object that does not exist (exit code 1).
     pub(super) fn not_found(message: impl Into<String>) -> Self {
         ApiError::new(StatusCode::NOT_FOUND, Exit::Error, message)
     }
 
-    /// Something that should work does not: exit code 5.
+    /// Creates an error for a component that is not working (exit code 5).
     pub(super) fn degraded(message: impl Into<String>) -> Self {
         ApiError::new(StatusCode::SERVICE_UNAVAILABLE, Exit::Degraded, message)
     }
 
-    /// It cannot be done as things are: exit code 1.
+    /// Creates an error for a request that is impossible in the current state (exit code 1).
     pub(super) fn conflict(message: impl Into<String>) -> Self {
         ApiError::new(StatusCode::CONFLICT, Exit::Error, message)
     }
 
-    /// No quorum, or nobody answered: exit code 3.
+    /// Creates an error for missing quorum or a missing response (exit code 3).
     pub(super) fn unreachable(message: impl Into<String>) -> Self {
         ApiError::new(StatusCode::SERVICE_UNAVAILABLE, Exit::Unreachable, message)
     }
 
-    /// A safety gate says no: exit code 4.
+    /// Creates an error for a request that a safety check refused (exit code 4).
     pub(super) fn gate(message: impl Into<String>) -> Self {
         ApiError::new(StatusCode::CONFLICT, Exit::Refused, message)
     }
 
-    /// The same with the findings in a file.
+    /// Attaches diagnostics about a file to the error.
     #[must_use]
     pub(super) fn with(mut self, findings: Vec<Diagnostic>) -> Self {
         self.body.diagnostics = findings;

@@ -1,4 +1,4 @@
-//! A policy that is proposed, and the one in force: whether it lacks a change that came first, and what it changes.
+//! Compares a proposed policy with the active policy, to detect lost updates and to report the differences.
 
 use super::super::error::ApiError;
 use crate::parts::cluster::secrets::sealed;
@@ -14,11 +14,11 @@ use tidegate_policy::origin::{Origin, split};
 use tidegate_sync::cluster::{ClusterState, Lease, Revision};
 use tidegate_sync_net::cluster::Cluster;
 
-/// Most that may lie between the first difference and the last one of two texts that are compared beside a change: two
-/// that differ in all of it take some tenths of a second.
+/// Maximum size in bytes of the region from the first to the last difference for which a diff is computed
+/// during an apply. Two texts that differ throughout such a region take a few tenths of a second.
 const COMPARED_MAX: usize = 256 << 10;
 
-/// The text with the password hashes that are hidden in it, as the policy in force has them.
+/// Replaces the `hidden:` placeholders in `text` with the secrets from the active policy.
 fn revealed(in_force: Option<&str>, file: &str, text: Arc<str>) -> Result<Arc<str>, ApiError> {
     match reveal(file, &text, in_force) {
         Ok(Cow::Borrowed(_)) => Ok(text),
@@ -36,11 +36,12 @@ fn revealed(in_force: Option<&str>, file: &str, text: Arc<str>) -> Result<Arc<st
     }
 }
 
-/// The text of a file as the cluster is to agree on it: without the line that says which revision it comes from, for its
-/// next revision is another one. `is_meant`: the operator has named the revision in force.
+/// Returns the text to propose to the cluster: secrets are sealed, and the origin line is removed, because
+/// the text will get a new revision number. `is_meant` is true if the operator named the active revision with
+/// `--base`.
 ///
 /// # Errors
-/// The file comes from an older revision than the one in force, and lacks what came since.
+/// Fails if the file was exported from an older revision and does not contain the changes made since.
 pub(super) fn proposed(
     cluster: &Cluster,
     state: &ClusterState,
@@ -51,7 +52,7 @@ pub(super) fn proposed(
     let in_force = now.and_then(|revision| revision.text.as_ref());
     let whole = sealed(cluster, revealed(in_force.map(|text| &**text), file, text)?);
     let (origin, bare) = split(&whole);
-    // Members of earlier releases keep that line in the policy.
+    // Members that run earlier releases keep the origin line in the policy.
     if let Some(same) = in_force.filter(|text| split(text).1 == bare) {
         return Ok(same.clone());
     }
@@ -62,8 +63,8 @@ pub(super) fn proposed(
     }
 }
 
-/// Returns a warning if `text` replaces a revision that awaits confirmation. A file that was exported during the trial contains
-/// the unconfirmed changes, and its author may not know that.
+/// Returns a warning if `text` replaces a revision that awaits confirmation. A file that was exported in the
+/// meantime contains the unconfirmed changes, and its author may not know that.
 pub(super) fn ends_trial(state: &ClusterState, file: &str, text: &str) -> Option<Diagnostic> {
     let (pending, _): (&Revision, Lease) = state.policy.pending()?;
     let fallback: u32 = state.policy.fallback()?.number;
@@ -84,7 +85,7 @@ pub(super) fn ends_trial(state: &ClusterState, file: &str, text: &str) -> Option
     (pending.text.as_deref() != Some(text)).then_some(warning)
 }
 
-/// Whether a text of that origin lacks what came in force since.
+/// Returns true if `text`, which was exported at `origin`, is missing changes that were committed since.
 fn lacks(state: &ClusterState, origin: &Origin<'_>, now: &Revision, text: &str) -> bool {
     if origin.cluster != state.name || origin.revision >= now.number {
         return false;
@@ -97,8 +98,9 @@ fn lacks(state: &ClusterState, origin: &Origin<'_>, now: &Revision, text: &str) 
     }
 }
 
-/// Whether a text has the lines that a change brought, and none that it took away: so nobody who edits one file again and again
-/// is told to write a number into it. A change that only moves lines cannot be seen in this way, and counts as missing.
+/// Returns true if `text` contains all lines that the change from `before` to `after` added, and none that it
+/// removed. This lets an operator edit and apply the same file repeatedly without updating its origin line. A
+/// change that only reorders lines cannot be detected, and counts as missing.
 fn has_change(before: &str, after: &str, text: &str) -> bool {
     let lines = |text| -> BTreeSet<&str> { str::lines(text).map(str::trim).collect() };
     let (before, after, text) = (lines(before), lines(after), lines(text));
@@ -125,8 +127,7 @@ fn outdated(state: &ClusterState, file: &str, origin: &Origin<'_>, now: &Revisio
     )
 }
 
-/// What differs between the policy that was in force and the next one, as others may see it; `None` if it would take long
-/// to find out.
+/// Returns the diff between two policies with secrets redacted, or `None` if it would be too slow to compute.
 pub(super) fn short_diff(before: (&str, &str), after: (&str, &str)) -> Option<String> {
     let texts = [before.1, after.1].map(|text| hide(split(text).1));
     let pairs = || texts[0].bytes().zip(texts[1].bytes());
@@ -160,7 +161,8 @@ mod tests {
 
     #[test]
     fn a_file_lacks_what_came_in_force_after_its_revision() {
-        // Red when an old file is taken for a new one, or one of another cluster, or with the same text, is refused.
+        // Fails if an outdated file is accepted, or if a file is rejected although it comes from another
+        // cluster or from a revision with the same text as the active one.
         let mut state = founded("one");
         for (index, text) in [(1, "two"), (2, "one")] {
             let command = Command::ApplyPolicy { base: index, text: text.into(), lease: None };
@@ -180,7 +182,8 @@ mod tests {
 
     #[test]
     fn a_file_with_what_came_since_may_be_applied() {
-        // Red when an operator's second change of the same file is refused, or a colleague's rule is undone or comes back.
+        // Fails if an operator's second edit of the same file is rejected, or if a file is accepted that
+        // undoes a colleague's addition or removal of a rule.
         let has = |text| has_change("a\nb\n", "a\nc\n", text);
         assert_eq!([has("a\nc\nd"), has("a\n d"), has("a\nb\nc"), has("c")], [true, false, false, true]);
         assert!(!has_change("a\nb\n", "b\na\n", "b\na\nc"));
@@ -188,7 +191,8 @@ mod tests {
 
     #[test]
     fn a_difference_is_shown_unless_it_would_take_long_to_find() {
-        // Red when one changed line in a long policy is not shown, or a new policy of megabytes delays the answer.
+        // Fails if a one-line change in a long policy is not shown, or if a large, completely different
+        // policy delays the response.
         let long = "same\n".repeat(COMPARED_MAX / 4);
         let texts = ["old", "new"].map(|word| format!("{long}{word}\n{long}"));
         let diff = short_diff(("a", &texts[0]), ("b", &texts[1])).unwrap();

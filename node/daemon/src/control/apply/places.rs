@@ -1,7 +1,8 @@
-//! Whether the nodes have the ports that a policy's groups name, and subnets for the addresses; and none of what peers have.
+//! Checks a policy against the nodes' interfaces. The interfaces that redundancy groups use must exist and
+//! have subnets for the virtual addresses, and WireGuard prefixes must not overlap those subnets.
 //!
-//! Why it exists: a node that lacks a port of a group does not serve all of it. With a slip of the pen in the name that is
-//! true of every node at once.
+//! A node that does not have one of a group's interfaces cannot serve all of the group's addresses. A typo in
+//! an interface name would have that effect on every node at once.
 
 use super::super::error::ApiError;
 use super::own_ports;
@@ -16,10 +17,10 @@ use tidegate_policy::diagnostic::{Diagnostic, Severity};
 use tidegate_policy::suggest::nearest;
 use tidegate_policy::{DIAGNOSTICS_MAX, PortUse, peer_prefixes, port_uses};
 
-/// A forwarding node, and its ports by name with their addresses.
+/// A forwarding node and its interfaces.
 struct NodePorts {
     node: String,
-    /// Or why they are not known.
+    /// The name and addresses of each interface, or the reason why they could not be fetched.
     ports: Result<Vec<(String, Vec<IpNet>)>, String>,
 }
 
@@ -31,11 +32,13 @@ impl NodePorts {
     }
 }
 
-/// What an operator should know of the ports and addresses of a policy's groups, as the nodes have theirs.
+/// Checks the interfaces and addresses of the policy's redundancy groups against all nodes, and returns
+/// warnings.
 ///
 /// # Errors
-/// A group names a port that no node has. `is_meant`: it comes later. One that the policy in force names was meant before.
-/// Or a network of a port would be routed into a tunnel.
+/// Fails if a group uses an interface that no node has, unless `is_meant` is set (`--yes`: the interface will
+/// be added later) or the active policy already uses that interface. Also fails if a directly connected
+/// subnet would be routed into a WireGuard tunnel.
 pub(super) async fn checked_there(
     node: &Arc<Node>,
     (file, text): (&str, &str),
@@ -81,7 +84,8 @@ async fn ask(node: &Arc<Node>) -> Vec<NodePorts> {
     nodes
 }
 
-/// Prefixes of `[wireguard]` that overlap the network of a port: their routes come before the kernel's.
+/// Returns an error for each `[wireguard]` prefix that overlaps an interface's subnet, because WireGuard
+/// routes take precedence over the kernel's routes.
 fn behind_ports(file: &str, prefixes: &[(IpNet, (u32, u32))], nodes: &[NodePorts]) -> Vec<Diagnostic> {
     let ports = nodes.iter().flat_map(|it| it.ports.iter().flatten().map(move |port| (&it.node, port)));
     let nets: Vec<_> = ports
@@ -99,7 +103,8 @@ fn behind_ports(file: &str, prefixes: &[(IpNet, (u32, u32))], nodes: &[NodePorts
     prefixes.iter().filter_map(finding).take(DIAGNOSTICS_MAX).collect()
 }
 
-/// `may_lack`: no node needs to have that port.
+/// Compares the groups' interfaces and addresses with those of the nodes. If `may_lack` returns true for an
+/// interface, its absence from all nodes is a warning instead of an error.
 fn compare(
     file: &str,
     uses: &[PortUse],
@@ -147,7 +152,7 @@ fn compare(
     found
 }
 
-/// The port that was probably meant, or all that there are.
+/// Returns a hint with the closest interface name, or with all names if none is close.
 fn meant<'p>(port: &str, all: impl Iterator<Item = &'p str> + Clone) -> String {
     if let Some(port) = nearest(port, all.clone()) {
         return format!("did you mean `{port}`?");
@@ -158,7 +163,8 @@ fn meant<'p>(port: &str, all: impl Iterator<Item = &'p str> + Clone) -> String {
     format!("available ports: {}", all.join(", "))
 }
 
-/// What a node has against an address behind that port.
+/// Returns a warning if the virtual `address` is one of the node's own addresses, or is outside the subnets
+/// of interface `port`.
 fn wrong_there(node: &str, port: &str, address: IpAddr, ports: &[(String, Vec<IpNet>)]) -> Option<String> {
     if let Some((own, _)) = ports.iter().find(|(_, nets)| nets.iter().any(|net| net.addr() == address)) {
         return Some(format!(
@@ -205,7 +211,8 @@ mod tests {
 
     #[test]
     fn ports_and_addresses_are_compared_with_what_the_nodes_have() {
-        // Red when one wrong word takes all addresses away without a word, or a node that is silent refuses a policy.
+        // Fails if a mistyped interface name silently disables all virtual addresses, or if an unreachable
+        // node causes the policy to be rejected.
         let own = |n: u8| [format!("10.0.1.{n}/24"), format!("10.0.2.{n}/24")];
         let whole = |name, [outside, inside]: [String; 2]| {
             node(name, &[("outside", &*outside), ("inside", &*inside)])
@@ -245,7 +252,8 @@ mod tests {
 
     #[test]
     fn an_address_of_a_node_or_of_another_subnet_is_named() {
-        // Red when a group is given an address that no host behind the port can reach, or that a node has already.
+        // Fails if there is no warning for a virtual address that is outside the interface's subnets or
+        // already belongs to a node.
         let nodes = [
             node("a", &[("outside", "10.0.1.1/24"), ("inside", "10.0.2.2/24")]),
             node("b", &[("outside", "10.0.1.3/24"), ("inside", "10.0.3.2/24")]),

@@ -1,24 +1,26 @@
-//! Another node's clock, compared with this one's over round trips (Cristian's algorithm). Pure.
+//! Estimates the offset of another node's clock from round trips (Cristian's algorithm). Performs no I/O.
 
 use std::time::Duration;
 
-/// How often clocks are compared.
+/// Interval between clock comparisons.
 pub(super) const COMPARE_EVERY: Duration = Duration::from_secs(2);
-/// Two clocks drift apart by one part in so many at most: 100 ppm, two ordinary crystals.
+/// Clocks are assumed to drift apart by at most one part in `DRIFT`, which is 100 ppm for two ordinary
+/// crystals.
 const DRIFT: u64 = 10_000;
 
-/// What is added to another clock's times to get this one's.
+/// The offset to add to another node's timestamps to convert them to the local clock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct ClockOffset {
     pub(super) offset_us: i64,
-    /// By how much it may be wrong, either way, until the next comparison.
+    /// Error bound in either direction, valid until the next comparison.
     pub(super) error_us: u64,
-    /// When that was found, by this clock.
+    /// Local time at which the error bound was calculated.
     at_us: i64,
 }
 
 impl ClockOffset {
-    /// The other clock was read at some moment between question and answer.
+    /// Estimates the offset from one round trip. The remote clock was read at some time between `asked_us`
+    /// and `answered_us`.
     pub(super) fn of_round_trip(asked_us: i64, theirs_us: i64, answered_us: i64) -> ClockOffset {
         let until_next = COMPARE_EVERY.as_micros() as u64 / DRIFT;
         ClockOffset {
@@ -28,7 +30,7 @@ impl ClockOffset {
         }
     }
 
-    /// The one of the two that is less wrong by now.
+    /// Returns the estimate with the smaller error bound, after adding the drift up to `now_us` to both.
     pub(super) fn or_better(self, other: Option<ClockOffset>, now_us: i64) -> ClockOffset {
         let aged = |it: ClockOffset| ClockOffset {
             error_us: it.error_us + now_us.abs_diff(it.at_us) / DRIFT,
@@ -46,7 +48,7 @@ mod tests {
 
     #[test]
     fn the_truth_is_within_the_error_however_the_round_trip_is_divided() {
-        // Red when the error is less than half of the round trip.
+        // Fails if the error bound is less than half the round-trip time.
         for there in [0, 300, 9_000] {
             let found = ClockOffset::of_round_trip(1_000, 1_000 + there + 77_000, 10_000);
             assert!(found.offset_us.abs_diff(-77_000) <= found.error_us, "{found:?}");
@@ -55,7 +57,7 @@ mod tests {
 
     #[test]
     fn a_slow_round_trip_replaces_a_fast_one_only_when_that_is_old() {
-        // Red when the last comparison always counts, or the first one for ever.
+        // Fails if the latest estimate always wins, or if the first estimate is never replaced.
         let fast = ClockOffset::of_round_trip(0, 0, 100);
         let slow = |at_us| Some(ClockOffset::of_round_trip(at_us - 4_000, 0, at_us));
         assert_eq!(fast.or_better(slow(2_000_000), 2_000_000).offset_us, fast.offset_us);

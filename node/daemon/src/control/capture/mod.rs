@@ -1,12 +1,12 @@
-//! `question::Capture`: packets of all nodes, as they come and as they leave, for a while.
+//! Handles `question::Capture`: captures received and transmitted packets on all nodes for a limited time.
 //!
-//! | file | holds |
+//! | Module | Responsibility |
 //! |---|---|
-//! | `own` | this node's packets, within the limits |
-//! | `words` | what is said of each |
-//! | `clock` | another node's clock, compared with this one's |
+//! | `own` | Rate-limited capture on this node |
+//! | `words` | The comment attached to each packet |
+//! | `clock` | Clock offset estimation for other nodes |
 //!
-//! The reader puts the nodes' packets into one order, and writes the file.
+//! The client merges the nodes' packets by timestamp and writes the file.
 
 mod clock;
 mod own;
@@ -28,11 +28,12 @@ use tidegate_api::question::{self, Capture, Nothing};
 use tidegate_api::{CAPTURE_MS_MAX, CaptureLine, CaptureRequest, NodeClock, Operator, SessionQuery};
 use tokio::time::{sleep, timeout};
 
-/// Round trips of one comparison of clocks: the shortest counts.
+/// Number of round trips per clock comparison. The shortest is used.
 const ROUND_TRIPS: usize = 8;
-/// Another node goes on for so much longer than it was asked to: the end is for the asking node to say.
+/// Other nodes capture for this much longer than requested, because the requesting node decides when the
+/// capture ends.
 const MEMBERS_MARGIN: Duration = Duration::from_secs(5);
-/// Fewer bytes of a frame would not show its ports.
+/// Minimum snap length in bytes. A shorter one would cut off the port numbers.
 const SNAP_MIN: u16 = 64;
 
 pub(super) async fn capture(
@@ -47,7 +48,8 @@ pub(super) async fn capture(
         false => targets(&node, &request.query)?,
     };
     if let Some(id) = &request.query.id {
-        // An id with a mistake would give an empty file, a minute later.
+        // Check that the session exists. Otherwise a mistyped ID would only show as an empty file when the
+        // capture ends.
         session_verbs::show(node.clone(), SessionQuery { id: Some(id.clone()), ..SessionQuery::default() })
             .await?;
     }
@@ -67,13 +69,13 @@ pub(super) async fn capture(
             },
         });
         if timeout(lasts, relay::together(&node, own, others, (Capture, passed), &sender)).await.is_err() {
-            // A reader that went away needs no end.
+            // Ignore errors: the client may have disconnected.
             let _ = sender.send(Ok(line(&CaptureLine::End))).await;
         }
     }))
 }
 
-/// The same as another member asks it.
+/// Captures on this node only, on behalf of another member.
 pub(super) async fn capture_own(
     node: Arc<Node>,
     Operator(by): Operator,
@@ -90,12 +92,12 @@ pub(super) async fn capture_own(
     }))
 }
 
-/// `question::Clock`.
+/// Handles `question::Clock`.
 pub(super) async fn clock(node: Arc<Node>) -> Answer<i64> {
     Ok(now_us(&node))
 }
 
-/// How long it lasts.
+/// Validates the request and returns the duration of the capture.
 fn checked(request: &CaptureRequest) -> Result<Duration, ApiError> {
     if !(1..=CAPTURE_MS_MAX).contains(&request.lasts_ms) {
         return Err(ApiError::usage(
@@ -110,18 +112,19 @@ fn checked(request: &CaptureRequest) -> Result<Duration, ApiError> {
     Ok(Duration::from_millis(request.lasts_ms))
 }
 
-/// Payloads hold passwords: the log says who has read which.
+/// Logs who started the capture and with which filter, because payloads may contain passwords.
 fn note(by: &str, request: &CaptureRequest) {
     let filter = serde_json::to_string(&request.query).unwrap_or_default();
     tracing::info!(by, filter, lasts_ms = request.lasts_ms, "packet capture started");
 }
 
-/// The engines' clock.
+/// Returns the engines' clock: microseconds since the daemon started.
 fn now_us(node: &Node) -> i64 {
     node.core.started.elapsed().as_micros() as i64
 }
 
-/// How the times of a node are read whose clock is so far from this one's.
+/// Builds the line with which the client converts the timestamps of node `of` to this node's clock and to
+/// Unix time.
 fn clock_line(node: &Node, of: String, ClockOffset { offset_us, error_us, .. }: ClockOffset) -> bytes::Bytes {
     let unix_us = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as i64;
     let zero_unix_us = unix_us - now_us(node);
@@ -131,7 +134,8 @@ fn clock_line(node: &Node, of: String, ClockOffset { offset_us, error_us, .. }: 
 impl Relayed for Capture {
     type Line = CaptureLine;
 
-    /// Leaves nothing out: when the reader is slow, the other node does that, and counts the packets.
+    /// Relays packets without dropping any. If the client is slow, the capturing node drops packets and
+    /// counts them.
     async fn pass(node: &Node, member: &OtherMember, lines: &mut AnswerLines, sender: &Sender) -> String {
         let passed = async {
             let first = compare(node, member).await?;
@@ -146,7 +150,7 @@ impl Relayed for Capture {
     }
 }
 
-/// Never `Ok`.
+/// The result of a loop that ends only on failure.
 type Lost = Result<std::convert::Infallible, String>;
 
 async fn send(sender: &Sender, line: bytes::Bytes) -> Result<(), String> {
@@ -159,7 +163,7 @@ async fn pass_packets(lines: &mut AnswerLines, sender: &Sender) -> Lost {
     }
 }
 
-/// A comparison that fails ends nothing: the error grows.
+/// Periodically updates the clock offset. A failed comparison only increases the error bound.
 async fn keep_comparing(node: &Node, member: &OtherMember, mut known: ClockOffset, sender: &Sender) -> Lost {
     loop {
         sleep(COMPARE_EVERY).await;

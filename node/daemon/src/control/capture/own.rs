@@ -1,4 +1,4 @@
-//! This node's packets of a capture, within its limits.
+//! Captures packets on this node, within rate and memory limits.
 
 use super::super::error::ApiError;
 use super::super::lines::{Sender, line};
@@ -10,29 +10,34 @@ use tidegate_api::{CAPTURE_SESSIONS_MAX, CaptureLine, CapturedPackets};
 use tidegate_dataplane::engine::{Engine, SessionFilter, TapKind, TapTake};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-/// Between two looks at the taps. What a node has taken since the last one dies with it.
+/// Interval at which the taps are polled. If a node dies, the packets captured since the last poll are lost.
 const EVERY: Duration = Duration::from_millis(10);
-/// How often a node without packets says so: the reader holds back those of the others until then.
+/// Interval at which an idle node sends an empty update. The client holds back the other nodes' packets until
+/// it arrives.
 const IDLE_EVERY: Duration = Duration::from_millis(100);
-/// What one node takes in a second, and at once after a pause; see [`TapTake::PACKET_COST_MIN`]. More is counted.
+/// Token bucket rate for a capture on one node. `BURST_BYTES` is the bucket size, and each packet costs at
+/// least [`TapTake::PACKET_COST_MIN`]. Excess packets are only counted.
 const BYTES_PER_S: f64 = 25e6;
 const BURST_BYTES: f64 = 8e6;
-/// Room for the frames of all workers from one look to the next; each has 1 to 4 MiB of it.
+/// Total buffer size for the frames captured between two polls. Each worker's share is clamped to between 1
+/// and 4 MiB.
 const ROOM_BYTES: usize = 16 << 20;
-/// Bytes of the frames of one line, about.
+/// Approximate number of frame bytes per output line.
 const LINE_BYTES: usize = 32 << 10;
-/// Slots that a worker looks at for one command, where sessions have lanes.
+/// Number of session slots that a worker scans per command to remove matching sessions from the XDP fast
+/// path.
 const LANES_SLICE: u32 = 2_048;
 
-/// A capture on this node.
+/// A running capture on this node.
 pub(super) struct OwnCapture {
     taps: NodeTaps,
-    /// Where each worker looks next for sessions in the lane; empty if no session can come to be meant there.
+    /// Each worker's position in the scan for offloaded sessions. Empty if the scan is complete and an
+    /// offloaded session cannot start to match the filter later.
     cursors: Vec<(u16, u32)>,
 }
 
 impl OwnCapture {
-    /// From its return on every packet is taken.
+    /// Starts the capture. Every matching packet is captured from the time this function returns.
     pub(super) async fn open(
         node: &Node,
         filter: SessionFilter,
@@ -59,7 +64,8 @@ impl OwnCapture {
         self.taps.unanswered_workers.clone()
     }
 
-    /// One slice of each worker's table; at its end `again` from the beginning.
+    /// Scans one slice of each worker's table, and removes matching sessions from the XDP fast path. If
+    /// `again` is true, a finished scan restarts from the beginning.
     async fn call_from_lanes(&mut self, node: &Node, again: bool) {
         for (worker, at) in std::mem::take(&mut self.cursors) {
             let owner = self.taps.owner.clone();
@@ -71,7 +77,7 @@ impl OwnCapture {
         }
     }
 
-    /// Sends what is taken, until the reader goes away.
+    /// Streams the captured packets until the client disconnects.
     pub(super) async fn tell(mut self, node: &Node, sender: &Sender) {
         let mut looks = interval(EVERY);
         looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -89,7 +95,8 @@ impl OwnCapture {
             self.call_from_lanes(node, true).await;
             let passed = std::mem::replace(&mut looked, Instant::now()).elapsed();
             allowance = (allowance + BYTES_PER_S * passed.as_secs_f64()).min(BURST_BYTES);
-            // Each worker may take all of it: one session is one worker's. What they take beyond it is owed.
+            // Each worker may use the full allowance, because all packets of a session go to one worker. Any
+            // excess is deducted from later polls.
             let Some(takes) = self.taps.take(allowance as usize).await else { return };
             allowance -= takes.iter().map(|take| take.cost() as f64).sum::<f64>();
             let mut last = CapturedPackets {

@@ -1,4 +1,4 @@
-//! What is said of a captured packet: its comment in the file.
+//! Converts a captured packet to its API form, including the comment that describes it in the capture file.
 
 use super::super::taps::{port_name, shown_ports};
 use crate::parts::view::NamesView;
@@ -20,7 +20,7 @@ pub(super) fn captured(packet: &TappedPacket, data: &[u8], names: &NamesView) ->
     }
 }
 
-/// Display filters look for these words: they stay.
+/// Builds the packet comment. Do not change the wording, because users' display filters match on it.
 fn comment(packet: &TappedPacket, names: &NamesView) -> String {
     let mut text = match packet.fate {
         PacketFate::Forwarded(to) => format!("forwarded to {}", port_name(names, to)),
@@ -30,7 +30,7 @@ fn comment(packet: &TappedPacket, names: &NamesView) -> String {
         PacketFate::Written => "sent, written by the node".to_owned(),
     };
     let Sighting { tuple, translated, session, rule, has_waited, .. } = packet.seen;
-    // A string takes whatever is written.
+    // Writing to a `String` cannot fail.
     if let Some(session) = session {
         let _ = write!(text, "; session {session}");
     }

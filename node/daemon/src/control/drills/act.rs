@@ -1,4 +1,4 @@
-//! One step of a drill.
+//! Executes the individual steps of a drill.
 
 use super::flood::FloodProgress;
 use super::look;
@@ -15,20 +15,20 @@ use tidegate_api::{FaultRequest, FaultsShow, MoveRequest, NodeFault, Operator, R
 use tidegate_sync::cluster::{Command, Outcome};
 use tokio::time::{Instant, sleep};
 
-/// How long the cluster may take to agree on a policy while a node is cut off.
+/// Timeout for committing a policy while a node is partitioned from the cluster.
 const AGREE_MAX: Duration = Duration::from_secs(8);
 
-/// What steps leave behind, for whoever puts it right.
+/// The changes that a drill's steps have made, recorded so that they can be undone.
 pub(super) struct Traces {
-    /// The node that had the virtual addresses before the drill moved them.
+    /// The node that was active before the drill moved the virtual addresses.
     pub(super) moved_from: Option<String>,
-    /// Groups for which priorities did not count before.
+    /// Groups that were already under manual override, with priorities ignored, before the drill.
     pub(super) by_hand: Vec<u8>,
-    /// The revision that was in force before the drill's.
+    /// The revision that was active before the drill changed the policy.
     pub(super) policy_before: Option<u32>,
-    /// What the cluster has acknowledged last: revision and SHA-256.
+    /// The number and SHA-256 of the last revision that the cluster acknowledged.
     pub(super) applied: Option<(u32, String)>,
-    /// When the last fault was injected.
+    /// The time at which the last fault was injected.
     injected_at: Instant,
     pub(super) flood: FloodProgress,
 }
@@ -46,16 +46,16 @@ impl Traces {
     }
 }
 
-/// Who does it, for the history.
+/// The identity that is recorded in the history for a drill's actions.
 #[derive(Clone)]
 pub(super) struct Author {
-    /// The drill's id.
+    /// The drill's ID.
     pub(super) drill: String,
-    /// Who asked for it.
+    /// The operator who started the drill.
     pub(super) by: String,
 }
 
-/// Does one step; what comes of it in a few words, or why it did not do what it should.
+/// Executes one step. Returns an optional line for the timeline, or the reason why the step failed.
 pub(super) async fn act(
     node: &Arc<Node>,
     act: &Act,
@@ -127,7 +127,7 @@ where
     Q: AskedBy<Members> + Question<Answer = FaultsShow>,
 {
     let member = node.all_others().into_iter().find(|member| member.name == name);
-    // One that has just come back may be hurt again.
+    // The member may have just restarted, so query it even if it has not sent heartbeats yet.
     let member = member.ok_or_else(|| format!("{name} is no longer a member of the cluster"))?.patiently();
     member.ask(&node.core, question, request, SOON).await.map(drop).map_err(|e| match e {
         NoMemberAnswer::Silent(why) => format!("{name}: {why}"),
@@ -137,7 +137,8 @@ where
     })
 }
 
-/// Ends the faults of these nodes. One that does not answer is cut off or dead: its fault ends by itself.
+/// Removes the injected faults from the named nodes. A node that does not respond is partitioned or dead, and
+/// its fault expires by itself.
 pub(super) async fn end_faults(node: &Arc<Node>, names: &[String]) {
     for name in names {
         if *name == node.name() {
@@ -155,7 +156,8 @@ async fn move_to(node: &Arc<Node>, to: &str, author: &Author) -> Result<(), Stri
     moved.map(drop).map_err(|e| e.to_string())
 }
 
-/// Priorities count again for the groups that the drill moved, but for those where they did not count before.
+/// Clears the manual override of the groups that the drill moved, except for groups that already had one
+/// before the drill.
 async fn reset(node: &Arc<Node>, traces: &mut Traces) -> Result<(), String> {
     let held = look::scene(node).await.members.into_iter().flat_map(|it| it.held_by_hand);
     for group in held.filter(|group| !traces.by_hand.contains(group)) {
@@ -166,11 +168,11 @@ async fn reset(node: &Arc<Node>, traces: &mut Traces) -> Result<(), String> {
     Ok(())
 }
 
-/// Waits until the daemon that was killed at `died` runs again.
+/// Waits until the daemon that was killed at `died` has restarted.
 async fn back(node: &Arc<Node>, name: &str, died: Instant) -> Result<String, String> {
     while died.elapsed() < Duration::from_secs(BACK_S_MAX) {
         sleep(LOOK).await;
-        // The one that is about to die is older than that.
+        // The old process may still respond, but its uptime is longer than the time since the fault.
         let is_new = |uptime_s: f64| uptime_s < died.elapsed().as_secs_f64();
         if look::member_state(node, name).await.is_some_and(|it| is_new(it.status.uptime_s)) {
             return Ok(format!("the daemon on {name} has restarted"));
@@ -182,7 +184,7 @@ async fn back(node: &Arc<Node>, name: &str, died: Instant) -> Result<String, Str
     ))
 }
 
-/// Until nothing is wrong with the cluster.
+/// Waits until the cluster is healthy, for at most `BACK_S_MAX` seconds.
 pub(super) async fn whole(node: &Arc<Node>) -> Result<(), String> {
     let began = Instant::now();
     loop {
@@ -200,7 +202,8 @@ pub(super) async fn whole(node: &Arc<Node>) -> Result<(), String> {
     }
 }
 
-/// Applies the policy in force with a comment more, then the one before again.
+/// Tests a policy change: commits the active policy with an added comment, then rolls back to the previous
+/// revision.
 async fn policy(node: &Arc<Node>, author: &Author, traces: &mut Traces) -> Result<String, String> {
     let cluster = node
         .core
@@ -226,7 +229,8 @@ async fn policy(node: &Arc<Node>, author: &Author, traces: &mut Traces) -> Resul
     let marked = format!("{}{}", text.trim_end(), policy_marker(author));
     let began = Instant::now();
     let apply = Command::ApplyPolicy { base, text: marked.into(), lease: None };
-    // Before it is proposed: a drill that is stopped meanwhile takes it back.
+    // Record this before proposing, so that the change is rolled back even if the drill is stopped in the
+    // meantime.
     traces.policy_before = Some(base);
     let revision = agreed(cluster.propose(apply, &author.by, AGREE_MAX).await)?;
     let took_ms = began.elapsed().as_millis();
@@ -270,7 +274,8 @@ pub(super) async fn roll_back(node: &Arc<Node>, author: &Author, traces: &mut Tr
     Ok(())
 }
 
-/// The virtual addresses are where they were before the drill.
+/// Moves the virtual addresses back to the node that was active before the drill, and clears the manual
+/// override.
 pub(super) async fn move_back(node: &Arc<Node>, author: &Author, traces: &mut Traces) -> Result<(), String> {
     let Some(from) = traces.moved_from.clone() else { return Ok(()) };
     if look::member_state(node, &from).await.is_some_and(|it| it.holds.is_empty()) {

@@ -1,4 +1,4 @@
-//! A drill, from the first look to the verdict.
+//! Runs a drill from the initial cluster snapshot to the verdict.
 
 use super::act::{self, Author, Traces};
 use super::look;
@@ -18,17 +18,17 @@ use tidegate_api::moment::unix_ms;
 use tidegate_api::{DATAGRAM_LOST_S, DrillNode, DrillStep, DrillVerdict, OwnEventQuery};
 use tokio::time::{Instant, sleep};
 
-/// The probe takes a datagram for lost after [`DATAGRAM_LOST_S`]; and a moment more.
+/// Time after which all losses are known: the probe's loss timeout, [`DATAGRAM_LOST_S`], plus a margin.
 const LOSSES_KNOWN: Duration = Duration::from_millis(DATAGRAM_LOST_S * 1_000 + 500);
 
-/// How often the conductor looks whether it was late itself.
+/// Interval at which the member that coordinates the drill measures its own scheduling delay.
 const TICK: Duration = Duration::from_millis(20);
-/// How long after its end a cluster is waited for that is not whole: the report says what is wrong with it.
+/// Time to wait for the cluster to recover after the last step. The report lists any remaining problems.
 const PATIENCE: Duration = Duration::from_secs(3 * WHOLE_S_MAX);
-/// Steps that a report has room for.
+/// Maximum number of entries in a report's timeline.
 const STEPS_MAX: usize = 500;
 
-/// Runs the drill; `running` has the report when this returns.
+/// Runs the drill. When this function returns, `running` contains the final report.
 pub(super) async fn conduct(
     node: Arc<Node>,
     plan: ReadyDrill,
@@ -46,7 +46,7 @@ pub(super) async fn conduct(
     let late = Arc::new(AtomicU64::new(0));
     let lateness = tokio::spawn(watch_lateness(late.clone()));
     let clock = DrillClock { began, first: Instant::now(), first_unix_ms: unix_ms() };
-    // The probe has a clock of its own.
+    // The probe uses its own clock.
     let probe_began_ms = probe.as_ref().map_or(0, AnsweringProbe::now_ms);
     note(
         &running,
@@ -76,7 +76,7 @@ pub(super) async fn conduct(
     let now = sessions.now(&node).await.into_iter().collect();
     let probe = match probe {
         Some(probe) => {
-            // What was sent until now and is lost is known for lost after that time.
+            // Wait until the probe has counted all datagrams lost so far.
             tokio::time::sleep(LOSSES_KNOWN).await;
             let now = probe.since(probe_began_ms).await;
             Some((probe.first, now))
@@ -101,7 +101,7 @@ pub(super) async fn conduct(
     conclude(&running, &plan.promise, &clock, probe_began_ms, &measured, is_stopped);
 }
 
-/// Completes the report: its timeline, and the verdict.
+/// Completes the report's timeline and sets the verdict.
 fn conclude(
     running: &RunningDrill,
     promise: &Promise,
@@ -131,7 +131,8 @@ fn member(status: &tidegate_api::Status) -> DrillNode {
     DrillNode { node: status.node.clone(), role: status.role.clone(), version: Some(status.version.clone()) }
 }
 
-/// Times of a report: since just before the first step.
+/// The reference times of a report. `began` is the start of the drill, and the timeline is relative to
+/// `first`, just before the first step.
 struct DrillClock {
     began: Instant,
     first: Instant,
@@ -145,7 +146,7 @@ fn note(running: &RunningDrill, clock: &DrillClock, what: &str, node: Option<Str
     report.timeline.push(DrillStep { at_ms, what: what.to_owned(), node, text: judge::one_line(&text) });
 }
 
-/// All steps; the first one that fails is the last. Returns why.
+/// Executes the steps in order. Stops at the first failure and returns its reason.
 async fn run(
     node: &Arc<Node>,
     plan: &ReadyDrill,
@@ -161,7 +162,7 @@ async fn run(
             Act::End | Act::Back { .. } => ("restore", None),
             _ => ("note", None),
         };
-        // What is done is noted when it begins, and what is waited for when it has come.
+        // An injection is timestamped when it starts, and any other step when it completes.
         let asked = clock.first.elapsed().as_millis() as i64;
         match act::act(node, act, author, traces).await {
             Ok(None) => {}
@@ -182,7 +183,7 @@ async fn run(
     None
 }
 
-/// Nothing of the drill stays: neither faults nor a policy nor addresses that moved.
+/// Undoes everything that the drill did: injected faults, switchovers and the policy change.
 async fn restore(
     node: &Arc<Node>,
     running: &RunningDrill,
@@ -211,7 +212,7 @@ async fn restore(
     }
 }
 
-/// How long the cluster took to be whole; `None`: it is not.
+/// Waits for the cluster to become healthy. Returns the time taken in milliseconds, or `None` on timeout.
 async fn wait_whole(node: &Arc<Node>) -> Option<u64> {
     let began = Instant::now();
     loop {
@@ -226,7 +227,8 @@ async fn wait_whole(node: &Arc<Node>) -> Option<u64> {
     }
 }
 
-/// Whether all nodes hold the same sessions. A witness has none to compare with, and leaves it out.
+/// Checks whether all nodes have the same sessions. Returns `None` on a witness, which has no sessions to
+/// compare, or if there are fewer than two nodes.
 async fn compare(node: &Arc<Node>, before: &Scene) -> Option<Result<bool, String>> {
     if node.is_witness() || before.forwarding().count() < 2 {
         return None;
@@ -242,7 +244,8 @@ async fn compare(node: &Arc<Node>, before: &Scene) -> Option<Result<bool, String
     })
 }
 
-/// By how much this task is late at most when it wants to run: then other nodes' delays say nothing either.
+/// Records this task's maximum scheduling delay in milliseconds. If it is large, the timings measured for
+/// other nodes are unreliable too.
 async fn watch_lateness(most: Arc<AtomicU64>) {
     loop {
         let due = Instant::now() + TICK;

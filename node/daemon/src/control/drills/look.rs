@@ -1,4 +1,4 @@
-//! What members say of themselves to the one that conducts a drill.
+//! Collects the state of all members for the member that coordinates a drill.
 
 use crate::control::error::Answer;
 use crate::node::Node;
@@ -15,10 +15,10 @@ use tidegate_dataplane::drops::DropReason;
 use tidegate_dataplane::engine::dummy_ageing_window_ms;
 use tokio::time::{Instant, sleep};
 
-/// Between two looks at something that is waited for.
+/// Polling interval while a drill waits for a condition.
 pub(super) const LOOK: Duration = Duration::from_millis(100);
 
-/// How long a cluster may take to be whole before a drill is refused.
+/// Time to wait for the cluster to become healthy before a drill is refused.
 const SETTLE_MAX: Duration = Duration::from_secs(5);
 
 async fn own_state(node: &Node) -> NodeLook {
@@ -42,12 +42,12 @@ async fn own_state(node: &Node) -> NodeLook {
     }
 }
 
-/// `question::LookForDrill`, asked by members.
+/// Handles `question::LookForDrill` from another member.
 pub(in crate::control) async fn look(node: Arc<Node>) -> Answer<NodeLook> {
     Ok(own_state(&node).await)
 }
 
-/// One member, as it is now.
+/// Returns the current state of one member, or `None` if it is unknown or does not respond.
 pub(super) async fn member_state(node: &Node, name: &str) -> Option<NodeLook> {
     if name == node.name() {
         return Some(own_state(node).await);
@@ -56,7 +56,8 @@ pub(super) async fn member_state(node: &Node, name: &str) -> Option<NodeLook> {
     member.ask(&node.core, LookForDrill, &Nothing {}, SOON).await.ok()
 }
 
-/// [`scene`], tried again for a moment until it has no problems: heartbeats and leaders may waver on a busy machine.
+/// Retries [`scene`] for up to `SETTLE_MAX` until the cluster is healthy. Heartbeats and Raft leadership can
+/// flap briefly on a busy machine.
 pub(super) async fn settled_scene(node: &Node) -> Scene {
     let began = Instant::now();
     loop {
@@ -68,7 +69,7 @@ pub(super) async fn settled_scene(node: &Node) -> Scene {
     }
 }
 
-/// All members at once.
+/// Queries all members concurrently and returns a snapshot of the cluster.
 pub(super) async fn scene(node: &Node) -> Scene {
     let others = node.all_others();
     let asked = ask_each(&node.core, &others, LookForDrill, &Nothing {}, SOON);

@@ -1,17 +1,16 @@
-//! Rehearsed failures. One member conducts a drill, and keeps its report.
+//! Handles the API for drills (failover tests). One member coordinates each drill and stores its report.
 //!
-//! | file | holds |
+//! | Module | Responsibility |
 //! |---|---|
-//! | `look` | what members say of themselves |
-//! | `conduct` | the drill itself, from the first look to the verdict |
-//! | `act` | one step of it |
-//! | `flood` | the steps that wait for aggressive ageing |
-//! | `watch` | which sessions there were, and why they ended |
-//! | `probe` | what `tidegate probe client` measured |
-//! | `keep` | reports on disk |
+//! | `look` | Collecting the members' state |
+//! | `conduct` | Running a drill from start to verdict |
+//! | `act` | Executing one step |
+//! | `flood` | Steps that wait for aggressive ageing |
+//! | `watch` | Tracking sessions and their end reasons |
+//! | `probe` | Fetching measurements from `tidegate probe client` |
 //!
-//! The node that an operator asks plans the drill, and passes it to the member that conducts it; whoever follows it may go
-//! away. What the drills are is in `crate::parts::drill`.
+//! The node that receives the operator's request plans the drill and passes it to the coordinating member.
+//! The drill continues if the client disconnects. The drills themselves are defined in `crate::parts::drill`.
 
 mod act;
 mod conduct;
@@ -40,9 +39,9 @@ use tidegate_api::{
 use tidegate_policy::suggest::nearest;
 use tokio::sync::watch as signal;
 
-/// How long a conductor may take to look at the cluster and at the probe before it begins.
+/// Time that the coordinating member may take to check the cluster and the probe before it starts the drill.
 const BEGIN_MAX: Duration = Duration::from_secs(20);
-/// Reports that are shown when none is named.
+/// Maximum number of reports to list if no ID is given.
 const SHOWN: usize = 20;
 
 fn known(name: &str) -> Result<&'static Drill, ApiError> {
@@ -56,7 +55,7 @@ fn known(name: &str) -> Result<&'static Drill, ApiError> {
     })
 }
 
-/// `question::Drills`.
+/// Handles `question::Drills`.
 pub(super) async fn list(node: Arc<Node>) -> Answer<DrillList> {
     super::cluster::member(&node)?;
     let scene = look::scene(&node).await;
@@ -70,7 +69,7 @@ pub(super) async fn list(node: Arc<Node>) -> Answer<DrillList> {
     Ok(DrillList { drills: DRILLS.iter().map(one).collect() })
 }
 
-/// A plan that can be run now.
+/// Plans the requested drill. Fails unless the cluster is healthy and the drill can run now.
 async fn ready(node: &Arc<Node>, request: &DrillRequest) -> Result<ReadyDrill, ApiError> {
     let drill = known(&request.name)?;
     super::cluster::member(node)?;
@@ -86,12 +85,12 @@ async fn ready(node: &Arc<Node>, request: &DrillRequest) -> Result<ReadyDrill, A
     plan::plan(drill, &scene, &node.name(), request.node.as_deref()).map_err(refused)
 }
 
-/// `question::PlanDrill`: what would be done.
+/// Handles `question::PlanDrill`: returns the plan without running it.
 pub(super) async fn plan(node: Arc<Node>, request: DrillRequest) -> Answer<DrillPlan> {
     Ok(ready(&node, &request).await?.shown)
 }
 
-/// `question::RunDrill`: begins it, here or on the member that conducts it.
+/// Handles `question::RunDrill`: starts the drill on the coordinating member, which may be this node.
 pub(super) async fn run(
     node: Arc<Node>,
     Operator(by): Operator,
@@ -102,14 +101,14 @@ pub(super) async fn run(
     if plan.shown.conductor == node.name() {
         return begin(&node, plan, request).await;
     }
-    // The conductor plans it again, and must choose the same node.
+    // The coordinating member plans the drill again, and must choose the same target node.
     let hurt = plan.shown.hurts.first().filter(|_| plan.shown.hurts.len() == 1).cloned();
     let is_choice = known(&request.name)?.hurts.is_one();
     let request = DrillRequest { node: hurt.filter(|_| is_choice).or(request.node.clone()), ..request };
     ask(&node, &plan.shown.conductor, question::RunDrill, &request, BEGIN_MAX).await
 }
 
-/// The same as another member passes it on.
+/// Handles a `question::RunDrill` that another member forwarded to this node.
 pub(super) async fn run_for_member(node: Arc<Node>, request: DrillRequest) -> Answer<DrillReport> {
     let plan = ready(&node, &request).await?;
     if plan.shown.conductor != node.name() {
@@ -172,7 +171,7 @@ async fn begin(node: &Arc<Node>, plan: ReadyDrill, request: DrillRequest) -> Res
     tracing::warn!(id = report.id, by = report.by, hurts = ?report.hurts, "drill started");
     let node = node.clone();
     tokio::spawn(async move {
-        // Also when it fails by a fault in it, the next one may begin.
+        // Run the drill in a nested task, so that a panic does not block later drills.
         let conducted = tokio::spawn(conduct::conduct(node.clone(), plan, running.clone(), probe));
         if conducted.await.is_err() {
             let mut report = running.report();
@@ -190,7 +189,7 @@ async fn begin(node: &Arc<Node>, plan: ReadyDrill, request: DrillRequest) -> Res
     Ok(report)
 }
 
-/// Asks the member of that name.
+/// Sends a request to the member called `name`.
 async fn ask<Q>(
     node: &Arc<Node>,
     name: &str,
@@ -217,7 +216,7 @@ where
     })
 }
 
-/// This node's reports, or one of them.
+/// Returns this node's reports, including that of a running drill, or only the report with the given ID.
 async fn own(node: &Node, id: Option<&str>) -> Vec<DrillReport> {
     let running = node.drills.running().clone();
     let running = running.map(|it| it.report().clone()).filter(|it| id.is_none_or(|id| it.id == id));
@@ -230,12 +229,13 @@ async fn own(node: &Node, id: Option<&str>) -> Vec<DrillReport> {
     reports
 }
 
-/// `question::DrillReports` as another member asks it.
+/// Handles `question::DrillReports` from another member.
 pub(super) async fn own_report(node: Arc<Node>, query: DrillReportQuery) -> Answer<DrillReports> {
     Ok(DrillReports { reports: own(&node, query.id.as_deref()).await, unanswered_nodes: Vec::new() })
 }
 
-/// `question::DrillReports`: of all members, or of the one that is named.
+/// Handles `question::DrillReports`: collects the reports of all members, or of the member that the query
+/// names.
 pub(super) async fn report(node: Arc<Node>, query: DrillReportQuery) -> Answer<DrillReports> {
     let is_meant = |name: &str| query.conductor.as_ref().is_none_or(|wanted| wanted == name);
     let mut reports = Vec::new();
@@ -256,7 +256,7 @@ pub(super) async fn report(node: Arc<Node>, query: DrillReportQuery) -> Answer<D
     Ok(DrillReports { reports, unanswered_nodes })
 }
 
-/// `question::EndDrill` as another member asks it.
+/// Handles `question::EndDrill` for a drill that this node coordinates.
 pub(super) async fn end_own(node: Arc<Node>, end: DrillEnd) -> Answer<DrillReport> {
     let running = node.drills.running().clone().filter(|it| it.report().id == end.id);
     let running = running
@@ -266,14 +266,16 @@ pub(super) async fn end_own(node: Arc<Node>, end: DrillEnd) -> Answer<DrillRepor
     Ok(report)
 }
 
-/// `question::EndDrill`: it ends its faults, waits until the cluster is whole, and is over.
+/// Handles `question::EndDrill`. The drill then removes its faults, waits for the cluster to recover, and
+/// finishes.
 pub(super) async fn end(node: Arc<Node>, end: DrillEnd) -> Answer<DrillReport> {
     if end.conductor == node.name() {
         return end_own(node, end).await;
     }
     let ended = ask(&node, &end.conductor, question::EndDrill, &end, SOON).await;
     if ended.is_err() {
-        // The drill has cut this node off from it, perhaps: without the fault it is reached again.
+        // The drill may have partitioned this node from the coordinating member. Removing the local fault
+        // restores the connection.
         node.faults.end(&node.core).await;
     }
     ended

@@ -1,4 +1,4 @@
-//! Asks a probe client what it has measured.
+//! Fetches measurements from a probe client over HTTP.
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Empty, Limited};
@@ -8,24 +8,25 @@ use std::time::{Duration, Instant};
 use tidegate_api::ProbeReport;
 use tokio::net::TcpStream;
 
-/// How long an answer may take.
+/// Timeout for one HTTP request.
 const ANSWER_MAX: Duration = Duration::from_secs(3);
-/// How often it is asked at the end, and the pause in between.
+/// Number of attempts to fetch the final report. `PAUSE` is the delay between attempts.
 const TRIES_MAX: u32 = 4;
 const PAUSE: Duration = Duration::from_secs(1);
-/// Longest answer: a thousand flows take some hundred KiB.
+/// Maximum response size. A report with a thousand flows takes a few hundred KiB.
 const BYTES_MAX: usize = 8 << 20;
 
-/// A probe that answers.
+/// A probe client that has responded to a first request.
 pub(super) struct AnsweringProbe {
     authority: String,
     asked: Instant,
-    /// What it said at first.
+    /// The probe's first report.
     pub(super) first: ProbeReport,
 }
 
 impl AnsweringProbe {
-    /// A probe by its URL: `http://192.0.2.1:9478`, or without `http://`.
+    /// Fetches a first report from the probe at `url`, such as `http://192.0.2.1:9478`. The scheme is
+    /// optional.
     pub(super) async fn open(url: &str) -> Result<AnsweringProbe, String> {
         let whole = if url.contains("://") { url.to_owned() } else { format!("http://{url}") };
         let uri: Uri = whole.parse().map_err(|e| format!("invalid URL: {e}"))?;
@@ -41,18 +42,18 @@ impl AnsweringProbe {
         Ok(AnsweringProbe { authority, asked: Instant::now(), first })
     }
 
-    /// Its own time now.
+    /// Estimates the current time on the probe's clock.
     pub(super) fn now_ms(&self) -> u64 {
         self.first.at_ms + self.asked.elapsed().as_millis() as u64
     }
 
-    /// What it has measured since its own time `since_ms`.
+    /// Fetches the measurements since `since_ms` on the probe's clock.
     pub(super) async fn since(&self, since_ms: u64) -> Result<ProbeReport, String> {
         let mut tries = 0;
         loop {
             tries += 1;
             match get(&self.authority, Some(since_ms)).await {
-                // The outage that it has measured may still be going on.
+                // Retry, because the outage that the probe measured may not be over yet.
                 Err(_) if tries < TRIES_MAX => tokio::time::sleep(PAUSE).await,
                 answer => return answer,
             }

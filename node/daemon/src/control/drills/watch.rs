@@ -1,4 +1,4 @@
-//! Which sessions there were, and why some ended.
+//! Tracks the sessions that existed before a drill, and the reasons why any of them ended.
 
 use crate::control::{everywhere, watch};
 use crate::node::Node;
@@ -10,15 +10,15 @@ use tidegate_api::{SessionQuery, WatchLine};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-/// Sessions that are looked at, at most.
+/// Maximum number of sessions to track.
 const SESSIONS_MAX: usize = 10_000;
-/// Those that are younger may not have come to other nodes yet.
+/// Minimum age of a tracked session. Younger sessions may not have been replicated yet.
 const AGE_MIN: &str = "1s";
 /// Longest wait for the end event of a session that is no longer listed.
 const END_EVENT_TIMEOUT: Duration = Duration::from_secs(3);
 const END_EVENT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Sessions from a moment on.
+/// The IDs of the sessions that existed at the start of a drill, and their end reasons.
 pub(super) struct WatchedSessions {
     pub(super) before: Vec<String>,
     ends: Arc<Mutex<BTreeMap<String, String>>>,
@@ -26,10 +26,10 @@ pub(super) struct WatchedSessions {
 }
 
 impl WatchedSessions {
-    /// Notes which there are, and from now on why they end.
+    /// Records the existing sessions and starts collecting their end reasons.
     pub(super) async fn open(node: &Arc<Node>) -> WatchedSessions {
         let mut lines = watch::listen(node).await;
-        // The first line comes when all nodes tell.
+        // The first line arrives once the subscription is active on all nodes.
         drop(lines.next().await);
         let query = SessionQuery { min_duration: Some(AGE_MIN.to_owned()), ..SessionQuery::default() };
         let before =
@@ -69,9 +69,9 @@ impl WatchedSessions {
             .collect()
     }
 
-    /// All that there are now.
+    /// Returns the IDs of all current sessions.
     pub(super) async fn now(&self, node: &Arc<Node>) -> Vec<String> {
-        // Of so many more, those that were there before are among them in any case.
+        // Use no limit, so that new sessions cannot push the tracked ones out of the result.
         everywhere::some(node, &SessionQuery::default(), usize::MAX, |session| session.id)
             .await
             .unwrap_or_default()
