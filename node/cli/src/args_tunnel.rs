@@ -1,4 +1,4 @@
-//! `tunnel`: the command line.
+//! Command-line arguments of `tunnel`.
 
 use clap::{Args, Subcommand};
 use std::path::PathBuf;

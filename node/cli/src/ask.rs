@@ -1,15 +1,15 @@
-//! Asking before harm.
+//! Confirmation prompts for disruptive commands.
 
 use super::output::write_failure;
 use std::io::{self, IsTerminal, Write};
 use tidegate_api::exit::{Exit, VerbFailure};
 
-/// Whether there is somebody to ask.
+/// Returns true if stdin and stderr are both terminals, so that the user can be prompted.
 pub(super) fn terminal() -> bool {
     io::stdin().is_terminal() && io::stderr().is_terminal()
 }
 
-/// Without `--yes` and without a terminal nothing is done: exit code 4.
+/// Fails with exit code 4 if confirmation is impossible, that is, without `--yes` and without a terminal.
 pub(super) fn gate(yes: bool, what: &str) -> Result<(), VerbFailure> {
     if yes || terminal() {
         return Ok(());
@@ -23,7 +23,7 @@ pub(super) fn gate(yes: bool, what: &str) -> Result<(), VerbFailure> {
     ))
 }
 
-/// Asks, unless `--yes` has answered. A no ends the verb with exit code 4.
+/// Prompts for confirmation unless `--yes` was given. Fails with exit code 4 if the user declines.
 pub(super) fn confirm(yes: bool, question: &str) -> Result<(), VerbFailure> {
     if yes {
         return Ok(());
@@ -34,7 +34,7 @@ pub(super) fn confirm(yes: bool, question: &str) -> Result<(), VerbFailure> {
     }
 }
 
-/// Whether the answer is yes.
+/// Prompts on stderr, and returns true if the user enters `y` or `yes`.
 pub(super) fn is_yes(question: &str) -> Result<bool, VerbFailure> {
     eprint!("{question} [y/N] ");
     io::stderr().flush().map_err(write_failure)?;

@@ -1,4 +1,4 @@
-//! `policy apply --dry-run --watch`: what a policy would refuse of the flows that come meanwhile.
+//! `policy apply --dry-run --watch`: reports the new flows that a candidate policy would deny.
 
 use super::session::end;
 use std::collections::BTreeMap;
@@ -9,10 +9,11 @@ use tidegate_api::question;
 use tidegate_api::{CandidateLine, CandidateRequest, FlowRecord, UnansweredNode, WatchedFlows};
 use tokio::time::{Instant, sleep_until};
 
-/// Rules that are listed with what they have let in.
+/// Maximum number of rules in the per-rule breakdown.
 const RULES_SHOWN: usize = 10;
 
-/// Watches for so long, or until Ctrl-C. What was seen comes back however it ends, and how it ended.
+/// Watches for the duration `within`, or until Ctrl-C. Returns the counts collected, even if the stream
+/// failed, together with the command's result.
 pub(super) async fn watch(
     client: &ControlClient,
     request: &CandidateRequest,
@@ -20,7 +21,7 @@ pub(super) async fn watch(
 ) -> Result<(WatchedFlows, VerbResult), VerbFailure> {
     let lines = client.follow(question::TryPolicy, request).await?;
     let mut seen = WatchedFlows::default();
-    // A time beyond the clock's end is no end.
+    // A deadline that overflows `Instant` means no deadline.
     let until = Instant::now().checked_add(within);
     let over = async {
         match until {
@@ -81,7 +82,7 @@ fn refused(rule: &str, by: &str, flow: &FlowRecord) -> String {
     )
 }
 
-/// The sums in words.
+/// Formats the totals as text.
 pub(super) fn in_words(seen: &WatchedFlows) -> String {
     let mut text = format!("this policy would have denied {} of {} new flows\n", seen.refused, seen.flows);
     text.push_str(&by_rule(&seen.by_rule));
@@ -95,7 +96,7 @@ pub(super) fn in_words(seen: &WatchedFlows) -> String {
     text
 }
 
-/// The rules with the highest counts.
+/// Formats one line for each of the rules with the highest counts.
 pub(super) fn by_rule(counts: &BTreeMap<String, u64>) -> String {
     let mut text = String::new();
     let mut rules: Vec<_> = counts.iter().collect();

@@ -1,11 +1,11 @@
-//! Small charts of characters.
+//! Sparklines and bars drawn with text characters.
 
-/// Heights of a column, the lowest first.
+/// Sparkline glyphs, from lowest to highest.
 const COLUMNS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
-/// The least that the height of a chart stands for: what changes by less is shown as flat.
+/// Minimum value range of a sparkline's full height, so that small fluctuations appear flat.
 const SPAN_MIN: f64 = 1.0;
 
-/// A column for each of the newest `width` values. The lowest value is the lowest column.
+/// Draws one column for each of the last `width` values. The smallest of these values gets the lowest glyph.
 pub(super) fn sparkline(values: &[f64], width: usize) -> String {
     let newest = &values[values.len().saturating_sub(width)..];
     let Some((lowest, highest)) = range(newest) else { return String::new() };
@@ -17,13 +17,13 @@ pub(super) fn sparkline(values: &[f64], width: usize) -> String {
         .collect()
 }
 
-/// The lowest and the highest of some values.
+/// Returns the minimum and maximum, or `None` if there are no values.
 pub(super) fn range(values: &[f64]) -> Option<(f64, f64)> {
     let first = *values.first()?;
     Some(values.iter().fold((first, first), |(low, high), v| (low.min(*v), high.max(*v))))
 }
 
-/// A bar that stands for 100 %, with a mark at each watermark below that.
+/// Draws a bar whose full `width` represents 100 %, with a mark at each watermark below 100 %.
 pub(super) fn bar(percent: f64, marks: &[f64], width: usize) -> String {
     let full = (percent.clamp(0.0, 100.0) / 100.0 * width as f64).round() as usize;
     let place = |mark: &f64| (mark * width as f64 / 100.0) as usize;
@@ -43,7 +43,8 @@ mod tests {
 
     #[test]
     fn a_sparkline_shows_the_newest_values_and_no_noise() {
-        // Scale every difference to the full height, and a table that stands still seems to jump.
+        // Fails if tiny differences are scaled to the full height, which makes steady occupancy appear to
+        // jump.
         assert_eq!(sparkline(&[90.0, 0.0, 3.5, 7.0], 3), "▁▅█");
         assert_eq!(sparkline(&[5.0, 5.01, 5.0], 10), "▁▁▁");
         assert_eq!(sparkline(&[], 10), "");
@@ -53,7 +54,8 @@ mod tests {
 
     #[test]
     fn a_bar_is_never_longer_than_its_width_and_shows_watermarks() {
-        // A table that lacks room is fuller than full; a watermark of 100 is none.
+        // Occupancy can exceed 100 % when a table is too small. A watermark of 100 is disabled and gets no
+        // mark.
         assert_eq!(bar(50.0, &[60.0, 80.0], 10), "█████·|·|·");
         assert_eq!(bar(250.0, &[100.0, 100.0], 4), "████");
         assert_eq!(bar(f64::NAN, &[], 3), "···");

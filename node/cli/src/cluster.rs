@@ -1,4 +1,4 @@
-//! `cluster`.
+//! The `cluster` commands.
 
 use super::ask::{confirm, gate};
 use super::output::{duration, or_dash, print, print_facts, print_json, print_table, print_value, table};
@@ -16,7 +16,7 @@ use tidegate_api::{
     StolenRequest, TokenCreated, TokenList, TokenRequest,
 };
 
-/// Longest file or stdin that may hold a token.
+/// Maximum number of bytes read from a token file or stdin.
 const TOKEN_BYTES_MAX: u64 = 64 * 1024;
 
 pub(super) async fn ask(
@@ -60,7 +60,7 @@ pub(super) async fn ask(
     }
 }
 
-/// A token as it is, from a file, or from stdin.
+/// Returns the join token from `given`, which is the token itself, a file name, or `-` for stdin.
 fn read_token(given: &str) -> Result<String, VerbFailure> {
     let failed = |what: &str, e: std::io::Error| {
         VerbFailure::usage(format!(
@@ -78,7 +78,7 @@ fn read_token(given: &str) -> Result<String, VerbFailure> {
     } else {
         text.push_str(given);
     }
-    // What is printed around a token, such as an SSH banner, is not part of it.
+    // Ignore text around the token, such as an SSH banner.
     let token = text.split_whitespace().find(|word| word.starts_with("tidegate-join-"));
     Ok(token.map_or_else(|| text.trim().to_owned(), str::to_owned))
 }
@@ -127,7 +127,7 @@ async fn list_tokens(client: &ControlClient, output: OutputFormat) -> VerbResult
     Ok(Exit::Ok)
 }
 
-/// What is shown without a quorum may be old.
+/// Warns on stderr that the output may be stale if `current` is false, which means that there is no quorum.
 pub(super) fn note_old(current: bool) {
     if !current {
         eprintln!(
@@ -137,7 +137,7 @@ pub(super) fn note_old(current: bool) {
     }
 }
 
-/// The cluster's lines of `status` and `cluster status`.
+/// Returns the labelled cluster lines of `status` and `cluster status`.
 pub(super) fn facts(s: &ClusterStatus) -> Vec<(&'static str, String)> {
     let p = &s.policy;
     let leader = s.leader.as_deref().unwrap_or("none");
@@ -181,7 +181,7 @@ pub(super) fn facts(s: &ClusterStatus) -> Vec<(&'static str, String)> {
     facts
 }
 
-/// Returns the text that follows a member's name. Only an abnormal standing is shown.
+/// Returns the text that follows a member's name. Only an abnormal membership state is shown.
 fn standing_suffix(standing: &Standing) -> String {
     match standing {
         Standing::Member => String::new(),
@@ -189,7 +189,7 @@ fn standing_suffix(standing: &Standing) -> String {
     }
 }
 
-/// What the cluster agreed on, and who keeps it from more.
+/// Describes the cluster format version, and names the members that block an upgrade to a newer one.
 fn format(s: &ClusterStatus) -> String {
     let newest = s.members.iter().filter_map(|m| m.format).max().unwrap_or(s.format);
     let older = s.members.iter().filter(|m| m.format.is_none_or(|format| format < newest));
@@ -353,7 +353,7 @@ async fn remove_stolen(client: &ControlClient, output: OutputFormat, yes: bool, 
     if !yes {
         let preview = StolenRequest { preview: true, ..request.clone() };
         let StolenRemoval { node, away, .. } = client.ask(question::RemoveStolen, &preview).await?;
-        // What is asked about is what happens.
+        // Pin the request to the previewed members, so that the operator confirms exactly what is done.
         request.node = node.node_id.to_string();
         request.away = Some(away.iter().map(|member| member.node_id).collect());
         let away: Vec<_> = away.iter().map(|member| member.node.as_str()).collect();
@@ -459,7 +459,8 @@ mod tests {
 
     #[test]
     fn a_token_is_taken_as_it_is_or_from_a_file() {
-        // Take a file's name for the token, or the banner around it with it, and joining fails.
+        // Fails if the file name is used as the token, or if the banner is included in the token. Either
+        // would break joining.
         let file = std::env::temp_dir().join(format!("tidegate-token-{}", std::process::id()));
         std::fs::write(&file, "Welcome!\n\ntidegate-join-1-abc\n").unwrap();
         assert_eq!(read_token("tidegate-join-1-abc").unwrap(), "tidegate-join-1-abc");

@@ -1,4 +1,4 @@
-//! `drops`, and with `--follow` dropped flows until Ctrl-C.
+//! The `drops` command: prints the drop counters or, with `--follow`, dropped flows until Ctrl-C.
 
 use super::follow::{follow, found, lost, note_silent};
 use super::session::{end, note_host_bits};
@@ -32,7 +32,7 @@ async fn follow_drops(client: &ControlClient, output: OutputFormat, query: Sessi
         .await
 }
 
-/// A line for people.
+/// Formats one line of the stream as text.
 fn text(line: &DropLine) -> String {
     match line {
         DropLine::Watching(it) => format!("watching drops on {}; press Ctrl-C to stop", it.nodes.join(", ")),

@@ -1,4 +1,4 @@
-//! `events`: what happened, on all nodes.
+//! The `events` command: prints the event log of all nodes.
 
 use super::OutputFormat;
 use super::output::{duration, layout, or_dash, print, print_json, print_table};
@@ -8,7 +8,7 @@ use tidegate_api::exit::{Exit, VerbResult};
 use tidegate_api::question;
 use tidegate_api::{EventLine, EventList, EventQuery, EventShow};
 
-/// From here on a duration is shown in seconds.
+/// Shorter durations are shown in milliseconds.
 const SECONDS_FROM_MS: u64 = 10_000;
 /// On a narrower terminal, events are printed as sentences, as with `--follow`.
 const TABLE_MIN_WIDTH: usize = 110;
@@ -46,7 +46,7 @@ pub(super) async fn list(client: &ControlClient, output: OutputFormat, query: &E
     Ok(note_nodes(&list.unanswered_nodes, "the list may be missing events from that node"))
 }
 
-/// Prints each event as it comes.
+/// Prints each event as it arrives.
 pub(super) async fn follow(client: &ControlClient, output: OutputFormat, query: &EventQuery) -> VerbResult {
     let exit = |line: &EventLine| matches!(line, EventLine::Lost(_)).then_some(Exit::Degraded);
     super::follow::follow(
@@ -60,7 +60,7 @@ pub(super) async fn follow(client: &ControlClient, output: OutputFormat, query: 
     .await
 }
 
-/// A line for people.
+/// Formats one line of the stream as text.
 fn text(line: &EventLine) -> String {
     match line {
         EventLine::Event(event) => row(event),
@@ -109,7 +109,7 @@ mod tests {
 
     #[test]
     fn a_line_says_what_took_how_long_and_why() {
-        // Lose the unit, a figure or the cause, and the line differs.
+        // Fails if the line omits a unit, a figure or the cause.
         let event = EventShow {
             time: "2026-01-31T03:00:00.000Z".into(),
             node: "fw-2".into(),

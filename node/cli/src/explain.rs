@@ -1,4 +1,4 @@
-//! `explain`.
+//! The `explain` command for a flow.
 
 use super::OutputFormat;
 use super::output::{duration, print, print_json};
@@ -26,7 +26,7 @@ pub(super) async fn explain(
     Ok(if explained.unanswered_nodes.is_empty() { Exit::Ok } else { Exit::Degraded })
 }
 
-/// Lines about drops of one node; `-o json` has all.
+/// Maximum number of recent drops shown per node. `-o json` lists them all.
 const DROPS_SHOWN: usize = 3;
 
 fn in_words(explained: &Explained, port: Option<u16>) -> String {
@@ -47,13 +47,14 @@ fn in_words(explained: &Explained, port: Option<u16>) -> String {
     text
 }
 
-/// What comes back now of what is sent on. What aged out may have been mended since.
+/// The reply that the flow's live session has seen. Expired sessions are ignored, because their problem may
+/// have been fixed since.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Answer {
     Nothing,
-    /// The first packet was answered by a reset.
+    /// The first packet was answered with a RST.
     Refusal,
-    /// Something, or it is too early to say.
+    /// Replies have arrived, or it is too early to tell.
     Some,
 }
 
@@ -61,7 +62,7 @@ impl Answer {
     fn of(explained: &Explained) -> Answer {
         let Some(it) = explained.sessions.first() else { return Answer::Some };
         match (it.forward.packets, it.reply.packets) {
-            // An answer takes its time.
+            // Allow time for a reply to arrive.
             (there, 0) if there > 1 || it.age_s >= 1.0 => Answer::Nothing,
             (1, 1) if it.state == "reset" => Answer::Refusal,
             _ => Answer::Some,
@@ -87,7 +88,7 @@ fn outcome(it: &Explanation, answer: Answer) -> String {
     }
 }
 
-/// Each step in a line; with `unlike` only those that differ from its.
+/// Formats one line per step. With `unlike`, omits the steps that the two explanations share.
 fn steps(it: &Explanation, unlike: Option<&Explanation>) -> String {
     let differs = |step: &&_| unlike.is_none_or(|other| !other.steps.contains(step));
     it.steps.iter().filter(differs).map(step).collect()
@@ -148,7 +149,8 @@ fn session(it: &SessionShow) -> String {
     )
 }
 
-/// What became of packets between the two lately: those of the port that was asked for, if there are any.
+/// Formats the recent unanswered flow and recent drops between the two hosts. If any drops involve `port`,
+/// only those are listed.
 fn past(it: &Explanation, port: Option<u16>) -> String {
     let mut text = it.unanswered.as_ref().map_or(String::new(), no_answer);
     let port = port.map(|port| format!(":{port}"));
@@ -181,7 +183,8 @@ mod tests {
 
     #[test]
     fn a_refusal_is_no_answer() {
-        // Call it forwarded alone, and the operator looks for the fault in the firewall.
+        // A connection that the server refused must not be reported as just "forwarded", or the operator
+        // would look for the fault in the firewall.
         let told = |state: &str, there: u64, back: u64| {
             let wing = |packets: u64| {
                 serde_json::json!({
@@ -207,7 +210,8 @@ mod tests {
 
     #[test]
     fn other_flows_do_not_hide_what_was_asked_for() {
-        // Show what was dropped last, and the flow that fails is not among it.
+        // Fails if only the most recent drops are listed, which could omit the flow that the operator asked
+        // about.
         let told = |port| {
             let flow = UnansweredFlowShow { ago_s: 5, packets: 2, ..UnansweredFlowShow::default() };
             let drop = |port: u16| RecentDropShow {

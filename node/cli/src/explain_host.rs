@@ -1,4 +1,4 @@
-//! `explain` with one address.
+//! The `explain` command for a single host address.
 
 use super::explain::{dropped, no_answer, step};
 use super::output::{duration, print_value};
@@ -8,7 +8,7 @@ use tidegate_api::client::ControlClient;
 use tidegate_api::exit::{VerbFailure, VerbResult};
 use tidegate_api::{HostAtNode, HostExplained, HostQuery, SessionShow, question};
 
-/// Lines about drops of one node, and as many about flows without an answer; `-o json` has all.
+/// Maximum number of recent drops, and of unanswered flows, shown per node. `-o json` lists them all.
 const PAST_SHOWN: usize = 5;
 
 pub(super) async fn explain(client: &ControlClient, output: OutputFormat, asked: &str) -> VerbResult {

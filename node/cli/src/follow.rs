@@ -1,4 +1,4 @@
-//! Printing lines as the daemon sends them.
+//! Prints a streamed API response line by line.
 
 use super::OutputFormat;
 use super::output::{note_unanswered, print};
@@ -8,8 +8,9 @@ use tidegate_api::client::ControlClient;
 use tidegate_api::exit::{Exit, VerbFailure, VerbResult};
 use tidegate_api::question::{Lines, Question};
 
-/// Until Ctrl-C, which is no error, or until the daemon ends, which is one: `ended` says what that means. `text` writes a
-/// line for people; the verb ends as `exit` last said.
+/// Prints the stream until Ctrl-C, or fails if the daemon stops; `ended` describes the consequence in that
+/// error message. `text` formats each line unless the output is JSON. The exit code is the last one that
+/// `exit` returned.
 pub(super) async fn follow<Q: Question<Answer = Lines<T>>, T: DeserializeOwned>(
     client: &ControlClient,
     output: OutputFormat,
@@ -47,7 +48,8 @@ pub(super) async fn follow<Q: Question<Answer = Lines<T>>, T: DeserializeOwned>(
     }
 }
 
-/// Says on stderr who is not heard when a stream of all nodes begins.
+/// Reports on stderr the workers and nodes that did not respond at the start of a cluster-wide stream.
+/// Returns `Exit::Degraded` if there are any.
 pub(super) fn note_silent(workers: &[u16], nodes: &[UnansweredNode]) -> Exit {
     let mut exit = note_unanswered(workers);
     for node in nodes {
@@ -57,12 +59,12 @@ pub(super) fn note_silent(workers: &[u16], nodes: &[UnansweredNode]) -> Exit {
     exit
 }
 
-/// The line about a node that is lost.
+/// Formats the notice that a node is unreachable.
 pub(super) fn lost(node: &UnansweredNode) -> String {
     format!("... {} is unreachable: {}", node.node, node.why)
 }
 
-/// The line about one that is back.
+/// Formats the notice that a node is reachable again.
 pub(super) fn found(node: &str) -> String {
     format!("... {node} is reachable again")
 }

@@ -1,4 +1,4 @@
-//! `gateway sessions|show|clear`.
+//! The `gateway sessions`, `show` and `clear` commands.
 
 use super::OutputFormat;
 use super::ask::{confirm, gate};
@@ -12,7 +12,7 @@ use tidegate_api::{
     TallyShow, TunnelAppShow,
 };
 
-/// `gateway sessions`.
+/// Runs `gateway sessions`.
 pub(super) async fn sessions(client: &ControlClient, output: OutputFormat) -> VerbResult {
     let all: GatewaySessions = client.get(question::GatewaySessions).await?;
     if output == OutputFormat::Json {
@@ -79,7 +79,7 @@ fn row(it: &FederationShow, wide: bool) -> Vec<String> {
     ]
 }
 
-/// `gateway show`.
+/// Runs `gateway show`.
 pub(super) async fn show(client: &ControlClient, output: OutputFormat) -> VerbResult {
     let it: GatewayShow = client.get(question::Gateway).await?;
     let exit = if it.serves { Exit::Ok } else { Exit::Degraded };
@@ -148,7 +148,7 @@ fn size(addresses: f64) -> String {
     if addresses < 1e9 { format!("{addresses:.0}") } else { format!("{addresses:.1e}") }
 }
 
-/// `gateway clear`.
+/// Runs `gateway clear`.
 pub(super) async fn clear(
     client: &ControlClient,
     output: OutputFormat,

@@ -1,4 +1,4 @@
-//! `group`, `cluster switchover|failover`, `node drain|undrain`.
+//! The `group` and `node` commands, and `cluster switchover` and `cluster failover`.
 
 use super::OutputFormat;
 use super::args_group::{GroupVerb, NodeVerb};
@@ -13,7 +13,7 @@ use tidegate_api::{
     Moves, ResetRequest, cause_text,
 };
 
-/// `group`.
+/// Runs a `group` subcommand.
 pub(super) async fn group(client: &ControlClient, output: OutputFormat, verb: GroupVerb) -> VerbResult {
     match verb {
         GroupVerb::List => list(client, output).await,
@@ -48,7 +48,7 @@ async fn list(client: &ControlClient, output: OutputFormat) -> VerbResult {
     Ok(exit(&all.groups))
 }
 
-/// 5: somebody should look at it.
+/// Returns exit code 5 if any group has no active node or a possible split brain.
 fn exit(groups: &[GroupShow]) -> Exit {
     let is_well = |group: &GroupShow| group.holder.is_some() && !group.doubt;
     if groups.iter().all(is_well) { Exit::Ok } else { Exit::Degraded }
@@ -124,7 +124,7 @@ fn node_row(node: &GroupNode) -> Vec<String> {
     ]
 }
 
-/// `cluster switchover`.
+/// Runs `cluster switchover`.
 pub(super) async fn switchover(
     client: &ControlClient,
     output: OutputFormat,
@@ -134,7 +134,7 @@ pub(super) async fn switchover(
     shift(client, output, MoveRequest { group, to: Some(to), forced: false }).await
 }
 
-/// `cluster failover`: says first what may be lost.
+/// Runs `cluster failover`, after asking the operator to confirm the possible losses.
 pub(super) async fn failover(
     client: &ControlClient,
     output: OutputFormat,
@@ -148,7 +148,7 @@ pub(super) async fn failover(
     shift(client, output, MoveRequest { group, to, forced: true }).await
 }
 
-/// What may be lost by a failover.
+/// Builds the confirmation prompt, which describes what the failover may break.
 fn question(all: &GroupList, group: Option<u8>, to: Option<&str>) -> String {
     let which = group.map_or("all redundancy groups".to_owned(), |id| format!("redundancy group {id}"));
     let groups = || all.groups.iter().filter(|it| group.is_none_or(|id| it.id == id));
@@ -192,7 +192,7 @@ async fn shift(client: &ControlClient, output: OutputFormat, request: MoveReques
     Ok(Exit::Ok)
 }
 
-/// `node`.
+/// Runs a `node` subcommand.
 pub(super) async fn node(client: &ControlClient, output: OutputFormat, verb: NodeVerb) -> VerbResult {
     match verb {
         NodeVerb::Drain => drain(client, output, true).await,

@@ -1,4 +1,4 @@
-//! `gateway hash-password`: from a password to what a policy holds of it (B2).
+//! `gateway hash-password`: computes the Argon2 password hash that the policy stores (B2).
 
 use super::OutputFormat;
 use super::output::print_value;
@@ -8,7 +8,7 @@ use serde::Serialize;
 use std::io::{self, IsTerminal, Read};
 use tidegate_api::exit::{Exit, VerbFailure, VerbResult};
 
-/// Longest password: what clients send has bounds too.
+/// Maximum password length. The credentials that clients send are also limited in size.
 const PASSWORD_BYTES_MAX: usize = 1024;
 
 #[derive(Serialize)]
@@ -16,7 +16,7 @@ struct Hashed {
     password: String,
 }
 
-/// `gateway hash-password`.
+/// Runs `gateway hash-password`.
 pub(super) fn hash_password(output: OutputFormat) -> VerbResult {
     let unread = |e: io::Error| VerbFailure::error(format!("cannot read the password: {e}"));
     let typed = match io::stdin().is_terminal() {
@@ -29,7 +29,7 @@ pub(super) fn hash_password(output: OutputFormat) -> VerbResult {
         }
         false => {
             let mut typed = Vec::new();
-            // Room for a line end, and for one byte that says that it is too long.
+            // Allow for CRLF, and one extra byte to detect a password that is too long.
             let bytes_max = PASSWORD_BYTES_MAX as u64 + 3;
             io::stdin().take(bytes_max).read_to_end(&mut typed).map_err(unread)?;
             typed
@@ -41,7 +41,8 @@ pub(super) fn hash_password(output: OutputFormat) -> VerbResult {
     Ok(Exit::Ok)
 }
 
-/// The password, which the line end is no part of. What a client cannot send (RFC 7617 section 2) is refused.
+/// Returns the password without its line ending. Rejects passwords that a client could not send (RFC 7617
+/// section 2).
 fn one_line(typed: &[u8]) -> Result<&str, String> {
     let line = typed.strip_suffix(b"\n").unwrap_or(typed);
     let line = line.strip_suffix(b"\r").unwrap_or(line);
@@ -71,7 +72,8 @@ mod tests {
 
     #[test]
     fn b2_a_hash_is_of_the_password_and_a_policy_takes_it() {
-        // Choose parameters beyond the policy's limits, or hash the line end too, and this fails.
+        // Fails if the hash parameters exceed the policy's limits, or if the line ending is included in the
+        // hash.
         let made = hash(one_line(b"tide gate\r\n").unwrap()).unwrap();
         let fits = |password: &[u8]| {
             argon2::Argon2::default().verify_password(password, &PasswordHash::new(&made).unwrap()).is_ok()
@@ -84,7 +86,8 @@ mod tests {
 
     #[test]
     fn what_no_client_can_send_is_refused() {
-        // Take the first line of several, and a user cannot come in with the whole.
+        // Multi-line input must be rejected. If only its first line were hashed, the user could not log in
+        // with the full password.
         for typed in [&b""[..], b"\n", b"a\nb\n", b"a\tb", b"\xff", &[b'x'; PASSWORD_BYTES_MAX + 1]] {
             assert!(one_line(typed).is_err(), "{typed:?}");
         }

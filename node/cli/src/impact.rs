@@ -1,4 +1,4 @@
-//! `cluster impact`.
+//! The `cluster impact` command.
 
 use super::OutputFormat;
 use super::output::{print, print_json};
@@ -8,7 +8,7 @@ use tidegate_api::exit::{Exit, VerbResult};
 use tidegate_api::question;
 use tidegate_api::{Impact, ImpactQuery, MemberImpact};
 
-/// Traffic that would suffer is exit code 5.
+/// Runs `cluster impact`. Exits with code 5 if traffic would be affected.
 pub(super) async fn impact(client: &ControlClient, output: OutputFormat, node: Option<String>) -> VerbResult {
     let impact: Impact = client.ask(question::Impact, &ImpactQuery { node }).await?;
     match output {

@@ -1,4 +1,4 @@
-//! `policy import`.
+//! The `policy import` command.
 
 use super::output::{print, print_json};
 use super::{ImportVendor, OutputFormat};
@@ -11,18 +11,19 @@ use tidegate_policy::import::{
 };
 use tidegate_policy::text;
 
-/// Where programs for root are, which the `PATH` of other users may lack.
+/// Directories of administrative programs, which may be missing from a non-root user's `PATH`.
 const SBIN: [&str; 2] = ["/usr/sbin", "/sbin"];
 
-/// A configuration, from a file or from a program.
+/// A configuration to import, read from a file or from a program's output.
 struct ImportSource {
     name: String,
     text: String,
-    /// What there is to say about its encoding.
+    /// A note on how the text's encoding was converted.
     remark: Option<String>,
 }
 
-/// `policy import --from VENDOR [FILE]...`: the policy file on stdout, what there is to say on stderr.
+/// Runs `policy import --from VENDOR [FILE]...`. Prints the policy to stdout, and the summary and notes to
+/// stderr.
 pub(super) fn import(
     (from, options): (ImportVendor, Options<'_>),
     files: &[PathBuf],
@@ -68,7 +69,7 @@ Save the policy as policy.toml, then:
   3. on a node, run `tidegate policy apply policy.toml --dry-run` to see the changes and affected sessions
 ";
 
-/// A flag that says nothing about this source is a mistake.
+/// Rejects arguments that do not apply to the selected vendor.
 fn check_flags(vendor: Vendor, options: &Options<'_>, files: &[PathBuf]) -> Result<(), VerbFailure> {
     let is_linux = matches!(vendor, Vendor::Nftables | Vendor::Iptables);
     let linux = "nftables and iptables";
@@ -105,7 +106,8 @@ fn decode(name: String, bytes: impl std::io::Read) -> Result<ImportSource, VerbF
     Ok(ImportSource { name, text, remark: recoded.map(|note| note.to_string()) })
 }
 
-/// The rules of this machine's kernel. Each program shows a part of them only; one that is not installed has made none.
+/// Reads this machine's active ruleset. Each tool shows only part of it, so several are run. An additional
+/// tool that is not installed is assumed to have created no rules.
 fn in_force(vendor: Vendor) -> Result<Vec<ImportSource>, VerbFailure> {
     let first = if vendor == Vendor::Nftables { "nft -j list ruleset" } else { "iptables-save -c" };
     let missing = || {
@@ -116,7 +118,7 @@ fn in_force(vendor: Vendor) -> Result<Vec<ImportSource>, VerbFailure> {
     };
     let mut sources = vec![run(first)?.ok_or_else(missing)?];
     let mut further = vec!["iptables-legacy-save -c", "ip6tables-legacy-save -c"];
-    // Asking for tables that the kernel has not loaded would load them.
+    // Skip legacy tables that the kernel has not loaded, because querying them would load them.
     further.retain(|command| {
         let tables = if command.starts_with("ip6") { "ip6_tables_names" } else { "ip_tables_names" };
         std::fs::read(Path::new("/proc/net").join(tables)).is_ok_and(|names| !names.is_empty())
@@ -131,15 +133,16 @@ fn in_force(vendor: Vendor) -> Result<Vec<ImportSource>, VerbFailure> {
         sources.extend(run(command)?);
     }
     if vendor == Vendor::Iptables {
-        // With `iptables-legacy`, the first one prints nothing.
+        // Put non-empty output first: with `iptables-legacy`, the first command prints nothing.
         sources.sort_by_key(|source| !source.text.contains("COMMIT"));
     }
     Ok(sources)
 }
 
-/// `iptables-save` does not show the tables that `nft` made, whose drops would be lost.
+/// Fails if `nft` has created tables that `iptables-save` does not show, because the import would lose their
+/// drop rules.
 fn refuse_tables_of_nft() -> Result<(), VerbFailure> {
-    // A kernel without nftables has none.
+    // A kernel without nftables has no such tables.
     let Ok(Some(tables)) = run("nft list tables") else { return Ok(()) };
     let is_shown = |line: &&str| {
         let words: Vec<_> = line.split_whitespace().collect();
@@ -158,9 +161,10 @@ fn refuse_tables_of_nft() -> Result<(), VerbFailure> {
     }
 }
 
-/// `iptables-save` prints the rules that `nft` added to its tables without the conditions that it does not know.
+/// Fails if `nft` has added rules to the iptables tables. `iptables-save` prints such rules without the
+/// conditions that it does not understand.
 fn refuse_native_nft_rules() -> Result<(), VerbFailure> {
-    // An `nft` that was built without JSON cannot be checked.
+    // The check is impossible if `nft` was built without JSON support.
     let Ok(Some(ruleset)) = run("nft -j list ruleset") else { return Ok(()) };
     match find_native_nft_rule(&ruleset.text) {
         Ok(None) => Ok(()),
@@ -173,7 +177,7 @@ fn refuse_native_nft_rules() -> Result<(), VerbFailure> {
     }
 }
 
-/// What a command prints. `None`: there is no such program.
+/// Runs a command and returns its output, or `None` if the program is not installed.
 fn run(command: &str) -> Result<Option<ImportSource>, VerbFailure> {
     let (program, arguments) = command.split_once(' ').unwrap_or((command, ""));
     let failure = |why: &str| {
@@ -206,8 +210,8 @@ fn refusal(name: &str, line: u32, why: &str, help: Option<&str>) -> VerbFailure 
     VerbFailure::usage(format!("{place}: {why}; nothing was imported{help}"))
 }
 
-/// The result is checked like any other policy: an import that cannot be put in force must not look like one
-/// that can.
+/// Validates the imported policy like any other, so that an import that cannot be applied does not appear
+/// successful. Returns `Exit::Degraded` if the policy is valid but the conversion is not exact.
 fn verdict(imported: &Imported) -> VerbResult {
     let policy = &imported.policy;
     let (found, _) = tidegate_config::policy::check("imported policy", policy);

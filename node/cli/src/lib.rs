@@ -1,6 +1,11 @@
-//! Verbs: parse, ask the daemon, print. Data goes to stdout, everything else to stderr.
+//! The `tidegate` command line. Data goes to stdout, and everything else to stderr.
+//!
+//! The entry point is [`main`]. It parses the arguments into a [`Cli`], runs the command, and prints the
+//! result. Most commands query the daemon through its control socket. The caller supplies the commands that
+//! run daemon code in [`DaemonVerbs`].
 #![forbid(unsafe_code)]
-// The clock is an argument in the pure crates; this is the shell that reads it.
+// The pure crates take the time as an argument. This crate is part of the I/O layer, which may read the
+// clock.
 #![allow(clippy::disallowed_methods)]
 
 mod add_peer;
@@ -75,20 +80,22 @@ use tidegate_api::client::ControlClient;
 use tidegate_api::exit::{Exit, VerbFailure, VerbResult};
 use tidegate_api::{EventQuery, ExplainQuery, SessionQuery, Version};
 
-/// Verbs that are a process of the daemon itself, which this crate does not know.
+/// Entry points for the commands that the daemon crate implements, since this crate does not depend on it.
 pub struct DaemonVerbs {
-    /// `run`, with the path of the configuration.
+    /// Implements `run`, given the path of the node configuration.
     pub run: fn(&Path) -> Result<(), VerbFailure>,
-    /// The one that the daemon calls when it is to stand still.
+    /// Implements `hold-parent`, which the daemon spawns during a drill to be paused for the given
+    /// milliseconds.
     pub hold_parent: fn(u64) -> Result<(), VerbFailure>,
 }
 
-/// The program.
+/// Parses the command line, runs the command and returns its exit code.
 pub fn main(daemon: &DaemonVerbs) -> ExitCode {
     let cli = match parse_arguments() {
         Ok(cli) => cli,
         Err(e) => {
-            // Help and version are no errors and go to stdout; a failed print changes nothing.
+            // Help and version output are not errors and go to stdout. A failure to print does not change the
+            // exit code.
             let _ = e.print();
             let arguments: Vec<String> =
                 std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()).collect();
@@ -102,7 +109,7 @@ pub fn main(daemon: &DaemonVerbs) -> ExitCode {
         Ok(exit) => exit.into(),
         Err(failure) => {
             if !failure.message.is_empty() {
-                // Who has closed stderr gets the exit code all the same.
+                // Ignore write errors, so that the exit code is correct even if stderr is closed.
                 let _ = writeln!(std::io::stderr(), "tidegate: {}", failure.message.trim_end());
             }
             failure.exit.into()

@@ -1,4 +1,4 @@
-//! `list`, `block` and `unblock`.
+//! The `list`, `block` and `unblock` commands.
 
 use super::OutputFormat;
 use super::args_lists::{BlockArgs, ListEntries, ListVerb};
@@ -13,7 +13,7 @@ use tidegate_api::{
 };
 use tidegate_policy::{FILE_BYTES_MAX, text};
 
-/// `list ...`.
+/// Runs a `list` subcommand.
 pub(super) async fn list(
     client: &ControlClient,
     output: OutputFormat,
@@ -30,7 +30,7 @@ pub(super) async fn list(
         entries.extend(read(file)?);
     }
     if entries.is_empty() && edit == ListEdit::Replace {
-        // A download that has failed may leave an empty file.
+        // Require confirmation, because a failed download may leave an empty file.
         gate(yes, &format!("this command empties the list {name}"))?;
         confirm(yes, &format!("Empty the list {name}?"))?;
     } else if entries.is_empty() && file.is_none() {
@@ -62,7 +62,7 @@ fn read(file: &Path) -> Result<Vec<String>, VerbFailure> {
     entries(&text).map_err(refuse)
 }
 
-/// The entries of a file, or the first line that is none, and the remedy.
+/// Parses the entries of a list file. The error names the first invalid line and includes a hint.
 fn entries(text: &str) -> Result<Vec<String>, String> {
     let lines = (1..)
         .zip(text.lines())
@@ -98,7 +98,7 @@ async fn show(client: &ControlClient, output: OutputFormat, list: Option<String>
     Ok(Exit::Ok)
 }
 
-/// As `--file` takes it.
+/// Formats a list in the syntax that `--file` accepts.
 fn as_file(list: &ListShow) -> String {
     let hosts = list.hosts.iter().map(|host| {
         let addresses: Vec<String> = host.addresses.iter().map(ToString::to_string).collect();
@@ -111,7 +111,7 @@ fn as_file(list: &ListShow) -> String {
     list.prefixes.iter().map(|prefix| format!("{prefix}\n")).chain(hosts).collect()
 }
 
-/// `block`.
+/// Runs `block`, which adds a block or, without a prefix, lists the blocks.
 pub(super) async fn block(
     client: &ControlClient,
     output: OutputFormat,
@@ -147,7 +147,7 @@ pub(super) async fn block(
     report(output, &client.ask(question::Block, &request).await?, "added")
 }
 
-/// `unblock`.
+/// Runs `unblock`.
 pub(super) async fn unblock(
     client: &ControlClient,
     output: OutputFormat,
@@ -181,7 +181,8 @@ fn report(output: OutputFormat, changed: &Blocks, does: &str) -> VerbResult {
 mod tests {
     use super::*;
 
-    /// Red when the comments of published lists are taken for entries, or an error page for a list.
+    /// Fails if the comments in a published list are parsed as entries, or if an error page is accepted as a
+    /// list.
     #[test]
     fn a_file_is_taken_whole_or_not_at_all() {
         let published =

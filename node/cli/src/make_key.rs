@@ -1,4 +1,4 @@
-//! `gateway make-key`: the private key of `[wireguard]`, in a file as `wg genkey` writes it.
+//! `gateway make-key`: writes the private key for `[wireguard]` to a file, in the format of `wg genkey`.
 
 use super::OutputFormat;
 use super::output::print_value;
@@ -12,17 +12,17 @@ use tidegate_api::exit::{Exit, VerbFailure, VerbResult};
 use tidegate_gateway::wireguard::public_key;
 use tidegate_rules::SecretKey;
 
-/// More than a key with any line end.
+/// Read limit for a key file, ample for a key with any line ending.
 const FILE_BYTES_MAX: u64 = 256;
 
 #[derive(Serialize)]
 struct Made {
     public_key: String,
-    /// `false`: the file was there.
+    /// False if the file already existed.
     made: bool,
 }
 
-/// A private or a preshared key.
+/// Generates a random private or preshared key.
 pub(super) fn draw_key() -> Result<SecretKey, VerbFailure> {
     let drawn = ring::rand::generate(&SystemRandom::new());
     drawn
@@ -30,14 +30,14 @@ pub(super) fn draw_key() -> Result<SecretKey, VerbFailure> {
         .map_err(|_| VerbFailure::error("cannot get random numbers from the kernel"))
 }
 
-/// `gateway make-key`.
+/// Runs `gateway make-key`.
 pub(super) fn make_key(file: &Path, output: OutputFormat) -> VerbResult {
     let failed = |e: io::Error| VerbFailure::error(format!("{}: {e}", file.display()));
     let new = draw_key()?;
     let (key, made) = match OpenOptions::new().write(true).create_new(true).mode(0o600).open(file) {
         Ok(mut opened) => {
             if let Err(error) = writeln!(opened, "{}", new.reveal()).and_then(|()| opened.sync_all()) {
-                // Half a key would stand in the way of the next try.
+                // A partially written file would make the next attempt fail.
                 let _ = std::fs::remove_file(file);
                 return Err(failed(error));
             }

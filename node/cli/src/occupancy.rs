@@ -1,4 +1,4 @@
-//! `cluster occupancy`.
+//! The `cluster occupancy` command.
 
 use super::OutputFormat;
 use super::chart::{range, sparkline};
@@ -9,10 +9,10 @@ use tidegate_api::exit::{VerbFailure, VerbResult};
 use tidegate_api::question;
 use tidegate_api::{AgeingShow, ClusterOccupancy, NodeOccupancy};
 
-/// Columns of the trend: as many as the daemon tells.
+/// Width of the trend sparkline, equal to the number of samples that the daemon reports.
 const TREND_WIDTH: usize = 60;
 
-/// A node whose table is not known is exit code 5.
+/// Runs `cluster occupancy`. Exits with code 5 if a node's occupancy is unknown.
 pub(super) async fn occupancy(client: &ControlClient, output: OutputFormat) -> VerbResult {
     let o: ClusterOccupancy = client.get(question::Occupancy).await?;
     if output == OutputFormat::Json {
@@ -79,7 +79,7 @@ fn facts(o: &ClusterOccupancy, output: OutputFormat) -> Vec<(&'static str, Strin
     facts
 }
 
-/// When aggressive ageing begins and ends.
+/// Formats the watermarks at which aggressive ageing starts and stops.
 pub(super) fn watermarks(o: &ClusterOccupancy) -> String {
     match o.high_watermark {
         100.. => "none".to_owned(),
@@ -87,18 +87,17 @@ pub(super) fn watermarks(o: &ClusterOccupancy) -> String {
     }
 }
 
-/// Whether sessions are aged aggressively.
+/// Formats the ageing mode and the time at which it began.
 pub(super) fn ageing(a: &AgeingShow) -> String {
     let state = if a.aggressive { "AGGRESSIVE" } else { "normal" };
     a.since.as_ref().map_or_else(|| state.to_owned(), |since| format!("{state} since {since}"))
 }
 
-/// A share of a table.
 pub(super) fn percent(value: f64) -> String {
     format!("{value:.1} %")
 }
 
-/// Sessions in a second, with their sign.
+/// Formats a growth rate in sessions per second, with its sign.
 pub(super) fn growth(per_s: Option<f64>) -> String {
     match per_s.map(f64::round) {
         None => "-".to_owned(),
@@ -113,14 +112,15 @@ mod tests {
 
     #[test]
     fn growth_has_a_sign_and_nothing_is_not_negative() {
-        // Print -0, or growth that is not known as none, and somebody looks for what is not there.
+        // Fails if the output is `-0`, or if unknown growth is shown as zero. Both would mislead the
+        // operator.
         let told = [None, Some(-0.2), Some(12.4), Some(-3.0)].map(growth);
         assert_eq!(told, ["-", "0/s", "+12/s", "-3/s"]);
     }
 
     #[test]
     fn watermarks_that_are_never_reached_are_none() {
-        // Show 100 % as a watermark, and an operator waits for what never comes.
+        // A watermark of 100 % never triggers aggressive ageing, so it must be shown as "none".
         let mut o = ClusterOccupancy { high_watermark: 100, low_watermark: 100, ..Default::default() };
         assert_eq!(watermarks(&o), "none");
         (o.high_watermark, o.low_watermark) = (80, 60);

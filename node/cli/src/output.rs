@@ -1,4 +1,4 @@
-//! Printing: tables, JSON, and a reader that went away.
+//! Output helpers for tables, JSON and human-readable values, including the handling of a closed stdout.
 
 pub(super) mod layout;
 
@@ -7,7 +7,8 @@ use serde::Serialize;
 use std::io::{self, Write};
 use tidegate_api::exit::{Exit, VerbFailure};
 
-/// A failed write to stdout. A reader that went away (`| head`) is no error: the verb ends quietly.
+/// Converts an error from writing to stdout. A broken pipe (`| head`) is not an error: the command exits
+/// silently with code 0.
 pub(super) fn write_failure(e: io::Error) -> VerbFailure {
     if e.kind() == io::ErrorKind::BrokenPipe {
         VerbFailure::new(Exit::Ok, "")
@@ -16,7 +17,7 @@ pub(super) fn write_failure(e: io::Error) -> VerbFailure {
     }
 }
 
-/// Prints text as it is.
+/// Writes the text to stdout unchanged, and flushes.
 pub(super) fn print(text: &str) -> Result<(), VerbFailure> {
     let mut out = io::stdout().lock();
     out.write_all(text.as_bytes()).and_then(|()| out.flush()).map_err(write_failure)
@@ -28,7 +29,7 @@ pub(super) fn print_json<T: Serialize>(value: &T) -> Result<(), VerbFailure> {
     print(&(text + "\n"))
 }
 
-/// Prints a value as JSON where that is wanted, and for people as `text` writes it.
+/// Prints a value as JSON with `-o json`, and otherwise as formatted by `text`.
 pub(super) fn print_value<T: Serialize>(
     output: OutputFormat,
     value: &T,
@@ -60,12 +61,12 @@ pub(super) fn print_facts(facts: &[(impl AsRef<str>, String)]) -> Result<(), Ver
     print(&text)
 }
 
-/// "-" for nothing.
+/// Formats a value, or `-` for `None`.
 pub(super) fn or_dash(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "-".to_owned(), |v| v.to_string())
 }
 
-/// Seconds for people: `never`, `4.2s`, `29m58s`, `31d23h`.
+/// Formats seconds as `4.2s`, `29m58s` or `31d23h`, and `None` as `never`.
 pub(super) fn duration(s: Option<f64>) -> String {
     let Some(s) = s else { return "never".to_owned() };
     let whole = s.max(0.0) as u64;
@@ -77,7 +78,7 @@ pub(super) fn duration(s: Option<f64>) -> String {
     }
 }
 
-/// What is to be done about a policy that falls back after so many seconds.
+/// Formats the reminder to confirm the policy within `left_s` seconds.
 pub(super) fn on_trial(left_s: f64) -> String {
     format!(
         "awaiting confirmation: run `tidegate policy confirm` within {}, or the policy is rolled back\n",
@@ -85,7 +86,7 @@ pub(super) fn on_trial(left_s: f64) -> String {
     )
 }
 
-/// Bytes for people.
+/// Formats a byte count in binary units, such as `1.5 KiB`.
 pub(super) fn bytes(n: u64) -> String {
     const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
     let mut value = n as f64;
@@ -97,7 +98,7 @@ pub(super) fn bytes(n: u64) -> String {
     if unit == 0 { format!("{n} B") } else { format!("{value:.1} {}", UNITS[unit]) }
 }
 
-/// Says on stderr which workers stayed silent, and makes the verb end as degraded.
+/// Reports on stderr the workers that did not respond. Returns `Exit::Degraded` if there are any.
 pub(super) fn note_unanswered(workers: &[u16]) -> Exit {
     if workers.is_empty() {
         return Exit::Ok;
@@ -117,7 +118,7 @@ mod tests {
 
     #[test]
     fn durations_and_bytes_read_well() {
-        // A wrong divisor in either shows here.
+        // Fails if either function uses a wrong divisor.
         assert_eq!(duration(None), "never");
         assert_eq!(duration(Some(4.25)), "4.2s");
         assert_eq!(duration(Some(1799.9)), "29m59s");

@@ -1,4 +1,5 @@
-//! The pcapng file: an interface for each node and port, and a comment for each frame.
+//! Writes the pcapng file, with one interface block for each interface of each node, and a comment on each
+//! frame.
 
 use super::merge::MergedPacket;
 use super::report::{CaptureReport, clock_error};
@@ -16,18 +17,18 @@ use std::io::{self, Write};
 use std::time::Duration;
 use tidegate_api::Version;
 
-/// The direction in a packet's flags.
+/// Direction bits of the Enhanced Packet Block's flags option.
 const INBOUND: u32 = 1;
 const OUTBOUND: u32 = 2;
-/// What a frame takes in the file beside its bytes and its comment, at most.
+/// Upper bound on the bytes that a frame occupies in the file in addition to its data and comment.
 const FRAME_OVERHEAD: usize = 56;
 
 pub(super) struct CaptureFile<W: Write> {
     writer: PcapNgWriter<W>,
-    /// Node and port, by number.
+    /// Node name and `[[port]]` name, indexed by pcapng interface ID.
     interfaces: Vec<(String, String)>,
     snap: Option<u16>,
-    /// Unix time at which the clock of the asked node was 0.
+    /// The Unix time that corresponds to 0 on the queried node's clock.
     pub(super) zero_unix_us: Option<i64>,
     last: Duration,
     pub(super) report: CaptureReport,
@@ -41,7 +42,7 @@ impl<W: Write> CaptureFile<W> {
             SectionHeaderOption::Common(comment(about)),
         ];
         let section = SectionHeaderBlock { options, ..SectionHeaderBlock::default() };
-        // The library does not say how long the header is.
+        // The library does not report the header's length, so write the header to a buffer to measure it.
         let head = PcapNgWriter::with_section_header(io::Cursor::new(Vec::new()), section.clone())
             .map_err(failed)?;
         let report = CaptureReport { size_bytes: head.get_ref().position(), ..CaptureReport::default() };
@@ -56,7 +57,8 @@ impl<W: Write> CaptureFile<W> {
         })
     }
 
-    /// The number of a node's port, which is described first if it is new.
+    /// Returns the pcapng interface ID for a node's interface. Writes an Interface Description Block on first
+    /// use.
     pub(super) fn interface(&mut self, node: &str, port: &str) -> io::Result<u32> {
         if let Some(known) = self.interfaces.iter().position(|it| it.0 == node && it.1 == port) {
             return Ok(known as u32);
@@ -74,7 +76,7 @@ impl<W: Write> CaptureFile<W> {
         Ok(self.interfaces.len() as u32 - 1)
     }
 
-    /// Writes a frame; `false`: the file would be larger than `size_max` with it.
+    /// Writes a frame. Returns false, without writing it, if the file would exceed `size_max` bytes.
     pub(super) fn frame(
         &mut self,
         MergedPacket { node, at_us, packet }: MergedPacket,
@@ -101,17 +103,17 @@ impl<W: Write> CaptureFile<W> {
         Ok(true)
     }
 
-    /// For who reads while it is written.
+    /// Flushes the output for programs that read the capture while it is running.
     pub(super) fn flush(&mut self) -> io::Result<()> {
         self.writer.get_mut().flush()
     }
 
-    /// Says what is known of each node, in the statistics of its first interface.
+    /// Finishes the file with each node's summary, in a statistics block for the node's first interface.
     pub(super) fn end(mut self) -> io::Result<CaptureReport> {
         let nodes: Vec<_> =
             self.report.nodes.iter().map(|(name, it)| (name.clone(), it.in_words(), it.left_out)).collect();
         for (node, words, left_out) in nodes {
-            // One that has never answered has named no port.
+            // A node that never responded has no known interface.
             let port =
                 self.interfaces.iter().find(|it| it.0 == node).map_or("none".to_owned(), |it| it.1.clone());
             let interface_id = self.interface(&node, &port)?;
@@ -135,7 +137,7 @@ fn comment(text: String) -> CommonOption<'static> {
     CommonOption::Comment(text.into())
 }
 
-/// The library's own words hide those of the system, such as a full disk.
+/// Unwraps I/O errors, because the library's message hides the system's, such as a full disk.
 fn failed(error: PcapNgWriteError) -> io::Error {
     match error {
         PcapNgWriteError::Io(error) => error,

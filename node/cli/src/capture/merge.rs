@@ -1,35 +1,38 @@
-//! The packets of all nodes in one order. No I/O and no clock.
+//! Merges the captured packets of all nodes in time order. Performs no I/O and reads no clock.
 //!
-//! Within a node its own clock decides, so no correction of it can change the order of a worker's packets. A packet is held back
-//! until every other node has said that it has no earlier one, or has been silent for too long.
+//! Packets from one node are ordered by that node's own clock, so a clock offset correction cannot reorder a
+//! worker's packets. A packet is buffered until every other node has reported that it has no earlier packet,
+//! or has been silent for too long.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tidegate_api::{CapturedPacket, CapturedPackets, NodeClock};
 
-/// For so long the others wait for a node that says nothing. It may be dead, which its connection tells much later.
+/// The merge waits at most this long for a silent node. The node may be dead, which its connection would
+/// reveal only much later.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
-/// Packets that are held back; more go on in the order that is known.
+/// Maximum number of buffered packets. Beyond this, packets are released without waiting for slower nodes.
 const HELD_MAX: usize = 50_000;
 
-/// A packet whose turn it is.
+/// The next packet in merged order.
 #[derive(Debug)]
 pub(super) struct MergedPacket {
     pub(super) node: String,
-    /// By the clock of the node that was asked.
+    /// Timestamp on the queried node's clock.
     pub(super) at_us: i64,
     pub(super) packet: CapturedPacket,
 }
 
 #[derive(Default)]
 struct NodeQueue {
-    /// By time, then in the order in which they came.
+    /// Buffered packets, keyed by timestamp and then by arrival order.
     held: BTreeMap<(u64, u64), CapturedPacket>,
     offset_us: i64,
-    /// Nothing earlier is to come, by its clock; `None`: nothing is known.
+    /// The node will send no packet earlier than this time on its own clock; `None` if it has not reported
+    /// yet.
     until_us: Option<u64>,
     heard: Duration,
-    /// The time that its last packet was given.
+    /// The timestamp assigned to the node's last released packet.
     last_us: i64,
 }
 
@@ -46,7 +49,8 @@ pub(super) struct Merger {
 }
 
 impl Merger {
-    /// A node takes part from now on, perhaps with another clock than before: what it held must have been taken.
+    /// Starts waiting for packets from `node`. A returning node may have a different clock, so the caller
+    /// must first drain its buffered packets.
     pub(super) fn expect(&mut self, node: &str, now: Duration) {
         let queue = self.nodes.entry(node.to_owned()).or_default();
         (queue.until_us, queue.heard) = (None, now);
@@ -65,7 +69,7 @@ impl Merger {
         }
     }
 
-    /// The next packet, if no earlier one can come any more.
+    /// Returns the next packet once no earlier one can arrive, or if the buffer is full.
     pub(super) fn next_due(&mut self, now: Duration) -> Option<MergedPacket> {
         let awaited = self.nodes.values().filter(|queue| now.saturating_sub(queue.heard) < SILENCE_MAX);
         let known = awaited.map(|queue| queue.until_us.map_or(i64::MIN, |until| queue.time_of(until))).min();
@@ -73,7 +77,7 @@ impl Merger {
         self.next_until(known.filter(|_| !is_full).unwrap_or(i64::MAX))
     }
 
-    /// The next packet, whatever may come.
+    /// Returns the next buffered packet without waiting for earlier ones.
     pub(super) fn next_held(&mut self) -> Option<MergedPacket> {
         self.next_until(i64::MAX)
     }
@@ -115,7 +119,8 @@ mod tests {
 
     #[test]
     fn packets_wait_for_a_slower_node_but_not_for_a_dead_one() {
-        // Red when packets are written as they come, by uncorrected times, or never after a node has fallen silent.
+        // Fails if packets are written in arrival order, are ordered by uncorrected timestamps, or stay
+        // buffered after a node goes silent.
         let mut merger = Merger::default();
         ["a", "b"].into_iter().for_each(|node| merger.expect(node, BEGIN));
         merger.set_clock(&clock("b", -9_000));
@@ -129,7 +134,8 @@ mod tests {
 
     #[test]
     fn a_corrected_clock_changes_no_order_within_a_node() {
-        // Red when time goes back with the correction, or packets of one batch change places.
+        // Fails if a clock correction makes timestamps go backwards, or if packets within a batch are
+        // reordered.
         let mut merger = Merger::default();
         merger.add(part("a", &[100], 100), BEGIN);
         assert_eq!(due(&mut merger, BEGIN), [(100, 100)]);

@@ -1,10 +1,10 @@
-//! `session capture`: the packets of all nodes, in one pcapng file.
+//! `session capture`: writes the packets of all nodes to one pcapng file.
 //!
-//! | file | holds |
+//! | Module | Purpose |
 //! |---|---|
-//! | `merge` | one order for the packets of all nodes; pure |
-//! | `file` | the file's blocks |
-//! | `report` | what it has of each node, and what it lacks |
+//! | `merge` | Orders the packets of all nodes by time, without I/O |
+//! | `file` | Writes the pcapng blocks |
+//! | `report` | Summarises the captured and missing frames of each node |
 
 mod file;
 mod merge;
@@ -27,7 +27,7 @@ use tidegate_api::exit::{Exit, VerbFailure, VerbResult};
 use tidegate_api::{CaptureLine, CaptureRequest, SessionQuery, Watched, question};
 use tokio::time::{Instant, sleep_until};
 
-/// After Ctrl-C the packets of the last moment are still on their way.
+/// Time to keep reading after Ctrl-C, because the last packets are still in flight.
 const LAST_MOMENT: Duration = Duration::from_millis(200);
 const MEGABYTE: u64 = 1_000_000;
 
@@ -50,7 +50,8 @@ pub(super) async fn capture(
     let about =
         format!("tidegate session capture, filter {}", serde_json::to_string(&query).unwrap_or_default());
     let request = CaptureRequest { query, lasts_ms: lasts.as_millis() as u64, snap_bytes: snaplen };
-    // First: a filter with a mistake leaves no file behind, and replaces none.
+    // Start the capture before creating the file, so that an invalid filter neither leaves a file behind nor
+    // replaces one.
     let lines = client.follow(question::Capture, &request).await?;
     let name = if to_stdout { "stdout".to_owned() } else { write.display().to_string() };
     let cannot_write = |e: io::Error| match to_stdout {
@@ -82,7 +83,8 @@ pub(super) async fn capture(
     }
 }
 
-/// A file for its owner alone. One that exists is not written into: its mode, or where it links to, is somebody else's choice.
+/// Creates a new file with mode 0600. An existing file is never reused, because someone else may have chosen
+/// its mode or link target. With `may_replace`, an existing regular file is removed first.
 fn create(path: &Path, may_replace: bool) -> Result<std::fs::File, VerbFailure> {
     let name = path.display();
     if path.symlink_metadata().is_ok_and(|it| !it.is_file()) {
@@ -92,7 +94,7 @@ fn create(path: &Path, may_replace: bool) -> Result<std::fs::File, VerbFailure> 
         )));
     }
     if may_replace {
-        // If it stays, that is said below.
+        // If the removal fails, the `open` below reports the error.
         let _ = std::fs::remove_file(path);
     }
     OpenOptions::new().write(true).create_new(true).mode(0o600).open(path).map_err(|e| match e.kind() {
@@ -106,7 +108,7 @@ fn create(path: &Path, may_replace: bool) -> Result<std::fs::File, VerbFailure> 
     })
 }
 
-/// Why a capture is over.
+/// The reason why a capture ended.
 enum Ended {
     Time,
     Size,
@@ -172,7 +174,8 @@ impl<W: Write> Running<W> {
         }
     }
 
-    /// `false`: the file is full.
+    /// Processes one line from the daemon, and writes the packets that are due. Returns false if the file is
+    /// full.
     fn take(&mut self, line: CaptureLine) -> io::Result<bool> {
         let now = self.began.elapsed();
         match line {
@@ -225,7 +228,7 @@ impl<W: Write> Running<W> {
         eprintln!("{on} for {}; press Ctrl-C to stop early", duration(Some(lasts)));
     }
 
-    /// Writes what `next` gives. `false`: the file is full.
+    /// Writes all packets that `next` yields. Returns false if the file is full.
     fn write(&mut self, next: impl Fn(&mut Merger) -> Option<merge::MergedPacket>) -> io::Result<bool> {
         while let Some(packet) = next(&mut self.merger) {
             if !self.file.frame(packet, self.size_max)? {

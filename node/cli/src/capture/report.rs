@@ -1,34 +1,35 @@
-//! What a capture has of each node, and what it lacks: said in the file, and at the end.
+//! Summarises the captured and missing frames of each node. The summary is stored in the file and printed
+//! when the capture ends.
 
 use serde::Serialize;
 use std::collections::BTreeMap;
 use tidegate_api::exit::Exit;
 use tidegate_api::{CAPTURE_SESSIONS_MAX, CapturedPackets};
 
-/// `session capture -o json`.
+/// Output of `session capture -o json`.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct CaptureReport {
     pub(super) file: String,
-    /// Why it ended: `time`, `size`, `interrupted` or `daemon`.
+    /// The reason why the capture ended: `time`, `size`, `interrupted` or `daemon`.
     pub(super) ended_by: &'static str,
-    /// Frames in the file. A packet that is forwarded is two.
+    /// Frames in the file. A forwarded packet counts twice: as received and as sent.
     pub(super) frames: u64,
     pub(super) size_bytes: u64,
     pub(super) nodes: BTreeMap<String, NodeReport>,
 }
 
-/// One node's part.
+/// Capture statistics of one node.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct NodeReport {
     pub(super) frames: u64,
-    /// The largest error of its times against those of the node that was asked.
+    /// Maximum error of the node's timestamps relative to the queried node's clock.
     pub(super) clock_error_us: u64,
-    /// Frames that are meant and missing.
+    /// Frames that matched the filter but arrived too fast to be captured.
     pub(super) left_out: u64,
-    /// Packets of any flow that were dropped before a worker saw them.
+    /// Packets of any flow that XDP or the kernel dropped before they reached a worker.
     pub(super) dropped_unseen: u64,
     pub(super) is_lane_limit_reached: bool,
-    /// Why it, or a part of it, was not heard for a while: the last reason.
+    /// The most recent reason why the node, or some of its workers, did not respond.
     pub(super) unheard: Option<String>,
 }
 
@@ -39,7 +40,7 @@ impl NodeReport {
         self.is_lane_limit_reached |= part.is_lane_limit_reached;
     }
 
-    /// What of it is not in the file, a sentence each.
+    /// Returns one sentence for each reason why the node's capture is incomplete.
     fn gaps(&self) -> Vec<String> {
         let unheard = self.unheard.as_ref().map(|why| {
             format!("frames may be missing because the capture lost contact with the node ({why})")
@@ -79,7 +80,7 @@ impl CaptureReport {
         self.nodes.entry(name.to_owned()).or_default()
     }
 
-    /// Degraded if the file lacks something that was asked for.
+    /// Returns `Exit::Degraded` if the capture is incomplete.
     pub(super) fn exit(&self) -> Exit {
         if self.nodes.values().all(|node| node.gaps().is_empty()) { Exit::Ok } else { Exit::Degraded }
     }

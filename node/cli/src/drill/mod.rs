@@ -1,4 +1,4 @@
-//! `drill list|run|report`.
+//! The `drill list`, `run` and `report` commands.
 
 pub mod render;
 
@@ -15,10 +15,10 @@ use tidegate_api::{
 };
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Between two looks at a drill that goes on.
+/// Polling interval for a running drill.
 const LOOK: Duration = Duration::from_millis(250);
 
-/// `drill`.
+/// Runs a `drill` subcommand.
 pub(super) async fn drill(
     client: &ControlClient,
     output: OutputFormat,
@@ -64,16 +64,17 @@ fn exit(verdict: DrillVerdict) -> Exit {
     }
 }
 
-/// Whether the drill is to end before its time.
+/// Progress of a request to abort the drill.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum EarlyStop {
     No,
     Wanted,
-    /// Its conductor knows.
+    /// The drill's coordinator has received the request.
     Heard,
 }
 
-/// Shows what happens until the drill is over. The node that answers here may be the one that dies.
+/// Prints the drill's progress until it ends, and returns the final report. Tolerates failed requests,
+/// because the drill may kill the local daemon.
 async fn follow(
     client: &ControlClient,
     begun: DrillReport,
@@ -82,7 +83,7 @@ async fn follow(
     let query = DrillReportQuery { id: Some(begun.id.clone()), conductor: Some(begun.conductor.clone()) };
     let (began, mut shown) = (Instant::now(), 0);
     let mut stop = EarlyStop::No;
-    // One for the whole time: it keeps a Ctrl-C that comes while the daemon is asked.
+    // Use one signal stream for the entire loop, so that a Ctrl-C during a request is not lost.
     let mut interrupts = signal(SignalKind::interrupt())
         .map_err(|e| VerbFailure::error(format!("cannot wait for Ctrl-C: {e}")))?;
     loop {
@@ -98,14 +99,14 @@ async fn follow(
         }
         if stop == EarlyStop::Wanted {
             let end = DrillEnd { id: begun.id.clone(), conductor: begun.conductor.clone() };
-            // A node that is cut off cannot pass it on at once.
+            // A partitioned node cannot forward the request immediately, so retry on the next poll.
             if client.ask(question::EndDrill, &end).await.is_ok() {
                 stop = EarlyStop::Heard;
             }
         }
         let found = client.ask(question::DrillReports, &query).await;
         let Some(report) = found.ok().and_then(|mut all| all.reports.pop()) else {
-            // Nothing of it for a while: the drill's own doing.
+            // The drill's own fault can make the report unavailable for a while.
             if began.elapsed() > limit {
                 return Err(VerbFailure::new(
                     Exit::Unreachable,
@@ -114,7 +115,7 @@ async fn follow(
             }
             continue;
         };
-        // In the end the list is sorted anew, with what the nodes have noted.
+        // The final timeline is re-sorted to include the nodes' events, so do not print it as progress.
         if report.verdict != DrillVerdict::Running {
             return Ok(report);
         }

@@ -1,4 +1,5 @@
-//! One page for a browser. It loads nothing and runs nothing: its policy allows its own style sheet alone.
+//! Renders a drill report as a self-contained HTML page. The page loads no resources and runs no scripts: its
+//! Content Security Policy allows only its inline style sheet.
 
 use super::picture::picture;
 use super::text::{self, ROWS_MAX, STEPS_MAX, shown};
@@ -8,10 +9,10 @@ use tidegate_api::markup::escaped;
 use tidegate_api::{DrillFlow, DrillReport};
 
 const STYLE: &str = include_str!("report.css");
-/// Flows that are shown at once; the others unfold.
+/// Number of flows shown initially. The rest are in a collapsed section.
 const FLOWS: usize = 10;
 
-/// The whole report as a page that can be stored, sent and printed.
+/// Renders the full report as a page that can be saved, sent and printed.
 pub fn html(report: &DrillReport) -> String {
     let verdict = text::verdict(report.verdict);
     let name = escaped(&report.name);
@@ -109,10 +110,11 @@ fn about(report: &DrillReport) -> String {
     format!("<h2>About this drill</h2>\n<dl>\n{facts}</dl>\n")
 }
 
-/// Its class in the style sheet, and its content, escaped already.
+/// A table cell: its CSS class and its already escaped content.
 struct Cell(&'static str, String);
 
-/// On a narrow screen each row becomes a block, and `fact` and `number` say themselves what they are.
+/// Renders a table, or nothing if there are no rows. On a narrow screen, each row becomes a block, and `fact`
+/// and `number` cells show their own column label.
 fn table(head: &[&str], rows: impl Iterator<Item = Vec<Cell>>) -> String {
     let cell = |(name, Cell(class, content)): (&&str, Cell)| {
         format!("<td class=\"{class}\" data-label=\"{name}\">{content}</td>")

@@ -1,10 +1,11 @@
-//! For CI systems: JUnit's XML, as both Ant's and Jenkins' schema want it. One drill is one test case.
+//! Renders drill reports as JUnit XML for CI systems, valid under both the Ant and the Jenkins schema. Each
+//! drill is one test case.
 
 use super::terminal::terminal;
 use super::text::{self, visible};
 use tidegate_api::{DrillReport, DrillVerdict};
 
-/// One suite of all reports, in their order. The full reports are its output.
+/// Renders all reports, in order, as one test suite. The full text reports go in `system-out`.
 pub fn junit(reports: &[DrillReport]) -> String {
     let count = |wanted: fn(DrillVerdict) -> bool| reports.iter().filter(|r| wanted(r.verdict)).count();
     let failed = count(|verdict| verdict == DrillVerdict::Failed);
@@ -21,7 +22,7 @@ pub fn junit(reports: &[DrillReport]) -> String {
          <properties></properties>\n{cases}<system-out>{}</system-out>\n<system-err></system-err>\n\
          </testsuite>\n</testsuites>\n",
         escaped(host.unwrap_or("localhost")),
-        // The schema wants a time even if no report has one.
+        // The schema requires a timestamp even if no report has one.
         began.as_deref().unwrap_or("1970-01-01T00:00:00"),
         seconds(took_ms),
         reports.len(),
@@ -51,12 +52,13 @@ fn case(report: &DrillReport, repeated: bool) -> String {
     )
 }
 
-/// CI systems show one of several cases with the same name only.
+/// Returns true if another report has the same drill name and cluster. CI systems show only one of several
+/// test cases with the same name.
 fn is_repeated(report: &DrillReport, reports: &[DrillReport]) -> bool {
     reports.iter().filter(|r| r.name == report.name && r.cluster == report.cluster).count() > 1
 }
 
-/// A line for each check, failed ones first.
+/// Formats one line for each check, with failed checks first.
 fn checks(report: &DrillReport) -> String {
     let line = |check: &&tidegate_api::DrillCheck| {
         let [name, expected, found] = [check.label(), &check.expected, &check.found].map(visible);
@@ -65,17 +67,17 @@ fn checks(report: &DrillReport) -> String {
     text::checks(report).iter().take(text::ROWS_MAX).map(line).collect()
 }
 
-/// One line of text, for an attribute.
+/// Escapes text as a single line for an XML attribute.
 fn escaped(text: &str) -> String {
     text::markup(&visible(text))
 }
 
-/// Lines whose names are [`visible`] already.
+/// Escapes multi-line text for XML. Names in the text must already have passed through [`visible`].
 fn lines(text: &str) -> String {
     text::markup(text)
 }
 
-/// The schema's form of a time: RFC 3339 without fraction and zone.
+/// Converts a timestamp to the schema's format: RFC 3339 without fractional seconds or time zone.
 fn date_time(rfc3339: &str) -> Option<String> {
     let time = humantime::parse_rfc3339(rfc3339).ok()?;
     Some(humantime::format_rfc3339_seconds(time).to_string().trim_end_matches('Z').to_owned())

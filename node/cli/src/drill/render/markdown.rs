@@ -1,17 +1,17 @@
-//! To paste into a ticket: GitHub's Markdown, which most trackers read.
+//! Renders a drill report as GitHub-flavoured Markdown, which most issue trackers accept.
 
 use super::text::{self, ROWS_MAX, STEPS_MAX, shown, visible};
 use tidegate_api::{DrillReport, DrillVerdict};
 
-/// Flows with a row of their own.
+/// Maximum number of flows in the table.
 const FLOWS: usize = 10;
 
-/// The whole report. What a reader of the ticket needs first comes first: verdict and checks.
+/// Renders the full report, starting with the verdict and the checks, which readers need first.
 pub fn markdown(report: &DrillReport) -> String {
     let verdict = text::verdict(report.verdict).to_uppercase();
     let mut out = format!("## Drill {}: {verdict}\n", inline(&report.name));
     if !report.summary.is_empty() {
-        // Bold first: a summary that begins like a list or heading is none.
+        // The bold label keeps the summary from being parsed as a list or heading.
         out.push_str(&format!("\n**Summary:** {}\n", inline(&report.summary)));
     }
     checks(&mut out, report);
@@ -64,7 +64,7 @@ fn gaps(out: &mut String, report: &DrillReport) {
     table(out, &["flow", "gap", "lost", "resets", "corrupted bytes"], rows, more);
 }
 
-/// Rows of cells that are Markdown already. Without rows there is no table.
+/// Appends a table, unless there are no rows. The cells must already be Markdown.
 fn table(out: &mut String, head: &[&str], rows: impl Iterator<Item = Vec<String>>, more: Option<String>) {
     let rows: String = rows.map(|row| format!("| {} |\n", row.join(" | "))).collect();
     if !rows.is_empty() {
@@ -75,12 +75,14 @@ fn table(out: &mut String, head: &[&str], rows: impl Iterator<Item = Vec<String>
     }
 }
 
-/// Inside of a table a pipe ends the cell, even in code. [`inline`] leaves pipes in code only.
+/// Escapes text for a table cell. A pipe ends the cell even inside a code span, which is the only place where
+/// [`inline`] leaves pipes.
 fn cell(text: &str) -> String {
     inline(text).replace('|', "\\|")
 }
 
-/// A sentence. Words with signs that may mean something (markup, links, mentions, numbers of issues) become code.
+/// Escapes running text. A word that could be interpreted as markup, a link, a mention or an issue number is
+/// put in a code span.
 fn inline(text: &str) -> String {
     let word = |word: &str| {
         let core = word.trim_end_matches([',', ';', ':', '.', ')']);
@@ -91,12 +93,12 @@ fn inline(text: &str) -> String {
 
 fn is_plain(word: &str) -> bool {
     let harmless = |c: char| c.is_alphanumeric() || "-+.,;()'\"/%=?".contains(c);
-    // Some trackers make a link of `example.com`.
+    // Some trackers turn `example.com` into a link.
     let dotted = word.split('.').skip(1).any(|part| part.starts_with(char::is_alphabetic));
     word.chars().all(harmless) && !dotted
 }
 
-/// A code span: its fence is longer than any run of backticks inside.
+/// Wraps text in a code span whose delimiter is longer than any run of backticks in the text.
 fn code(text: &str) -> String {
     let text = visible(text);
     let longest = text.split(|c| c != '`').map(str::len).max().unwrap_or(0);
@@ -114,7 +116,8 @@ mod tests {
 
     #[test]
     fn words_that_could_mean_something_become_code() {
-        // Let one more sign pass in `is_plain`, and a ticket links, mentions or formats it.
+        // Fails if `is_plain` accepts a character that a tracker would treat as a link, a mention or
+        // formatting.
         let texts = [
             ("fw-b took 104 ms (at most 1 s), and/or 50 %.", "fw-b took 104 ms (at most 1 s), and/or 50 %."),
             ("see evil.example, @all: #12", "see `evil.example`, `@all`: `#12`"),

@@ -1,13 +1,14 @@
-//! The record of a drill, made readable: for a terminal, a ticket, a CI system and a browser.
+//! Renders drill reports as terminal text, Markdown, JUnit XML and HTML.
 //!
-//! Pure functions. Names come from packets, peers and operators, so each format makes them plain text: what would be
-//! invisible or steer a terminal is spelled out (`\u{202e}`), and what has a meaning in the format is escaped.
+//! All functions are pure. Names come from packets, peers and operators, so every format treats them as plain
+//! text: invisible characters and terminal controls are shown as escapes (`\u{202e}`), and the format's
+//! special characters are escaped.
 //!
-//! | more than | of | is |
+//! | Item | Limit | Beyond the limit |
 //! |---|---|---|
-//! | 500 | steps | left out, and said so |
-//! | 100 | flows, checks, reasons | left out, and said so |
-//! | 2000 | characters of a name or sentence | cut |
+//! | Timeline steps | 500 | Omitted, with a note |
+//! | Flows, checks, reasons | 100 each | Omitted, with a note |
+//! | Characters in a name or sentence | 2000 | Truncated |
 
 mod html;
 mod junit;

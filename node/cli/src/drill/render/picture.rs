@@ -1,26 +1,29 @@
-//! The timeline as SVG: a row for each kind of event, and the longest gaps beneath, on one axis.
+//! Draws the drill's timeline as SVG: one row for each kind of event, with the longest traffic gaps below on
+//! the same axis.
 //!
-//! Labels stand in rows of their own beside the axis, so events at nearly the same time stay legible. When the takeover
-//! is short against the drill, a picture of its own shows it enlarged. Places along the axis are percentages: the picture
-//! is as wide as the screen, and its text has the same size on all.
+//! Each label has its own row to the left of the axis, so nearly simultaneous events stay legible. If the
+//! takeover is short compared with the drill, a separate figure shows it enlarged. Horizontal positions are
+//! percentages, so the figure fills the width of any screen while its text keeps the same size.
 
 use super::text::{self, DAY_MS, ROWS_MAX, STEPS_MAX, markup, visible};
 use tidegate_api::{DrillFlow, DrillReport, DrillStep};
 
-/// Events that have a row, in the order in which they should come.
+/// The kinds of event that get a row, in their expected order.
 const ROWS: [&str; 6] = ["inject", "detect", "decide", "first_packet", "restore", "whole"];
-/// Of these, what the takeover is made of.
+/// The kinds of event that make up the takeover.
 const TAKEOVER: [&str; 4] = ["inject", "detect", "decide", "first_packet"];
-/// The takeover is enlarged when the whole drill is so many times longer.
+/// The takeover gets a close-up if the entire drill is at least this many times as long.
 const ENLARGE_FROM: f64 = 4.0;
-/// Pixels. The style sheet leaves `LABELS` free at the left.
+/// Width of the label column in pixels, which the style sheet leaves free on the left. The sizes below are
+/// also in pixels.
 const LABELS: u32 = 112;
 const ROW: u32 = 38;
-/// Of all gaps together, if there are few or many flows.
+/// Minimum and target maximum height of all gap bars together.
 const GAPS: std::ops::RangeInclusive<u32> = ROW..=300;
 const AXIS: u32 = 24;
 
-/// One or two figures; nothing when there is nothing to compare yet.
+/// Renders one or two figures. Returns an empty string if there are fewer than two events and flows to
+/// compare.
 pub(super) fn picture(report: &DrillReport) -> String {
     let mut steps = text::steps(report);
     steps.truncate(STEPS_MAX);
@@ -36,7 +39,7 @@ pub(super) fn picture(report: &DrillReport) -> String {
     let restored = marks.iter().position(|step| step.what == "restore").unwrap_or(marks.len());
     let mut takeover = marks[..restored].to_vec();
     takeover.retain(|step| TAKEOVER.contains(&step.what.as_str()));
-    // One very long gap must not make the takeover small again.
+    // Limit the close-up's range, so that one very long gap does not shrink the takeover again.
     let end = match last(&takeover) {
         took if took > 0.0 => gap_max.clamp(took, 2.0 * took),
         _ => gap_max,
@@ -45,7 +48,7 @@ pub(super) fn picture(report: &DrillReport) -> String {
         return figure("Timeline of the drill", &whole, &marks, &flows, None);
     }
     let near = Axis::new(0.0, end);
-    // Bars that leave the first picture are whole in the second one.
+    // If any bar overflows the close-up, draw the bars again at full length in the second figure.
     let long_flows = if gap_max <= near.end { &[][..] } else { &flows };
     figure("Close-up of the start of the drill", &near, &takeover, &flows, None)
         + &figure(
@@ -57,7 +60,7 @@ pub(super) fn picture(report: &DrillReport) -> String {
         )
 }
 
-/// When the last of these happened.
+/// Returns the time of the last step in milliseconds, or 0 if there is none.
 fn last(steps: &[&DrillStep]) -> f64 {
     steps.last().map_or(0.0, |step| step.at_ms as f64)
 }
@@ -66,7 +69,7 @@ fn longest(flows: &[&DrillFlow]) -> f64 {
     flows.iter().map(|flow| flow.gap_max_ms).fold(0.0, f64::max)
 }
 
-/// A picture with its caption. The part that another one enlarges is shaded.
+/// Renders one figure with its caption. `shade` is the time range that another figure enlarges.
 fn figure(
     caption: &str,
     axis: &Axis,
@@ -113,7 +116,7 @@ fn figure(
     )
 }
 
-/// Vertical lines, and their times beneath.
+/// Renders the vertical grid lines, with time labels below.
 fn grid(axis: &Axis, height: u32) -> String {
     let tick = |at: f64| {
         let x = axis.place(at);
@@ -132,7 +135,8 @@ fn grid(axis: &Axis, height: u32) -> String {
     axis.ticks().map(tick).collect()
 }
 
-/// All events of one kind: the label says when, a line leads from the fault to the last of them.
+/// Renders all events of one kind, with their times in the label and a line from the first fault to the last
+/// event.
 fn row(axis: &Axis, what: &str, marks: &[&DrillStep], y: u32) -> String {
     let middle = y + ROW / 2;
     let mut times: Vec<_> = marks.iter().map(|step| text::span_signed(step.at_ms)).collect();
@@ -161,7 +165,7 @@ fn row(axis: &Axis, what: &str, marks: &[&DrillStep], y: u32) -> String {
     out
 }
 
-/// A bar for each flow, as long as its longest gap.
+/// Renders a bar for each flow's longest gap. Returns the SVG and its height.
 fn gaps(axis: &Axis, flows: &[&DrillFlow], y: u32) -> (String, u32) {
     let count = flows.len() as u32;
     let pitch = (*GAPS.end() / count).clamp(3, 8);
@@ -181,7 +185,7 @@ fn gaps(axis: &Axis, flows: &[&DrillFlow], y: u32) -> (String, u32) {
     (out, height)
 }
 
-/// Two lines left of the axis.
+/// Renders a two-line label to the left of the axis.
 fn label(name: &str, detail: &str, y: u32) -> String {
     format!(
         "<text x=\"-{LABELS}\" y=\"{}\">{name}</text><text class=\"small\" x=\"-{LABELS}\" \
@@ -191,7 +195,7 @@ fn label(name: &str, detail: &str, y: u32) -> String {
     )
 }
 
-/// Times between the left and the right edge, in milliseconds since the first fault.
+/// The time range of a figure and its tick spacing, in milliseconds since the first fault.
 struct Axis {
     begin: f64,
     end: f64,
@@ -199,17 +203,18 @@ struct Axis {
 }
 
 impl Axis {
-    /// Lines are 1, 2 or 5 times a power of ten apart, and there are at most four: their labels fit on a phone.
+    /// Chooses a tick spacing of 1, 2 or 5 times a power of ten, with at most about four ticks, so that the
+    /// labels fit on a phone.
     fn new(begin: f64, end: f64) -> Axis {
         let (begin, end) = (begin.max(-DAY_MS), end.min(DAY_MS));
         let span = (end - begin).max(1.0);
         let power = 10_f64.powf((span / 4.0).log10().floor()).max(1.0);
         let step = [1.0, 2.0, 5.0].map(|n| n * power).into_iter().find(|step| span / step < 4.0);
-        // The last event needs some room.
+        // Leave a margin after the last event.
         Axis { begin, end: begin + span * 1.02, step: step.unwrap_or(10.0 * power) }
     }
 
-    /// Percent of the width.
+    /// Converts a time to a percentage of the figure's width.
     fn place(&self, ms: f64) -> f64 {
         ((ms - self.begin) / (self.end - self.begin) * 100.0).clamp(0.0, 100.0)
     }

@@ -1,4 +1,4 @@
-//! For a terminal of 80 columns, without colours.
+//! Renders drill plans and reports as plain text for an 80-column terminal.
 
 use super::text::{self, ROWS_MAX, STEPS_MAX, shown, visible};
 use crate::output::table;
@@ -7,13 +7,13 @@ use tidegate_api::{
     DrillCheck, DrillFlow, DrillInfo, DrillList, DrillPlan, DrillReport, DrillStep, DrillVerdict,
 };
 
-/// Columns, where words are short enough.
+/// Line width in columns. Only a very long word can exceed it.
 const WIDTH: usize = 80;
-/// Columns that a text wants beside the names before it. Otherwise it begins on a line of its own.
+/// Minimum number of columns for the text after a label. With fewer, the text starts on a new line.
 const TEXT_WIDTH_MIN: usize = 24;
-/// Where such a line begins.
+/// Indentation of text that starts on a new line.
 const INDENT: usize = 11;
-/// Flows with their own line.
+/// Maximum number of flows in the table.
 const FLOWS: usize = 5;
 
 /// Formats `drill list`. The reasons why drills cannot run follow the table, to keep its rows short.
@@ -61,7 +61,7 @@ pub fn outcome(report: &DrillReport) -> String {
     format!("{}: drill {}", text::verdict(report.verdict).to_uppercase(), visible(&report.name))
 }
 
-/// The whole report. Checks come last, where the next prompt is.
+/// Formats the full report. The checks come last, so that they are next to the shell prompt.
 pub fn terminal(report: &DrillReport) -> String {
     let mut out: String = outcome(report) + "\n";
     if !report.summary.is_empty() {
@@ -83,7 +83,7 @@ pub fn terminal(report: &DrillReport) -> String {
     out
 }
 
-/// One line for a step, as it happens.
+/// Formats one step as a live progress line.
 pub fn progress(step: &DrillStep) -> String {
     lead(step, 0) + &visible(&step.text)
 }
@@ -101,7 +101,7 @@ fn timeline(out: &mut String, report: &DrillReport) {
     note(out, more);
 }
 
-/// Time, event and node of a step; the node takes `width` columns.
+/// Formats the time, event and node columns of a step. The node name is padded to `width`.
 fn lead(step: &DrillStep, width: usize) -> String {
     let node = visible(step.node.as_deref().unwrap_or_default());
     let gap = if width == 0 && node.is_empty() { "" } else { "  " };
@@ -129,7 +129,8 @@ fn gaps(out: &mut String, report: &DrillReport) {
     }
 }
 
-/// A passed check is one line; any other says what was expected beside what was found.
+/// Appends one check. A passed check takes one line; any other lists the expected and found values
+/// separately.
 fn check(out: &mut String, check: &DrillCheck) {
     let DrillCheck { verdict, expected, found, .. } = check;
     let name: &str = check.label();
@@ -155,7 +156,7 @@ fn note(out: &mut String, note: Option<String>) {
     }
 }
 
-/// Breaks `text` at spaces, so that lines fit where words allow. Later lines begin where the text after `lead` does.
+/// Appends `lead` and the word-wrapped `text`. Continuation lines are aligned with the start of the text.
 fn wrapped(out: &mut String, lead: &str, text: &str) {
     let mut indent = lead.chars().count();
     out.push_str(lead);

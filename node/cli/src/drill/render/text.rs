@@ -1,4 +1,4 @@
-//! What all formats share: words, times, the order of things, and text that hides nothing.
+//! Helpers shared by all report formats: wording, time formats, sort order and escaping.
 
 use tidegate_api::MemberRole;
 pub(super) use tidegate_api::markup::{markup, visible};
@@ -6,16 +6,16 @@ use tidegate_api::{
     DrillCheck, DrillFlow, DrillReport, DrillSessions, DrillStep, DrillVerdict, LostSessions,
 };
 
-/// Steps that are shown.
+/// Maximum number of timeline steps shown.
 pub(super) const STEPS_MAX: usize = 500;
-/// Flows, checks and reasons that are shown, of each.
+/// Maximum number of flows, checks or reasons shown.
 pub(super) const ROWS_MAX: usize = 100;
-/// No drill takes so long.
+/// One day, an upper bound on the duration of any drill.
 pub(super) const DAY_MS: f64 = 86_400_000.0;
 /// The cause of a session that disappeared although no node reported its end. Only these sessions are lost.
 const UNKNOWN_CAUSE: &str = "unknown";
 
-/// A verdict as JSON has it.
+/// Returns the verdict as it is spelled in JSON.
 pub(super) fn verdict(verdict: DrillVerdict) -> &'static str {
     match verdict {
         DrillVerdict::Running => "running",
@@ -26,7 +26,7 @@ pub(super) fn verdict(verdict: DrillVerdict) -> &'static str {
     }
 }
 
-/// `first packet`: what happened in a step.
+/// Returns the display name of a step's kind, such as `first packet`.
 pub(super) fn step_name(what: &str) -> String {
     match what {
         "decide" => "takeover".to_owned(),
@@ -35,7 +35,7 @@ pub(super) fn step_name(what: &str) -> String {
     }
 }
 
-/// A duration: `3.2 ms`, `104 ms`, `2.41 s`, `62.0 s`.
+/// Formats a duration: `3.2 ms`, `104 ms`, `2.41 s`, `62.0 s`.
 pub(super) fn span(ms: f64) -> String {
     match ms {
         0.0 => "0 ms".to_owned(),
@@ -47,26 +47,26 @@ pub(super) fn span(ms: f64) -> String {
     }
 }
 
-/// A duration that may lie before its beginning: `-2.41 s`.
+/// Formats a duration that may be negative: `-2.41 s`.
 pub(super) fn span_signed(ms: i64) -> String {
     let sign = if ms < 0 { "-" } else { "" };
     sign.to_owned() + &span(ms.unsigned_abs() as f64)
 }
 
-/// A time of the timeline, in seconds since the first fault: `+0.104`.
+/// Formats a timeline offset in seconds since the first fault: `+0.104`.
 pub(super) fn at(ms: i64) -> String {
     let sign = if ms < 0 { '-' } else { '+' };
     format!("{sign}{}.{:03}", ms.unsigned_abs() / 1000, ms.unsigned_abs() % 1000)
 }
 
-/// As many as are shown, and a sentence about the others.
+/// Returns at most `max` items, and a note about the omitted ones, if any.
 pub(super) fn shown<'a, T>(all: &'a [T], max: usize, what: &str) -> (&'a [T], Option<String>) {
     let more = all.len().saturating_sub(max);
     let note = (more > 0).then(|| format!("{more} more {what} in the JSON report"));
     (&all[..all.len() - more], note)
 }
 
-/// The head of a report: what, where, when, by whom. What is not known is left out.
+/// Returns the labelled header fields of a report, omitting empty values.
 pub(super) fn facts(report: &DrillReport) -> Vec<(&'static str, String)> {
     let member = |node: &tidegate_api::DrillNode| {
         let role = if node.role == MemberRole::Witness { " (witness)" } else { "" };
@@ -93,14 +93,14 @@ pub(super) fn facts(report: &DrillReport) -> Vec<(&'static str, String)> {
     facts.into_iter().filter(|(_, value)| !value.is_empty()).collect()
 }
 
-/// Steps by time. Those of several nodes may have been noted in another order.
+/// Returns the steps sorted by time. Steps from different nodes may have been recorded out of order.
 pub(super) fn steps(report: &DrillReport) -> Vec<&DrillStep> {
     let mut steps: Vec<_> = report.timeline.iter().collect();
     steps.sort_by_key(|step| step.at_ms);
     steps
 }
 
-/// Failed checks first, then those that tell nothing.
+/// Returns the checks in display order: failed, then inconclusive, then passed.
 pub(super) fn checks(report: &DrillReport) -> Vec<&DrillCheck> {
     let mut checks: Vec<_> = report.checks.iter().collect();
     checks.sort_by_key(|check| match check.verdict {
@@ -111,7 +111,7 @@ pub(super) fn checks(report: &DrillReport) -> Vec<&DrillCheck> {
     checks
 }
 
-/// `1 of 5 failed`.
+/// Summarises the checks, such as `1 of 5 failed`.
 pub(super) fn checks_summary(report: &DrillReport) -> String {
     let count = |verdict| report.checks.iter().filter(|check| check.verdict == verdict).count();
     let all = report.checks.len();
@@ -124,14 +124,14 @@ pub(super) fn checks_summary(report: &DrillReport) -> String {
     }
 }
 
-/// Broken and falsified flows first, then by their gaps, as the report has them.
+/// Returns the flows with resets or corruption first. Otherwise keeps the report's order, which is by gap.
 pub(super) fn flows(report: &DrillReport) -> Vec<&DrillFlow> {
     let mut flows: Vec<_> = report.flows.iter().collect();
     flows.sort_by_key(|flow| flow.resets == 0 && flow.corrupted_bytes == 0);
     flows
 }
 
-/// The figures of all flows in a sentence.
+/// Summarises the gap percentiles over all flows.
 pub(super) fn gaps(report: &DrillReport) -> String {
     match report.gaps_ms {
         Some(g) => format!("p50 {}, p99 {}, max {}", span(g.p50), span(g.p99), span(g.max)),
@@ -140,13 +140,13 @@ pub(super) fn gaps(report: &DrillReport) -> String {
     }
 }
 
-/// What became of the sessions, in a sentence.
+/// Summarises how many sessions were lost, were kept or ended.
 pub(super) fn sessions(report: &DrillReport) -> String {
     let DrillSessions { before, kept, lost } = &report.sessions;
     match (before, kept) {
         (0, _) if report.verdict == DrillVerdict::Running => return "not known yet".to_owned(),
         (0, _) => return "none were tracked".to_owned(),
-        // If they had all ended, there would be reasons.
+        // If all sessions had ended, `lost` would list the causes.
         (_, 0) if lost.is_empty() => {
             return format!("{before} before the drill; survival unknown (no final count was taken)");
         }
