@@ -1,4 +1,4 @@
-//! Address books: what a policy's addresses mean, and the address sets that say it here.
+//! Resolves a policy's addresses in the Junos address books, and writes them as address sets.
 
 use super::super::ImportRefusal;
 use super::super::draft::{Draft, DraftAddressSet, NameBook};
@@ -11,15 +11,16 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::rc::Rc;
 
-/// Sets within sets are followed so deep.
+/// Maximum nesting depth of address sets.
 const DEPTH_MAX: u32 = 32;
-/// Doubts that a set passes on of its members.
+/// Maximum number of problems that an address set inherits from its members.
 const DOUBTS_MAX: usize = 4;
-/// Most prefixes that one wildcard address is written out as, and that all together are.
+/// Maximum number of prefixes that one wildcard address may expand to. The next constant limits the total for
+/// a file.
 const WILDCARD_PREFIXES_MAX: usize = 4096;
 const ALL_WILDCARD_PREFIXES_MAX: usize = 64 * WILDCARD_PREFIXES_MAX;
 
-/// What an address or a set stands for.
+/// A resolved address or address set, as a lower and an upper bound on the addresses that it matches.
 #[derive(Debug, Default)]
 struct Object {
     surely: Vec<IpNet>,
@@ -27,7 +28,7 @@ struct Object {
     doubts: Vec<UnknownPart>,
 }
 
-/// What it may stand for beside that.
+/// The addresses that an object may match in addition to its certain matches.
 #[derive(Debug, Default)]
 enum Possibly {
     #[default]
@@ -39,13 +40,14 @@ enum Possibly {
 /// All address books of a configuration.
 pub(super) struct Books<'a, 't> {
     tree: &'a WordTree<'t>,
-    /// The books that are attached to a zone, by its name.
+    /// The address books attached to each zone, keyed by zone name.
     attached: BTreeMap<&'a str, Vec<Id>>,
     global: Vec<Id>,
-    /// Whether the source forwards IPv4 only.
+    /// True if the Junos device forwards only IPv4.
     pub(super) ipv4_only: bool,
     objects: BTreeMap<Id, Rc<Object>>,
-    /// Address sets written so far: of one object, or of all but some.
+    /// Names of the address sets written so far, keyed by (objects, approximation, true for a complement).
+    /// `None` means that the set is empty.
     written: BTreeMap<(Vec<Id>, Reading, bool), Option<String>>,
     names: NameBook,
     prefixes_left: usize,
@@ -60,7 +62,7 @@ impl<'a, 't> Books<'a, 't> {
                 attached.entry(tree.word(zone)).or_default().push(book);
             }
         }
-        // The older form: a book of the zone's own.
+        // The older syntax defines an address book inside the zone.
         for zone in tree.below(top, &["security", "zones", "security-zone"]) {
             attached.entry(tree.word(zone)).or_default().extend(tree.at(zone, &["address-book"]));
         }
@@ -77,8 +79,10 @@ impl<'a, 't> Books<'a, 't> {
         }
     }
 
-    /// One side of a rule: the addresses at the end of `list`, as policies of that zone see them, or all others if
-    /// `excluded`. Global policies have no zone and see the global book only.
+    /// Resolves the source or destination of a rule from the address names under `list`, and writes address
+    /// sets as needed. Returns the complement if `excluded` is true. Names are looked up in the zone's
+    /// address books and then in the global address book. Global policies have no zone and use only the
+    /// global address book.
     pub(super) fn side(
         &mut self,
         (zone, list, excluded): (Option<&str>, Option<Id>, bool),
@@ -103,7 +107,8 @@ impl<'a, 't> Books<'a, 't> {
                             tree.line(value),
                             format!("address {name} is not in any address book that this policy can use"),
                         ));
-                        // Unknown: all of it, where it excludes from a permit or widens a deny.
+                        // Fail closed: treat an unknown name as all addresses if it is excluded from a permit
+                        // or included in a deny.
                         is_any |= excluded == (bound == Reading::Surely);
                     }
                 },
@@ -129,7 +134,8 @@ impl<'a, 't> Books<'a, 't> {
         Ok(RuleSide::of(names))
     }
 
-    /// Every address that the source forwards.
+    /// Returns the equivalent of Junos's `any`. For a permit, this is only IPv4 if the device does not
+    /// forward IPv6.
     pub(super) fn any(&self, bound: Reading) -> RuleSide {
         match bound {
             Reading::Surely if self.ipv4_only => RuleSide::Names(vec!["0.0.0.0/0".to_owned()]),
@@ -137,7 +143,8 @@ impl<'a, 't> Books<'a, 't> {
         }
     }
 
-    /// Just what a name of the global book stands for; else why that is not known.
+    /// Returns the exact prefixes of a name in the global address book, or the reason why they cannot be
+    /// determined.
     pub(super) fn prefixes(&mut self, name: &str) -> Result<Vec<IpNet>, String> {
         let families: &[&str] = match name {
             "any" => &["0.0.0.0/0", "::/0"],
@@ -166,7 +173,7 @@ impl<'a, 't> Books<'a, 't> {
         books.iter().find_map(|book| kinds.iter().find_map(|kind| self.tree.at(*book, &[kind, name])))
     }
 
-    /// The address set that stands for an object.
+    /// Returns a reference to the address set for an object, and writes the set on first use.
     fn write(
         &mut self,
         id: Id,
@@ -217,8 +224,8 @@ impl<'a, 't> Books<'a, 't> {
         Ok(name)
     }
 
-    /// `source-address-excluded`: every address but those. What is not sure to be among them stays in a deny, and goes
-    /// out of a permit.
+    /// Returns the complement of the given addresses, as for `source-address-excluded`. An address that is
+    /// only possibly excluded remains in a deny, and is removed from a permit.
     fn all_but(
         &mut self,
         ids: Vec<Id>,
@@ -274,7 +281,7 @@ impl<'a, 't> Books<'a, 't> {
         } else if depth == 0 {
             unknown("is an address set with too many levels of nested sets")
         } else {
-            // A set within itself finds this.
+            // Cache a placeholder first, so that a set that contains itself resolves to this error.
             self.objects.insert(
                 id,
                 Rc::new(unknown("is an address set that contains itself, directly or through another set")),
@@ -286,7 +293,8 @@ impl<'a, 't> Books<'a, 't> {
         object
     }
 
-    /// `address NAME ...`; else why it has no prefixes.
+    /// Resolves an `address NAME ...` statement, or returns the reason why it cannot be converted to
+    /// prefixes.
     fn address(&mut self, id: Id) -> Result<Object, String> {
         let tree = self.tree;
         let Some(said) = tree.said(id, &[]).find(|said| tree.word(*said) != "description") else {
@@ -317,7 +325,8 @@ impl<'a, 't> Books<'a, 't> {
         Ok(Object { surely: surely.into_iter().filter(forwarded).collect(), ..Object::default() })
     }
 
-    /// The wildcards of an address, written out if they make few enough prefixes.
+    /// Expands the wildcards of an address to prefixes. If a limit is exceeded, returns only their covering
+    /// prefixes, as possible matches.
     fn wildcards(&mut self, id: Id, all: &[Wildcard]) -> Object {
         let count = all.iter().fold(0, |sum: usize, one| sum.saturating_add(one.count()));
         let why = match self.wildcard_prefixes_left.checked_sub(count) {
@@ -343,7 +352,7 @@ impl<'a, 't> Books<'a, 't> {
         }
     }
 
-    /// What the members of a set stand for; they are in its own book.
+    /// Returns the union of a set's members, which are looked up in the set's own address book.
     fn members(&mut self, set: Id, book: Option<Id>, depth: u32) -> Object {
         let tree = self.tree;
         let mut all = Object::default();

@@ -1,4 +1,4 @@
-//! Applications and application sets: what they match, and the applications that say it here.
+//! Resolves Junos applications and application sets, and writes the equivalent Tidegate applications.
 
 use super::super::draft::{Draft, DraftApplication, DraftSeconds, DraftTerm, NameBook};
 use super::predefined::PREDEFINED;
@@ -11,23 +11,23 @@ use tidegate_rules::addr::proto;
 use tidegate_rules::predefined;
 use tidegate_rules::predefined::FTP_CONTROL_PORT;
 
-/// Sets within sets are followed so deep.
+/// Maximum nesting depth of application sets.
 const DEPTH_MAX: u32 = 32;
-/// Most terms of an application here.
+/// Maximum number of terms in a Tidegate application.
 const TERMS_MAX: usize = 1024;
 const TCP: u32 = proto::TCP as u32;
-/// Protocols that one of our predefined applications matches as a whole.
+/// Protocols for which a predefined Tidegate application matches all traffic.
 const WHOLE: [(u32, &str); 5] =
     [(TCP, "tcp-any"), (17, "udp-any"), (132, "sctp-any"), (47, "gre"), (50, "esp")];
 
-/// What an application or a set stands for.
+/// A resolved application or application set.
 #[derive(Clone, Debug, Default)]
 struct App {
-    /// Applications of the policy file that match what it surely matches.
+    /// Names of the Tidegate applications that cover the certain matches.
     surely: Vec<String>,
-    /// Their terms.
+    /// The terms of the applications in `surely`.
     terms: BTreeSet<DraftTerm>,
-    /// What it may match beside that.
+    /// Additional traffic that the application may match.
     possibly: BTreeSet<Wider>,
     doubts: Vec<UnknownPart>,
 }
@@ -37,14 +37,14 @@ pub(super) struct JunosApplications<'a, 't> {
     tree: &'a WordTree<'t>,
     top: Id,
     apps: BTreeMap<String, Rc<App>>,
-    /// Applications written on demand.
+    /// Names of the applications that were generated on demand.
     written: BTreeMap<Wider, String>,
     names: NameBook,
     ftp_off: bool,
 }
 
 impl<'a, 't> JunosApplications<'a, 't> {
-    /// Writes all applications that the configuration defines.
+    /// Creates the resolver, and writes all applications that the configuration defines to `draft`.
     pub(super) fn new(tree: &'a WordTree<'t>, top: Id, ftp_off: bool, draft: &mut Draft) -> Self {
         let mut applications = JunosApplications {
             tree,
@@ -60,7 +60,7 @@ impl<'a, 't> JunosApplications<'a, 't> {
         applications
     }
 
-    /// What a rule writes for the applications at the end of `list`.
+    /// Returns a rule's application list for the names under `list`, and writes applications as needed.
     pub(super) fn side(
         &mut self,
         list: Option<Id>,
@@ -86,7 +86,7 @@ impl<'a, 't> JunosApplications<'a, 't> {
                 wider.insert(Wider::Any);
                 continue;
             };
-            // What the vendor defines has no line of its own.
+            // Predefined applications have no source line, so report the line that refers to them.
             let here = |doubt: &UnknownPart| UnknownPart {
                 line: if doubt.line == 0 { tree.line(value) } else { doubt.line },
                 ..doubt.clone()
@@ -104,7 +104,7 @@ impl<'a, 't> JunosApplications<'a, 't> {
         RuleSide::of(names)
     }
 
-    /// Just what these applications match; else why that is not known.
+    /// Returns the exact terms of the named applications, or the reason why they cannot be determined.
     pub(super) fn terms(&mut self, names: &[&str]) -> Result<Vec<DraftTerm>, String> {
         let mut terms = Vec::new();
         for name in names {
@@ -120,7 +120,8 @@ impl<'a, 't> JunosApplications<'a, 't> {
         Ok(terms)
     }
 
-    /// What a rule writes to match at least these terms; without any, everything.
+    /// Returns the name of an application that matches at least `terms`, writing it if needed. Returns `any`
+    /// if `terms` is empty or too long.
     pub(super) fn matching(&mut self, name: &str, terms: Vec<DraftTerm>, draft: &mut Draft) -> String {
         let fits = (1..=TERMS_MAX).contains(&terms.len());
         self.write(if fits { Wider::Terms(name.to_owned(), terms) } else { Wider::Any }, draft)
@@ -152,7 +153,8 @@ impl<'a, 't> JunosApplications<'a, 't> {
         name
     }
 
-    /// An application or a set by its name.
+    /// Resolves an application or application set by name. Returns `None` if it is neither defined nor
+    /// predefined.
     fn find(&mut self, name: &str, depth: u32, draft: &mut Draft) -> Option<Rc<App>> {
         if let Some(known) = self.apps.get(name) {
             return Some(known.clone());
@@ -169,7 +171,7 @@ impl<'a, 't> JunosApplications<'a, 't> {
             if depth == 0 {
                 unknown("is nested too deeply")
             } else {
-                // A set within itself finds this.
+                // Cache a placeholder first, so that a set that contains itself resolves to this error.
                 self.apps.insert(name.to_owned(), Rc::new(unknown("contains itself")));
                 self.members(set, depth - 1, draft)
             }
@@ -220,7 +222,8 @@ impl<'a, 't> JunosApplications<'a, 't> {
         all
     }
 
-    /// One of the vendor's own, perhaps with another timeout: ours where it is the same.
+    /// Resolves a predefined Junos application, optionally with a custom timeout. Uses a predefined Tidegate
+    /// application if one is equivalent.
     fn vendors(&mut self, name: &str, timeout: Option<DraftSeconds>, draft: &mut Draft) -> Option<App> {
         let (_, said) = PREDEFINED.iter().find(|(theirs, _)| *theirs == name)?;
         let is_ftp = self.ftp_off && name == "junos-ftp";
@@ -284,7 +287,7 @@ impl<'a, 't> JunosApplications<'a, 't> {
         Some(app)
     }
 
-    /// An application that the configuration defines.
+    /// Converts and writes an application that the configuration defines.
     fn own(&mut self, id: Id, draft: &mut Draft) -> App {
         let tree = self.tree;
         let name = tree.word(id);
@@ -295,7 +298,7 @@ impl<'a, 't> JunosApplications<'a, 't> {
         };
         let mut terms = tree.below(id, &["term"]).map(|term| terms::read(tree, term)).collect::<Vec<_>>();
         if terms.is_empty() && !has_match(id) {
-            // The vendor's application with another timeout.
+            // This may be a predefined application with only its timeout overridden.
             if let Some(app) = self.vendors(name, whole.timeout, draft) {
                 return app;
             }
@@ -315,14 +318,14 @@ impl<'a, 't> JunosApplications<'a, 't> {
             );
             let Some(term) = exact else { continue };
             app.terms.insert(term.clone());
-            // One's own application has the helper only where it names it.
+            // In Junos, a custom application uses the FTP ALG only if it requests the ALG explicitly.
             let alg = match alg {
                 None if is_ftp(&term) => Some("ignore"),
                 Some("ftp") if self.ftp_off => Some("ignore"),
                 alg => alg,
             };
             let alg = alg.filter(|alg| *alg != "ftp" || term.protocol == TCP);
-            // An application here has one timeout and one helper.
+            // A Tidegate application has one timeout and one ALG, so group the terms by these.
             match parts.iter_mut().find(|part| part.inactivity_timeout == timeout && part.alg == alg) {
                 Some(part) => part.term.push(term),
                 None => parts.push(DraftApplication {
@@ -334,7 +337,7 @@ impl<'a, 't> JunosApplications<'a, 't> {
             }
         }
         if PREDEFINED.iter().any(|(theirs, _)| *theirs == name) {
-            // The vendor adds its own terms to these.
+            // Junos merges these terms with the predefined ones.
             let why = format!(
                 "application {name} redefines a predefined Junos application. Junos combines the two \
                  definitions, so the import cannot tell what the application matches"
@@ -351,7 +354,7 @@ impl<'a, 't> JunosApplications<'a, 't> {
     }
 }
 
-/// Whether a term holds the port that the helper for FTP reads by itself.
+/// Returns true if the term includes the FTP control port, on which the FTP ALG is enabled by default.
 fn is_ftp(term: &DraftTerm) -> bool {
     let holds = |ports: &str| {
         let (first, last) = ports.split_once('-').unwrap_or((ports, ports));

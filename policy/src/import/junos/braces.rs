@@ -1,4 +1,4 @@
-//! A configuration in braces, as `show configuration` prints it.
+//! Parses the curly-brace format that `show configuration` prints.
 
 use super::super::ImportRefusal;
 use super::super::words::{TextPiece, Words};
@@ -11,9 +11,9 @@ struct BracesReader<'t> {
     tree: WordTree<'t>,
     read: ReadCommands,
     place: GrammarPlace,
-    /// The places outside, and the lines where their blocks began.
+    /// Stack of the enclosing parser positions, each with the line on which the nested block was opened.
     outside: Vec<(GrammarPlace, u32)>,
-    /// The statement that is being read, and its line.
+    /// The tokens of the current statement, which starts on `line`.
     tokens: Vec<JunosToken<'t>>,
     line: u32,
 }
@@ -54,7 +54,7 @@ pub(super) fn read(text: &str) -> Result<(WordTree<'_>, ReadCommands), ImportRef
     Ok((reader.tree, reader.read))
 }
 
-/// Passes over lines that a terminal shows around the configuration.
+/// Skips blank lines, prompts and banners in a terminal transcript.
 fn skip_session(words: &mut Words<'_>) {
     loop {
         let line = words.rest_of_line();
@@ -103,7 +103,7 @@ impl<'t> BracesReader<'t> {
     }
 
     fn close(&mut self, line: u32) -> Result<(), ImportRefusal> {
-        // The last statement of a block may lack its semicolon.
+        // The last statement of a block may omit its semicolon.
         self.finish()?;
         let Some((outside, _)) = self.outside.pop() else {
             return Err(ImportRefusal::new(line, "unmatched `}`").help("export the whole configuration"));
@@ -112,7 +112,8 @@ impl<'t> BracesReader<'t> {
         Ok(())
     }
 
-    /// Takes the statement in. The answer is where its block stands.
+    /// Adds the current statement to the tree. Returns the position for a block that follows it, or `None` if
+    /// there is no statement.
     fn finish(&mut self) -> Result<Option<GrammarPlace>, ImportRefusal> {
         let all = std::mem::take(&mut self.tokens);
         let mut words = all.as_slice();
@@ -120,7 +121,8 @@ impl<'t> BracesReader<'t> {
         while let Some(JunosToken::Word(tag)) = words.first() {
             match tag.as_ref() {
                 "inactive:" => inactive = true,
-                // Who writes filters by a program marks them so; the file holds the whole part.
+                // Generated firewall filters use these tags. The file still contains the complete subtree, so
+                // the tags can be ignored.
                 "protect:" | "replace:" => {}
                 "delete:" | "rename:" | "insert:" => {
                     let said = format!(

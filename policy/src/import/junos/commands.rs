@@ -1,5 +1,5 @@
-//! A configuration as commands: `set` lines, as `show configuration | display set` prints them, and what people type
-//! or paste beside them.
+//! Parses a configuration given as CLI commands: the `set` lines of `show configuration | display set`, and
+//! other lines of a typed or pasted session.
 
 use super::super::ImportRefusal;
 use super::super::words::{TextPiece, Words};
@@ -7,13 +7,13 @@ use super::grammar::{JunosToken, START, Touch, follow};
 use super::tree::{Id, ROOT, WordTree};
 use std::borrow::Cow;
 
-/// Commands that change the configuration.
+/// Supported commands that change the configuration.
 pub(super) const CHANGES: [&str; 5] = ["set", "delete", "deactivate", "activate", "insert"];
-/// Commands that change it in another way than by one path.
+/// Unsupported commands, whose effect is not confined to a single configuration path.
 const REFUSED: [&str; 7] = ["load", "rollback", "rename", "copy", "replace", "wildcard", "up"];
-/// The parts that an import reads, or that can hold them.
+/// The top-level hierarchies that the importer reads, or that can contain such hierarchies.
 const READ: [&str; 5] = ["security", "applications", "groups", "logical-systems", "tenants"];
-/// Commands that leave it as it is.
+/// Commands that do not change the configuration and are ignored.
 const SILENT: [&str; 16] = [
     "configure",
     "commit",
@@ -32,7 +32,7 @@ const SILENT: [&str; 16] = [
     "monitor",
     "exit-configuration-mode",
 ];
-/// How lines begin that the device prints by itself.
+/// Prefixes of lines that are output from the device.
 const PRINTED: [&str; 12] = [
     "{master",
     "{primary",
@@ -48,18 +48,18 @@ const PRINTED: [&str; 12] = [
     "warning:",
 ];
 
-/// What the commands leave to say.
+/// Per-line parse results for the import report.
 #[derive(Debug, Default)]
 pub(super) struct ReadCommands {
-    /// Lines that are no command.
+    /// Lines that are not commands.
     pub(super) strays: Vec<u32>,
-    /// Lines that deactivate or delete what is not there.
+    /// Lines whose command refers to a statement that does not exist.
     pub(super) idle: Vec<u32>,
-    /// Each `set` line, and its last word.
+    /// The line number of each `set` command, with the tree node of its last word.
     pub(super) lines: Vec<(u32, Id)>,
 }
 
-/// A command line without the prompt before it.
+/// Strips a leading CLI prompt from the line.
 pub(super) fn command(line: &str) -> &str {
     let line = line.trim_start();
     let Some(end) = line.find(['#', '>', '%']) else { return line };
@@ -71,17 +71,18 @@ pub(super) fn command(line: &str) -> &str {
 struct CommandSession<'t> {
     tree: WordTree<'t>,
     read: ReadCommands,
-    /// Where `edit` has gone, and where it was before.
+    /// The current `edit` level. `levels_before` is the stack of previous levels.
     level: Vec<JunosToken<'t>>,
     levels_before: Vec<Vec<JunosToken<'t>>>,
-    /// Deactivated before it was there.
+    /// The lines and paths of `deactivate` commands whose statement did not exist yet.
     early: Vec<(u32, Vec<JunosToken<'t>>)>,
     has_changed: bool,
-    /// A line after a change that is no command: most often the end of the line before.
+    /// The first non-command line after a configuration change. Usually this is the wrapped end of the
+    /// previous line.
     cut: Option<u32>,
 }
 
-/// Carries the commands out, on an empty configuration.
+/// Executes the commands, starting from an empty configuration.
 pub(super) fn read(text: &str) -> Result<(WordTree<'_>, ReadCommands), ImportRefusal> {
     let mut session = CommandSession {
         tree: WordTree::new(),
@@ -125,7 +126,7 @@ pub(super) fn read(text: &str) -> Result<(WordTree<'_>, ReadCommands), ImportRef
     Ok((session.tree, session.read))
 }
 
-/// The words of a line.
+/// Tokenizes the rest of the current line.
 fn tokens<'t>(words: &mut Words<'t>) -> Result<Vec<JunosToken<'t>>, ImportRefusal> {
     let mut tokens = Vec::new();
     let mut list: Option<Vec<_>> = None;
@@ -144,7 +145,7 @@ fn tokens<'t>(words: &mut Words<'t>) -> Result<Vec<JunosToken<'t>>, ImportRefusa
     }
 }
 
-/// Whether a path leads to a part that is read.
+/// Returns true if the path starts with one of the hierarchies in `READ`.
 fn is_read(path: &[JunosToken<'_>]) -> bool {
     matches!(path.first(), Some(JunosToken::Word(part)) if READ.contains(&part.as_ref()))
 }
@@ -177,7 +178,7 @@ impl<'t> CommandSession<'t> {
                 Ok(())
             }
             verb if SILENT.contains(&verb) => Ok(()),
-            // What `set cli screen-length 0` sets is no configuration.
+            // Commands such as `set cli screen-length 0` do not change the configuration.
             "set" if matches!(path.first(), Some(JunosToken::Word(word)) if word == "cli") => Ok(()),
             verb if CHANGES.contains(&verb) => self.change(line, verb, path),
             "rename" | "copy" if !is_read(&path) => Ok(()),
@@ -230,7 +231,7 @@ impl<'t> CommandSession<'t> {
         Ok(())
     }
 
-    /// `insert PATH policy a before policy b`.
+    /// Executes a command such as `insert PATH policy a before policy b`.
     fn insert(&mut self, line: u32, path: &[JunosToken<'t>]) -> Result<(), ImportRefusal> {
         let wrong = |said: &str| {
             let help = "load and commit this file on the device, then export with `show configuration | \

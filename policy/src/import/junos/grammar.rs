@@ -1,46 +1,48 @@
-//! Which words of the configuration take a value, a name or a block: what makes `set` lines and braces one tree.
+//! The Junos grammar: specifies which keywords take a value, a name or a block, so that `set` commands and
+//! the curly-brace format produce the same tree.
 //!
-//! Only the parts that an import reads are here. Below every other word, each word stands below the one before.
+//! Only the hierarchies that the importer reads are described. Under any other keyword, each word becomes a
+//! child of the previous word.
 
 use super::super::ImportRefusal;
 use super::tree::{Id, ROOT, SourceWord, WordTree};
 
-/// A word, or the words of `[ a b ]`.
+/// A single word, or a list such as `[ a b ]`.
 #[derive(Clone, Debug)]
 pub(super) enum JunosToken<'t> {
     Word(SourceWord<'t>),
     List(Vec<SourceWord<'t>>),
 }
 
-/// What follows a word.
+/// The syntax that follows a keyword.
 #[derive(Clone, Copy, Debug)]
 enum Form {
-    /// Nothing: `tcp-rst`.
+    /// No argument: `tcp-rst`.
     Flag,
-    /// One value; a later one replaces it: `protocol tcp`.
+    /// One value, which a later value replaces: `protocol tcp`.
     Value,
-    /// Values that add up: `source-address [ a b ]`.
+    /// Values that accumulate: `source-address [ a b ]`.
     List,
-    /// Values that add up, each perhaps with its end: `destination-port 8000 to 8010`.
+    /// Values or ranges that accumulate: `destination-port 8000 to 8010`.
     Ranges,
-    /// Statements: `match`.
+    /// A block of statements: `match`.
     Block(&'static [JunosStatement]),
-    /// A name, then statements: `policy web`.
+    /// A name and a block of statements: `policy web`.
     Named(&'static [JunosStatement]),
-    /// `from-zone a to-zone b`, then statements.
+    /// `from-zone a to-zone b` and a block of statements.
     ZonePair,
-    /// A name, then a whole configuration: `groups g`.
+    /// A name and a complete nested configuration: `groups g`.
     Configuration,
-    /// Anything.
+    /// Arbitrary words.
     Any,
 }
 
 #[derive(Debug)]
 struct JunosStatement {
-    /// Empty: any word.
+    /// The keyword. An empty string matches any word.
     word: &'static str,
     form: Form,
-    /// Of the statements with the same number, other than 0, only one can be set.
+    /// Statements with the same non-zero value are mutually exclusive.
     one_of: u8,
 }
 
@@ -192,45 +194,47 @@ static GROUPS: &[JunosStatement] = &[is("apply-groups", List), is("apply-groups-
 static VALUES: &[JunosStatement] = &[is("", Flag)];
 static ONE_VALUE: &[JunosStatement] = &[either("", Flag)];
 
-/// What may stand at a place.
+/// The syntax that is valid under a tree node.
 #[derive(Clone, Copy, Debug)]
 enum AllowedBelow {
     Statements(&'static [JunosStatement]),
-    /// A name that stands in a line of its own: `address-book { global { ... } }`.
+    /// Names, each followed by a block of these statements: `address-book { global { ... } }`.
     Names(&'static [JunosStatement]),
     Anything,
 }
 
-/// A place in the tree where statements begin.
+/// A parser position: a tree node and the syntax that is valid under it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct GrammarPlace {
     pub(super) node: Id,
     below: AllowedBelow,
 }
 
-/// The top of the configuration.
+/// The parser position at the top level of the configuration.
 pub(super) const START: GrammarPlace = GrammarPlace { node: ROOT, below: AllowedBelow::Statements(TOP) };
 
-/// A statement that was found or made.
+/// The result of finding or creating a statement.
 #[derive(Debug)]
 pub(super) struct GrammarStep {
-    /// What it stands for: its last word, each value of a list, or the word before a single value.
+    /// The nodes that represent the statement: its last word, each value of a list, or the keyword of a
+    /// single value.
     pub(super) ends: Vec<Id>,
-    /// Where the words after it stand.
+    /// The position at which the remaining words of the line are parsed.
     pub(super) after: GrammarPlace,
-    /// Where a block in braces after it stands.
+    /// The position at which a following curly-brace block is parsed.
     pub(super) inner: GrammarPlace,
 }
 
-/// Whether words that are not there are made.
+/// Specifies whether missing tree nodes are created.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Touch {
     Find,
-    /// On behalf of that line.
+    /// Creates missing nodes, and records this source line in them.
     Make(u32),
 }
 
-/// Follows a path of several statements. `None`: it is not there.
+/// Walks a path of statements and returns the last step. Returns `None` if the path is empty or does not
+/// exist.
 pub(super) fn follow<'t>(
     tree: &mut WordTree<'t>,
     mut at: GrammarPlace,
@@ -246,7 +250,8 @@ pub(super) fn follow<'t>(
     Ok(found)
 }
 
-/// Takes the first statement of `words`.
+/// Consumes the first statement of `words`, and finds or creates its nodes. Returns `None` if the statement
+/// is not found.
 pub(super) fn statement<'t>(
     tree: &mut WordTree<'t>,
     at: GrammarPlace,
@@ -260,7 +265,8 @@ pub(super) fn statement<'t>(
     let Some(JunosToken::Word(word)) = words.first() else { return chain(tree, at.node, words, touch) };
     let all = known.iter().take_while(|s| !s.word.is_empty()).chain(GROUPS).chain(known);
     let Some(found) = all.into_iter().find(|s| s.word.is_empty() || s.word == word.as_ref()) else {
-        // The device takes unique beginnings of words. Passed over, such a statement would be missing.
+        // Junos accepts unique abbreviations of keywords. Reject them, because the statement would otherwise
+        // be silently ignored.
         if let (Some(whole), Touch::Make(line)) =
             (known.iter().find(|s| s.word.starts_with(word.as_ref())), touch)
         {
@@ -282,7 +288,7 @@ pub(super) fn statement<'t>(
         List => values(tree, at, within(AllowedBelow::Statements(VALUES)), 0, words, touch),
         Ranges => {
             let is_to = |at: usize| matches!(words.get(at), Some(JunosToken::Word(word)) if word == "to");
-            // An export has `to` in a line of its own, too.
+            // In an export, `to` can also appear on a separate line, without the first value.
             let length = (0..2).find(|at| is_to(*at)).map_or(1, |at| at + 2);
             let (range, rest) = words.split_at(length.min(words.len()));
             *words = rest;
@@ -306,7 +312,7 @@ pub(super) fn statement<'t>(
     }
 }
 
-/// A name and its block; without a name, the block holds names.
+/// Consumes a name and enters its block. If no name follows, the block that follows contains the names.
 fn named<'t>(
     tree: &mut WordTree<'t>,
     node: Id,
@@ -329,7 +335,7 @@ fn named<'t>(
     Ok(Some(GrammarStep { ends: vec![node], after: inner, inner }))
 }
 
-/// The value or values of the statement at `inner`.
+/// Consumes the value or value list of the statement at `inner`.
 fn values<'t>(
     tree: &mut WordTree<'t>,
     at: GrammarPlace,
@@ -360,13 +366,13 @@ fn values<'t>(
             .help("find that line, and remove the values that are not set"));
     }
     if one_of != 0 {
-        // The one value is the statement.
+        // A single-valued statement is represented by its keyword node.
         ends = vec![inner.node];
     }
     Ok(Some(GrammarStep { ends, after: at, inner }))
 }
 
-/// Each word below the one before.
+/// Consumes all remaining words, treating each as a child of the previous word.
 fn chain<'t>(
     tree: &mut WordTree<'t>,
     mut node: Id,

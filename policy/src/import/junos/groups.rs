@@ -1,34 +1,35 @@
-//! `apply-groups`: statements that a part of the configuration takes over from `groups`.
+//! Expands `apply-groups`, through which a hierarchy inherits statements from configuration groups.
 //!
-//! Its own statements count before a group's, those of an inner `apply-groups` before an outer one's, and of several
-//! groups the first named. What a group adds to a list with an order stands behind what is there.
+//! Explicit statements take precedence over inherited ones, an inner `apply-groups` over an outer one, and an
+//! earlier group over a later one. Inherited entries of an ordered list are appended after the existing
+//! entries.
 
 use super::super::ImportRefusal;
 use super::tree::{Id, ROOT, SourceWord, WordTree};
 
-/// What the groups leave to say.
+/// Results of the group expansion, for the import report.
 #[derive(Debug, Default)]
 pub(super) struct Inherited {
-    /// Groups that are applied and not in the file, with the line that applies them.
+    /// Groups that are applied but not defined in the file, each with the line that applies it.
     pub(super) missing: Vec<(u32, String)>,
-    /// The group that stands for `${node}`.
+    /// The group that was substituted for `${node}`.
     pub(super) node: Option<String>,
-    /// Groups that were applied.
     pub(super) applied: Vec<Id>,
 }
 
-/// A group's part that belongs to the place where one is, and the group.
+/// A configuration group, and its subtree that corresponds to the node being expanded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct GroupPart {
     group: Id,
     part: Id,
 }
 
-/// Fills in what `groups` adds to `top`, a whole configuration, in the parts that are read.
+/// Adds inherited statements to the configuration at `top`. Only the hierarchies in `parts` are expanded
+/// recursively.
 pub(super) fn inherit(tree: &mut WordTree<'_>, top: Id, parts: &[&str]) -> Result<Inherited, ImportRefusal> {
     let mut inherited = Inherited::default();
     let mut path = Vec::new();
-    // The path of a logical system within a group is the same as within the whole.
+    // A logical system has the same path inside a group as in the main configuration.
     let mut above = Some(top);
     while let Some(id) = above.filter(|id| *id != ROOT) {
         path.insert(0, tree.word_of(id));
@@ -55,7 +56,7 @@ pub(super) fn inherit(tree: &mut WordTree<'_>, top: Id, parts: &[&str]) -> Resul
     }
 }
 
-/// Fills one place, then what is below it.
+/// Adds inherited statements to the node `at`, and then recursively to its children.
 fn fill<'t>(
     tree: &mut WordTree<'t>,
     at: Id,
@@ -69,7 +70,7 @@ fn fill<'t>(
     }
     let mut sources = named(tree, at, path, inherited);
     sources.extend(outer);
-    // A group may apply groups itself.
+    // A group may itself apply other groups.
     let mut next = 0;
     while let Some(source) = sources.get(next).copied() {
         let more = named(tree, source.part, path, inherited);
@@ -100,7 +101,8 @@ fn fill<'t>(
     Ok(())
 }
 
-/// Adds a word of a group where it is missing; what is below it follows later.
+/// Copies the group's node `part` under `at`, unless an existing statement takes precedence. The caller
+/// copies the children later.
 fn add(tree: &mut WordTree<'_>, at: Id, part: Id) -> Result<(), ImportRefusal> {
     let word = tree.word_of(part);
     if pattern(&word).is_some() || word.starts_with("apply-groups") {
@@ -108,7 +110,7 @@ fn add(tree: &mut WordTree<'_>, at: Id, part: Id) -> Result<(), ImportRefusal> {
     }
     match tree.find(at, &word) {
         Some(own) if !tree.is_inactive(own) => return Ok(()),
-        // What is inactive is as if it were not there.
+        // An inactive statement is treated as absent.
         Some(own) => tree.remove(own),
         None => {}
     }
@@ -118,12 +120,13 @@ fn add(tree: &mut WordTree<'_>, at: Id, part: Id) -> Result<(), ImportRefusal> {
     Ok(())
 }
 
-/// The parts of the groups that are applied at this place.
+/// Returns the subtrees at `path` of the groups that `apply-groups` lists at the node `at`. Records applied
+/// and missing groups in `inherited`.
 fn named(tree: &WordTree<'_>, at: Id, path: &[SourceWord<'_>], inherited: &mut Inherited) -> Vec<GroupPart> {
     let mut sources = Vec::new();
     for applied in tree.below(at, &["apply-groups"]) {
         let name = match tree.word(applied) {
-            // Both nodes of a pair have their own group.
+            // Each node of a chassis cluster has its own group. Use the first.
             "${node}" => "node0",
             name => name,
         };
@@ -149,12 +152,12 @@ fn named(tree: &WordTree<'_>, at: Id, path: &[SourceWord<'_>], inherited: &mut I
     sources
 }
 
-/// The parts of groups that belong to a word below.
+/// Descends one level in each group, to the children that match `word`.
 fn narrowed(tree: &WordTree<'_>, sources: &[GroupPart], word: &str) -> Vec<GroupPart> {
     sources.iter().flat_map(|source| parts(tree, *source, &patterns(tree, *source), word)).collect()
 }
 
-/// The patterns, such as `<*>`, that a group has at a place.
+/// Returns the children of a group's subtree that are wildcard patterns, such as `<*>`.
 fn patterns(tree: &WordTree<'_>, source: GroupPart) -> Vec<Id> {
     let is_pattern = |id: &Id| pattern(tree.word(*id)).is_some();
     tree.children(source.part).filter(is_pattern).collect()
@@ -164,7 +167,8 @@ fn pattern(word: &str) -> Option<&str> {
     word.strip_prefix('<')?.strip_suffix('>')
 }
 
-/// What a group has below a place for that word: by its name, then by patterns that fit.
+/// Returns the children of a group's subtree that match `word`: first the exact match, then matching
+/// patterns.
 fn parts(tree: &WordTree<'_>, source: GroupPart, patterns: &[Id], word: &str) -> Vec<GroupPart> {
     let same = tree.at(source.part, &[word]);
     let fits = |id: &Id| pattern(tree.word(*id)).is_some_and(|p| fits(p.as_bytes(), word.as_bytes()));
@@ -172,10 +176,10 @@ fn parts(tree: &WordTree<'_>, source: GroupPart, patterns: &[Id], word: &str) ->
     same.into_iter().chain(fitting).map(|part| GroupPart { part, ..source }).collect()
 }
 
-/// Whether a shell pattern fits: `*`, `?`, `[a-z]`, `[!a]`.
+/// Returns true if `word` matches a glob pattern. Supports `*`, `?`, `[a-z]` and `[!a]`.
 fn fits(pattern: &[u8], word: &[u8]) -> bool {
     let (mut p, mut w) = (0, 0);
-    // Where to go on with one more byte for the last `*`.
+    // Backtracking position for the last `*`, as (pattern index, word index).
     let mut star = None;
     while w < word.len() {
         if pattern.get(p) == Some(&b'*') {
@@ -193,7 +197,7 @@ fn fits(pattern: &[u8], word: &[u8]) -> bool {
     pattern[p..].iter().all(|b| *b == b'*')
 }
 
-/// The length of the pattern's first element, if the byte fits it.
+/// Returns the length of the pattern's first element if that element matches `byte`.
 fn element(pattern: &[u8], byte: u8) -> Option<usize> {
     match pattern {
         [b'?', ..] => Some(1),

@@ -1,4 +1,4 @@
-//! `host-inbound-traffic`, what zones may reach of the firewall itself, as `services` of zones.
+//! Converts `host-inbound-traffic`, which controls access to the firewall itself, to the `services` of zones.
 
 use super::super::draft::{Draft, DraftService};
 use super::super::report::{Effect, ImportReport};
@@ -11,7 +11,8 @@ const BLOCK: &str = "host-inbound-traffic";
 const NO_SSH: &str = "No zone allows SSH: with this policy, you can log in to a node only on its console \
     or through an interface that is not a [[port]]";
 
-/// System services and protocols, and what they are called here. Empty: it is always let in here.
+/// Maps Junos system services and protocols to Tidegate names. An empty name means that Tidegate always
+/// permits the traffic.
 const NAMES: [(&str, &str); 24] = [
     ("bfd", "bfd"),
     ("bgp", "bgp"),
@@ -38,11 +39,11 @@ const NAMES: [(&str, &str); 24] = [
     ("traceroute", "traceroute"),
     ("vrrp", "vrrp"),
 ];
-/// Those of [`NAMES`] that `all` means among protocols; among system services it means the others.
+/// The entries of [`NAMES`] that `protocols all` includes. `system-services all` includes the others.
 const PROTOCOLS: [&str; 9] =
     ["bfd", "bgp", "igmp", "ndp", "ospf", "ospf3", "pim", "router-discovery", "vrrp"];
 
-/// A service by its name in the policy, and an address family by its name in Junos.
+/// A Tidegate service name and a Junos address family name.
 type FamilyService = (&'static str, &'static str);
 
 /// Writes the services of all zones. A zone without `host-inbound-traffic` gets none, as in Junos.
@@ -65,7 +66,8 @@ pub(super) fn write(
     for zone in all {
         blocks(zone).for_each(|block| judge(tree, block, &mut judged));
         let own = tree.at(zone, &[BLOCK]);
-        // That of an interface counts in place of its zone's. Here a zone is one: what all its interfaces let in.
+        // An interface's block overrides the zone's block. Tidegate has no per-interface services, so use the
+        // intersection of all interfaces.
         let lets_in =
             |block: Option<Id>| block.map_or(BTreeSet::new(), |block| services(tree, block, ipv4_only));
         let each =
@@ -102,7 +104,8 @@ pub(super) fn write(
     judged
 }
 
-/// Returns the sources of each service that no filter may deny, and reports the other services as left out.
+/// Returns the source prefixes of each service that no filter may deny, and reports the other services as
+/// omitted.
 fn unfiltered(
     services: BTreeSet<FamilyService>,
     zone: &str,

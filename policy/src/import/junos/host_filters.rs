@@ -8,9 +8,9 @@ use super::tree::{Id, WordTree};
 pub(super) struct HostFilter<'a> {
     pub(super) line: u32,
     pub(super) description: String,
-    /// `None`: every zone.
+    /// `None` matches all zones.
     zone: Option<&'a str>,
-    /// `inet` or `inet6`. `None`: both.
+    /// `inet`, `inet6`, or `None` for both.
     family: Option<&'a str>,
 }
 
@@ -20,7 +20,7 @@ impl HostFilter<'_> {
     }
 }
 
-/// Returns all such filters and policies of the configuration.
+/// Returns the input filters and `junos-host` policies that may deny traffic to the firewall.
 pub(super) fn find<'a>(tree: &'a WordTree<'_>, top: Id, units: &Units<'a>) -> Vec<HostFilter<'a>> {
     let mut found: Vec<HostFilter<'a>> = Vec::new();
     let ranges: Vec<Id> = tree.said(top, &["interfaces", "interface-range"]).collect();

@@ -1,10 +1,10 @@
-//! Logical interfaces: their zones, routing instances and IPv4 addresses.
+//! Reads logical interfaces with their zones, routing instances and IPv4 addresses.
 
 use super::tree::{Id, WordTree};
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-/// The routing instance of interfaces that no other one names.
+/// The routing instance of interfaces that are not assigned to another instance.
 pub(super) const MAIN_INSTANCE: &str = "default";
 
 /// A logical interface, such as `ge-0/0/0.0`.
@@ -12,15 +12,15 @@ pub(super) const MAIN_INSTANCE: &str = "default";
 pub(super) struct Unit<'a> {
     pub(super) zone: Option<&'a str>,
     instance: Option<&'a str>,
-    /// The one that `source-nat interface` gives is the first.
+    /// The primary address, which `source-nat interface` uses, comes first.
     pub(super) addresses: Vec<Ipv4Addr>,
-    /// Those of VRRP.
+    /// VRRP virtual addresses.
     pub(super) virtual_addresses: Vec<Ipv4Addr>,
-    /// It is switched off, or has other families only.
+    /// True if the interface is disabled or has only non-IPv4 address families.
     pub(super) lacks_ipv4: bool,
 }
 
-/// The interfaces that forward, by their full name.
+/// The logical interfaces that forward transit traffic, keyed by name including the unit number.
 #[derive(Debug)]
 pub(super) struct Units<'a>(BTreeMap<String, Unit<'a>>);
 
@@ -60,9 +60,9 @@ impl<'a> Units<'a> {
         self.all().filter(move |(_, unit)| zone == "any" || unit.zone == Some(zone))
     }
 
-    /// The units of an interface.
+    /// Returns the logical units of a physical interface.
     pub(super) fn of_interface(&self, name: &str) -> impl Iterator<Item = (&String, &Unit<'a>)> {
-        // `/` is the character behind `.`.
+        // `/` follows `.` in ASCII, so this range covers all names with the prefix.
         self.0.range(format!("{name}.")..format!("{name}/"))
     }
 
@@ -70,19 +70,19 @@ impl<'a> Units<'a> {
         self.0.get(&full_name(name))?.zone
     }
 
-    /// The zones of a routing instance: all interfaces of a zone are in the same one.
+    /// Returns the zones of a routing instance. All interfaces of a zone belong to the same instance.
     pub(super) fn zones_in(&self, instance: &str) -> impl Iterator<Item = &'a str> {
         let its = self.0.values().filter(move |unit| unit.instance.unwrap_or(MAIN_INSTANCE) == instance);
         its.filter_map(|unit| unit.zone)
     }
 }
 
-/// A name without a unit means unit 0.
+/// Appends the default unit 0 to an interface name that has no unit number.
 pub(super) fn full_name(name: &str) -> String {
     if name.contains('.') { name.to_owned() } else { format!("{name}.0") }
 }
 
-/// `lo0` and management ports are the firewall's own, and forward nothing.
+/// Returns true for `lo0` and management interfaces, which do not forward transit traffic.
 pub(super) fn is_own(name: &str) -> bool {
     ["lo0", "fxp", "em", "me0", "vme"].iter().any(|own| name.starts_with(own))
 }
@@ -90,7 +90,7 @@ pub(super) fn is_own(name: &str) -> bool {
 fn read<'a>(tree: &WordTree<'_>, interface: Id, unit: Id) -> Unit<'a> {
     let host = |id: Id| tree.word(id).split('/').next()?.parse::<Ipv4Addr>().ok();
     let said = || tree.said(unit, &["family", "inet", "address"]);
-    // Without `primary` it is the lowest one.
+    // If no address is marked `primary`, the lowest address is the primary one.
     let ranked = said().filter_map(|id| Some((tree.at(id, &["primary"]).is_none(), host(id)?)));
     let mut ranked: Vec<_> = ranked.collect();
     ranked.sort_unstable();

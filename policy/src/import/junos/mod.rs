@@ -1,18 +1,19 @@
-//! Junos: a configuration becomes a tree, groups are applied to it, and policies are written from it.
+//! Junos importer. Parses the configuration into a tree, applies configuration groups, and converts the tree
+//! to a policy.
 //!
-//! | file | holds |
+//! | Module | Responsibility |
 //! |---|---|
-//! | `grammar`, `tree` | which words belong together, and the tree that they make |
-//! | `commands`, `braces` | the two forms of a configuration |
-//! | `groups` | `apply-groups` |
-//! | `settings` | flow settings, helpers, IPv6 |
-//! | `statements` | what becomes of each statement, and what decides about traffic and is not here |
-//! | `interfaces` | their zones and addresses |
-//! | `host`, `host_filters` | what zones reach of the firewall itself |
-//! | `addresses`, `prefixes` | address books |
-//! | `applications`, `terms`, `predefined` | applications |
-//! | `policies` | the rules |
-//! | `nat/` | translation of addresses |
+//! | `grammar`, `tree` | Define the statement syntax and the configuration tree |
+//! | `commands`, `braces` | Parse the `set` and curly-brace formats |
+//! | `groups` | Expands `apply-groups` |
+//! | `settings` | Converts flow, ALG and IPv6 settings |
+//! | `statements` | Classifies each statement, and reports those that affect traffic but are not imported |
+//! | `interfaces` | Reads the zones and addresses of interfaces |
+//! | `host`, `host_filters` | Determine which of the firewall's own services each zone may reach |
+//! | `addresses`, `prefixes` | Resolve address books |
+//! | `applications`, `terms`, `predefined` | Resolve applications |
+//! | `policies` | Writes the firewall rules |
+//! | `nat/` | Converts NAT |
 
 mod addresses;
 mod applications;
@@ -40,9 +41,10 @@ use applications::JunosApplications;
 use std::collections::BTreeSet;
 use tree::{Id, ROOT, WordTree};
 
-/// Where a whole configuration can stand within another one.
+/// Hierarchies that contain complete nested configurations.
 const CONTEXTS: [&str; 2] = ["logical-systems", "tenants"];
-/// Words that stand further within `security` or `applications`.
+/// Keywords that are valid only inside `security` or `applications`. Used to detect a missing parent
+/// statement.
 const INNER: [&str; 13] = [
     "from-zone",
     "to-zone",
@@ -54,7 +56,7 @@ const INNER: [&str; 13] = [
     "address-set",
     "application",
     "application-set",
-    // These three stand directly in `security`.
+    // The last three are direct children of `security`.
     "policies",
     "zones",
     "address-book",
@@ -65,22 +67,22 @@ const OTHER: &str = "the import covers only `security flow` settings, zones, add
      and applications";
 const INACTIVE: &str = "the statement is deactivated";
 
-/// Which reading of something that is not wholly known a rule takes.
+/// Selects the approximation to use for an object that cannot be imported exactly.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Reading {
-    /// What it surely means: for a permit.
+    /// Only the traffic that the object certainly matches. Used for permit rules.
     Surely,
-    /// Everything that it may mean: for a deny.
+    /// All traffic that the object may match. Used for deny rules.
     Possibly,
 }
 
-/// Something that is not wholly known.
+/// A construct that cannot be imported exactly, and the reason.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct UnknownPart {
-    /// Its line; 0 if it has none of its own.
+    /// The source line, or 0 if the construct has none.
     line: u32,
     reason: String,
-    /// Whether it is told as a note only.
+    /// True if the problem is reported only as a note.
     is_minor: bool,
 }
 
@@ -90,12 +92,12 @@ impl UnknownPart {
     }
 }
 
-/// What a rule writes for its source, its destination or its applications.
+/// The value of a rule's source, destination or application field.
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum RuleSide {
     Any,
     Names(Vec<String>),
-    /// It matches nothing.
+    /// Matches no traffic.
     Nothing,
 }
 
@@ -107,7 +109,8 @@ impl RuleSide {
     }
 }
 
-/// Reads a configuration, or the logical system or tenant that `context` names.
+/// Imports a Junos configuration. `context` selects a logical system or tenant instead of the main
+/// configuration.
 pub(super) fn read(
     text: &str,
     context: Option<&str>,
@@ -164,13 +167,13 @@ pub(super) fn read(
     Ok(draft)
 }
 
-/// Whether a rule permits TCP as a whole: the helper for port 21 is on there.
+/// Returns true if a rule permits all TCP traffic. Such a rule enables the FTP ALG on port 21.
 fn permits_all_of_tcp(draft: &Draft) -> bool {
     let is_all = |name: &String| ["any", "tcp-any"].contains(&name.as_str());
     draft.rule.iter().any(|rule| rule.action == "permit" && rule.application.iter().any(is_all))
 }
 
-/// The tree of a text in either form.
+/// Detects whether the text is in `set` or curly-brace format, and parses it.
 fn parse(text: &str) -> Result<(WordTree<'_>, commands::ReadCommands), ImportRefusal> {
     for line in text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with(['#', '/'])) {
         let command = commands::command(line);
@@ -191,7 +194,7 @@ fn parse(text: &str) -> Result<(WordTree<'_>, commands::ReadCommands), ImportRef
     Err(ImportRefusal::new(0, "the file is not a Junos configuration").help(EXPORT))
 }
 
-/// The configuration to import.
+/// Returns the root node of the configuration to import.
 fn choose(
     tree: &WordTree<'_>,
     context: Option<&str>,
@@ -238,7 +241,7 @@ fn tell_groups(inherited: &groups::Inherited, report: &mut ImportReport) {
     }
 }
 
-/// Says of every line what became of it.
+/// Records each line in the report as imported or not imported.
 fn tell_lines(tree: &WordTree<'_>, read: &commands::ReadCommands, report: &mut ImportReport) {
     for (line, end) in &read.lines {
         match tree.judgement(*end) {

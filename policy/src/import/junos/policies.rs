@@ -1,5 +1,5 @@
-//! Security policies as rules, in the order in which the vendor tries them: those of a pair of zones, the global ones,
-//! the default policy.
+//! Converts security policies to rules, in Junos evaluation order: zone-pair policies, global policies, and
+//! then the default policy.
 
 use super::super::ImportRefusal;
 use super::super::draft::{Draft, DraftRule, DraftSourcedZone, NameBook};
@@ -9,13 +9,13 @@ use super::{Books, JunosApplications, Reading, RuleSide, UnknownPart};
 use crate::read_rules::RULES_MAX;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The zone that stands for the firewall itself.
+/// The Junos zone that represents the firewall itself.
 pub(super) const HOST: &str = "junos-host";
 pub(super) const OF_THE_HOST: &str =
     "the statement is skipped: it applies only to traffic to or from the firewall itself (`junos-host`)";
-/// A permit can be for flows that destination NAT has not led elsewhere, or for those that it has.
+/// Options that restrict a permit to flows without or with destination NAT, respectively.
 const DROPS: [&str; 2] = ["drop-translated", "drop-untranslated"];
-/// What stands among policies and decides nothing.
+/// Statements under `security policies` that do not affect which traffic is permitted.
 const SETTINGS: [&str; 6] = [
     "lookup-intact-on-commit",
     "policy-rematch",
@@ -25,18 +25,18 @@ const SETTINGS: [&str; 6] = [
     "unified-policy",
 ];
 
-/// A policy and where it acts. Global ones have no pair of zones.
+/// A security policy and its zone pair, which is `None` for a global policy.
 struct JunosPolicy<'a> {
     id: Id,
     name: &'a str,
     pair: Option<(&'a str, &'a str)>,
 }
 
-/// What a rule does here.
+/// The action of an imported rule, and the approximation to use for its match criteria.
 struct RuleDecision {
     action: &'static str,
     bound: Reading,
-    /// What the rule cannot say, and what that does to the traffic.
+    /// The constructs that the rule cannot express, each with its effect on traffic.
     because: Vec<(UnknownPart, Effect)>,
 }
 
@@ -47,14 +47,15 @@ pub(super) struct RuleWriter<'a, 't, 'd> {
     pub(super) applications: JunosApplications<'a, 't>,
     pub(super) draft: &'d mut Draft,
     pub(super) report: &'d mut ImportReport,
-    /// What each zone is called here.
+    /// Maps Junos zone names to Tidegate zone names.
     pub(super) zones: BTreeMap<String, String>,
     zone_names: NameBook,
-    /// Names of rules, for each pair of zones.
+    /// Rule name allocators, one for each zone pair.
     rule_names: BTreeMap<(String, String), NameBook>,
-    /// What [`WordTree::judge`] is to be told.
+    /// Pending arguments for [`WordTree::judge`]: statements with the reason why they are not imported, or an
+    /// empty string if they are.
     pub(super) judged: Vec<(Id, String)>,
-    /// What was noted already.
+    /// Notes that have already been reported, to avoid duplicates.
     noted: BTreeSet<String>,
 }
 
@@ -106,7 +107,7 @@ pub(super) fn write<'a, 't, 'd>(
     Ok(writer)
 }
 
-/// All policies, in the order in which they are tried.
+/// Returns all security policies in evaluation order.
 fn policies<'a>(tree: &'a WordTree<'_>, top: Id) -> Result<Vec<JunosPolicy<'a>>, ImportRefusal> {
     let mut pairs = Vec::new();
     for from in tree.below(top, &["security", "policies", "from-zone"]) {
@@ -120,7 +121,7 @@ fn policies<'a>(tree: &'a WordTree<'_>, top: Id) -> Result<Vec<JunosPolicy<'a>>,
     for (block, pair) in pairs {
         for part in tree.children(block) {
             match tree.word(part) {
-                // An inactive one keeps its place, as a rule that is not enabled.
+                // Include inactive policies, which become disabled rules at the same position.
                 "policy" => {
                     policies.extend(tree.all(part).map(|id| JunosPolicy { id, name: tree.word(id), pair }))
                 }
@@ -136,7 +137,7 @@ fn policies<'a>(tree: &'a WordTree<'_>, top: Id) -> Result<Vec<JunosPolicy<'a>>,
 }
 
 impl RuleWriter<'_, '_, '_> {
-    /// A zone as the policy file calls it.
+    /// Returns the Tidegate name of a Junos zone, and writes the zone on first use.
     pub(super) fn zone(&mut self, name: &str) -> String {
         if name == "any" {
             return name.to_owned();
@@ -150,7 +151,7 @@ impl RuleWriter<'_, '_, '_> {
         own
     }
 
-    /// Writes the rules that say the same: one, or one for each pair of zones that a global policy names.
+    /// Writes the rules for a policy. A global policy is repeated for each zone pair that it matches.
     fn policy(&mut self, policy: &JunosPolicy<'_>, lenient: bool) -> Result<(), ImportRefusal> {
         let tree = self.tree;
         let zones = |field: &str, own: Option<&str>| match (own, tree.at(policy.id, &["match", field])) {
@@ -171,7 +172,7 @@ impl RuleWriter<'_, '_, '_> {
         let drops = dropped(tree, policy.id).filter(|_| decision.action == "permit");
         let mut rules = vec![(policy.name.to_owned(), self.rule(policy, decision)?)];
         if let Some(drops) = drops {
-            // What it drops reaches no later policy.
+            // Add a deny, because flows that the policy drops must not reach a later policy.
             let because = conditions(tree, policy.id).into_iter().map(|doubt| (doubt, Effect::DeniesMore));
             let deny = RuleDecision { action: "deny", bound: Reading::Possibly, because: because.collect() };
             rules.push((format!("{}-{drops}", policy.name), self.rule(policy, deny)?));
@@ -191,7 +192,8 @@ impl RuleWriter<'_, '_, '_> {
         Ok(())
     }
 
-    /// What the policy says, without its name and zones. `None`: it is left out.
+    /// Converts a policy to a rule without a name or zones, and reports any differences. Returns `None` if
+    /// the policy is skipped.
     fn rule(
         &mut self,
         policy: &JunosPolicy<'_>,
@@ -218,7 +220,7 @@ impl RuleWriter<'_, '_, '_> {
         because.extend(doubts.into_iter().map(|doubt| (doubt, effect)));
         let is_inactive = tree.is_inactive(id);
         self.tell(policy, is_inactive, &because);
-        // What is inactive decides about nothing: only what is wholly known is worth its place.
+        // An inactive policy has no effect on traffic, so keep it only if it can be imported exactly.
         if is_left_out || is_inactive && !because.is_empty() {
             let why =
                 because.first().map_or("the policy matches no traffic", |(doubt, _)| doubt.reason.as_str());
@@ -290,9 +292,12 @@ fn rule(action: &'static str, source: RuleSide, destination: RuleSide, applicati
     DraftRule { action, source, destination, application, ..DraftRule::default() }
 }
 
-/// What a policy does, and what of it cannot be said here. A permit under a condition that is not here is left out; one
-/// that does more than let pass becomes a deny, or a later rule would carry its traffic without that. `lenient`: the
-/// configuration has checks of TCP off, which a policy can have on.
+/// Determines the action of a policy, and the constructs that cannot be expressed.
+///
+/// A permit with an unsupported match condition is skipped. A permit with an unsupported action, such as
+/// inspection, becomes a deny, because a later rule could otherwise permit the traffic without that action.
+/// `lenient` is true if TCP checks are disabled globally, in which case a policy's `tcp-options` may enable
+/// them.
 fn decide(tree: &WordTree<'_>, id: Id, lenient: bool) -> RuleDecision {
     let mut because = Vec::new();
     let action =
@@ -328,14 +333,14 @@ fn decide(tree: &WordTree<'_>, id: Id, lenient: bool) -> RuleDecision {
     RuleDecision { action, bound, because }
 }
 
-/// Which of [`DROPS`] a permit says.
+/// Returns the option from [`DROPS`] that a permit uses, if any.
 fn dropped(tree: &WordTree<'_>, id: Id) -> Option<&'static str> {
     let mut said = tree.said(id, &["then", "permit", "destination-address"]);
     let (Some(one), None) = (said.next(), said.next()) else { return None };
     DROPS.into_iter().find(|drops| *drops == tree.word(one))
 }
 
-/// What a permit does beside letting pass.
+/// Returns a message that describes an unsupported option of `then permit`.
 fn beyond(tree: &WordTree<'_>, more: Id) -> String {
     let services = || tree.children(more).map(|service| tree.word(service)).collect::<Vec<_>>().join(", ");
     match tree.word(more) {
@@ -348,7 +353,7 @@ fn beyond(tree: &WordTree<'_>, more: Id) -> String {
     }
 }
 
-/// What a policy matches on that rules here do not.
+/// Returns the match conditions of a policy that are missing or that Tidegate rules do not support.
 fn conditions(tree: &WordTree<'_>, id: Id) -> Vec<UnknownPart> {
     const LISTS: [&str; 3] = ["source-address", "destination-address", "application"];
     const KNOWN: [&str; 4] =

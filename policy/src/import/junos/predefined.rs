@@ -1,7 +1,11 @@
-//! Applications that Junos knows without their being written (`show configuration groups junos-defaults`).
+//! Predefined Junos applications (see `show configuration groups junos-defaults`), port names and protocol
+//! names.
 
-/// What an application matches, as `protocol/ports`, for ICMP as `protocol/type`. With `?`: only in some releases or descriptions, or on ports that are not known
-/// beforehand. An imported deny includes them, a permit leaves them out. ICMP errors need no rule: they pass with their session.
+/// Each application with its terms, written as `protocol/ports`, or `protocol/type` for ICMP.
+///
+/// A `?` marks a term that applies only in some releases or documents, or whose ports are dynamic. An
+/// imported deny includes these terms, and a permit omits them. ICMP errors have no terms, because they are
+/// forwarded as part of their session.
 pub(in super::super) const PREDEFINED: &[(&str, &str)] = &[
     ("junos-aol", "6/5190-5193"),
     ("junos-bgp", "6/179"),
@@ -213,7 +217,7 @@ pub(in super::super) const PREDEFINED: &[(&str, &str)] = &[
     ("junos-ymsg", "6/5000-5010 6/5050 17/5000-5010 17/5050"),
 ];
 
-/// Names of ports, for both TCP and UDP.
+/// Named ports, which are valid for both TCP and UDP.
 pub(super) const PORTS: &[(&str, u16)] = &[
     ("afs", 1483),
     ("bgp", 179),
@@ -280,7 +284,7 @@ pub(super) const PORTS: &[(&str, u16)] = &[
     ("zephyr-hm", 2104),
 ];
 
-/// Names of protocols.
+/// Named IP protocols.
 pub(super) const PROTOCOLS: &[(&str, u8)] = &[
     ("ah", 51),
     ("egp", 8),

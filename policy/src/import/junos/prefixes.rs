@@ -1,15 +1,15 @@
-//! Prefixes of what Junos says as addresses, ranges and wildcards.
+//! Converts Junos addresses, ranges and wildcard addresses to prefixes.
 
 use ipnet::{IpNet, Ipv4Net, Ipv4Subnets, Ipv6Subnets};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// A prefix, or an address.
+/// Parses a prefix or a single address, and clears the host bits.
 pub(in crate::import) fn parse(text: &str) -> Option<IpNet> {
     let net = text.parse::<IpNet>().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
     net.ok().map(|n| n.trunc())
 }
 
-/// The prefixes of a range.
+/// Returns the prefixes that cover an inclusive address range, or `None` if the range is invalid.
 pub(in crate::import) fn range(first: &str, last: &str) -> Option<Vec<IpNet>> {
     match (first.parse().ok()?, last.parse().ok()?) {
         (IpAddr::V4(a), IpAddr::V4(b)) if a <= b => {
@@ -22,7 +22,8 @@ pub(in crate::import) fn range(first: &str, last: &str) -> Option<Vec<IpNet>> {
     }
 }
 
-/// `10.4.0.0/255.0.255.0`: the addresses that have its bits where the mask has a 1.
+/// A wildcard address such as `10.4.0.0/255.0.255.0`. It matches addresses that equal `bits` wherever `mask`
+/// has a 1.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::import) struct Wildcard {
     bits: u32,
@@ -36,26 +37,27 @@ impl Wildcard {
         Some(Wildcard { bits: bits? & mask?, mask: mask? })
     }
 
-    /// The smallest prefix around it.
+    /// Returns the smallest prefix that contains all matching addresses.
     pub(super) fn around(self) -> IpNet {
         prefix(self.bits, self.mask.leading_ones())
     }
 
-    /// How many prefixes it makes.
+    /// Returns the number of prefixes that the wildcard expands to.
     pub(in crate::import) fn count(self) -> usize {
         1 << self.gaps().count_ones()
     }
 
-    /// These prefixes, in order.
+    /// Expands the wildcard to prefixes, in ascending order.
     pub(in crate::import) fn prefixes(self) -> impl Iterator<Item = IpNet> {
         let gaps = self.gaps();
-        // Counts in the bits of the gaps: the carry runs through all others.
+        // Increment a counter in the gap bits. Setting all other bits first makes the carry propagate through
+        // them.
         let next = move |set: &u32| Some((set | !gaps).wrapping_add(1) & gaps).filter(|next| *next != 0);
         std::iter::successors(Some(0), next)
             .map(move |set| prefix(self.bits | set, 32 - self.mask.trailing_zeros()))
     }
 
-    /// The free bits before the last fixed one.
+    /// Returns a bitmask of the don't-care bits that precede the last fixed bit.
     fn gaps(self) -> u32 {
         !self.mask & u32::MAX.checked_shl(self.mask.trailing_zeros()).unwrap_or(0)
     }
@@ -65,7 +67,7 @@ fn prefix(bits: u32, length: u32) -> IpNet {
     Ipv4Net::new(bits.into(), length as u8).unwrap_or_default().trunc().into()
 }
 
-/// Every address of both families that is in none of these.
+/// Returns the complement of `prefixes` in both IPv4 and IPv6.
 pub(in crate::import) fn others(prefixes: &[IpNet]) -> Vec<IpNet> {
     let bounds = |net: &IpNet| match (net.network(), net.broadcast()) {
         (IpAddr::V4(a), IpAddr::V4(b)) => (false, u128::from(u32::from(a)), u128::from(u32::from(b))),
@@ -76,7 +78,7 @@ pub(in crate::import) fn others(prefixes: &[IpNet]) -> Vec<IpNet> {
     taken.sort_unstable();
     let mut rest = Vec::new();
     for (v6, last) in [(false, u128::from(u32::MAX)), (true, u128::MAX)] {
-        // The first address that is not yet decided; none after the last one.
+        // The lowest address not yet processed, or `None` at the end of the address space.
         let mut next = Some(0);
         for (_, begin, end) in taken.iter().filter(|(family, ..)| *family == v6) {
             let Some(free) = next else { break };

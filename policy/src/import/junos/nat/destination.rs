@@ -1,4 +1,4 @@
-//! Rules that lead flows to a server, as `[[destination_nat]]`.
+//! Converts destination NAT rules to `[[destination_nat]]` tables.
 
 use super::super::super::ImportRefusal;
 use super::super::super::draft::{DraftDestinationNat, DraftRule};
@@ -12,34 +12,35 @@ use ipnet::IpNet;
 use std::net::Ipv4Addr;
 use tidegate_rules::addr::proto;
 
-/// Most protocols, and most ranges of ports, in one table.
+/// Maximum number of protocols, and of port ranges, in one `[[destination_nat]]` table.
 const LIST_MAX: usize = 64;
 
-/// A rule and where it leads. `Ok(None)`: flows go where they say.
+/// A destination NAT rule and its target. `Ok(None)` leaves the destination unchanged, and `Err` gives the
+/// reason why the rule is skipped.
 pub(super) type Forward = (NatRule, Result<Option<Server>, Unsaid>);
 
-/// Where a forward leads.
+/// The translated destination of a rule.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Server {
     pub(super) address: Ipv4Addr,
     pub(super) port: ServerPort,
 }
 
-/// What becomes of the port that a client names.
+/// Specifies how the destination port is translated.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum ServerPort {
     Same,
-    /// All lead to this one.
+    /// All ports map to this port.
     One(u16),
-    /// The first of a range leads to this one, and the others follow.
+    /// The port range maps to a range of the same size that starts at this port.
     From(u16),
 }
 
-/// The protocols and ports of one table, and its `port`.
+/// The protocols and ports that one `[[destination_nat]]` table matches, and its translated `port`.
 type TablePorts = (Service, Option<u16>);
 
 impl NatWriter<'_, '_, '_, '_> {
-    /// What a destination rule does.
+    /// Resolves the action of a destination NAT rule.
     pub(super) fn forward(&mut self, rule: NatRule) -> Forward {
         let server = rule.exact_action().and_then(|action| match self.tree.word(action) {
             "off" => Ok(None),
@@ -77,7 +78,7 @@ impl NatWriter<'_, '_, '_, '_> {
         Ok(Server { address, port })
     }
 
-    /// Names the routing instance in which the source looks for a server.
+    /// Reports a non-default `routing-instance` for the server as ignored.
     pub(super) fn tell_instance(&mut self, rule: &NatRule, within: Id) {
         let tree = self.tree;
         if let Some(said) = tree.at(within, &["routing-instance"])
@@ -126,7 +127,9 @@ impl NatWriter<'_, '_, '_, '_> {
         Ok(())
     }
 
-    /// Flows to the firewall's own addresses end there. Others would go on to a host that the source keeps them from.
+    /// Reports a skipped destination NAT rule, and denies its flows if necessary. Flows to the firewall's own
+    /// addresses are not forwarded anyway. Other flows would reach their original destination, which Junos
+    /// prevented by translating them.
     fn lose_forward(&mut self, rule: &NatRule, why: &str) -> Result<(), ImportRefusal> {
         let is_own = rule.flows.destination.nets.iter().all(|net| self.answers.is_own(*net));
         let like = DraftRule {
@@ -178,7 +181,8 @@ impl NatWriter<'_, '_, '_, '_> {
     }
 }
 
-/// The tables of a rule that leaves ports as they are.
+/// Returns the match criteria of the tables for a rule that does not translate ports. Long lists are split
+/// over several tables.
 fn same_ports(rule: &NatRule) -> Vec<TablePorts> {
     fn lists<T: Clone>(all: &[T]) -> Vec<Vec<T>> {
         if all.is_empty() { vec![Vec::new()] } else { all.chunks(LIST_MAX).map(<[T]>::to_vec).collect() }
@@ -194,8 +198,8 @@ fn same_ports(rule: &NatRule) -> Vec<TablePorts> {
     tables
 }
 
-/// The tables of a rule that changes ports. A table moves a range as a whole, so where all ports lead to one, each has
-/// its own table.
+/// Returns the match criteria of the tables for a rule that translates ports. A table can only shift a port
+/// range, so a many-to-one mapping needs one table for each port.
 fn other_ports(rule: &NatRule, port: u16, all_to_one: bool) -> Result<Vec<TablePorts>, Unsaid> {
     let services = &rule.flows.services;
     if services.is_empty() || services.iter().any(|service| service.ports.is_empty()) {

@@ -1,4 +1,4 @@
-//! The flows that a rule of NAT matches.
+//! Describes the set of flows that a NAT rule matches.
 
 use super::super::super::draft::DraftTerm;
 use super::super::tree::Id;
@@ -6,39 +6,39 @@ use super::values::{Ports, overlap, port_text, short};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use tidegate_rules::addr::proto;
 
-/// The protocols whose ports a table can match.
+/// The protocols for which a Tidegate NAT rule can match ports.
 pub(super) const WITH_PORTS: [u8; 2] = [proto::TCP, proto::UDP];
 
-/// Zones are called as in the source; `any` is every zone.
+/// The match criteria of a NAT rule. Zones have their Junos names, and `any` matches all zones.
 #[derive(Clone, Debug)]
 pub(super) struct Flows {
     pub(super) from: Vec<String>,
     pub(super) to: Vec<String>,
     pub(super) source: Addresses,
     pub(super) destination: Addresses,
-    /// None: every protocol.
+    /// Empty matches all protocols.
     pub(super) services: Vec<Service>,
 }
 
-/// One side of a rule.
+/// The source or destination addresses of a NAT rule.
 #[derive(Clone, Debug)]
 pub(super) struct Addresses {
-    /// In order, and without overlaps.
+    /// Sorted and disjoint.
     pub(super) nets: Vec<IpNet>,
-    /// The list of names in the address book that says the same.
+    /// The tree node that lists equivalent address book names, if the rule uses only names.
     pub(super) names: Option<Id>,
 }
 
-/// Protocols, each with the same destination ports.
+/// A set of protocols that share the same destination ports.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Service {
     pub(super) protocols: Vec<u8>,
-    /// None: all.
+    /// Empty matches all ports.
     pub(super) ports: Vec<Ports>,
 }
 
 impl Flows {
-    /// Whether a flow can be among both.
+    /// Returns true if a flow can match both sets of criteria.
     pub(super) fn meet(&self, other: &Flows) -> bool {
         let is_any = self.services.is_empty() || other.services.is_empty();
         zones_meet(&self.from, &other.from)
@@ -60,7 +60,7 @@ impl Flows {
         self.from.iter().flat_map(|from| self.to.iter().map(move |to| (from.as_str(), to.as_str())))
     }
 
-    /// The services as terms of an application.
+    /// Converts the services to application terms.
     pub(super) fn terms(&self) -> Vec<DraftTerm> {
         let mut terms = Vec::new();
         for Service { protocols, ports } in &self.services {
@@ -89,12 +89,12 @@ impl Addresses {
         self.nets.iter().filter_map(|net| if let IpNet::V4(v4) = net { Some(*v4) } else { None }).collect()
     }
 
-    /// Whether it leaves out no address of the families that it has.
+    /// Returns true if every prefix covers an entire address family.
     pub(super) fn is_all(&self) -> bool {
         self.nets.iter().all(|net| net.prefix_len() == 0)
     }
 
-    /// As a `[[rule]]` writes it.
+    /// Returns the addresses as a `source` or `destination` list of a `[[rule]]`.
     pub(super) fn rule_side(&self) -> Vec<String> {
         match self.is_all() && self.nets.len() != 1 {
             true => vec!["any".to_owned()],
@@ -112,7 +112,7 @@ impl Service {
     }
 }
 
-/// Whether a zone is among these.
+/// Returns true if `zones` contains `zone` or `any`.
 pub(super) fn has_zone(zones: &[String], zone: &str) -> bool {
     zones.iter().any(|one| one == zone || one == "any")
 }

@@ -1,4 +1,4 @@
-//! Addresses that the source answers for are those of a group here, whoever has them there: an interface, or `proxy-arp`.
+//! Converts the interface and `proxy-arp` addresses that NAT uses to virtual addresses of a redundancy group.
 
 use super::super::super::draft::{DraftGroup, NameBook};
 use super::super::super::report::Effect;
@@ -12,16 +12,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use tidegate_rules::{ADDRESSES_MAX, NAT_ADDRESSES_MAX};
 
-/// An address that the source answers for.
+/// An address for which the Junos device answers ARP.
 #[derive(Debug)]
 struct Answer {
-    /// The interface, and its zone.
+    /// The logical interface that has the address, followed by its zone.
     unit: String,
     zone: Option<String>,
     usage: Usage,
 }
 
-/// What tables do with an address, in the order of a group's addresses: the first is the one that all share.
+/// Describes how NAT rules use an address. The group's addresses are sorted in this order, so that the
+/// address shared through `address = "group"` comes first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Usage {
     Shared,
@@ -29,13 +30,14 @@ enum Usage {
     Unused,
 }
 
-/// All addresses that the source answers for.
+/// All addresses for which the Junos device answers ARP.
 #[derive(Debug, Default)]
 pub(super) struct Answers {
     all: BTreeMap<Ipv4Addr, Answer>,
-    /// Statements of `proxy-arp` and their addresses; none, if they are not understood or too many.
+    /// Each `proxy-arp` statement with its addresses. Invalid addresses and prefixes that exceed the limit
+    /// are omitted.
     proxies: Vec<(Id, Vec<Ipv4Addr>)>,
-    /// Of `security nat`.
+    /// Source line of `security nat`.
     line: u32,
 }
 
@@ -72,18 +74,19 @@ impl Answers {
         self.all.entry(address).or_insert_with(answer);
     }
 
-    /// Whether the source answers for all of a prefix.
+    /// Returns true if the device answers ARP for every address in the prefix.
     pub(super) fn is_own(&self, net: IpNet) -> bool {
         bounds(net).is_some_and(|all| self.all.range(all).count() == size(net))
     }
 
-    /// Whether it answers for some of a prefix in that zone.
+    /// Returns true if the device answers ARP in `zone` for any address in the prefix.
     pub(super) fn is_in_zone(&self, net: IpNet, zone: &str) -> bool {
         bounds(net)
             .is_some_and(|all| self.all.range(all).any(|(_, answer)| answer.zone.as_deref() == Some(zone)))
     }
 
-    /// Clients in these zones name these addresses. A wide prefix does not mean what the firewall has in other zones.
+    /// Marks the addresses that clients in `zones` connect to as used. If a prefix also covers addresses that
+    /// are not the firewall's own, the firewall's addresses in other zones are not marked.
     pub(super) fn named_by(&mut self, zones: &[String], nets: &[IpNet]) {
         for net in nets {
             let is_own = self.is_own(*net);
@@ -91,12 +94,12 @@ impl Answers {
         }
     }
 
-    /// Flows leave with these addresses.
+    /// Marks addresses as used for source or static NAT.
     pub(super) fn given_out(&mut self, nets: &[IpNet]) {
         nets.iter().for_each(|net| self.mark(*net, |_| true));
     }
 
-    /// `address = "group"` is to give this one.
+    /// Marks the address that `address = "group"` must translate to.
     pub(super) fn shared(&mut self, address: Ipv4Addr) {
         self.all.entry(address).and_modify(|answer| answer.usage = Usage::Shared);
     }
@@ -108,7 +111,7 @@ impl Answers {
         }
     }
 
-    /// Writes the group, with each address once, behind the port of its interface.
+    /// Writes the redundancy group, listing each used address once under its interface.
     pub(super) fn write(self, out: &mut RuleWriter<'_, '_, '_>) {
         self.tell_unused(out);
         let mut used: Vec<_> = self.all.iter().filter(|(_, answer)| answer.usage != Usage::Unused).collect();
@@ -148,7 +151,8 @@ impl Answers {
         out.draft.group.push(DraftGroup { id: 1, addresses });
     }
 
-    /// A group takes the packets to its addresses for itself, so it cannot answer for hosts behind the firewall.
+    /// Reports `proxy-arp` addresses that no NAT rule uses. Packets to a virtual address terminate at the
+    /// firewall, so a redundancy group cannot do proxy ARP for hosts behind it.
     fn tell_unused(&self, out: &mut RuleWriter<'_, '_, '_>) {
         let is_unused =
             |address: &&Ipv4Addr| self.all.get(address).is_none_or(|it| it.usage == Usage::Unused);
@@ -172,7 +176,7 @@ impl Answers {
     }
 }
 
-/// The first and the last address of a prefix of IPv4.
+/// Returns the address range of an IPv4 prefix, or `None` for IPv6.
 fn bounds(net: IpNet) -> Option<std::ops::RangeInclusive<Ipv4Addr>> {
     match (net.network(), net.broadcast()) {
         (IpAddr::V4(first), IpAddr::V4(last)) => Some(first..=last),

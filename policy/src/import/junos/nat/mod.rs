@@ -1,18 +1,19 @@
-//! Translation of addresses: the rule sets of `security nat` as tables, and the group that answers for their addresses.
+//! Converts the rule sets of `security nat` to NAT tables, and writes a redundancy group for their public
+//! addresses.
 //!
-//! A rule that tables cannot say is left out and named. Its flows must not be taken for those of another rule: a table
-//! with `keep` stands in its place before later ones that would match them. Flows that the source leads elsewhere must
-//! not go where they say either: a rule denies them.
+//! A rule that cannot be expressed is skipped and reported. Its flows must not fall through to another rule,
+//! so a `keep` table is inserted before any later table that would match them. Flows that Junos redirected
+//! must not reach their original destination either, so a deny rule (a "guard") blocks them.
 //!
-//! | file | holds |
+//! | Module | Responsibility |
 //! |---|---|
-//! | `values` | addresses, ports and their ranges, in the forms that Junos writes |
-//! | `flows` | what a rule matches |
-//! | `rules` | the rules of all rule sets, in the order in which they are tried |
-//! | `statics` | static NAT |
-//! | `destination` | destination NAT |
-//! | `source`, `pools` | source NAT |
-//! | `group` | the addresses that the firewall answers for |
+//! | `values` | Parses addresses, ports and ranges in Junos syntax |
+//! | `flows` | Describes the flows that a rule matches |
+//! | `rules` | Reads the rules of all rule sets, in evaluation order |
+//! | `statics` | Converts static NAT |
+//! | `destination` | Converts destination NAT |
+//! | `source`, `pools` | Convert source NAT |
+//! | `group` | Tracks the addresses for which the firewall answers ARP |
 
 mod destination;
 mod flows;
@@ -35,33 +36,33 @@ use rules::{NatKind, NatRule};
 use std::collections::BTreeSet;
 use tidegate_rules::NAT_TABLES_MAX;
 
-/// Why a rule is left out.
+/// The reason why a NAT rule cannot be imported.
 type Unsaid = String;
 
-/// `address` of a table that leaves flows as they are.
+/// The `address` value of a NAT table that does not translate.
 const KEEP: &str = "keep";
 
-/// Writes tables, and the rules that guard what tables cannot say.
+/// Writes the NAT tables, and deny rules for flows whose NAT rules cannot be expressed.
 struct NatWriter<'w, 'a, 't, 'd> {
     tree: &'a WordTree<'t>,
-    /// `security nat`.
+    /// The `security nat` node.
     nat: Id,
     units: &'w Units<'a>,
     out: &'w mut RuleWriter<'a, 't, 'd>,
     answers: group::Answers,
-    /// Zones from which a rule permits something, as they are called here.
+    /// Tidegate names of the source zones that have at least one permit rule.
     permitting: BTreeSet<String>,
 }
 
-/// The tables of one kind that are tried in order.
+/// State for writing the ordered list of source or destination NAT tables.
 #[derive(Default)]
 struct TableOrder {
     names: NameBook,
-    /// Rules that are left out so far, and whether a table with `keep` stands for each.
+    /// The rules skipped so far, each with a flag that is true once its `keep` tables have been written.
     lost: Vec<(NatRule, bool)>,
 }
 
-/// Writes all of `security nat`. The rules of the policies are written already.
+/// Converts all of `security nat`. The security policies must already have been written.
 pub(super) fn write<'a>(
     out: &mut RuleWriter<'a, '_, '_>,
     top: Id,
@@ -77,33 +78,34 @@ pub(super) fn write<'a>(
     let mut writer = NatWriter { tree, nat, units, out, answers, permitting };
     let forwards: Vec<_> = destinations.into_iter().map(|rule| writer.forward(rule)).collect();
     let sources: Vec<_> = sources.into_iter().map(|rule| writer.source(rule)).collect();
-    // Static NAT comes first in both directions.
+    // Static NAT takes precedence in both directions.
     let (inward, outward) = writer.statics(statics, &forwards, &sources)?;
     writer.write_forwards(inward.into_iter().chain(forwards))?;
     writer.write_sources(outward.into_iter().chain(sources).collect())?;
     let NatWriter { answers, out, .. } = writer;
     answers.write(out);
-    // The guards come before all rules of the source.
+    // Move the deny rules that were added for NAT ahead of the imported policies.
     out.draft.rule.rotate_left(policies);
     Ok(())
 }
 
 impl NatWriter<'_, '_, '_, '_> {
-    /// Names a rule that is left out, and what becomes of its flows.
+    /// Reports a skipped rule. `why` is the reason, and `so` describes the consequence for its flows.
     fn left_out(&mut self, rule: &NatRule, why: &str, so: &str) {
         let said = format!("this {} NAT rule was skipped: {why}. {so}", rule.kind.word());
         self.out.report.finding(self.tree.line(rule.id), &said, Effect::LeftOut, Some(&rule.label));
         self.out.judged.push((rule.id, format!("rule {} is skipped: {why}", rule.name)));
     }
 
-    /// Says something of the whole import, once.
+    /// Adds a general remark to the report, unless it is already there.
     fn remark(&mut self, said: String) {
         if !self.out.report.remarks.contains(&said) {
             self.out.report.remarks.push(said);
         }
     }
 
-    /// Names what a rule that is taken does otherwise here. `at`: the statement that says it.
+    /// Reports that an imported rule behaves differently from Junos. `at` is the statement that causes the
+    /// difference.
     fn differs(&mut self, rule: &NatRule, at: Id, what: &str) {
         let said = format!("{} NAT: {what}", rule.kind.word());
         self.out.report.finding(self.tree.line(at), &said, Effect::Missing, Some(&rule.label));
@@ -113,8 +115,9 @@ impl NatWriter<'_, '_, '_, '_> {
         }
     }
 
-    /// Makes room for so many tables of a rule that translates. The answer is the rules that are left out and need their
-    /// tables with `keep` now; `count` says how many that are for each.
+    /// Checks the NAT table limit for a translating rule, where `tables` is the total count including this
+    /// rule. Returns the skipped rules that overlap it, and marks them as written: the caller must write
+    /// their `keep` tables first. `count` returns the number of tables that a skipped rule needs.
     fn make_room(
         &mut self,
         order: &mut TableOrder,
@@ -139,7 +142,8 @@ impl NatWriter<'_, '_, '_, '_> {
         Ok(before.into_iter().map(|(lost, _)| lost.clone()).collect())
     }
 
-    /// What a table writes for IPv4 addresses; nothing, if it is all of them.
+    /// Returns the IPv4 `source` or `destination` list of a NAT table. The list is empty if it matches all
+    /// addresses.
     fn table_side(&mut self, addresses: &Addresses) -> Result<Vec<String>, ImportRefusal> {
         let v4 = addresses.v4();
         if v4.iter().any(|net| net.prefix_len() == 0) {
@@ -156,7 +160,8 @@ impl NatWriter<'_, '_, '_, '_> {
         Ok(v4.into_iter().map(|net| values::short(net.into())).collect())
     }
 
-    /// Denies flows before all rules of the source. `false`: no rule permits anything from their zones, so none is needed.
+    /// Adds deny rules for `flows`, which take precedence over the imported policies. `like` is the rule
+    /// template. Returns false if no rule was needed because nothing is permitted from the source zones.
     fn deny(
         &mut self,
         (name, line): (&str, u32),
@@ -191,7 +196,7 @@ fn has_room(tables: usize) -> Result<(), Unsaid> {
     }
 }
 
-/// What a guard says of itself.
+/// Returns a template for a deny rule, with a description that explains why the rule was added.
 fn guard(kind: NatKind, why: &str) -> DraftRule {
     DraftRule { description: Some(format!("{} NAT: {why}", kind.word())), ..DraftRule::default() }
 }

@@ -1,4 +1,5 @@
-//! The pools that source rules use. Here an address belongs to one pool, and `full_cone` to a pool, not to a rule.
+//! Tracks the pools of source NAT rules. In Tidegate, an address belongs to only one pool, and `full_cone` is
+//! a property of the pool instead of the rule.
 
 use super::super::super::draft::{Draft, DraftNatPool, NameBook};
 use super::Unsaid;
@@ -6,19 +7,19 @@ use super::values::{overlap, short, size};
 use ipnet::IpNet;
 use tidegate_rules::{NAT_ADDRESSES_MAX, NAT_TABLES_MAX};
 
-/// What a pool may not be called: `address` in a table has a meaning of its own for it.
+/// Keywords of a NAT table's `address` field, which cannot be used as pool names.
 const RESERVED: [&str; 3] = ["keep", "group", "interface"];
 
-/// A pool as a rule asks for it.
+/// A source NAT pool, as requested by one rule.
 #[derive(Clone, Debug)]
 pub(super) struct Pool {
     pub(super) name: String,
-    /// IPv4, in order and without overlaps.
+    /// Sorted, disjoint IPv4 prefixes.
     pub(super) nets: Vec<IpNet>,
     pub(super) full_cone: bool,
 }
 
-/// All pools, each with its name here once it is written.
+/// All pools, each with its name in the policy file once it has been written.
 #[derive(Debug, Default)]
 pub(super) struct Pools {
     all: Vec<(Pool, Option<String>)>,
@@ -27,7 +28,8 @@ pub(super) struct Pools {
 }
 
 impl Pools {
-    /// The number of the pool with these addresses. It is a full cone only if all rules ask for that.
+    /// Registers a pool and returns its index, reusing a pool with the same addresses. A shared pool is
+    /// full-cone only if all its rules request that. Fails on a partial overlap or if a limit is exceeded.
     pub(super) fn claim(&mut self, wanted: &Pool) -> Result<usize, Unsaid> {
         if let Some(at) = self.all.iter().position(|(pool, _)| overlap(&pool.nets, &wanted.nets)) {
             let (pool, _) = &mut self.all[at];
@@ -53,12 +55,12 @@ impl Pools {
         Ok(self.all.len() - 1)
     }
 
-    /// The number of the pool that has an address.
+    /// Returns the index of the pool that overlaps `address`.
     pub(super) fn holding(&self, address: IpNet) -> Option<usize> {
         self.all.iter().position(|(pool, _)| overlap(&pool.nets, &[address]))
     }
 
-    /// Flows that did not ask for a full cone use a pool too.
+    /// Disables full-cone NAT for a pool, because it is also used by flows that did not request it.
     pub(super) fn share(&mut self, number: usize) {
         self.all[number].0.full_cone = false;
     }
@@ -67,7 +69,7 @@ impl Pools {
         &self.all[number].0
     }
 
-    /// The name of a pool here; it is written when it is first used.
+    /// Returns the pool's name in the policy file, and writes the pool on first use.
     pub(super) fn write(&mut self, number: usize, draft: &mut Draft) -> String {
         let (pool, written) = &mut self.all[number];
         let write = || {

@@ -1,4 +1,4 @@
-//! The rules of all rule sets, with what they match, in the order in which the vendor tries them.
+//! Reads the NAT rules of all rule sets and their match criteria, in Junos evaluation order.
 
 use super::super::super::draft::{Draft, DraftTerm};
 use super::super::applications::JunosApplications;
@@ -11,7 +11,7 @@ use super::flows::{Addresses, Flows, Service, WITH_PORTS};
 use super::values::{self, Ports};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What a rule set can be for. A set for an earlier one is tried before a set for a later one.
+/// The context types of a rule set, in order of precedence.
 const CONTEXTS: [&str; 3] = ["interface", "zone", "routing-instance"];
 const FIELDS: [&str; 8] = [
     "source-address",
@@ -24,7 +24,7 @@ const FIELDS: [&str; 8] = [
     "application",
 ];
 
-/// The three parts of `security nat` that have rules.
+/// The three hierarchies of `security nat` that contain rules.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum NatKind {
     Static,
@@ -32,25 +32,25 @@ pub(super) enum NatKind {
     Source,
 }
 
-/// A rule of a rule set.
+/// A Junos NAT rule.
 #[derive(Clone, Debug)]
 pub(super) struct NatRule {
     pub(super) id: Id,
     pub(super) kind: NatKind,
     pub(super) name: String,
-    /// What the summary calls it.
+    /// Identifies the rule in the import summary.
     pub(super) label: String,
-    /// At least what it matches.
+    /// The flows that the rule matches, or a superset of them.
     pub(super) flows: Flows,
-    /// Why `flows` may hold more than it matches.
+    /// The reason why `flows` may be a superset. `None` if it is exact.
     pub(super) wider: Option<Unsaid>,
-    /// The statement below `then source-nat` and the like.
+    /// The statement under `then source-nat`, `then destination-nat` or `then static-nat`.
     pub(super) action: Result<Id, Unsaid>,
 }
 
-/// `from` or `to` of a rule set.
+/// The `from` or `to` context of a rule set.
 struct Context {
-    /// Its place in [`CONTEXTS`].
+    /// Index into [`CONTEXTS`].
     rank: usize,
     zones: Vec<String>,
     wider: Option<Unsaid>,
@@ -59,11 +59,12 @@ struct Context {
 struct RuleReader<'w, 'a, 't, 'd> {
     out: &'w mut RuleWriter<'a, 't, 'd>,
     units: &'w Units<'a>,
-    /// Tables hold protocols and ports themselves: no application is written for them.
+    /// A separate resolver whose output is discarded. NAT tables list protocols and ports directly, so they
+    /// need no applications.
     applications: JunosApplications<'a, 't>,
 }
 
-/// The static, the destination and the source rules.
+/// Returns the static, destination and source NAT rules, in that order.
 pub(super) fn read<'a>(
     out: &mut RuleWriter<'a, '_, '_>,
     (top, nat): (Id, Id),
@@ -85,7 +86,7 @@ impl NatKind {
 }
 
 impl NatRule {
-    /// What it does, if tables can match just what it matches.
+    /// Returns the rule's action, or an error if NAT tables cannot match exactly the same flows.
     pub(super) fn exact_action(&self) -> Result<Id, Unsaid> {
         self.wider.clone().map_or(self.action.clone(), Err)
     }
@@ -141,7 +142,7 @@ impl RuleReader<'_, '_, '_, '_> {
         }
     }
 
-    /// The zones of interfaces, and why they hold more than these.
+    /// Returns the zones of the interfaces, and a reason if those zones also contain other interfaces.
     fn of_interfaces(&self, names: &[&str]) -> Result<(Vec<String>, Option<Unsaid>), Unsaid> {
         let zone = |name: &&str| {
             self.units
@@ -173,7 +174,7 @@ impl RuleReader<'_, '_, '_, '_> {
                 ));
             }
         }
-        // One table does for all zones.
+        // The instance covers all zones, so one table for `any` suffices.
         if names == [MAIN_INSTANCE] && self.out.zones.keys().all(|zone| zones.contains(zone.as_str())) {
             return Ok(vec!["any".to_owned()]);
         }
@@ -230,7 +231,8 @@ impl RuleReader<'_, '_, '_, '_> {
         }
     }
 
-    /// `None`: the rule says nothing of that side.
+    /// Resolves the source or destination addresses of a rule. Returns `None` if the rule does not match on
+    /// that field.
     fn addresses(&mut self, rule: Id, field: &str) -> Result<Option<Addresses>, Unsaid> {
         let tree = self.out.tree;
         let mut nets = Vec::new();
@@ -247,7 +249,7 @@ impl RuleReader<'_, '_, '_, '_> {
         Ok(Some(Addresses { names, ..Addresses::of(&nets) }))
     }
 
-    /// None: all.
+    /// Returns the port ranges of a match field. An empty list matches all ports.
     fn ports(&self, rule: Id, field: &str) -> Result<Vec<Ports>, Unsaid> {
         let tree = self.out.tree;
         let words = tree.at(rule, &["match", field]).map(|id| values::words(tree, id)).unwrap_or_default();
@@ -289,19 +291,20 @@ impl RuleReader<'_, '_, '_, '_> {
 }
 
 impl Context {
-    /// It is tried first: where it is not understood, it may stand before all others.
+    /// Returns a context that matches all zones. It has the highest precedence, because an unrecognized
+    /// context may take precedence over all others.
     fn any(wider: Option<Unsaid>) -> Self {
         Context { rank: 0, zones: vec!["any".to_owned()], wider }
     }
 }
 
-/// The terms of applications, with protocols that have the same ports together.
+/// Converts application terms to services, grouping protocols that have the same ports.
 fn of_terms(terms: &[DraftTerm], doubts: &mut Vec<Unsaid>) -> Vec<Service> {
     let range = |text: &String| {
         let (first, last) = text.split_once('-').unwrap_or((text, text));
         Some((first.parse().ok()?, last.parse().ok()?)).filter(|ports| !is_every(*ports))
     };
-    // `None`: all ports.
+    // `None` means all ports.
     let mut by_protocol: BTreeMap<u8, BTreeSet<Option<Ports>>> = BTreeMap::new();
     for term in terms {
         let protocol = u8::try_from(term.protocol).unwrap_or(u8::MAX);
@@ -324,12 +327,13 @@ fn of_terms(terms: &[DraftTerm], doubts: &mut Vec<Unsaid>) -> Vec<Service> {
     by_ports.into_iter().map(|(ports, protocols)| Service { protocols, ports }).collect()
 }
 
-/// No flow has port 0.
+/// Returns true if the range covers all ports. Port 0 is ignored because no flow uses it.
 fn is_every((first, last): Ports) -> bool {
     first <= 1 && last == u16::MAX
 }
 
-/// A condition that is not understood is taken as none, and makes a doubt.
+/// Returns the parsed condition. On an error, records the reason in `doubts` and returns the default, which
+/// matches everything.
 fn or_all<T: Default>(read: Result<T, Unsaid>, doubts: &mut Vec<Unsaid>) -> T {
     read.unwrap_or_else(|why| {
         doubts.push(why);

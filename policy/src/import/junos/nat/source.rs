@@ -1,4 +1,4 @@
-//! Rules that give flows another source address, as `[[source_nat]]`.
+//! Converts source NAT rules to `[[source_nat]]` tables.
 
 use super::super::super::ImportRefusal;
 use super::super::super::draft::{DraftRule, DraftSourceNat};
@@ -17,10 +17,10 @@ const NO_IPV6: &str = "IPv6 addresses are not supported";
 const UNTRANSLATED: &str = "The connections that the rule covered are forwarded untranslated";
 const PERSISTENT: &str = "persistent-nat";
 
-/// A rule and what its flows leave with.
+/// A source NAT rule and its translation, or the reason why the rule is skipped.
 pub(super) type Leaving = (NatRule, Result<NewSource, Unsaid>);
 
-/// What flows leave with.
+/// The translated source address of a rule. `Own` leaves the address unchanged.
 #[derive(Clone, Debug)]
 pub(super) enum NewSource {
     Own,
@@ -29,7 +29,7 @@ pub(super) enum NewSource {
 }
 
 impl<'w, 'a> NatWriter<'w, 'a, '_, '_> {
-    /// What a source rule does.
+    /// Resolves the action of a source NAT rule.
     pub(super) fn source(&mut self, rule: NatRule) -> Leaving {
         let tree = self.tree;
         let source = rule.exact_action().and_then(|action| {
@@ -92,7 +92,8 @@ impl<'w, 'a> NatWriter<'w, 'a, '_, '_> {
         Ok(())
     }
 
-    /// All pools are known before a table is written: a later rule may share the pool of an earlier one.
+    /// Registers all pools before any table is written, because a later rule may share the pool of an earlier
+    /// rule. A rule whose pool is rejected is marked as skipped.
     fn claim_pools(&self, all: &mut [Leaving]) -> Pools {
         let mut pools = Pools::default();
         for (_, source) in all.iter_mut() {
@@ -110,13 +111,14 @@ impl<'w, 'a> NatWriter<'w, 'a, '_, '_> {
         pools
     }
 
-    /// The interfaces by which IPv4 leaves into a zone.
+    /// Returns the IPv4 egress interfaces of a zone.
     fn uplinks(&self, zone: &str) -> Vec<(&'w str, &'w Unit<'a>)> {
         let units = self.units;
         units.of_zone(zone).filter(|(_, unit)| !unit.lacks_ipv4 && unit.zone.is_some()).collect()
     }
 
-    /// The pool that has the address of a zone's only interface.
+    /// If the zone has exactly one IPv4 interface, returns the index of the pool that contains its primary
+    /// address.
     fn pool_of_uplink(&self, zone: &str, pools: &Pools) -> Option<usize> {
         let [(_, unit)] = self.uplinks(zone)[..] else { return None };
         pools.holding(Ipv4Net::from(*unit.addresses.first()?).into())
@@ -163,9 +165,9 @@ impl<'w, 'a> NatWriter<'w, 'a, '_, '_> {
         pools.write(number, self.out.draft)
     }
 
-    /// `address` of a table for `source-nat interface` into a zone.
+    /// Returns the `address` value that corresponds to `source-nat interface` for a destination zone.
     fn interface_address(&mut self, rule: &NatRule, zone: &str, pools: &mut Pools) -> String {
-        // `group` never gives the address of a pool.
+        // `address = "group"` never selects an address that belongs to a pool.
         if let Some(number) = self.pool_of_uplink(zone, pools) {
             let Pool { name, nets, .. } = pools.get(number);
             let said = format!(
@@ -181,7 +183,7 @@ impl<'w, 'a> NatWriter<'w, 'a, '_, '_> {
         }
         let uplinks = self.uplinks(zone);
         if uplinks.iter().all(|(_, unit)| unit.addresses.is_empty()) {
-            // It comes by DHCP: no group can have it.
+            // The address comes from DHCP, so it cannot be a virtual address.
             let said = "Source NAT: for outgoing zones without a static IP address, the imported rules \
                 translate to `interface` (the outgoing interface's address). This works only on a standalone \
                 node; a cluster rejects such rules";
@@ -208,7 +210,7 @@ impl<'w, 'a> NatWriter<'w, 'a, '_, '_> {
         "group".to_owned()
     }
 
-    /// Names what the tables of a rule do not say.
+    /// Reports the aspects of a rule that its tables do not reproduce: IPv6 and `persistent-nat` options.
     fn tell_rest(&mut self, rule: &NatRule, source: &NewSource, pools: &Pools) {
         let tree = self.tree;
         if matches!(source, NewSource::Own) {
@@ -250,7 +252,9 @@ impl<'w, 'a> NatWriter<'w, 'a, '_, '_> {
         }
     }
 
-    /// `host-address-base`: each host has the address at its place in the pool, and the source drops hosts that have none.
+    /// Handles `host-address-base`, with which Junos maps each host to the pool address at the same offset
+    /// and drops hosts outside the range. Reports that the mapping is lost, and denies the hosts outside the
+    /// range.
     fn shifted(&mut self, rule: &NatRule) -> Result<(), ImportRefusal> {
         let tree = self.tree;
         let Ok(action) = rule.action else { return Ok(()) };
@@ -284,7 +288,7 @@ impl<'w, 'a> NatWriter<'w, 'a, '_, '_> {
     }
 }
 
-/// So many hosts, from the one that the words name.
+/// Returns the prefixes that cover `count` consecutive addresses, starting at the address in `words`.
 fn hosts_from(words: &[&str], count: usize) -> Option<Vec<IpNet>> {
     let first: Ipv4Addr = words.first()?.split('/').next()?.parse().ok()?;
     let last = first.to_bits().checked_add(u32::try_from(count.checked_sub(1)?).ok()?)?;

@@ -1,5 +1,8 @@
-//! Static NAT. There a rule acts for the zones of its rule set. `[[static_nat]]` leads flows of every zone to the host,
-//! before all other tables, and has no conditions. Where that differs, a rule becomes a forward and a source table.
+//! Converts static NAT.
+//!
+//! A Junos rule applies only to the zones of its rule set. `[[static_nat]]` translates inbound flows from all
+//! zones, takes precedence over other NAT tables, and has no match conditions. If this makes a difference,
+//! the rule is converted to destination NAT and source NAT instead.
 
 use super::super::super::ImportRefusal;
 use super::super::super::draft::{DraftRule, DraftStaticNat, NameBook};
@@ -16,21 +19,22 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use tidegate_rules::{NAT_ADDRESSES_MAX, PrefixMap};
 
-/// Most hosts of a rule that is written host by host: each takes two tables and a pool.
+/// Maximum number of hosts in a rule that is expanded per host. Each host needs two tables and a pool.
 const HOSTS_MAX: usize = 16;
-/// Most rules that are compared with all others. A policy has no room for as many.
+/// Maximum number of rules that are checked against all other rules. This exceeds the number of tables that a
+/// policy can have.
 const COMPARED_MAX: usize = 1024;
 
-/// A static rule, with the addresses of its hosts as far as they are known.
+/// A static NAT rule, with its internal prefix if that is known.
 struct Mapping {
     rule: NatRule,
     inside: Option<IpNet>,
-    /// The outside prefix, and what becomes of ports.
+    /// The public prefix and the port translation.
     outside: Result<(IpNet, ServerPort), Unsaid>,
 }
 
 impl Mapping {
-    /// The outside and the inside prefix of a rule without conditions.
+    /// Returns the public and internal prefixes if the rule has no source or service conditions.
     fn plain(&self) -> Option<(IpNet, IpNet)> {
         let is_plain = self.rule.flows.source.is_all() && self.rule.flows.services.is_empty();
         Some((self.outside.as_ref().ok()?.0, self.inside?)).filter(|_| is_plain)
@@ -46,7 +50,8 @@ impl Mapping {
 }
 
 impl NatWriter<'_, '_, '_, '_> {
-    /// Writes `[[static_nat]]`. The answer is the rules that become other tables, for both directions.
+    /// Writes the `[[static_nat]]` tables. Returns the remaining rules as destination NAT rules and source
+    /// NAT rules.
     pub(super) fn statics(
         &mut self,
         rules: Vec<NatRule>,
@@ -126,7 +131,7 @@ impl NatWriter<'_, '_, '_, '_> {
         Mapping { rule, inside: inside.ok(), outside }
     }
 
-    /// The addresses that the hosts of a rule have.
+    /// Returns the internal prefix of a rule.
     fn inside(&mut self, rule: &NatRule) -> Result<IpNet, Unsaid> {
         let (tree, action) = (self.tree, rule.action.clone()?);
         let said = tree.said(action, &[]).map(|id| tree.word(id));
@@ -142,7 +147,7 @@ impl NatWriter<'_, '_, '_, '_> {
         }
     }
 
-    /// Whether `[[static_nat]]` does for a rule what the source does; else why not.
+    /// Checks that a `[[static_nat]]` table would behave like the Junos rule, and returns the reason if not.
     fn fits_a_table(
         &self,
         one: &Mapping,
@@ -153,7 +158,7 @@ impl NatWriter<'_, '_, '_, '_> {
         let zones = &one.rule.flows.from;
         let is_v6 = matches!(outside, IpNet::V6(_));
         let clashes = |other: &Mapping| match is_v6 {
-            // Hosts may have a prefix of each provider.
+            // A multihomed network may map one internal prefix to a different public prefix in each zone.
             true => {
                 let is_same_zone =
                     other.rule.flows.from.iter().any(|zone| zone == "any" || has_zone(zones, zone));
@@ -231,7 +236,8 @@ impl NatWriter<'_, '_, '_, '_> {
         self.answers.given_out(&[outside]);
     }
 
-    /// A rule that is no `[[static_nat]]` for that reason: a forward and a source table for each host, or left out.
+    /// Expands a rule that cannot be a `[[static_nat]]` table to destination and source NAT rules for each
+    /// host. If that is impossible too, the rule is skipped with the reason `why`.
     fn host_by_host(
         &mut self,
         one: &Mapping,
@@ -276,7 +282,7 @@ impl NatWriter<'_, '_, '_, '_> {
         }
     }
 
-    /// Denies flows that a table leads to its hosts from a zone that the source does not translate.
+    /// Denies flows that `[[static_nat]]` would translate from zones in which the Junos rule did not apply.
     fn close_other_zones(&mut self, written: &[(&NatRule, IpNet)]) -> Result<(), ImportRefusal> {
         let mut closed = Vec::new();
         for zone in self.out.zones.keys().cloned().collect::<Vec<_>>() {
@@ -318,7 +324,7 @@ impl NatWriter<'_, '_, '_, '_> {
     }
 }
 
-/// Rules that say the same for several zones become one.
+/// Merges rules that have the same mapping for different zones.
 fn joined(all: Vec<Mapping>) -> Vec<Mapping> {
     let mut joined: Vec<Mapping> = Vec::new();
     let mut places: BTreeMap<(IpNet, IpNet), usize> = BTreeMap::new();
@@ -327,7 +333,7 @@ fn joined(all: Vec<Mapping>) -> Vec<Mapping> {
             joined.push(one);
             continue;
         };
-        // Joining moves it before the rules between them.
+        // Merging moves this rule ahead of the intervening rules, so none of them may overlap it.
         let is_free =
             |at: &usize| !joined[at + 1..].iter().any(|it| it.has_outside(outside) || it.has_inside(inside));
         match places.get(&(outside, inside)).copied().filter(is_free) {
@@ -352,7 +358,7 @@ fn joined(all: Vec<Mapping>) -> Vec<Mapping> {
     joined
 }
 
-/// All addresses of a prefix, its first and its last too.
+/// Returns all addresses of a prefix, including the network and broadcast addresses.
 fn hosts(net: Ipv4Net) -> impl Iterator<Item = Ipv4Addr> {
     (net.network().to_bits()..=net.broadcast().to_bits()).map(Ipv4Addr::from_bits)
 }

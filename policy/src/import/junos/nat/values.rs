@@ -1,19 +1,20 @@
-//! Addresses, ports and their ranges. `a to b` stands in one line, in two, or in blocks: all are the same words in order.
+//! Parses addresses, ports and ranges. A range `a to b` may be on one line, on two lines or in nested blocks,
+//! and always flattens to the same sequence of words.
 
 use super::super::prefixes::{parse, range};
 use super::super::tree::{Id, WordTree};
 use ipnet::IpNet;
 
-/// The first and the last port of a range.
+/// An inclusive port range.
 pub(super) type Ports = (u16, u16);
 
-/// All words below a statement, each before those below it.
+/// Returns all words under a statement, in pre-order.
 pub(super) fn words<'a>(tree: &'a WordTree<'_>, id: Id) -> Vec<&'a str> {
     let each = |below: Id| std::iter::once(tree.word(below)).chain(words(tree, below));
     tree.said(id, &[]).flat_map(each).collect()
 }
 
-/// `80 8000 to 8010`. `None`: something else is among them.
+/// Parses ports and ranges such as `80 8000 to 8010`. Returns `None` if any is invalid.
 pub(super) fn ports(words: &[&str]) -> Option<Vec<Ports>> {
     let numbers = |(first, last): (&str, Option<&str>)| {
         let ports: Ports = (first.parse().ok()?, last.unwrap_or(first).parse().ok()?);
@@ -22,7 +23,8 @@ pub(super) fn ports(words: &[&str]) -> Option<Vec<Ports>> {
     ranges(words).into_iter().map(numbers).collect()
 }
 
-/// `192.0.2.8/31 192.0.2.10/32 to 192.0.2.12/32`, as few prefixes in order. `None`: something else is among them.
+/// Parses prefixes and ranges such as `192.0.2.8/31 192.0.2.10/32 to 192.0.2.12/32` into a sorted, aggregated
+/// list. Returns `None` if any is invalid.
 pub(super) fn addresses(words: &[&str]) -> Option<Vec<IpNet>> {
     fn host(text: &str) -> &str {
         text.split('/').next().unwrap_or_default()
@@ -50,12 +52,12 @@ fn ranges<'w>(mut words: &[&'w str]) -> Vec<(&'w str, Option<&'w str>)> {
     }
 }
 
-/// How many addresses a prefix has, as far as that fits.
+/// Returns the number of addresses in a prefix, saturating at `usize::MAX`.
 pub(super) fn size(net: IpNet) -> usize {
     1_usize.checked_shl(u32::from(net.max_prefix_len() - net.prefix_len())).unwrap_or(usize::MAX)
 }
 
-/// Whether two lists of prefixes, each in order and without overlaps, have an address in common.
+/// Returns true if two prefix lists have an address in common. Each list must be sorted and disjoint.
 pub(super) fn overlap(mut these: &[IpNet], mut those: &[IpNet]) -> bool {
     while let ([this, later @ ..], [that, others @ ..]) = (these, those) {
         if this.contains(that) || that.contains(this) {
@@ -66,12 +68,12 @@ pub(super) fn overlap(mut these: &[IpNet], mut those: &[IpNet]) -> bool {
     false
 }
 
-/// A prefix; one of a single host as its address.
+/// Formats a prefix, omitting the length for a single host.
 pub(super) fn short(prefix: IpNet) -> String {
     if size(prefix) == 1 { prefix.addr().to_string() } else { prefix.to_string() }
 }
 
-/// A range as the policy file writes it.
+/// Formats a port range in policy file syntax.
 pub(super) fn port_text((first, last): Ports) -> String {
     if first == last { first.to_string() } else { format!("{first}-{last}") }
 }
