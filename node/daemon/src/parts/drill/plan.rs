@@ -1,4 +1,4 @@
-//! From a drill's name and a scene to steps.
+//! Builds the steps of a drill from its name and a cluster snapshot.
 
 use super::catalogue::{Drill, Hurts};
 use super::flood::{self, FILLED_PERCENT};
@@ -6,29 +6,28 @@ use super::scene::Scene;
 use tidegate_api::MemberRole;
 use tidegate_api::{CutWay, DrillPlan, NodeFault, NodeLook};
 
-/// How long packets are cut, lost or delayed.
+/// Duration of a fault that blocks, drops or delays packets.
 const IMPAIRED_MS: u64 = 8_000;
-/// How long a daemon stands still.
+/// Duration of a daemon pause.
 const FROZEN_MS: u64 = 5_000;
-/// How long tables stay filled, at most.
+/// Maximum time for which the session tables stay flooded.
 const FILLED_MS: u64 = 55_000;
-/// How long a dead daemon's supervisor may take until it runs again and has all sessions.
+/// Time allowed for a killed daemon to be restarted by its supervisor and to resync.
 pub(crate) const BACK_S_MAX: u64 = 60;
 
-/// One step.
+/// One step of a drill.
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) enum Act {
-    /// A node does something to itself.
+    /// Makes a node inject a fault into itself.
     Fault { node: String, fault: NodeFault, lasts_ms: u64 },
-    /// The virtual addresses go to that node.
+    /// Moves the virtual addresses to the given node.
     Move { to: String },
-    /// Priorities count again where they did before.
+    /// Restores selection of the active node by priority, where that applied before the drill.
     Reset,
-    /// Time passes.
     Pause { ms: u64 },
-    /// Until a daemon that died runs again.
+    /// Waits until a killed daemon is running again.
     Back { node: String },
-    /// Until the cluster is whole again.
+    /// Waits until the cluster is healthy again.
     Whole,
     /// Waits until all nodes have entered the aggressive epoch.
     AgeingStarted,
@@ -36,36 +35,36 @@ pub(crate) enum Act {
     AgedOut { node: String },
     /// Waits until all nodes have left the aggressive epoch.
     AgeingEnded,
-    /// All faults end.
+    /// Ends all faults.
     End,
-    /// A policy is applied, and the one before again.
+    /// Applies a policy change and then rolls it back.
     Policy,
 }
 
-/// What must become of the virtual addresses.
+/// The expected effect of a drill on the active node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum AddressHolder {
-    /// Another node has taken them, at least for a while.
+    /// Another node must take over, at least temporarily.
     Changes,
-    /// Nobody has.
+    /// No takeover may happen.
     Stays,
-    /// Either.
+    /// Either outcome is acceptable.
     Any,
 }
 
-/// What a drill promises beyond what all do.
+/// The expectations of one drill, in addition to the checks common to all drills.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Promise {
     pub(crate) holder: AddressHolder,
-    /// The longest gap of a flow.
+    /// Maximum traffic gap of any flow.
     pub(crate) gap_ms_max: u64,
-    /// No datagram is lost.
+    /// No datagram may be lost.
     pub(crate) lossless: bool,
-    /// Sessions age aggressively for a while.
+    /// Aggressive ageing must run during the drill.
     pub(crate) ages: bool,
 }
 
-/// A drill that is ready to run.
+/// A planned drill that is ready to run.
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) struct ReadyDrill {
     pub(crate) shown: DrillPlan,
@@ -73,10 +72,8 @@ pub(crate) struct ReadyDrill {
     pub(crate) promise: Promise,
 }
 
-/// Plans a drill. `asked`: the member that the operator talks to, `wanted`: the node that it is to hurt.
-///
-/// # Errors
-/// Why it cannot run here.
+/// Plans a drill. `asked` is the member that received the operator's command, and `wanted` is the target
+/// node, if the operator chose one. The error explains why the drill cannot run in this cluster.
 pub(crate) fn plan(
     drill: &Drill,
     scene: &Scene,
@@ -121,7 +118,7 @@ fn lasts_s(act: &Act) -> u64 {
     }
 }
 
-/// The nodes that it hurts.
+/// Selects the target nodes.
 fn hurt<'a>(
     drill: &Drill,
     scene: &'a Scene,
@@ -155,7 +152,7 @@ fn hurt<'a>(
         Hurts::Leader => {
             scene.leader().map(|it| vec![it]).ok_or_else(|| "the cluster has no Raft leader".to_owned())
         }
-        // Rather another one than the node that the operator talks to.
+        // Prefer a node other than the one that received the operator's command.
         Hurts::Standby => {
             first(scene.forwarding().min_by_key(|it| (it.holds.len(), it.status.node == asked)))
         }
@@ -164,12 +161,12 @@ fn hurt<'a>(
             let left = scene.forwarding().min_by_key(|it| it.status.node != asked).map(|it| &it.status.node);
             Ok(scene.members.iter().filter(|it| Some(&it.status.node) != left).collect())
         }
-        // One must be left to conduct it.
+        // One node must stay up to coordinate the drill.
         Hurts::EachInTurn => Ok(scene.forwarding().filter(|it| it.status.node != asked).collect()),
     }
 }
 
-/// Whether the cluster has what it takes, and the nodes allow it.
+/// Checks that the cluster meets the drill's requirements and that the target nodes allow its faults.
 fn may(drill: &Drill, scene: &Scene, hurt: &[&NodeLook]) -> Result<(), String> {
     if scene.forwarding().count() < 2 {
         return Err("the drill needs at least two forwarding nodes, so that one can take over".to_owned());
@@ -219,7 +216,7 @@ fn may(drill: &Drill, scene: &Scene, hurt: &[&NodeLook]) -> Result<(), String> {
     Ok(())
 }
 
-/// Those that are not there for a while.
+/// Returns the nodes that the drill makes unavailable for a while.
 fn dying<'a>(drill: &Drill, scene: &'a Scene, hurt: &[&'a NodeLook]) -> Vec<&'a str> {
     match drill.name {
         "table-flood" | "switchover" => Vec::new(),
@@ -230,10 +227,11 @@ fn dying<'a>(drill: &Drill, scene: &'a Scene, hurt: &[&'a NodeLook]) -> Vec<&'a 
     }
 }
 
-/// The member that conducts it: whoever was asked, if it is there all the time.
+/// Selects the drill's coordinator, preferring the node that received the command if it stays available
+/// throughout.
 fn conductor<'a>(scene: &'a Scene, asked: &str, dying: &[&str]) -> Result<&'a NodeLook, String> {
     let stays = |it: &&NodeLook| !dying.contains(&&*it.status.node);
-    // Members answer no witness: it could take the whole cluster down.
+    // Members do not accept requests from a witness, which could otherwise take down the whole cluster.
     let left = scene.forwarding().filter(stays);
     let conductor = left.min_by_key(|it| it.status.node != asked);
     conductor.ok_or_else(|| {
@@ -310,8 +308,8 @@ fn acts(drill: &Drill, scene: &Scene, hurt: &[&NodeLook]) -> Result<Vec<Act>, St
 }
 
 fn promise(drill: &Drill, scene: &Scene) -> Promise {
-    // TCP sends again after 0.2 s at first, then after twice as long each time: what was lost in an outage comes after
-    // up to twice its length.
+    // TCP retransmits after 0.2 s and then backs off exponentially, so a segment lost in an outage can be
+    // delayed by up to twice the length of the outage.
     let outage_ms = 4 * scene.detection_ms() + 1_000;
     let quiet = Promise { holder: AddressHolder::Stays, gap_ms_max: 1_000, lossless: false, ages: false };
     let has_groups = scene.holder().is_some();
@@ -325,10 +323,10 @@ fn promise(drill: &Drill, scene: &Scene) -> Promise {
         "kill-active" | "freeze-active" | "partition" => takes_over,
         "leader-kill" | "rolling-restart" => Promise { holder: AddressHolder::Any, ..takes_over },
         "table-flood" => Promise { ages: true, ..quiet },
-        // Whoever holds them goes on, also where several do.
+        // Every active node stays active, even if there are several.
         "sync-switch" => quiet,
         "flood-and-kill" => Promise { ages: true, ..takes_over },
-        // A node that is hurt may hold a group where several do.
+        // If every node is active for some group, then so is the target, and a takeover is allowed.
         _ if scene.forwarding().all(|it| !it.holds.is_empty()) => {
             Promise { holder: AddressHolder::Any, ..takes_over }
         }
@@ -348,7 +346,8 @@ mod tests {
 
     #[test]
     fn every_drill_finds_whom_it_hurts_and_somebody_else_to_conduct_it() {
-        // Choose the conductor first, and a node conducts its own death.
+        // Fails if the coordinator is chosen before the targets, which lets a node coordinate its own
+        // failure.
         let scene = cluster();
         for drill in &DRILLS {
             for asked in ["a", "b"] {
@@ -362,7 +361,7 @@ mod tests {
                 assert!(!plan.shown.does.contains('{') && !plan.shown.expects.contains('{'), "{plan:?}");
             }
         }
-        // `a` answers for the virtual addresses, `w` leads.
+        // `a` is the active node, and `w` is the Raft leader.
         let hurts = |name| planned(name, &scene, "a").unwrap().shown.hurts;
         assert_eq!([hurts("kill-active"), hurts("leader-kill")], [["a"], ["w"]]);
         assert_eq!((hurts("sync-cut"), hurts("restart-storm")), (vec!["b".into()], vec!["b".into()]));

@@ -1,4 +1,4 @@
-//! The drill that this node conducts, and the reports of earlier ones.
+//! Tracks the drill that this node is coordinating, and the reports of earlier drills.
 
 use super::keep::ReportKeeper;
 use std::path::Path;
@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use tidegate_api::{DrillReport, lock};
 use tokio::sync::watch as signal;
 
-/// A drill that goes on.
+/// A drill in progress.
 pub(crate) struct RunningDrill {
     pub(crate) report: Mutex<DrillReport>,
     pub(crate) stop: signal::Sender<bool>,
@@ -18,14 +18,14 @@ impl RunningDrill {
     }
 }
 
-/// The drills that this node conducts: one at a time.
+/// This node's drill state. A node coordinates one drill at a time.
 pub(crate) struct Drills {
     running: Mutex<Option<Arc<RunningDrill>>>,
     pub(crate) keeper: ReportKeeper,
 }
 
 impl Drills {
-    /// Reports are kept beside the node's identity.
+    /// Stores reports in the `drills` subdirectory of the cluster directory.
     pub(crate) fn new(directory: &Path) -> Drills {
         Drills { running: Mutex::default(), keeper: ReportKeeper::new(directory.join("drills")) }
     }

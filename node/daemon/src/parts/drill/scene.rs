@@ -1,14 +1,14 @@
-//! The cluster as a drill finds it.
+//! The cluster snapshot that drills use for planning and evaluation.
 
 use tidegate_api::MemberRole;
 use tidegate_api::NodeLook;
 
-/// What all members say of themselves at one moment.
+/// A snapshot of the status that each member reports.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub(crate) struct Scene {
-    /// By number.
+    /// The members that answered, sorted by member number.
     pub(crate) members: Vec<NodeLook>,
-    /// Names of those that did not answer, and why.
+    /// The name of each member that did not answer, with the reason.
     pub(crate) silent: Vec<(String, String)>,
     /// The low watermark of the policy, in percent.
     pub(crate) low_watermark: u32,
@@ -21,17 +21,17 @@ impl Scene {
         self.members.iter().find(|it| it.status.node == name)
     }
 
-    /// Those that forward.
+    /// Returns the forwarding nodes.
     pub(crate) fn forwarding(&self) -> impl Iterator<Item = &NodeLook> {
         self.members.iter().filter(|it| it.status.role == MemberRole::Node)
     }
 
-    /// The node that answers for virtual addresses: of several, the one that does for the most.
+    /// Returns the active node. If there are several, returns the one that is active for the most groups.
     pub(crate) fn holder(&self) -> Option<&NodeLook> {
         self.forwarding().filter(|it| !it.holds.is_empty()).max_by_key(|it| it.holds.len())
     }
 
-    /// The member that all take for the leader, if they agree on one.
+    /// Returns the Raft leader if all members agree on one.
     pub(crate) fn leader(&self) -> Option<&NodeLook> {
         let named = |it: &NodeLook| it.status.cluster.as_ref()?.leader.clone();
         let first = named(self.members.first()?)?;
@@ -39,13 +39,13 @@ impl Scene {
         all.then(|| self.member(&first)).flatten()
     }
 
-    /// Whether all members agree on the same state of the cluster, as far as they have got equally far.
+    /// Returns true if members with the same applied index have the same cluster state.
     fn one_state(&self) -> bool {
         let is_like = |a: &NodeLook, b: &NodeLook| a.applied != b.applied || a.state_sha256 == b.state_sha256;
         self.members.iter().all(|a| self.members.iter().all(|b| is_like(a, b)))
     }
 
-    /// What keeps a cluster from being whole. Empty: nothing.
+    /// Returns the cluster's health problems. An empty list means that it is healthy.
     pub(crate) fn problems(&self) -> Vec<String> {
         let mut all: Vec<String> =
             self.silent.iter().map(|(node, why)| format!("{node} is unreachable: {why}")).collect();
@@ -72,7 +72,7 @@ impl Scene {
         all
     }
 
-    /// How long a dead node goes unnoticed.
+    /// Returns the longest failure detection time of any member.
     pub(crate) fn detection_ms(&self) -> u64 {
         let of = |it: &NodeLook| it.status.sync.as_ref().map(|sync| u64::from(sync.detection_ms));
         self.members.iter().filter_map(of).max().unwrap_or(0)
@@ -136,13 +136,14 @@ pub(super) mod tests {
         }
     }
 
-    /// Two nodes, of which `a` answers for the virtual addresses, and the witness `w`, which leads.
+    /// Builds a cluster of the active node `a`, the standby `b` and the witness `w`, which is the Raft
+    /// leader.
     pub(in crate::parts::drill) fn cluster() -> Scene {
         let members = vec![look("a", "node", &[1, 2]), look("b", "node", &[]), look("w", "witness", &[])];
         Scene { members, silent: Vec::new(), low_watermark: 60, dummy_ageing_window_ms: 20_000 }
     }
 
-    /// The same without the witness.
+    /// Like `cluster`, but without the witness and with `a` as the Raft leader.
     pub(in crate::parts::drill) fn pair() -> Scene {
         let mut scene = cluster();
         scene.members.pop();
@@ -153,7 +154,7 @@ pub(super) mod tests {
 
     #[test]
     fn a_whole_cluster_has_no_problems_and_each_lack_is_one() {
-        // Leave one out, and a drill begins on a cluster that is down on one leg.
+        // Fails if any health check is missing, which would let a drill start on a degraded cluster.
         assert_eq!(cluster().problems(), [""; 0]);
         let lacks: [fn(&mut Scene); 7] = [
             |it| it.silent.push(("c".into(), "no answer".into())),

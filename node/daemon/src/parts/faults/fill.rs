@@ -1,4 +1,4 @@
-//! Fills the session table, and empties it again.
+//! Floods the session table with dummy sessions and removes them again.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -6,9 +6,9 @@ use tidegate_dataplane::engine::{Engine, dummy_ageing_window_ms, filled};
 use tidegate_dataplane::time::Now;
 use tidegate_workers::NodeWorkers;
 
-/// Sessions that a worker makes, or looks through, at once: a millisecond's work.
+/// Number of sessions that a worker creates or scans per command, which takes about 1 ms.
 const SLICE: u32 = 4_096;
-/// Between two slices of one worker: its packets come first.
+/// Pause between two slices on one worker, so that forwarding keeps priority.
 const PAUSE: Duration = Duration::from_millis(5);
 
 /// Fills the table of each worker to `percent`, and removes what is left of the dummy sessions at `until`.
@@ -37,13 +37,13 @@ pub(super) async fn fill(workers: NodeWorkers, percent: u8, is_aged: bool, until
     empty(&workers).await;
 }
 
-/// Takes all that was made out of the table.
+/// Removes all dummy sessions.
 pub(super) async fn empty(workers: &NodeWorkers) {
     for worker in 0..workers.count() {
         let mut cursor = Some(0);
         while let Some(at) = cursor {
             let walk = move |engine: &mut Engine, now| engine.book.clear(at, SLICE, &filled(), now).0;
-            // A worker that hangs is shown by `status`; what it keeps ages.
+            // Skip a hung worker. `status` reports it, and its dummy sessions will expire.
             cursor = workers.call(worker, walk).await.unwrap_or(None);
         }
     }

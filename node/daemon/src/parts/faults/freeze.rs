@@ -1,4 +1,4 @@
-//! Standing still: a process of its own stops the daemon and lets it go on.
+//! Pauses the daemon. A child process sends it SIGSTOP and later SIGCONT.
 
 use super::FaultRefused;
 use rustix::process::{Pid, Signal, getppid, kill_process};
@@ -6,10 +6,11 @@ use std::process::Stdio;
 use std::time::Duration;
 use tidegate_api::exit::VerbFailure;
 
-/// The program that this daemon is, also after an upgrade has replaced its file.
+/// Path of the running executable, which stays valid after an upgrade replaces the file.
 const SELF: &str = "/proc/self/exe";
 
-/// Has the daemon stand still for so long.
+/// Starts a child process that pauses the daemon for `lasts`. Refuses a pause of half the watchdog timeout or
+/// more.
 pub(super) fn freeze(lasts: Duration) -> Result<(), FaultRefused> {
     if let Some(watchdog) = watchdog()
         && lasts >= watchdog / 2
@@ -25,7 +26,7 @@ pub(super) fn freeze(lasts: Duration) -> Result<(), FaultRefused> {
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(Stdio::null())
-        // Ctrl-C in the daemon's terminal is not for it.
+        // Keep Ctrl-C in the daemon's terminal from reaching the child.
         .process_group(0)
         .spawn()
         .map_err(|e| {
@@ -37,12 +38,12 @@ pub(super) fn freeze(lasts: Duration) -> Result<(), FaultRefused> {
     Ok(())
 }
 
-/// How long a supervisor waits for a sign of life, if it does.
+/// Returns the service manager's watchdog timeout, if one is set.
 fn watchdog() -> Option<Duration> {
     std::env::var("WATCHDOG_USEC").ok()?.parse().ok().map(Duration::from_micros)
 }
 
-/// Stops the process that started this one, and lets it go on after so long.
+/// Stops the parent process and resumes it after `ms` milliseconds.
 pub fn hold_parent(ms: u64) -> Result<(), VerbFailure> {
     let failed = |action: &str, e: rustix::io::Errno| {
         VerbFailure::error(format!("the drill could not {action} the daemon: {e}"))
@@ -50,7 +51,7 @@ pub fn hold_parent(ms: u64) -> Result<(), VerbFailure> {
     let parent = getppid().filter(|pid| *pid != Pid::INIT);
     let parent =
         parent.ok_or_else(|| VerbFailure::error("cannot pause the daemon: the daemon has already exited"))?;
-    // Its answer to who asked leaves first.
+    // Let the daemon send its response to the requester first.
     std::thread::sleep(super::LAST_WORDS);
     kill_process(parent, Signal::STOP).map_err(|e| failed("pause", e))?;
     std::thread::sleep(Duration::from_millis(ms));

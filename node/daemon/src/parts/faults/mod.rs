@@ -1,12 +1,12 @@
-//! Faults that this node does to itself when a drill asks for them.
+//! Injects faults into this node at the request of a drill.
 //!
-//! | file | holds |
+//! | Module | Contents |
 //! |---|---|
-//! | `fill` | dummy sessions in the session table |
-//! | `freeze` | standing still, and the process that ends it |
+//! | `fill` | Floods the session table with dummy sessions |
+//! | `freeze` | Pauses and resumes the daemon from a child process |
 //!
-//! The configuration says what may be asked (`drill.allow`). One at a time, a minute at most, and each has its end in this
-//! node: whoever asked may be gone by then.
+//! `drill.allow` in the configuration lists the permitted faults. Only one fault is active at a time, for at
+//! most a minute. This node ends each fault itself, because the requester may no longer be reachable.
 
 mod fill;
 mod freeze;
@@ -23,11 +23,11 @@ use tidegate_api::{CutWay, FaultNow, FaultRequest, NodeFault};
 use tidegate_sync_net::impair::{Impairment, Impairments};
 use tokio::task::JoinHandle;
 
-/// Longest fault.
+/// Maximum duration of a fault.
 pub(crate) const LASTS_MS_MAX: u64 = 60_000;
-/// How long packets between members may be delayed.
+/// Maximum injected delay for packets between members.
 const DELAY_MS_MAX: u32 = 5_000;
-/// The answer to who asked leaves before the daemon dies, or is cut off.
+/// Grace period for the response to reach the requester before the daemon is killed, paused or isolated.
 const LAST_WORDS: Duration = Duration::from_millis(50);
 
 /// Describes a fault for operators, given its name in `drill.allow`.
@@ -44,10 +44,10 @@ pub(crate) fn fault_description(name: &str) -> &'static str {
     }
 }
 
-/// Why a node does not do a fault to itself.
+/// The reason why a node refuses to inject a fault.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum FaultRefused {
-    /// The configuration does not allow it.
+    /// `drill.allow` does not list the fault.
     #[error(
         "node {node} does not allow the fault `{fault}` ({description}) in drills\n  \
          help: add this line under [drill] in that node's node.toml, then restart its daemon:\n    allow = \
@@ -55,30 +55,30 @@ pub(crate) enum FaultRefused {
         description = fault_description(.fault)
     )]
     NotAllowed { node: String, fault: &'static str, allow: String },
-    /// One at a time.
+    /// Another fault is still active.
     #[error(
         "the drill fault `{fault}` ({description}) is already active on {node}, and ends in \
          {remaining_ms} ms",
         description = fault_description(.fault)
     )]
     Busy { node: String, fault: &'static str, remaining_ms: u64 },
-    /// It makes no sense, or is beyond a limit.
+    /// The request is invalid or exceeds a limit.
     #[error("{0}")]
     Invalid(String),
-    /// It cannot be done here and now.
+    /// The fault cannot be injected on this node in its current state.
     #[error("{0}")]
     Impossible(String),
 }
 
-/// What goes on.
+/// The active fault.
 struct Going {
     fault: NodeFault,
     until: Instant,
-    /// What ends with it.
+    /// A task to abort when the fault is ended.
     task: Option<JoinHandle<()>>,
 }
 
-/// The faults of one node.
+/// This node's fault injector.
 pub(crate) struct Faults {
     allowed: Vec<&'static str>,
     impairments: Arc<Impairments>,
@@ -94,12 +94,12 @@ impl Faults {
         lock(&self.now)
     }
 
-    /// Whether `drill.allow` names it.
+    /// Returns true if `drill.allow` lists the fault.
     pub(crate) fn allows(&self, word: &str) -> bool {
         self.allowed.contains(&word)
     }
 
-    /// What may be asked, and what goes on.
+    /// Returns the permitted faults and the active one.
     pub(crate) fn show(&self, node: String) -> tidegate_api::FaultsShow {
         let going = self.now();
         let now = going.as_ref().and_then(|it| Some((it, remaining_ms(it.until)?)));
@@ -110,7 +110,7 @@ impl Faults {
         }
     }
 
-    /// The refusal of what `drill.allow` does not name.
+    /// Returns an error if `drill.allow` does not list the fault.
     pub(crate) fn check(&self, core: &NodeCore, word: &'static str) -> Result<(), FaultRefused> {
         if self.allows(word) {
             return Ok(());
@@ -119,7 +119,7 @@ impl Faults {
         Err(FaultRefused::NotAllowed { node: core.name(), fault: word, allow: allow.join(", ") })
     }
 
-    /// Begins a fault; it ends by itself. `by`: who asked.
+    /// Starts a fault, which ends automatically. `by` identifies the requester.
     pub(crate) async fn begin(
         &self,
         core: &Arc<NodeCore>,
@@ -139,7 +139,7 @@ impl Faults {
         let mut now = self.now();
         match (begun, now.as_mut()) {
             (Ok(task), Some(going)) => going.task = task,
-            // It was ended in the same moment.
+            // A concurrent call has already ended the fault.
             (Ok(task), None) => task.iter().for_each(JoinHandle::abort),
             (Err(refused), _) => {
                 *now = None;
@@ -149,7 +149,8 @@ impl Faults {
         Ok(())
     }
 
-    /// Does it, and notes it before it can hinder that. Returns the task that ends with it, if there is one.
+    /// Records the fault in the journal and then injects it. The order matters because the fault could
+    /// prevent the recording. Returns the fault's background task, if any.
     async fn inflict(
         &self,
         core: &Arc<NodeCore>,
@@ -212,7 +213,7 @@ impl Faults {
         }
     }
 
-    /// One at a time, also of those that are asked for in the same moment.
+    /// Atomically registers the fault as the active one. Fails if another fault is still active.
     fn take_turn(&self, core: &NodeCore, fault: &NodeFault, until: Instant) -> Result<(), FaultRefused> {
         let mut now = self.now();
         if let Some(going) = now.as_ref()
@@ -224,14 +225,14 @@ impl Faults {
         Ok(())
     }
 
-    /// Ends what goes on, before its time.
+    /// Ends the active fault early.
     pub(crate) async fn end(&self, core: &Arc<NodeCore>) {
         let going = self.now().take();
         self.impairments.set(None);
         let Some(Going { fault, until, task }) = going else { return };
         if let Some(task) = task {
             task.abort();
-            // Ended, or aborted: both are over.
+            // It does not matter whether the task finished or was aborted.
             let _ = task.await;
         }
         if matches!(fault, NodeFault::Fill { .. }) {
@@ -247,13 +248,13 @@ impl Faults {
     }
 }
 
-/// Milliseconds that are left; `None`: it is over.
+/// Returns the milliseconds left until `until`, or `None` if that time has passed.
 fn remaining_ms(until: Instant) -> Option<u64> {
     let left = until.saturating_duration_since(Instant::now());
     (!left.is_zero()).then_some(left.as_millis() as u64)
 }
 
-/// How long a fault lasts, within its limits.
+/// Validates the fault's parameters and returns its duration.
 fn lasts(fault: &NodeFault, lasts_ms: u64) -> Result<Duration, FaultRefused> {
     let invalid = |why: String| {
         let name: &str = fault.name();
@@ -281,14 +282,14 @@ fn lasts(fault: &NodeFault, lasts_ms: u64) -> Result<Duration, FaultRefused> {
     Ok(Duration::from_millis(lasts_ms))
 }
 
-/// Nothing yet.
+/// Returns an impairment with no effect, for the caller to fill in. It starts after `LAST_WORDS`.
 fn impairment(peers: Vec<IpAddr>, until: Instant) -> Impairment {
     let (stops_in, stops_out, loss_percent, delay) = (false, false, 0, Duration::ZERO);
     let from = Instant::now() + LAST_WORDS;
     Impairment { peers, stops_in, stops_out, loss_percent, delay, from, until }
 }
 
-/// Where members are; none: all.
+/// Returns the IP addresses of the named peers. No names give an empty list, which means all peers.
 fn addresses(core: &NodeCore, names: &[String]) -> Result<Vec<IpAddr>, FaultRefused> {
     let Some(cluster) = core.membership.cluster() else {
         return Err(FaultRefused::Impossible(
@@ -307,13 +308,13 @@ fn addresses(core: &NodeCore, names: &[String]) -> Result<Vec<IpAddr>, FaultRefu
     Ok(all)
 }
 
-/// Dies as by kill -9, when the answer has left and the journal is on disk.
+/// Kills the daemon with SIGKILL, after the response has been sent and the journal is on disk.
 async fn exit(journal: &Journal) {
     tokio::time::sleep(LAST_WORDS).await;
     journal.finish();
     let me = rustix::process::getpid();
     let killed = rustix::process::kill_process(me, rustix::process::Signal::KILL);
-    // The first process of a container does not hear its own signals: `init: true` puts another one there.
+    // PID 1 in a container does not receive its own SIGKILL. `init: true` makes another process PID 1.
     tracing::error!(
         error = killed.err().map(tracing::field::display),
         "a drill asked the daemon to crash, but SIGKILL had no effect. The daemon is aborting instead"

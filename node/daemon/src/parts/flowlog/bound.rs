@@ -1,4 +1,4 @@
-//! A bound on how many in a second, which counts what it refuses.
+//! A per-second rate limiter that counts the records it suppresses.
 
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -6,7 +6,7 @@ use tidegate_api::lock;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// At most so many a second; counts what it refuses.
+/// Admits a fixed number of records per second and counts the rest.
 #[derive(Debug)]
 pub(crate) struct RateBound {
     per_s: u32,
@@ -21,7 +21,7 @@ struct BoundState {
 }
 
 impl RateBound {
-    /// A bound; 0 admits nothing.
+    /// Creates a limiter. A rate of 0 admits nothing.
     pub(crate) fn new(per_s: u32) -> Self {
         RateBound { per_s, state: Mutex::default() }
     }
@@ -30,7 +30,8 @@ impl RateBound {
         lock(&self.state)
     }
 
-    /// Whether one more is within the bound; if so, how many were refused since the last one.
+    /// Tries to admit one record. Returns the number suppressed since the last admitted record, or `None` if
+    /// this one is suppressed too.
     pub(crate) fn admit(&self, now: Instant) -> Option<u64> {
         let mut state = self.lock();
         state.roll(now);
@@ -42,8 +43,8 @@ impl RateBound {
         Some(std::mem::take(&mut state.left_out))
     }
 
-    /// How many were refused, once the second in which that happened is over; asked for without having
-    /// one more.
+    /// Takes the count of suppressed records once the current one-second window has ended, so that it can be
+    /// reported without another record. The report counts against the next window.
     pub(crate) fn owed(&self, now: Instant) -> Option<u64> {
         let mut state = self.lock();
         if state.left_out == 0 || !state.is_over(now) || self.per_s == 0 {
@@ -54,7 +55,7 @@ impl RateBound {
         Some(std::mem::take(&mut state.left_out))
     }
 
-    /// Counts what was left out elsewhere.
+    /// Adds records that were dropped elsewhere to the suppressed count.
     pub(crate) fn add_left_out(&self, count: u64) {
         self.lock().left_out += count;
     }
@@ -79,7 +80,8 @@ mod tests {
 
     #[test]
     fn j14_lines_are_bounded_and_what_was_left_out_is_told() {
-        // Without the bound all four are admitted; without the count the last one says 0.
+        // Without the limit, all four records would be admitted. Without the counter, the last call would
+        // return 0.
         let bound = RateBound::new(2);
         let t = Instant::now();
         assert_eq!(bound.admit(t), Some(0));
@@ -92,7 +94,7 @@ mod tests {
 
     #[test]
     fn what_is_owed_is_told_once_without_a_further_record() {
-        // Tell it at once, never, or twice, and a line fails.
+        // Fails if the suppressed count is reported too early, never, or twice.
         let bound = RateBound::new(1);
         let t = Instant::now();
         bound.admit(t);

@@ -1,6 +1,7 @@
-//! A connection to a syslog server: TCP, or TLS in it (RFC 5425).
+//! A connection to a syslog server over TCP or TLS (RFC 5425).
 //!
-//! TLS is driven by hand, because the sender counts the bytes that TCP carries: it keeps each message until they are acknowledged.
+//! TLS is driven manually because the sender needs TCP byte offsets: it keeps each message until TCP has
+//! acknowledged its bytes.
 
 use rustix::net::{RecvFlags, sockopt};
 use rustls::pki_types::pem::PemObject;
@@ -16,21 +17,23 @@ use tidegate_xdp::unacknowledged_bytes;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
-/// After so long without an acknowledgement a connection counts as broken, in ms.
+/// Value for `TCP_USER_TIMEOUT`. The connection fails if data stays unacknowledged for this long.
 const SILENCE_MS: u32 = 10_000;
-/// A server refuses a client's certificate only after the handshake. What is sent before that would be lost.
+/// Wait after the TLS handshake. A server rejects a client certificate only after the handshake, and messages
+/// sent before the rejection would be lost.
 const REFUSAL_WITHIN: Duration = Duration::from_millis(500);
 
-/// A connection that was set up.
+/// An established connection.
 pub(super) struct Connection {
     stream: TcpStream,
     tls: Option<ClientConnection>,
-    /// Bytes that TCP was given.
+    /// Total bytes written to the TCP stream.
     written: u64,
 }
 
 impl Connection {
-    /// Connects. The files of TLS are read each time, so that renewed ones count without a restart.
+    /// Connects to the server. The TLS files are read on each call, so renewed certificates take effect
+    /// without a restart.
     pub(super) async fn open(server: SocketAddr, tls: Option<&SyslogTls>) -> io::Result<Connection> {
         let tls = tls.map(client).transpose()?;
         let stream = TcpStream::connect(server).await?;
@@ -59,7 +62,7 @@ impl Connection {
         self.check()
     }
 
-    /// Writes a message, and returns the place behind it among the bytes of TCP.
+    /// Writes a message and returns the TCP stream offset of its end.
     pub(super) async fn write(&mut self, message: &[u8]) -> io::Result<u64> {
         let mut sealed = Vec::new();
         if let Some(tls) = &mut self.tls {
@@ -74,13 +77,13 @@ impl Connection {
         Ok(self.written)
     }
 
-    /// Up to which place the server's machine has what was written.
+    /// Returns the TCP stream offset up to which the server's host has acknowledged the data.
     pub(super) fn acknowledged(&self) -> u64 {
         unacknowledged_bytes(&self.stream).map_or(0, |open| self.written.saturating_sub(open.into()))
     }
 
-    /// Fails if the server has closed its side. Servers say nothing; what one says is passed over. Asks the kernel, and not what
-    /// was heard of it so far.
+    /// Fails if the server has closed the connection, and discards any data from the server. Reads the socket
+    /// directly instead of relying on cached readiness.
     pub(super) fn check(&mut self) -> io::Result<()> {
         let closed = || {
             io::Error::new(io::ErrorKind::ConnectionAborted, "the syslog server has closed the connection")
@@ -98,7 +101,7 @@ impl Connection {
                 if tls.process_new_packets().map_err(io::Error::other)?.peer_has_closed() {
                     return Err(closed());
                 }
-                // Ends when there is no more.
+                // Discard the plaintext. The copy fails when there is none left, which is expected.
                 let _ = io::copy(&mut tls.reader(), &mut io::sink());
             }
         }

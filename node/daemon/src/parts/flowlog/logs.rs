@@ -1,5 +1,5 @@
-//! The records of rules with `log = true`: on stderr as structured events, and to every configured
-//! syslog server and IPFIX collector, each at its own bounded rate.
+//! Sends the records of rules with `log = true` to stderr as structured events, and to every configured
+//! syslog server and IPFIX collector. Each destination has its own rate limit.
 
 use super::bound::RateBound;
 use super::ipfix::{Flow, IpfixTarget};
@@ -18,7 +18,7 @@ use tidegate_netlink::MirrorHandle;
 use tidegate_rules::Action;
 use tokio::task::JoinSet;
 
-/// Everything that takes records.
+/// All destinations of flow log records.
 pub(crate) struct Logs {
     node: String,
     ports: Vec<String>,
@@ -30,7 +30,7 @@ pub(crate) struct Logs {
 }
 
 impl Logs {
-    /// Takers as configured; starts a task for each server.
+    /// Creates the configured destinations, and spawns a task for each server and collector.
     pub(crate) fn start(config: &Config, mirror: &MirrorHandle, tasks: &mut JoinSet<()>) -> Logs {
         Logs {
             node: config.name.clone(),
@@ -47,7 +47,7 @@ impl Logs {
         }
     }
 
-    /// What each taker counted.
+    /// Returns the counters of each destination.
     pub(crate) fn numbers(&self) -> Vec<LogNumbers> {
         let stderr = LogNumbers {
             target: "stderr".to_owned(),
@@ -62,7 +62,7 @@ impl Logs {
             .collect()
     }
 
-    /// Says who has which address from now on, or has had it.
+    /// Logs that a tunnel came up or went down, with its user and addresses.
     pub(crate) fn tunnel(&self, r: &TunnelRecord) {
         let now = Instant::now();
         if let Some(left_out) = self.stderr.admit(now) {
@@ -91,7 +91,7 @@ impl Logs {
         }
     }
 
-    /// So many events were lost before anybody saw whether they were to be logged.
+    /// Counts events that were dropped before it was known whether they should be logged.
     pub(super) fn left_out(&self, count: u64) {
         self.stderr.add_left_out(count);
         self.stderr_left_out.fetch_add(count, Ordering::Relaxed);
@@ -99,7 +99,7 @@ impl Logs {
         self.collectors.iter().for_each(|it| it.left_out(count));
     }
 
-    /// Says how many records were left out, where a second of it is over.
+    /// Reports the number of dropped records to each destination whose rate limit window has ended.
     pub(super) fn owed(&self, now: Instant) {
         if let Some(left_out) = self.stderr.owed(now) {
             tracing::info!(left_out, "session log records were dropped");
@@ -107,7 +107,8 @@ impl Logs {
         self.servers.iter().for_each(|s| s.owed(now));
     }
 
-    /// Takes an event: one that is to be logged becomes a record, if anybody may have one more.
+    /// Exports an engine event and, if the policy requests it, logs it. The log record is built only if some
+    /// destination's rate limit admits it.
     pub(super) fn pass(&self, event: &Event, policy: &PolicyStore, clock: WallClock, now: Instant) {
         if !self.collectors.is_empty()
             && let Some(flow) = Flow::of(event, clock)
@@ -158,7 +159,7 @@ impl Logs {
     }
 }
 
-/// A record on stderr, in the format that is configured.
+/// Writes a record to stderr in the configured log format.
 fn print(kind: RecordKind, r: &FlowRecord, left_out: u64) {
     tracing::info!(
         target: "tidegate::flow",

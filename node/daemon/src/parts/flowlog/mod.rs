@@ -1,8 +1,8 @@
-//! What workers tell of sessions and refused flows, on its way to watchers and logs.
+//! Carries session and refused-flow events from the workers to watchers and logs.
 //!
-//! Each worker fills a ring that was allocated once; a task empties the rings many times a second. So
-//! a worker wakes nobody, and neither a watcher that does not read nor a log server that does not
-//! answer can slow it or make memory grow: what finds no room is counted, and the count is told.
+//! Each worker writes to a preallocated ring, and a task polls the rings many times per second, so a worker
+//! never wakes another thread. A stalled watcher or log server can neither slow a worker nor increase memory
+//! use. Events that do not fit are dropped, and their number is reported.
 
 mod bound;
 mod connection;
@@ -28,19 +28,19 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tidegate_dataplane::engine::Event;
 
-/// Events that wait in one worker's ring. At the pace of [`PAUSE`], over 300,000 a second.
+/// Capacity of each worker's ring. With one poll per [`PAUSE`], this allows over 300,000 events per second.
 const RING: usize = 8_192;
-/// Between two looks at the rings.
+/// Polling interval for the rings.
 const PAUSE: Duration = Duration::from_millis(25);
 
-/// A worker's end: takes events about sessions and flows. `false`: no room.
+/// The worker's end of an event ring.
 pub(crate) struct EventSender {
     ring: rtrb::Producer<Event>,
     left_out: Arc<AtomicU64>,
 }
 
 impl EventSender {
-    /// Takes an event. Never blocks, allocates or wakes.
+    /// Queues an event. Returns false if the ring is full. Never blocks, allocates or wakes another thread.
     pub(crate) fn push(&mut self, event: Event) -> bool {
         let lost = match event {
             Event::LeftOut(n) => n,
@@ -48,18 +48,18 @@ impl EventSender {
             _ => 1,
         };
         self.left_out.fetch_add(lost, Ordering::Relaxed);
-        // What the engine had left out itself is in its own counter already.
+        // Return true for `LeftOut`, because the engine has already counted those drops.
         matches!(event, Event::LeftOut(_))
     }
 }
 
-/// The other end of all rings.
+/// The consumer of all workers' rings.
 pub(crate) struct EventReceiver {
     rings: Vec<rtrb::Consumer<Event>>,
     left_out: Arc<AtomicU64>,
 }
 
-/// A ring for each worker.
+/// Creates one ring per worker.
 pub(crate) fn rings(workers: u16) -> (Vec<EventSender>, EventReceiver) {
     let left_out = Arc::new(AtomicU64::new(0));
     let (event_senders, rings) = (0..workers)
@@ -72,7 +72,7 @@ pub(crate) fn rings(workers: u16) -> (Vec<EventSender>, EventReceiver) {
 }
 
 impl EventReceiver {
-    /// Empties the rings into hub and logs, for ever.
+    /// Drains the rings into the watchers and logs. Never returns.
     pub(crate) async fn run(
         mut self,
         hub: Arc<Watchers>,
@@ -88,7 +88,7 @@ impl EventReceiver {
         }
     }
 
-    /// Empties the rings once: at most what they hold now.
+    /// Drains the rings once, taking no more events than they currently hold.
     pub(crate) fn pass(&mut self, hub: &Arc<Watchers>, logs: &Logs, policy: &PolicyStore, clock: WallClock) {
         let now = Instant::now();
         let lost = self.left_out.swap(0, Ordering::Relaxed);
@@ -97,7 +97,7 @@ impl EventReceiver {
             logs.left_out(lost);
         }
         logs.owed(now);
-        // Watchers read on other threads: what one of them leaves out shows in its next line.
+        // Watchers read on other threads. Events dropped for a watcher are reported in its next line.
         for ring in &mut self.rings {
             for _ in 0..ring.slots() {
                 let Ok(event) = ring.pop() else { break };

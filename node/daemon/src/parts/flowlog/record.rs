@@ -1,4 +1,4 @@
-//! From an engine's event to the names and times that operators read.
+//! Converts engine events to records with names and wall-clock times.
 
 use crate::parts::view::{NamesView, protocol_name, shown_port};
 use std::time::{Duration, SystemTime};
@@ -9,15 +9,15 @@ use tidegate_dataplane::names::AppId;
 use tidegate_dataplane::session::copy::TranslatedEnds;
 use tidegate_dataplane::time::{Now, Started};
 
-/// The engines' clock, and how to get from it to the time of day.
+/// Converts engine timestamps to wall-clock time.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct WallClock {
-    /// Zero of the engines' clock.
+    /// The origin of the engines' clock.
     pub(crate) start: Started,
 }
 
 impl WallClock {
-    /// The time of day of an engine's `at`, by the time of day now.
+    /// Converts `at` by subtracting its age from the current wall-clock time.
     pub(super) fn wall(self, at: Now) -> SystemTime {
         let since = self.start.reading().since(at);
         let now = SystemTime::now();
@@ -29,7 +29,7 @@ fn rfc3339(time: SystemTime) -> String {
     humantime::format_rfc3339_millis(time).to_string()
 }
 
-/// A flow as it came, and what of it is translated.
+/// Builds a record from the original tuple and whichever endpoints NAT translates.
 fn flow(names: &NamesView, tuple: &Tuple, outside: Option<TranslatedEnds>, at: SystemTime) -> FlowRecord {
     let outside = outside.map(|ends| ends.tuple(tuple.protocol));
     let source = outside.filter(|outside| (outside.src, outside.src_port) != (tuple.src, tuple.src_port));
@@ -56,7 +56,7 @@ fn application(names: &NamesView, id: AppId) -> Option<String> {
     (id != AppId(0)).then(|| names.names.application_name(id).to_owned())
 }
 
-/// A record of an event in a session's life.
+/// Builds the record for a session event.
 pub(crate) fn session(e: &SessionEvent, names: &NamesView, clock: WallClock) -> FlowRecord {
     let at = clock.wall(e.at);
     let lived = Duration::from_millis(e.at.since(e.created));
@@ -88,7 +88,7 @@ pub(crate) fn session(e: &SessionEvent, names: &NamesView, clock: WallClock) -> 
     }
 }
 
-/// A record of a refused flow.
+/// Builds the record for a refused flow.
 pub(crate) fn refused(e: &RefusedFlow, names: &NamesView, clock: WallClock) -> FlowRecord {
     FlowRecord {
         from_zone: names.names.zone_name(e.zones[0]).to_owned(),
@@ -103,7 +103,7 @@ pub(crate) fn refused(e: &RefusedFlow, names: &NamesView, clock: WallClock) -> F
     }
 }
 
-/// A line of `session watch`.
+/// Builds a line of `session watch` output.
 pub(crate) fn watch_line(e: &SessionEvent, names: &NamesView, clock: WallClock) -> WatchLine {
     let record = Box::new(session(e, names, clock));
     match e.what {

@@ -1,7 +1,8 @@
-//! To one syslog server: UDP (RFC 5426), or TCP or TLS with octet counting (RFC 6587 section 3.4.1, RFC 5425).
+//! Sends messages to one syslog server over UDP (RFC 5426), or over TCP or TLS with octet counting (RFC 6587
+//! section 3.4.1, RFC 5425).
 //!
-//! Messages wait in a bounded queue. A server that is slow or gone fills it, and then records are left
-//! out and counted; nothing else waits for it.
+//! Messages wait in a bounded queue. If a slow or unreachable server lets the queue fill, records are dropped
+//! and counted, so a server never blocks the daemon.
 
 use super::bound::RateBound;
 use super::connection::Connection;
@@ -19,16 +20,16 @@ use tokio::net::UdpSocket;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-/// Messages that wait for a server: below a megabyte.
+/// Queue capacity per server in messages (less than 1 MB).
 const QUEUE: usize = 1_024;
-/// How long a connection may take to be set up, and a message to be taken.
+/// Timeout for connecting and for writing one message.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// How often it is looked whether a server has acknowledged what it was sent.
+/// Interval at which to check whether the server has acknowledged the sent messages.
 const LOOK: Duration = Duration::from_millis(500);
-/// Pauses between attempts to connect: the first, and the longest.
+/// Initial and maximum backoff between connection attempts.
 const BACK_OFF: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(30));
 
-/// What became of the records for one server.
+/// Record counters for one destination.
 #[derive(Debug, Default)]
 pub(super) struct LogCounts {
     sent: AtomicU64,
@@ -36,7 +37,7 @@ pub(super) struct LogCounts {
     failed: AtomicU64,
 }
 
-/// One server.
+/// The queue, rate limit and counters for one syslog server.
 pub(super) struct SyslogTarget {
     name: String,
     encoder: Encoder,
@@ -46,7 +47,7 @@ pub(super) struct SyslogTarget {
 }
 
 impl SyslogTarget {
-    /// Starts the task that sends.
+    /// Spawns the sender task.
     pub(super) fn start(config: &SyslogConfig, encoder: Encoder, tasks: &mut JoinSet<()>) -> SyslogTarget {
         let (queue, messages) = mpsc::channel(QUEUE);
         let counts = Arc::new(LogCounts::default());
@@ -64,13 +65,14 @@ impl SyslogTarget {
         self.counts.numbers(&self.name)
     }
 
-    /// Records that were left out before they came here.
+    /// Counts records that were dropped before they reached the queue.
     pub(super) fn left_out(&self, count: u64) {
         self.bound.add_left_out(count);
         self.counts.left_out(count);
     }
 
-    /// Whether it may have one more record; if so, how many were left out since the last one.
+    /// Applies the rate limit to one record. Returns the number dropped since the last admitted record, or
+    /// `None` if this one must be dropped too.
     pub(super) fn admit(&self, now: Instant) -> Option<u64> {
         let admitted = self.bound.admit(now);
         if admitted.is_none() {
@@ -84,20 +86,20 @@ impl SyslogTarget {
         self.queue(self.encoder.record(kind, record, left_out), left_out);
     }
 
-    /// The same of a tunnel.
+    /// Queues an admitted tunnel record.
     pub(super) fn send_tunnel(&self, record: &TunnelRecord, left_out: u64) {
         self.queue(self.encoder.tunnel(record, left_out), left_out);
     }
 
     fn queue(&self, message: String, left_out: u64) {
         if self.queue.try_send(message).is_err() {
-            // What it would have told is still to be told; it is itself the newest that is left out.
+            // Restore the drop count that this message carried, and count the message itself as dropped.
             self.bound.add_left_out(left_out);
             self.left_out(1);
         }
     }
 
-    /// Says how many were left out, where a second of it is over.
+    /// Queues a message with the number of dropped records, once the rate limit window has ended.
     pub(super) fn owed(&self, now: Instant) {
         if self.queue.capacity() == 0 {
             return;
@@ -117,7 +119,7 @@ async fn udp(server: SocketAddr, mut messages: mpsc::Receiver<String>, counts: A
     }
 }
 
-/// Datagrams to one server.
+/// A UDP sender for one server. The socket is opened on demand.
 pub(super) struct UdpWay {
     server: SocketAddr,
     socket: Option<UdpSocket>,
@@ -129,13 +131,13 @@ impl UdpWay {
         UdpWay { server, socket: None, was_refused: false }
     }
 
-    /// Whether it has left.
+    /// Sends a datagram. Returns true if the kernel accepted it.
     pub(super) async fn send(&mut self, message: &[u8]) -> bool {
         if self.socket.is_none() {
             self.socket = connect_udp(self.server).await.ok();
         }
         let Some(socket) = &self.socket else { return false };
-        // A datagram that was refused earlier is reported with a later one: that one goes again.
+        // The error for a refused datagram is reported by a later send, so retry that send once.
         if socket.send(message).await.is_err() {
             self.was_refused = true;
             if socket.send(message).await.is_err() {
@@ -145,7 +147,7 @@ impl UdpWay {
         self.socket.is_some()
     }
 
-    /// Whether a datagram was refused since the last call.
+    /// Returns true if a datagram was refused since the last call.
     pub(super) fn was_refused(&mut self) -> bool {
         let is_reported = |socket: &UdpSocket| socket.take_error().is_ok_and(|error| error.is_some());
         std::mem::take(&mut self.was_refused) | self.socket.as_ref().is_some_and(is_reported)
@@ -172,7 +174,7 @@ async fn tcp(
     loop {
         let next = match way.messages.is_empty() {
             true => Some(messages.recv().await),
-            // Whether the server has what was sent must show without another message.
+            // Wake up periodically to check for acknowledgements even if no new message arrives.
             false => tokio::time::timeout(LOOK, messages.recv()).await.ok(),
         };
         let is_news = match next {
@@ -194,20 +196,20 @@ async fn tcp(
     }
 }
 
-/// The way to a server, with all that it may lack. Messages stay here until the server's machine has acknowledged them. When a
-/// connection breaks they go again by the next one: a server may see some twice, but none in pieces.
+/// A TCP or TLS sender that keeps each message until the server's host has acknowledged it. If the connection
+/// breaks, unacknowledged messages are resent in full on the next one, so the server may see duplicates.
 struct TcpWay {
     server: SocketAddr,
     tls: Option<SyslogTls>,
     connection: Option<Connection>,
-    /// Each with the place behind it among the bytes of the connection, once it is written.
+    /// Unacknowledged messages. Once a message is written, its entry has the stream offset of its end.
     messages: VecDeque<(u64, String)>,
-    /// The first that is not.
+    /// Index of the first message that has not been written to the current connection.
     unwritten: usize,
 }
 
 impl TcpWay {
-    /// Writes what the present connection was not given, or all that the server may lack by a new one.
+    /// Writes the pending messages. After a reconnect, writes all unacknowledged messages again.
     async fn deliver(&mut self) {
         self.forget_acknowledged();
         while !self.messages.is_empty() {
@@ -248,7 +250,8 @@ impl TcpWay {
         }
     }
 
-    /// Tries until there is a connection, less and less often. The log hears of each new reason.
+    /// Retries with exponential backoff until a connection is established. Logs a warning whenever the kind
+    /// of error changes.
     async fn connect(&self) -> Connection {
         let (server, (mut pause, longest), mut told) = (self.server, BACK_OFF, None);
         loop {
@@ -289,15 +292,15 @@ impl LogCounts {
     }
 }
 
-/// What a taker of records counted since start.
+/// Counters of one log destination since startup.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct LogNumbers {
     /// `stderr`, or the server's address.
     pub(crate) target: String,
-    /// Records handed over.
+    /// Records sent.
     pub(crate) sent: u64,
-    /// Records left out by the rate bound or a full queue.
+    /// Records dropped because of the rate limit or a full queue.
     pub(crate) left_out: u64,
-    /// Records that the network refused.
+    /// Records that could not be sent.
     pub(crate) failed: u64,
 }

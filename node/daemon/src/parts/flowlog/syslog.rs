@@ -1,4 +1,5 @@
-//! Syslog messages (RFC 5424): a header, the record as structured data, and a few words for people.
+//! Encodes syslog messages (RFC 5424): a header, the record as structured data, and a short human-readable
+//! text.
 
 use super::tunnel::TunnelRecord;
 use std::fmt::Write as _;
@@ -6,12 +7,10 @@ use std::time::SystemTime;
 use tidegate_api::FlowRecord;
 use tidegate_config::SyslogConfig;
 
-/// What a record is about; its MSGID.
+/// The type of a record, which determines its MSGID.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum RecordKind {
-    /// A session was set up.
     Create,
-    /// A session ended.
     Close,
     /// A first packet was denied.
     Deny,
@@ -20,7 +19,7 @@ pub(super) enum RecordKind {
 }
 
 impl RecordKind {
-    /// The stable name, on stderr.
+    /// Returns the stable event name used on stderr.
     pub(super) fn name(self) -> &'static str {
         match self {
             RecordKind::Create => "session_create",
@@ -39,7 +38,7 @@ impl RecordKind {
         }
     }
 
-    /// For people.
+    /// Returns the human-readable message text.
     pub(super) fn words(self) -> &'static str {
         match self {
             RecordKind::Create => "session created",
@@ -63,7 +62,7 @@ const INFORMATIONAL: u8 = 6;
 /// Longest HOSTNAME (RFC 5424 section 6).
 const HOSTNAME_MAX: usize = 255;
 
-/// Writes messages for one server.
+/// Encodes the messages for one server.
 #[derive(Clone, Debug)]
 pub(super) struct Encoder {
     facility: u8,
@@ -83,7 +82,7 @@ impl Encoder {
         }
     }
 
-    /// A record as a message.
+    /// Encodes a flow record.
     pub(super) fn record(&self, kind: RecordKind, r: &FlowRecord, left_out: u64) -> String {
         let number = |n: Option<u16>| n.map(|n| n.to_string());
         let reply = |n: u64| r.id.is_some().then(|| n.to_string());
@@ -118,7 +117,7 @@ impl Encoder {
         self.message(kind.severity(), &r.time, kind.message_id(), &fields, kind.words())
     }
 
-    /// A tunnel as a message.
+    /// Encodes a tunnel record.
     pub(super) fn tunnel(&self, r: &TunnelRecord, left_out: u64) -> String {
         let time = humantime::format_rfc3339_millis(SystemTime::now()).to_string();
         let [_, id, words] = r.names();
@@ -135,7 +134,7 @@ impl Encoder {
         self.message(INFORMATIONAL, &time, id, &fields, words)
     }
 
-    /// How many records were left out, as a message of its own.
+    /// Encodes a message that reports only the number of dropped records.
     pub(super) fn left_out(&self, count: u64) -> String {
         let time = humantime::format_rfc3339_millis(SystemTime::now()).to_string();
         let fields = [("left_out", Some(count.to_string()))];
@@ -166,8 +165,8 @@ impl Encoder {
     }
 }
 
-/// PARAM-VALUE: `"`, `\` and `]` are escaped (RFC 5424 section 6.3.3). Control characters, which names
-/// cannot hold anyway, would break lines at servers that write them to files.
+/// Appends a PARAM-VALUE with `"`, `\` and `]` escaped (RFC 5424 section 6.3.3). Control characters become
+/// `?`, because they would break lines on servers that write to files. Names cannot contain them anyway.
 fn escape(value: &str, out: &mut String) {
     for c in value.chars() {
         if matches!(c, '"' | '\\' | ']') {

@@ -1,23 +1,23 @@
-//! Who has had which address of the tunnel gateway, and when.
+//! Log records that show which user had which VPN address, and when.
 
-/// A tunnel that is up, or was.
+/// A record of a tunnel coming up or going down.
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) struct TunnelRecord {
     pub(crate) user: String,
     pub(crate) group: String,
     pub(crate) device: Option<String>,
-    /// Empty if the client named none.
+    /// The app name, or an empty string if the client sent none.
     pub(crate) app: String,
-    /// Where the client was.
+    /// The client's address outside the tunnel.
     pub(crate) source: String,
-    /// Its addresses inside.
+    /// The client's addresses inside the tunnel.
     pub(crate) addresses: Vec<String>,
-    /// How long it was up; `None`: it is now.
+    /// The tunnel's lifetime, or `None` if it has just come up.
     pub(crate) duration_s: Option<f64>,
 }
 
 impl TunnelRecord {
-    /// The stable name, on stderr; MSGID; words for people.
+    /// Returns the stable event name for stderr, the syslog MSGID and the human-readable text.
     pub(super) fn names(&self) -> [&'static str; 3] {
         match self.duration_s {
             None => ["tunnel_up", "TUNNEL_UP", "tunnel up"],

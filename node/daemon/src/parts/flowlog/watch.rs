@@ -1,4 +1,4 @@
-//! `session watch`: hands events to each watcher that means them, as far as it keeps up.
+//! Distributes session events to the `session watch` subscribers whose filters match.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -9,14 +9,14 @@ use tidegate_dataplane::engine::{SessionEvent, SessionFilter};
 use tidegate_workers::NodeWorkers;
 use tokio::sync::mpsc;
 
-/// Events that wait for one watcher; then they are left out for it, and counted.
+/// Queue capacity per watcher. Further events are dropped for that watcher and counted.
 const QUEUE: usize = 4_096;
-/// How soon a watcher hears that something was left out when nothing follows.
+/// Maximum delay before a watcher is notified of dropped events if no other event follows.
 const LOST_AFTER: Duration = Duration::from_secs(1);
-/// Most watchers at a time.
+/// Maximum number of concurrent watchers.
 pub(crate) const WATCHERS_MAX: usize = 32;
 
-/// What waits for a watcher.
+/// An entry in a watcher's queue.
 enum WaitingItem {
     Event(SessionEvent),
     Turn(Arc<AgeingTurnShow>),
@@ -28,32 +28,32 @@ struct Watcher {
     left_out: Arc<AtomicU64>,
 }
 
-/// All watchers.
+/// The registry of session watchers.
 pub(crate) struct Watchers {
     workers: NodeWorkers,
-    /// Engines tell of every session without a watcher too: they are exported.
+    /// Keeps the engines reporting every session even without a watcher, because all sessions are exported.
     always_tell: bool,
     watchers: Mutex<Vec<Watcher>>,
-    /// Held while the engines are told to start or stop telling, so that the last word is the right one.
+    /// Held while event reporting is enabled or disabled in the engines, so that the commands arrive in the
+    /// right order.
     arming: tokio::sync::Mutex<()>,
     left_out: AtomicU64,
 }
 
-/// One watcher's end.
+/// The receiving end of one subscription.
 pub(crate) struct SessionWatcher {
     queue: mpsc::Receiver<WaitingItem>,
     left_out: Arc<AtomicU64>,
-    /// Workers that were not told to tell.
+    /// Workers that did not acknowledge the command to report events.
     pub(crate) unanswered_workers: Vec<u16>,
 }
 
-/// What a watcher hears.
+/// An item that a watcher receives.
 pub(crate) enum WatcherItem {
-    /// Something happened.
     Event(SessionEvent),
-    /// Sessions age aggressively, or normally again.
+    /// Aggressive ageing started or stopped.
     Turn(Arc<AgeingTurnShow>),
-    /// So many were left out since the last one.
+    /// The number of events dropped since the last such item.
     LeftOut(u64),
 }
 
@@ -81,7 +81,8 @@ impl Watchers {
         lock(&self.watchers)
     }
 
-    /// A new watcher, or `None` when there are too many. From its return on every event is item.
+    /// Adds a watcher, or returns `None` if there are too many. The watcher receives matching events from the
+    /// time that this call returns.
     pub(crate) async fn watch(&self, filter: SessionFilter) -> Option<SessionWatcher> {
         let _arming = self.arming.lock().await;
         let (sender, queue) = mpsc::channel(QUEUE);
@@ -97,12 +98,12 @@ impl Watchers {
         Some(SessionWatcher { queue, left_out, unanswered_workers })
     }
 
-    /// Events left out for watchers since start.
+    /// Returns the number of events dropped for watchers since startup.
     pub(crate) fn events_left_out(&self) -> u64 {
         self.left_out.load(Ordering::Relaxed)
     }
 
-    /// So many events were lost before they could be filtered.
+    /// Reports to every watcher that `count` events were dropped before they could be filtered.
     pub(super) fn left_out(&self, count: u64) {
         for watcher in self.lock().iter() {
             self.count(watcher, count);
@@ -114,14 +115,14 @@ impl Watchers {
         self.left_out.fetch_add(count, Ordering::Relaxed);
     }
 
-    /// Hands an event to every watcher that means it.
+    /// Queues an event for every watcher whose filter matches.
     pub(super) fn pass(&self, event: &SessionEvent) {
         for watcher in self.lock().iter().filter(|w| w.filter.fits_event(event)) {
             self.send(watcher, WaitingItem::Event(*event));
         }
     }
 
-    /// Tells every watcher that sessions age otherwise now: it is about all of them.
+    /// Sends an ageing mode change to every watcher, regardless of filters, because it affects all sessions.
     pub(crate) fn turn(&self, turn: AgeingTurnShow) {
         let turn = Arc::new(turn);
         self.lock().iter().for_each(|watcher| self.send(watcher, WaitingItem::Turn(turn.clone())));
@@ -133,7 +134,8 @@ impl Watchers {
         }
     }
 
-    /// Forgets watchers that went away; with the last one the engines stop telling.
+    /// Removes disconnected watchers. When the last one is gone, disables event reporting in the engines
+    /// unless `always_tell` is set.
     pub(super) fn tidy(self: &Arc<Self>) {
         let mut watchers = self.lock();
         let before = watchers.len();
@@ -151,20 +153,20 @@ impl Watchers {
 }
 
 impl SessionWatcher {
-    /// The next event, or how many were left out before it. `None` when the node ends.
+    /// Waits for the next event or drop count. Returns `None` when the node shuts down.
     pub(crate) async fn next(&mut self) -> Option<WatcherItem> {
         loop {
             if let Some(lost) = self.lost() {
                 return Some(lost);
             }
-            // A count that comes while nothing else does is told too, a moment later.
+            // Time out so that a drop count is reported even if no event follows.
             if let Ok(item) = tokio::time::timeout(LOST_AFTER, self.queue.recv()).await {
                 return item.map(WatcherItem::from);
             }
         }
     }
 
-    /// The next event, if one waits.
+    /// Returns the next item if one is ready.
     pub(crate) fn try_next(&mut self) -> Option<WatcherItem> {
         self.lost().or_else(|| self.queue.try_recv().ok().map(WatcherItem::from))
     }

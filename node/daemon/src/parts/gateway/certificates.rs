@@ -1,4 +1,4 @@
-//! Client certificates: whose group a CA is, and what its revocation lists take back (B2).
+//! Maps client certificates to authentication groups by their CA, and checks revocation lists (B2).
 
 use super::credentials::Refused;
 use rustls::pki_types::pem::PemObject;
@@ -14,24 +14,25 @@ use tidegate_policy::certificate_id;
 use tidegate_rules::{CertificateId, GatewaySettings};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-/// A group that lets in whoever has a certificate of its CA.
+/// An authentication group that admits clients with a certificate from its CA.
 struct CertificateGroup {
     name: Arc<str>,
     ca: Fingerprint,
     revoked: Arc<BTreeSet<CertificateId>>,
-    /// Those of `ca` that are not revoked.
+    /// The certificates of `ca` that are not revoked.
     authorities: Vec<CertificateDer<'static>>,
     verifier: Arc<dyn ClientCertVerifier>,
 }
 
-/// All of them.
+/// All authentication groups that have a CA.
 #[derive(Default)]
 pub(super) struct CertificateGroups {
     groups: Vec<CertificateGroup>,
 }
 
 impl CertificateGroups {
-    /// Of these settings. A CA that cannot be used lets nobody in; what is wrong with it is for people.
+    /// Builds the groups from the gateway settings. A group with an unusable CA admits no certificate, and an
+    /// error message is returned for each such group.
     pub(super) fn new(settings: &GatewaySettings) -> (CertificateGroups, Vec<String>) {
         let (mut all, mut unusable) = (CertificateGroups::default(), Vec::new());
         for group in &settings.auth_groups {
@@ -53,7 +54,7 @@ impl CertificateGroups {
         ca: &str,
         revoked: &Arc<BTreeSet<CertificateId>>,
     ) -> Result<(), String> {
-        // One that was issued anew under its name counts, and not the revoked one before it.
+        // Sort revoked certificates last, so that a CA reissued under the same name takes precedence.
         let mut all = certificates(ca)?;
         all.sort_by_key(|certificate| is_in(revoked, certificate));
         let is_good = |it: &&CertificateDer<'_>| {
@@ -79,8 +80,8 @@ impl CertificateGroups {
         Ok(())
     }
 
-    /// The group whose CA has signed a certificate, the name in it, and what to remember. Neither the certificate nor a CA
-    /// between the two may be revoked.
+    /// Verifies a client's chain. Returns the group whose CA issued it, the user name in the certificate, and
+    /// the `Login` to store. Neither the certificate nor an intermediate CA may be revoked.
     pub(super) fn find(&self, chain: &[CertificateDer<'static>]) -> Result<(String, String, Login), Refused> {
         let user = chain.first().and_then(subject);
         let refused = |why: &str| Refused::new(user.as_deref().unwrap_or_default(), why);
@@ -88,7 +89,7 @@ impl CertificateGroups {
         let id = identify(own).ok_or_else(|| refused("cannot parse the client certificate"))?;
         let mut why = refused("no [[auth_group]] trusts the CA that issued the client certificate");
         for group in &self.groups {
-            // A revoked CA is as if it were not there: another way to the group's CA may be.
+            // Ignore revoked intermediates, because there may be another path to the group's CA.
             let (revoked, others): (Vec<_>, Vec<_>) =
                 others.iter().cloned().partition(|it| is_in(&group.revoked, it));
             match group.verifier.verify_client_cert(own, &others, UnixTime::now()) {
@@ -120,13 +121,13 @@ impl CertificateGroups {
         Err(why)
     }
 
-    /// All their CAs.
+    /// Returns the unrevoked CA certificates of all groups.
     pub(super) fn authorities(&self) -> Vec<CertificateDer<'static>> {
         self.groups.iter().flat_map(|group| group.authorities.clone()).collect()
     }
 }
 
-/// The certificates in a PEM text.
+/// Parses the certificates in a PEM text. Fails if there are none.
 pub(super) fn certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>, String> {
     let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
     match all {
@@ -141,7 +142,8 @@ fn identify(certificate: &CertificateDer<'_>) -> Option<CertificateId> {
     Some(certificate_id(certificate.issuer().as_raw(), certificate.raw_serial()))
 }
 
-/// The CAs among these that lead from a certificate upwards by their names, the nearest first.
+/// Returns the IDs of a certificate's issuers within `among`, nearest first. Matches by name only and does
+/// not verify signatures.
 fn above<'a>(
     certificate: &CertificateDer<'_>,
     among: impl Iterator<Item = &'a CertificateDer<'static>>,
@@ -164,7 +166,7 @@ fn is_in(revoked: &BTreeSet<CertificateId>, certificate: &CertificateDer<'_>) ->
     identify(certificate).is_some_and(|id| revoked.contains(&id))
 }
 
-/// The common name of a certificate.
+/// Returns the certificate's common name if it is a valid user name.
 fn subject(certificate: &CertificateDer<'_>) -> Option<String> {
     let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
     let name = certificate.subject().iter_common_name().next()?.as_str().ok()?;
@@ -179,7 +181,7 @@ mod tests {
 
     type Authority = Issuer<'static, KeyPair>;
 
-    /// A certificate of that name, which can issue others.
+    /// Issues a CA certificate with the given name, self-signed if `by` is `None`.
     fn issue(name: &str, by: Option<&Authority>) -> (CertificateDer<'static>, String, Authority) {
         let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
         params.distinguished_name.push(DnType::CommonName, name);
@@ -191,7 +193,8 @@ mod tests {
         (certificate.der().clone(), certificate.pem(), Issuer::new(params, key))
     }
 
-    /// Red when a revoked CA still lets its clients in, or an old one shuts out those who have another way.
+    /// Fails if a revoked CA still admits its clients, or if it locks out clients that have another valid
+    /// path.
     #[test]
     fn a_revoked_certificate_anywhere_in_the_chain_refuses() {
         let (root_der, root_pem, root) = issue("root", None);
@@ -220,7 +223,7 @@ mod tests {
         let Ok((.., Login::Certificate { above, .. })) = groups.find(&chain) else { panic!("no login") };
         assert_eq!(above, [identify(&laptops), identify(&root_der), None, None], "their end is hers");
 
-        // All CAs stand in the policy, and the one in the middle is revoked.
+        // The policy contains all three CAs, and the middle one is revoked.
         let (_, lowest_pem, _) = issue("lowest", Some(&by_laptops));
         let (all, list) = (format!("{lowest_pem}{laptops_pem}{root_pem}"), identify(&laptops).into_iter());
         let mut groups = CertificateGroups::default();

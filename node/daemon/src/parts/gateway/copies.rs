@@ -1,5 +1,6 @@
-//! What nodes tell each other of federations (B8) and of peers: each follows what every other one has to say. Only members hear it, by
-//! their own connections; it is never written anywhere.
+//! Replicates the state of federations (shared VPN logins, B8) and WireGuard peers. Each node subscribes to
+//! the updates of every other node. The state travels only over the connections between members and is never
+//! written to disk.
 
 use super::Gateway;
 use crate::parts::core::NodeCore;
@@ -17,16 +18,17 @@ use tidegate_gateway::wireguard::PeerNews;
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 
-/// How often it is looked who there is to follow: a node that has just come back may have to take over at once.
+/// Interval for refreshing the set of nodes to subscribe to. It is short because a node that has just
+/// returned may have to take over at once.
 const LOOK: Duration = Duration::from_millis(250);
-/// Between two attempts to follow a node.
+/// Delay before resubscribing to a node.
 const AGAIN: Duration = Duration::from_millis(250);
-/// Changes within this time are told together.
+/// Changes within this interval are sent as one batch.
 const GATHER: Duration = Duration::from_millis(2);
-/// The gateway's time is told at least so often: clocks drift, and are set.
+/// Maximum interval between updates of the gateway's clock, because clocks drift and can be stepped.
 const TIME_EVERY: Duration = Duration::from_secs(1);
 
-/// Follows all other nodes while the policy has a gateway. Never ends.
+/// Subscribes to all other nodes while the policy has a VPN gateway. Never returns.
 pub(super) async fn follow(core: Arc<NodeCore>, gateway: Arc<Gateway>, replication: Arc<Replication>) {
     let mut tasks = JoinSet::new();
     let mut followed: BTreeMap<u16, AbortHandle> = BTreeMap::new();
@@ -78,8 +80,9 @@ async fn learn_federations(core: &NodeCore, gateway: &Gateway, member: &OtherMem
     }
 }
 
-/// By a question of its own: a member of 0.3 ends the other one at a line that it does not know. It is asked anew with each
-/// policy, because records of peers that this node did not have yet were passed over.
+/// Receives a member's WireGuard peer updates. They use a separate endpoint, because release 0.3 closes the
+/// federation stream on an unknown line. Resubscribes after each policy change, because records of peers that
+/// were unknown until then were ignored.
 async fn learn_peers(core: &NodeCore, gateway: &Gateway, member: &OtherMember) {
     let mut settings = gateway.peer_settings.subscribe();
     let learn = async || {
@@ -108,18 +111,19 @@ async fn learn_peers(core: &NodeCore, gateway: &Gateway, member: &OtherMember) {
 }
 
 impl Gateway {
-    /// Tells another node all about peers, and then what changes, until it goes away or the policy changes.
+    /// Streams the state of all WireGuard peers to another node, followed by changes, until that node
+    /// disconnects or the policy changes.
     pub(crate) async fn tell_of_peers(self: Arc<Self>, sender: mpsc::Sender<Result<Bytes, Infallible>>) {
         let (wireguard, settings) = (self.tunnels.wireguard(), self.peer_settings.subscribe());
         let (mut changes, mut told) = (wireguard.changes(), 0);
-        // Another device counts its changes anew.
+        // A new device restarts its change sequence numbers.
         while settings.has_changed().is_ok_and(|has_changed| !has_changed) {
             let newest = *changes.borrow_and_update();
             let Some((news, until)) = wireguard.look(|device, now| device.news_after(told, now)) else {
                 return;
             };
             told = until;
-            // It holds no map: it always serializes.
+            // Serialization cannot fail, because the value contains no map.
             let mut line = serde_json::to_vec(&news).unwrap_or_default();
             line.push(b'\n');
             if sender.send(Ok(line.into())).await.is_err() {
@@ -138,7 +142,7 @@ impl Gateway {
         self.tell_others();
     }
 
-    /// Tells another node all that there is, and then what changes, until it goes away.
+    /// Streams all federation records to another node, followed by changes, until that node disconnects.
     pub(crate) async fn tell(self: Arc<Self>, sender: mpsc::Sender<Result<Bytes, Infallible>>) {
         let (mut changes, mut told) = (self.changes.subscribe(), 0);
         loop {
@@ -148,7 +152,7 @@ impl Gateway {
             for some in records.chunks(64) {
                 let mut text = Vec::new();
                 for record in some {
-                    // It holds no map with other keys than strings: it always serializes.
+                    // Serialization cannot fail, because the record has no map with non-string keys.
                     text.extend(serde_json::to_vec(record).unwrap_or_default());
                     text.push(b'\n');
                 }

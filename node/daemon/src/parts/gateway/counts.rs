@@ -1,4 +1,4 @@
-//! What the gateway counts.
+//! Authentication counters of the gateway, and rate limits for logging refusals.
 
 use super::gatekeeper::Means;
 use std::sync::Mutex;
@@ -7,29 +7,29 @@ use std::time::{Duration, Instant};
 use tidegate_api::lock;
 use tidegate_gateway::federations::TokenRefusal;
 
-/// Strangers cause no more lines of the log than these in a second, for each reason: of tokens, and of logins. A login has a
-/// name, which the operator wants to see.
+/// Maximum log lines per second and reason that unauthenticated clients can cause with refused tokens. The
+/// limit for logins is higher, because those lines contain user names that the operator wants to see.
 const TOKEN_LINES_MAX: u32 = 1;
 const LOGIN_LINES_MAX: u32 = 50;
 
-/// Everything but packets.
+/// The gateway's counters, except those for packets.
 #[derive(Default)]
 pub(super) struct GatewayCounts {
-    /// By means: right and wrong.
+    /// Accepted and refused authentications, indexed by method.
     authentications: [[AtomicU64; 2]; Means::ALL.len()],
     tokens_refused: [AtomicU64; TokenRefusal::ALL.len()],
-    /// Of refused tokens, by reason.
+    /// Log rate limits for refused tokens, by reason.
     told: Mutex<[Told; TokenRefusal::ALL.len()]>,
-    /// The same of refused logins, by means.
+    /// Log rate limits for refused logins, by method.
     told_of_logins: Mutex<[Told; Means::ALL.len()]>,
 }
 
-/// What the log was told of something.
+/// Rate limit state for one kind of log line.
 #[derive(Clone, Copy, Default)]
 struct Told {
-    /// When the present second began, and its lines.
+    /// The start of the current one-second window, and the number of lines logged in it.
     second: Option<(Instant, u32)>,
-    /// How often it had happened at the last line.
+    /// The event count when the last line was logged.
     count: u64,
 }
 
@@ -38,19 +38,19 @@ impl GatewayCounts {
         self.authentications[means as usize][usize::from(!is_right)].fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Counts a refused token. `Some`: the log is to tell of so many.
+    /// Counts a refused token. Returns the number of refusals to log, or `None` if logging is rate-limited.
     pub(super) fn token_refused(&self, why: TokenRefusal, now: Instant) -> Option<u64> {
         let count = self.tokens_refused[why as usize].fetch_add(1, Ordering::Relaxed) + 1;
         lock(&self.told)[why as usize].tell(count, TOKEN_LINES_MAX, now)
     }
 
-    /// `Some`: the log is to tell of so many refused logins.
+    /// Returns the number of refused logins to log, or `None` if logging is rate-limited.
     pub(super) fn login_refused(&self, means: Means, now: Instant) -> Option<u64> {
         let count = self.authentications[means as usize][1].load(Ordering::Relaxed);
         lock(&self.told_of_logins)[means as usize].tell(count, LOGIN_LINES_MAX, now)
     }
 
-    /// Means, result, and how often.
+    /// Returns the method, result and count of each authentication counter.
     pub(super) fn authentications(&self) -> impl Iterator<Item = (&'static str, &'static str, u64)> {
         Means::ALL.into_iter().flat_map(|means| {
             let count = |result: usize| self.authentications[means as usize][result].load(Ordering::Relaxed);
@@ -58,7 +58,7 @@ impl GatewayCounts {
         })
     }
 
-    /// Refused tokens by reason.
+    /// Returns the number of refused tokens by reason.
     pub(super) fn tokens_refused(&self) -> impl Iterator<Item = (&'static str, u64)> {
         TokenRefusal::ALL
             .into_iter()
@@ -67,7 +67,8 @@ impl GatewayCounts {
 }
 
 impl Told {
-    /// `Some`: there is room for a line, which stands for so many.
+    /// Returns the number of events that the next line covers, or `None` if the limit for this second is
+    /// reached.
     fn tell(&mut self, count: u64, lines_max: u32, now: Instant) -> Option<u64> {
         let present =
             self.second.filter(|(at, _)| now.saturating_duration_since(*at) < Duration::from_secs(1));
@@ -84,7 +85,7 @@ impl Told {
 mod tests {
     use super::*;
 
-    /// Red when strangers fill the log, or what they did is not told in the end.
+    /// Fails if unauthenticated clients can flood the log, or if suppressed refusals are never reported.
     #[test]
     fn refused_tokens_are_told_of_once_a_second() {
         let (counts, start) = (GatewayCounts::default(), Instant::now());
@@ -94,7 +95,8 @@ mod tests {
         assert_eq!([1_000, 1_001].map(refused), [Some(4), None]);
     }
 
-    /// Red when of two people who are refused in the same second only one is named, or a flood fills the log.
+    /// Fails if only one of two users refused in the same second is logged, or if a flood is not
+    /// rate-limited.
     #[test]
     fn each_refused_login_has_its_line_up_to_a_limit() {
         let (counts, now) = (GatewayCounts::default(), Instant::now());

@@ -1,4 +1,4 @@
-//! Passwords of clients, and how often one may be wrong (B2).
+//! Verifies client passwords and limits failed login attempts (B2).
 
 use argon2::Argon2;
 use argon2::password_hash::{PasswordHash, PasswordVerifier};
@@ -10,25 +10,27 @@ use tidegate_api::lock;
 use tidegate_gateway_net::gatekeeper::host_of;
 use tokio::sync::{Notify, Semaphore};
 
-/// Wrong credentials in [`PERIOD`] after which a source, and a user, must wait.
+/// Number of failed attempts per [`PERIOD`] that locks out a source address and a user, respectively.
 const FAILURES_MAX: [u32; 2] = [10, 30];
 const PERIOD: Duration = Duration::from_secs(60);
-/// Sources and users that are remembered for it; beyond it the older half is forgotten.
+/// Maximum number of tracked sources and users. At the limit, the older half is evicted.
 const REMEMBERED_MAX: usize = 65_536;
-/// Passwords that are checked at the same time: each costs a CPU and some MiB for tens of milliseconds.
+/// Maximum number of concurrent password checks. Each one uses a CPU and several MiB for tens of
+/// milliseconds.
 const CHECKED_AT_ONCE: usize = 2;
-/// Passwords that wait for that; a further client is asked to come back later.
+/// Maximum number of outstanding password checks. Further clients are asked to retry later.
 const WAITING_MAX: usize = 512;
 
-/// Tries of one source that wait for others of it to end; a further one is asked to come back.
+/// Maximum number of attempts per source or user that may wait for earlier attempts to finish. Further
+/// clients are asked to retry.
 const TRIES_WAITING_MAX: u32 = 64;
-/// When.
+/// Retry delay given to a client that exceeds `TRIES_WAITING_MAX`.
 const BACK_AFTER: Duration = Duration::from_secs(1);
-/// Stands for the password of users who do not exist: checking it takes as long.
+/// Dummy hash for unknown users, so that their password check takes as long as a real one.
 const NOBODY: &str =
     "$argon2id$v=19$m=19456,t=2,p=1$AAAAAAAAAAAAAAAAAAAAAA$AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
 
-/// Credentials that let nobody in: the name in them, and why. Both are for the log.
+/// A refused login, with the user name and reason for the log.
 #[derive(Debug)]
 pub(super) struct Refused {
     pub(super) user: String,
@@ -41,7 +43,7 @@ impl Refused {
     }
 }
 
-/// What may be wrong too often.
+/// A key under which failed attempts are counted.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Suspect {
     Source(IpAddr),
@@ -62,36 +64,38 @@ impl Suspect {
     }
 }
 
-/// What is known of all of them.
+/// Attempt counters for all sources and users.
 #[derive(Default)]
 struct Suspects {
-    /// Wrong credentials of late, and since when they are counted.
+    /// The number of recent failures, and the start of their counting period.
     wrong: BTreeMap<Suspect, (u32, Instant)>,
-    /// Tries that are not judged yet, and those that wait for them.
+    /// The number of attempts in progress, and the number waiting for those to finish.
     trying: BTreeMap<Suspect, [u32; 2]>,
 }
 
-/// Wrong credentials of late. A try counts when it begins: any number at the same time would be checked otherwise.
+/// Limits failed login attempts. An attempt counts from the moment it begins, because concurrent attempts
+/// could otherwise exceed the limit.
 #[derive(Default)]
 pub(super) struct Failures {
     suspects: Mutex<Suspects>,
     one_ended: Notify,
 }
 
-/// Whether a try may begin.
+/// Whether a login attempt may begin.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Turn {
     Now,
-    /// So many others are not judged yet that it depends on them.
+    /// The attempt must wait, because the attempts in progress would reach the limit if they failed.
     Later,
     Refused(Duration),
 }
 
 impl Failures {
-    /// Begins a try, once those before it leave room for it.
+    /// Begins a login attempt, waiting for earlier attempts if they could reach the limit.
     ///
     /// # Errors
-    /// How long the client must wait, because it was wrong too often.
+    /// Returns the time that the client must wait, after too many failures or if too many attempts are
+    /// waiting.
     pub(super) async fn begin(self: &Arc<Self>, source: IpAddr, user: Option<&str>) -> Result<Try, Duration> {
         let suspects: Vec<Suspect> = Suspect::both(source, user).collect();
         let mut waits = None;
@@ -137,7 +141,7 @@ impl Failures {
         turn
     }
 
-    /// One less that tries (0) or waits (1).
+    /// Decrements the count of attempts in progress (`which` = 0) or waiting (`which` = 1).
     fn end(&self, suspects: &[Suspect], which: usize) {
         let trying = &mut lock(&self.suspects).trying;
         for suspect in suspects {
@@ -150,7 +154,7 @@ impl Failures {
         }
     }
 
-    /// It was wrong once more.
+    /// Records a failed attempt.
     fn note(&self, suspects: &[Suspect], now: Instant) {
         let failures = &mut lock(&self.suspects).wrong;
         if failures.len() >= REMEMBERED_MAX {
@@ -168,7 +172,7 @@ impl Failures {
     }
 }
 
-/// A place among those of one source that wait.
+/// A guard that counts an attempt as waiting until it is dropped.
 struct Waiting<'a>(&'a Failures, &'a [Suspect]);
 
 impl<'a> Waiting<'a> {
@@ -189,7 +193,7 @@ impl Drop for Waiting<'_> {
     }
 }
 
-/// A try that is not judged yet. It counts as wrong, unless somebody says otherwise.
+/// A login attempt in progress. It counts as a failure when dropped, unless `forgive` is called.
 pub(super) struct Try {
     failures: Arc<Failures>,
     suspects: Vec<Suspect>,
@@ -197,7 +201,8 @@ pub(super) struct Try {
 }
 
 impl Try {
-    /// The credentials were right, or nobody could say.
+    /// Ends the attempt without counting a failure, because the credentials were correct or could not be
+    /// checked.
     pub(super) fn forgive(mut self) {
         self.is_wrong = false;
     }
@@ -213,7 +218,7 @@ impl Drop for Try {
     }
 }
 
-/// Checks passwords, a few at a time.
+/// Verifies passwords with limited concurrency.
 pub(super) struct Passwords {
     places: Arc<Semaphore>,
     waiting: Arc<Semaphore>,
@@ -227,8 +232,8 @@ impl Default for Passwords {
 }
 
 impl Passwords {
-    /// Whether the hash is that of the password; `None`: too many wait. Without a hash, because there is no such user, it
-    /// takes as long.
+    /// Returns whether the password matches the hash, or `None` if too many checks are outstanding. For an
+    /// unknown user, pass no hash, and the check takes equally long.
     pub(super) async fn check(&self, password: String, hash: Option<Arc<str>>) -> Option<bool> {
         let hash = hash.unwrap_or_else(|| NOBODY.into());
         let _waits = self.waiting.clone().try_acquire_owned().ok()?;
@@ -253,7 +258,7 @@ mod tests {
 
     #[test]
     fn whoever_is_wrong_too_often_waits() {
-        // Red when a source or a user has any number of tries, or one source locks out all others.
+        // Fails if a source or user has unlimited attempts, or if one source locks out all others.
         let (failures, now) = (Failures::default(), Instant::now());
         (0..10).for_each(|n| failures.note(&who("2001:db8::1", &n.to_string()), now));
         let waits =
@@ -266,7 +271,8 @@ mod tests {
 
     #[test]
     fn the_oldest_failures_are_forgotten_first() {
-        // Forget all of them, and whoever fills the memory with names has new tries.
+        // Fails if eviction clears the whole table, which would let an attacker reset the limit by flooding
+        // it with names.
         let (failures, begin) = (Failures::default(), Instant::now());
         let [later, last] = [1, 2].map(|s| begin + Duration::from_secs(s));
         (0..REMEMBERED_MAX - 40).for_each(|n| failures.note(&who("10.0.0.1", &n.to_string()), begin));
@@ -278,8 +284,8 @@ mod tests {
 
     #[tokio::test]
     async fn tries_at_the_same_time_are_counted_before_they_are_checked() {
-        // Count them afterwards, and fifty passwords are tried at once where ten are allowed. Refuse instead of waiting, and an
-        // office behind one address cannot log in at nine o'clock.
+        // Counting attempts only afterwards would allow fifty concurrent guesses instead of ten. Refusing
+        // instead of waiting would block simultaneous logins from an office behind one address.
         let (failures, source) = (Arc::<Failures>::default(), "10.0.0.1".parse().unwrap());
         let begin = |user: &'static str| {
             let failures = failures.clone();

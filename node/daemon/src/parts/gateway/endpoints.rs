@@ -1,4 +1,5 @@
-//! Where the peers are that the gateway calls first, and from which of its addresses.
+//! Resolves the endpoints of WireGuard peers with which the gateway initiates handshakes, and selects the
+//! local address for each.
 
 use super::Gateway;
 use super::routes::is_global;
@@ -12,16 +13,16 @@ use tidegate_gateway::wireguard::Ends;
 use tidegate_rules::{Endpoint, Policy, PublicKey};
 use tokio::task::JoinSet;
 
-/// How often it is looked who is sought.
+/// Interval for polling the device for peers that need an endpoint.
 const LOOK: Duration = Duration::from_millis(500);
-/// Between two questions for a name, while its peer does not answer.
+/// Interval between DNS lookups of a name while its peer does not answer.
 const ASK_EVERY: Duration = Duration::from_secs(10);
-/// Questions at the same time, each on a thread; further names wait.
+/// Maximum number of concurrent lookups, each of which uses a thread. Further names wait.
 const QUESTIONS_MAX: usize = 16;
-/// Addresses of one name that are called in turn.
+/// Maximum number of addresses of one name that are tried in turn.
 const PLACES_MAX: usize = 4;
 
-/// What is known of a name.
+/// Resolution state of a host name.
 #[derive(Default)]
 struct Name {
     asked: Option<Instant>,
@@ -30,7 +31,7 @@ struct Name {
     has_failed: bool,
 }
 
-/// Tells the device where those are that it seeks. Never ends.
+/// Supplies the WireGuard device with the addresses of the peers that it wants to contact. Never returns.
 pub(super) async fn follow(core: &NodeCore, gateway: &Gateway) {
     let wireguard = gateway.tunnels.wireguard();
     let mut names: BTreeMap<(Arc<str>, u16), Name> = BTreeMap::new();
@@ -73,7 +74,7 @@ pub(super) async fn follow(core: &NodeCore, gateway: &Gateway) {
     }
 }
 
-/// As other programs of the machine do: `/etc/hosts` counts.
+/// Resolves a name through the system resolver, so `/etc/hosts` applies.
 async fn look_up(id: (Arc<str>, u16)) -> ((Arc<str>, u16), std::io::Result<Vec<SocketAddr>>) {
     let found = tokio::net::lookup_host((&*id.0, id.1)).await.map(Iterator::collect);
     (id, found)
@@ -84,7 +85,7 @@ impl Name {
         !self.is_open && self.asked.is_none_or(|asked| asked.elapsed() >= ASK_EVERY)
     }
 
-    /// Without an answer the last one counts.
+    /// Stores the result of a lookup. On failure, keeps the previous addresses.
     fn take(&mut self, host: &str, answer: std::io::Result<Vec<SocketAddr>>) {
         let had_failed = std::mem::replace(&mut self.has_failed, answer.is_err());
         self.is_open = false;
@@ -103,7 +104,8 @@ impl Name {
     }
 }
 
-/// From the group's address behind the port that leads there; if it has none there, from one that is not `inside`.
+/// Pairs `remote` with a local address: the group's virtual address on the interface that routes to `remote`.
+/// If there is none, prefers one that is not on the `inside` interface.
 fn ends(core: &NodeCore, policy: &Policy, remote: SocketAddr) -> Option<Ends> {
     let settings = policy.wireguard()?;
     let group = policy.groups().iter().find(|group| group.id == settings.group)?;

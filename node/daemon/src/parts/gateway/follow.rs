@@ -1,4 +1,5 @@
-//! Runs the gateway as policy, configuration and redundancy group say.
+//! Starts, stops and reconfigures the gateway according to the policy, the node configuration and the
+//! redundancy group state.
 
 use super::certificates::{CertificateGroups, certificates};
 use super::routes::routes;
@@ -23,25 +24,25 @@ use tidegate_sync::cluster::ClusterId;
 use tidegate_tunnels::socket::GatewaySocket;
 use tokio::time::MissedTickBehavior;
 
-/// Connections at the same time; a further client is refused.
+/// Maximum number of concurrent connections. Further clients are refused.
 const CONNECTIONS_MAX: usize = 50_000;
-/// Handshakes at the same time: what two CPUs finish within a second. With more, clients give up while theirs waits, and
-/// the work is lost.
+/// Maximum number of concurrent handshakes, about as many as two CPUs finish in a second. With more, clients
+/// time out while their handshake is queued, and the work is wasted.
 const HANDSHAKES_MAX: usize = 512;
-/// How long a tunnel may take until it is up (B4).
+/// Timeout for establishing a tunnel (B4).
 const UP_WITHIN: Duration = Duration::from_secs(30);
-/// How often federations age, and what failed is tried again.
+/// Interval for expiring federations and retrying failed setup.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// A server that runs, and the settings that it was started with.
+/// A running server and its settings.
 struct Running {
     settings: Arc<GatewaySettings>,
-    /// The one that its secret names.
+    /// The cluster ID that was used to derive the server's secret.
     cluster: Option<ClusterId>,
     server: GatewayServer,
 }
 
-/// Follows them. Never ends.
+/// Runs the gateway's background tasks. Never returns.
 pub(crate) async fn follow(
     core: Arc<NodeCore>,
     gateway: Arc<Gateway>,
@@ -62,7 +63,7 @@ async fn keep(core: &NodeCore, gateway: &Arc<Gateway>, redundancy: &Redundancy) 
     let mut look = tokio::time::interval(LOOK);
     look.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut wires, mut running, mut held): (Wires, Option<Running>, bool) = (Wires::default(), None, false);
-    // Of CONNECT-IP, and of WireGuard.
+    // The current errors of CONNECT-IP and WireGuard, in that order.
     let mut problems: [Option<String>; 2] = Default::default();
     loop {
         let policy = policies.borrow_and_update().policy.clone();
@@ -70,7 +71,7 @@ async fn keep(core: &NodeCore, gateway: &Arc<Gateway>, redundancy: &Redundancy) 
         let turned = shown.borrow_and_update().clone();
         let place = policy.as_ref().and_then(|policy| policy.gateway_place());
         let holds = place.and_then(|it| turned.group(it.group)).is_some_and(|group| group.turn != 0);
-        // Clients must find the way to their new node before they are let in there.
+        // Update the routes first, so that clients are reachable on their new node before it admits them.
         core.mirror
             .set_tunnels(policy.as_deref().map_or_else(TunnelRoutes::default, |it| routes(core, it, holds)));
         let cluster = core.membership.cluster().and_then(|it| named_in_secret(&it.state().borrow()));
@@ -97,7 +98,8 @@ async fn keep(core: &NodeCore, gateway: &Arc<Gateway>, redundancy: &Redundancy) 
     }
 }
 
-/// Whoever answers for the group's addresses may be another machine since, and nobody may have heard it say so.
+/// Reconfirms the neighbour entries for the group's addresses. Another node may have become active, and its
+/// announcement may have been missed.
 fn ask_for_holder(core: &NodeCore) {
     let way = core.mirror.updates().borrow().derived.tunnels.way;
     if let WayToTunnels::Through { port, holder, .. } = way {
@@ -105,7 +107,7 @@ fn ask_for_holder(core: &NodeCore) {
     }
 }
 
-/// Goes by these settings from now on.
+/// Applies the tunnel gateway settings, and starts, restarts or stops the server as needed.
 async fn go_by(
     core: &NodeCore,
     gateway: &Arc<Gateway>,
@@ -168,7 +170,7 @@ fn authorities(settings: &GatewaySettings) -> Vec<Arc<str>> {
     settings.auth_groups.iter().filter_map(|group| group.ca.clone()).collect()
 }
 
-/// Reads the certificate's key, which only this daemon may read.
+/// Reads the certificate's private key from a file that only the daemon may read.
 fn read_key(file: Option<&Path>) -> Result<PrivateKeyDer<'static>, String> {
     let file = file.ok_or(
         "the policy has a [gateway] section, but this node has no private key for the gateway's certificate; \
@@ -181,12 +183,13 @@ fn read_key(file: Option<&Path>) -> Result<PrivateKeyDer<'static>, String> {
 }
 
 impl Gateway {
-    /// The node has the gateway's group from now on, or has it no more.
+    /// Takes over the gateway if `holds` is true, which means that this node became active for its group.
+    /// Otherwise releases the gateway and closes all tunnels.
     fn turn(&self, core: &NodeCore, holds: bool) {
         let now = self.started.reading();
         if holds {
             lock(&self.federations).take_over(now);
-            // Policy may have taken access back while nobody had the gateway.
+            // The policy may have revoked access while no node was serving the gateway.
             if let Some(settings) = self.settings.load_full() {
                 let ended = lock(&self.federations).go_by(&settings.policy, None, now);
                 self.tunnels.close(ended, "the policy has changed");

@@ -1,4 +1,4 @@
-//! Lets clients in, and gives them their addresses (B1 to B4, B7).
+//! Authenticates clients and assigns their addresses (B1 to B4, B7).
 
 use super::certificates::CertificateGroups;
 use super::credentials::{Failures, Passwords, Refused};
@@ -25,10 +25,10 @@ use tidegate_rules::AuthGroup;
 use tidegate_rules::TUNNEL_MTU;
 use tidegate_tunnels::{ClientPackets, Tunnel};
 
-/// Wrong credentials of any kind are answered after so long: how long a check took says nothing.
+/// Fixed response delay for all invalid credentials, so that timing reveals nothing about the check.
 const ANSWER_AFTER: Duration = Duration::from_secs(1);
 
-/// By what a client was let in, or was not.
+/// An authentication method.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Means {
     Password,
@@ -50,7 +50,7 @@ impl Means {
     }
 }
 
-/// What the gatekeeper needs.
+/// State for authenticating clients.
 #[derive(Default)]
 pub(super) struct Checks {
     pub(super) failures: Arc<Failures>,
@@ -58,7 +58,7 @@ pub(super) struct Checks {
     pub(super) radius: Arc<RadiusServers>,
 }
 
-/// Who a client has shown to be.
+/// The identity of an authenticated client.
 struct Known {
     user: String,
     group: String,
@@ -91,7 +91,7 @@ impl Gatekeeper for Gateway {
             federations.owner(id).is_some()
         };
         if !is_known {
-            // It was over before anybody could end the tunnel.
+            // The login ended before the tunnel was registered, so nothing else has closed the tunnel.
             tunnel.close("the session has ended; authenticate again");
         }
         self.log_begin(id, tunnel);
@@ -109,7 +109,8 @@ impl Gateway {
         let user = match &request.proof {
             Proof::Password { user, .. } => Some(user.as_str()),
             Proof::Certificate(_) => None,
-            // After an outage of all nodes everybody behind one address shows a token that nobody knows any more.
+            // Tokens are exempt from the failure limit. After an outage of all nodes, every client behind one
+            // address presents an unknown token.
             Proof::Token(text) => match self.by_token(&request, text) {
                 Some(opening) => return Ok(opening),
                 None => return refused_at(asked + ANSWER_AFTER).await,
@@ -134,7 +135,7 @@ impl Gateway {
         }
     }
 
-    /// Who shows these credentials; `None`: they are wrong.
+    /// Authenticates a client. Returns `None` if the credentials are invalid.
     async fn identify(&self, settings: &Settings, request: &TunnelRequest) -> Result<Option<Known>, Refusal> {
         let (means, found) = match &request.proof {
             Proof::Password { user, password } => {
@@ -161,7 +162,8 @@ impl Gateway {
         Ok(found.ok())
     }
 
-    /// Who has this password in the policy. The outer error: nobody can say at the moment.
+    /// Checks a password against the policy's users. The outer error means that the check is temporarily
+    /// unavailable.
     async fn check_password(
         &self,
         settings: &Settings,
@@ -184,7 +186,7 @@ impl Gateway {
         })
     }
 
-    /// The same of a server that knows users.
+    /// Like `check_password`, but queries the RADIUS servers.
     async fn ask_radius(
         &self,
         settings: &Settings,
@@ -210,7 +212,8 @@ impl Gateway {
 
     fn by_credentials(self: &Arc<Self>, request: &TunnelRequest, known: Known) -> Result<Opening, Refusal> {
         let mut federations = lock(&self.federations);
-        // Those of now: the check may have taken its time, and whoever changes them goes through all federations next.
+        // Reload the settings under the lock, because they may have changed during the check. Any later
+        // change re-evaluates all federations, including this one.
         let settings = self.settings.load_full().ok_or(Refusal::Unauthorized)?;
         let group = settings.policy.auth_group(&known.group).ok_or(Refusal::Unauthorized)?;
         let arrival = Arrival { grant: known.grant, ..arrival(request, group)? };
@@ -252,7 +255,7 @@ impl Gateway {
         Ok(self.open(request, group, &arrival, entry))
     }
 
-    /// `None`: the token is refused.
+    /// Admits a client by its reconnect token. Returns `None` if the token is refused.
     fn by_token(self: &Arc<Self>, request: &TunnelRequest, text: &str) -> Option<Opening> {
         let now = self.started.reading();
         let entered = Token::parse(text).map_err(|_| TokenRefusal::Unknown).and_then(|token| {
@@ -261,7 +264,7 @@ impl Gateway {
             let group = federations.get(&token.federation).map(|it| it.identity.group.clone());
             let group = group.and_then(|group| settings.policy.auth_group(&group));
             let group = group.cloned().ok_or(TokenRefusal::Unknown)?;
-            // What it may not have it asked for with its credentials, too.
+            // The same request would also be refused with credentials.
             let arrival = arrival(request, &group).map_err(|_| TokenRefusal::Off)?;
             let entry = federations.come_back(&token, &request.exporter, &arrival, &settings.policy, now)?;
             Ok((group, arrival, entry))
@@ -334,7 +337,7 @@ impl Gateway {
         self.tell_others();
     }
 
-    /// Who has these addresses from now on: connections in the log can be told by that.
+    /// Logs the tunnel's user and addresses, so that logged connections can be attributed to the user.
     fn log_begin(&self, id: TunnelId, handle: &TunnelHandle) {
         let Some(tunnel) = self.tunnels.get(id) else { return };
         let record = lock(&self.federations).owner(id).map(|(identity, app)| TunnelRecord {
@@ -361,17 +364,18 @@ impl Gateway {
     }
 }
 
-/// Wrong credentials of any kind are answered alike, at that time.
+/// Waits until `at` and returns the same refusal for all kinds of invalid credentials.
 async fn refused_at(at: Instant) -> Result<Opening, Refusal> {
     tokio::time::sleep_until(at.into()).await;
     Err(Refusal::Unauthorized)
 }
 
-/// What a client asks for, as far as its group lets it.
+/// Builds the tunnel parameters from a client's request. Fails if its group does not allow that kind of
+/// tunnel.
 fn arrival(request: &TunnelRequest, group: &AuthGroup) -> Result<Arrival, Refusal> {
     let full = match request.kind {
         Some(kind) => kind == TunnelKind::Full,
-        // Who names no app is a whole device, where that is possible.
+        // A client that names no app gets a full tunnel if its group allows one.
         None => request.app.is_none() && group.full_tunnel,
     };
     if full && !group.full_tunnel {
@@ -398,5 +402,4 @@ fn arrival(request: &TunnelRequest, group: &AuthGroup) -> Result<Arrival, Refusa
     })
 }
 
-/// Used by [`Settings`].
 pub(super) type Certificates = CertificateGroups;

@@ -1,18 +1,18 @@
-//! The tunnel gateway on this node: apps reach the network through it, and keep their connections when the node that has
-//! it dies (B1 to B9).
+//! The VPN gateway on this node. Apps reach the network through it, and keep their connections when the
+//! active node fails (B1 to B9).
 //!
-//! | file | holds |
+//! | Module | Contents |
 //! |---|---|
-//! | `follow` | starts and stops it as policy and group say, and ages federations |
-//! | `gatekeeper`, `credentials`, `certificates`, `radius` | who is let in |
-//! | `peers`, `endpoints` | WireGuard; where the peers are that it calls first |
-//! | `wires`, `routes` | its ports to the workers; where the addresses of clients and peers lead |
-//! | `unreachable` | kernel routes that keep the node's own packets for tunnels from leaving unencrypted |
-//! | `copies` | what other nodes hear of federations and peers, and tell |
-//! | `secret` | what the gateways of all nodes have in common |
-//! | `counts`, `report` | numbers, and what is shown |
+//! | `follow` | Starts and stops the gateway according to policy and group state, and expires federations (shared logins) |
+//! | `gatekeeper`, `credentials`, `certificates`, `radius` | Client authentication |
+//! | `peers`, `endpoints` | WireGuard, and endpoint resolution for the handshakes that it initiates |
+//! | `wires`, `routes` | Packet channels to the workers, and routes to clients and peers |
+//! | `unreachable` | Kernel routes that keep the node's own packets for tunnels from leaving unencrypted |
+//! | `copies` | Replication of federations and peers between nodes |
+//! | `secret` | The secret that the gateways of all nodes share |
+//! | `counts`, `report` | Counters and status output |
 //!
-//! What each packet passes is a crate of its own, `tidegate-tunnels`.
+//! The per-packet code is in the `tidegate-tunnels` crate.
 
 mod certificates;
 mod copies;
@@ -48,44 +48,44 @@ use tidegate_tunnels::Tunnels;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
-/// What the gateway goes by now.
+/// The tunnel gateway's current settings.
 struct Settings {
     policy: Arc<GatewaySettings>,
     certificates: Certificates,
-    /// What it shares with RADIUS servers, or why it shares nothing.
+    /// The RADIUS shared secret, or the reason why it is unavailable.
     radius_secret: Result<Vec<u8>, String>,
-    /// CAs that let nobody in, with the reason.
+    /// An error message for each unusable CA.
     unusable: Vec<String>,
 }
 
-/// The gateway, shared by its tasks and those who show it.
+/// The gateway state, shared by its tasks and the API handlers.
 pub(crate) struct Gateway {
     me: Weak<Gateway>,
     started: Started,
-    /// Where tunnels are encrypted: not on the threads of the control side.
+    /// The runtime for tunnel encryption, separate from the control plane's threads.
     runtime: Handle,
     settings: ArcSwapOption<Settings>,
-    /// What the device of WireGuard goes by; `None`: there is none.
+    /// The WireGuard device's settings, or `None` if there is no device.
     peer_settings: watch::Sender<Option<Arc<WireGuardSettings>>>,
     federations: Mutex<Federations>,
     tunnels: Arc<Tunnels>,
     checks: Checks,
     counts: GatewayCounts,
     logs: Arc<Logs>,
-    /// Tunnels that are up, as the log was told.
+    /// The start time and log record of each tunnel that has been logged as up.
     logged: Mutex<BTreeMap<TunnelId, (Instant, TunnelRecord)>>,
-    /// Tunnels that are not up yet (B4).
+    /// Count of the tunnels that are still being established (B4).
     short_lived: Mutex<Tally>,
-    /// Changes of federations that others have to hear of.
+    /// Incremented to signal federation changes that must be replicated.
     changes: watch::Sender<u64>,
-    /// Why it does not run although the policy wants it.
+    /// The reason why a gateway that the policy configures is not running.
     problem: Mutex<Option<String>>,
     /// Why the kernel's routes for tunnel prefixes could not be updated.
     route_problem: Mutex<Option<String>>,
 }
 
 impl Gateway {
-    /// A gateway that does nothing yet.
+    /// Creates an idle gateway.
     pub(crate) fn new(started: Started, workers: u16, runtime: Handle, logs: Arc<Logs>) -> Arc<Gateway> {
         Arc::new_cyclic(|me| Gateway {
             me: me.clone(),
@@ -106,12 +106,13 @@ impl Gateway {
         })
     }
 
-    /// Whether something of it does not run although the policy wants it.
+    /// Returns true if a gateway that the policy configures is not running.
     pub(crate) fn has_problem(&self) -> bool {
         lock(&self.problem).is_some()
     }
 
-    /// Somebody may mend the file at any time.
+    /// Returns true if the RADIUS secret is needed but could not be read. The caller retries, because the
+    /// file may be fixed at any time.
     fn lacks_secret(&self) -> bool {
         let settings = self.settings.load();
         settings.as_ref().is_some_and(|it| !it.policy.radius.is_empty() && it.radius_secret.is_err())
@@ -121,12 +122,12 @@ impl Gateway {
         self.me.clone()
     }
 
-    /// Something about federations has changed.
+    /// Wakes the tasks that replicate federation changes to other nodes.
     fn tell_others(&self) {
         self.changes.send_modify(|changes| *changes += 1);
     }
 
-    /// A tunnel begins; it is no longer short-lived when the guard is dropped.
+    /// Counts a tunnel as short-lived (being established) until the returned guard is dropped.
     fn begin_tunnel(self: &Arc<Self>) -> ShortLived {
         lock(&self.short_lived).add();
         ShortLived(self.clone())

@@ -1,4 +1,5 @@
-//! WireGuard as policy, configuration and redundancy group say, and its peers as operators see them.
+//! Runs the WireGuard device according to the policy, the node configuration and the redundancy group state,
+//! and reports peer status.
 
 use super::Gateway;
 use super::secret::{KEY_BYTES_MAX, read_private};
@@ -14,12 +15,13 @@ use tidegate_gateway::wireguard::{Device, PeerEvent, PeerStatus, public_key};
 use tidegate_rules::{PublicKey, SecretKey, WireGuardPeer, WireGuardSettings};
 use tidegate_tunnels::wireguard::unix_ms;
 
-/// What the session log names as the group of peers.
+/// The group name that the session log uses for WireGuard peers.
 const LOG_GROUP: &str = "wireguard";
-/// How late the log may hear that a tunnel has ended.
+/// Maximum delay before the end of a tunnel is logged.
 const LOG_WITHIN: Duration = Duration::from_secs(1);
 
-/// Goes by these settings from now on, and serves peers if the node holds their group. Cheap where nothing has changed.
+/// Applies the WireGuard settings, and serves peers if `holds` says that this node is active for their group.
+/// This is cheap if nothing has changed.
 pub(super) async fn go_by(
     core: &NodeCore,
     gateway: &Gateway,
@@ -53,7 +55,7 @@ pub(super) async fn go_by(
     Ok(())
 }
 
-/// The private key that belongs to the policy's public one.
+/// Reads the private key and checks that it matches the policy's public key.
 fn read_key(file: Option<&Path>, wanted: &PublicKey) -> Result<SecretKey, String> {
     let file = file.ok_or(
         "the policy has a [wireguard] section, but this node has no WireGuard private key; set \
@@ -76,12 +78,12 @@ fn read_key(file: Option<&Path>, wanted: &PublicKey) -> Result<SecretKey, String
     }
 }
 
-/// Tells the session log who has which addresses. Never ends.
+/// Logs tunnels as they come up and go down, with their peers' addresses. Never returns.
 pub(super) async fn log_tunnels(gateway: &Gateway) {
     let wireguard = gateway.tunnels.wireguard();
     let mut changes = wireguard.changes();
     loop {
-        // A tunnel that begins is a change; one whose keys expire is none.
+        // A new tunnel signals a change, but key expiry does not, so also poll.
         let _ = tokio::time::timeout(LOG_WITHIN, changes.changed()).await;
         let events = wireguard.change(|device, _| device.take_events()).unwrap_or_default();
         events.into_iter().for_each(|event| gateway.logs.tunnel(&record(event)));
@@ -124,16 +126,16 @@ fn show(peer: PeerStatus, now: Now) -> PeerShow {
 }
 
 impl Gateway {
-    /// By name.
+    /// Returns the status of all peers, sorted by name.
     pub(super) fn peers(&self) -> Vec<PeerShow> {
-        // Texts are made when packets need not wait any more.
+        // Format the strings after releasing the device, so that packets are not delayed.
         let all = self.tunnels.wireguard().look(|device, now| (device.peers().collect::<Vec<_>>(), now));
         let (mut peers, now) = all.unwrap_or_default();
         peers.sort_by(|a, b| a.settings.name.cmp(&b.settings.name));
         peers.into_iter().map(|peer| show(peer, now)).collect()
     }
 
-    /// `addresses`: where peers reach it.
+    /// Returns the WireGuard status. `addresses` are the addresses at which peers reach the gateway.
     pub(super) fn show_wireguard(
         &self,
         settings: &WireGuardSettings,
@@ -153,7 +155,7 @@ impl Gateway {
         }
     }
 
-    /// Ends the tunnels of those that are meant, and says how many there were.
+    /// Closes the tunnels of the selected peers and returns their number.
     pub(super) fn clear_peers(&self, wanted: &GatewayClear) -> u64 {
         let is_meant = |peer: &WireGuardPeer| wanted.all || wanted.peer.as_deref() == Some(&*peer.name);
         self.tunnels.wireguard().change(|device: &mut Device, now| device.clear(is_meant, now)).unwrap_or(0)

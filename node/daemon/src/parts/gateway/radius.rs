@@ -1,9 +1,10 @@
-//! Asks RADIUS servers about users who are not in the policy (B2).
+//! Authenticates users who are not in the policy against RADIUS servers (B2).
 //!
-//! The first server that answers decides. One that was silent is asked last for a while, so that only few wait for it.
+//! The first server to answer decides. A server that did not answer is tried last for a while, so that few
+//! logins wait for it.
 //!
-//! A server may wait for a tap on a phone. So a question outlives the client's attempt, and its next attempt hears the answer:
-//! a new question would be a new push.
+//! A server may wait for the user to approve a push notification. A request therefore outlives the client's
+//! attempt, and the next attempt receives its result. A new request would trigger another push.
 
 use super::secret::read_private;
 use futures::StreamExt;
@@ -23,48 +24,50 @@ use tokio::net::UdpSocket;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-/// How long a server that was silent is asked last.
+/// Time for which an unresponsive server is tried last.
 const DEAD_FOR: Duration = Duration::from_secs(60);
-/// How long the answer of a server is waited for: people look for their phones.
+/// Maximum wait for a server's reply, long enough for a user to approve a push notification.
 const ANSWER_MAX: Duration = Duration::from_secs(60);
-/// How long one attempt of a client waits for it: less than its tunnel may take to come up.
+/// Maximum wait within one client attempt. It is shorter than the timeout for establishing a tunnel.
 const ATTEMPT_MAX: Duration = Duration::from_secs(25);
-/// How long an answer waits for the client's next attempt.
+/// Time for which a result is kept for the client's next attempt.
 const ANSWER_KEPT: Duration = Duration::from_secs(10);
-/// Users who are asked about at the same time; a further client is asked to come back.
+/// Maximum number of users with a pending request. Further clients are asked to retry.
 const QUESTIONS_MAX: usize = 1_024;
-/// Longest secret.
+/// Maximum size of the shared secret file.
 const SECRET_BYTES_MAX: u64 = 4_096;
 
-/// What came of a question.
+/// The result of a RADIUS request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Verdict {
-    /// The user belongs to this group.
+    /// The user is accepted as a member of the named group.
     Accepted(String, Grant),
-    /// Why, for the log.
+    /// The user is rejected. The reason is for the log.
     Rejected(String),
-    /// Nobody can say at the moment.
+    /// No server could decide at this time.
     Unknown(String),
 }
 
-/// A question about a user.
+/// A pending or recently answered request for one user.
 #[derive(Clone)]
 struct Question {
-    /// Of password and source: the tap of a user lets in only the client that caused the push.
+    /// Hash of the source address and password, so that an approval admits only the client that triggered the
+    /// push.
     asker: [u8; 32],
-    /// Closed when the answer is no longer kept.
+    /// The result. The channel closes when the result expires.
     verdict: watch::Receiver<Option<Verdict>>,
 }
 
-/// What is known of the servers, and what they are being asked.
+/// Tracks unresponsive servers and pending requests.
 #[derive(Default)]
 pub(super) struct RadiusServers {
     silent: Mutex<BTreeMap<SocketAddr, Instant>>,
-    /// By user.
+    /// Requests by user name.
     questions: Mutex<BTreeMap<String, Question>>,
 }
 
-/// Reads the secret, which only this daemon may read: the first line, without the end of it.
+/// Reads the shared secret from a file that only the daemon may read. The secret is the first line, without
+/// its terminator.
 pub(super) fn read_secret(file: Option<&Path>) -> Result<Vec<u8>, String> {
     let file = file.ok_or(
         "the policy has a [[radius]] section, but this node has no RADIUS shared secret; set `radius_secret` \
@@ -80,7 +83,7 @@ pub(super) fn read_secret(file: Option<&Path>) -> Result<Vec<u8>, String> {
 }
 
 impl RadiusServers {
-    /// What the servers say of a user. There is one question at a time for each user.
+    /// Authenticates a user. At most one request per user is pending at a time.
     pub(super) async fn ask(
         self: &Arc<Self>,
         settings: &Arc<GatewaySettings>,
@@ -108,7 +111,8 @@ impl RadiusServers {
         timeout(ATTEMPT_MAX, wait).await.unwrap_or_else(late)
     }
 
-    /// The question about this user that is open, or answered for this asker; else a new one. `None`: there are too many.
+    /// Returns the user's request if it is pending or was answered for this client, and otherwise starts a
+    /// new one. Returns `None` if there are too many requests.
     fn question(
         self: &Arc<Self>,
         settings: &Arc<GatewaySettings>,
@@ -132,13 +136,13 @@ impl RadiusServers {
         tokio::spawn(async move {
             let who = Candidate { user: &user, password: &password, source: &source, gateway: &gateway };
             sender.send_replace(Some(servers.ask_all(&settings, &secret, who).await));
-            // Taken sooner, or not at all.
+            // Keep the result until a client takes it or it expires.
             let _ = timeout(ANSWER_KEPT, sender.closed()).await;
         });
         Some(question)
     }
 
-    /// Asks one server after the other, and goes on listening to those before.
+    /// Tries the servers in turn, and still accepts late replies from the earlier ones.
     async fn ask_all(&self, settings: &GatewaySettings, secret: &[u8], who: Candidate<'_>) -> Verdict {
         let mut servers: Vec<&RadiusServer> = settings.radius.iter().collect();
         servers.sort_by_key(|server| self.is_silent(server.address));
@@ -170,7 +174,7 @@ impl RadiusServers {
         who: Candidate<'_>,
     ) -> Result<Answer, String> {
         let asked = request(who, secret, rand::random(), rand::random());
-        // No server takes such a name or password.
+        // The name or password is too long for any server.
         let Some(asked) = asked else { return Ok(Answer::Rejected) };
         let socket = open(server.address).await.map_err(|e| e.to_string())?;
         let (mut why, pause) = (None, Duration::from_secs(server.timeout_s.into()));
@@ -184,7 +188,7 @@ impl RadiusServers {
                 Err(_) => {}
             }
             lock(&self.silent).insert(server.address, Instant::now());
-            // Only silence may be a server that waits for somebody.
+            // Keep retrying only if the server is silent, because it may be waiting for the user's approval.
             if number >= server.tries && why.is_some() {
                 break;
             }
@@ -203,8 +207,8 @@ async fn open(server: SocketAddr) -> io::Result<UdpSocket> {
     Ok(socket)
 }
 
-/// The same question again is the same packet from the same port: the server answers it as before (RFC 2865 section 2.5),
-/// and a late answer is one.
+/// Sends a request and waits for a valid reply. A retransmission is the same packet from the same port, so
+/// the server treats it as a duplicate (RFC 2865 section 2.5) and a late reply remains valid.
 async fn exchange(
     socket: &UdpSocket,
     secret: &[u8],
@@ -217,7 +221,7 @@ async fn exchange(
         let length = socket.recv(&mut packet).await?;
         match answer(&packet[..length], asked, secret) {
             Ok(answer) => return Ok(answer),
-            // Somebody else may have sent it: the right one may still come.
+            // The packet may be spoofed, so keep waiting for the real reply.
             Err(doubt) => *why = Some(doubt.to_string()),
         }
     }
@@ -263,7 +267,8 @@ mod tests {
     use super::*;
     use tidegate_rules::GroupId;
 
-    /// Red when a client's next attempt is a new push, or that of somebody else with her password.
+    /// Fails if a retry triggers a second push, whether it comes from the same client or from another one
+    /// with the user's password.
     #[tokio::test]
     async fn a_user_is_asked_about_once_however_often_the_client_tries() {
         let server = UdpSocket::bind("127.0.0.1:0").await.unwrap();
@@ -281,7 +286,8 @@ mod tests {
         let servers = Arc::<RadiusServers>::default();
         let ann = Candidate { user: "ann", password: "sesame", source: "192.0.2.7", gateway: "tidegate" };
         let mut questions = std::collections::BTreeSet::new();
-        // Each gives up when the server hears something: a new question, or the old one again.
+        // Each attempt is abandoned as soon as the server receives a packet, either a new request or a
+        // retransmission.
         for who in [ann, ann, Candidate { source: "192.0.2.8", ..ann }] {
             let mut packet = [0; PACKET_MAX];
             tokio::select! {

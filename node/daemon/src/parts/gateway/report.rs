@@ -1,4 +1,4 @@
-//! The gateway as operators see it.
+//! Builds the gateway's status output.
 
 use super::Gateway;
 use crate::parts::core::NodeCore;
@@ -24,7 +24,7 @@ fn show_tally(Tally { current, peak, total }: Tally) -> TallyShow {
     TallyShow { current, peak, total }
 }
 
-/// `None`: the group has no CA.
+/// Returns the group's revocation list status, or `None` if the group has no CA.
 fn show_revocation(group: &AuthGroup) -> Option<RevocationShow> {
     let until_unix_s = group.issuers.iter().map(|issuer| issuer.list_until_unix_s).min()?;
     let warnings = group.issuers.iter().filter_map(|issuer| list_warning(issuer, Some(now_unix_s())));
@@ -33,11 +33,11 @@ fn show_revocation(group: &AuthGroup) -> Option<RevocationShow> {
     Some(RevocationShow { group: group.name.to_string(), until_unix_s, warnings })
 }
 
-/// How long before its end the certificate is somebody's business.
+/// The status warns if the certificate expires within this time.
 const CERTIFICATE_LEFT_MIN: Duration = Duration::from_secs(14 * 24 * 3_600);
 
 impl Gateway {
-    /// What keeps the gateway from serving clients here, now or soon, if the policy wants one.
+    /// Returns the current and imminent problems that prevent this node's gateway from serving clients.
     pub(crate) fn degraded(&self) -> Vec<String> {
         let problem = lock(&self.problem).as_ref().map(|it| format!("the VPN gateway is not running: {it}"));
         let settings = self.settings.load_full();
@@ -67,7 +67,7 @@ impl Gateway {
         problem.into_iter().chain(routes).chain(ends).chain(radius).chain(unusable).collect()
     }
 
-    /// `gateway show`; `None`: the policy has no gateway.
+    /// Returns the data for `gateway show`, or `None` if the policy has no gateway.
     pub(crate) fn report(&self, core: &NodeCore, redundancy: &Redundancy) -> Option<GatewayShow> {
         let policy = core.policy.current()?.policy.clone();
         let (place, settings) = (policy.gateway_place()?, policy.gateway());
@@ -101,7 +101,7 @@ impl Gateway {
         })
     }
 
-    /// `gateway sessions`, as this node knows them.
+    /// Returns this node's data for `gateway sessions`.
     pub(crate) fn sessions(&self, node: String) -> GatewaySessions {
         let (now, settings) = (self.started.reading(), self.settings.load_full());
         let short_lived = show_tally(*lock(&self.short_lived));
@@ -155,7 +155,7 @@ impl Gateway {
         }
     }
 
-    /// `gateway clear`.
+    /// Implements `gateway clear`, which logs out the selected clients and closes their tunnels.
     pub(crate) fn clear(&self, wanted: &GatewayClear) -> GatewayCleared {
         let matches = |id: &FederationId, it: &Federation| {
             wanted.peer.is_none()
@@ -182,7 +182,7 @@ impl Gateway {
             .collect()
     }
 
-    /// Short-lived tunnels, cached and dormant federations.
+    /// Returns the counts of short-lived tunnels, cached federations and dormant federations.
     pub(crate) fn tallies(&self) -> [(&'static str, TallyShow); 3] {
         let tallies = lock(&self.federations).tallies();
         let short_lived = *lock(&self.short_lived);
@@ -190,7 +190,7 @@ impl Gateway {
             .map(|(state, tally)| (state, show_tally(tally)))
     }
 
-    /// Packets and bytes from clients, and to them.
+    /// Returns the (packets, bytes) totals received from clients and sent to clients, in that order.
     pub(crate) fn traffic(&self) -> [(u64, u64); 2] {
         self.tunnels.total()
     }

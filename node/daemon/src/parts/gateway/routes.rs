@@ -1,4 +1,4 @@
-//! Where the addresses of clients and peers lead on this node.
+//! Computes this node's routes to VPN clients and WireGuard peers.
 
 use crate::parts::core::NodeCore;
 use ipnet::IpNet;
@@ -9,7 +9,8 @@ use tidegate_dataplane::route::{PortId, TunnelEnd};
 use tidegate_netlink::{TunnelRoutes, WayToTunnels};
 use tidegate_rules::{Policy, TUNNEL_MTU, TUNNEL_ZONE};
 
-/// Here, or behind the address of the group that the nodes have in common.
+/// Returns the tunnel routes. They end at the local gateway if `holds` is true, and otherwise lead through
+/// the group's virtual address on the inside interface.
 pub(super) fn routes(core: &NodeCore, policy: &Policy, holds: bool) -> TunnelRoutes {
     let of_clients = policy.gateway().map(|it| (it.group, &it.inside));
     let Some((group, port)) = of_clients.or(policy.wireguard().map(|it| (it.group, &it.inside))) else {
@@ -19,7 +20,7 @@ pub(super) fn routes(core: &NodeCore, policy: &Policy, holds: bool) -> TunnelRou
     let inside = |v6: bool| {
         let addresses = group.map_or(&[][..], |group| &group.addresses);
         let fits = addresses.iter().filter(|(behind, ip)| behind == port && ip.is_ipv6() == v6);
-        // One that is good everywhere, if there is one.
+        // Prefer an address that is not link-local.
         fits.map(|(_, ip)| ip).max_by_key(|ip| is_global(ip)).map(|ip| Addr::from(*ip))
     };
     let inside = [inside(false), inside(true)];
@@ -42,7 +43,8 @@ pub(super) fn is_global(ip: &IpAddr) -> bool {
     !matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local())
 }
 
-/// Pools, and what peers have that no pool stands for: thousands of phones need no route each.
+/// Returns the prefixes to route into tunnels: the pools, and the peer prefixes that no pool covers with the
+/// same zone and MTU. This avoids a separate route for each of thousands of phones.
 pub(super) fn prefixes(policy: &Policy) -> Vec<(IpNet, TunnelEnd)> {
     let pools = policy.gateway().into_iter().flat_map(|it| &it.auth_groups).flat_map(|group| &group.pool);
     let mut all: Vec<_> = pools.map(|pool| (*pool, TunnelEnd { zone: None, mtu: TUNNEL_MTU })).collect();
@@ -56,7 +58,7 @@ pub(super) fn prefixes(policy: &Policy) -> Vec<(IpNet, TunnelEnd)> {
     });
     let is_in_pool = |prefix: &IpNet| settings.pool.iter().any(|pool| pool.contains(prefix));
     let own: Vec<_> = of_peers.filter(|(prefix, end)| *end != usual || !is_in_pool(prefix)).collect();
-    // A pool within the prefix of a peer would be the longer one.
+    // Omit a pool inside a peer's prefix, because it would win the longest-prefix match.
     let is_of_peer = |pool: &IpNet| own.iter().any(|(prefix, _)| prefix.contains(pool));
     all.extend(settings.pool.iter().filter(|pool| !is_of_peer(pool)).map(|pool| (*pool, usual)));
     all.extend(own);

@@ -1,6 +1,8 @@
-//! IPFIX messages: templates, and the records of flows. Only elements that IANA lists, so every collector reads them.
+//! Encodes IPFIX templates and flow records. Only IANA information elements are used, so that every collector
+//! can read them.
 //!
-//! Each direction of a session is a record of its own: few collectors read the reverse elements of RFC 5103.
+//! Each direction of a session is a separate record, because few collectors support the reverse elements of
+//! RFC 5103.
 
 use super::super::record::WallClock;
 use std::net::IpAddr;
@@ -12,16 +14,16 @@ use tidegate_dataplane::session::EndReason;
 use tidegate_dataplane::session::record::SessionId;
 use tidegate_dataplane::time::Now;
 
-/// Longest message: it fits every IPv6 path without fragments (RFC 7011 section 10.3.3).
+/// Maximum message size in bytes, which fits any IPv6 path without fragmentation (RFC 7011 section 10.3.3).
 pub(super) const MESSAGE_MAX: usize = 1_232;
-/// Most that one flow adds to a message: two records, each in a set of its own.
+/// Maximum number of bytes that one flow adds to a message: two records, each in its own set.
 const FLOW_MAX: usize = 2 * (4 + 112);
 const VERSION: u16 = 10;
 const TEMPLATE_SET: u16 = 2;
 const ICMP: u8 = 1;
 const ICMPV6: u8 = 58;
 
-/// What happened to a flow.
+/// The kind of event that a flow record reports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum FlowTurn {
     Created,
@@ -29,32 +31,32 @@ enum FlowTurn {
     Refused,
 }
 
-/// What a collector hears of: the end of a session, the beginning of a translated one, or a refused packet.
+/// An exported event: the end of a session, the creation of a NAT session, or a refused packet.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Flow {
-    /// Whether the policy wants it logged.
+    /// Whether the policy requests logging for this flow.
     pub(super) is_logged: bool,
     turn: FlowTurn,
     id: u64,
-    /// As it comes in, and as it leaves where that differs.
+    /// The tuple at ingress. `translated` is the tuple after NAT, if any.
     tuple: Tuple,
     translated: Option<Tuple>,
     ports: [Option<PortId>; 2],
-    /// Its beginning, and the event.
+    /// The start time of the flow and the time of the event.
     unix_ms: [u64; 2],
-    /// Of each direction.
+    /// Counts for the original and reply directions.
     packets: [u64; 2],
     bytes: [u64; 2],
 }
 
 impl Flow {
-    /// `None`: collectors do not hear of such an event.
+    /// Converts an engine event. Returns `None` if events of that kind are not exported.
     pub(crate) fn of(event: &Event, clock: WallClock) -> Option<Flow> {
         let unix_ms =
             |at: Now| clock.wall(at).duration_since(UNIX_EPOCH).map_or(0, |it| it.as_millis() as u64);
         match event {
             Event::Session(e) => {
-                // Collectors add counts up: all of them come with the end.
+                // Collectors sum the counts, so report them only once, when the session ends.
                 let (turn, packets, bytes) = match e.what {
                     Happened::Created if e.outside.is_some() => (FlowTurn::Created, [0; 2], [0; 2]),
                     Happened::Ended(reason) => (FlowTurn::Ended(reason), e.packets, e.bytes),
@@ -88,7 +90,8 @@ impl Flow {
         }
     }
 
-    /// The replies as a flow of their own: they come to the translated ends, and leave for the real ones.
+    /// Returns the reply direction as a separate flow. Replies arrive with the translated tuple and leave
+    /// with the original one.
     fn replies(&self) -> Flow {
         Flow {
             tuple: self.translated.unwrap_or(self.tuple).reversed(),
@@ -101,12 +104,13 @@ impl Flow {
     }
 }
 
-/// A session's id in 64 bits, the same on all nodes: the low bits of its node and of its second, and its number.
+/// Packs a session ID into 64 bits, identically on all nodes: the low bits of the origin node and of the
+/// creation second, and the session number.
 fn flow_id(id: SessionId) -> u64 {
     u64::from(id.origin as u8) << 56 | (id.made_s() & 0xf_ffff) << 36 | id.number()
 }
 
-/// Information elements, with their numbers at IANA.
+/// IPFIX information elements, with their IANA IDs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u16)]
 enum Element {
@@ -135,7 +139,7 @@ enum Element {
 }
 use Element::*;
 
-/// An element, and its length in bytes.
+/// An information element and its length in bytes.
 type Field = (Element, usize);
 
 const OF_ALL: &[Field] = &[
@@ -161,7 +165,8 @@ const TRANSLATED: &[Field] = &[
 ];
 const EVENT: &[Field] = &[(ObservationTimeMilliseconds, 8), (FirewallEvent, 1)];
 
-/// Templates, numbered from 256: the first direction, then replies. Those have no event, or each would be told twice.
+/// The templates, with IDs from 256: three for the original direction, then three for replies. Reply
+/// templates have no event fields, so that each event is reported only once.
 const TEMPLATES: [&[&[Field]]; 6] = [
     &[OF_ALL, IPV4, EVENT],
     &[OF_ALL, IPV6, EVENT],
@@ -177,10 +182,10 @@ fn fields(template: usize) -> impl Iterator<Item = Field> {
     TEMPLATES[template].iter().copied().flatten().copied()
 }
 
-/// Writes the messages for one collector.
+/// Encodes the messages for one collector.
 pub(super) struct Exporter {
     domain: u32,
-    /// Data records so far: by it a collector counts those that it has missed.
+    /// Number of data records exported so far. The collector uses it to detect loss.
     sequence: u32,
 }
 
@@ -189,7 +194,7 @@ impl Exporter {
         Exporter { domain, sequence: 0 }
     }
 
-    /// A message with all templates.
+    /// Builds a message that contains all templates.
     pub(super) fn templates(&self, now_unix_s: u32) -> Vec<u8> {
         let mut message = self.begin(now_unix_s);
         for template in 0..TEMPLATES.len() {
@@ -200,7 +205,7 @@ impl Exporter {
         message.bytes
     }
 
-    /// A message with the first of these flows, and how many it holds.
+    /// Builds a message from as many of `flows` as fit. Returns the message and the number of flows consumed.
     pub(super) fn data(
         &mut self,
         flows: &[Flow],
@@ -223,7 +228,7 @@ impl Exporter {
         (message.bytes, count)
     }
 
-    /// The header (RFC 7011 section 3.1).
+    /// Starts a message with its header (RFC 7011 section 3.1).
     fn begin(&self, now_unix_s: u32) -> Message {
         let mut bytes = Vec::with_capacity(MESSAGE_MAX);
         bytes.extend([VERSION, 0].into_iter().flat_map(u16::to_be_bytes));
@@ -232,10 +237,10 @@ impl Exporter {
     }
 }
 
-/// A message whose lengths are right after each record.
+/// A message under construction. Its length fields are updated after each record.
 struct Message {
     bytes: Vec<u8>,
-    /// The last set, and where it begins.
+    /// The ID and byte offset of the last set.
     set: Option<(u16, usize)>,
 }
 
@@ -281,7 +286,7 @@ fn value(element: Element, flow: &Flow, ifindex: impl Fn(PortId) -> Option<u32>)
         (FlowId, _) => flow.id.into(),
         (FlowStartMilliseconds, _) => flow.unix_ms[0].into(),
         (FlowEndMilliseconds | ObservationTimeMilliseconds, _) => flow.unix_ms[1].into(),
-        // Idle timeout, end of flow detected, forced end.
+        // The values are 1 for idle timeout, 3 for end of flow detected, and 4 for forced end.
         (FlowEndReason, FlowTurn::Ended(EndReason::Aged)) => 1,
         (FlowEndReason, FlowTurn::Ended(EndReason::Closed | EndReason::Reset | EndReason::Superseded)) => 3,
         (FlowEndReason, FlowTurn::Ended(_) | FlowTurn::Refused) => 4,
@@ -295,7 +300,8 @@ fn value(element: Element, flow: &Flow, ifindex: impl Fn(PortId) -> Option<u32>)
     }
 }
 
-/// Source and destination port. Of an ICMP query, as collectors expect it: the identifier, and the type times 256.
+/// Returns the source and destination ports. For an ICMP query, returns the identifier and the type times
+/// 256, as collectors expect.
 fn ports(tuple: &Tuple) -> [u16; 2] {
     let Tuple { protocol, src_port, dst_port, .. } = *tuple;
     let query = |port: u16| match (port, protocol) {
@@ -306,7 +312,7 @@ fn ports(tuple: &Tuple) -> [u16; 2] {
     if is_icmp_query_port(protocol, dst_port) {
         [src_port, query(dst_port) << 8]
     } else if is_icmp_query_port(protocol, src_port) {
-        // The type of an answer follows that of its query, except for the echo of IPv4.
+        // The reply type is the query type plus one, except for the IPv4 echo reply.
         let answer = if (src_port, protocol) == (ICMP_ECHO_PORT, ICMP) { 0 } else { query(src_port) + 1 };
         [dst_port, answer << 8]
     } else {

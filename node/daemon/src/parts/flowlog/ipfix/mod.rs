@@ -1,6 +1,7 @@
-//! Flow export to one collector: IPFIX (RFC 7011) over UDP, with the NAT events of RFC 8158.
+//! Exports flows to one collector as IPFIX (RFC 7011) over UDP, with the NAT events of RFC 8158.
 //!
-//! Flows wait in a bounded queue. When it is full they are left out and counted; nothing else waits for it.
+//! Flows wait in a bounded queue. When the queue is full, flows are dropped and counted, so a collector never
+//! blocks the daemon.
 
 mod message;
 #[cfg(test)]
@@ -21,12 +22,12 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
-/// Flows that wait for a collector: 2 MB at most.
+/// Queue capacity per collector in flows (at most 2 MB).
 const QUEUE: usize = 16_384;
-/// Flows that are written at a time.
+/// Maximum number of flows to dequeue at a time.
 const BATCH: usize = 256;
 
-/// One collector.
+/// The queue and counters for one IPFIX collector.
 pub(super) struct IpfixTarget {
     name: String,
     sessions: ExportedSessions,
@@ -36,7 +37,7 @@ pub(super) struct IpfixTarget {
 }
 
 impl IpfixTarget {
-    /// Starts the task that sends.
+    /// Spawns the export task.
     pub(super) fn start(config: &IpfixConfig, mirror: &MirrorHandle, tasks: &mut JoinSet<()>) -> IpfixTarget {
         let (queue, flows) = mpsc::channel(QUEUE);
         let counts = Arc::<LogCounts>::default();
@@ -55,12 +56,13 @@ impl IpfixTarget {
         self.counts.numbers(&self.name)
     }
 
-    /// Events that were lost before they came here.
+    /// Counts events that were dropped before they reached this target.
     pub(super) fn left_out(&self, count: u64) {
         self.counts.left_out(count);
     }
 
-    /// Queues a flow, if this collector wants it and may have one more.
+    /// Queues a flow if this collector is configured for it. Drops and counts the flow if the rate limit is
+    /// reached or the queue is full.
     pub(super) fn send(&self, flow: &Flow, now: Instant) {
         let is_wanted = flow.is_logged || self.sessions == ExportedSessions::All;
         if is_wanted && (self.bound.admit(now).is_none() || self.queue.try_send(*flow).is_err()) {
@@ -76,7 +78,8 @@ async fn export(
     counts: Arc<LogCounts>,
 ) {
     let (mut exporter, mut way) = (Exporter::new(config.observation_domain), UdpWay::new(config.collector));
-    // Over UDP nobody knows when a collector has started anew (RFC 7011 section 8.4).
+    // A collector restart cannot be detected over UDP, so resend the templates periodically (RFC 7011 section
+    // 8.4).
     let mut refresh = tokio::time::interval(Duration::from_secs(config.template_interval_s.into()));
     refresh.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut flows, mut has_templates) = (Vec::new(), false);
@@ -91,7 +94,7 @@ async fn export(
         let now_s = (unix_ms() / 1_000) as u32;
         let mut rest = flows.as_slice();
         loop {
-            // A machine that refused a datagram has no collector that could know them.
+            // A refused datagram means that no collector was listening, so the next one needs the templates.
             if !has_templates || way.was_refused() {
                 has_templates = way.send(&exporter.templates(now_s)).await;
             }
