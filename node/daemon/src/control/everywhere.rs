@@ -1,5 +1,5 @@
-//! Verbs about the sessions of all nodes: each answers for what it owns, and the answers are put together here,
-//! line by line where they are long.
+//! Cluster-wide session commands. Each node responds for the sessions that it owns, and this module merges
+//! the responses. Long responses are streamed line by line.
 
 use super::clear;
 use super::error::{ApiError, StreamAnswer};
@@ -22,22 +22,23 @@ use tidegate_api::{
 use tidegate_dataplane::session::record::SessionId;
 use tokio::sync::mpsc;
 
-/// Lines are sent on together up to so many bytes.
+/// Lines are batched into chunks of about this many bytes.
 const CHUNK: usize = 64 << 10;
-/// How a line begins that is a session's.
+/// The prefix that identifies a session line without parsing it.
 const SESSION: &[u8] = b"{\"session\"";
 
-/// The same query as another node gets it.
+/// Returns the query to forward to another node, without the options that select nodes.
 pub(super) fn passed_on(query: &SessionQuery) -> SessionQuery {
     SessionQuery { node: None, owner: None, local: false, ..query.clone() }
 }
 
-/// The same by this node's view: all who are asked answer by one.
+/// Attaches this node's cluster view to the query, so that all nodes determine session ownership
+/// consistently.
 pub(super) fn by_one_view(node: &Node, query: SessionQuery) -> SessionQuery {
     SessionQuery { view: belief(node), ..query }
 }
 
-/// `session list`.
+/// Streams the cluster-wide `session list`.
 pub(super) fn list(node: Arc<Node>, query: SessionQuery, asked: CheckedListing) -> StreamAnswer {
     let targets = targets(&node, &query)?;
     let query = by_one_view(&node, query);
@@ -48,13 +49,13 @@ pub(super) fn list(node: Arc<Node>, query: SessionQuery, asked: CheckedListing) 
             Some(order) => merged(&node, &query, asked, order, targets, &sender).await,
         };
         if let Some(end) = end {
-            // A reader that went away needs no end.
+            // Ignore errors: the client may have disconnected.
             let _ = sender.send(Ok(line(&ListLine::End(end)))).await;
         }
     }))
 }
 
-/// That part of each session that matches, at most so many, of all nodes that answer.
+/// Collects up to `most` matching sessions from all nodes that respond, and maps each through `part`.
 pub(super) async fn some<T>(
     node: &Arc<Node>,
     query: &SessionQuery,
@@ -80,7 +81,7 @@ pub(super) async fn some<T>(
     Ok(found)
 }
 
-/// This node's part, and that of each other node that can be asked; those that cannot are noted.
+/// Starts listing the sessions of `member`, or of this node if `member` is `None`.
 async fn open(
     node: &Arc<Node>,
     member: Option<&OtherMember>,
@@ -100,7 +101,7 @@ fn sources(targets: &Targets) -> impl Iterator<Item = Option<&OtherMember>> {
     targets.here.then_some(None).into_iter().chain(targets.others.iter().map(Some))
 }
 
-/// Takes another node's, or this one's, end of its part into the whole's.
+/// Merges the trailer of one node's listing into the overall trailer, `end`.
 fn absorb(end: &mut ListEnd, member: Option<&OtherMember>, part: ListEnd) {
     if let Some(matched) = part.matched {
         *end.matched.get_or_insert(0) += matched;
@@ -119,7 +120,7 @@ fn workers(silent: &[u16]) -> String {
     format!("worker {} did not answer", list.join(", "))
 }
 
-/// One node after the other, as they come. `None`: the reader went away.
+/// Streams an unsorted listing, one node after another. Returns `None` if the client disconnected.
 async fn one_by_one(
     node: &Arc<Node>,
     query: &SessionQuery,
@@ -145,7 +146,7 @@ async fn one_by_one(
     Some(end)
 }
 
-/// Another node, or this one, whose part is missing.
+/// Describes a node whose sessions are missing. A `member` of `None` means this node.
 fn unanswered(node: &Node, member: Option<&OtherMember>, why: String) -> UnansweredNode {
     match member {
         Some(member) => member.unanswered(why),
@@ -153,7 +154,7 @@ fn unanswered(node: &Node, member: Option<&OtherMember>, why: String) -> Unanswe
     }
 }
 
-/// Sends sessions on until the part's end; `None`: the reader went away.
+/// Forwards one node's session lines and returns its trailer. Returns `None` if the client disconnected.
 async fn pass_on(
     lines: &mut AnswerLines,
     listed: &mut u64,
@@ -184,7 +185,7 @@ async fn pass_on(
     }
 }
 
-/// One node's sorted part, and its first session that was not taken yet.
+/// One node's sorted listing. `head` is its next session, with the sort key.
 struct SortedPart<'a> {
     member: Option<&'a OtherMember>,
     lines: AnswerLines,
@@ -192,7 +193,8 @@ struct SortedPart<'a> {
 }
 
 impl SortedPart<'_> {
-    /// Looks at the next session; at the end, or when there is none, `end` hears of it.
+    /// Reads the next session into `head`. At the end of the listing or on an error, clears `head` and
+    /// updates `end`.
     async fn advance(&mut self, order: SortOrder, node: &Node, end: &mut ListEnd) {
         let next = async {
             let line = self.lines.next().await?.ok_or("the response was truncated")?;
@@ -214,7 +216,8 @@ impl SortedPart<'_> {
     }
 }
 
-/// The first `limit` of all nodes' sessions in that order.
+/// Merges the nodes' sorted listings and streams the first `limit` sessions. Returns `None` if the client
+/// disconnected.
 async fn merged(
     node: &Arc<Node>,
     query: &SessionQuery,
@@ -244,7 +247,7 @@ async fn merged(
         let Some((_, first)) = heads.min() else { break };
         let part = &mut parts[first];
         let taken = part.head.take();
-        // Those beyond the limit are read too: each node's end says how many matched there.
+        // Keep reading beyond the limit, because each node's trailer contains its match count.
         if let Some((_, line)) = taken.filter(|_| end.listed < asked.limit) {
             chunk.extend_from_slice(&line);
             end.listed += 1;
@@ -260,7 +263,8 @@ async fn merged(
     Some(end)
 }
 
-/// `session show`: its owner's word; that of another node that holds it while the owner is silent.
+/// Implements `session show`. Returns the owner's version of the session, or a replica if the owner does not
+/// respond.
 pub(super) async fn show(node: &Arc<Node>, query: &SessionQuery, id: &str) -> Result<SessionShow, ApiError> {
     let Targets { here, others } = targets(node, query)?;
     let own = if here { sessions::find(node, query).await? } else { (None, Vec::new()) };
@@ -273,7 +277,7 @@ pub(super) async fn show(node: &Arc<Node>, query: &SessionQuery, id: &str) -> Re
     let mut silent = Vec::new();
     for (member, answer) in others.iter().zip(join_all(asked).await) {
         match answer {
-            // A node that owns it has the last word.
+            // The owner's version is authoritative.
             Ok(session) if session.owner == member.name => return Ok(session),
             Ok(session) => found.push(session),
             Err(NoMemberAnswer::NotFound) => {}
@@ -292,7 +296,7 @@ pub(super) async fn show(node: &Arc<Node>, query: &SessionQuery, id: &str) -> Re
     }
 }
 
-/// `session summary`.
+/// Implements the cluster-wide `session summary`.
 pub(super) async fn summary(node: &Arc<Node>, query: &SessionQuery) -> Result<SessionSummary, ApiError> {
     let Targets { here, others } = targets(node, query)?;
     let query = &by_one_view(node, query.clone());
@@ -313,7 +317,7 @@ pub(super) async fn summary(node: &Arc<Node>, query: &SessionQuery) -> Result<Se
     Ok(sum)
 }
 
-/// Another node's silent workers, as that node's silence.
+/// Reports another node as unresponsive if any of its workers did not respond.
 pub(super) fn there(member: &OtherMember, silent: &[u16]) -> Option<UnansweredNode> {
     (!silent.is_empty()).then(|| member.unanswered(workers(silent)))
 }
@@ -348,7 +352,7 @@ fn add(mut a: SessionSummary, b: SessionSummary) -> SessionSummary {
     a
 }
 
-/// `session clear`, and what it would clear.
+/// Implements the cluster-wide `session clear` and its preview.
 pub(super) async fn clear(node: &Arc<Node>, request: &ClearRequest) -> Result<ClearReply, ApiError> {
     let Targets { here, others } = targets(node, &request.query)?;
     let passed = ClearRequest { query: passed_on(&request.query), ..request.clone() };

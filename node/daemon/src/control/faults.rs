@@ -1,4 +1,4 @@
-//! What drills may do to this node, and what one does.
+//! Handlers that show, inject and remove the faults that drills use on this node.
 
 use super::error::{Answer, ApiError};
 use crate::node::Node;
@@ -22,7 +22,7 @@ pub(super) async fn show(node: Arc<Node>) -> Answer<FaultsShow> {
     Ok(node.faults.show(node.name()))
 }
 
-/// An operator of this node asks.
+/// Injects a fault for a local operator.
 pub(super) async fn begin(
     node: Arc<Node>,
     Operator(by): Operator,
@@ -32,7 +32,7 @@ pub(super) async fn begin(
     show(node).await
 }
 
-/// Another member asks, and says for whom.
+/// Injects a fault for another member, which names the operator in the request.
 pub(super) async fn begin_for_member(node: Arc<Node>, request: FaultRequest) -> Answer<FaultsShow> {
     let by = request.by.clone().unwrap_or_else(|| "another member".to_owned());
     node.faults.begin(&node.core, request, &by).await?;

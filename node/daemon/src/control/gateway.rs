@@ -1,4 +1,5 @@
-//! `gateway sessions|show|clear`: the node that has the gateway answers, whichever is asked.
+//! Implements `gateway sessions|show|clear`. Requests are forwarded to the node on which the VPN gateway is
+//! active.
 
 use super::error::{Answer, ApiError, StreamAnswer};
 use super::lines::lines;
@@ -11,7 +12,8 @@ use tidegate_api::Operator;
 use tidegate_api::question::{self, AskedBy, Members, Nothing, Question};
 use tidegate_api::{GatewayClear, GatewayCleared, GatewaySessions, GatewayShow};
 
-/// Another node that has the gateway, if one does.
+/// Returns the member on which the VPN gateway is active, or `None` if that is this node or no node. Fails if
+/// the policy has no gateway.
 fn elsewhere(node: &Node) -> Result<Option<OtherMember>, ApiError> {
     let policy = node.core.policy.current();
     let group = policy.as_ref().and_then(|in_force| in_force.policy.gateway_place()).map(|place| place.group);
@@ -42,7 +44,7 @@ where
     answer.map_err(why)
 }
 
-/// `question::GatewaySessions`.
+/// Handles `question::GatewaySessions`.
 pub(super) async fn sessions(node: Arc<Node>) -> Answer<GatewaySessions> {
     match elsewhere(&node)? {
         Some(member) => ask(&node, &member, question::GatewaySessions, &Nothing {}).await,
@@ -50,12 +52,12 @@ pub(super) async fn sessions(node: Arc<Node>) -> Answer<GatewaySessions> {
     }
 }
 
-/// The same for another member.
+/// Returns this node's gateway sessions, without forwarding the request.
 pub(super) async fn sessions_here(node: Arc<Node>) -> Answer<GatewaySessions> {
     Ok(node.gateway.sessions(node.name()))
 }
 
-/// `question::Gateway`.
+/// Handles `question::Gateway`.
 pub(super) async fn show(node: Arc<Node>) -> Answer<GatewayShow> {
     match elsewhere(&node)? {
         Some(member) => ask(&node, &member, question::Gateway, &Nothing {}).await,
@@ -63,14 +65,14 @@ pub(super) async fn show(node: Arc<Node>) -> Answer<GatewayShow> {
     }
 }
 
-/// The same for another member.
+/// Returns this node's gateway status, without forwarding the request.
 pub(super) async fn show_here(node: Arc<Node>) -> Answer<GatewayShow> {
     node.gateway
         .report(&node.core, &node.redundancy)
         .ok_or_else(|| ApiError::conflict("the policy has no VPN gateway"))
 }
 
-/// `question::ClearGateway`.
+/// Handles `question::ClearGateway`.
 pub(super) async fn clear(
     node: Arc<Node>,
     Operator(by): Operator,
@@ -97,7 +99,7 @@ pub(super) async fn clear(
     }
 }
 
-/// The same for another member.
+/// Clears gateway sessions on this node, without forwarding the request.
 pub(super) async fn clear_here(node: Arc<Node>, wanted: GatewayClear) -> Answer<GatewayCleared> {
     let cleared = node.gateway.clear(&wanted);
     let (federations, cause) = (cleared.federations, wanted.by.unwrap_or_default());
@@ -108,19 +110,19 @@ pub(super) async fn clear_here(node: Arc<Node>, wanted: GatewayClear) -> Answer<
         "an operator disconnected VPN clients: {} tunnels were closed, and {federations} logins were ended",
         cleared.tunnels
     );
-    // A peer has no federation: its tunnel is its session.
+    // A WireGuard peer has no federation, so count its tunnel as the session.
     let federations = if wanted.peer.is_some() { cleared.tunnels } else { federations };
     node.core.journal.note(Happening::GatewayCleared { federations, cause });
     Ok(cleared)
 }
 
-/// What this node knows of federations, line by line, and goes on with what changes: for other members only.
+/// Streams this node's federation records to another member, followed by any changes.
 pub(super) async fn records(node: Arc<Node>, _: Nothing) -> StreamAnswer {
     let gateway = Arc::clone(&node.gateway);
     Ok(lines(move |sender| gateway.tell(sender)))
 }
 
-/// The same of peers.
+/// Streams this node's WireGuard peer records to another member, followed by any changes.
 pub(super) async fn peer_records(node: Arc<Node>, _: Nothing) -> StreamAnswer {
     let gateway = Arc::clone(&node.gateway);
     Ok(lines(move |sender| gateway.tell_of_peers(sender)))

@@ -1,7 +1,8 @@
-//! `group list|show|reset`, `cluster switchover|failover`, `node drain|undrain`.
+//! Implements `group list|show|reset`, `cluster switchover|failover` and `node drain|undrain`.
 //!
-//! Only its holder gives a group away, so that nobody answers twice, and only its new holder takes one by force: the node
-//! that is asked passes the wish on to them.
+//! Only the active node hands over a redundancy group, so that two nodes never answer for the same addresses.
+//! Only the target node takes over a group by force. The node that receives an operator's command therefore
+//! forwards it to one of those two.
 
 use super::cluster::member;
 use super::error::{Answer, ApiError};
@@ -22,28 +23,29 @@ use tidegate_dataplane::group::GroupId;
 use tidegate_sync::groups::{OperatorWish, Terms, trouble};
 use tokio::time::{Instant, sleep, timeout};
 
-/// How long a planned move waits for its target to have all sessions.
+/// Time that a switchover waits for the target node to be ready and in sync.
 const SYNC_MAX: Duration = Duration::from_secs(60);
-/// Between two looks at that.
+/// Polling interval while a switchover or drain waits.
 const LOOK: Duration = Duration::from_millis(50);
-/// How long a node may take to answer for what it was given.
+/// Time that a node may take to become active for a group.
 const TAKE_MAX: Duration = Duration::from_secs(5);
-/// How long it may take until what another node says of itself is heard here: by heartbeats, and by what it is asked each second.
+/// Time for another node's state to reach this node by heartbeat. `TOLD_MAX` is the same for readiness
+/// reports, which are polled once per second.
 const HEARD_MAX: Duration = Duration::from_secs(1);
 const TOLD_MAX: Duration = Duration::from_millis(2_500);
 
-/// `question::Groups`.
+/// Handles `question::Groups`.
 pub(super) async fn list(node: Arc<Node>) -> Answer<GroupList> {
     Ok(report::list(&node.core, &node.redundancy, node.replication.view().as_deref()))
 }
 
-/// What this node knows of who holds a group.
+/// A redundancy group and its active node, as known to this node.
 struct KnownHolder {
     group: GroupId,
     holder: Option<u16>,
 }
 
-/// The groups that are meant: one, or all.
+/// Returns the selected group, or all groups if `group` is `None`. Fails if there is none.
 fn meant(node: &Node, group: Option<u8>) -> Result<Vec<KnownHolder>, ApiError> {
     let policy = node.core.policy.current();
     let all = policy.as_ref().map_or(&[][..], |in_force| in_force.policy.groups());
@@ -63,7 +65,7 @@ fn meant(node: &Node, group: Option<u8>) -> Result<Vec<KnownHolder>, ApiError> {
     }
 }
 
-/// `question::MoveGroups`.
+/// Handles `question::MoveGroups`: performs a switchover or a forced failover.
 pub(super) async fn shift(node: Arc<Node>, Operator(by): Operator, request: MoveRequest) -> Answer<Moves> {
     member(&node)?;
     let to = match (&request.to, request.forced) {
@@ -132,7 +134,7 @@ fn name_of(node: &Node, id: u16) -> String {
     known.map_or_else(|| id.to_string(), |(_, name)| name)
 }
 
-/// What a node is to a group, as far as this one hears.
+/// Returns a node's priority and health penalty for a group, or `None` if they are unknown here.
 fn terms(node: &Node, shown: &DecidedGroups, id: u16, group: GroupId) -> Option<(u8, u8)> {
     match id == node.id() {
         true => node.redundancy.terms(group).map(|Terms { priority, trouble, .. }| (priority, trouble)),
@@ -140,8 +142,8 @@ fn terms(node: &Node, shown: &DecidedGroups, id: u16, group: GroupId) -> Option<
     }
 }
 
-/// Whether a node would not give the groups away again at once, as one does that must not or cannot hold them. What was
-/// ended there a moment ago, as by `node undrain`, may not be heard here yet: this waits a little before it refuses.
+/// Fails if the target node is ineligible and would immediately give up the groups again. Waits briefly
+/// before failing, because a recent change such as `node undrain` may not have reached this node yet.
 async fn may_keep(node: &Node, to: u16, name: &str, places: &[KnownHolder]) -> Result<(), ApiError> {
     let mut shown = node.redundancy.shown();
     let would = |shown: &Arc<DecidedGroups>| why_not(node, shown, to, name, places).is_none();
@@ -180,7 +182,7 @@ fn why_not(
     })
 }
 
-/// Why another node would serve a group worse than its holder does.
+/// Returns the reason why `heir` would serve the group worse than the active node, `holder`, if there is one.
 fn why_worse(group: &GroupShow, holder: &str, heir: &GroupNode) -> Option<String> {
     let of_holder = group.nodes.iter().find(|it| it.node == holder).map_or(&[][..], |it| &it.lacks);
     let lacks = loses_by_move(&heir.lacks, of_holder);
@@ -197,7 +199,8 @@ fn why_worse(group: &GroupShow, holder: &str, heir: &GroupNode) -> Option<String
     }
 }
 
-/// What keeps a node from serving these groups as well as their holders, and whether that passes by itself.
+/// Describes the readiness issues that the node `name` has for one of these groups and the active node does
+/// not. The flag is true if all of the issues are transient.
 fn worse(node: &Node, name: &str, places: &[KnownHolder]) -> Option<(String, bool)> {
     let groups = report::list(&node.core, &node.redundancy, node.replication.view().as_deref()).groups;
     groups.iter().filter(|group| places.iter().any(|place| place.group.0 == group.id)).find_map(|group| {
@@ -211,7 +214,8 @@ fn worse(node: &Node, name: &str, places: &[KnownHolder]) -> Option<(String, boo
     })
 }
 
-/// Waits until a planned move would lose nothing.
+/// Waits until a switchover would be lossless. Fails if a node is unreachable, or if the target does not
+/// become ready in time.
 async fn may_take(node: &Node, to: u16, name: &str, places: &[KnownHolder]) -> Result<(), ApiError> {
     let force = "\n  help: to move the virtual addresses anyway, run `tidegate cluster failover`";
     let no = |why: String| Err(ApiError::gate(format!("nothing was moved: {why}{force}")));
@@ -246,7 +250,7 @@ async fn may_take(node: &Node, to: u16, name: &str, places: &[KnownHolder]) -> R
     }
 }
 
-/// Waits until a node answers for a group.
+/// Waits until node `to` is active for the group. Returns false on timeout.
 async fn has_taken(node: &Node, to: u16, group: GroupId) -> bool {
     let me = node.id();
     let answers = |shown: &Arc<DecidedGroups>| match to == me {
@@ -259,7 +263,7 @@ async fn has_taken(node: &Node, to: u16, group: GroupId) -> bool {
     timeout(TAKE_MAX, shown.wait_for(answers)).await.is_ok_and(|taken| taken.is_ok())
 }
 
-/// Has the right node do it.
+/// Delivers a group command to node `to`, which may be this node.
 async fn pass_on(node: &Node, to: u16, wish: GroupWish) -> Result<(), ApiError> {
     if to == node.id() {
         heed(node, wish);
@@ -292,13 +296,13 @@ fn heed(node: &Node, wish: GroupWish) {
     });
 }
 
-/// Another member passes an operator's wish on.
+/// Handles a group command that another member forwarded.
 pub(super) async fn wish(node: Arc<Node>, wish: GroupWish) -> Answer<()> {
     heed(&node, wish);
     Ok(())
 }
 
-/// `question::ResetGroup`.
+/// Handles `question::ResetGroup`.
 pub(super) async fn reset(node: Arc<Node>, request: ResetRequest) -> Answer<GroupList> {
     member(&node)?;
     let ResetRequest { group } = request;
@@ -325,7 +329,7 @@ pub(super) async fn reset(node: Arc<Node>, request: ResetRequest) -> Answer<Grou
     Ok(report::list(&node.core, &node.redundancy, node.replication.view().as_deref()))
 }
 
-/// `question::Drain`.
+/// Handles `question::Drain`.
 pub(super) async fn drain(
     node: Arc<Node>,
     Operator(by): Operator,
@@ -353,7 +357,8 @@ pub(super) async fn drain(
     }
 }
 
-/// Groups that this node holds, why others would serve them worse, and whether all others would.
+/// Returns the groups for which this node is active, the reasons why other nodes would serve them worse, and
+/// whether that applies to every other node.
 fn held(node: &Node) -> (Vec<u8>, Vec<String>, bool) {
     let (name, shown) = (node.name(), node.redundancy.shown().borrow().clone());
     let held: Vec<u8> =

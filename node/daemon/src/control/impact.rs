@@ -1,4 +1,4 @@
-//! `cluster impact`: what would happen if a member died now.
+//! Implements `cluster impact`, which predicts the effect of a member failing now.
 
 use super::cluster::member;
 use super::error::{Answer, ApiError};
@@ -10,7 +10,7 @@ use crate::report::impact;
 use std::sync::Arc;
 use tidegate_api::{Impact, ImpactQuery, MemberImpact, SessionQuery, SessionsAtRisk};
 
-/// `question::Impact`.
+/// Handles `question::Impact`.
 pub(super) async fn show(node: Arc<Node>, query: ImpactQuery) -> Answer<Impact> {
     let cluster = member(&node)?;
     let status = status_with(&cluster, &node.core.membership.view(), Vec::new());

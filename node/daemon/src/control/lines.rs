@@ -1,4 +1,4 @@
-//! Streamed answers: one JSON object a line.
+//! Streamed responses with one JSON object per line.
 
 use axum::body::{Body, Bytes};
 use axum::http::header;
@@ -7,13 +7,14 @@ use std::convert::Infallible;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-/// Chunks that wait for a slow reader; then the walk waits too, and no traffic with it.
+/// Number of chunks that are buffered for a slow client. When the buffer is full, the table scan waits, but
+/// traffic does not.
 pub(super) const CHUNKS: usize = 4;
 
 pub(super) type Sender = mpsc::Sender<Result<Bytes, Infallible>>;
 
-/// A streamed answer: what `make` sends, line by line. When `make` does not come to its end, neither does the answer: its
-/// reader sees it break.
+/// Spawns `make` and streams the lines that it sends. If the task panics or is cancelled, the body ends with
+/// an error, so that the client can detect the truncation.
 pub(super) fn lines<F: Future<Output = ()> + Send + 'static>(make: impl FnOnce(Sender) -> F) -> Response {
     let (sender, receiver) = mpsc::channel(CHUNKS);
     let making = tokio::spawn(make(sender));
@@ -32,7 +33,7 @@ pub(super) fn lines<F: Future<Output = ()> + Send + 'static>(make: impl FnOnce(S
 }
 
 pub(super) fn line(line: &impl serde::Serialize) -> Bytes {
-    // These types hold no map with other keys than strings: they always serialize.
+    // Serialization cannot fail, because all maps in these types have string keys.
     let mut text = serde_json::to_vec(line).unwrap_or_default();
     text.push(b'\n');
     text.into()

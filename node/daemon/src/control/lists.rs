@@ -1,4 +1,4 @@
-//! `list` and `block`.
+//! Handlers for address lists and blocks (`list`, `block` and `unblock`).
 
 use super::error::{Answer, ApiError};
 use crate::node::Node;
@@ -21,9 +21,10 @@ use tidegate_api::{
 use tidegate_sync::cluster::Command;
 use tidegate_sync::cluster::lists::{Block, ListChange, ListsFull, PREFIXES_MAX};
 
-/// Longest `--why`, in characters.
+/// Maximum length of `--why`, in characters.
 const WHY_MAX: usize = 200;
-/// How long other nodes may take to say who is connected to them: a block must not wait long.
+/// Timeout for other nodes to report their management connections. It is short, so that a block is not
+/// delayed.
 const CONNECTIONS_MAX: Duration = Duration::from_millis(300);
 
 impl From<ListError> for ApiError {
@@ -36,7 +37,7 @@ impl From<ListError> for ApiError {
     }
 }
 
-/// Names of the lists that the policy in force has.
+/// Returns the names of the address lists that the active policy declares.
 fn declared(node: &Node) -> BTreeSet<String> {
     let policy = node.core.policy.current();
     policy.iter().flat_map(|it| &it.file.address_lists).map(|list| list.name.to_string()).collect()
@@ -50,7 +51,7 @@ fn no_such_list(name: &str) -> ApiError {
     ))
 }
 
-/// `question::Lists`.
+/// Handles `question::Lists`.
 pub(super) async fn show(node: Arc<Node>, ListQuery { list }: ListQuery) -> Answer<ListsShow> {
     let (declared, held) = (declared(&node), node.core.lists.in_force().lists);
     let names: BTreeSet<&String> = declared.iter().chain(held.keys()).collect();
@@ -85,12 +86,12 @@ pub(super) async fn show(node: Arc<Node>, ListQuery { list }: ListQuery) -> Answ
     })
 }
 
-/// `question::EditList`.
+/// Handles `question::EditList`.
 pub(super) async fn edit(
     node: Arc<Node>,
     ListRequest { list, edit, entries }: ListRequest,
 ) -> Answer<ListEdited> {
-    // What an earlier policy has left can be emptied.
+    // A list left over from an earlier policy may still be emptied.
     let only_removes = edit == ListEdit::Remove || entries.is_empty();
     let is_left = only_removes && node.core.lists.in_force().lists.contains_key(&list);
     if !is_left && !declared(&node).contains(&list) {
@@ -132,12 +133,12 @@ fn show_blocks<'a>(node: &Node, blocks: impl Iterator<Item = (&'a u64, &'a Block
     all
 }
 
-/// `question::Blocks`.
+/// Handles `question::Blocks`.
 pub(super) async fn blocks(node: Arc<Node>) -> Answer<Blocks> {
     Ok(Blocks { blocks: show_blocks(&node, node.core.lists.in_force().blocks.iter()), ..Blocks::default() })
 }
 
-/// `question::Block`.
+/// Handles `question::Block`.
 pub(super) async fn block(node: Arc<Node>, Operator(by): Operator, request: BlockRequest) -> Answer<Blocks> {
     let BlockRequest { prefix, for_s, why, yes } = request;
     if prefix != prefix.trunc() {
@@ -202,7 +203,7 @@ async fn spare_operators(node: &Node, prefix: IpNet) -> Result<(), ApiError> {
     }
 }
 
-/// `question::Unblock`.
+/// Handles `question::Unblock`.
 pub(super) async fn unblock(
     node: Arc<Node>,
     Operator(by): Operator,
@@ -234,7 +235,8 @@ pub(super) async fn unblock(
     })
 }
 
-/// In force here first, whatever the others say.
+/// Applies block changes on this node first, and then distributes them. The local change stays active even if
+/// the cluster cannot commit it.
 async fn change(node: &Node, changes: Vec<ListChange>, by: &str) -> Answer<Blocks> {
     let Some(cluster) = node.core.membership.cluster() else {
         return Ok(beside(|| node.core.lists.keep(&changes)).map(|()| Blocks::default())?);
@@ -261,7 +263,7 @@ async fn change(node: &Node, changes: Vec<ListChange>, by: &str) -> Answer<Block
     }
 }
 
-/// `question::KeepBlocks`, asked by members.
+/// Handles `question::KeepBlocks` from another member.
 pub(super) async fn keep_blocks(node: Arc<Node>, mut changes: Vec<ListChange>) -> Answer<NoChoice> {
     changes.retain(is_of_block);
     beside(|| node.core.lists.keep(&changes))?;

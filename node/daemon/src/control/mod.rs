@@ -1,4 +1,4 @@
-//! The control side: HTTP/JSON on a Unix socket, and the metrics listener.
+//! The control API: HTTP/JSON on a Unix socket, and the metrics listener.
 
 pub(crate) mod answer;
 mod apply;

@@ -1,11 +1,11 @@
-//! `cluster occupancy`.
+//! Implements `cluster occupancy`.
 
 use super::error::Answer;
 use crate::node::Node;
 use std::sync::Arc;
 use tidegate_api::ClusterOccupancy;
 
-/// `question::Occupancy`: of a node in no cluster, its own table.
+/// Handles `question::Occupancy`. A standalone node reports its own table.
 pub(super) async fn occupancy(node: Arc<Node>) -> Answer<ClusterOccupancy> {
     Ok(node.ageing.occupancy())
 }
@@ -24,9 +24,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_node_in_no_cluster_is_all_there_is() {
-        // Ask for a cluster, or leave a worker's part out, and a line fails.
+        // Fails if the query requires a cluster, or if a worker's share is missing.
         let rig = ControlRig::new("occupancy", 2, 1_000, 500, &[]).await;
-        // Workers publish between commands.
+        // Workers publish their counters between commands.
         let all = loop {
             let all = ask(&rig).await;
             if all.cluster.sessions == 500 && !all.history_percent.is_empty() {
@@ -49,7 +49,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_node_whose_table_is_not_known_is_named() {
-        // Leave it out in silence, and the cluster looks emptier than it is; name the witness, and it never is whole.
+        // Fails if the unresponsive node is silently omitted, which understates occupancy, or if the witness
+        // is listed, which would make the result always incomplete.
         let rig = ControlRig::new("occupancy-silent", 1, 1_000, 0, &[]).await;
         let init = InitRequest { name: "edge".into(), node: None, addresses: vec!["127.0.0.1:0".into()] };
         let _: Joined = rig.client.ask(question::InitCluster, &init).await.unwrap();

@@ -1,6 +1,8 @@
-//! `/` of the metrics listener: asks the members for their curves and events, and has the page drawn.
+//! Serves the status page at `/` on the metrics listener. Fetches the members' load history and events, and
+//! renders the page.
 //!
-//! Readers need no password. So however many there are, the members are asked and the page is drawn only now and then.
+//! The page needs no authentication, so it is cached. The load on the members does not depend on the number
+//! of clients.
 
 use super::error::Answer;
 use super::events;
@@ -18,33 +20,34 @@ use tidegate_api::{EventList, LoadQuery, LoadSpan, LoadStep, OwnEventQuery, ques
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-/// Readers within this time share one page.
+/// Time for which a rendered page is cached.
 const SHARED_FOR: Duration = Duration::from_secs(5);
-/// How long the page waits for a member's curves.
+/// Timeout for fetching a member's load history.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
 
-/// The last page of one span.
+/// The cached page for one time span.
 #[derive(Default)]
 struct Drawn {
     page: Option<(Instant, Bytes)>,
-    /// A node that has died keeps the curves that it told last.
+    /// The load history of each node. An unreachable node keeps the history that it last reported.
     nodes: Vec<NodeLoad>,
 }
 
-/// Answers `/` and `/?span=day`.
+/// Returns the handler for `/` and `/?span=day`.
 pub(super) fn route() -> MethodRouter<Arc<Node>> {
     let drawn = Arc::<[Mutex<Drawn>; 2]>::default();
     get(async move |State(node): State<Arc<Node>>, query: Result<Query<LoadQuery>, _>| {
         let Ok(Query(LoadQuery { span })) = query else {
             return (StatusCode::BAD_REQUEST, "`span` must be `hour` or `day`\n").into_response();
         };
-        // In a task of its own: a reader who hangs up must not make the next one begin anew.
+        // Render in a separate task, so that a client that disconnects does not make the next client start
+        // over.
         let drawing = tokio::spawn(async move { drawn[span as usize].lock().await.page(&node, span).await });
         drawing.await.map(Html).map_err(|_| StatusCode::INTERNAL_SERVER_ERROR).into_response()
     })
 }
 
-/// `question::Load`, asked by members.
+/// Handles `question::Load` from another member.
 pub(super) async fn own_load(node: Arc<Node>, query: LoadQuery) -> Answer<Vec<LoadStep>> {
     Ok(node.load.steps(query.span))
 }
@@ -56,7 +59,7 @@ impl Drawn {
         }
         let last = OwnEventQuery { last: Some(EVENTS), ..OwnEventQuery::default() };
         let events = match node.is_witness() {
-            // Nodes answer no question of a witness.
+            // Nodes do not accept requests from a witness.
             true => EventList { events: node.events_here(&last).events, ..EventList::default() },
             false => tokio::join!(self.ask_nodes(node, span), events::gather(node, &last)).1,
         };

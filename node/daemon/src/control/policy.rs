@@ -1,4 +1,4 @@
-//! The policy in force, and the revisions before it.
+//! Handlers that show the active policy and its earlier revisions, and reload the policy file.
 
 use super::apply::lease;
 use super::cluster::{look, member};
@@ -27,9 +27,9 @@ const NOTHING: &str = "there is no active policy; all traffic is dropped";
 
 pub(super) async fn show(node: Arc<Node>, query: PolicyQuery) -> Answer<PolicyShow> {
     let which = match query.revision {
-        // A witness enforces nothing: what it can show is what was agreed on.
+        // A witness enforces no policy, so show the committed revision.
         None if node.is_witness() => Some(agreed(&node).await?),
-        // Of the one in force more is known here.
+        // This node has more information about its active revision, such as hit counts.
         Some(number) if node.core.membership.cluster().is_some() && is_in_force(&node, number) => None,
         which => which,
     };
@@ -61,7 +61,7 @@ pub(super) async fn show(node: Arc<Node>, query: PolicyQuery) -> Answer<PolicySh
     Ok(shown)
 }
 
-/// Whether this node enforces the revision of that number.
+/// Returns true if this node enforces revision `number`.
 fn is_in_force(node: &Node, number: u32) -> bool {
     node.core.policy.current().is_some_and(|p| p.policy.revision() == number)
 }
@@ -101,7 +101,7 @@ fn action_name(action: Action) -> &'static str {
     }
 }
 
-/// The number of the revision in force in the cluster.
+/// Returns the number of the cluster's active revision.
 async fn agreed(node: &Node) -> Result<u32, ApiError> {
     let (state, _) = look(&member(node)?).await;
     state
@@ -111,7 +111,7 @@ async fn agreed(node: &Node) -> Result<u32, ApiError> {
         .ok_or_else(|| ApiError::degraded("the cluster has no policy yet"))
 }
 
-/// A revision of the cluster by its number, and its text.
+/// Returns the cluster state and the text of revision `number`.
 async fn revision(node: &Node, number: u32) -> Result<(Arc<ClusterState>, Arc<str>), ApiError> {
     let (state, _) = look(&member(node)?).await;
     let text = state.policy.get(number).and_then(|r| r.text.clone());
@@ -157,8 +157,8 @@ pub(super) async fn text(node: Arc<Node>, query: PolicyTextQuery) -> Answer<Poli
     Ok(shown(number, in_force.source.clone(), text, cluster))
 }
 
-/// A text as others may have it, and the line that says its origin apart. Outside of a cluster revisions count from the
-/// start of the daemon, and say nothing.
+/// Builds the exported policy, with secrets redacted and the origin line in a separate field. A standalone
+/// node has no origin line, because its revision numbers restart with the daemon.
 fn shown(revision: u32, source: String, text: &str, cluster: Option<&str>) -> PolicyText {
     let origin = cluster.map(|cluster| Origin { revision, cluster }.to_string());
     PolicyText { revision, source, text: beside(|| hide(split(text).1).into_owned()), origin }

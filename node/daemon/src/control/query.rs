@@ -1,5 +1,5 @@
-//! The filters' grammar: one for list, summary, clear and watch (J10, J11). `docs/reference/cli.md#session-filters`
-//! describes it.
+//! Parses session filters. `list`, `summary`, `clear` and `watch` share one grammar (J10, J11), which
+//! `docs/reference/cli.md#session-filters` describes.
 
 use super::error::ApiError;
 use super::units::{bytes, count, duration_ms};
@@ -16,20 +16,21 @@ use tidegate_dataplane::session::State;
 use tidegate_policy::suggest::nearest;
 use tidegate_rules::of_junos;
 
-/// What the words of a filter can mean on this node.
+/// The names that a filter can refer to on this node.
 pub(crate) struct Vocabulary {
-    /// Zones, rules, applications.
+    /// The names of zones, rules and applications.
     pub(crate) names: Arc<Names>,
-    /// Name of each port, by number, and its network interface while it has one.
+    /// Indexed by `PortId`: the `[[port]]` name, and the Linux interface name if the interface is present.
     pub(crate) ports: Vec<(String, Option<String>)>,
-    /// Number and name of each node that has sessions, this one too.
+    /// The ID and name of each node that has sessions, including this node.
     pub(crate) nodes: Vec<(u16, String)>,
 }
 
-/// A query as the engines understand it. What a query asks for and this node does not have is refused,
-/// never passed over: a filter that is dropped would widen a clear.
+/// Converts a query to the engines' filter. Unknown names are errors and are never ignored, because a dropped
+/// criterion would make `clear` remove too many sessions.
 pub(super) fn filter(query: &SessionQuery, known: &Vocabulary) -> Result<SessionFilter, ApiError> {
-    // Destructured in full, so that a new key cannot be forgotten. `limit` and `sort` are a listing's.
+    // Destructure every field, so that a new one cannot be overlooked. `limit` and `sort` apply only to
+    // listings.
     let SessionQuery {
         id,
         protocol: protocol_,
@@ -88,7 +89,7 @@ pub(super) fn filter(query: &SessionQuery, known: &Vocabulary) -> Result<Session
     })
 }
 
-/// The same for a verb that takes all sessions that are meant, in no order.
+/// Like `filter`, but rejects `limit` and `sort`, for commands that act on all matching sessions.
 pub(super) fn unordered(query: &SessionQuery, known: &Vocabulary) -> Result<SessionFilter, ApiError> {
     if query.limit.is_some() || query.sort.is_some() {
         return Err(ApiError::usage("`--limit` and `--sort` apply only to `session list`"));
@@ -103,7 +104,7 @@ fn given<T>(
     text.as_deref().map(read).transpose()
 }
 
-/// By which port a session must go: one of the node, or that of all tunnels.
+/// Resolves `--interface` or `--tunnel` to the interface that a session must use. All tunnels share one ID.
 fn port(interface: &Option<String>, tunnel: bool, known: &Vocabulary) -> Result<Option<PortId>, ApiError> {
     match (interface, tunnel) {
         (Some(_), true) => Err(ApiError::usage(
@@ -116,7 +117,7 @@ fn port(interface: &Option<String>, tunnel: bool, known: &Vocabulary) -> Result<
 }
 
 impl Vocabulary {
-    /// What they mean now.
+    /// Takes a snapshot of the node's current names.
     pub(super) fn of(node: &Node) -> Vocabulary {
         let update = node.core.mirror.updates().borrow().clone();
         let interface = |i: usize| update.derived.ports.get(i)?.link.as_ref().map(|l| l.name.clone());
@@ -128,7 +129,7 @@ impl Vocabulary {
         }
     }
 
-    /// A node by its name or number.
+    /// Resolves a node name or ID. `flag` is the option to name in the error message.
     pub(super) fn node(&self, flag: &str, text: &str) -> Result<u16, ApiError> {
         let number = text.parse::<u16>().ok();
         let is_it = |(id, name): &&(u16, String)| name == text || Some(*id) == number;
@@ -144,7 +145,7 @@ impl Vocabulary {
         Err(ApiError::usage(format!("--{flag} {text}: no such node\n  help: {help}")))
     }
 
-    /// A port by its own name or by that of its network interface.
+    /// Resolves a `[[port]]` name or a Linux interface name.
     pub(super) fn interface(&self, text: &str) -> Result<PortId, ApiError> {
         let by_name = self.ports.iter().position(|(name, _)| name == text);
         let by_interface = || self.ports.iter().position(|(_, ifname)| ifname.as_deref() == Some(text));
@@ -160,7 +161,7 @@ impl Vocabulary {
     }
 }
 
-/// An unknown word, with the nearest one that is known, or all of them.
+/// Builds the error for an unknown name. It suggests the closest known name, or lists all of them.
 fn unknown(flag: &str, what: &str, text: &str, known: &[&str]) -> ApiError {
     let help = match nearest(text, known.iter().copied()) {
         Some(word) => format!("did you mean {word}?"),
@@ -205,8 +206,8 @@ pub(super) fn protocol(text: &str) -> Result<u8, ApiError> {
     })
 }
 
-/// A prefix; an address is a prefix of one. Host bits are of no account, as in the vendors' CLIs;
-/// the command line says so.
+/// Parses a prefix, or an address as a host prefix. Host bits are ignored, as in the vendors' CLIs, and the
+/// CLI warns about them.
 fn prefix(flag: &str, text: &str) -> Result<IpNet, ApiError> {
     let parsed = text.parse::<IpNet>().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
     parsed.map(|net| net.trunc()).map_err(|_| {
@@ -251,7 +252,7 @@ fn family(text: &str) -> Result<bool, ApiError> {
 }
 
 fn application(text: &str, names: &Names) -> Result<Vec<AppId>, ApiError> {
-    // Number 0 is "none".
+    // ID 0 means no application.
     let all =
         || (1..u16::MAX).map(|n| (AppId(n), names.application_name(AppId(n)))).take_while(|(_, n)| *n != "?");
     let find = |wanted: &str| all().find(|(_, name)| *name == wanted);
@@ -261,8 +262,8 @@ fn application(text: &str, names: &Names) -> Result<Vec<AppId>, ApiError> {
     }
 }
 
-/// Every rule of that name: `from/to/name`, or `name` in all zones. Rules of earlier revisions count:
-/// their sessions may still live.
+/// Returns all rules that match `from/to/name`, or a bare `name` in any zone pair. Rules of earlier revisions
+/// are included, because their sessions may still exist.
 fn rules(text: &str, names: &Names) -> Result<Vec<RuleId>, ApiError> {
     let all =
         || (0..u32::MAX).map(|n| (RuleId(n), names.rule_name(RuleId(n)))).take_while(|(_, n)| *n != "?");

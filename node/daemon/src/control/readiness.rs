@@ -1,4 +1,5 @@
-//! What members tell each other of themselves, and which differences an operator accepts.
+//! Handlers for the readiness reports that members exchange, and for `node accept`, with which an operator
+//! accepts differences between nodes.
 
 use super::error::{Answer, ApiError};
 use crate::node::Node;
@@ -6,12 +7,12 @@ use crate::readiness::{lacks, own};
 use std::sync::Arc;
 use tidegate_api::{AcceptReply, AcceptRequest, NodeReadiness};
 
-/// `question::Readiness`, asked by members.
+/// Handles `question::Readiness` from another member.
 pub(super) async fn told(node: Arc<Node>) -> Answer<NodeReadiness> {
     Ok(own(&node))
 }
 
-/// `question::Accept`.
+/// Handles `question::Accept`.
 pub(super) async fn accept(node: Arc<Node>, request: AcceptRequest) -> Answer<AcceptReply> {
     super::cluster::member(&node)?;
     let AcceptRequest { names, again } = request;
@@ -28,7 +29,7 @@ pub(super) async fn accept(node: Arc<Node>, request: AcceptRequest) -> Answer<Ac
     }
     if !names.is_empty() {
         node.accepted.change(&names, !again).map_err(|error| {
-            // The list is full, which has nothing to do with the directory.
+            // This error means that the list is full, so do not mention the directory.
             if error.kind() == std::io::ErrorKind::Other {
                 return ApiError::conflict(error.to_string());
             }

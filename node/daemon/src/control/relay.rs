@@ -1,6 +1,7 @@
-//! Streams of all nodes as one: this node's lines and those of the others, which are asked again when they are lost.
+//! Merges the streams of all nodes into one response, and reconnects to nodes whose stream fails.
 //!
-//! What is said of the nodes themselves is the same in every such stream, and written here as lines of `session watch`.
+//! The lines about the nodes themselves have the same format in every such stream, so this module writes them
+//! as `WatchLine` values.
 
 use super::lines::{Sender, line};
 use crate::node::Node;
@@ -13,19 +14,19 @@ use tidegate_api::WatchLine;
 use tidegate_api::question::{AskedBy, Lines, Members, Question};
 use tokio::task::JoinSet;
 
-/// Bytes of another node's lines that wait for the reader.
+/// Maximum number of bytes that are buffered per node for a slow client.
 const WAITING_BYTES_MAX: usize = 1 << 20;
-/// How soon a node that was lost is asked again.
+/// Delay before reconnecting to a node whose stream failed.
 const AGAIN: Duration = Duration::from_secs(1);
 
-/// A question that all nodes answer until the reader goes away.
+/// An endpoint for which all nodes stream lines until the client disconnects.
 pub(super) trait Relayed:
     AskedBy<Members> + Question<Request: Clone + Sync, Answer = Lines<Self::Line>>
 {
-    /// One line of its answer.
+    /// The type of one line of the response.
     type Line;
 
-    /// Passes another node's lines on until it is lost: why.
+    /// Forwards another node's lines until its stream fails, and returns the reason.
     fn pass(
         _: &Node,
         _: &OtherMember,
@@ -36,15 +37,15 @@ pub(super) trait Relayed:
     }
 }
 
-/// This node's part of a stream.
+/// This node's contribution to a merged stream.
 pub(super) struct OwnPart<F> {
-    /// Workers that take no part.
+    /// Workers that did not respond and are missing from the stream.
     pub(super) unanswered_workers: Vec<u16>,
-    /// Sends its lines, until the reader goes away.
+    /// A future that sends this node's lines until the client disconnects.
     pub(super) tell: F,
 }
 
-/// This node's lines and those of the others, until the reader goes away.
+/// Streams the lines of this node and of `others` until the client disconnects.
 pub(super) async fn together<Q: Relayed>(
     node: &Arc<Node>,
     mut own: Option<OwnPart<impl Future<Output = ()>>>,
@@ -52,7 +53,7 @@ pub(super) async fn together<Q: Relayed>(
     (question, request): (Q, Q::Request),
     sender: &Sender,
 ) {
-    // Everybody is asked before the first line says that everything is told from here on.
+    // Subscribe to all nodes first, because the first line promises that the stream is complete from then on.
     let opened = join_all(others.iter().map(|member| open(node, member, question, &request))).await;
     let mut nodes: Vec<String> = own.iter().map(|_| node.name()).collect();
     let mut unanswered_nodes = Vec::new();
@@ -72,7 +73,7 @@ pub(super) async fn together<Q: Relayed>(
     if sender.send(Ok(line(&first))).await.is_err() {
         return;
     }
-    // Ends with this function: so do the other nodes' answers.
+    // Dropping the set on return cancels the other nodes' streams.
     let mut passing = JoinSet::new();
     for (member, lines) in others.into_iter().zip(opened) {
         let (node, request, sender) = (node.clone(), request.clone(), sender.clone());
@@ -85,7 +86,7 @@ pub(super) async fn together<Q: Relayed>(
     }
 }
 
-/// Asks another node; its first line has been read.
+/// Opens another node's stream and consumes its first line.
 async fn open<Q: Relayed>(
     node: &Node,
     member: &OtherMember,
@@ -101,10 +102,10 @@ async fn open<Q: Relayed>(
     }
 }
 
-/// Why a node is lost whose stream has ended.
+/// The reason that is reported when a node's stream ends unexpectedly.
 pub(super) const CUT_OFF: &str = "the response was interrupted";
 
-/// Passes another node's lines on; asks it again when it is lost.
+/// Forwards another node's lines, and reconnects whenever its stream fails.
 async fn pass_on<Q: Relayed>(
     node: &Node,
     member: &OtherMember,
@@ -112,7 +113,7 @@ async fn pass_on<Q: Relayed>(
     mut lines: Option<AnswerLines>,
     sender: &Sender,
 ) {
-    // It may have been away when the stream began.
+    // The node may have been down when the stream started.
     let member = &member.clone().patiently();
     loop {
         if let Some(mut lines) = lines {
@@ -131,8 +132,9 @@ async fn pass_on<Q: Relayed>(
     }
 }
 
-/// Until the other node is lost: why. What the reader does not take in time waits, bounded, and is left out beyond
-/// that: the way to the other node stays free.
+/// Forwards lines until the other node's stream fails, and returns the reason. Lines for a slow client are
+/// buffered up to `WAITING_BYTES_MAX` and then dropped and counted, so that the connection to the other node
+/// never blocks.
 async fn pass_lines(lines: &mut AnswerLines, sender: &Sender) -> String {
     let mut waiting = BytesMut::new();
     let mut left_out = 0;
@@ -164,7 +166,7 @@ async fn pass_lines(lines: &mut AnswerLines, sender: &Sender) -> String {
             Err(why) => why,
         };
         if !waiting.is_empty() {
-            // A reader that went away needs no more.
+            // Ignore errors: the client may have disconnected.
             let _ = sender.send(Ok(waiting.freeze())).await;
         }
         return why;

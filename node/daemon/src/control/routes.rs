@@ -1,4 +1,4 @@
-//! Which path answers what.
+//! Maps API paths to their handlers.
 
 use super::dispatch::Dispatch;
 use super::error::{Answer, ApiError};
@@ -21,7 +21,7 @@ use tidegate_api::question::{self, Operators};
 use tidegate_api::{Drop, Drops, HealthProbe, Version};
 use tidegate_dataplane::drops::DropCounters;
 
-/// Everything, for the control socket.
+/// Builds the router for the control socket, which serves the entire API.
 pub(crate) fn control_router(node: Arc<Node>, metrics: Arc<MetricsRenderer>) -> Router {
     let dataplane = Dispatch::<Operators>::new()
         .answer(question::Ports, apply::own_ports)
@@ -99,7 +99,7 @@ pub(crate) fn control_router(node: Arc<Node>, metrics: Arc<MetricsRenderer>) -> 
         .fallback(async || ApiError::not_found("no such path"))
 }
 
-/// A witness has no sessions to show: an empty answer would look like a quiet firewall.
+/// Rejects dataplane requests on a witness. An empty response would look like an idle firewall.
 async fn needs_a_dataplane(State(node): State<Arc<Node>>, request: Request, next: Next) -> Response {
     if node.is_witness() {
         return ApiError::conflict(
@@ -111,7 +111,7 @@ async fn needs_a_dataplane(State(node): State<Arc<Node>>, request: Request, next
     next.run(request).await
 }
 
-/// What the metrics listener answers: nothing that changes anything, nothing about single flows.
+/// Builds the router for the metrics listener. It is read-only and exposes no individual flows.
 pub(crate) fn metrics_router(node: Arc<Node>, metrics: Arc<MetricsRenderer>) -> Router {
     Router::new()
         .route("/livez", get(async |State(node): State<Arc<Node>>| probe(node.livez())))

@@ -1,4 +1,4 @@
-//! Verbs about sessions: of this node alone, or of all.
+//! Handlers for the session commands. Each chooses between the local table and a cluster-wide query.
 
 use super::clear::clear_here;
 use super::error::{Answer, ApiError, StreamAnswer};
@@ -11,7 +11,7 @@ use crate::parts::journal::Happening;
 use std::sync::Arc;
 use tidegate_api::{ClearReply, ClearRequest, Operator, SessionQuery, SessionShow, SessionSummary};
 
-/// `question::Sessions`: one JSON object a line, and `end` as the last.
+/// Handles `question::Sessions`. The response has one JSON object per line, and `end` is the last line.
 pub(super) async fn list(node: Arc<Node>, query: SessionQuery) -> StreamAnswer {
     if only_here(&node, &query)? {
         let asked = CheckedListing::read(&node, &query, ListScope::Table)?;
@@ -21,7 +21,7 @@ pub(super) async fn list(node: Arc<Node>, query: SessionQuery) -> StreamAnswer {
     everywhere::list(node, query, asked)
 }
 
-/// `question::Session`.
+/// Handles `question::Session`.
 pub(super) async fn show(node: Arc<Node>, query: SessionQuery) -> Answer<SessionShow> {
     let id = which(&query)?;
     if only_here(&node, &query)? {
@@ -30,7 +30,7 @@ pub(super) async fn show(node: Arc<Node>, query: SessionQuery) -> Answer<Session
     everywhere::show(&node, &query, &id).await
 }
 
-/// `question::SummarizeSessions`.
+/// Handles `question::SummarizeSessions`.
 pub(super) async fn summary(node: Arc<Node>, query: SessionQuery) -> Answer<SessionSummary> {
     if only_here(&node, &query)? {
         return summary_here(&node, &query, ListScope::Table).await;
@@ -38,7 +38,7 @@ pub(super) async fn summary(node: Arc<Node>, query: SessionQuery) -> Answer<Sess
     everywhere::summary(&node, &query).await
 }
 
-/// `question::ClearSessions` (J10).
+/// Handles `question::ClearSessions` (J10).
 pub(super) async fn clear(
     node: Arc<Node>,
     Operator(by): Operator,

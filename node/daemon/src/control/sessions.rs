@@ -1,5 +1,5 @@
-//! List, show, summary: the table is walked in slices between batches, so that a million
-//! sessions neither stall traffic nor sit in memory.
+//! Lists, shows and summarizes this node's sessions. Workers scan their tables in slices between packet
+//! batches, so that even a million sessions neither stall traffic nor have to be buffered.
 
 use super::error::{Answer, ApiError, StreamAnswer};
 use super::lines::{Sender, line, lines};
@@ -17,23 +17,23 @@ use tidegate_api::{ListEnd, ListLine, NodeSummary, SessionQuery, SessionShow, Se
 use tidegate_dataplane::engine::{Engine, SessionFilter, SessionView, Tally, Whose};
 use tidegate_dataplane::session::{EndReason, State as SessionState};
 
-/// Slots that a worker walks for one listing command, and sessions that it looks at: some tens of
-/// microseconds, so that no packet waits long.
+/// The maximum number of slots that a worker scans, and of sessions that it examines, per listing command. A
+/// slice takes tens of microseconds, which limits the delay for packets.
 const LIST_SLICE: (u32, usize) = (2_048, 256);
-/// Slots that a worker walks when it mostly looks at hot lines.
+/// Number of slots that a worker scans per counting command. Counting mostly reads only the hot cache lines.
 const COUNT_SLICE: u32 = 2_048;
 
-/// Packets in a second beyond which a worker counts as busy.
+/// Packet rate, in packets per second, above which a worker counts as busy.
 const BUSY_PER_S: f64 = 5_000.0;
-/// Between two slices of a busy worker a listing rests so many times as long as one took: neither it nor its
-/// reader takes more than a fifth of a CPU from traffic.
+/// After each slice on a busy worker, a listing pauses for this multiple of the slice's duration. Neither the
+/// listing nor its client then takes more than a fifth of a CPU from traffic.
 const REST: u32 = 4;
 
-/// A listing that was asked for and makes sense.
+/// A validated request for a session listing.
 #[derive(Clone)]
 pub(super) struct CheckedListing {
     pub(super) filter: SessionFilter,
-    /// Of a table's sessions those of this owner.
+    /// If set, a listing of the local table includes only the sessions that this node ID owns.
     pub(super) owner: Option<u16>,
     pub(super) order: Option<SortOrder>,
     pub(super) limit: u64,
@@ -57,13 +57,14 @@ impl CheckedListing {
         Ok(CheckedListing { filter, owner: owner.filter(|_| scope == ListScope::Table), order, limit })
     }
 
-    /// The same of those sessions.
+    /// Replaces the listing's ownership filter.
     pub(super) fn by(self, whose: Whose) -> CheckedListing {
         CheckedListing { filter: SessionFilter { whose, ..self.filter }, ..self }
     }
 }
 
-/// Whether this node's table alone is meant; `--node` can only name this node then.
+/// Returns true if the query concerns only this node's table. Fails if `--local` is combined with a `--node`
+/// that names another node.
 pub(super) fn only_here(node: &Node, query: &SessionQuery) -> Result<bool, ApiError> {
     if query.local
         && let Some(text) = &query.node
@@ -77,7 +78,7 @@ pub(super) fn only_here(node: &Node, query: &SessionQuery) -> Result<bool, ApiEr
     Ok(query.local || !members::is_clustered(&node.core))
 }
 
-/// What a filter means for a verb that takes all that are meant, in no order.
+/// Builds the filter for a command that acts on all matching sessions, without sorting or a limit.
 pub(super) fn meant(node: &Node, query: &SessionQuery, scope: ListScope) -> Result<SessionFilter, ApiError> {
     if scope == ListScope::Table && query.owner.is_some() && members::is_clustered(&node.core) {
         return Err(ApiError::usage(
@@ -89,14 +90,14 @@ pub(super) fn meant(node: &Node, query: &SessionQuery, scope: ListScope) -> Resu
     Ok(SessionFilter { whose: whose(node, query, scope), ..filter })
 }
 
-/// The same for another member, which has read the query already: what this node has no word for matches nothing
-/// here.
+/// Like `meant`, for a query that another member has already validated. If the query uses a name that is
+/// unknown on this node, the filter matches nothing.
 pub(super) fn meant_by_member(node: &Node, query: &SessionQuery) -> SessionFilter {
     let nothing = || SessionFilter { rules: Some(Vec::new()), ..SessionFilter::default() };
     meant(node, query, ListScope::Owned).unwrap_or_else(|_| nothing())
 }
 
-/// The same as another member asks it.
+/// Lists the sessions that this node owns, on behalf of another member.
 pub(super) async fn list_own(node: Arc<Node>, query: SessionQuery) -> StreamAnswer {
     let asked = match CheckedListing::read(&node, &query, ListScope::Owned) {
         Ok(asked) => asked,
@@ -110,19 +111,19 @@ pub(super) async fn list_own(node: Arc<Node>, query: SessionQuery) -> StreamAnsw
     Ok(lines(move |sender| send_own(node, asked, sender)))
 }
 
-/// This node's part of a listing, with its end.
+/// Streams this node's share of a listing, followed by its trailer.
 pub(super) async fn send_own(node: Arc<Node>, asked: CheckedListing, sender: Sender) {
     let end = match asked.order {
         Some(order) => sorted(&node, asked, order, &sender).await,
         None => stream(&node, asked, &sender).await,
     };
     if let Some(end) = end {
-        // A reader that went away needs no end.
+        // Ignore errors: the client may have disconnected.
         let _ = sender.send(Ok(line(&ListLine::End(end)))).await;
     }
 }
 
-/// Sends all matching sessions as they come; `None` when the reader went away.
+/// Streams the matching sessions in table order. Returns `None` if the client disconnected.
 async fn stream(node: &Node, asked: CheckedListing, sender: &Sender) -> Option<ListEnd> {
     let names = node.names();
     let CheckedListing { filter, owner, limit, .. } = asked;
@@ -166,7 +167,8 @@ fn is_owned_by(view: &SessionView, owner: Option<u16>) -> bool {
     owner.is_none_or(|wanted| view.owner.is_none_or(|boot| boot.node == wanted))
 }
 
-/// Walks all of the table, then sends the first `limit` sessions in that order.
+/// Scans the entire table, then sends the first `limit` sessions in the given order. Returns `None` if the
+/// client disconnected.
 async fn sorted(node: &Node, asked: CheckedListing, order: SortOrder, sender: &Sender) -> Option<ListEnd> {
     let CheckedListing { filter, owner, limit, .. } = asked;
     let mut end = ListEnd::default();
@@ -190,7 +192,7 @@ async fn sorted(node: &Node, asked: CheckedListing, order: SortOrder, sender: &S
     Some(end)
 }
 
-/// Shows each session that matches, with its worker. Returns the workers that did not answer.
+/// Calls `see` with each matching session and its worker. Returns the workers that did not respond.
 pub(super) async fn each(
     node: &Node,
     filter: SessionFilter,
@@ -218,7 +220,7 @@ pub(super) async fn each(
     silent
 }
 
-/// Lets traffic go first.
+/// Throttles a table scan while the worker is busy forwarding.
 struct ListPace {
     since: Instant,
     forwarded: Option<u64>,
@@ -229,7 +231,8 @@ impl ListPace {
         ListPace { since: Instant::now(), forwarded: None }
     }
 
-    /// How long to rest after a slice that began at `began`, by what the worker has forwarded until then.
+    /// Returns the time to pause after a slice that started at `began`. `forwarded` is the worker's
+    /// cumulative packet count.
     fn rest(&mut self, began: Instant, forwarded: u64) -> Duration {
         let took = began.elapsed();
         let passed = std::mem::replace(&mut self.since, began).elapsed().saturating_sub(took);
@@ -239,7 +242,8 @@ impl ListPace {
     }
 }
 
-/// The matching sessions of one slice of one worker's table, where to go on, and what it has forwarded.
+/// Scans one slice of a worker's table. Returns the matching sessions, the next cursor and the worker's
+/// cumulative packet count, or `None` if the worker did not respond.
 async fn slice(
     node: &Node,
     worker: u16,
@@ -256,7 +260,7 @@ async fn slice(
     node.core.workers.call(worker, walk).await.ok()
 }
 
-/// The first session that matches, and the workers that did not answer on the way.
+/// Returns the first matching session, and the workers that did not respond during the search.
 pub(super) async fn first(node: &Node, filter: SessionFilter) -> (Option<SessionShow>, Vec<u16>) {
     let filter = Arc::new(filter);
     let mut silent = Vec::new();
@@ -280,7 +284,8 @@ pub(super) async fn first(node: &Node, filter: SessionFilter) -> (Option<Session
     (None, silent)
 }
 
-/// This node's copy of the session that a query names, and workers that did not answer.
+/// Looks up the queried session in this node's table, where it may be a replica. Also returns the workers
+/// that did not respond.
 pub(super) async fn find(
     node: &Node,
     query: &SessionQuery,
@@ -293,7 +298,7 @@ pub(super) fn which(query: &SessionQuery) -> Result<String, ApiError> {
     query.id.clone().ok_or_else(|| ApiError::usage("a session ID is required"))
 }
 
-/// The same from this node's table alone.
+/// Implements `session show` for this node's table only.
 pub(super) async fn show_here(node: Arc<Node>, query: SessionQuery) -> Answer<SessionShow> {
     let id = which(&query)?;
     match find(&node, &query).await? {
@@ -308,13 +313,13 @@ pub(super) async fn show_here(node: Arc<Node>, query: SessionQuery) -> Answer<Se
     }
 }
 
-/// The same as another member asks it.
+/// Summarizes the sessions that this node owns, on behalf of another member.
 pub(super) async fn summary_own(node: Arc<Node>, query: SessionQuery) -> Answer<SessionSummary> {
     let filter = meant_by_member(&node, &query);
     Ok(count(&node, &query, filter).await)
 }
 
-/// This node's part of a summary.
+/// Returns this node's share of a summary.
 pub(super) async fn summary_here(
     node: &Node,
     query: &SessionQuery,
@@ -328,7 +333,7 @@ async fn count(node: &Node, query: &SessionQuery, filter: SessionFilter) -> Sess
     let numbers = node.core.workers.numbers().await;
     let mut silent = numbers.silent.clone();
     let mut s = SessionSummary::default();
-    // A worker that stands still cannot walk its table either: its part is missing as a whole.
+    // A stalled worker cannot scan its table, so omit its counters too.
     for (_, n) in numbers.engines().filter(|(worker, _)| !numbers.silent.contains(worker)) {
         s.maximum += n.summary.maximum;
         s.in_use += n.summary.in_use;
@@ -386,7 +391,7 @@ fn put(s: &mut SessionSummary, sum: &Tally) {
     s.by_protocol = by_protocol(sum);
 }
 
-/// Live sessions of each protocol that has a name; what remains is `other`.
+/// Counts the live sessions of each named protocol. All remaining sessions are counted as `other`.
 fn by_protocol(sum: &Tally) -> BTreeMap<String, u64> {
     let count = |number: u8| sum.by_protocol[usize::from(number)];
     let mut found: BTreeMap<String, u64> =
@@ -397,7 +402,7 @@ fn by_protocol(sum: &Tally) -> BTreeMap<String, u64> {
     found
 }
 
-/// Matching sessions, counted.
+/// Counts the matching sessions. Workers that do not respond are appended to `silent`.
 pub(super) async fn tally(node: &Node, filter: &SessionFilter, silent: &mut Vec<u16>) -> Tally {
     let filter = Arc::new(filter.clone());
     let mut sum = Tally::default();
@@ -420,7 +425,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_answer_whose_maker_fails_breaks_instead_of_ending() {
-        // Take the end of what it sent for the answer's end, and half a listing passes for all of it.
+        // Fails if a panic ends the response normally, which would make a partial listing look complete.
         let whole = lines(async |sender| drop(sender.send(Ok("1\n".into())).await));
         assert_eq!(axum::body::to_bytes(whole.into_body(), 100).await.unwrap(), "1\n");
         let broken = lines(async |sender| {
@@ -432,7 +437,8 @@ mod tests {
 
     #[test]
     fn a_listing_rests_only_while_its_worker_forwards_much() {
-        // Rest always and an idle node lists slowly; never, and a busy one forwards less.
+        // Always pausing would slow down listings on an idle node. Never pausing would reduce the throughput
+        // of a busy node.
         let second = Duration::from_secs(1);
         for (packets, rests) in [(0, false), (1_000, false), (100_000, true)] {
             let now = Instant::now();

@@ -1,4 +1,4 @@
-//! The snapshots of metrics and drop reasons.
+//! Snapshot tests of the metric names and drop reasons.
 
 use super::tests::ControlRig;
 use crate::report::declared::{DECLARED, MetricKind};

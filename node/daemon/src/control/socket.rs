@@ -1,32 +1,30 @@
-//! The control socket's file: its mode is right before anyone can connect, one daemon at a time,
-//! what a killed daemon left behind replaced.
+//! Manages the control socket's file: sets its mode before any client can connect, ensures that only one
+//! daemon uses it, and replaces a stale socket left by a killed daemon.
 
 use std::fs::{DirBuilder, File, OpenOptions, Permissions, TryLockError};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 
-/// Why there is no control socket.
+/// An error from creating the control socket.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SocketError {
     /// A file operation failed.
     #[error("cannot {what} {}: {source}", path.display())]
     Io {
-        /// What was tried.
+        /// The operation that failed.
         what: &'static str,
-        /// On what.
         path: PathBuf,
-        /// What the system said.
         source: std::io::Error,
     },
-    /// Another daemon has it.
+    /// Another daemon is using the socket.
     #[error(
         "another daemon is using the control socket {}\n  \
          help: stop that daemon first, or set a different `control.socket` for this node",
         .0.display()
     )]
     Taken(PathBuf),
-    /// Something that is no socket stands there.
+    /// The path exists but is not a socket.
     #[error("{} exists and is not a socket; remove it or set a different `control.socket`", .0.display())]
     NoSocket(PathBuf),
 }
@@ -36,13 +34,13 @@ pub(crate) enum SocketError {
 pub(crate) struct ControlSocket {
     path: PathBuf,
     listener: Option<UnixListener>,
-    /// Held for as long as the daemon lives; the kernel lets go of it even after SIGKILL.
+    /// The lock is held for the daemon's lifetime. The kernel releases it even after SIGKILL.
     _lock: File,
 }
 
 impl ControlSocket {
-    /// Makes the folder if needed, takes the lock, replaces a stale socket, listens. Who others are is looked at when they
-    /// connect.
+    /// Creates the directory if needed, takes the lock, replaces a stale socket and starts listening. If
+    /// `is_for_others` is true, any user may connect, and the daemon checks each client's credentials.
     pub(crate) fn bind(path: &Path, is_for_others: bool) -> Result<ControlSocket, SocketError> {
         let io = |what, at: &Path| {
             let path = at.to_owned();
@@ -69,7 +67,7 @@ impl ControlSocket {
             Err(TryLockError::Error(e)) => return Err(io("lock", &lock_path)(e)),
         }
         check_stale(path)?;
-        // Bound under another name, so that nobody can connect before the mode is right.
+        // Bind under a temporary name, so that no client can connect before the mode is set.
         let fresh = beside(path, ".new");
         let _ = std::fs::remove_file(&fresh);
         let listener = UnixListener::bind(&fresh).map_err(io("bind", &fresh))?;
@@ -81,7 +79,7 @@ impl ControlSocket {
         Ok(ControlSocket { path: path.to_owned(), listener: Some(listener), _lock: lock })
     }
 
-    /// The listener, once.
+    /// Takes the listener. Later calls return `None`.
     pub(crate) fn take_listener(&mut self) -> Option<UnixListener> {
         self.listener.take()
     }
@@ -89,13 +87,13 @@ impl ControlSocket {
 
 impl Drop for ControlSocket {
     fn drop(&mut self) {
-        // The lock is still ours, so the file is too. A failure leaves a stale socket, which the next
-        // start replaces.
+        // We still hold the lock, so the file is ours. If the removal fails, the next start replaces the
+        // stale socket.
         let _ = std::fs::remove_file(&self.path);
     }
 }
 
-/// What stands at the path may be replaced: nothing, or a socket that nobody listens at.
+/// Checks that `path` may be replaced: it does not exist, or it is a socket without a listener.
 fn check_stale(path: &Path) -> Result<(), SocketError> {
     use std::os::unix::fs::FileTypeExt;
     match std::fs::symlink_metadata(path) {
@@ -126,7 +124,7 @@ mod tests {
 
     #[test]
     fn the_socket_is_private_and_goes_with_the_daemon() {
-        // Bind without the mode, or drop without removing, and one of these fails.
+        // Fails if the socket's mode is not set, or if the file is not removed on drop.
         let path = dir("mode").join("deep/control.sock");
         let socket = ControlSocket::bind(&path, false).unwrap();
         assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
@@ -137,11 +135,11 @@ mod tests {
 
     #[test]
     fn a_second_daemon_is_refused_and_a_stale_socket_replaced() {
-        // Without the lock the second bind would steal the first one's name.
+        // Without the lock, the second bind would take over the first daemon's path.
         let path = dir("second").join("control.sock");
         let mut first = ControlSocket::bind(&path, false).unwrap();
         assert!(matches!(ControlSocket::bind(&path, false), Err(SocketError::Taken(_))));
-        // As after SIGKILL: the file stays, nobody listens, the lock is free.
+        // Simulate SIGKILL: the file remains, but there is no listener and the lock is free.
         drop(first.take_listener());
         drop(std::mem::replace(&mut first._lock, File::open("/dev/null").unwrap()));
         std::mem::forget(first);
@@ -151,7 +149,7 @@ mod tests {
 
     #[test]
     fn a_file_that_is_no_socket_is_left_alone() {
-        // Replace whatever is there and an operator's file is lost.
+        // Fails if an operator's file at the socket path is overwritten.
         let dir = dir("file");
         std::fs::create_dir_all(&dir).unwrap();
         let path = dir.join("control.sock");

@@ -1,5 +1,5 @@
-//! `session list --sort`: the first so many of all sessions that match, kept while they stream by, so
-//! that memory is bounded by the limit and not by the table.
+//! Implements `session list --sort`. Keeps only the top sessions during the scan, so that memory use depends
+//! on the limit and not on the table size.
 
 use super::error::ApiError;
 use std::collections::BinaryHeap;
@@ -10,12 +10,12 @@ use tidegate_dataplane::session::State;
 use tidegate_dataplane::session::record::SessionId;
 use tidegate_policy::suggest::nearest;
 
-/// Sessions that a sorted listing shows when no limit is given.
+/// Default number of sessions in a sorted listing.
 pub(super) const LIMIT_DEFAULT: u64 = 1_000;
-/// Most sessions that a sorted listing shows.
+/// Maximum number of sessions in a sorted listing.
 pub(super) const LIMIT_MAX: u64 = 100_000;
 
-/// What a session is sorted by.
+/// A session field to sort by.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Field {
     Duration,
@@ -47,7 +47,7 @@ const FIELDS: [(&str, Field); 12] = [
     ("destination-port", Field::DestinationPort),
 ];
 
-/// A field and a direction.
+/// A sort field and direction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct SortOrder {
     field: Field,
@@ -55,7 +55,7 @@ pub(super) struct SortOrder {
 }
 
 impl SortOrder {
-    /// `FIELD`, `FIELD:asc` or `FIELD:desc`.
+    /// Parses `FIELD`, `FIELD:asc` or `FIELD:desc`.
     pub(super) fn parse(text: &str) -> Result<SortOrder, ApiError> {
         let (name, direction) = text.split_once(':').unwrap_or((text, "asc"));
         let plain = name.trim().to_ascii_lowercase().replace('_', "-");
@@ -77,7 +77,7 @@ impl SortOrder {
         Ok(SortOrder { field: *field, descending })
     }
 
-    /// The smaller, the sooner it is shown.
+    /// Returns the session's sort key. Smaller keys are listed first.
     fn key(self, v: &SessionView) -> u128 {
         let t = &v.wings[0].tuple;
         let never = u128::from(u64::MAX);
@@ -100,7 +100,8 @@ impl SortOrder {
 }
 
 impl SortOrder {
-    /// Where a session stands that another node shows, among those of [`SortOrder::key`].
+    /// Returns the sort key and ID of a session in API form, for merging the nodes' listings. The key is
+    /// consistent with [`SortOrder::key`].
     pub(super) fn key_of(self, s: &SessionShow) -> (u128, SessionId) {
         let ms = |seconds: f64| (seconds.max(0.0) * 1000.0).round() as u128;
         let never = u128::from(u64::MAX);
@@ -124,7 +125,7 @@ impl SortOrder {
     }
 }
 
-/// A session in the heap; the id decides among equals, so that the same table gives the same list.
+/// A heap entry. The session ID breaks ties, so that the order is deterministic.
 struct RankedSession {
     key: (u128, SessionId),
     worker: u16,
@@ -148,13 +149,13 @@ impl Ord for RankedSession {
     }
 }
 
-/// The first `limit` of everything that is pushed.
+/// Keeps the first `limit` sessions, in sort order, of all that are pushed.
 pub(super) struct Top {
     order: SortOrder,
     limit: usize,
-    /// The last of those kept is on top.
+    /// A max-heap, so the session that sorts last is on top.
     heap: BinaryHeap<RankedSession>,
-    /// Everything that was pushed.
+    /// Total number of sessions pushed.
     pub(super) seen: u64,
 }
 
@@ -175,13 +176,13 @@ impl Top {
         self.heap.push(RankedSession { key, worker, view: Box::new(view) });
     }
 
-    /// What was kept, in order, each with its worker.
+    /// Returns the retained sessions in order, each with its worker.
     pub(super) fn into_sorted(self) -> impl Iterator<Item = (SessionView, u16)> {
         self.heap.into_sorted_vec().into_iter().map(|e| (*e.view, e.worker))
     }
 }
 
-/// How many a sorted listing shows.
+/// Validates the limit of a sorted listing, and applies the default.
 pub(super) fn limit(asked: Option<u64>) -> Result<u64, ApiError> {
     match asked {
         None => Ok(LIMIT_DEFAULT),
@@ -240,11 +241,11 @@ mod tests {
 
     #[test]
     fn the_first_of_many_are_kept_in_order_and_no_more_than_the_limit() {
-        // Keep the wrong end of the order, or everything, and this fails.
+        // Fails if the wrong end of the order is kept, or if the heap exceeds the limit.
         for (text, want) in [("bytes", [0, 1, 2]), ("bytes:desc", [999, 998, 997]), ("packets", [0, 1, 2])] {
             let mut top = Top::new(SortOrder::parse(text).unwrap(), 3);
             for n in 0..1000u64 {
-                // 7 and 1000 have no common factor: every number once, in no order.
+                // 7 and 1000 are coprime, so this yields every number once, in shuffled order.
                 let n = n * 7 % 1000;
                 top.push(view(n, n), 0);
                 assert!(top.heap.len() <= 3);
@@ -257,7 +258,7 @@ mod tests {
 
     #[test]
     fn fields_directions_and_limits_are_checked() {
-        // Take an unknown field for the first one, or a limit without a bound, and this fails.
+        // Fails if an unknown field or direction is accepted, or if the limit is unbounded.
         assert!(SortOrder::parse("bites").is_err() && SortOrder::parse("bytes:down").is_err());
         assert_eq!(
             SortOrder::parse("Source_Port:desc").unwrap(),

@@ -1,6 +1,7 @@
-//! `events --follow`: the same as it happens.
+//! Implements `events --follow`, which streams the events of all members as they occur.
 //!
-//! Every member is asked again and again for what is new in its journal: nothing is lost while one does not answer.
+//! Each member's journal is polled for new entries, so no event is lost while a member is temporarily
+//! unreachable.
 
 use super::merge::merged;
 use super::{SHOWN, ask};
@@ -14,29 +15,30 @@ use std::time::Duration;
 use tidegate_api::moment::unix_ms;
 use tidegate_api::{EventLine, EventShow, OwnEventQuery, OwnEvents, UnansweredNode};
 
-/// From one look for new events to the next, and how long a member may take to answer it: the others' news do not wait
-/// for a node that has just died.
+/// The polling interval, and also the timeout of each poll, so that a node that has just died does not hold
+/// up the other members' events.
 const LOOK: Duration = Duration::from_millis(500);
-/// Looks without an answer after which a member is lost.
+/// Number of consecutive failed polls after which a member is reported as lost.
 const MISSES: u32 = 4;
-/// Shared events that a watcher remembers, so that none is told twice.
+/// Number of cluster-wide events that are remembered to suppress duplicates.
 const TOLD_MAX: usize = 4_096;
 
-/// How far a watcher has read one member's journal.
+/// A client's read position in one member's journal.
 #[derive(Default)]
 struct JournalReader {
-    /// The newest number that it has seen; `None`: it has had no answer yet.
+    /// The newest event number received, or `None` before the member's first response.
     seen: Option<u64>,
     misses: u32,
     is_lost: bool,
 }
 
-/// Tells one watcher.
+/// Streams events to one client.
 pub(super) struct EventFollower {
     first: OwnEventQuery,
-    /// What a member is asked that did not answer at first: what was before is old by then.
+    /// The time at which the stream started. A member that missed the first poll is only queried for later
+    /// events, unless `--since` was given.
     begun_unix_ms: u64,
-    /// By number; `None` is this node, whose number changes when it joins.
+    /// Keyed by node ID. The key `None` is this node, whose ID changes when it joins a cluster.
     readers: BTreeMap<Option<u16>, JournalReader>,
     told: VecDeque<String>,
 }
@@ -46,7 +48,7 @@ impl EventFollower {
         EventFollower { first, begun_unix_ms: unix_ms(), readers: BTreeMap::new(), told: VecDeque::new() }
     }
 
-    /// Until the reader goes away.
+    /// Polls and streams events until the client disconnects.
     pub(super) async fn run(mut self, node: Arc<Node>, sender: Sender) {
         let mut is_first = true;
         loop {
@@ -63,7 +65,7 @@ impl EventFollower {
         }
     }
 
-    /// What a node is asked for.
+    /// Builds the next query for a node's journal.
     fn question(&self, node: Option<u16>, is_first: bool) -> OwnEventQuery {
         match self.readers.get(&node).and_then(|reader| reader.seen) {
             Some(seen) => OwnEventQuery { after: Some(seen), ..OwnEventQuery::default() },
@@ -75,7 +77,7 @@ impl EventFollower {
         }
     }
 
-    /// Asks everybody for what is new.
+    /// Polls all members for new events, and returns the lines to send.
     async fn look(&mut self, node: &Node, is_first: bool) -> Vec<EventLine> {
         let others = node.all_others();
         let within = if is_first { SOON } else { LOOK };
@@ -113,7 +115,8 @@ impl EventFollower {
         own.events
     }
 
-    /// One answer that is late is no loss: it is asked for again.
+    /// Records a failed poll. Returns a `Lost` line once, after `MISSES` consecutive failures or if the very
+    /// first poll fails.
     fn miss(&mut self, silent: UnansweredNode, is_first: bool) -> Option<EventLine> {
         let reader = self.readers.entry(Some(silent.node_id)).or_default();
         reader.misses += 1;
@@ -122,7 +125,8 @@ impl EventFollower {
         is_news.then_some(EventLine::Lost(silent))
     }
 
-    /// Whether no node's note of the same event has been told.
+    /// Returns false if another node's record of the same event has already been sent. Otherwise remembers
+    /// the event and returns true.
     fn is_new(&mut self, event: &EventShow) -> bool {
         let Some(shared) = &event.shared else { return true };
         if self.told.contains(shared) {

@@ -1,9 +1,10 @@
-//! The events of all nodes in one order.
+//! Merges the events of all nodes into one timeline.
 
 use std::collections::BTreeMap;
 use tidegate_api::EventShow;
 
-/// All nodes' events in one order; one that several noted is there once, at its first place.
+/// Sorts events by time. An event that several nodes recorded appears once, at its earliest position, with
+/// those nodes in `noted_by`.
 pub(super) fn merged(mut events: Vec<EventShow>) -> Vec<EventShow> {
     events.sort_by_key(|event| (event.at_unix_ms, event.node_id, event.number));
     let mut places: BTreeMap<String, usize> = BTreeMap::new();

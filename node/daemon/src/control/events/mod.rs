@@ -1,7 +1,7 @@
-//! `question::Events`: what happened, from the journals of all members, in one order.
+//! Handles `question::Events`: merges the journals of all members into one timeline.
 //!
-//! Whoever is asked asks all others. What all of them learn (an ageing epoch, a policy) is one event, at the time of the
-//! node that noted it first.
+//! The node that receives the request queries all other members. An event that every member records, such as
+//! an ageing epoch or a policy change, appears once, with the timestamp of the first node that recorded it.
 
 mod follow;
 mod merge;
@@ -17,12 +17,12 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tidegate_api::{EventList, EventQuery, OwnEventQuery, OwnEvents, question};
 
-/// Events that are shown when no time is given.
+/// Number of events shown if `--since` is not given.
 const SHOWN: usize = 50;
-/// So many of each node are looked at for them: some are the same event.
+/// Number of events to fetch from each node. This exceeds `SHOWN`, because duplicates are merged.
 const ASKED: usize = 4 * SHOWN;
 
-/// What was asked for, by this node's clock.
+/// Converts the client's query to a journal query, resolving a relative time against this node's clock.
 fn asked(query: &EventQuery) -> Result<OwnEventQuery, ApiError> {
     let Some(text) = &query.since else {
         return Ok(OwnEventQuery { last: Some(ASKED), ..OwnEventQuery::default() });
@@ -37,14 +37,15 @@ fn asked(query: &EventQuery) -> Result<OwnEventQuery, ApiError> {
     Ok(OwnEventQuery { since_unix_ms: Some(since), ..OwnEventQuery::default() })
 }
 
-/// A time in Unix milliseconds: how long ago, or an RFC 3339 time, UTC if it says nothing else.
+/// Parses a time into Unix milliseconds. Accepts a duration before `now` or an RFC 3339 timestamp, which
+/// defaults to UTC.
 pub(super) fn since(text: &str, now: SystemTime) -> Option<u64> {
     let text = text.trim();
     let ago = text.parse().ok().map(Duration::from_secs).or_else(|| humantime::parse_duration(text).ok());
     let time = match ago {
-        // Before all times is since ever.
+        // A duration that reaches too far back selects everything.
         Some(ago) => now.checked_sub(ago).unwrap_or(UNIX_EPOCH),
-        // People leave the seconds out.
+        // Also accept a timestamp without seconds.
         None => humantime::parse_rfc3339_weak(text)
             .or_else(|_| humantime::parse_rfc3339_weak(&format!("{text}:00")))
             .ok()?,
@@ -52,12 +53,13 @@ pub(super) fn since(text: &str, now: SystemTime) -> Option<u64> {
     Some(time.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64))
 }
 
-/// This node's own, as another member asks for them.
+/// Returns this node's events to another member.
 pub(super) async fn own(node: Arc<Node>, asked: OwnEventQuery) -> Answer<OwnEvents> {
     Ok(node.events_here(&asked))
 }
 
-/// Asks another member for its events; what this node notes from now on comes after all that it knows of.
+/// Fetches another member's events. Also advances the local journal's clock, so that later local events sort
+/// after all of that member's events.
 async fn ask(
     node: &Node,
     member: &OtherMember,
@@ -79,7 +81,7 @@ pub(super) async fn list(node: Arc<Node>, query: EventQuery) -> Answer<EventList
     Ok(list)
 }
 
-/// What all members noted, in one order.
+/// Fetches and merges the events of all members.
 pub(super) async fn gather(node: &Node, asked: &OwnEventQuery) -> EventList {
     let others = node.all_others();
     let answers = join_all(others.iter().map(|member| ask(node, member, asked, SOON))).await;
@@ -94,7 +96,7 @@ pub(super) async fn gather(node: &Node, asked: &OwnEventQuery) -> EventList {
     EventList { events: merged(events), unanswered_nodes }
 }
 
-/// The events that were asked for, then new ones as they come, until the reader goes away.
+/// Streams the requested past events and then new ones, until the client disconnects.
 pub(super) async fn watch(node: Arc<Node>, query: EventQuery) -> StreamAnswer {
     let first = asked(&query)?;
     Ok(lines(move |sender| EventFollower::new(first).run(node, sender)))

@@ -1,17 +1,19 @@
-//! Addresses that no packet through a node may have: the reader of packets says so itself.
+//! Detects addresses that are invalid for transit traffic, by running a synthetic packet through the
+//! dataplane's parser.
 
 use tidegate_dataplane::addr::{Addr, Tuple, proto};
 use tidegate_dataplane::drops::DropReason;
 use tidegate_dataplane::packet::{ParseOptions, checksum, parse};
 
-/// Why a packet of the flow is refused, whatever policy and routes say of it.
+/// Returns the reason for which the parser would drop the flow's packets, regardless of policy and routes.
 pub(super) fn refused(flow: &Tuple) -> Option<DropReason> {
     let refusal = parse(&frame(flow), ParseOptions::default()).err();
-    // It is read no further than to its ports.
+    // Ignore other errors: the synthetic packet only represents the addresses and ports.
     refusal.filter(|reason| matches!(reason, DropReason::Martian | DropReason::Land))
 }
 
-/// A datagram between the two: Ethernet, IP, UDP. A query of ICMP has no ports that tell its ends apart.
+/// Builds an Ethernet frame with a UDP datagram between the flow's endpoints. For ICMP both ports are equal,
+/// because an ICMP query has no ports that distinguish its endpoints.
 fn frame(flow: &Tuple) -> Vec<u8> {
     let Tuple { src, dst, src_port, dst_port, protocol } = *flow;
     let source_port = if matches!(protocol, proto::ICMP | proto::ICMPV6) { dst_port } else { src_port };
@@ -42,7 +44,7 @@ mod tests {
     use super::*;
     use std::net::IpAddr;
 
-    /// Red when an address is said to pass whose packets are dropped, or a good one is refused.
+    /// Fails if an address that the parser drops is reported as valid, or a valid address as dropped.
     #[test]
     fn what_the_reader_of_packets_refuses_is_known_before() {
         let refused = |src: &str, dst: &str| {

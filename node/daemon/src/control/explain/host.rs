@@ -1,4 +1,5 @@
-//! One address: where each node has it, its sessions, and what of its traffic was dropped or got no answer lately.
+//! Explains a single host address: its route on each node, its sessions, and its recent dropped or unanswered
+//! traffic.
 
 use super::super::error::{Answer, ApiError};
 use super::super::everywhere;
@@ -13,10 +14,10 @@ use tidegate_dataplane::addr::Addr;
 use tidegate_dataplane::engine::Engine;
 use tidegate_dataplane::route::{Resolution, RouteKey};
 
-/// Sessions that are shown: the youngest.
+/// Maximum number of sessions shown. The newest are chosen.
 const SESSIONS_MAX: usize = 5;
 
-/// `question::ExplainHost`.
+/// Handles `question::ExplainHost`.
 pub(in crate::control) async fn explain(node: Arc<Node>, query: HostQuery) -> Answer<HostExplained> {
     if query.address.is_unspecified() {
         return Err(ApiError::usage(format!(
@@ -46,7 +47,7 @@ pub(in crate::control) async fn explain(node: Arc<Node>, query: HostQuery) -> An
     })
 }
 
-/// How many there are, and the youngest of each node.
+/// Returns the number of matching sessions, and the newest ones from each node.
 async fn sessions(node: &Arc<Node>, filter: SessionQuery) -> Answer<(u64, Vec<SessionShow>)> {
     let count = everywhere::summary(node, &filter).await?.matching.unwrap_or(0);
     let youngest =
@@ -54,7 +55,7 @@ async fn sessions(node: &Arc<Node>, filter: SessionQuery) -> Answer<(u64, Vec<Se
     Ok((count, everywhere::some(node, &youngest, usize::MAX, |session| session).await?))
 }
 
-/// What this node knows of it.
+/// Returns this node's information about the host.
 pub(in crate::control) async fn own(node: Arc<Node>, query: HostQuery) -> Answer<HostAtNode> {
     let host = Addr::from(query.address);
     let mut steps = whereabouts(&node, host);
@@ -69,7 +70,7 @@ pub(in crate::control) async fn own(node: Arc<Node>, query: HostQuery) -> Answer
     })
 }
 
-/// The way to it, as far as it leads.
+/// Describes the route, zone and neighbour entry for `host`, stopping at the first step that fails.
 fn whereabouts(node: &Node, host: Addr) -> Vec<ExplainStep> {
     let step = |about: &str, says: String, fails| ExplainStep { about: about.to_owned(), says, fails };
     let routes = node.core.mirror.updates().borrow().snapshot.clone();

@@ -1,4 +1,5 @@
-//! What is for the node itself: whether the `services` of a zone let it in, and whether a program waits for it.
+//! Explains traffic to the node itself: whether the zone's `services` list allows it, and whether a program
+//! is listening.
 
 use crate::node::Node;
 use ipnet::IpNet;
@@ -7,36 +8,35 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use tidegate_dataplane::addr::{Tuple, proto};
 use tidegate_rules::{Place, PolicyFile, Service};
 
-/// Where other members reach a node if nothing else is written.
+/// The default port for traffic between members.
 const CLUSTER_PORT: u16 = 7400;
-/// As the kernel writes the states of sockets.
+/// The state code of a listening TCP socket in `/proc/net`.
 const LISTENS: &str = "0A";
-/// Of a UDP socket: it takes datagrams from everybody.
+/// The state code of an unconnected UDP socket, which accepts datagrams from any sender.
 const UNCONNECTED: &str = "07";
 
-/// What only the node itself knows of a flow that is for it.
+/// The node-local state that determines what happens to a flow addressed to this node.
 #[derive(Default)]
 pub(super) struct OwnEnd {
-    /// Whether a program waits for it.
+    /// True if a local program is listening for the flow.
     pub(super) is_awaited: bool,
-    /// Where the node listens for its cluster.
+    /// The ports on which the node receives cluster traffic.
     pub(super) cluster: BTreeSet<u16>,
     pub(super) members: BTreeSet<IpAddr>,
     pub(super) metrics: Option<u16>,
-    /// The kernel does not go by `services` now.
+    /// True if the kernel is not currently enforcing the `services` lists.
     pub(super) is_open: bool,
 }
 
-/// Whether a flow gets in.
+/// The verdict of a zone's `services` list for a flow.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Entry<'a> {
-    /// The zone has no `services`, or they are not in force.
+    /// Allowed, because the zone has no `services` list or the lists are not being enforced.
     Unlimited,
-    /// What every zone may do.
+    /// Allowed in every zone: cluster traffic from members, and DHCP replies.
     Always,
-    /// By that service.
+    /// Allowed by the named service.
     By(&'a str),
-    /// Not.
     Refused,
 }
 
@@ -58,7 +58,7 @@ impl OwnEnd {
         }
         OwnEnd {
             is_awaited: is_awaited(flow),
-            // Heartbeats use the port after it.
+            // Heartbeats use the next higher port.
             cluster: listen.iter().flat_map(|port| [*port, port.saturating_add(1)]).collect(),
             members,
             metrics: config.metrics_listen.map(|address| address.port()),
@@ -66,7 +66,7 @@ impl OwnEnd {
         }
     }
 
-    /// By what a flow from that zone gets in.
+    /// Evaluates the `services` list of `zone` for the flow.
     pub(super) fn entry<'a>(&self, file: &'a PolicyFile, zone: &str, flow: &Tuple) -> Entry<'a> {
         let zone = file.zones.iter().find(|it| *it.name == *zone);
         let Some(services) = zone.and_then(|zone| zone.services.as_ref()).filter(|_| !self.is_open) else {
@@ -97,7 +97,7 @@ impl OwnEnd {
     }
 }
 
-/// Whether a program of this node waits for a flow, as its kernel finds out.
+/// Returns true if `/proc/net` lists a socket that would accept the flow.
 fn is_awaited(flow: &Tuple) -> bool {
     let (kind, state) = match flow.protocol {
         proto::TCP => ("tcp", LISTENS),
@@ -127,7 +127,7 @@ fn is_awaited(flow: &Tuple) -> bool {
     }
 }
 
-/// The kernel writes an address as words of 32 bits, each in the machine's own order.
+/// Formats an address as in `/proc/net`: hexadecimal 32-bit words in host byte order.
 fn as_written(octets: &[u8]) -> String {
     let (words, _) = octets.as_chunks();
     words.iter().map(|word| format!("{:08X}", u32::from_ne_bytes(*word))).collect()
@@ -143,7 +143,7 @@ mod tests {
         Tuple { src, dst: to.ip().into(), src_port: 50_000, dst_port: to.port(), protocol }
     }
 
-    /// Red when a refused host reads the same as a permitted one.
+    /// Fails if a host that `services` refuses gets the same verdict as a permitted one.
     #[test]
     fn a_flow_to_the_node_gets_in_as_its_zone_says() {
         let policy = "[[zone]]\nname = \"lan\"\nservices = [\"metrics\", { service = \"ssh\", source = [\"10.0.0.7\"] }]\n\
@@ -173,7 +173,7 @@ mod tests {
         assert_eq!(open.entry(&file, "lan", &ssh), Entry::Unlimited, "`nft` is missing");
     }
 
-    /// Red when a program that listens at all addresses, or for IPv6 too, is not found, or one that has ended is.
+    /// Fails if a wildcard or dual-stack listener is missed, or if a closed socket is found.
     #[test]
     fn a_program_that_waits_is_found() {
         for at in ["127.0.0.1:0", "0.0.0.0:0", "[::]:0"] {

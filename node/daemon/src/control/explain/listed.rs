@@ -1,11 +1,11 @@
-//! What blocks and address lists have to do with a flow, in words.
+//! Describes how blocks and address lists affect a flow.
 
 use tidegate_api::moment::rfc3339_ms;
 use tidegate_dataplane::addr::{Addr, Tuple};
 use tidegate_rules::{PolicyFile, RuleInfo};
 use tidegate_sync::cluster::lists::AddressLists;
 
-/// The block that holds one of them.
+/// Describes the first block that covers any of the addresses in `ends`.
 pub(super) fn block(lists: &AddressLists, ends: &[Addr]) -> Option<String> {
     let (number, block) =
         lists.blocks.iter().find(|(_, it)| ends.iter().any(|end| it.prefix.contains(&end.to_ip())))?;
@@ -17,7 +17,8 @@ pub(super) fn block(lists: &AddressLists, ends: &[Addr]) -> Option<String> {
     ))
 }
 
-/// By which entries the lists of a rule hold it, to follow the rule in a sentence.
+/// Describes the address list entries through which `rule` matches the flow. The text is meant to be appended
+/// to the rule's description.
 pub(super) fn entries(file: &PolicyFile, lists: &AddressLists, rule: &RuleInfo, flow: &Tuple) -> String {
     let is_it = |it: &&tidegate_rules::Rule| it.line == rule.line && it.name == rule.name;
     let sides =

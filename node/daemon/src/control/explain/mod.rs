@@ -1,13 +1,15 @@
-//! `explain`: why a flow passes or fails, on each node, now or by an earlier policy.
+//! Implements `explain`, which shows why a flow is forwarded or dropped on each node, under the current or an
+//! earlier policy.
 //!
-//! | file | holds |
+//! | Module | Responsibility |
 //! |---|---|
-//! | `way` | what the engines would decide about its first packet, step by step |
-//! | `then` | the same by the policy of another day |
-//! | `itself` | what is for the node itself |
-//! | `past` | what workers remember of flows that failed |
-//! | `host` | one address instead of a flow |
-//! | `addresses` | addresses that no packet through a node may have |
+//! | `way` | Tracing the engines' decisions for the flow's first packet |
+//! | `then` | Tracing under an earlier policy revision |
+//! | `itself` | Traffic to the node itself |
+//! | `listed` | Blocks and address lists |
+//! | `past` | The workers' records of recently failed flows |
+//! | `host` | Explaining a single address instead of a flow |
+//! | `addresses` | Addresses that are invalid for transit traffic |
 
 mod addresses;
 pub(super) mod host;
@@ -33,14 +35,14 @@ use tidegate_dataplane::route::{PortId, TUNNEL_PORT};
 use tokio::time::timeout;
 use way::{MissingNeighbour, Way, end};
 
-/// Where clients take their ports from (RFC 6335 section 6).
+/// The default source port: the first port of the dynamic range (RFC 6335 section 6).
 const ANY_CLIENT_PORT: u16 = 49_152;
-/// How long a neighbour may take to answer.
+/// Time to wait for an ARP or NDP reply.
 const NEIGHBOUR_MAX: Duration = Duration::from_secs(1);
-/// Sessions of the flow that are shown.
+/// Maximum number of the flow's sessions to show.
 const SESSIONS_MAX: usize = 3;
 
-/// A flow that was asked about and can be.
+/// A validated flow to explain, with its ingress interface if the operator specified one.
 struct AskedFlow {
     tuple: Tuple,
     input: Option<PortId>,
@@ -89,7 +91,7 @@ impl AskedFlow {
     }
 }
 
-/// `question::Explain`.
+/// Handles `question::Explain`.
 pub(super) async fn explain(node: Arc<Node>, query: ExplainQuery) -> Answer<Explained> {
     let flow = AskedFlow::read(&node, &query)?;
     if let Some(at) = &query.at {
@@ -108,7 +110,7 @@ pub(super) async fn explain(node: Arc<Node>, query: ExplainQuery) -> Answer<Expl
     Ok(all)
 }
 
-/// What a node sends itself does not come by the others.
+/// If a node is itself the sender, changes the other nodes' traces to say that they never see the packet.
 fn pass_by_others(nodes: &mut [Explanation]) {
     let is_sender = |it: &Explanation| it.steps.iter().any(|step| step.about == way::SENDER);
     let Some(sender) = nodes.iter().find(|it| is_sender(it)).map(|it| it.node.clone()) else { return };
@@ -120,7 +122,7 @@ fn pass_by_others(nodes: &mut [Explanation]) {
     }
 }
 
-/// The same as another member asks it.
+/// Explains the flow on this node only, on behalf of another member.
 pub(super) async fn own(node: Arc<Node>, query: ExplainQuery) -> Answer<Explanation> {
     let flow = AskedFlow::read(&node, &query)?;
     Ok(here(&node, &flow).await)
@@ -140,14 +142,16 @@ async fn sessions(
         limit: Some(SESSIONS_MAX as u64),
         ..SessionQuery::default()
     };
-    // The youngest of each node, and then of all: whoever asks has just tried.
+    // Take the newest sessions of each node and then the newest overall, because the operator has probably
+    // just tried to connect.
     let mut found = everywhere::some(node, &query, usize::MAX, |session| session).await?;
     found.sort_by(|a, b| a.age_s.total_cmp(&b.age_s));
     found.truncate(SESSIONS_MAX);
     Ok(found)
 }
 
-/// What this node would do. A neighbour that nobody has asked for yet is given a moment.
+/// Explains the flow on this node. If the next hop is unresolved, starts neighbour resolution and waits
+/// briefly for the result.
 async fn here(node: &Node, flow: &AskedFlow) -> Explanation {
     let (mut found, missing) = look(node, flow).await;
     if let Some((port, next_hop)) = missing {
@@ -191,7 +195,7 @@ async fn look(node: &Node, flow: &AskedFlow) -> (Explanation, MissingNeighbour) 
         own_end: &OwnEnd::of(node, &flow.tuple),
         is_full: numbers.engines().any(|(_, engine)| engine.summary.is_full || engine.summary.is_crowded),
         is_behind: answers.iter().any(|(_, (is_behind, _))| *is_behind),
-        // Workers count together.
+        // The workers share one counter, so do not add up their values.
         of_source: answers.iter().map(|(_, (_, count))| *count).max().unwrap_or_default(),
         is_past: false,
     };

@@ -1,4 +1,4 @@
-//! What workers remember of flows that failed.
+//! Queries the workers' records of recently failed flows.
 
 use super::way::end;
 use crate::node::Node;
@@ -8,7 +8,7 @@ use tidegate_dataplane::addr::Tuple;
 use tidegate_dataplane::engine::{Engine, RecentDrop, UnansweredFlow};
 use tidegate_dataplane::time::Now;
 
-/// Drops that each engine names, the last first.
+/// Collects the recent drops that `of` selects from each engine, newest first.
 pub(super) async fn dropped(
     node: &Node,
     of: impl FnOnce(&Engine) -> Vec<RecentDrop> + Clone + Send + 'static,
@@ -31,7 +31,7 @@ pub(super) async fn dropped(
     shown.collect()
 }
 
-/// Flows that were sent on and got no answer, likewise.
+/// Collects the forwarded flows without a reply that `of` selects from each engine, newest first.
 pub(super) async fn unanswered(
     node: &Node,
     of: impl FnOnce(&Engine) -> Vec<UnansweredFlow> + Clone + Send + 'static,
@@ -43,7 +43,7 @@ pub(super) async fn unanswered(
     shown.collect()
 }
 
-/// Each with the seconds since then.
+/// Collects records from all engines, newest first, each with its age in seconds.
 async fn last_first<T: Send + 'static>(
     node: &Node,
     of: impl FnOnce(&Engine) -> Vec<T> + Clone + Send + 'static,
@@ -57,7 +57,7 @@ async fn last_first<T: Send + 'static>(
     all.into_iter().map(|(ago_ms, it)| (ago_ms / 1_000, it)).collect()
 }
 
-/// Both ends as they are shown.
+/// Formats the source and destination of a tuple.
 fn ends(tuple: &Tuple) -> [String; 2] {
     let at = |address, port| end(address, shown_port(tuple, port).unwrap_or(0));
     [at(tuple.src, tuple.src_port), at(tuple.dst, tuple.dst_port)]

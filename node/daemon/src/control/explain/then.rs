@@ -1,4 +1,5 @@
-//! Which rule decided, by the policy of another day. Zones and routes are today's: nobody keeps those of then.
+//! Explains a flow under an earlier policy revision. The current zones and routes are used, because no
+//! history of them is kept.
 
 use super::AskedFlow;
 use super::itself::OwnEnd;
@@ -16,7 +17,7 @@ use tidegate_config::policy::check_agreed;
 use tidegate_dataplane::names::Names;
 use tidegate_sync::cluster::{ClusterState, Command, Revision, RevisionState};
 
-/// What the policy in force at that time said.
+/// Traces the flow under the policy that was active at the time `at`.
 pub(super) async fn explain(node: &Node, flow: &AskedFlow, at: &str) -> Result<Explanation, ApiError> {
     let at_ms = since(at, SystemTime::now()).ok_or_else(|| {
         ApiError::usage(format!(
@@ -52,7 +53,7 @@ pub(super) async fn explain(node: &Node, flow: &AskedFlow, at: &str) -> Result<E
     };
     let checked = beside(|| check_agreed(&format!("revision {}", revision.number), text));
     let file = checked.1.ok_or_else(invalid)?;
-    // Of its own: the daemon's names are those of sessions and of the policy in force.
+    // Use a separate name table. The daemon's table is for the sessions and the active policy.
     let mut names = Names::default();
     let policy = beside(|| tidegate_rules::compile(&file, revision.number, &mut names));
     let policy = policy.map_err(|_| invalid())?;
@@ -76,7 +77,8 @@ pub(super) async fn explain(node: &Node, flow: &AskedFlow, at: &str) -> Result<E
     Ok(found)
 }
 
-/// When nobody had confirmed that revision in time, and the one before came back; 0: too long ago to be remembered.
+/// Returns the Unix time in milliseconds at which an unconfirmed revision was rolled back, or 0 if the audit
+/// log no longer has that entry.
 fn expired_at(state: &ClusterState, revision: u32) -> u64 {
     let what = state.describe(&Command::ExpirePolicy { revision });
     state.audit.iter().rev().find(|entry| entry.what == what).map_or(0, |entry| entry.at_unix_ms)

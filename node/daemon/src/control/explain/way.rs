@@ -1,4 +1,5 @@
-//! The way of a flow's first packet through one node: what its engines would decide, in their order, and in words.
+//! Traces a flow's first packet through one node. Makes the same decisions as the engines, in the same order,
+//! and describes each step.
 
 use super::addresses;
 use super::itself::{Entry, OwnEnd};
@@ -11,43 +12,44 @@ use tidegate_dataplane::route::{PortId, PortInfo, Resolution, Route, RouteKey, S
 use tidegate_rules::{Action, Group, Judgement, NatAddress, Policy, PolicyFile};
 use tidegate_sync::cluster::lists::AddressLists;
 
-/// What the step is about that says that the node itself begins the flow.
+/// The label of the step that reports that this node is the flow's sender.
 pub(super) const SENDER: &str = "sender";
 
-/// What a node goes by.
+/// The node state that a trace depends on.
 pub(super) struct Way<'a> {
     pub(super) routes: &'a Snapshot,
     pub(super) names: &'a Names,
     pub(super) policy: &'a Policy,
-    /// What its lists hold now: they have no history.
+    /// The current address lists. No history of them is kept.
     pub(super) lists: &'a AddressLists,
-    /// The same as checked.
+    /// The parsed source of `policy`.
     pub(super) file: &'a PolicyFile,
-    /// The flow's end, if that is this node itself.
+    /// Local state that applies if the flow is addressed to this node.
     pub(super) own_end: &'a OwnEnd,
-    /// New sessions find no room.
+    /// True if the session table has no capacity for new sessions.
     pub(super) is_full: bool,
-    /// This node does not enforce the agreed policy yet, and leaves new flows to others.
+    /// True if this node does not enforce the committed policy yet, and therefore refuses new flows.
     pub(super) is_behind: bool,
-    /// Sessions that the flow's source has, as far as policy limits them.
+    /// The source address's session count, as tracked for `limits.sessions_per_source`.
     pub(super) of_source: u32,
-    /// The policy is one of the past: what depends on the moment alone is left out.
+    /// True if `policy` is an earlier revision. Checks that depend only on the current state are then
+    /// skipped.
     pub(super) is_past: bool,
 }
 
-/// The way out.
+/// The result of the egress route lookup.
 struct Hop<'a> {
     port: &'a PortInfo,
     next_hop: Addr,
     zone: Option<ZoneId>,
-    /// Of the next hop; `None`: it is not known.
+    /// The next hop's MAC address, or `None` if it is unresolved.
     mac: Option<Mac>,
 }
 
-/// The flow ends here.
+/// Signals that the trace has reached its outcome early.
 struct Stopped;
 
-/// A neighbour whose MAC address is missing, and the port that it is behind.
+/// The interface and address of a neighbour whose MAC address is unresolved, if any.
 pub(super) type MissingNeighbour = Option<(PortId, Addr)>;
 
 #[derive(Default)]
@@ -88,7 +90,8 @@ impl Steps {
 }
 
 impl Way<'_> {
-    /// What becomes of the first packet of a flow that comes in by `input`, or else by the port that leads back.
+    /// Traces the first packet of a flow that arrives on `input`. If `input` is `None`, the interface of the
+    /// route back to the source is assumed.
     pub(super) fn of(&self, tuple: &Tuple, input: Option<PortId>) -> (Explanation, MissingNeighbour) {
         let mut steps = Steps::default();
         steps.found.outcome = "forwarded".to_owned();
@@ -166,8 +169,8 @@ impl Way<'_> {
         Ok(())
     }
 
-    /// Whether the first packet never gets to the engines. An address that translated flows share with the node is the node's
-    /// only where a program waits.
+    /// Returns true if the first packet goes to the kernel instead of the engines. If the node shares its
+    /// address with NAT, that happens only for DHCP replies and for ports on which a program is listening.
     fn is_for_kernel(&self, tuple: &Tuple) -> bool {
         let is_lease = tuple.protocol == proto::UDP && tuple.dst_port == 68;
         let is_shared = tuple.dst.is_v4()
@@ -176,12 +179,12 @@ impl Way<'_> {
         self.routes.is_local(tuple.dst) && (!is_shared || is_lease || self.own_end.is_awaited)
     }
 
-    /// What becomes of a flow to the node itself.
+    /// Traces a flow that is addressed to the node itself.
     fn arrives(&self, tuple: &Tuple, input: Option<PortId>, steps: &mut Steps) -> Stopped {
         let back = RouteKey { src: tuple.dst, dst: tuple.src, input: None };
         let port = match input.map_or_else(|| self.routes.resolve(&back, 0), Self::by) {
             Resolution::Way { port, .. } => self.routes.port(port),
-            // Some interfaces are no ports.
+            // The route uses an interface that is not configured as a `[[port]]`.
             Resolution::No(DropReason::NoRoute) if self.routes.route(&back).is_some() => None,
             Resolution::No(reason) => return Self::nothing_leads_back(tuple, reason, steps),
         };
@@ -245,7 +248,8 @@ impl Way<'_> {
         steps.ends("local")
     }
 
-    /// Whether both ends are behind one port, and reach each other without a gateway. Tunnels have none but this node.
+    /// Returns true if both endpoints are directly connected to interface `port`, so that they need no
+    /// gateway. Tunnel clients always go through this node.
     fn are_together(&self, tuple: &Tuple, port: PortId) -> bool {
         let is_near = |src, dst| {
             let way = self.routes.resolve(&RouteKey { src, dst, input: None }, 0);
@@ -254,13 +258,13 @@ impl Way<'_> {
         port != TUNNEL_PORT && is_near(tuple.src, tuple.dst) && is_near(tuple.dst, tuple.src)
     }
 
-    /// The group that has a virtual address.
+    /// Returns the redundancy group that has `address` as a virtual address.
     fn group_of(&self, address: Addr) -> Option<&Group> {
         let has = |group: &&Group| group.addresses.iter().any(|(_, its)| Addr::from(*its) == address);
         self.policy.groups().iter().find(has)
     }
 
-    /// What becomes of a flow to a virtual address.
+    /// Traces a flow that is addressed to a virtual address.
     fn ends_at(&self, group: &Group, tuple: &Tuple, from: ZoneId, steps: &mut Steps) -> Stopped {
         let Tuple { src, dst, dst_port, protocol, .. } = *tuple;
         let is_tunnel = self.policy.gateway_place().is_some_and(|place| {
@@ -291,7 +295,7 @@ impl Way<'_> {
         steps.drop("route", says, DropReason::VirtualAddress)
     }
 
-    /// It comes in by that port, whatever leads back.
+    /// Builds a resolution for an explicitly given ingress interface, in place of the reverse route lookup.
     fn by(port: PortId) -> Resolution {
         Resolution::Way { port, next_hop: Addr::default(), egress: None }
     }
@@ -305,7 +309,7 @@ impl Way<'_> {
         steps.drop("comes_in", says, reason)
     }
 
-    /// The port that it comes in by, and its zone.
+    /// Determines the ingress interface and its zone.
     fn comes_in(
         &self,
         tuple: &Tuple,
@@ -346,7 +350,8 @@ impl Way<'_> {
         }
     }
 
-    /// The flow with the server's own address, if it names another one.
+    /// Applies destination NAT and prefix translation, and returns the tuple with the server's real address.
+    /// Stops the trace if the destination is a virtual, local or unmapped public address.
     fn real(&self, tuple: &Tuple, from: ZoneId, steps: &mut Steps) -> Result<Tuple, Stopped> {
         let nat = self.policy.nat().filter(|_| tuple.dst.is_v4());
         let is_own = nat.is_some_and(|nat| nat.shares_interfaces()) && self.routes.is_local(tuple.dst);
@@ -399,7 +404,7 @@ impl Way<'_> {
         Ok(real)
     }
 
-    /// Where it goes next.
+    /// Looks up the egress route.
     fn leads_to(&self, real: &Tuple, input: PortId, steps: &mut Steps) -> Result<Hop<'_>, Stopped> {
         let key = RouteKey { src: real.src, dst: real.dst, input: Some(input) };
         let (port, next_hop, egress) = match self.routes.resolve(&key, 0) {
@@ -510,19 +515,20 @@ impl Way<'_> {
         steps.add("leaves_as", says);
     }
 
-    /// A zone of the ports, as the policy numbers it.
+    /// Maps an interface's zone ID, which comes from the daemon's name table, to the policy's ID for the same
+    /// zone.
     fn zone(&self, zone: ZoneId) -> Option<ZoneId> {
         let name = self.names.zone_name(zone);
         self.policy.zones().iter().find(|zone| *zone.name == *name).map(|zone| zone.id)
     }
 
-    /// What the policy calls it.
+    /// Returns the name for one of the policy's zone IDs.
     fn names_zone(&self, zone: ZoneId) -> &str {
         self.policy.zones().iter().find(|it| it.id == zone).map_or("?", |zone| &zone.name)
     }
 }
 
-/// An address with its port, if the protocol has ports.
+/// Formats an address and port. A port of 0 is omitted.
 pub(super) fn end(address: Addr, port: u16) -> String {
     match (address.to_ip(), port) {
         (ip, 0) => ip.to_string(),

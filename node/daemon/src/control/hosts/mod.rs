@@ -1,7 +1,8 @@
-//! `question::Hosts`: who has most sessions, packets, bytes and refused tries.
+//! Handles `question::Hosts`: finds the top talkers by sessions, packets, bytes or refused connection
+//! attempts.
 //!
-//! Each node adds up the sessions that it owns, and the first packets that it drops while it is asked. Nothing is counted while
-//! nobody looks.
+//! Each node aggregates the sessions that it owns, and the first packets that it drops while the query runs.
+//! Nothing is counted between queries.
 
 mod sums;
 
@@ -28,17 +29,18 @@ use tidegate_dataplane::engine::{PacketFate, SessionFilter, SessionView, Whose};
 use tidegate_dataplane::names::RuleId;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Rows of an answer. A node tells another one twice as many: a host may be first in the sum, and not on any one node.
+/// Maximum number of rows in a response. Nodes send each other twice as many, because a host can rank first
+/// overall without ranking first on any single node.
 const ROWS_MAX: u16 = 1_000;
-/// The longest look.
+/// Maximum sampling period (one hour).
 const OVER_MS_MAX: u64 = 3_600_000;
 
-/// What is added up by, before it has a name.
+/// An aggregation key, before it is resolved to a name.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Key {
     Host(Addr),
     Rule(RuleId),
-    /// Tries that no rule refused: whether the default did.
+    /// An attempt that no rule refused. The flag is true if the default deny refused it.
     NoRule(bool),
     Port(u8, Option<u16>),
 }
@@ -108,7 +110,8 @@ async fn part_of(node: &Node, member: &OtherMember, query: &HostsQuery) -> Resul
     serde_json::from_slice(&line).map_err(|e| format!("cannot parse the response: {e}"))
 }
 
-/// The same as another member asks it. One line of a stream, because only a stream ends when its reader goes away.
+/// Returns this node's share to another member. The response is a one-line stream, because only a stream is
+/// cancelled when its client disconnects.
 pub(super) async fn top_own(node: Arc<Node>, query: HostsQuery) -> StreamAnswer {
     let query = HostsQuery { over_ms: query.over_ms.min(OVER_MS_MAX), ..query };
     let looking = Looking::begin(&node, meant_by_member(&node, &query.filter)).await?;
@@ -120,7 +123,7 @@ pub(super) async fn top_own(node: Arc<Node>, query: HostsQuery) -> StreamAnswer 
     }))
 }
 
-/// A look that has begun.
+/// A query in progress, with the taps that observe dropped packets.
 struct Looking {
     filter: SessionFilter,
     taps: NodeTaps,
@@ -128,14 +131,14 @@ struct Looking {
 
 impl Looking {
     async fn begin(node: &Node, filter: SessionFilter) -> Answer<Looking> {
-        // A try is nobody's.
+        // A refused attempt has no session owner, so do not filter by owner.
         let taps =
             NodeTaps::for_drops(node, SessionFilter { whose: Whose::Anybodys, ..filter.clone() }).await?;
         Ok(Looking { filter, taps })
     }
 }
 
-/// This node's part.
+/// Aggregates this node's refused attempts and sessions.
 async fn own(node: &Node, query: &HostsQuery, Looking { filter, taps }: Looking) -> TopHosts {
     let mut sums = refused(taps, query).await;
     let add = |session: SessionView, _| {
@@ -160,7 +163,7 @@ async fn own(node: &Node, query: &HostsQuery, Looking { filter, taps }: Looking)
     answer(query, sums, name, silent)
 }
 
-/// First packets that are dropped during the look.
+/// Counts the first packets of flows that are dropped during the sampling period.
 async fn refused(mut taps: NodeTaps, query: &HostsQuery) -> Sums<Key> {
     let (began, over) = (Instant::now(), Duration::from_millis(query.over_ms));
     let mut sums = Sums::new(query.most);

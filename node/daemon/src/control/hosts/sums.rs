@@ -1,16 +1,17 @@
-//! Figures by host, rule or port, in bounded memory. Pure.
+//! Aggregates counters by host, rule or port in bounded memory. Performs no I/O.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use tidegate_api::{HostFigures, Measure};
 
-/// Rows that are kept apart. At this number the smaller half is forgotten: a flood from forged sources has millions.
+/// Maximum number of keys. At this limit the smaller half is evicted, because a flood with spoofed sources
+/// has millions of keys.
 const KEYS_MAX: usize = 100_000;
 
 pub(super) struct Sums<K> {
     most: Measure,
     by_key: BTreeMap<K, HostFigures>,
-    /// Also of those that were forgotten.
+    /// The total, including evicted keys.
     pub(super) total: HostFigures,
     pub(super) is_approximate: bool,
 }
@@ -24,7 +25,7 @@ impl<K: Ord> Sums<K> {
         self.add_part([(key, *figures)], figures);
     }
 
-    /// Adds the first rows of something, and its total.
+    /// Adds the top rows of a partial result, and that result's total.
     pub(super) fn add_part(&mut self, rows: impl IntoIterator<Item = (K, HostFigures)>, total: &HostFigures) {
         self.total.add(total);
         for (key, figures) in rows {
@@ -36,7 +37,7 @@ impl<K: Ord> Sums<K> {
         }
     }
 
-    /// Those with most, in that order. Among equals the other figures decide.
+    /// Returns the top `count` rows in descending order. The other counters break ties.
     pub(super) fn first(mut self, count: usize) -> Vec<(K, HostFigures)> {
         self.take_first(count)
     }
@@ -55,7 +56,7 @@ mod tests {
 
     #[test]
     fn a_flood_of_sources_hides_no_large_one_and_takes_bounded_memory() {
-        // Red when rows are forgotten by another figure than the one that was asked for, or none is.
+        // Fails if rows are evicted by the wrong measure, or are never evicted.
         let mut sums = Sums::new(Measure::Bytes);
         let session = |bytes| HostFigures { sessions: 1, bytes, ..HostFigures::default() };
         for source in 0..3 * KEYS_MAX {
