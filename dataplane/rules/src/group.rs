@@ -43,7 +43,7 @@ pub enum Monitor {
     Port(Arc<str>),
     /// The neighbour responds.
     Neighbour(IpAddr),
-    /// A route to exactly this prefix exists and has a usable next hop.
+    /// A route to exactly this prefix exists, and its egress interface has carrier.
     Route(IpNet),
 }
 
