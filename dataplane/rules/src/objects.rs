@@ -1,29 +1,25 @@
-//! What rules name: zones, address sets, applications with their ports and timeouts.
+//! The objects that rules refer to: zones, address sets, and applications with their ports and timeouts.
 
 use ipnet::IpNet;
 use std::fmt;
 use std::sync::Arc;
 
-/// Ports from `first` to `last`, both included; `first <= last`.
+/// An inclusive range of ports, with `first <= last`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct PortRange {
-    /// Lowest port.
     pub first: u16,
-    /// Highest port.
     pub last: u16,
 }
 
 impl PortRange {
-    /// Every port.
     pub const ALL: PortRange = PortRange { first: 0, last: u16::MAX };
 
-    /// Whether the range holds that port.
     #[inline]
     pub fn contains(self, port: u16) -> bool {
         self.first <= port && port <= self.last
     }
 
-    /// How many ports it holds.
+    /// Returns the number of ports in the range.
     pub fn width(self) -> u32 {
         u32::from(self.last) - u32::from(self.first) + 1
     }
@@ -42,16 +38,16 @@ impl fmt::Display for PortRange {
 /// One protocol and port combination of an application.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Term {
-    /// Protocol number.
+    /// IP protocol number.
     pub protocol: u8,
-    /// Source ports of the first direction.
+    /// Source ports of the original direction.
     pub source: PortRange,
-    /// Destination ports of the first direction.
+    /// Destination ports of the original direction.
     pub destination: PortRange,
 }
 
 impl Term {
-    /// Whether a flow's first direction is of this protocol and these ports.
+    /// Returns true if the term matches the protocol and ports of a flow's original direction.
     #[inline]
     pub fn matches(&self, protocol: u8, source: u16, destination: u16) -> bool {
         self.protocol == protocol && self.destination.contains(destination) && self.source.contains(source)
@@ -61,7 +57,8 @@ impl Term {
 /// An element of a rule's `application`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum ApplicationRef {
-    /// Every flow; the application's label is the predefined one of its port, if there is one.
+    /// Matches every flow. The flow is labelled with the predefined application for its port, if there is
+    /// one.
     Any,
     /// Index into [`crate::PREDEFINED`].
     Predefined(u16),
@@ -72,7 +69,7 @@ pub enum ApplicationRef {
 /// An element of a rule's `source` or `destination`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum AddressRef {
-    /// Every address of both families.
+    /// Matches every IPv4 and IPv6 address.
     Any,
     /// Index into [`PolicyFile::address_sets`].
     Set(u32),
@@ -80,27 +77,27 @@ pub enum AddressRef {
     Prefix(IpNet),
 }
 
-/// An `[[address_list]]`. Its entries are not in the policy.
+/// An `[[address_list]]`. Its entries are stored outside the policy.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AddressList {
-    /// Its name.
     pub name: Arc<str>,
-    /// Who is asked for its host names; none: the servers of `/etc/resolv.conf`.
+    /// The DNS servers that resolve the list's host names. If empty, the servers in `/etc/resolv.conf` are
+    /// used.
     pub dns: Vec<std::net::SocketAddr>,
-    /// Byte offset in the file.
+    /// Byte offset in the policy text.
     pub at: usize,
 }
 
-/// A rule's `source` or `destination` that names lists.
+/// A rule's `source` or `destination` that refers to address lists.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ListedSide {
     /// Indices into the policy's address lists.
     pub lists: Vec<u32>,
-    /// What stands beside them.
+    /// The entries that are not address lists.
     pub others: Vec<AddressRef>,
 }
 
-/// A zone in a rule.
+/// A rule's reference to a zone.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum ZoneRef {
     /// Every zone that the policy declares.
@@ -112,40 +109,38 @@ pub enum ZoneRef {
 /// An `[[application]]` (J3).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Application {
-    /// Its name.
     pub name: Arc<str>,
-    /// A flow that matches any of them is of this application.
+    /// A flow belongs to the application if it matches any of these terms.
     pub terms: Vec<Term>,
-    /// Its own idle timeout (first in F5).
+    /// The application's idle timeout (first in the precedence of F5).
     pub inactivity_timeout: Option<Ttl>,
-    /// Which helper reads its flows.
+    /// The ALG that inspects the application's flows.
     pub alg: Alg,
-    /// Place in the text.
+    /// Byte offset in the policy text.
     pub at: usize,
 }
 
-/// An `[[address_set]]`: a name for prefixes of either family.
+/// An `[[address_set]]`: a named set of IPv4 and IPv6 prefixes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AddressSet {
-    /// Its name.
     pub name: Arc<str>,
-    /// Its prefixes, without host bits.
+    /// The prefixes, with their host bits cleared.
     pub prefixes: Vec<IpNet>,
-    /// Place in the text.
+    /// Byte offset in the policy text.
     pub at: usize,
 }
 
-/// An idle timeout as written: seconds, or `never` (F6).
+/// A configured idle timeout: a number of seconds, or `never` (F6).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Ttl {
-    /// So many seconds (1..2764800 or narrower, by the key).
+    /// The range is 1..2764800, or narrower for some keys.
     Seconds(u32),
-    /// It does not end by being idle (F6).
+    /// The session never expires for being idle (F6).
     Never,
 }
 
 impl Ttl {
-    /// In milliseconds; `None` is `never`.
+    /// Returns the timeout in milliseconds, or `None` for `never`.
     pub fn timeout_ms(self) -> Option<u64> {
         match self {
             Ttl::Seconds(s) => Some(u64::from(s) * 1000),
@@ -172,28 +167,28 @@ impl serde::Serialize for Ttl {
     }
 }
 
-/// `alg` of an application: the helper that reads its flows (J3, J12).
+/// An application's `alg` setting, which selects the application-layer gateway for its flows (J3, J12).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Alg {
-    /// The one of the destination port, if there is one: FTP for TCP 21.
+    /// Select the ALG by destination port: FTP for TCP port 21, otherwise none.
     #[default]
     ByPort,
-    /// None.
+    /// Use no ALG.
     Ignore,
-    /// FTP, whatever the port.
+    /// Use the FTP ALG on any port.
     Ftp,
 }
 
-/// An entry of `services`.
+/// An entry in a zone's `services` list.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Service {
-    /// What is let in.
+    /// The permitted service.
     pub what: ServiceRef,
-    /// For whom.
+    /// The source addresses that may use the service.
     pub source: Vec<AddressRef>,
 }
 
-/// What an entry names.
+/// The service that a `services` entry refers to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ServiceRef {
     /// An application, as in rules.
@@ -202,15 +197,13 @@ pub enum ServiceRef {
     OfNode(u16),
 }
 
-/// A `[[zone]]`: a name for a set of ports. Which ports is the node's own configuration.
+/// A `[[zone]]`: a named set of interfaces. Each node's own configuration assigns its interfaces to zones.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Zone {
-    /// Its name.
     pub name: Arc<str>,
-    /// What an operator says about it.
     pub description: Option<Arc<str>>,
-    /// What of the nodes themselves answers it; `None`: everything.
+    /// The services on the nodes that hosts in this zone may reach. `None` permits all.
     pub services: Option<Vec<Service>>,
-    /// Place in the text.
+    /// Byte offset in the policy text.
     pub at: usize,
 }

@@ -1,15 +1,16 @@
-//! The order in which rules stand in bitmaps.
+//! The order of rules in the bitmaps.
 //!
-//! Why it exists: an intersection of sets of rules costs as much as it has words that are empty in
-//! none of the sets. In file order hardly any word is empty: 10,000 rules then cost 20 to 40 times as
-//! much as 10. So rules that match the same flows are brought together:
+//! The cost of intersecting rule sets is proportional to the number of 64-bit words that are non-empty in all
+//! sets. In file order almost no word is empty, and 10,000 rules cost 20 to 40 times as much as 10. This
+//! module therefore clusters rules that match the same flows:
 //!
-//! - Rules that are narrow in the same dimensions form a group. At most 32 groups.
-//! - A group is sorted by its dimensions, the one first with which flows meet the fewest words. (That need not be the
-//!   one in which they find the fewest rules: a flow's services stand side by side, its address sets do not.)
-//! - The sequence is cut into words of 64 rules. Inside a word the order of the file holds, and words
-//!   stand in the order of their first rules: so a search ends at the first word that begins behind
-//!   what was found.
+//! - Rules that are narrow in the same dimensions form a group. There are at most 32 groups.
+//! - Each group is sorted by its dimensions. The primary key is the dimension that makes flows touch the
+//!   fewest words. This is not always the dimension with the fewest matching rules, because the services that
+//!   match a flow sort next to each other, whereas its address sets do not.
+//! - The sequence is split into words of 64 rules. Rules within a word are in file order, and words are
+//!   sorted by their first rule. A search can thus stop at the first word that starts after the best match so
+//!   far.
 
 use crate::intervals::{PrefixesByFamily, families, prefix_bounds};
 use crate::model::{PolicyFile, Rule};
@@ -17,26 +18,26 @@ use crate::objects::{AddressRef, ApplicationRef, PortRange, Term, ZoneRef};
 use ipnet::IpNet;
 use std::cmp::{Ordering, Reverse};
 
-/// A prefix this short holds so much that its rule counts as one for any address.
+/// An IPv4 prefix of at most this length is treated like `any` when rules are grouped.
 const BROAD_V4: u8 = 8;
-/// The same for IPv6.
+/// Like `BROAD_V4`, for IPv6.
 const BROAD_V6: u8 = 16;
-/// A port range this wide counts as any.
+/// A range of at least this many ports is treated like `any` when rules are grouped.
 const BROAD_PORTS: u32 = 1024;
-/// Rules whose own addresses and ports are asked for in a group, to learn which others hold them.
+/// Number of rules per group whose addresses and ports serve as sample flows for comparing sort orders.
 const SAMPLES: usize = 8;
 
-/// Fills up the last word.
+/// Padding for the last word.
 const HOLE: u32 = u32::MAX;
 
-/// Position in the bitmaps to rule and back.
+/// The mapping between bitmap positions and rules.
 #[derive(Debug)]
 pub(crate) struct RuleOrder {
-    /// The rule at each position, as its index in the file, or a hole.
+    /// The file index of the rule at each position, or `HOLE`.
     rules: Box<[u32]>,
 }
 
-/// What rules are sorted by.
+/// A sort key for rules.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Dimension {
     Zones,
@@ -51,7 +52,7 @@ impl Dimension {
 }
 
 impl RuleOrder {
-    /// Sorts the rules that are enabled and not known to be covered by others.
+    /// Orders the rules that are enabled and not known to be shadowed.
     pub(crate) fn new(file: &PolicyFile) -> Self {
         let sets: Vec<bool> = file.address_sets.iter().map(|s| s.prefixes.iter().any(broad_prefix)).collect();
         let applications: Vec<bool> = (0..file.applications.len())
@@ -77,31 +78,31 @@ impl RuleOrder {
         RuleOrder { rules: words.concat().into() }
     }
 
-    /// How many positions there are.
+    /// Returns the number of positions, including padding.
     pub(crate) fn len(&self) -> usize {
         self.rules.len()
     }
 
-    /// The rule at a position that a bitmap holds.
+    /// Returns the file index of the rule at `position`, which must not be padding.
     #[inline]
     pub(crate) fn rule(&self, position: u32) -> u32 {
         self.rules[position as usize]
     }
 
-    /// The first rule of a word; these ascend.
+    /// Returns the file index of a word's first rule. The result increases with `word`.
     #[inline]
     pub(crate) fn first_rule(&self, word: u32) -> u32 {
         self.rules[word as usize * 64]
     }
 
-    /// The enabled rules with their positions, ascending.
+    /// Returns the rules that have a position, each with its position, in ascending order.
     pub(crate) fn rules<'f>(&self, file: &'f PolicyFile) -> impl Iterator<Item = (u32, &'f Rule)> {
         let positions = self.rules.iter().enumerate().filter(|(_, rule)| **rule != HOLE);
         positions.map(|(at, rule)| (at as u32, &file.rules[*rule as usize]))
     }
 }
 
-/// Sorts groups.
+/// Sorts the rules within a group.
 struct Sorter<'a> {
     file: &'a PolicyFile,
     sets: Vec<PrefixesByFamily>,
@@ -115,7 +116,7 @@ impl<'a> Sorter<'a> {
     fn sort(&self, group: &mut [u32]) {
         let rule = |i: u32| &self.file.rules[i as usize];
         let samples = group.iter().step_by(group.len().div_ceil(SAMPLES)).map(|i| rule(*i));
-        // For each sample and dimension, which rules of the group hold its flow.
+        // For each sample and dimension, find the rules in the group that match the sample's flow.
         let held: Vec<[Vec<bool>; 4]> = samples
             .map(|sample| {
                 Dimension::ALL.map(|dimension| {
@@ -153,7 +154,8 @@ impl<'a> Sorter<'a> {
         }
     }
 
-    /// Protocol and destination ports of the first term, the wider range first.
+    /// Returns the service sort key: the protocol and destination ports of the first term. Wider ranges sort
+    /// first.
     fn service(&self, rule: &Rule) -> Option<(u8, u16, Reverse<u16>)> {
         let first = self.terms(rule).next()?;
         Some((first.protocol, first.destination.first, Reverse(first.destination.last)))
@@ -163,7 +165,8 @@ impl<'a> Sorter<'a> {
         rule.application.iter().flat_map(|application| self.file.terms(*application).unwrap_or_default())
     }
 
-    /// Whether a rule holds, in one dimension, a flow that the sample holds.
+    /// Returns a predicate that tests whether a rule matches, in one dimension, a representative flow of
+    /// `sample`.
     fn holder(&self, dimension: Dimension, sample: &Rule) -> Box<dyn Fn(&Rule) -> bool + '_> {
         match dimension {
             Dimension::Zones => {
@@ -209,19 +212,20 @@ impl<'a> Sorter<'a> {
     }
 }
 
-/// How many words of a sequence a flow has to look into: those in which every dimension has a rule that holds it.
+/// Returns the number of words in `sequence` that a lookup must examine, namely those with a matching rule in
+/// every dimension.
 fn words_met(sequence: &[usize], held: &[Vec<bool>; 4]) -> usize {
     let met = |word: &&[usize]| held.iter().all(|held| word.iter().any(|at| held[*at]));
     sequence.chunks(64).filter(met).count()
 }
 
-/// Whether one of the ranges, which ascend, holds the address.
+/// Returns true if one of the sorted `ranges` contains `address`.
 fn holds(ranges: &[(u128, u128)], address: u128) -> bool {
     let after = ranges.partition_point(|(first, _)| *first <= address);
     after.checked_sub(1).is_some_and(|i| address <= ranges[i].1)
 }
 
-/// Which dimensions a rule leaves (nearly) open, one bit each.
+/// Returns a bitmask of the dimensions in which a rule matches everything or nearly everything.
 fn shape(file: &PolicyFile, rule: &Rule, sets: &[bool], applications: &[bool]) -> usize {
     let address = |side: &[AddressRef]| {
         side.iter().any(|a| match a {
@@ -259,7 +263,7 @@ mod tests {
     use super::*;
     use crate::{Action, AddressRef};
 
-    /// A rule that denies what goes from one prefix (`None`: from anywhere) to another.
+    /// Builds a rule that denies traffic from one prefix (`None` for any source) to another.
     fn rule(source: Option<String>, destination: &str) -> Rule {
         let prefix = |text: &str| AddressRef::Prefix(text.parse().unwrap());
         Rule {
@@ -285,15 +289,15 @@ mod tests {
         }
     }
 
-    /// The rules that have a place, ascending.
+    /// Returns the sorted indices of the rules that have a bitmap position.
     fn placed(order: &RuleOrder, file: &PolicyFile) -> Vec<u32> {
         let mut rules: Vec<u32> = order.rules(file).map(|(at, _)| order.rule(at)).collect();
         rules.sort_unstable();
         rules
     }
 
-    /// Goes red when a rule is lost or twice there, one that is not enabled gets a place, a word is not in
-    /// file order or comes too early, or rules of one destination are torn apart.
+    /// Fails if a rule is lost or duplicated, a disabled rule gets a position, rules or words are out of
+    /// order, or the rules for one destination are scattered.
     #[test]
     fn rules_that_match_alike_stand_together_and_words_ascend() {
         let rules = (0..1000).map(|i| {
@@ -307,14 +311,14 @@ mod tests {
         assert!(words.is_sorted() && words.iter().all(|word| word.is_sorted()));
         assert!((0..16).all(|w| order.first_rule(w) == words[w as usize][0]));
         assert_eq!(placed(&order, &file), (0..1000).filter(|i| *i != 6).collect::<Vec<_>>());
-        // Four destinations with 125 rules for any source each: at most three words.
+        // Each of these four destinations has 125 rules with source `any`, which span at most three words.
         for destination in [0, 2, 4, 6] {
             let has = |word: &&&[u32]| word.iter().any(|r| *r != HOLE && r % 8 == destination);
             assert!(words.iter().filter(has).count() <= 3);
         }
     }
 
-    /// Goes red when rules that never match stand in the bitmaps all the same, or one that does match is left out.
+    /// Fails if shadowed rules are included in the bitmaps, or if a rule that can match is omitted.
     #[test]
     fn rules_that_never_match_take_no_place() {
         let rules = (0..500).map(|i| rule(None, &format!("10.0.0.{}/32", i % 250)));

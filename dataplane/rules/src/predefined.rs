@@ -1,25 +1,24 @@
-//! Applications that every policy knows without writing them (J3).
+//! The predefined applications, which every policy can use without declaring them (J3).
 //!
-//! Only `http` has an idle timeout of its own (300 s): the vendor's table gives the others their
-//! protocol's, so a changed `timeouts.tcp` must reach them.
+//! Only `http` has its own idle timeout (300 s). The vendor's table gives the others their protocol's
+//! timeout, so a change to `timeouts.tcp` must apply to them.
 
 use crate::addr::{ICMP_ECHO_PORT, proto};
 use crate::objects::{PortRange, Term};
 
-/// Where FTP has its control connections.
+/// The TCP port of FTP control connections.
 pub const FTP_CONTROL_PORT: u16 = 21;
 
 /// A predefined application.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Predefined {
-    /// Its name.
     pub name: &'static str,
-    /// A flow that matches any of them is of this application.
+    /// A flow belongs to the application if it matches any of these terms.
     pub terms: &'static [Term],
-    /// Its own idle timeout (fifth in F5), in seconds.
+    /// The application's idle timeout in seconds (fifth in the precedence of F5).
     pub timeout_s: Option<u32>,
-    /// Whether a flow under a rule for `any` application is labelled with it. The ones that stand
-    /// for a whole protocol are not: that label would say nothing.
+    /// True if this application labels flows that match a rule with application `any`. It is false for
+    /// applications that cover an entire protocol, because such a label would add no information.
     pub labels_any: bool,
 }
 
@@ -47,7 +46,7 @@ const fn protocol(name: &'static str, terms: &'static [Term]) -> Predefined {
     Predefined { name, terms, timeout_s: None, labels_any: false }
 }
 
-/// Every predefined application. Their terms (of those that label `any`) are disjoint.
+/// All predefined applications. The terms of those with `labels_any` are disjoint.
 pub const PREDEFINED: &[Predefined] = &[
     service("ssh", &[tcp(22)]),
     service("telnet", &[tcp(23)]),
@@ -70,7 +69,7 @@ pub const PREDEFINED: &[Predefined] = &[
     service("bgp", &[tcp(179)]),
     service("ldap", &[tcp(389)]),
     service("rdp", &[tcp(3389)]),
-    // A query's far port marks it as one (`addr::ICMP_ECHO_PORT`), so errors are never a ping.
+    // Only echo queries have the pseudo port `addr::ICMP_ECHO_PORT`, so ICMP errors never match `ping`.
     service(
         "ping",
         &[
@@ -86,24 +85,24 @@ pub const PREDEFINED: &[Predefined] = &[
     protocol("esp", &[whole(proto::ESP)]),
 ];
 
-/// Those that Junos has too, with `junos-` before the name.
+/// The applications that Junos also defines, with the prefix `junos-`.
 const IN_JUNOS: [&str; 21] = [
     "ssh", "telnet", "ftp", "smtp", "tftp", "http", "https", "imap", "imaps", "pop3", "ntp", "syslog", "sip",
     "bgp", "ldap", "rdp", "rtsp", "gre", "tcp-any", "udp-any", "sctp-any",
 ];
 
-/// What the application is called here that Junos calls so, if it is exactly the same.
+/// Returns the predefined application that is identical to the Junos application `name`, if any.
 pub fn of_junos(name: &str) -> Option<&'static str> {
     let ours = name.strip_prefix("junos-")?;
     IN_JUNOS.into_iter().find(|name| *name == ours)
 }
 
-/// The index of the predefined application that a policy means by a name.
+/// Returns the index of a predefined application, given its name or its Junos name.
 pub fn meant(name: &str) -> Option<u16> {
     find(of_junos(name).unwrap_or(name))
 }
 
-/// The index of the predefined application of that name.
+/// Returns the index of the predefined application with exactly this name.
 pub fn find(name: &str) -> Option<u16> {
     PREDEFINED.iter().position(|p| p.name == name).map(|i| i as u16)
 }
@@ -112,7 +111,7 @@ pub fn find(name: &str) -> Option<u16> {
 mod tests {
     use super::*;
 
-    /// Goes red when an entry of the row is removed, or http loses its 300 s.
+    /// Fails if an application that J3 requires is missing, or if `http` loses its 300 s timeout.
     #[test]
     fn j3_predefined_applications_are_there() {
         for name in [
@@ -127,7 +126,7 @@ mod tests {
         assert!(dns.terms.contains(&udp(53)) && dns.terms.contains(&tcp(53)));
     }
 
-    /// Goes red when a name of Junos leads nowhere, or to what is not the same there.
+    /// Fails if a Junos name does not resolve, or resolves to an application that Junos defines differently.
     #[test]
     fn names_of_junos_mean_ours() {
         assert!(
@@ -136,7 +135,7 @@ mod tests {
         assert_eq!([meant("junos-dns"), meant("junos-ping"), meant("junos-")], [None; 3]);
     }
 
-    /// Goes red when two entries claim one port: a flow under `any` would have two labels.
+    /// Fails if two applications claim the same port, which would give a flow matching `any` two labels.
     #[test]
     fn j3_predefined_terms_are_disjoint_and_names_distinct() {
         let labelled: Vec<_> = PREDEFINED.iter().filter(|p| p.labels_any).flat_map(|p| p.terms).collect();

@@ -1,25 +1,26 @@
-//! Another prefix for the same hosts (NPTv6, RFC 6296). Each address has one counterpart, found by arithmetic alone, so nothing is
-//! remembered; and both have the same sum, so that no checksum changes with them.
+//! IPv6 prefix translation (NPTv6, RFC 6296). The mapping is one-to-one and purely arithmetic, so it needs no
+//! state. It is also checksum-neutral, so no checksums need updating.
 
 use crate::addr::Addr;
 use ipnet::Ipv6Net;
 
-/// Longest prefixes: what is behind them belongs to the host.
+/// Maximum prefix length. The remaining bits are the interface identifier.
 pub(crate) const PREFIX_LEN_MAX: u8 = 64;
-/// Up to this length the subnet takes up the difference of the sums, and the host's own half stays (RFC 6296 section 3.4).
+/// Up to this prefix length, the checksum adjustment goes into the subnet field and the interface identifier
+/// is unchanged (RFC 6296 section 3.4).
 const SUBNET_AT: u8 = 48;
 
-/// An inside prefix and its outside one.
+/// A mapping between an internal prefix and a public prefix.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PrefixMap {
     inside: Ipv6Net,
     outside: Ipv6Net,
-    /// What the words of the inside prefix have more than those of the outside one.
+    /// The ones' complement sum of the internal prefix minus that of the public prefix.
     adjustment: u16,
 }
 
 impl PrefixMap {
-    /// `None`: they differ in length, or are too long.
+    /// Returns `None` if the prefixes differ in length or are longer than `PREFIX_LEN_MAX`.
     pub fn new(inside: Ipv6Net, outside: Ipv6Net) -> Option<PrefixMap> {
         let fits = inside.prefix_len() == outside.prefix_len() && inside.prefix_len() <= PREFIX_LEN_MAX;
         let [more, less] =
@@ -27,22 +28,22 @@ impl PrefixMap {
         fits.then_some(PrefixMap { inside, outside, adjustment: add(more, !less) })
     }
 
-    /// The outside prefix.
+    /// Returns the public prefix.
     pub fn outside(&self) -> Ipv6Net {
         self.outside
     }
 
-    /// The inside prefix.
+    /// Returns the internal prefix.
     pub fn inside(&self) -> Ipv6Net {
         self.inside
     }
 
-    /// The outside address of a host; `None`: it is none of these.
+    /// Returns the public address of `host`, or `None` if this mapping does not cover it.
     pub fn outward(&self, host: Addr) -> Option<Addr> {
         moved(host, self.inside, self.outside, self.adjustment)
     }
 
-    /// The host with that outside address.
+    /// Returns the internal address for a public address, or `None` if this mapping does not cover it.
     pub fn inward(&self, outside: Addr) -> Option<Addr> {
         moved(outside, self.outside, self.inside, !self.adjustment)
     }
@@ -56,7 +57,8 @@ fn moved(address: Addr, from: Ipv6Net, to: Ipv6Net, adjustment: u16) -> Option<A
     }
     let mut words = words(new | address.0 & host_bits);
     let first = if from.prefix_len() <= SUBNET_AT { 3 } else { 4 };
-    // One that is full stays so: what comes back finds the same word by that.
+    // Skip words that are 0xffff and never produce that value, so that the reverse translation adjusts the
+    // same word.
     let word = words.iter_mut().skip(first).find(|word| **word != 0xffff)?;
     *word = Some(add(*word, adjustment)).filter(|sum| *sum != 0xffff).unwrap_or(0);
     Some(Addr(words.iter().fold(0, |all, word| all << 16 | u128::from(*word))))
@@ -66,7 +68,7 @@ fn words(bits: u128) -> [u16; 8] {
     std::array::from_fn(|at| (bits >> (112 - 16 * at)) as u16)
 }
 
-/// The sum of checksums (RFC 1071).
+/// Adds in ones' complement, as for the Internet checksum (RFC 1071).
 fn add(a: u16, b: u16) -> u16 {
     let (sum, carry) = a.overflowing_add(b);
     sum + u16::from(carry)
@@ -81,7 +83,8 @@ mod tests {
         text.parse::<IpAddr>().unwrap().into()
     }
 
-    // Red when hosts cannot be reached by the address that they leave with, or a checksum would have to change.
+    // Fails if a translated address does not map back to its host, or if the translation is not
+    // checksum-neutral.
     #[test]
     fn each_host_has_one_outside_address_with_the_same_sum() {
         for (inside, outside, host, seen) in [

@@ -1,33 +1,36 @@
-//! `[replication]` as a trusted value: what peers are told, how soon a dead one is seen, and what waits
-//! for whom (`docs/internals/replication.md`). Read by `read_replication`, asked by engines, shards and detector.
+//! The validated `[replication]` settings: which sessions are replicated, how quickly a dead peer is
+//! detected, and when packets wait for replication (see `docs/internals/replication.md`). `read_replication`
+//! parses them, and the engines, the replication shards and the failure detector use them.
 
-/// Longest time that a change waits for others to fill its batch while somebody waits for it, in milliseconds.
+/// Maximum time in milliseconds that a session update is delayed for batching when something is waiting for
+/// the update.
 pub const FLUSH_MS: u32 = 1;
-/// The same while nobody does: no peer forwards packets of sessions that are not its own, no packet here waits until peers
-/// hold its session.
+/// Maximum batching delay when nothing is waiting: no peer forwards packets of sessions that it does not own,
+/// and no local packet is held for a peer's acknowledgement.
 pub const GATHER_MS: u32 = 8;
-/// The same while, moreover, many sessions change: a batch costs its receiver more than its sessions do.
+/// Maximum batching delay when nothing is waiting and many sessions are changing. The receiver's overhead per
+/// batch exceeds its cost for the sessions in the batch.
 pub const GATHER_MANY_MS: u32 = 16;
-/// Longest time from a node's last heartbeat until it counts as dead, in milliseconds.
+/// Maximum time from a node's last heartbeat until it is declared dead, in milliseconds.
 pub const DETECTION_MS_MAX: u32 = 10_000;
-/// Bounds of the parking time that is not configured, in milliseconds.
+/// Bounds of the automatic `park_ms` value, in milliseconds.
 const PARK_MS: std::ops::RangeInclusive<u64> = 20..=200;
 
-/// Whether a flow's first packet waits until peers hold its session.
+/// Determines whether a flow's first packet is held until peers acknowledge its session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum SetupAck {
-    /// It does not wait.
+    /// Forward the packet immediately.
     #[default]
     None,
-    /// Until one peer has it.
+    /// Wait for one peer.
     One,
-    /// Until every connected peer has it.
+    /// Wait for all connected peers.
     All,
 }
 
 impl SetupAck {
-    /// As written in the file.
+    /// Returns the value as it is written in the policy.
     pub fn name(self) -> &'static str {
         match self {
             SetupAck::None => "none",
@@ -37,18 +40,18 @@ impl SetupAck {
     }
 }
 
-/// What becomes of a first packet that no peer acknowledged in time.
+/// The action for a first packet whose session was not acknowledged in time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum OnTimeout {
-    /// It is forwarded.
+    /// Forward the packet.
     #[default]
     Release,
-    /// It is dropped, and its session ends.
+    /// Drop the packet and end its session.
     Drop,
 }
 
 impl OnTimeout {
-    /// As written in the file.
+    /// Returns the value as it is written in the policy.
     pub fn name(self) -> &'static str {
         match self {
             OnTimeout::Release => "release",
@@ -57,30 +60,28 @@ impl OnTimeout {
     }
 }
 
-/// A set of protocol numbers.
+/// A set of IP protocol numbers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Protocols([u64; 4]);
 
 impl Protocols {
-    /// No protocol.
     pub const NONE: Protocols = Protocols([0; 4]);
-    /// Every protocol.
     pub const ALL: Protocols = Protocols([u64::MAX; 4]);
 
-    /// The set and one more. Returns whether it is new.
+    /// Inserts a protocol. Returns true if it was not already in the set.
     pub fn add(&mut self, protocol: u8) -> bool {
         let new = !self.holds(protocol);
         self.0[usize::from(protocol / 64)] |= 1 << (protocol % 64);
         new
     }
 
-    /// Whether the set holds a protocol.
+    /// Returns true if the set contains `protocol`.
     #[inline]
     pub fn holds(&self, protocol: u8) -> bool {
         self.0[usize::from(protocol / 64)] >> (protocol % 64) & 1 != 0
     }
 
-    /// Its protocols, ascending.
+    /// Returns the protocols in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = u8> + '_ {
         (0..=u8::MAX).filter(|p| self.holds(*p))
     }
@@ -89,22 +90,21 @@ impl Protocols {
 /// `[replication]`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReplicationSettings {
-    /// Time between two heartbeats.
     pub heartbeat_interval_ms: u32,
-    /// A node from which so many in a row were not heard is dead.
+    /// A node is declared dead after this many consecutive missed heartbeats.
     pub heartbeat_misses: u32,
-    /// Whether first packets wait for peers; a rule's own setting comes first.
+    /// Determines whether first packets wait for peers. A rule can override it.
     pub setup_ack: SetupAck,
-    /// How long they wait.
+    /// Maximum time that a first packet waits for acknowledgements.
     pub setup_ack_timeout_ms: u32,
-    /// What becomes of them then.
+    /// The action when that time expires.
     pub setup_ack_on_timeout: OnTimeout,
-    /// How long a packet without a session waits for it; 0: it does not; `None`: as the round trip to the
-    /// peers wants it.
+    /// How long a packet without a session is queued in case the session arrives from a peer. 0 disables
+    /// queueing. `None` derives the time from the round-trip time to the peers.
     pub park_ms: Option<u32>,
-    /// Protocols whose sessions peers are told of, where a rule does not say otherwise.
+    /// The protocols whose sessions are replicated, unless a rule overrides this.
     pub protocols: Protocols,
-    /// Age from which peers are told of a session.
+    /// Sessions are replicated only once they reach this age.
     pub min_age_s: u32,
 }
 
@@ -124,13 +124,14 @@ impl Default for ReplicationSettings {
 }
 
 impl ReplicationSettings {
-    /// Time from a node's last heartbeat until it counts as dead.
+    /// Returns the time from a node's last heartbeat until it is declared dead.
     pub fn detection_ms(&self) -> u32 {
         self.heartbeat_interval_ms.saturating_mul(self.heartbeat_misses)
     }
 
-    /// How long a packet without a session waits for it, with that round trip to the peers: if the file
-    /// does not say, twice the round trip and what a change waits at most, between 20 and 200 ms.
+    /// Returns how long a packet without a session is queued in case the session arrives from a peer. Unless
+    /// `park_ms` is set, this is twice the round-trip time plus the maximum batching delay, clamped to
+    /// between 20 and 200 ms.
     pub fn parking_ms(&self, round_trip_us: u64) -> u64 {
         match self.park_ms {
             Some(ms) => u64::from(ms),

@@ -1,34 +1,33 @@
-//! Sorted lists that are searched by cache lines.
+//! Cache-efficient search in sorted lists.
 //!
-//! Why it exists: a binary search among 200,000 values waits for memory up to 18 times in a row, and
-//! guesses as many branches wrong. A [`Tree`] whose nodes are one cache line wide (of IPv6 addresses
-//! four) waits five times at most. IPv4 addresses are few enough for [`Blocks`]: two tables lead to the
-//! few values near an address.
+//! A binary search of 200,000 values causes up to 18 consecutive cache misses and as many branch
+//! mispredictions. A [`Tree`] whose nodes fill one cache line (four for IPv6 addresses) waits for memory at
+//! most five times. The IPv4 address space is small enough for [`Blocks`], where two table lookups lead to
+//! the few values near an address.
 
-/// Values of a node.
+/// Number of values per tree node.
 const WIDE: usize = 16;
-/// A list shorter than this needs no tables.
+/// Shorter lists are searched without tables.
 const TABLES_MIN: usize = 256;
-/// So many values in a block of 65,536 addresses make it worth a table of its own. It takes 1 KiB.
+/// A /16 block with at least this many values gets its own second-level table, which takes 1 KiB.
 const TABLE_MIN: u32 = 16;
-/// Entries of a block's table: one for each block of 256 addresses, and one behind the last.
+/// Number of entries in a second-level table: one for each /24, plus an end marker.
 const ENTRIES: usize = 257;
 
-/// How a list of such values is searched.
+/// A search structure over a sorted list.
 pub(crate) trait Search<T> {
-    /// From values in ascending order.
+    /// Builds the structure from values in ascending order.
     fn new(values: Vec<T>) -> Self;
-    /// How many values are at or below this one.
+    /// Returns the number of values that are less than or equal to `value`.
     fn at_or_below(&self, value: T) -> usize;
 }
 
-/// What can be searched for.
+/// An integer type that can be used as a search key.
 pub(crate) trait Number: Copy + Ord {
-    /// How.
+    /// The search structure for this type.
     type Search: Search<Self> + std::fmt::Debug;
-    /// The greatest value.
     const MAX: Self;
-    /// The value behind this one.
+    /// Returns `self + 1`, or `None` on overflow.
     fn next(self) -> Option<Self>;
 }
 
@@ -45,8 +44,8 @@ macro_rules! number {
 }
 number!(u16: Tree<u16>, u32: Blocks, u128: Tree<u128>,);
 
-/// Each level holds the first value of every node of the level below it; the last level is the list
-/// itself.
+/// A static search tree. Each level has the first value of every node in the level below, and the last level
+/// is the list itself.
 #[derive(Debug)]
 pub(crate) struct Tree<T> {
     levels: Vec<Vec<[T; WIDE]>>,
@@ -69,14 +68,14 @@ impl<T: Number> Search<T> for Tree<T> {
         let mut found = 0;
         let mut node = 0;
         for level in &self.levels {
-            // What fills up a node above may look like one more node.
+            // Padding in the parent node may look like an additional child.
             let Some(last) = level.len().checked_sub(1) else { return 0 };
             node = node.min(last);
             let below = level[node].iter().fold(0u32, |sum, v| sum + u32::from(*v <= value)) as usize;
             found = node * WIDE + below;
             node = found.saturating_sub(1);
         }
-        // The last node is filled up with the greatest value.
+        // The last node is padded with the maximum value, which must not be counted.
         found.min(self.len)
     }
 }
@@ -94,20 +93,20 @@ fn nodes<T: Number>(values: impl Iterator<Item = T>) -> Vec<[T; WIDE]> {
     nodes
 }
 
-/// IPv4 addresses by their blocks of 65,536 and 256.
+/// A two-level index of IPv4 addresses by /16 and /24.
 #[derive(Debug)]
 pub(crate) struct Blocks {
     values: Vec<u32>,
-    /// For each block of 65,536: how many values are below it. Empty for a short list.
+    /// For each /16, the number of values below it. Empty for a short list.
     blocks: Vec<Block>,
-    /// For each block of 256 inside a block with many values: how many values are below it.
+    /// For each /24 in a densely populated /16, the number of values below it.
     tables: Vec<[u32; ENTRIES]>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Block {
     below: u32,
-    /// Its table plus one, or 0.
+    /// One plus the block's index in `tables`, or 0 if it has no table.
     table: u32,
 }
 
@@ -142,7 +141,7 @@ impl Search<u32> for Blocks {
 }
 
 impl Blocks {
-    /// The values among which those at or below this one end.
+    /// Returns the index range in `values` that must be searched for `value`.
     #[inline]
     fn near(&self, value: u32) -> (u32, u32) {
         let b = (value >> 16) as usize;
@@ -171,7 +170,7 @@ mod tests {
         }
     }
 
-    /// Goes red when a node or table is entered too early or too late, or what fills up a node counts.
+    /// Fails if the search enters the wrong node or table, or counts padding as values.
     #[test]
     fn every_value_and_its_neighbours_are_found() {
         for len in [0, 1, 2, 15, 16, 17, 255, 256, 257, 5000] {
@@ -181,7 +180,7 @@ mod tests {
                     let near = values.iter().flat_map(|v| [v - 1, *v, v.saturating_add(1)]);
                     let around: Vec<u32> = near.chain([0, u32::MAX]).collect();
                     check(&values, around.iter().copied());
-                    // The same at the upper end of the longer number line.
+                    // Repeat the check at the top of the 128-bit range.
                     let shift = |v: u32| u128::MAX - u128::from(u32::MAX - v);
                     let wide: Vec<u128> = values.iter().map(|v| shift(*v)).collect();
                     check(&wide, around.iter().map(|v| shift(*v)).chain([0]));

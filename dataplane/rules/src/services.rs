@@ -1,4 +1,4 @@
-//! What of the node itself a zone may reach: `services` of a `[[zone]]`.
+//! A zone's `services` setting: the services on the node itself that hosts in the zone may reach.
 
 use crate::addr::{Addr, ICMP_ECHO_PORT, proto};
 use crate::model::PolicyFile;
@@ -6,23 +6,21 @@ use crate::objects::{AddressRef, PortRange, Service, ServiceRef, Term, Zone};
 use ipnet::IpNet;
 use std::net::IpAddr;
 
-/// Something that only nodes themselves answer, so that rules do not know it.
+/// A service that only the nodes themselves provide. Rules cannot refer to it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NodeService {
-    /// Its name.
     pub name: &'static str,
-    /// Where it listens.
     pub at: ServicePlace,
 }
 
-/// Where a service listens.
+/// The protocols and ports on which a node service listens.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ServicePlace {
-    /// The same on all nodes.
+    /// Fixed protocols and ports, the same on all nodes.
     Terms(&'static [Term]),
-    /// Where the node listens for its cluster.
+    /// The node's configured cluster ports.
     Cluster,
-    /// Where it serves its metrics.
+    /// The node's configured metrics port.
     Metrics,
 }
 
@@ -34,33 +32,33 @@ const fn udp(first: u16, last: u16) -> Term {
     Term { protocol: proto::UDP, source: PortRange::ALL, destination: PortRange { first, last } }
 }
 
-/// Services beside the applications.
+/// The services that `services` accepts in addition to applications.
 pub const NODE_SERVICES: &[NodeService] = &[
     NodeService { name: "cluster", at: ServicePlace::Cluster },
     NodeService { name: "metrics", at: ServicePlace::Metrics },
     NodeService { name: "ospf", at: ServicePlace::Terms(&[whole(89)]) },
     NodeService { name: "pim", at: ServicePlace::Terms(&[whole(103)]) },
     NodeService { name: "vrrp", at: ServicePlace::Terms(&[whole(112)]) },
-    // One hop, its echoes, and several hops (RFC 5881 section 4, RFC 5883 section 5).
+    // Single-hop, echo and multihop BFD (RFC 5881 section 4, RFC 5883 section 5).
     NodeService { name: "bfd", at: ServicePlace::Terms(&[udp(3784, 3785), udp(4784, 4784)]) },
     NodeService { name: "traceroute", at: ServicePlace::Terms(&[udp(33434, 33534)]) },
 ];
 
-/// A TCP connection that somebody has to a program of the node itself.
+/// An inbound TCP connection to a program on the node itself.
 #[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 pub struct OwnConnection {
-    /// Zone that it comes from.
+    /// The client's zone.
     pub zone: String,
-    /// Who has it.
+    /// The client's address.
     pub source: IpAddr,
-    /// Port of the program.
+    /// The local port.
     pub port: u16,
-    /// Whether that is where the node serves its metrics.
+    /// True if the connection is to the node's metrics endpoint.
     pub is_metrics: bool,
 }
 
 impl PolicyFile {
-    /// Where a service listens; `None`: everything.
+    /// Returns the protocols and ports of a service, or `None` if it matches all traffic.
     pub fn service_place(&self, service: ServiceRef) -> Option<Place<'_>> {
         Some(match service {
             ServiceRef::Application(application) => Place::Terms(self.terms(application)?),
@@ -73,7 +71,7 @@ impl PolicyFile {
         })
     }
 
-    /// A service, as written.
+    /// Returns the name of a service as it is written in the policy.
     pub fn service_name(&self, service: ServiceRef) -> &str {
         match service {
             ServiceRef::Application(application) => self.application_name(application),
@@ -81,7 +79,7 @@ impl PolicyFile {
         }
     }
 
-    /// Whether a new connection like this one would be let in.
+    /// Returns true if the zone's `services` would permit a new connection like this one.
     pub fn lets_in(&self, connection: &OwnConnection) -> bool {
         let zone = self.zones.iter().find(|zone| *zone.name == *connection.zone);
         let Some(services) = zone.and_then(|zone| zone.services.as_ref()) else { return true };
@@ -103,31 +101,32 @@ impl PolicyFile {
     }
 }
 
-/// Where a service of a policy listens.
+/// The protocols and ports of a `services` entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Place<'a> {
-    /// At these ports, or by these protocols.
+    /// Fixed protocols and ports.
     Terms(&'a [Term]),
-    /// Where the node listens for its cluster.
+    /// The node's configured cluster ports.
     Cluster,
-    /// Where it serves its metrics.
+    /// The node's configured metrics port.
     Metrics,
 }
 
-/// Who in a zone may ping virtual addresses. What the node's own addresses answer is the kernel's to decide.
+/// The sources in a zone that may ping virtual addresses. Pings to the node's own addresses are left to the
+/// kernel.
 ///
-/// IPv4 and IPv6 are apart: an IPv6 prefix may hold the addresses that stand for IPv4.
+/// The families are stored separately, because an IPv6 prefix may cover the v4-mapped addresses.
 #[derive(Debug)]
 pub(crate) struct Pingers {
     v4: AddressRanges,
     v6: AddressRanges,
 }
 
-/// First and last addresses, in order and apart.
+/// Sorted, disjoint and inclusive address ranges.
 type AddressRanges = Box<[(Addr, Addr)]>;
 
 impl Pingers {
-    /// Those of a zone; `None`: everybody.
+    /// Returns the permitted sources of a zone, or `None` if the zone has no `services` list and permits all.
     pub(crate) fn of(file: &PolicyFile, zone: &Zone) -> Option<Pingers> {
         let services = zone.services.as_ref()?;
         let [v4, v6] = [proto::ICMP, proto::ICMPV6].map(|protocol| pingers(file, services, protocol));

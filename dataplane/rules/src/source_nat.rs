@@ -1,51 +1,50 @@
-//! `[[nat_pool]]` and `[[source_nat]]`: flows that leave with another source address.
+//! `[[nat_pool]]` and `[[source_nat]]`: rules that translate the source address of a flow.
 
 use crate::objects::{AddressRef, ZoneRef};
 use ipnet::Ipv4Net;
 use std::sync::Arc;
 
-/// Most tables of each kind in a policy: those of a new flow are looked at one after the other.
+/// Maximum number of NAT rules of each kind in a policy. They are searched linearly for each new flow.
 pub const NAT_TABLES_MAX: usize = 256;
-/// Most addresses of all pools together.
+/// Maximum total number of addresses in all pools.
 pub const NAT_ADDRESSES_MAX: usize = 65_536;
 
-/// A `[[nat_pool]]`: outside addresses to choose from.
+/// A `[[nat_pool]]`: a set of public addresses for source NAT.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NatPool {
-    /// Its name.
     pub name: Arc<str>,
-    /// Its addresses, all of each prefix.
+    /// The pool uses every address of these prefixes.
     pub addresses: Vec<Ipv4Net>,
-    /// A host's outside port leads to it from everywhere (RFC 4787, endpoint-independent filtering).
+    /// Lets any remote host reach an internal host through its mapped port (endpoint-independent filtering,
+    /// RFC 4787).
     pub full_cone: bool,
 }
 
-/// The source address that a flow leaves with.
+/// The translated source address of a flow.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum NatAddress {
-    /// Its own.
+    /// Keep the original address.
     Keep,
-    /// That of a redundancy group behind the port that it leaves by.
+    /// Use a redundancy group's virtual address on the egress interface.
     Group,
-    /// That of the interface that it leaves by.
+    /// Use the address of the egress interface.
     Interface,
-    /// One of a pool: index into [`PolicyFile::nat_pools`](crate::PolicyFile::nat_pools).
+    /// Use an address from the pool at this index in [`PolicyFile::nat_pools`](crate::PolicyFile::nat_pools).
     Pool(u16),
 }
 
 /// A `[[source_nat]]`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SourceNat {
-    /// Its name.
     pub name: Arc<str>,
-    /// Zone that the flow comes from.
+    /// The source zone to match.
     pub from: ZoneRef,
-    /// Zone that it leads to.
+    /// The destination zone to match.
     pub to: ZoneRef,
-    /// The source is in one of them.
+    /// The source address must match one of these entries.
     pub source: Vec<AddressRef>,
-    /// The destination is in one of them.
+    /// The destination address must match one of these entries.
     pub destination: Vec<AddressRef>,
-    /// What it leaves with.
+    /// The translated source address.
     pub address: NatAddress,
 }

@@ -13,7 +13,7 @@ const LAST_ACK_S: u32 = 2;
 /// `tcp.time_wait` in compiled form (J6).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TimeWait {
-    /// A closed session has this class.
+    /// A closed session gets this timeout class.
     Class(ClassId),
     /// A closed session keeps its service class.
     Ageout,
@@ -22,38 +22,39 @@ pub enum TimeWait {
 /// `[tcp]` and `[mss]` in compiled form (J4 to J8).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct TcpPolicy {
-    /// Until the handshake completes (J4).
+    /// Timeout class until the handshake completes (J4).
     pub initial: ClassId,
-    /// After the second FIN (J6).
+    /// Timeout after the second FIN (J6).
     pub time_wait: TimeWait,
-    /// After the last ACK of a close (J6): 2 s.
+    /// Timeout class after the last ACK of a close: 2 s (J6).
     pub last_ack: ClassId,
     /// `time_wait` counts from the first FIN (J6).
     pub half_close_time_wait: bool,
-    /// A valid RST ends the session at once (J5).
+    /// A valid RST ends the session immediately (J5).
     pub rst_invalidate: bool,
-    /// The completed close ends the session at once (J6).
+    /// A completed FIN exchange ends the session immediately (J6).
     pub fin_invalidate: bool,
-    /// A first packet that is no SYN is dropped (J7).
+    /// Drop a first packet that is not a SYN (J7).
     pub syn_check: bool,
-    /// Payload before the handshake is done is dropped (J7).
+    /// Drop payload sent before the handshake completes (J7).
     pub strict_syn_check: bool,
-    /// A segment outside its window is dropped (J7).
+    /// Drop out-of-window segments (J7).
     pub sequence_check: bool,
-    /// A RST outside its window is dropped (J7).
+    /// Drop out-of-window RSTs (J7).
     pub rst_sequence_check: bool,
-    /// Some rule answers a TCP packet that belongs to no session: by `tcp_rst` (J7), or by `reject` (J1).
+    /// True if any enabled rule replies to TCP packets without a session, through `tcp_rst` (J7) or `reject`
+    /// (J1).
     pub answers_strays: bool,
-    /// Largest MSS option that a SYN passes on (J8).
+    /// The value to which the MSS option of SYNs is clamped (J8).
     pub mss_max: Option<u16>,
-    /// As `syn_check`, for packets that come out of a tunnel (J7).
+    /// Like `syn_check`, for packets from a tunnel (J7).
     pub syn_check_in_tunnel: bool,
-    /// Largest MSS option of a SYN into or out of a tunnel; `None`: as `mss_max` says (J8).
+    /// MSS clamp for SYNs that enter or leave a tunnel. `None` falls back to `mss_max` (J8).
     pub mss_tunnel: Option<u16>,
 }
 
 impl TcpPolicy {
-    /// Every class that a TCP state has.
+    /// Returns the timeout classes of the TCP states.
     pub(crate) fn classes(&self) -> impl Iterator<Item = ClassId> + use<> {
         let time_wait = match self.time_wait {
             TimeWait::Class(class) => Some(class),

@@ -1,14 +1,14 @@
-//! Idle timeouts: which one a session has, and what set it (J2, J3, J4, J6, F1 to F7).
+//! Idle timeout classes: a session's timeout and the setting that it came from (J2, J3, J4, J6, F1 to F7).
 
-/// Longest timeout in seconds that any setting takes (J2, J3, F1, F2): 32 days.
+/// Maximum value of any timeout setting in seconds, which is 32 days (J2, J3, F1, F2).
 pub const TIMEOUT_S_MAX: u32 = 2_764_800;
 
-/// What set a session's timeout, in the order of F5 and with the TCP states of J4 and J6.
-/// `session show` prints it.
+/// The setting that determined a session's timeout, as printed by `session show`. The variants follow the
+/// precedence of F5, and then the TCP states of J4 and J6.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, serde::Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum TimeoutSource {
-    /// `inactivity_timeout` of an application written in the policy (J3, F5).
+    /// The `inactivity_timeout` of an application defined in the policy (J3, F5).
     Application,
     /// `session_ttl` of the rule (F5).
     Rule,
@@ -16,9 +16,9 @@ pub enum TimeoutSource {
     PortEntry(u16),
     /// `session_ttl.default` (F1).
     SessionTtlDefault,
-    /// A predefined application's own (J3).
+    /// The timeout of a predefined application (J3).
     PredefinedApplication,
-    /// The protocol's (J2).
+    /// The protocol's default timeout (J2).
     Protocol,
     /// `timeouts.icmp_reply`: an ICMP query that was answered (J2).
     IcmpReply,
@@ -28,21 +28,20 @@ pub enum TimeoutSource {
     TcpTimeWait,
     /// Two seconds after the last ACK of a close (J6).
     TcpLastAck,
-    /// Another node's earlier policy: it holds until the next packet (F7).
+    /// A timeout from an earlier policy on another node. It applies until the session's next packet (F7).
     EarlierPolicy,
 }
 
-/// What a session must have left of its timeout while ageing is aggressive; with less it is over (J21, J22).
+/// During aggressive ageing, a session ends when less than this much of its timeout remains (J21, J22).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Cutoff {
-    /// So many seconds.
     Seconds(u32),
-    /// So much of its own timeout.
+    /// A percentage of the session's timeout.
     Percent(u8),
 }
 
 impl std::fmt::Display for Cutoff {
-    /// As the policy file writes it.
+    /// Formats the cutoff as it is written in the policy.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Cutoff::Seconds(s) => write!(f, "{s}s"),
@@ -51,28 +50,30 @@ impl std::fmt::Display for Cutoff {
     }
 }
 
-/// While ageing is aggressive nobody is expected to answer faster than this, in milliseconds (J21): handshakes and active
-/// sessions go on.
+/// Aggressive ageing never shortens a timeout below this many milliseconds, so that handshakes and active
+/// sessions survive (J21).
 pub const AGGRESSIVE_MS_MIN: u64 = 3_000;
 
-/// One timeout class: sessions of a class age alike. An ageing epoch is one cutoff for each.
+/// A timeout class. All sessions of a class age in the same way, and an ageing epoch applies one cutoff to
+/// each class.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct TimeoutClass {
     /// Idle time after which the session ends, in milliseconds; `None` is `never` (F6).
     pub timeout_ms: Option<u64>,
-    /// What set it.
+    /// The setting that the timeout came from.
     pub source: TimeoutSource,
-    /// A cutoff of its own (J22); `None`: `aging.early_ageout`.
+    /// A class-specific cutoff (J22). `None` uses `aging.early_ageout`.
     pub early: Option<Cutoff>,
 }
 
 impl TimeoutClass {
-    /// What stands in for a `never` class beyond the share of the table that it may take (F6).
+    /// Returns the finite class that replaces this `never` class once `never` sessions exceed their share of
+    /// the table (F6).
     pub(crate) fn fallback(self) -> TimeoutClass {
         TimeoutClass { timeout_ms: Some(u64::from(TIMEOUT_S_MAX) * 1000), source: self.source, early: None }
     }
 
-    /// Idle time in milliseconds after which the session ends while ageing is aggressive; `None` is `never`.
+    /// Returns the idle timeout in milliseconds during aggressive ageing, or `None` for `never`.
     #[inline]
     pub fn aggressive_ms(&self, early_ageout_s: u32) -> Option<u64> {
         let timeout_ms = self.timeout_ms?;
@@ -88,8 +89,8 @@ impl TimeoutClass {
 mod tests {
     use super::*;
 
-    /// Goes red with the vendor's literal rule (no floor), with a percentage of something else than the own timeout, or
-    /// when `never` ends.
+    /// Fails if the minimum timeout is missing (as in the vendor's literal rule), if a percentage is not
+    /// relative to the class's own timeout, or if a `never` session expires.
     #[test]
     fn j21_j22_how_long_a_session_may_idle_while_ageing_is_aggressive() {
         use Cutoff::{Percent, Seconds};
@@ -97,7 +98,7 @@ mod tests {
             (Some(1800), None, Some(1_780_000)),
             (Some(60), None, Some(40_000)),
             (Some(21), None, Some(3_000)),
-            // A handshake: its whole timeout is the cutoff.
+            // A handshake, whose entire timeout equals the cutoff.
             (Some(20), None, Some(3_000)),
             (Some(4), None, Some(3_000)),
             (Some(2), None, Some(2_000)),

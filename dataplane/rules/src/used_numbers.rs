@@ -1,30 +1,27 @@
-//! Which numbers of names and timeouts sessions have.
+//! Tracks the IDs of names and timeout classes that sessions use.
 
-/// What is numbered.
+/// A kind of ID.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum NumberKind {
-    /// Zones.
     Zone,
-    /// Rules.
     Rule,
-    /// Applications.
     Application,
-    /// Timeout classes.
+    /// A timeout class.
     Class,
 }
 
 impl NumberKind {
-    /// All kinds, by number.
+    /// All kinds, in discriminant order.
     pub const ALL: [NumberKind; 4] =
         [NumberKind::Zone, NumberKind::Rule, NumberKind::Application, NumberKind::Class];
 }
 
-/// A bit for each number.
+/// A bitmap of used IDs for each kind.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct UsedNumbers([Vec<u64>; NumberKind::ALL.len()]);
 
 impl UsedNumbers {
-    /// A session has that number.
+    /// Marks an ID as used by a session.
     pub fn note(&mut self, kind: NumberKind, number: u32) {
         let (words, word) = (&mut self.0[kind as usize], number as usize / 64);
         if words.len() <= word {
@@ -33,12 +30,12 @@ impl UsedNumbers {
         words[word] |= 1 << (number % 64);
     }
 
-    /// Whether one has.
+    /// Returns true if the ID is marked as used.
     pub fn has(&self, kind: NumberKind, number: u32) -> bool {
         self.0[kind as usize].get(number as usize / 64).is_some_and(|word| word & (1 << (number % 64)) != 0)
     }
 
-    /// Adds those of another part of the table.
+    /// Merges in the IDs used by another shard of the session table.
     pub fn add(&mut self, part: &UsedNumbers) {
         for (sum, part) in self.0.iter_mut().zip(&part.0) {
             sum.resize(sum.len().max(part.len()), 0);

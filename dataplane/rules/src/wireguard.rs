@@ -1,4 +1,5 @@
-//! `[wireguard]` and `[[wireguard.peer]]`: devices and sites with stock WireGuard at the tunnel gateway.
+//! `[wireguard]` and `[[wireguard.peer]]`: the settings for devices and sites that connect with standard
+//! WireGuard.
 
 use crate::GroupId;
 use data_encoding::BASE64;
@@ -9,78 +10,74 @@ use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 use std::sync::Arc;
 
-/// Longest packet that every tunnel carries: what IPv6 asks for (RFC 8200 section 5).
+/// The MTU that every tunnel supports, which is the IPv6 minimum (RFC 8200 section 5).
 pub const TUNNEL_MTU: u16 = 1280;
-/// Longest that a peer may be given: with the headers of IPv4 around it, it fills an Ethernet frame.
+/// Maximum MTU of a peer. With IPv4 encapsulation, a packet of this size fills an Ethernet frame.
 pub const PEER_MTU_MAX: u16 = 1440;
 
 /// `[wireguard]`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WireGuardSettings {
-    /// Peers reach the gateway at this group's addresses.
+    /// The redundancy group on whose virtual addresses the gateway listens.
     pub group: GroupId,
-    /// The UDP port there.
+    /// The UDP port on which the gateway listens.
     pub port: u16,
-    /// The port behind whose virtual address the other nodes reach the peers.
+    /// Name of the interface on which standby nodes forward traffic for peers to the group's virtual address.
     pub inside: Arc<str>,
-    /// The gateway's. A node with another private key does not serve.
+    /// The gateway's public key. A node whose private key does not match does not serve WireGuard.
     pub public_key: PublicKey,
-    /// Where new peers get their addresses from.
+    /// The prefixes from which new peers are assigned addresses.
     pub pool: Vec<IpNet>,
-    /// Of peers that name none.
+    /// The default MTU of peers.
     pub mtu: u16,
-    /// For the files of new peers: where they find the gateway.
+    /// The gateway's endpoint, for generated peer configuration files.
     pub endpoint: Option<Endpoint>,
-    /// For those files: what goes into the tunnel. Empty: everything.
+    /// The destinations to route into the tunnel, for generated peer configuration files. Empty means all.
     pub routes: Vec<IpNet>,
-    /// For those files: who is asked for names.
+    /// DNS servers, for generated peer configuration files.
     pub dns: Vec<IpAddr>,
-    /// In file order. Their names and keys differ, and their prefixes do not overlap.
+    /// The peers in file order. Names and keys are unique, and the peers' prefixes do not overlap.
     pub peers: Vec<Arc<WireGuardPeer>>,
 }
 
 /// A `[[wireguard.peer]]`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WireGuardPeer {
-    /// Its name.
     pub name: Arc<str>,
-    /// What it is known by.
+    /// The key that identifies the peer.
     pub public_key: PublicKey,
-    /// What both sides have beside their keys.
     pub preshared_key: PresharedKey,
-    /// What it may send from, and what is routed to it.
+    /// The prefixes that the peer may send from and that are routed to it.
     pub allowed: Vec<IpNet>,
-    /// Where it is called while nobody knows better.
+    /// The address to which the gateway sends handshake initiations until it learns the peer's current
+    /// address.
     pub endpoint: Option<Endpoint>,
-    /// It hears from the gateway at least so often, in seconds; 0: only when there is something to say.
+    /// Persistent keepalive interval in seconds. 0 disables it.
     pub keepalive_s: u32,
-    /// The zone that it is in.
     pub zone: Arc<str>,
-    /// Longest packet that goes into its tunnel.
+    /// Size in bytes of the largest packet that can enter the peer's tunnel.
     pub mtu: u16,
 }
 
 /// `preshared_key` of a peer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum PresharedKey {
-    /// It has none.
     None,
-    /// This one.
     Known(SecretKey),
-    /// It has one that the text hides or seals: no handshake succeeds.
+    /// The key is redacted or sealed in the policy text, so no handshake can succeed.
     Hidden,
 }
 
-/// A public key of Curve25519. Written in Base64, as `wg` does.
+/// A Curve25519 public key. Its text form is Base64, as in `wg`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub struct PublicKey(pub [u8; 32]);
 
-/// A private or a preshared key. Nothing shows it but [`SecretKey::reveal`].
+/// A private or preshared key. Only [`SecretKey::reveal`] formats its value.
 #[derive(Clone, PartialEq, Eq)]
 pub struct SecretKey(pub [u8; 32]);
 
-/// A text is no key.
+/// The error for text that is not a valid key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("a WireGuard key is 44 Base64 characters, ending in `=`")]
 pub struct NoKey;
@@ -124,7 +121,7 @@ impl fmt::Debug for PublicKey {
 }
 
 impl SecretKey {
-    /// In Base64, for a file.
+    /// Returns the key in Base64, for writing to a file.
     pub fn reveal(&self) -> String {
         BASE64.encode(&self.0)
     }
@@ -144,12 +141,12 @@ impl fmt::Debug for SecretKey {
     }
 }
 
-/// Where one side of a tunnel is found.
+/// The address of one side of a tunnel.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Endpoint {
-    /// At this address and UDP port.
+    /// An IP address and UDP port.
     Address(SocketAddr),
-    /// At the addresses of this host, and that port.
+    /// A host name and UDP port.
     Name(Arc<str>, u16),
 }
 
@@ -163,7 +160,7 @@ impl fmt::Display for Endpoint {
 }
 
 impl WireGuardSettings {
-    /// All that is routed to tunnels: the pools, and what peers have.
+    /// Returns all prefixes that are routed to tunnels: the pools and the peers' allowed prefixes.
     pub fn prefixes(&self) -> impl Iterator<Item = IpNet> {
         self.pool.iter().chain(self.peers.iter().flat_map(|peer| &peer.allowed)).copied()
     }

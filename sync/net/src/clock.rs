@@ -1,8 +1,8 @@
-//! Two clocks: one that nobody sets, for everything that must notice that it stood still, and the time of day, for
-//! certificates.
+//! Two clocks: a monotonic clock that includes suspended time, for code that must notice a pause, and the
+//! wall clock, for certificates.
 //!
-//! [`std::time::Instant`], and with it every timer and timeout, stops while the machine is suspended. A node that woke up by
-//! it would believe that nothing had happened since.
+//! [`std::time::Instant`] stops while the machine is suspended, and so do all timers and timeouts. A node
+//! that relied on it would resume as if no time had passed.
 
 use rustix::time::{ClockId, clock_gettime};
 use rustls::pki_types::UnixTime;
@@ -11,26 +11,26 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// Time since the machine was booted, suspended or not. Nobody sets it.
+/// Returns the time since the machine started, including time spent suspended. This clock cannot be set.
 pub fn since_boot() -> Duration {
     let now = clock_gettime(ClockId::Boottime);
     Duration::new(u64::try_from(now.tv_sec).unwrap_or(0), u32::try_from(now.tv_nsec).unwrap_or(0))
 }
 
-/// The time of day, by which certificates begin and end. All clones are the same clock.
+/// The wall clock that is used for certificate validity. All clones share the same offset.
 #[derive(Clone, Default, Debug)]
 pub struct DayClock {
     ahead_s: Arc<AtomicI64>,
 }
 
 impl DayClock {
-    /// Unix time in seconds.
+    /// Returns the Unix time in seconds.
     pub fn unix_s(&self) -> u64 {
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
         since.as_secs().saturating_add_signed(self.ahead_s.load(Ordering::Relaxed))
     }
 
-    /// Makes it wrong by so many seconds, as a machine's clock may be: for tests.
+    /// Sets the clock's offset in seconds, to simulate clock skew in tests.
     pub fn set_ahead(&self, ahead_s: i64) {
         self.ahead_s.store(ahead_s, Ordering::Relaxed);
     }
@@ -47,13 +47,14 @@ mod tests {
     use super::*;
     use std::process::Command;
 
-    /// What the kernel's two clocks differ by in a test's own time namespace: as after so long a suspend.
+    /// Offset between `CLOCK_BOOTTIME` and `CLOCK_MONOTONIC` in the test's time namespace, which simulates a
+    /// suspend of this length.
     const SUSPENDED_S: u64 = 100_000_000;
     const INSIDE: &str = "TIDEGATE_TEST_SUSPENDED";
 
     #[test]
     fn the_time_of_a_suspend_counts() {
-        // Red by CLOCK_MONOTONIC.
+        // Fails if `since_boot` uses `CLOCK_MONOTONIC`.
         if std::env::var_os(INSIDE).is_some() {
             assert!(since_boot().as_secs() > SUSPENDED_S);
             return;

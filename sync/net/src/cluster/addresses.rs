@@ -1,7 +1,8 @@
-//! Where other members reach this one. After a start with other addresses in `cluster.listen` they hear of those.
+//! The addresses that this member advertises to its peers. If the member starts with new addresses in
+//! `cluster.listen`, it announces them to the cluster.
 //!
-//! Not where a translation stands between: there the addresses of the configuration are none that others could use. That
-//! none does is known once this machine itself had all addresses that the member advertised.
+//! This does not apply behind NAT, where peers cannot use the listen addresses. The member knows that there
+//! is no NAT once all its advertised addresses have been local to this machine.
 
 use super::propose;
 use crate::files;
@@ -14,12 +15,12 @@ use std::time::Duration;
 use tidegate_sync::cluster::{Command, Outcome};
 use tokio::time::sleep;
 
-/// How long the cluster may take to agree.
+/// Timeout for committing the new addresses.
 const WITHIN: Duration = Duration::from_secs(30);
-/// Pause before it is asked again.
+/// Delay before retrying the proposal.
 const AGAIN: Duration = Duration::from_secs(5);
 
-/// Decides at a start where this member is reached from now on.
+/// Decides at startup which addresses to advertise, and saves them in the identity if they changed.
 pub(super) fn settle(directory: &Directory, identity: &mut Identity, listen: &[SocketAddr]) {
     let is_own = are_own(directory, identity, listen);
     let any_here = identity.addresses.iter().any(endpoint::is_here);
@@ -38,7 +39,8 @@ pub(super) fn settle(directory: &Directory, identity: &mut Identity, listen: &[S
     }
 }
 
-/// Whether no translation stands between; kept once it is known.
+/// Returns true if this member is known not to be behind NAT. A positive result is persisted in a marker
+/// file.
 pub(super) fn are_own(directory: &Directory, identity: &Identity, listen: &[SocketAddr]) -> bool {
     let mark = directory.path().join(OWN_ADDRESSES);
     if mark.exists() {
@@ -55,8 +57,8 @@ pub(super) fn are_own(directory: &Directory, identity: &Identity, listen: &[Sock
     are_own
 }
 
-/// The addresses of the configuration, if they take the place of the advertised ones: none of those is left (`any_here`), or
-/// more were added.
+/// Returns the listen addresses if they should replace the advertised ones. That is the case if no advertised
+/// address is local any more (`any_here` is false), or if `listen` only adds addresses.
 fn changed(
     advertised: &[SocketAddr],
     listen: &[SocketAddr],
@@ -68,7 +70,8 @@ fn changed(
     (is_own && usable && (adds || !any_here)).then(|| listen.to_vec())
 }
 
-/// Tells the cluster where this member is reached, until it knows.
+/// Proposes this member's addresses whenever the cluster state has different ones, and retries until they are
+/// committed.
 pub(super) async fn advertise(shared: Arc<MemberShared>) {
     let mut state = shared.state.subscribe();
     loop {
@@ -108,8 +111,8 @@ mod tests {
 
     #[test]
     fn new_addresses_take_the_place_of_those_that_are_gone() {
-        // Ask for no mark, and a member behind a translation tells its private address; ask only whether the list is
-        // another one, and so does one whose port is translated.
+        // Without the marker check, a member behind NAT would advertise its private address. So would a
+        // member with a translated port, if any difference between the lists were enough.
         let at = |list: &[&str]| list.iter().map(|a| a.parse().unwrap()).collect::<Vec<SocketAddr>>();
         let (old, new) = (at(&["10.0.0.2:7400"]), at(&["10.0.0.22:7400"]));
         assert_eq!(changed(&old, &new, true, false), Some(new.clone()));

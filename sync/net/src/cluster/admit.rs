@@ -1,7 +1,8 @@
-//! Joining, from the side of the member that is asked.
+//! The server side of joining a cluster.
 //!
-//! The admission is one commit (the token is used, the node is a learner). It is idempotent by the key of
-//! the certificate request: asked again, because an answer was lost, it gives the same id.
+//! An admission is a single Raft commit, which consumes the token and adds the node as a learner. It is
+//! idempotent for the key in the certificate request, so a retry after a lost response yields the same node
+//! ID.
 
 use super::join::{ANSWER, Admission, Admitted, JoinAnswer};
 use super::{MembershipState, ProposeError, antedate, certificate, propose};
@@ -25,12 +26,12 @@ use tidegate_sync::codec;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-/// Joins at the same time; more are told to come back.
+/// Limits concurrent joins. Further clients are asked to retry.
 static JOINS: Semaphore = Semaphore::const_new(8);
-/// Times that an admission is proposed again because another node got the id first.
+/// Maximum number of attempts at an admission when other joining nodes take the proposed ID first.
 const RACES: usize = 20;
 
-/// One connection of somebody who shows no certificate: one request, one answer.
+/// Serves one request on a connection without a client certificate, then closes the connection.
 pub(crate) async fn serve(shared: &Arc<MemberShared>, connection: &Connection, place: &LobbyPlace) {
     let from = connection.remote_address();
     let served = tokio::select! {
@@ -48,7 +49,7 @@ pub(crate) async fn serve(shared: &Arc<MemberShared>, connection: &Connection, p
     connection.close(Close::Done.code(), b"");
 }
 
-/// One request and its answer. A caller that is too slow is given up.
+/// Reads one request and sends the response. Gives up on a client that is too slow.
 async fn exchange(
     shared: &Arc<MemberShared>,
     connection: &Connection,
@@ -74,12 +75,12 @@ async fn exchange(
             Err(_) => return Ok(()),
         },
     };
-    // An answer that is lost now is asked for again.
+    // Eviction is safe again, because the client retries if the response is lost.
     place.protect(false);
     let told = timeout(HANDSHAKE, async {
         frame::write_message(&mut send, kind, &answer).await?;
         let _ = send.finish();
-        // Until it was read.
+        // Wait until the client has received the response.
         let _ = send.stopped().await;
         Ok(())
     });
@@ -146,10 +147,10 @@ async fn admit(
         Ok(node) => node,
         Err(answer) => return answer,
     };
-    // The leader's answer may be here before the entry was applied.
+    // The leader's response may arrive before the entry is applied locally.
     let mut state = shared.state.subscribe();
     let _ = timeout(Duration::from_secs(5), state.wait_for(|s| s.members.contains_key(&node))).await;
-    // The cluster may have raised its format since the request was judged.
+    // The cluster format may have been raised since the request was validated.
     if let Err(why) = common_version(shared, versions) {
         let _ = propose::propose(shared, Command::Remove { node }, "the cluster", ANSWER / 2).await;
         return JoinAnswer::Version(why);
@@ -166,7 +167,8 @@ fn full_members(shared: &MemberShared) -> Vec<SocketAddr> {
     full.flat_map(|m| m.addresses.iter().copied()).take(32).collect()
 }
 
-/// A stranger's guesses cost the cluster no commit. A token that is not known here may have been made a moment ago.
+/// Checks the token's secret before anything is proposed, so that guessing cannot cause Raft commits. An
+/// unknown token may have just been created, so it is checked again after a linearizable read.
 async fn check_token_secret(shared: &Arc<MemberShared>, request: &Admission) -> Result<(), JoinAnswer> {
     let judge = |state: &ClusterState| match state.tokens.get(&request.token) {
         None => Err(ProposalRefusal::UnknownToken),
@@ -185,12 +187,14 @@ async fn check_token_secret(shared: &Arc<MemberShared>, request: &Admission) -> 
     judged.map_err(JoinAnswer::Refused)
 }
 
-/// What needs no agreement; the rest is checked when the entry is applied. Returns SHA-256 of the key.
+/// Runs the checks that need no consensus, and returns the SHA-256 of the requested key. The remaining checks
+/// run when the log entry is applied.
 fn check(shared: &MemberShared, request: &Admission) -> Result<[u8; 32], JoinAnswer> {
     let invalid = |why: String| Err(JoinAnswer::Invalid(why));
     check_name(&request.name).map_err(JoinAnswer::Invalid)?;
     check_addresses(&request.addresses).map_err(JoinAnswer::Invalid)?;
-    // For a wrong role the token is not used up. A token that is not known here yet is left to the log.
+    // A role mismatch must not consume the token. A token that is not known locally yet is checked when the
+    // entry is applied.
     if let Some(token) = shared.state.borrow().tokens.get(&request.token)
         && token.role != request.role
     {
@@ -203,7 +207,8 @@ fn check(shared: &MemberShared, request: &Admission) -> Result<[u8; 32], JoinAns
     tls::request_key(&request.csr).or_else(invalid)
 }
 
-/// The commit. Another node that joins at the same moment may get the id: then with the next.
+/// Commits the admission and returns the new node's ID. Retries with the next ID if a concurrent join takes
+/// the proposed one.
 async fn redeem(
     shared: &Arc<MemberShared>,
     request: &Admission,
@@ -239,7 +244,7 @@ async fn redeem(
     ))
 }
 
-/// Certificate, and what else a new member gets.
+/// Issues the new member's certificate and builds the response.
 fn welcome(
     shared: &Arc<MemberShared>,
     request: &Admission,
@@ -253,7 +258,8 @@ fn welcome(
     let issued = certificate::issue(shared, &request.csr, node, &member.name)?;
     let task = shared.clone();
     let not_after_unix_s = issued.not_after_unix_s();
-    // For the record only: the node is in already, and tells again when it renews.
+    // The expiry date is only informational. The node has already joined, and reports the date again when it
+    // renews.
     shared.spawn(async move {
         let command = Command::Certify { node, key_sha256, not_after_unix_s };
         if let Err(error) = propose::propose(&task, command, "the cluster", ANSWER).await {
@@ -288,7 +294,7 @@ mod tests {
         for good in ["a", "fw-1.example", "N_2"] {
             assert_eq!(check_name(good), Ok(()));
         }
-        // Numbers alone are ids, so a name begins with a letter.
+        // A number would be taken for a node ID, so a name must start with a letter.
         for bad in ["", "1", "-a", "a b", "a\n", "ä", &"x".repeat(64)] {
             assert!(check_name(bad).is_err(), "{bad:?}");
         }

@@ -1,4 +1,4 @@
-//! What this node answers to its peers' questions.
+//! Handlers for RPC requests from peers.
 
 use super::MembershipState;
 use super::new_ca;
@@ -12,10 +12,10 @@ use std::time::Duration;
 use tidegate_sync::cluster::{Command, Member, NodeId, Proposal, Role};
 use tokio::time::timeout;
 
-/// Longest that a peer may let this node wait for its engines.
+/// Upper bound on the timeout that a peer may specify in a request.
 const WAIT: Duration = Duration::from_secs(60);
 
-/// Answers `from`'s question.
+/// Authorises and handles a request from the member `from`.
 pub(crate) async fn answer(shared: &Arc<MemberShared>, from: NodeId, request: RpcRequest) -> RpcAnswer {
     let member = shared.state.borrow().members.get(&from).cloned();
     let Some(member) = member else {
@@ -49,13 +49,14 @@ pub(crate) async fn answer(shared: &Arc<MemberShared>, from: NodeId, request: Rp
     }
 }
 
-/// What a witness needs to ask: for its own certificate and addresses, and how the others are.
+/// Returns true for the requests that a witness may make. A witness needs them to maintain its own
+/// certificate and addresses, and to query the status of other members.
 fn is_for_witnesses(request: &RpcRequest) -> bool {
     matches!(request, RpcRequest::Propose(_) | RpcRequest::Report | RpcRequest::Sign { .. })
 }
 
-/// Whether a peer may ask for that. Its name stands in the history, so it can only speak for itself; what
-/// the cluster itself proposes comes from its leader's own thread.
+/// Checks that a peer may submit a proposal. A peer may only propose in its own name, because that name is
+/// recorded in the history. Internal commands must come from the leader's own Raft thread.
 fn may_propose(from: NodeId, member: &Member, proposal: &Proposal) -> Result<(), String> {
     let full = member.role == Role::Node;
     if proposal.via != from {
@@ -93,7 +94,8 @@ fn may_propose(from: NodeId, member: &Member, proposal: &Proposal) -> Result<(),
     }
 }
 
-/// Waits until this node's engines enforce a revision or a newer one.
+/// Waits until this node's engines enforce `revision` or a newer one. Fails on timeout, or if the local
+/// revision has a different digest.
 pub(crate) async fn wait_enforced(
     shared: &MemberShared,
     revision: u32,
@@ -142,7 +144,7 @@ mod tests {
 
     #[test]
     fn a_peer_proposes_only_in_its_own_name_and_right() {
-        // Each line is red without its arm in `may_propose`.
+        // Each rejection below depends on one check in `may_propose`.
         let may = |role, proposal: Proposal| may_propose(NodeId(2), &member(role), &proposal).is_ok();
         let confirm = || Command::ConfirmPolicy { revision: 1 };
         assert!(may(Role::Node, asked(2, "root", confirm())));
@@ -184,8 +186,8 @@ mod tests {
             )
         ));
     }
-    /// Every command, about `node` where it is about one. The match is there for its completeness: a new command does not
-    /// compile before it stands here.
+    /// Returns one instance of every command, referring to `node` where applicable. The exhaustive match
+    /// stops compiling when a command is added, as a reminder to extend the list.
     fn every_command(node: NodeId) -> Vec<Command> {
         let all = vec![
             Command::CreateToken {
@@ -247,8 +249,9 @@ mod tests {
 
     #[test]
     fn a_witness_asks_for_nothing_but_what_is_its_own() {
-        // Its certificate may send these, and its own socket ends in the same `Command::is_about`. Let one more through, and
-        // whoever has the least trusted machine can use it.
+        // These are the only commands that a witness's certificate may send. Its local socket is restricted
+        // by the same `Command::is_about`. Any further command would be available to whoever controls the
+        // least trusted machine.
         let witness = NodeId(2);
         let allowed = |about| {
             let asked = every_command(about).into_iter().filter(|command| {
@@ -274,7 +277,8 @@ mod tests {
             (RpcRequest::Sign { csr: vec![] }, true),
             (RpcRequest::HoldCa(offer), false),
         ] {
-            // A new request does not compile before it stands in the list above.
+            // The exhaustive match stops compiling when a request is added, as a reminder to extend the list
+            // above.
             match request {
                 RpcRequest::Propose(_)
                 | RpcRequest::WaitEnforced { .. }

@@ -1,9 +1,10 @@
-//! A certificate that is good from later on only, because a clock was ahead when it was issued: as soon as the clock is
-//! right, it is issued anew for the same key and until the same end, good from now.
+//! Reissues a certificate that is not valid yet because a clock was ahead when it was issued. Once the clock
+//! is correct, the certificate is replaced by one with the same key and expiry that is valid now.
 //!
-//! A full member does that itself. A witness, which has no CA key, asks a full member. Its certificate lets it into no
-//! connection between members, so it asks as a joining node does, without one. That is safe: a certificate is no secret,
-//! and the new one is of use only to who has the key. Nothing of it is agreed on, so it needs no quorum.
+//! A firewall node reissues its own certificate. A witness has no CA key and must ask a firewall node.
+//! Members reject the witness's current certificate, so it connects without one, like a joining node. This is
+//! safe because certificates are public, and the new one is useless without the private key. Nothing is
+//! written to the Raft log, so no quorum is needed.
 
 use super::{RotateError, certificate, join};
 use crate::member::shared::MemberShared;
@@ -16,10 +17,10 @@ use std::sync::Arc;
 use tidegate_sync::cluster::{NodeId, Role};
 use tidegate_sync::codec;
 
-/// What a member answers: the new certificate (DER), or why there is none.
+/// The new certificate in DER format, or the reason for the refusal.
 type AntedateAnswer = Result<Vec<u8>, String>;
 
-/// Makes this node's certificate good from now.
+/// Replaces this node's certificate with one that is valid now.
 pub(crate) async fn antedate(shared: &Arc<MemberShared>) -> Result<(), RotateError> {
     let _one = shared.renewing.lock().await;
     let Credentials { certificate, key, .. } =
@@ -53,7 +54,7 @@ fn issue(
     ca.antedate(certificate, name, shared.options.clock.unix_s()).map_err(|e| e.to_string())
 }
 
-/// Asks full members in turn.
+/// Requests a reissued certificate from each firewall node in turn, until one succeeds.
 async fn ask(shared: &Arc<MemberShared>, certificate: &NodeCertificate) -> Result<NodeCertificate, String> {
     let members = shared.known_members().into_iter().filter(|(_, m)| m.role == Role::Node);
     let mut errors = Vec::new();
@@ -80,8 +81,9 @@ async fn ask_at(
     certificate::usable(shared, &issued, certificate.key_sha256())
 }
 
-/// Answers a witness that asks. Whoever asks, only the member's own key gets something out of it: and only the key on
-/// record, so that an old one does not come back through a clock that is wrong here.
+/// Handles a request to reissue a certificate. The client is not authenticated, but the result is only useful
+/// with the member's private key. Only the key in the cluster state is accepted, so a wrong local clock
+/// cannot revive an old key.
 pub(crate) fn answer(shared: &MemberShared, from: SocketAddr, asked: &[u8]) -> AntedateAnswer {
     let answer = judge(shared, asked);
     if let Err(why) = &answer

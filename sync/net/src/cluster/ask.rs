@@ -1,4 +1,4 @@
-//! Questions to all members at the same time.
+//! Sends requests to all members concurrently.
 
 use super::rpc::{self, RpcAnswer, RpcRequest};
 use super::{Enforcement, NodeReport, answer, renew};
@@ -9,10 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidegate_sync::cluster::{Member, NodeId, Role};
 
-/// What a peer has beyond the time that its question gives it, for the way.
+/// Allowance for network delay, added to the timeout that a request gives the peer.
 const WAY: Duration = Duration::from_millis(500);
 
-/// Asks every member for which `wanted` says so; this node is asked by `own`.
+/// Runs `ask` concurrently for every member that matches `wanted`, including this node. Returns each member's
+/// ID, name and result.
 async fn all<T, F: Future<Output = T>>(
     shared: &Arc<MemberShared>,
     wanted: impl Fn(&Member) -> bool,
@@ -27,7 +28,7 @@ async fn all<T, F: Future<Output = T>>(
     .await
 }
 
-/// One question to one peer; waits for its connection for as long as for its answer.
+/// Sends one request to a peer. The timeout `within` covers both the wait for a connection and the response.
 async fn ask(
     shared: &Arc<MemberShared>,
     id: NodeId,
@@ -48,7 +49,7 @@ fn senseless<T>(_: RpcAnswer) -> Result<T, String> {
     Err("unexpected response from the peer".to_owned())
 }
 
-/// Which full members enforce a revision.
+/// Waits for every firewall node to enforce `revision`, and returns the result for each.
 pub(crate) async fn wait_enforced(
     shared: &Arc<MemberShared>,
     revision: u32,
@@ -57,7 +58,7 @@ pub(crate) async fn wait_enforced(
     let known = shared.state.borrow().policy.get(revision).map(|r| r.sha256);
     let sha256 = match known {
         Some(sha256) => sha256,
-        // The answer to the proposal may be here before the entry is applied.
+        // The response to the proposal may arrive before the entry is applied locally.
         None => {
             let mut state = shared.state.subscribe();
             let applied = state.wait_for(|s| s.policy.get(revision).is_some());
@@ -84,7 +85,7 @@ pub(crate) async fn wait_enforced(
     found.await.into_iter().map(|(node, name, result)| Enforcement { node, name, result }).collect()
 }
 
-/// What each member says of itself.
+/// Collects a status report from every member.
 pub(crate) async fn reports(
     shared: &Arc<MemberShared>,
     within: Duration,
@@ -105,7 +106,7 @@ pub(crate) async fn reports(
     .await
 }
 
-/// New certificates for all members.
+/// Makes every member renew its key and certificate.
 pub(crate) async fn rotate_all(
     shared: &Arc<MemberShared>,
     by: &str,

@@ -1,4 +1,4 @@
-//! A node's certificate: issued, checked, and taken into use.
+//! Issues, validates and installs node certificates.
 
 use super::RotateError;
 use crate::member::shared::MemberShared;
@@ -7,7 +7,7 @@ use crate::pki::{self, Csr, NodeCertificate, NodeKey, date};
 use std::sync::Arc;
 use tidegate_sync::cluster::NodeId;
 
-/// A certificate for a node, by the CA key in the directory.
+/// Issues a node certificate with the CA key in this member's directory.
 pub(crate) fn issue(
     shared: &MemberShared,
     csr: &[u8],
@@ -21,7 +21,8 @@ pub(crate) fn issue(
     ca.issue(&csr, node, name, now, life.as_secs()).map_err(|e| text(e.to_string()))
 }
 
-/// What a peer signed must be what was asked for, and good by this node's clock: otherwise the old one is better.
+/// Parses a certificate issued by a peer, and checks that it matches the request and is valid by the local
+/// clock. If it is not, the node is better off with its old certificate.
 pub(crate) fn usable(
     shared: &MemberShared,
     der: &[u8],
@@ -54,7 +55,7 @@ pub(crate) fn identity(error: &dyn std::fmt::Display) -> RotateError {
     RotateError::Identity(error.to_string())
 }
 
-/// Keeps a certificate, and uses it for new connections.
+/// Saves a certificate and its key, and uses them for new connections.
 pub(crate) fn take(
     shared: &MemberShared,
     certificate: &NodeCertificate,
@@ -64,7 +65,7 @@ pub(crate) fn take(
     reload(shared)
 }
 
-/// Uses for new connections what the directory holds now.
+/// Reloads the TLS configuration from the directory, for use by new connections.
 pub(crate) fn reload(shared: &MemberShared) -> Result<(), RotateError> {
     let clock = &shared.options.clock;
     let tls = Tls::load(&shared.directory, &shared.membership, clock).map_err(|e| identity(&e))?;

@@ -1,7 +1,7 @@
-//! Founding, joining, and opening what was founded or joined before.
+//! Creates a cluster, joins one, or opens an existing member.
 //!
-//! The identity file is written last: a directory without one is no member yet, and what was left there by
-//! an attempt that broke off is used again (the key of a join request) or replaced.
+//! The identity file is written last, and a directory without it is not a member yet. Files left by an
+//! interrupted attempt are either reused (the key of a join request) or replaced.
 
 use super::join::{self, Admission, Admitted};
 use super::start::{self, Start};
@@ -18,10 +18,10 @@ use std::sync::Arc;
 use tidegate_sync::cluster::{ClusterId, ClusterState, Founding, Member, NodeId, Role, StoreId};
 use tidegate_sync::format::Format;
 
-/// Holds the members that a joined node was told, until its log tells.
+/// The file with the member list received on joining, which is used until the Raft log provides one.
 const MEMBERS: &str = "members.json";
 
-/// Whether a directory is a member's, also one that cannot be used or has lost a part.
+/// Returns true if the directory belongs to a member, even if it is incomplete or unusable.
 pub(crate) fn exists(path: &Path) -> bool {
     identity::MEMBERS_ONLY.iter().any(|name| path.join(name).exists())
 }
@@ -30,7 +30,7 @@ fn text(error: impl std::fmt::Display) -> MemberOpenError {
     MemberOpenError::Identity(error.to_string())
 }
 
-/// A directory to form a member in.
+/// Prepares the directory for a new member. Fails if it already has an identity.
 fn fresh(path: &Path) -> Result<Directory, MemberOpenError> {
     let directory = Directory::create(path).map_err(text)?;
     match directory.identity() {
@@ -68,7 +68,7 @@ pub(crate) fn open_store(directory: &Directory, identity: &Identity) -> Result<R
 fn new_store(directory: &Directory, id: StoreId) -> Result<RaftStore, MemberOpenError> {
     let path = directory.store_path();
     if path.exists() {
-        // Of an attempt that broke off: there is no identity, so nobody counts on it.
+        // An interrupted attempt left this store. There is no identity, so nothing depends on it.
         std::fs::remove_file(&path).map_err(text)?;
     }
     RaftStore::create_file(&path, id).map_err(|e| MemberOpenError::Store(e.to_string()))
@@ -138,7 +138,8 @@ pub(crate) async fn join(path: &Path, join: &Join, options: Options) -> Result<C
     let mut addresses = join.addresses.clone();
     let sockets = start::bind(&mut addresses, &options.listen, false)?;
     checks::check_addresses(&addresses).map_err(MemberOpenError::Invalid)?;
-    // Those of an attempt that broke off, if there was one: the answer may merely have been lost.
+    // Reuse the key and store ID of an interrupted attempt, which may have succeeded with only the response
+    // lost.
     let pending = directory.begin_join(join.token.token).map_err(text)?;
     let csr = pending.key.csr(&join.node).map_err(text)?;
     let request = Admission {
@@ -172,7 +173,8 @@ pub(crate) async fn join(path: &Path, join: &Join, options: Options) -> Result<C
     start::start(Start { directory, identity, store, seed, sockets, options })
 }
 
-/// What the member gave must fit together: it was the cluster of the token, but a member may err.
+/// Validates and saves the credentials from a join response. The token authenticated the cluster, but the
+/// responding member could still be faulty.
 fn keep_admitted(
     directory: &Directory,
     ca: CaCertificate,
@@ -200,8 +202,9 @@ pub(crate) async fn open(path: &Path, options: Options) -> Result<Cluster, Membe
     start::start(Start { directory, identity, store, seed, sockets, options })
 }
 
-/// What a node knows before its log tells: the members, and nothing that was agreed on. The format of the cluster is unknown,
-/// so it begins with the first one: with a newer one it would refuse members of older releases, and never get a log.
+/// Builds the provisional state that a node uses until its Raft log provides one: the member list, and no
+/// committed data. The cluster format is unknown, so the oldest one is assumed. With a newer format, the node
+/// would reject members that run older releases and never receive the log.
 fn seed(identity: &Identity, members: BTreeMap<NodeId, Member>) -> Arc<ClusterState> {
     let mut state = ClusterState::founded(Founding {
         cluster: identity.cluster,
@@ -227,7 +230,8 @@ fn keep_members(directory: &Directory, members: &BTreeMap<NodeId, Member>) -> Re
     files::write(&directory.path().join(MEMBERS), &bytes, 0o600).map_err(text)
 }
 
-/// None are as good as damaged ones: the log tells, if there is one.
+/// Reads the saved member list. A missing or corrupt file yields an empty list, and the node then relies on
+/// its Raft log.
 fn read_members(directory: &Directory) -> BTreeMap<NodeId, Member> {
     let bytes = files::read(&directory.path().join(MEMBERS), false).ok().flatten().unwrap_or_default();
     serde_json::from_slice(&bytes).unwrap_or_default()

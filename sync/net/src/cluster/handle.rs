@@ -1,4 +1,4 @@
-//! The running member, and its end.
+//! Owns a running member and shuts it down.
 
 use crate::member::input::ThreadInput;
 use crate::member::shared::MemberShared;
@@ -8,25 +8,28 @@ use std::thread::JoinHandle;
 use tidegate_sync::raft::RaftRole;
 use tokio::time::timeout;
 
-/// Owned by all clones of the public handle; the tasks hold only what they share.
+/// Shared by all clones of the public handle. Background tasks only hold `MemberShared`, so they do not keep
+/// this alive.
 pub(crate) struct MemberHandle {
     pub(crate) shared: Arc<MemberShared>,
     pub(crate) thread: Mutex<Option<JoinHandle<()>>>,
 }
 
 impl MemberHandle {
-    /// Hands the lead over, tells the peers, ends the thread; the store is released at the end.
+    /// Transfers Raft leadership, closes the connections to peers, and stops the Raft thread, which releases
+    /// the store.
     pub(crate) async fn shutdown(&self) {
         self.hand_over().await;
         self.end();
         if let Some(endpoints) = self.shared.endpoints.get() {
             endpoints.close().await;
         }
-        // Each holds a socket, for as long as somebody holds the member.
+        // Each inbound connection would keep its socket open for as long as the member is referenced.
         self.shared.peers.forget_inbound();
         let thread = self.thread.lock().unwrap_or_else(|e| e.into_inner()).take();
         if let Some(thread) = thread {
-            // A disk that hangs must not keep the daemon: it is synced or it is not.
+            // A hung disk must not block the daemon's exit. Waiting longer would not change what has been
+            // synced.
             let joined = tokio::task::spawn_blocking(move || thread.join());
             if timeout(std::time::Duration::from_secs(10), joined).await.is_err() {
                 tracing::warn!(
@@ -36,7 +39,8 @@ impl MemberHandle {
         }
     }
 
-    /// Hands the lead over, if this node has it; whether it did and another one leads.
+    /// Transfers Raft leadership away from this node. Returns true if this node was the leader and another
+    /// member has taken over.
     pub(crate) async fn hand_over(&self) -> bool {
         let mut status = self.shared.status.subscribe();
         let leads = |role| role == RaftRole::Leader;
@@ -49,7 +53,7 @@ impl MemberHandle {
         if !self.shared.input(ThreadInput::Transfer) {
             return false;
         }
-        // A transfer that takes longer than an election is given up by Raft.
+        // Raft aborts a transfer that takes longer than an election timeout.
         let within = self.shared.options.tick * self.shared.options.election_ticks * 2;
         let handed = timeout(within, status.wait_for(|s| !leads(s.role) && s.leader.is_some())).await;
         matches!(handed, Ok(Ok(_)))

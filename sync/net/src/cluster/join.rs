@@ -1,4 +1,4 @@
-//! Joining, from the side of the node that wants in.
+//! The client side of joining a cluster.
 
 use super::{Join, MemberOpenError};
 use crate::clock::DayClock;
@@ -19,19 +19,19 @@ use tidegate_sync::cluster::{ClusterId, Member, NodeId, ProposalRefusal, Role, S
 use tidegate_sync::codec;
 use tokio::time::{Instant, sleep, timeout};
 
-/// How long a member may take for an answer: it agrees on the admission with the others meanwhile.
+/// Timeout for a member's response, which includes committing the admission through Raft.
 pub(crate) const ANSWER: Duration = Duration::from_secs(20);
-/// Pause between rounds over the addresses.
+/// Delay between rounds of trying all addresses.
 const PAUSE: Duration = Duration::from_millis(250);
-/// Addresses that are asked at most; members may name others than the token does.
+/// Maximum number of addresses to try. Members may redirect to addresses that are not in the token.
 const ADDRESSES: usize = 32;
 
-/// What a joining node says, once it knows that it talks to the cluster of its token.
+/// The join request, which is sent only after the server has proved that it belongs to the token's cluster.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Admission {
     pub(crate) token: TokenId,
     pub(crate) secret: [u8; 16],
-    /// The certificate request, DER.
+    /// The certificate signing request, in DER format.
     pub(crate) csr: Vec<u8>,
     pub(crate) name: String,
     pub(crate) addresses: Vec<SocketAddr>,
@@ -40,7 +40,7 @@ pub(crate) struct Admission {
 }
 
 impl Admission {
-    /// The versions come first, as in a hello.
+    /// Encodes the request, prefixed by the supported versions as in a hello message.
     pub(crate) fn write(&self, versions: Versions) -> Vec<u8> {
         let mut bytes = [versions.min.to_le_bytes(), versions.max.to_le_bytes()].concat();
         bytes.extend(codec::encode(self));
@@ -48,61 +48,63 @@ impl Admission {
     }
 }
 
-/// The answer.
+/// The response to a join request.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) enum JoinAnswer {
-    /// No common version, in words. Never moves: every version reads it.
+    /// The versions are incompatible, with an explanation. This variant must stay first, so that every
+    /// version can decode it.
     Version(String),
-    /// Welcome.
+    /// The node was admitted.
     Admitted(Box<Admitted>),
-    /// The cluster refused it.
+    /// The cluster refused the admission.
     Refused(ProposalRefusal),
-    /// The request cannot be granted as it is.
+    /// The request is invalid, and retrying will not help.
     Invalid(String),
-    /// Not now: ask again, with the same key.
+    /// A temporary failure. The client should retry with the same key.
     Again(String),
-    /// This member admits nobody (a witness): ask there.
+    /// This member is a witness and cannot admit nodes. The client should try these addresses.
     Elsewhere(Vec<SocketAddr>),
 }
 
-/// What a new member needs.
+/// The credentials and cluster information that a new member receives.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Admitted {
     pub(crate) cluster: ClusterId,
     pub(crate) cluster_name: String,
     pub(crate) generation: u32,
     pub(crate) node: NodeId,
-    /// Its certificate, DER.
+    /// The new member's certificate, in DER format.
     pub(crate) certificate: Vec<u8>,
-    /// The CA's private key, and those of the CAs before, PEM; full members only.
+    /// The private keys of the current and all previous CAs, in PEM format. Witnesses do not receive them.
     pub(crate) ca_key: Option<String>,
-    /// All members, this one too: whom to dial until the log tells.
+    /// All members, including the new one. The new member connects to these until its Raft log provides the
+    /// list.
     pub(crate) members: BTreeMap<NodeId, Member>,
 }
 
-/// Without the key.
+/// Omits the CA keys.
 impl std::fmt::Debug for Admitted {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Admitted").field("node", &self.node).field("cluster", &self.cluster).finish()
     }
 }
 
-/// Why one address did not let the node in.
+/// The reason why a join attempt at one address failed.
 #[derive(Debug)]
 enum JoinFailure {
-    /// Another member, or later, may do better.
+    /// Another member or a later attempt may succeed.
     Again(String),
-    /// Not the cluster of the token, or the token is of no use.
+    /// The cluster rejected the token or the request, so the join is abandoned.
     Final(MemberOpenError),
     Elsewhere(Vec<SocketAddr>),
-    /// The address shows another CA than the token names.
+    /// The server presented a different CA than the token specifies.
     Foreign(String),
-    /// By this node's clock the member's certificate is not good.
+    /// The member's certificate is not valid according to the local clock.
     Clock(String),
 }
 
-/// Asks the token's addresses in turn until one lets the node in. Returns the CA's certificate, whose
-/// fingerprint is the token's, and what the node was given.
+/// Tries the token's addresses in turn until a member admits this node. Returns the CA certificate, which
+/// matches the token's fingerprint, and the member's response.
 pub(crate) async fn ask(
     join: &Join,
     request: &Admission,
@@ -165,8 +167,9 @@ pub(crate) async fn ask(
     }
 }
 
-/// One question to a member by somebody who shows no certificate, and the body of its answer. `question`: the kind of the
-/// message, its body, and the kind of the answer.
+/// Sends one request to a member without presenting a client certificate. Returns the member's CA certificate
+/// and the response body. The last argument is the request's kind, its body, and the expected kind of
+/// response.
 pub(crate) async fn call(
     endpoint: &quinn::Endpoint,
     address: SocketAddr,
@@ -175,7 +178,7 @@ pub(crate) async fn call(
     (kind, bytes, wanted): (MessageKind, &[u8], MessageKind),
 ) -> Result<(CaCertificate, Bytes), String> {
     let connection = dial::connect(endpoint, address, config, tls::JOIN_NAME).await?;
-    // From here on the other side is known to hold a certificate of the CA that was asked for.
+    // The handshake has proved that the server has a certificate from the expected CA.
     let ca = seen.ca().cloned().ok_or("the peer did not present a CA certificate")?;
     let exchange = async {
         let (mut send, mut receive) = connection.open_bi().await.map_err(quinn::ReadError::from)?;

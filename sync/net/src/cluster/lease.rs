@@ -1,31 +1,33 @@
-//! Which revision this node is to enforce now.
+//! Decides which policy revision this node enforces during commit-confirm.
 //!
-//! With a quorum that is what the log says: a trial ends for all members at once. A node without one cannot be told, so it
-//! goes back by itself when its own count of the trial is over: a policy that locks everybody out must not last.
+//! With quorum, the Raft log decides, so an unconfirmed revision is rolled back on all members at once. A
+//! node without quorum cannot learn the outcome, so it rolls back locally when its own countdown expires.
+//! This ensures that a policy that locks everyone out does not stay active.
 
 use crate::member::health::EnforcedPolicy;
 use std::time::Duration;
 use tidegate_sync::cluster::{PolicyLog, Revision, TrialCount};
 
-/// Follows the newest revision's trial.
+/// Tracks the commit-confirm countdown of the newest revision.
 pub(crate) struct LeaseClock {
     count: TrialCount,
-    /// Whether there is a quorum, and since when.
+    /// Whether this node has quorum, and the time of the last change.
     quorum: (bool, Duration),
-    /// So long a change of the quorum must last. An election is shorter; and after it the log needs a moment to tell what
-    /// became of the trial.
+    /// How long a gain or loss of quorum must last before it takes effect. This outlasts an election, and the
+    /// time that the log then needs to deliver the outcome of the commit-confirm.
     patience: Duration,
-    /// This node has gone back by itself.
+    /// True if this node has rolled back locally.
     alone: bool,
 }
 
 impl LeaseClock {
-    /// Begins at `now`, without a quorum.
+    /// Creates a clock that starts at `now`, without quorum.
     pub(crate) fn new(now: Duration, patience: Duration) -> Self {
         LeaseClock { count: TrialCount::default(), quorum: (false, now), patience, alone: false }
     }
 
-    /// What is in force at `now`. To be asked often while something is on trial.
+    /// Updates the countdown and returns the policy to enforce at `now`. Call this frequently while a
+    /// revision is awaiting confirmation.
     pub(crate) fn in_force(
         &mut self,
         log: &PolicyLog,
@@ -97,7 +99,7 @@ mod tests {
             self.0.apply(self.1, &proposal);
         }
 
-        /// A trial of 10 s, by a node whose clock is far behind.
+        /// Applies a policy with a 10 s commit-confirm timeout, proposed by a node whose clock is far behind.
         fn on_trial(&mut self, base: u32, text: &str) {
             let lease = Some(Lease { within_ms: 10_000, deadline_unix_ms: 1 });
             self.apply(Command::ApplyPolicy { base, text: text.into(), lease });
@@ -106,7 +108,8 @@ mod tests {
 
     const START: Duration = Duration::from_secs(7);
 
-    /// The revision in force so many seconds after the start, and which one it fell back from.
+    /// Returns the active revision `s` seconds after the start, and the revision that was rolled back
+    /// locally, if any.
     fn at(clock: &mut LeaseClock, log: &LeaseLog, s: u64, has_quorum: bool) -> (u32, Option<u32>) {
         let found = clock.in_force(&log.0.policy, START + Duration::from_secs(s), has_quorum).unwrap();
         (found.revision, found.fell_back_from)
@@ -118,7 +121,7 @@ mod tests {
 
     #[test]
     fn with_a_quorum_the_log_alone_ends_a_trial() {
-        // Red when this node's count, or the wall clock of whoever applied the policy, decides.
+        // Fails if the local countdown or the proposer's wall clock triggers the rollback.
         let (mut log, mut clock) = (LeaseLog::new(), clock());
         log.on_trial(1, "two");
         assert_eq!(at(&mut clock, &log, 0, true), (2, None));
@@ -129,14 +132,14 @@ mod tests {
 
     #[test]
     fn without_a_quorum_a_node_goes_back_by_itself() {
-        // Red when it waits for the log, or when an election of a moment is enough.
+        // Fails if the node waits for the log, or if a brief election is enough to trigger the rollback.
         let (mut log, mut clock) = (LeaseLog::new(), clock());
         log.on_trial(1, "two");
         assert_eq!(at(&mut clock, &log, 0, true), (2, None));
         assert_eq!(at(&mut clock, &log, 9, false), (2, None));
         assert_eq!(at(&mut clock, &log, 12, false), (2, None), "perhaps an election");
         assert_eq!(at(&mut clock, &log, 13, false), (1, Some(2)));
-        // The quorum is back; what it did meanwhile is on its way here.
+        // Quorum has returned, but the entries committed in the meantime have not arrived yet.
         assert_eq!(at(&mut clock, &log, 14, true), (1, Some(2)));
         log.apply(Command::ConfirmPolicy { revision: 2 });
         assert_eq!(at(&mut clock, &log, 15, true), (2, None));

@@ -1,4 +1,4 @@
-//! One member of a cluster: the handle through which the node asks, changes and watches what is agreed.
+//! A cluster member: the handle through which a node reads, changes and watches the replicated cluster state.
 
 mod addresses;
 pub(crate) mod admit;
@@ -45,55 +45,64 @@ use tidegate_sync::cluster::{ClusterId, ClusterState, Command, JoinToken, NodeId
 pub use tidegate_sync::raft::RaftRole;
 use tokio::sync::watch;
 
-/// A member. Cheap to clone; all clones are the same member. When the last one is dropped without
-/// [`Cluster::shutdown`], it stops as a killed process would.
+/// A running cluster member. Clones are cheap and refer to the same member.
+///
+/// 1. Start it with [`Cluster::found`], [`Cluster::join`] or [`Cluster::open`].
+/// 2. Watch [`Cluster::policy`], and report each activated revision with [`Cluster::enforced`].
+/// 3. On a firewall node, start session replication and heartbeats with [`Cluster::exchange`].
+/// 4. Change the cluster state with [`Cluster::propose`], and read it with [`Cluster::read`] or
+///    [`Cluster::state`].
+/// 5. Stop it with [`Cluster::shutdown`]. If the last clone is dropped instead, the member stops abruptly,
+///    like a killed process.
 #[derive(Clone)]
 pub struct Cluster {
     handle: Arc<handle::MemberHandle>,
 }
 
-/// What a node needs to found a cluster.
+/// Parameters for creating a cluster.
 #[derive(Clone, Debug)]
 pub struct FoundingOptions {
     /// The cluster's name.
     pub name: String,
     /// The first node's name.
     pub node: String,
-    /// Where peers will reach it; port 0 takes a free one.
+    /// The addresses at which peers will reach the node. Port 0 selects a free port.
     pub addresses: Vec<SocketAddr>,
-    /// The policy that it has: revision 1.
+    /// The initial policy, which becomes revision 1.
     pub policy: Option<Arc<str>>,
-    /// Seals what witnesses must not read in it.
+    /// Encrypts the secrets in the policy that witnesses must not read.
     pub seal: fn(&Sealer, &Arc<str>) -> Arc<str>,
-    /// Who founds it: `uid 0 (root)`.
+    /// The user who creates the cluster, such as `uid 0 (root)`.
     pub by: String,
 }
 
-/// What a node needs to join a cluster.
+/// Parameters for joining a cluster.
 #[derive(Clone, Debug)]
 pub struct Join {
-    /// The token.
     pub token: JoinToken,
     /// The node's name.
     pub node: String,
-    /// Where peers will reach it; port 0 takes a free one.
+    /// The addresses at which peers will reach the node. Port 0 selects a free port.
     pub addresses: Vec<SocketAddr>,
-    /// What it is configured as; the token must be for that.
+    /// The node's configured role, which must match the token's role.
     pub role: Role,
-    /// How long it is tried; 60 s are plenty.
+    /// How long to keep trying. 60 s is ample.
     pub timeout: Duration,
 }
 
 impl Cluster {
-    /// Whether that directory holds a member's identity.
+    /// Returns true if `directory` belongs to a member, even if it is incomplete or unusable.
     pub fn exists(directory: &Path) -> bool {
         form::exists(directory)
     }
 
-    /// Founds a cluster: CA, first certificate, identity, a store with the first state; and runs it.
+    /// Creates a cluster and starts its first member. This creates the CA, the first certificate, the
+    /// identity, and a store with the initial state.
     ///
     /// # Errors
-    /// The directory holds an identity already or cannot be written, or the addresses cannot be bound.
+    ///
+    /// Fails if the directory already has an identity or is not writable, or if the addresses cannot be
+    /// bound.
     pub async fn found(
         directory: &Path,
         found: FoundingOptions,
@@ -102,60 +111,64 @@ impl Cluster {
         form::found(directory, found, options).await
     }
 
-    /// Joins a cluster by a token: the CA's fingerprint is checked before the secret is shown. Tried again
-    /// over all addresses and over changes of the leader; the same directory asks again with the same key,
-    /// so an answer that was lost costs nothing.
+    /// Joins a cluster with a token and starts the member. The CA's fingerprint is verified before the
+    /// token's secret is sent. The join is retried across all addresses and leader changes. Retries from the
+    /// same directory use the same key, so a lost response is harmless.
     ///
     /// # Errors
-    /// The token is expired, used, foreign; the name is taken; nobody answered in time.
+    ///
+    /// Fails if the token has expired, was already used or belongs to another cluster, if the name is taken,
+    /// or if no member responds in time.
     pub async fn join(directory: &Path, join: Join, options: Options) -> Result<Cluster, MemberOpenError> {
         form::join(directory, &join, options).await
     }
 
-    /// Runs the member whose identity the directory holds.
+    /// Starts the existing member whose identity is in `directory`.
     ///
     /// # Errors
-    /// The identity, its keys' modes, its certificates or its store are not right; each says what to do.
+    ///
+    /// Fails if the identity, the permissions of the key files, the certificates or the store are invalid.
+    /// Each error explains the fix.
     pub async fn open(directory: &Path, options: Options) -> Result<Cluster, MemberOpenError> {
         form::open(directory, options).await
     }
 
-    /// Starts a new generation of the cluster with this stopped member alone, from its copy of the state.
-    /// All others are fenced when they meet it. Returns the new generation.
+    /// Starts a new generation of the cluster from this stopped member's state, with no other members. The
+    /// former members are fenced when they contact it. Returns the new generation.
     ///
     /// # Errors
-    /// It is a witness, no member any more, its store cannot be read, or it could not `listen` afterwards. Nothing has
-    /// changed then.
+    ///
+    /// Fails without changing anything if this member is a witness, was removed, cannot read its store, or
+    /// cannot bind the `listen` addresses.
     pub fn recover(directory: &Path, listen: &[SocketAddr], by: &str) -> Result<u32, RecoverError> {
         recover::recover(directory, listen, by)
     }
 
-    /// This node.
+    /// Returns this node's ID.
     pub fn id(&self) -> NodeId {
         self.handle.shared.id
     }
 
-    /// This node's name.
+    /// Returns this node's name.
     pub fn name(&self) -> &str {
         &self.handle.shared.name
     }
 
-    /// What this node does.
     pub fn role(&self) -> Role {
         self.handle.shared.role
     }
 
-    /// The cluster and its name.
+    /// Returns the cluster's ID and name.
     pub fn cluster(&self) -> (ClusterId, &str) {
         (self.handle.shared.cluster, &self.handle.shared.cluster_name)
     }
 
-    /// Where peers reach this node (with real ports).
+    /// Returns the addresses at which peers reach this node, with port 0 resolved to the bound port.
     pub fn addresses(&self) -> &[SocketAddr] {
         &self.handle.shared.addresses
     }
 
-    /// Where this node listens for peers, though this machine does not have the address now.
+    /// Returns the listen addresses that are not currently configured on this machine.
     pub fn absent_addresses(&self) -> Vec<SocketAddr> {
         let shared = &self.handle.shared;
         let listen = &shared.options.listen;
@@ -163,12 +176,13 @@ impl Cluster {
         all.iter().filter(|address| !endpoint::is_here(address)).copied().collect()
     }
 
-    /// Proposes a change, at whatever node leads, and waits until it is applied. Sent again under one id
-    /// over changes of the leader; takes effect at most once.
+    /// Proposes a change through the current Raft leader and waits until it is applied. Retries across leader
+    /// changes use the same request ID, so the change takes effect at most once.
     ///
     /// # Errors
-    /// [`ProposeError::NoQuorum`] only when no leader can have taken it, otherwise
-    /// [`ProposeError::OutcomeUnknown`].
+    ///
+    /// Returns [`ProposeError::NoQuorum`] only if no leader can have accepted the proposal. If one may have,
+    /// returns [`ProposeError::OutcomeUnknown`].
     pub async fn propose(
         &self,
         command: Command,
@@ -178,56 +192,52 @@ impl Cluster {
         propose::propose(&self.handle.shared, command, by, timeout).await
     }
 
-    /// The state as it is now in the whole cluster: nothing that was acknowledged before the call is
-    /// missing in it.
-    ///
-    /// # Errors
-    /// No quorum.
+    /// Performs a linearizable read of the cluster state. The result includes every change that was
+    /// acknowledged before the call. Fails without quorum.
     pub async fn read(&self, timeout: Duration) -> Result<Arc<ClusterState>, ReadError> {
         propose::read(&self.handle.shared, timeout).await
     }
 
-    /// This node's own copy of the state, as it applies it. May be old without a quorum. A node that has
-    /// joined but got nothing yet shows the cluster without members.
+    /// Subscribes to the locally applied cluster state, which may be stale without quorum. Until a newly
+    /// joined node receives the log, the state is only a placeholder.
     pub fn state(&self) -> watch::Receiver<Arc<ClusterState>> {
         self.handle.shared.state.subscribe()
     }
 
-    /// The policy that this node is to enforce; `None`: deny everything (no policy yet, removed, fenced).
+    /// Subscribes to the policy that this node must enforce. `None` means deny everything, because there is
+    /// no policy yet or the node was removed or fenced.
     pub fn policy(&self) -> watch::Receiver<Option<Arc<EnforcedPolicy>>> {
         self.handle.shared.in_force.subscribe()
     }
 
-    /// What this node is to the cluster, as it changes.
+    /// Subscribes to this node's membership state.
     pub fn standing(&self) -> watch::Receiver<MembershipState> {
         self.handle.shared.standing.subscribe()
     }
 
-    /// One look at this member and its peers.
+    /// Returns a snapshot of the health of this member and its peers.
     pub fn health(&self) -> Health {
         self.handle.shared.health()
     }
 
-    /// The node's word that all its engines enforce this revision, live sessions judged again.
+    /// Reports that all of this node's engines enforce `revision` and have re-evaluated their existing
+    /// sessions.
     pub fn enforced(&self, revision: u32, sha256: [u8; 32]) {
         self.handle.shared.enforced.send_replace(Some((revision, sha256)));
     }
 
-    /// Asks all full members (this one too), at the same time, until each says that it enforces `revision`
-    /// or a newer one. Witnesses are left out. Sorted by node.
+    /// Waits concurrently for each firewall node, including this one, to confirm that it enforces `revision`
+    /// or a newer one. Witnesses are skipped. The results are sorted by node ID.
     pub async fn wait_enforced(&self, revision: u32, timeout: Duration) -> Vec<Enforcement> {
         ask::wait_enforced(&self.handle.shared, revision, timeout).await
     }
 
-    /// What each member says of itself, this one too. Sorted by node.
+    /// Collects a status report from every member, including this one. The results are sorted by node ID.
     pub async fn reports(&self, timeout: Duration) -> Vec<(NodeId, String, Result<NodeReport, String>)> {
         ask::reports(&self.handle.shared, timeout).await
     }
 
-    /// A new join token, committed before it is returned.
-    ///
-    /// # Errors
-    /// As [`Cluster::propose`].
+    /// Creates a join token and returns it once it is committed. Fails like [`Cluster::propose`].
     pub async fn create_token(
         &self,
         role: Role,
@@ -250,10 +260,7 @@ impl Cluster {
         Ok(made)
     }
 
-    /// Takes a token back.
-    ///
-    /// # Errors
-    /// As [`Cluster::propose`].
+    /// Revokes a join token. Fails like [`Cluster::propose`].
     pub async fn revoke_token(
         &self,
         token: TokenId,
@@ -263,36 +270,37 @@ impl Cluster {
         self.propose(Command::RevokeToken { token }, by, timeout).await
     }
 
-    /// Removes a member for good; its connections are closed at once.
-    ///
-    /// # Errors
-    /// As [`Cluster::propose`].
+    /// Permanently removes a member, and closes its connections immediately. Fails like [`Cluster::propose`].
     pub async fn remove(&self, node: NodeId, by: &str, timeout: Duration) -> Result<Outcome, ProposeError> {
         self.propose(Command::Remove { node }, by, timeout).await
     }
 
-    /// Gives the cluster a new CA: whoever has the key of the old one can do nothing with it afterwards. All members must be
-    /// connected, and open join tokens end.
+    /// Replaces the cluster's CA, which makes the old CA key useless and invalidates outstanding join tokens.
+    /// All members must be connected.
     ///
     /// # Errors
-    /// A member could not take it, or there is no quorum.
+    ///
+    /// Fails if a member cannot store the new CA, or if there is no quorum.
     pub async fn change_ca(&self, by: &str) -> Result<(), ChangeCaError> {
         new_ca::change(&self.handle.shared, by).await
     }
 
-    /// A new key and certificate for this node, without losing a connection. Returns its end, Unix time
-    /// in seconds.
+    /// Replaces this node's key and certificate without dropping connections. Returns the new expiry as Unix
+    /// time in seconds.
     ///
     /// # Errors
-    /// No member with the CA key signed it, or it could not be kept.
+    ///
+    /// Fails if no member with the CA key signs the certificate, or if it cannot be saved.
     pub async fn rotate(&self, by: &str, timeout: Duration) -> Result<u64, RotateError> {
         renew::renew(&self.handle.shared, by, timeout).await
     }
 
-    /// The same for all members, at the same time. Sorted by node.
+    /// Runs `rotate` on all members concurrently. The results are sorted by node ID.
     ///
     /// # Errors
-    /// This is a witness, whose word does not count there: no certificate is new then, its own neither.
+    ///
+    /// Fails on a witness, which may not make this request. No certificate is renewed in that case, not even
+    /// the witness's own.
     pub async fn rotate_all(
         &self,
         by: &str,
@@ -302,29 +310,29 @@ impl Cluster {
         Ok(ask::rotate_all(&self.handle.shared, by, timeout).await)
     }
 
-    /// Whether anything can be changed here.
+    /// Checks that this member may change the cluster state.
     ///
     /// # Errors
-    /// [`ProposeError::Witness`], with whom to ask.
+    ///
+    /// On a witness, returns [`ProposeError::Witness`] with the names of the nodes to use instead.
     pub fn may_change(&self) -> Result<(), ProposeError> {
         propose::may_change(&self.handle.shared)
     }
 
-    /// What full members seal secrets with that witnesses must not read; `None` on a witness.
+    /// Returns the sealer with which firewall nodes encrypt secrets that witnesses must not read. Returns
+    /// `None` on a witness.
     pub fn sealer(&self) -> Option<Sealer> {
         self.handle.shared.directory.sealing_keys().ok().and_then(|keys| Sealer::new(&keys).ok())
     }
 
-    /// From now on this answers other members' daemons; only the first call counts.
+    /// Installs the handler for requests from other members' daemons. Only the first call has an effect.
     pub fn answer_nodes(&self, handler: NodeHandler) {
         let _ = self.handle.shared.handler.set(handler);
     }
 
-    /// Asks another member's daemon. Its answer must begin `within` that time, and then takes as long as it does;
-    /// a connection that breaks ends it.
-    ///
-    /// # Errors
-    /// Why there is no answer, in words.
+    /// Sends a request to another member's daemon. The response must start before `within` elapses. Its body
+    /// may then take any time, and is aborted if the connection breaks. The error is a message for the
+    /// operator.
     pub async fn ask_node(
         &self,
         node: NodeId,
@@ -334,22 +342,24 @@ impl Cluster {
         relay::ask(&self.handle.shared, node, request, within).await
     }
 
-    /// Starts to exchange sessions and heartbeats with all other full members; from a thread that is not niced: the thread
-    /// of the heartbeats takes over its priority. Once at a time.
+    /// Starts session replication and heartbeats with all other firewall nodes. Call this from a thread that
+    /// is not niced, because the heartbeat thread inherits its priority.
     ///
     /// # Errors
-    /// This is a witness, it runs already, or there is no socket for heartbeats.
+    ///
+    /// Fails on a witness, if an exchange is already running, or if there is no socket for heartbeats.
     pub fn exchange(&self, config: ExchangeConfig, wiring: Wiring) -> Result<Exchange, ExchangeError> {
         Exchange::start(&self.handle.shared, config, wiring)
     }
 
-    /// Hands the lead over and goes on as a follower; whether another member leads now.
+    /// Transfers Raft leadership and continues as a follower. Returns true if this node was the leader and
+    /// another member has taken over.
     pub async fn step_down(&self) -> bool {
         self.handle.hand_over().await
     }
 
-    /// Hands the lead over if it has it, and closes: nothing runs any more when this returns, and the
-    /// store is released.
+    /// Transfers Raft leadership if this node has it, and stops the member. On return, nothing is running any
+    /// more and the store is released.
     pub async fn shutdown(self) {
         self.handle.shutdown().await;
     }

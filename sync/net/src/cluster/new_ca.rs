@@ -1,8 +1,9 @@
-//! Another CA for the whole cluster: somebody who is no member any more has the key of the old one.
+//! Replaces the cluster's CA, for example because a removed member has the old CA key.
 //!
-//! The new key goes from the node that was asked to every other full member by a question, and never through the log,
-//! which witnesses keep as well. Only once all hold it does the log say that it is in use. Then each member takes a new
-//! certificate, and the old CA ends with the last of them, or after a minute.
+//! The initiating node sends the new key to every other firewall node by RPC. The key never enters the Raft
+//! log, which witnesses also store. Once all members have stored the new CA, a log entry activates it. Each
+//! member then gets a new certificate. The old CA is retired when the last member has done so, or after a
+//! minute.
 
 use super::rpc::{self, CaOffer, RpcAnswer, RpcRequest};
 use super::{ChangeCaError, certificate, propose, renew};
@@ -14,16 +15,16 @@ use std::time::Duration;
 use tidegate_sync::cluster::{CaChange, Command, NodeId, Outcome, ProposalRefusal, Role};
 use tokio::time::{sleep, timeout};
 
-/// How long one member may take to keep the new CA.
+/// Timeout for one member to store the new CA.
 const HOLD: Duration = Duration::from_secs(5);
-/// How long a change may take to be agreed on.
+/// Timeout for committing a change.
 const AGREE: Duration = Duration::from_secs(10);
-/// How long all members together may take for new certificates, and the leader to end the old CA.
+/// Timeout for all members to renew their certificates and for the leader to retire the old CA.
 const RENEW: Duration = Duration::from_secs(75);
-/// Pause before a member tries again what did not succeed.
+/// Delay before a member retries a failed step.
 const AGAIN: Duration = Duration::from_secs(1);
 
-/// Gives the cluster a new CA, and returns once the old one is good for nothing.
+/// Replaces the cluster's CA, and returns once the old CA is retired.
 pub(crate) async fn change(shared: &Arc<MemberShared>, by: &str) -> Result<(), ChangeCaError> {
     propose::may_change(shared)?;
     let _one_at_a_time = shared.changing_ca.try_lock().map_err(|_| ChangeCaError::UnderWay)?;
@@ -35,7 +36,8 @@ pub(crate) async fn change(shared: &Arc<MemberShared>, by: &str) -> Result<(), C
     certificate::reload(shared).map_err(|e| identity(&e))?;
     let (ca_sha256, mut holders) = (ca.certificate().sha256(), BTreeSet::from([shared.id]));
     loop {
-        // As it is agreed on: this node's own copy may still have the member that was removed for this.
+        // Use a linearizable read, because the local state may still list the member whose removal prompted
+        // this change.
         let state = propose::read(shared, AGREE).await.map_err(|e| identity(&e))?;
         for (id, member) in state.members.iter().filter(|(id, _)| !holders.contains(id)) {
             let keys = (member.role == Role::Node).then(|| keys.clone());
@@ -46,7 +48,7 @@ pub(crate) async fn change(shared: &Arc<MemberShared>, by: &str) -> Result<(), C
         holders.extend(state.members.keys());
         let change = Command::ChangeCa { ca_sha256, holders: holders.clone() };
         match propose::propose(shared, change, by, AGREE).await? {
-            // Another node has joined: it is asked as well.
+            // Another node has joined in the meantime and needs the new CA too.
             Outcome::Refused(ProposalRefusal::IdMoved { .. }) => {}
             Outcome::Refused(why) => return Err(identity(&why)),
             _ => break,
@@ -70,7 +72,7 @@ async fn offer_to(shared: &Arc<MemberShared>, id: NodeId, offer: CaOffer) -> Res
     }
 }
 
-/// Keeps what another full member offers. It is in use only once the log says so.
+/// Stores a CA offered by a firewall node. The CA becomes active only when the Raft log activates it.
 pub(crate) fn hold(shared: &MemberShared, offer: &CaOffer) -> Result<(), String> {
     let certificate = CaCertificate::from_der(&offer.certificate).map_err(|e| e.to_string())?;
     if certificate.cluster() != shared.cluster {
@@ -86,11 +88,12 @@ pub(crate) fn hold(shared: &MemberShared, offer: &CaOffer) -> Result<(), String>
         ));
     }
     shared.directory.hold_ca(&certificate, offer.keys.as_deref()).map_err(|e| e.to_string())?;
-    // From now on this node also believes who shows a certificate of it.
+    // From now on, also accept peers that present a certificate from the new CA.
     certificate::reload(shared).map_err(|e| e.to_string())
 }
 
-/// Takes each new CA into use, for as long as the member runs.
+/// Switches this member to each new CA that the log activates, retrying on failure. Runs until the member
+/// stops.
 pub(crate) async fn follow(shared: Arc<MemberShared>) {
     let mut states = shared.state.subscribe();
     loop {

@@ -1,4 +1,5 @@
-//! Proposals and reads: at whatever node leads, over changes of the leader.
+//! Raft proposals and linearizable reads. Both go through the current leader and are retried across leader
+//! changes.
 
 use super::rpc::{self, RpcAnswer, RpcRequest};
 use super::{MembershipState, ProposeError, ReadError};
@@ -12,27 +13,27 @@ use tidegate_sync::raft;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Pause before a call that was not taken is tried again.
+/// Delay before retrying an unsuccessful attempt.
 const AGAIN: Duration = Duration::from_millis(25);
-/// A proposal that was taken but not answered is sent again after so long: the log takes it once.
+/// A proposal without a response is resent after this time. The log deduplicates it.
 const RESEND: Duration = Duration::from_secs(2);
-/// A read that was not answered is asked again after so long.
+/// A read without a response is retried after this time.
 const READ_AGAIN: Duration = Duration::from_millis(300);
-/// Longest name of who asks.
+/// Maximum length of the requesting user's name.
 pub(crate) const BY_LONGEST: usize = 256;
 
-/// What one attempt came to.
+/// The result of one attempt to submit a proposal.
 enum Attempt {
     Answered(Outcome),
-    /// Surely not in anybody's log by this attempt.
+    /// This attempt certainly did not add the proposal to any log.
     NotTaken(String),
-    /// Perhaps in somebody's log.
+    /// The proposal may be in a log.
     Unknown(String),
-    /// The proposal cannot be taken by anybody.
+    /// No leader would accept the proposal.
     Never(String),
 }
 
-/// A witness changes nothing, not even when its own operator asks.
+/// Fails on a witness, which may not change the cluster state even at its own operator's request.
 pub(crate) fn may_change(shared: &MemberShared) -> Result<(), ProposeError> {
     if shared.role == Role::Node {
         return Ok(());
@@ -43,7 +44,7 @@ pub(crate) fn may_change(shared: &MemberShared) -> Result<(), ProposeError> {
     Err(ProposeError::Witness { ask })
 }
 
-/// Proposes until it is answered or the time is over.
+/// Submits a proposal and retries until it has an outcome or times out.
 pub(crate) async fn propose(
     shared: &Arc<MemberShared>,
     command: Command,
@@ -62,7 +63,7 @@ pub(crate) async fn propose(
         (start + within, false, "no quorum: no Raft leader is reachable".to_owned());
     let mut state = shared.state.subscribe();
     loop {
-        // Applied here in the meantime, whoever put it into the log.
+        // Any of the earlier attempts may have been committed and applied in the meantime.
         if let Some(outcome) = state.borrow_and_update().answer(&proposal.id) {
             return Ok(outcome.clone());
         }
@@ -70,7 +71,8 @@ pub(crate) async fn propose(
         let now = Instant::now();
         let (leader, quorum) = {
             let status = shared.status.borrow();
-            // One that is silent takes nothing, and nobody could say that it did not.
+            // Do not send to an unresponsive leader. It would not accept the proposal, yet the outcome would
+            // have to be reported as unknown.
             (status.leader.filter(|_| status.has_quorum), status.has_quorum)
         };
         if quorum {
@@ -99,7 +101,7 @@ pub(crate) async fn propose(
     }
 }
 
-/// How long a long policy may travel: 256 KiB a second are slow for a sync network.
+/// Returns the extra time allowed for transferring a large policy, assuming a slow sync network of 256 KiB/s.
 fn on_the_way(command: &Command) -> Duration {
     match command {
         Command::ApplyPolicy { text, .. } => Duration::from_secs(text.len() as u64 >> 18),
@@ -114,7 +116,7 @@ fn standing(shared: &MemberShared) -> Result<(), MembershipState> {
     }
 }
 
-/// Why there is no quorum, in words: who is missing.
+/// Appends the names of the unreachable voters to the error message `why`.
 fn no_quorum(shared: &MemberShared, why: &str) -> String {
     let state = shared.state();
     let peers = shared.peers.health(shared.id, &state);
@@ -129,7 +131,7 @@ fn no_quorum(shared: &MemberShared, why: &str) -> String {
     }
 }
 
-/// Puts it into this node's own log and waits for its answer, or for the end of this node's lead.
+/// Appends the proposal to this node's log, and waits until it is applied or this node loses leadership.
 async fn at_home(shared: &Arc<MemberShared>, proposal: &Proposal, within: Duration) -> Attempt {
     let (reply, taken) = oneshot::channel();
     let term = shared.status.borrow().term;
@@ -144,7 +146,7 @@ async fn at_home(shared: &Arc<MemberShared>, proposal: &Proposal, within: Durati
         }
         Ok(Err(error @ raft::NotProposed::TooLong { .. })) => return Attempt::Never(error.to_string()),
         Ok(Err(error)) => return Attempt::NotTaken(error.to_string()),
-        // The thread ended with it, taken or not.
+        // The Raft thread exited, possibly after accepting the proposal.
         Err(_) => return Attempt::Unknown("Raft has stopped on this node".to_owned()),
     }
     let (mut state, mut status) = (shared.state.subscribe(), shared.status.subscribe());
@@ -176,7 +178,7 @@ async fn at_peer(
         }
     };
     let request = RpcRequest::Propose(proposal.clone());
-    // The answer may as well come through the log: then the caller's loop sees it.
+    // The outcome may also arrive through the log, before the RPC response.
     let mut state = shared.state.subscribe();
     let applied = async {
         let state = state.wait_for(|s| s.answer(&proposal.id).is_some()).await;
@@ -204,9 +206,10 @@ async fn at_peer(
     }
 }
 
-/// As the leader: answers a peer's proposal. `Busy` and `NotLeader` mean that it is not in the log.
+/// Handles a proposal that a peer forwarded to this node as the leader. `Busy` and `NotLeader` guarantee that
+/// it was not appended to the log.
 pub(crate) async fn for_peer(shared: &Arc<MemberShared>, proposal: &Proposal) -> RpcAnswer {
-    /// Above the time after which the peer sends it again.
+    /// Longer than the peer's resend interval.
     const WAIT: Duration = Duration::from_secs(4);
     if let Some(outcome) = shared.state.borrow().answer(&proposal.id) {
         return RpcAnswer::Outcome(outcome.clone());
@@ -224,7 +227,7 @@ pub(crate) async fn for_peer(shared: &Arc<MemberShared>, proposal: &Proposal) ->
     }
 }
 
-/// A linearizable read.
+/// Performs a linearizable read of the cluster state.
 pub(crate) async fn read(
     shared: &Arc<MemberShared>,
     within: Duration,

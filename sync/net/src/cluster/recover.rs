@@ -1,8 +1,10 @@
-//! A new generation of the cluster from one survivor: the last resort when a quorum is gone for good.
+//! Starts a new generation of the cluster from one surviving member. This is the last resort when quorum is
+//! permanently lost.
 //!
-//! The survivor takes its copy of the state, with what its log holds beyond the last commit that it heard
-//! of: some of that may have been acknowledged, and what was not may take effect all the same (its asker
-//! was told that the outcome is unknown). All others are out, and fenced when they meet it.
+//! The survivor takes its local state and applies the log entries beyond the last commit that it knows of.
+//! Some of these may have been acknowledged. The others may safely take effect too, because their proposers
+//! received an "outcome unknown" error. All other members are removed, and are fenced when they contact the
+//! survivor.
 
 use super::form;
 use super::{MemberOpenError, RecoverError, start};
@@ -21,7 +23,7 @@ pub(crate) fn recover(path: &Path, listen: &[SocketAddr], by: &str) -> Result<u3
         return Err(RecoverError::Witness);
     }
     let store = form::open_store(&directory, &identity)?;
-    // What could not run afterwards is not begun.
+    // Do not start the recovery if the member could not bind its addresses afterwards.
     drop(start::bind(&mut identity.addresses.clone(), listen, true)?);
     let open = |e: String| RecoverError::Open(MemberOpenError::Store(e));
     let config = ReplicaConfig::new(identity.node, 0);
@@ -38,14 +40,14 @@ pub(crate) fn recover(path: &Path, listen: &[SocketAddr], by: &str) -> Result<u3
     let with_tail = with_tail.recovered(identity.node, by.clone(), now);
     let recovered = match with_tail {
         Some(state) => state,
-        // The tail removed this node, but that was not agreed on as far as it knows.
+        // The log tail removes this node, but that entry is not known to be committed, so ignore the tail.
         None => (*state).clone().recovered(identity.node, by, now).ok_or(RecoverError::NotMember)?,
     };
     let generation = recovered.generation;
     found(&mut store, &recovered, term + 1).map_err(|e| open(e.to_string()))?;
     close(store).map_err(open)?;
     crate::member::standing::forget(&directory).map_err(|e| open(e.to_string()))?;
-    // After the store: until here nothing has happened.
+    // Update the identity only after the store, which is where the recovery takes effect.
     identity.generation = generation;
     let identity_error = |e: crate::identity::IdentityError| MemberOpenError::Identity(e.to_string());
     directory.write_identity(&identity).map_err(identity_error)?;
@@ -56,7 +58,7 @@ fn close(store: RaftStore) -> Result<(), String> {
     store.close().map_err(|e| e.to_string())
 }
 
-/// The entries above `applied`.
+/// Returns the log entries after index `applied`.
 fn tail<S: Store>(store: &S, applied: u64) -> Result<Vec<Entry>, String> {
     let (first, last) = (store.first_index(), store.last_index());
     let (first, last) = (first.map_err(|e| e.to_string())?, last.map_err(|e| e.to_string())?);

@@ -1,11 +1,12 @@
-//! Requests from daemon to daemon: a question of any kind whose answer streams, as long as it likes.
+//! Requests between daemons, with streaming responses of any length.
 //!
-//! Each takes a bidirectional stream on the connection that the asker dialled: the request in one message, then a
-//! status, then bytes until the end. An answer that is not finished in order is broken, never short. Its
-//! streams yield to everything else on the connection, and a reader that is slow holds up only its own.
+//! Each request uses a bidirectional stream on the connection that the requester opened. The request is a
+//! single message. The response is a status, followed by bytes until the stream ends. An incomplete response
+//! causes an error and is never silently truncated. These streams have the lowest priority on the connection,
+//! and a slow reader blocks only its own stream.
 //!
-//! What changes something is not done before its asker has said once more that it waits: a way that was cut, or a node
-//! that stood still, delivers requests seconds later, when their operators were told that there was no answer.
+//! A request that changes state runs only after the requester confirms that it is still waiting. After a
+//! partition or a stall, a request can arrive seconds late, when the operator has already seen a timeout.
 
 use crate::member::request::{NodeAnswer, NodeRequest};
 use crate::member::shared::MemberShared;
@@ -21,34 +22,33 @@ use tidegate_sync::codec;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-/// Requests of one peer that are answered at the same time; a further one is told that the node is busy. A reader
-/// that stands still holds up to a stream's window, and together they stay below the connection's.
+/// Maximum number of concurrent requests from one peer. Further requests get a "busy" response. Each stalled
+/// reader can use up a stream's flow control window, and this limit keeps the total below the connection's
+/// window.
 pub(super) const RELAYED: usize = 8;
-/// Longest request.
+/// Maximum request size in bytes.
 const REQUEST_LONGEST: usize = 128 << 10;
-/// Bytes of an answer that are read at once.
+/// Maximum number of response bytes per read.
 const CHUNK: usize = 64 << 10;
-/// Beside Raft's streams, whose priority is 0.
+/// Stream priority, below that of Raft's streams (0 and higher).
 const PRIORITY: i32 = -1;
-/// How long a request may take to come in.
+/// Timeout for receiving a request.
 const REQUEST: Duration = Duration::from_secs(5);
-/// The status that asks whether the asker still waits; as in HTTP.
+/// The interim status that asks the requester to confirm that it is still waiting, like HTTP 100 Continue.
 const CONTINUE: u16 = 100;
-/// An answer that its maker broke off.
+/// The stream reset code for a response that the sender aborted.
 const BROKEN: VarInt = VarInt::from_u32(1);
 
-/// An answer that comes in. Dropped before its end, the other side stops making it.
+/// An incoming response. Dropping it early makes the peer stop producing the body.
 pub struct NodeReply {
-    /// As in HTTP.
+    /// An HTTP status code.
     pub status: u16,
     receive: RecvStream,
 }
 
 impl NodeReply {
-    /// The next part of the body; `None` at its end.
-    ///
-    /// # Errors
-    /// It was broken off, or the connection was.
+    /// Returns the next chunk of the body, or `None` at the end. Fails if the peer aborted the response or
+    /// the connection broke.
     pub async fn next(&mut self) -> Result<Option<Bytes>, String> {
         match self.receive.read_chunk(CHUNK, true).await {
             Ok(chunk) => Ok(chunk.map(|c| c.bytes)),
@@ -57,10 +57,7 @@ impl NodeReply {
         }
     }
 
-    /// All of a body that is at most so long.
-    ///
-    /// # Errors
-    /// As [`NodeReply::next`], or it is longer.
+    /// Reads the entire body. Fails like [`NodeReply::next`], or if the body exceeds `longest` bytes.
     pub async fn all(mut self, longest: usize) -> Result<Vec<u8>, String> {
         let mut body = Vec::new();
         while let Some(part) = self.next().await? {
@@ -73,7 +70,7 @@ impl NodeReply {
     }
 }
 
-/// Asks a member; the status must come `within` that time.
+/// Sends a request to a member. The status must arrive before `within` elapses.
 pub(super) async fn ask(
     shared: &Arc<MemberShared>,
     node: NodeId,
@@ -107,13 +104,14 @@ async fn read_status(receive: &mut RecvStream) -> Result<u16, MessageError> {
     Ok(codec::decode::<u16, 16>(&head)?)
 }
 
-/// Whether who asked still waits for the answer.
+/// Sends `CONTINUE`, and returns true if the requester confirms that it is still waiting.
 async fn still_waits(send: &mut SendStream, receive: &mut RecvStream) -> Result<bool, MessageError> {
     frame::write_message(send, MessageKind::Reply, &codec::encode(&CONTINUE)).await?;
     Ok(matches!(timeout(REQUEST, frame::read_message(receive, MessageKind::Ask)).await, Ok(Ok(_))))
 }
 
-/// Answers a request whose envelope was read; `Err`: the peer broke the protocol or is gone.
+/// Handles a request whose frame header has been read. An error means that the peer violated the protocol or
+/// disconnected.
 pub(super) async fn serve(
     shared: &Arc<MemberShared>,
     from: NodeId,
@@ -140,7 +138,7 @@ pub(super) async fn serve(
     let mut answering = Answering { send, whole: false };
     frame::write_message(answering.send, MessageKind::Reply, &codec::encode(&status)).await?;
     loop {
-        // Also while nothing is to be written it is noticed that the asker has gone.
+        // Detect that the requester has gone even while there is nothing to write.
         let part = tokio::select! {
             part = body.next() => part,
             _ = answering.send.stopped() => return Ok(()),
@@ -160,8 +158,9 @@ pub(super) async fn serve(
     }
 }
 
-/// An answer in the making. Whatever ends it before its end (an error, a fault in who makes it, a node that stops)
-/// breaks it off: quinn finishes a stream that is dropped, and what there was of it would pass for all.
+/// A guard that resets the stream unless the response is complete, for example after an error, a panic in the
+/// handler or a shutdown. quinn finishes a stream on drop, so a partial response would otherwise look
+/// complete.
 struct Answering<'a> {
     send: &'a mut SendStream,
     whole: bool,

@@ -1,7 +1,7 @@
-//! New certificates: at two thirds of the old one's life, and when somebody asks.
+//! Renews the node's certificate after two thirds of its lifetime, or on request.
 //!
-//! A full member signs its own; a witness, which has no CA key, has it signed by a full member. New
-//! handshakes use the new one from then on; connections stay.
+//! A firewall node signs its own certificate. A witness has no CA key and asks a firewall node to sign. New
+//! handshakes use the new certificate, and existing connections stay open.
 
 use super::certificate::{identity, issue, take, usable};
 use super::rpc::{self, RpcAnswer, RpcRequest};
@@ -13,22 +13,22 @@ use std::time::Duration;
 use tidegate_sync::cluster::{Command, Member, NodeId, Role};
 use tokio::time::{Instant, sleep};
 
-/// Pause between looks at the certificate: the clock may be set meanwhile.
+/// Interval between certificate checks. Polling is needed because the wall clock may be changed.
 const LOOK: Duration = Duration::from_secs(1);
-/// First and longest pause after a renewal that failed.
+/// Initial and maximum backoff after a failed renewal.
 const RETRY: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(3_600));
-/// The same while the certificate is good from later on only: without it there is no connection.
+/// The shorter backoff for a certificate that is not valid yet, which prevents all connections.
 const RETRY_EARLY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
-/// How long a renewal may take.
+/// Timeout for a renewal.
 const WITHIN: Duration = Duration::from_secs(30);
 
-/// What a certificate needs.
+/// The maintenance that the current certificate needs.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Need {
     Nothing,
-    /// Two thirds of its life are over.
+    /// Two thirds of the certificate's lifetime have passed.
     Renewal,
-    /// The certificate is good from later on only.
+    /// The certificate is not valid yet.
     Antedating,
 }
 
@@ -42,17 +42,17 @@ fn need(shared: &MemberShared) -> Need {
     }
 }
 
-/// Renews by itself, for as long as the member runs.
+/// Renews or reissues the certificate whenever necessary. Runs until the member stops.
 pub(crate) async fn keep(shared: Arc<MemberShared>) {
     let mut last = Need::Nothing;
     let (mut pause, mut next) = (RETRY.0, Instant::now());
     loop {
         let need = need(&shared);
         let (first, longest) = if need == Need::Antedating { RETRY_EARLY } else { RETRY };
-        // A clock that was set meanwhile ends the pause.
+        // Reset the backoff if the situation has changed, for example because the clock was set.
         if need != last {
             if last == Need::Antedating {
-                // The clock was set; what was said of it is no longer true.
+                // The certificate is no longer in the future, so clear the recorded error.
                 let _ = noted(&shared, Ok(()));
             }
             (last, pause, next) = (need, first, Instant::now());
@@ -78,14 +78,14 @@ pub(crate) async fn keep(shared: Arc<MemberShared>) {
     }
 }
 
-/// Keeps the error, for who looks at the member.
+/// Records the error for health reports, or clears it on success, and returns `result`.
 fn noted<T>(shared: &MemberShared, result: Result<T, RotateError>) -> Result<T, RotateError> {
     let error = result.as_ref().err().map(ToString::to_string);
     *shared.renewal_error.lock().unwrap_or_else(|e| e.into_inner()) = error;
     result
 }
 
-/// A new key and certificate for this node; returns its end, Unix time in seconds.
+/// Replaces this node's key and certificate. Returns the new expiry as Unix time in seconds.
 pub(crate) async fn renew(
     shared: &Arc<MemberShared>,
     by: &str,
@@ -115,14 +115,14 @@ async fn renew_now(shared: &Arc<MemberShared>, by: &str, within: Duration) -> Re
     Ok(not_after_unix_s)
 }
 
-/// A new key, and a request for a certificate of it.
+/// Generates a key and a certificate signing request for it.
 fn new_key(name: &str) -> Result<(NodeKey, Vec<u8>), PkiError> {
     let key = NodeKey::generate()?;
     let csr = key.csr(name)?;
     Ok((key, csr))
 }
 
-/// Asks full members in turn.
+/// Asks each firewall node in turn to sign the request, until one succeeds.
 async fn signed_elsewhere(
     shared: &Arc<MemberShared>,
     csr: &[u8],
@@ -157,7 +157,7 @@ async fn signed_elsewhere(
     Err(RotateError::NotSigned(errors.join("; ")))
 }
 
-/// Signs for the witness that asks, and for nobody else.
+/// Signs a certificate for the witness `from`. The certificate always names the requesting member.
 pub(crate) fn sign(
     shared: &MemberShared,
     from: NodeId,

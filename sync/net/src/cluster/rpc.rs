@@ -1,4 +1,4 @@
-//! Questions between members: one bidirectional stream each.
+//! RPC between members, with one bidirectional QUIC stream per call.
 
 use crate::cluster::NodeReport;
 use crate::quic::frame::{MessageError, MessageKind, read_body, read_message, write_message};
@@ -9,91 +9,88 @@ use std::time::Duration;
 use tidegate_sync::cluster::{NodeId, Outcome, Proposal};
 use tidegate_sync::codec;
 
-/// A question to a member.
+/// A request to a member.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum RpcRequest {
-    /// Put this into the log, and say what became of it. Only the leader does.
+    /// Append this proposal to the log and return its outcome. Only the leader accepts it.
     Propose(Proposal),
-    /// Say when your engines enforce this revision, or a newer one.
+    /// Respond once the engines enforce this revision or a newer one.
     WaitEnforced {
-        /// The revision.
         revision: u32,
-        /// SHA-256 of its text.
+        /// SHA-256 of the revision's text.
         sha256: [u8; 32],
-        /// How long to wait for it.
         timeout_ms: u64,
     },
-    /// Say how you are.
+    /// Return a status report.
     Report,
-    /// Take a new key and certificate.
+    /// Renew the key and certificate.
     Rotate {
-        /// Who asked for it.
+        /// The requesting user.
         by: String,
-        /// How long that may take.
         timeout_ms: u64,
     },
-    /// Sign a certificate for the asking member.
+    /// Sign a certificate for the requesting member.
     Sign {
-        /// The request, DER.
+        /// The certificate signing request, in DER format.
         csr: Vec<u8>,
     },
-    /// Keep this CA, for when the log says that it is in use. Since format 5.
+    /// Store this CA until the Raft log activates it. Requires cluster format 5.
     HoldCa(CaOffer),
 }
 
-/// A CA that is to take the place of the cluster's.
+/// A new CA that will replace the cluster's current CA.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct CaOffer {
-    /// Its certificate, DER.
+    /// The CA certificate, in DER format.
     pub(crate) certificate: Vec<u8>,
-    /// Its key and those of the CAs before, PEM; for full members only.
+    /// The private keys of this CA and all previous CAs, in PEM format. Witnesses do not receive them.
     pub(crate) keys: Option<String>,
 }
 
-/// Without the keys.
+/// Omits the keys.
 impl std::fmt::Debug for CaOffer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("CaOffer")
     }
 }
 
-/// The answer.
+/// The response to an `RpcRequest`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum RpcAnswer {
     /// The proposal was applied.
     Outcome(Outcome),
-    /// Ask that one. The proposal was not taken.
+    /// The proposal was not accepted. Retry at the given leader, if it is known.
     NotLeader(Option<NodeId>),
-    /// Ask again in a moment. The proposal was not taken.
+    /// The proposal was not accepted. Retry shortly.
     Busy,
-    /// It cannot be done, whoever is asked. Nothing was taken.
+    /// The request was not accepted, and no other member would accept it.
     Invalid(String),
-    /// The proposal was taken, but its answer did not come in time.
+    /// The proposal may be in the log, but its outcome was not known in time.
     Lost,
-    /// Whether it is enforced; otherwise what is.
+    /// `Ok` if the revision is enforced. The error describes what the node enforces instead.
     Enforced(Result<(), String>),
-    /// How the member is.
+    /// The member's status.
     Report(NodeReport),
-    /// End of the new certificate, Unix time in seconds.
+    /// Expiry of the new certificate, as Unix time in seconds.
     Rotated(Result<u64, String>),
-    /// The new certificate, DER.
+    /// The new certificate, in DER format.
     Signed(Result<Vec<u8>, String>),
-    /// Whether the CA is kept.
+    /// `Ok` if the CA was stored.
     CaHeld(Result<(), String>),
 }
 
-/// Why no answer came.
+/// The reason why a call got no response.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CallError {
-    /// The connection broke; the peer may have got the question.
+    /// The connection broke. The peer may have received the request.
     #[error("{0}")]
     Broken(String),
-    /// The peer may have got the question.
+    /// The call timed out. The peer may have received the request.
     #[error("no answer within {} ms", .0.as_millis())]
     TimedOut(Duration),
 }
 
-/// Asks, and waits for the answer.
+/// Sends a request and waits for the response.
 pub(crate) async fn call(
     connection: &Connection,
     request: &RpcRequest,
@@ -116,7 +113,7 @@ async fn exchange(connection: &Connection, request: &RpcRequest) -> Result<RpcAn
 }
 
 impl RpcAnswer {
-    /// A peer's words go into messages and logs.
+    /// Sanitises the peer's strings, which end up in messages and logs.
     fn printable(self) -> Self {
         let fit = |text: String| printable(&text, 400);
         match self {
@@ -134,7 +131,7 @@ impl RpcAnswer {
     }
 }
 
-/// Reads a question whose envelope was read.
+/// Reads a request whose frame header has been read.
 pub(crate) async fn read_request(
     stream: &mut quinn::RecvStream,
     length: usize,
@@ -143,7 +140,7 @@ pub(crate) async fn read_request(
     Ok(codec::decode::<RpcRequest, { (8 << 20) + (64 << 10) }>(&body)?)
 }
 
-/// Writes its answer.
+/// Writes the response and finishes the stream.
 pub(crate) async fn write_answer(
     stream: &mut quinn::SendStream,
     answer: &RpcAnswer,

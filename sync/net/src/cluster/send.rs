@@ -1,4 +1,4 @@
-//! This node's own connection to another member: kept up, and what Raft sends over it.
+//! Maintains this node's outbound connection to each member, and sends Raft messages over it.
 
 use crate::member::dial::{self, DialError, Purpose};
 use crate::member::input::ThreadInput;
@@ -20,11 +20,11 @@ const RAFT: Purpose = Purpose {
     pauses: (Duration::from_millis(100), Duration::from_secs(3)),
     config: |tls| &tls.client,
 };
-/// Bytes of short messages that go into one write.
+/// Short messages are batched into one write until the batch reaches this many bytes.
 const WRITE: usize = 256 << 10;
 
-/// Makes the table follow the membership: dials new members, and closes the connections of those that
-/// are none any more at once.
+/// Reconciles the peer table with the member list. Connects to new members, and immediately closes the
+/// connections of removed members.
 pub(crate) fn follow(shared: &Arc<MemberShared>, members: &BTreeMap<NodeId, Member>) {
     let mut new = Vec::new();
     let mut dialled = shared.peers.dialled();
@@ -63,7 +63,7 @@ pub(crate) fn follow(shared: &Arc<MemberShared>, members: &BTreeMap<NodeId, Memb
     }
 }
 
-/// Keeps a connection to a peer until it is no member any more, or this node is out.
+/// Maintains a connection to a peer until either the peer or this node is no longer a member.
 pub(crate) async fn keep(shared: Arc<MemberShared>, peer: Arc<MemberPeer>, mut queues: PeerQueues) {
     tokio::select! {
         biased;
@@ -113,14 +113,14 @@ fn ended(shared: &Arc<MemberShared>, peer: &DialledPeer, end: &ConnectionError) 
     last.error = Some(format!("{address}: {why}"));
 }
 
-/// Sends this node's traffic until the connection ends.
+/// Sends queued messages on `connection` until it closes.
 async fn session(
     shared: &Arc<MemberShared>,
     peer: &MemberPeer,
     queues: &mut PeerQueues,
     connection: Connection,
 ) -> ConnectionError {
-    // What was queued for the last connection is old.
+    // Discard the stale messages that were queued for the previous connection.
     while queues.queue.try_recv().is_ok() {}
     while queues.bulk.try_recv().is_ok() {}
     peer.connection.send_replace(Some(connection.clone()));
@@ -135,15 +135,15 @@ async fn session(
     end
 }
 
-/// Writes what comes out of the queues: short messages on one stream, many a write; long ones each on a
-/// stream of its own, one at a time.
+/// Sends the queued messages. Short messages are batched on one stream. Long messages are sent one at a time,
+/// each on its own stream.
 async fn send(connection: &Connection, queues: &mut PeerQueues, leaves: &AtomicBool) -> ConnectionError {
     let PeerQueues { queue, bulk } = queues;
     if let Err(error) = tokio::try_join!(write_short(connection, queue), write_bulk(connection, bulk, leaves))
     {
         tracing::debug!("cannot send Raft messages: {error}");
     }
-    // A stream that cannot be written while the connection stands was refused by the peer.
+    // If a write fails while the connection is still open, the peer has refused the stream.
     connection.close(Close::Violation.code(), b"a QUIC stream was refused");
     connection.closed().await
 }
@@ -153,7 +153,7 @@ async fn write_short(
     queue: &mut tokio::sync::mpsc::Receiver<Vec<u8>>,
 ) -> Result<(), MessageError> {
     let mut stream = connection.open_uni().await.map_err(quinn::ReadError::from)?;
-    // Before all long ones, also when they come in between.
+    // Short messages take priority over long ones, even while a long one is being sent.
     let _ = stream.set_priority(1);
     stream.write_all(&frame::header(MessageKind::Raft, 0)).await?;
     let mut batch = Vec::new();
@@ -170,7 +170,8 @@ async fn write_short(
     Ok(())
 }
 
-/// Each is there before the next one leaves: streams overtake each other.
+/// Sends long messages. Each must be acknowledged before the next is sent, because QUIC does not order data
+/// across streams.
 async fn write_bulk(
     connection: &Connection,
     bulk: &mut tokio::sync::mpsc::Receiver<Vec<u8>>,

@@ -1,7 +1,7 @@
-//! Connections that others dialled: the handshake's end, the hello, their messages and questions.
+//! Handles inbound connections: the TLS handshake, the hello, and then Raft messages and requests.
 //!
-//! Everything that comes in is hostile. Who breaks the protocol loses the connection; what merely comes
-//! too late or too much is dropped and counted.
+//! All input is untrusted. A protocol violation closes the connection. Input that is merely late or excessive
+//! is dropped and counted.
 
 use super::rpc;
 use super::{admit, answer, relay};
@@ -23,16 +23,17 @@ use tidegate_sync::cluster::NodeId;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-/// Connections of one listening address, with those that are closed and not forgotten yet; more are refused at once.
-/// Far above what a cluster has: each member has two.
+/// Maximum number of connections per listen address, including closed ones that are still draining. Further
+/// connections are refused immediately. This is far more than a cluster needs, which is two per member.
 const CONNECTIONS: usize = 1_024;
-/// Questions of one peer at the same time; more wait in their streams.
+/// Maximum number of concurrent requests from one peer. Further requests wait in their streams.
 const QUESTIONS: usize = 32;
 
-/// Takes connections from one listening address until the member stops.
+/// Accepts connections on one listen address until the member stops.
 pub(crate) async fn listen(shared: Arc<MemberShared>, endpoint: Endpoint, lobby: Arc<Lobby>) {
     while let Some(incoming) = endpoint.accept().await {
-        // The address is proven by a retry first: nobody makes this node work for a forged one.
+        // Validate the source address with a QUIC Retry first, so that spoofed packets cannot make this node
+        // do any work.
         if !incoming.remote_address_validated() {
             let _ = incoming.retry();
             continue;
@@ -71,7 +72,8 @@ fn refused_handshake(shared: &MemberShared, from: SocketAddr, why: &str) {
     }
 }
 
-/// A member keeps its place until its hello was accepted.
+/// Dispatches a connection after its TLS handshake. A member's connection keeps its pending-handshake slot
+/// until its hello is accepted.
 async fn connected(shared: &Arc<MemberShared>, connection: Connection, place: LobbyPlace) {
     let from = connection.remote_address();
     match tls::accepted(&connection) {
@@ -110,19 +112,20 @@ async fn member(shared: &Arc<MemberShared>, id: NodeId, connection: Connection, 
 
 async fn let_in(shared: &Arc<MemberShared>, id: NodeId, connection: &Connection) -> Result<(), CallerError> {
     let caller = greet::hear_hello(shared, id, connection).await?;
-    // Before the answer: what the peer sends right after it is a member's.
+    // Raise the limits before responding, because the peer may start sending as a member right after the
+    // response.
     endpoint::trust(connection);
     shared.peers.arrived(id, Inbound { connection: connection.clone(), boot: caller.hello.boot });
     let state = shared.state();
     if state.removed.contains_key(&id) {
-        // Since it was judged.
+        // The node was removed after its hello was checked.
         connection.close(Close::Removed.code(), format!("node {id} was removed from the cluster").as_bytes());
         return Err(CallerError::Other("the connecting node was removed from the cluster"));
     }
     Ok(caller.answer(shared, state.members.clone(), &[]).await?)
 }
 
-/// Closes the connection of a peer that broke the protocol, if that is why reading from it ended.
+/// Closes the connection if `why` is a protocol violation by the peer.
 fn ended(shared: &MemberShared, id: NodeId, connection: &Connection, why: &MessageError) {
     if !why.is_violation() {
         return;
@@ -134,7 +137,7 @@ fn ended(shared: &MemberShared, id: NodeId, connection: &Connection, why: &Messa
     }
 }
 
-/// A peer's questions, each answered by a task of its own.
+/// Accepts a peer's requests and handles each in its own task.
 async fn questions(shared: &Arc<MemberShared>, id: NodeId, connection: &Connection) -> MessageError {
     let places = Arc::new(Semaphore::new(QUESTIONS));
     let relayed = Arc::new(Semaphore::new(relay::RELAYED));
@@ -167,9 +170,9 @@ async fn questions(shared: &Arc<MemberShared>, id: NodeId, connection: &Connecti
     }
 }
 
-/// A peer's Raft messages.
+/// Receives a peer's Raft messages.
 async fn messages(shared: &Arc<MemberShared>, id: NodeId, connection: &Connection) -> MessageError {
-    // One long message at a time: it takes memory as it comes.
+    // Read only one long message at a time, because each is buffered in memory as it arrives.
     let long = Arc::new(Semaphore::new(1));
     loop {
         let stream = match connection.accept_uni().await {
