@@ -1,17 +1,18 @@
-//! Turns the configuration of other firewalls into a policy file (`docs/reference/cli.md#policy-import`).
+//! Converts the configuration of another firewall to a policy file (`docs/reference/cli.md#policy-import`),
+//! so that operators can migrate their existing rules and timeouts.
 //!
-//! Why it exists: operators bring timeouts and rules that have grown for years. The result never lets pass what the
-//! source denies. What has a counterpart is taken over exactly. Of the rest, a deny is widened until it denies at least
-//! what it denies in the source, and a permit is narrowed or left out. Each such thing is named once.
+//! The result never permits traffic that the original configuration denies. Features that have an equivalent
+//! are imported exactly. Otherwise, a deny is widened until it covers at least the original traffic, and a
+//! permit is narrowed or omitted. Each such difference is reported once.
 //!
-//! | file | holds |
+//! | Module | Responsibility |
 //! |---|---|
-//! | `words` | words, quotes, comments, and what a terminal leaves in a text |
-//! | `junos/` | Junos: flow settings, zones, address books, applications, policies |
-//! | `fortios` | FortiOS: `config system session-ttl` |
-//! | `netfilter/` | nftables and iptables: filter and NAT chains |
-//! | `draft` | the policy file that is being written |
-//! | `report` | what there is to say about it |
+//! | `words` | Tokenizes the input, handling quotes, comments and terminal artefacts |
+//! | `junos/` | Imports Junos flow settings, zones, address books, applications, policies and NAT |
+//! | `fortios/` | Imports FortiOS policies, their objects, NAT and `config system session-ttl` |
+//! | `netfilter/` | Imports nftables and iptables filter and NAT chains |
+//! | `draft` | Models the policy file that is being written |
+//! | `report` | Collects the import report |
 
 mod draft;
 mod fortios;
@@ -28,78 +29,79 @@ pub use report::{Effect, ImportFinding, ImportSummary};
 use serde::Serialize;
 use std::net::IpAddr;
 
-/// Whose configuration it is.
+/// The type of configuration to import.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Vendor {
-    /// Juniper Junos, as `set` lines or in braces.
+    /// Juniper Junos, in `set` or curly-brace format.
     Junos,
     /// Fortinet FortiOS.
     FortiOs,
-    /// What `nft -j list ruleset` prints.
+    /// The output of `nft -j list ruleset`.
     Nftables,
-    /// What `iptables-save` or `ip6tables-save` prints.
+    /// The output of `iptables-save` or `ip6tables-save`.
     Iptables,
 }
 
-/// What an import is told beside the configuration.
+/// Vendor-specific options of an import.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Options<'a> {
-    /// Junos and FortiOS: the logical system, tenant or VDOM to import, in place of the main one.
+    /// Junos and FortiOS: the logical system, tenant or VDOM to import instead of the main configuration.
     pub context: Option<&'a str>,
-    /// FortiOS: rules that permit with inspection become plain permits.
+    /// FortiOS: if true, policies that permit traffic with inspection become plain permits instead of denies.
     pub without_inspection: bool,
-    /// nftables and iptables: zones, each with its interfaces.
+    /// nftables and iptables: zone names, each with its interfaces.
     pub zones: &'a [(String, Vec<String>)],
-    /// nftables and iptables: interfaces, each with its addresses. If there are any, the router has no others.
+    /// nftables and iptables: interface names, each with its addresses. A non-empty list must contain all
+    /// addresses of the router.
     pub addresses: &'a [(String, Vec<IpAddr>)],
-    /// nftables and iptables: the texts of further files, as `iptables-save` or `ip6tables-save` prints them.
+    /// nftables and iptables: the contents of additional files, in `iptables-save` or `ip6tables-save`
+    /// format.
     pub further: &'a [&'a str],
 }
 
-/// A line of the source, and what there is to say about it.
+/// A report entry about one line of the input.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct LineNote {
-    /// Line in the source, from 1.
+    /// The 1-based line number.
     pub line: u32,
-    /// Where it is, if the line does not tell: table, chain and handle, or which file.
+    /// The location if the line number is not sufficient: the table, chain and handle, or the file.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub place: Option<String>,
-    /// The line, without the blanks around it.
+    /// The text of the line, without surrounding whitespace.
     pub text: String,
-    /// Why it was not taken, or what was changed in taking it.
+    /// The reason why the line was not imported, or the change that was made to import it.
     pub reason: String,
 }
 
-/// What an import made.
+/// The result of an import: the policy file and the report.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct Imported {
-    /// The policy file.
+    /// The text of the policy file.
     pub policy: String,
-    /// How much of what it holds, for people.
+    /// A human-readable summary of the policy, such as `2 rules, 3 zones`.
     pub contents: String,
-    /// Lines that were taken over.
+    /// The number of lines that were imported.
     pub lines_taken: u32,
-    /// Every line that was not, in the order of the source.
+    /// The lines that were not imported, in input order.
     pub not_taken: Vec<LineNote>,
-    /// Lines that were taken over with a change that an operator should know of.
+    /// Lines that were imported with a change that the operator should know about.
     pub notes: Vec<LineNote>,
-    /// What holds for the whole import.
+    /// General remarks about the import.
     pub remarks: Vec<String>,
-    /// Every difference from the source that decides about traffic.
+    /// All differences from the original configuration that affect traffic.
     pub findings: Vec<ImportFinding>,
 }
 
-/// Why nothing is imported. Displays as one line.
+/// An error that prevents the import. Displays as one line.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{message}")]
 pub struct ImportRefusal {
-    /// Which file it is about: 0 is the first, then those of [`Options::further`].
+    /// The file that contains the error: 0 is the main file, followed by those in [`Options::further`].
     pub file: usize,
-    /// Line in the source, from 1; 0 if it is about the whole.
+    /// The 1-based line number, or 0 if the error concerns the entire file.
     pub line: u32,
-    /// The reason.
     pub message: String,
-    /// What to do about it.
+    /// Advice on how to fix the error.
     pub help: Option<String>,
 }
 
@@ -117,8 +119,8 @@ impl ImportRefusal {
     }
 }
 
-/// Reads a vendor's configuration, or the part of it that the options name. Whatever
-/// the text, it never panics; the result is a file for [`super::check()`].
+/// Converts a vendor's configuration, or the part that `options` selects, to a policy file. Does not panic on
+/// any input. The caller should validate the result with [`super::check()`].
 pub fn import(vendor: Vendor, text: &str, options: &Options<'_>) -> Result<Imported, ImportRefusal> {
     if text.trim().is_empty() {
         return Err(ImportRefusal::new(0, "the file is empty").help("export the configuration again"));
@@ -133,7 +135,8 @@ pub fn import(vendor: Vendor, text: &str, options: &Options<'_>) -> Result<Impor
     Ok(report.finish(&shown, &draft))
 }
 
-/// A message at a sensible length, whatever names the source has, and without control characters.
+/// Truncates a message, which may contain arbitrarily long names from the input, and replaces control
+/// characters with spaces.
 fn clip(message: &str) -> String {
     const CHARACTERS_MAX: usize = 300;
     let plain = |c: char| if c.is_control() { ' ' } else { c };
@@ -144,7 +147,7 @@ fn clip(message: &str) -> String {
     clipped
 }
 
-/// A number in a range, as a vendor's manual bounds it; else why not.
+/// Parses a number within `range`, or returns an error message that states the range.
 fn number(text: &str, range: std::ops::RangeInclusive<u32>) -> Result<u32, String> {
     match text.parse() {
         Ok(n) if range.contains(&n) => Ok(n),

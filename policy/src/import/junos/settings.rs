@@ -1,4 +1,5 @@
-//! Settings beside the policies: `security flow` (J4 to J8, J20), helpers, IPv6, and what is not here.
+//! Imports settings outside the policies: `security flow` (J4 to J8, J20), ALGs and IPv6 forwarding. Reports
+//! the settings that have no equivalent.
 
 use super::super::draft::{Draft, DraftAging, DraftMss, DraftTcp, DraftTimeWait};
 use super::super::number;
@@ -10,16 +11,17 @@ use super::tree::{Id, ROOT, WordTree};
 
 const NO_IPSEC: &str = "the setting applies to GRE and IPsec tunnels, which Tidegate does not terminate";
 const ONE_HELPER: &str = "Tidegate has no equivalent ALG setting (its only ALG is for FTP)";
-/// Values of `application-protocol` that let no further flow pass.
+/// Values of `application-protocol` that do not open related flows.
 const LABELS: [&str; 9] = ["none", "http", "https", "imap", "imaps", "pop3", "smtp", "ssh", "telnet"];
 pub(super) const FTP_OFF: &str = "the FTP ALG is disabled in Junos, but Tidegate uses the ALG in rules for \
      application `any` or `tcp-any`. To disable the ALG, define an application for TCP port 21 with `alg = \
      \"ignore\"`, and use that application in an earlier rule";
 
-/// Whether the source forwards no IPv6: it says so, or says nothing of IPv6 at all.
+/// Returns true if the device does not forward IPv6: either the IPv6 forwarding mode is `drop`, or no mode is
+/// set and the configuration does not use IPv6.
 pub(super) fn is_ipv4_only(tree: &WordTree<'_>, top: Id) -> bool {
     let mode = |top| tree.value(top, &["security", "forwarding-options", "family", "inet6", "mode"]);
-    // A logical system has that of the whole.
+    // A logical system inherits the mode of the main configuration.
     match mode(top).or_else(|| mode(ROOT)).map(|mode| tree.word(mode)) {
         Some(mode) => mode == "drop",
         None => !has_ipv6(tree, top),
@@ -41,7 +43,8 @@ fn has_ipv6(tree: &WordTree<'_>, top: Id) -> bool {
     families(tree, top).any(|family| tree.word(family) == "inet6") || values.any(is_ipv6)
 }
 
-/// Takes the flow settings over, and says of each part of the configuration what became of it.
+/// Imports the flow settings, and marks the supported hierarchies and ALG statements as imported or not
+/// imported.
 pub(super) fn write(tree: &mut WordTree<'_>, top: Id, draft: &mut Draft) {
     for part in ["policies", "address-book", "zones", "flow", "nat"] {
         if let Some(id) = tree.at(top, &["security", part]) {
@@ -128,7 +131,8 @@ fn ageing(field: &str, value: &str, aging: &mut DraftAging) -> Result<(), String
     Ok(())
 }
 
-/// There, ageing ends below the high watermark when no low one is set.
+/// Defaults the low watermark to the high watermark. Without a low watermark, Junos stops aggressive ageing
+/// below the high watermark.
 fn both_watermarks(aging: DraftAging) -> DraftAging {
     let high = aging.high_watermark.filter(|high| *high < 100);
     DraftAging { low_watermark: aging.low_watermark.or(high), ..aging }
@@ -139,12 +143,13 @@ fn judge_helpers(tree: &mut WordTree<'_>, top: Id) {
         let disabled = tree.at(helper, &["disable"]);
         tree.judge(helper, ONE_HELPER);
         let Some(disabled) = disabled else { continue };
-        // What does not exist is off.
+        // `disable` counts as imported, because an ALG that Tidegate does not have is always off.
         tree.judge(disabled, "");
     }
 }
 
-/// Names what decides about traffic in the source and has no counterpart here. The answer says why it is not taken.
+/// Reports packet mode, `junos-host` policies and unsupported application settings. Returns the statements
+/// that are not imported, each with the reason.
 pub(super) fn tell_missing(tree: &WordTree<'_>, top: Id, report: &mut ImportReport) -> Vec<(Id, String)> {
     if packet_mode(tree, top) {
         let said = "The Junos device runs in packet mode and does not enforce its security policies. \
@@ -187,13 +192,13 @@ pub(super) fn tell_missing(tree: &WordTree<'_>, top: Id, report: &mut ImportRepo
     judged
 }
 
-/// Whether the source forwards packet by packet, for all families.
+/// Returns true if the device runs in packet mode, that is, forwards all address families statelessly.
 fn packet_mode(tree: &WordTree<'_>, top: Id) -> bool {
     let mode = tree.value(top, &["security", "forwarding-options", "family", "mpls", "mode"]);
     mode.is_some_and(|mode| tree.word(mode) == "packet-based")
 }
 
-/// The protocol families of interfaces that forward.
+/// Returns the `family` nodes of all interfaces that forward transit traffic.
 fn families<'a>(tree: &'a WordTree<'_>, top: Id) -> impl Iterator<Item = Id> + 'a {
     let interfaces = tree.below(top, &["interfaces"]).filter(move |interface| !is_own(tree.word(*interface)));
     let units = interfaces.flat_map(|interface| tree.below(interface, &["unit"]));

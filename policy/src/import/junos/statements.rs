@@ -1,27 +1,28 @@
-//! What becomes of each statement below `security nat`, `zones`, `address-book`, `applications` and `interfaces`.
+//! Classifies the statements under `security nat`, `zones`, `address-book`, `applications` and `interfaces`
+//! for the import report.
 //!
-//! A statement that is not listed here is named as unknown, so that none is passed over in silence.
+//! A statement that is not listed here is reported as unknown, so that none is silently ignored.
 
 use super::super::report::{Effect, ImportReport};
 use super::interfaces::{Units, is_own};
 use super::tree::{Id, WordTree};
 
-/// What becomes of a statement and of all below it.
+/// Specifies how a statement and its subtree are handled.
 #[derive(Clone, Copy, Debug)]
 enum Fate {
-    /// Another module takes it over, or names it.
+    /// Another module imports or reports the statement.
     Read,
-    /// No traffic passes or fails by it in a policy. Why it is not taken.
+    /// The statement is not imported, but does not affect which traffic is permitted. Contains the reason.
     Noted(&'static str),
-    /// It decides about traffic and is not here. What it is.
+    /// The statement affects traffic and is not imported. Contains the message to report.
     Missing(&'static str),
-    /// Statements follow.
+    /// A block of statements.
     Block(Statements),
-    /// Names follow, each with statements.
+    /// A list of names, each with a block of statements.
     Named(Statements),
 }
 
-/// Words with blanks between them, and their fate. `*` is every other word.
+/// Pairs of space-separated keywords and their handling. `*` matches any other keyword.
 type Statements = &'static [(&'static str, Fate)];
 
 use Fate::{Block, Missing, Named, Noted, Read};
@@ -143,7 +144,7 @@ static ZONE: Statements = &[
 ];
 static INBOUND: Statements = &[("system-services protocols", Named(&[("except", Read)]))];
 static BOOK: Statements = &[
-    // What is not known of an address or a set is named with the rules that it changes.
+    // Unsupported parts of an address or set are reported with the rules that they affect.
     ("address description", Read),
     ("address-set", Named(&[("address address-set description", Read)])),
     ("attach", Block(&[("zone", Read)])),
@@ -234,14 +235,15 @@ static ADDRESS: Statements = &[
     ("web-authentication", Missing("`web-authentication` is not supported")),
 ];
 
-/// Goes through a configuration, and collects what [`WordTree::judge`] is to be told.
+/// Walks the configuration and collects the arguments for [`WordTree::judge`].
 struct Audit<'a, 't> {
     tree: &'a WordTree<'t>,
     report: &'a mut ImportReport,
     judged: Vec<(Id, String)>,
 }
 
-/// Names what decides about traffic and is not here. The answer says why statements are not taken.
+/// Reports statements that affect traffic but are not imported. Returns all statements that are not imported,
+/// each with the reason.
 pub(super) fn audit(
     tree: &WordTree<'_>,
     top: Id,
@@ -311,7 +313,7 @@ impl Audit<'_, '_> {
             _ if is_own(name) => return,
             _ => self.block(id, INTERFACE),
         }
-        // An interface in no zone carries nothing anyway.
+        // An interface without a zone carries no traffic, so it needs no report.
         for (full, zone) in units.of_interface(name).filter_map(|(full, unit)| Some((full, unit.zone?))) {
             let unit = tree.at(id, &["unit", &full[name.len() + 1..]]).unwrap_or(id);
             if let Some(off) = tree.at(id, &["disable"]).or(tree.at(unit, &["disable"])) {

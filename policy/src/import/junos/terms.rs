@@ -1,4 +1,4 @@
-//! The terms of an application: protocol, ports, timeout, helper.
+//! Parses the terms of a Junos application: protocol, ports, timeout and ALG.
 
 use super::super::draft::{DraftSeconds, DraftTerm};
 use super::super::number;
@@ -9,13 +9,13 @@ use tidegate_rules::addr::{ICMP_QUERIES, proto};
 
 const ICMP: u32 = proto::ICMP as u32;
 const ICMPV6: u32 = proto::ICMPV6 as u32;
-/// Protocols with ports.
 const WITH_PORTS: [u32; 3] = [proto::TCP as u32, proto::UDP as u32, proto::SCTP as u32];
 
-/// What `alg` and `application-protocol` may say here: there is a helper for FTP only.
+/// The supported values of `alg` and `application-protocol`. Tidegate has only an FTP ALG.
 pub(super) const HELPERS: [&str; 2] = ["ftp", "ignore"];
 
-/// One term as it is read.
+/// A parsed term. If it cannot be imported exactly, `wider` is an upper bound on its traffic and `doubt`
+/// gives the reason.
 #[derive(Debug, Default)]
 pub(super) struct ReadTerm {
     pub(super) exact: Option<DraftTerm>,
@@ -25,7 +25,7 @@ pub(super) struct ReadTerm {
     pub(super) doubt: Option<String>,
 }
 
-/// The fields of an application or of one of its terms.
+/// Parses the fields of an application or of one of its terms.
 pub(super) fn read(tree: &WordTree<'_>, id: Id) -> ReadTerm {
     let mut read = ReadTerm::default();
     let mut term = DraftTerm::default();
@@ -56,7 +56,7 @@ pub(super) fn read(tree: &WordTree<'_>, id: Id) -> ReadTerm {
         let family = if field == "icmp-type" { ICMP } else { ICMPV6 };
         term.protocol = if term.protocol == 0 { family } else { term.protocol };
         match icmp(term.protocol, value) {
-            // No query has another code.
+            // ICMP queries always have code 0.
             Some(IcmpKind::Query(query)) if code == "0" => term.icmp_type = Some(query),
             Some(_) => needs_no_rule = true,
             None => unknown = Some(format!("Tidegate cannot match on `{field} {value}`")),
@@ -83,24 +83,24 @@ pub(super) fn read(tree: &WordTree<'_>, id: Id) -> ReadTerm {
     read
 }
 
-/// Whether a protocol is ICMP of either family.
+/// Returns true for ICMP and ICMPv6.
 pub(super) fn is_icmp(protocol: u32) -> bool {
     [ICMP, ICMPV6].contains(&protocol)
 }
 
-/// What a rule has to do with messages of a type.
+/// Specifies whether rules apply to an ICMP type.
 enum IcmpKind {
-    /// It decides about them: the type's number.
+    /// A query type, which rules can match. Contains the type number.
     Query(u32),
-    /// Nothing: they pass with their session.
+    /// A reply or error, which is forwarded as part of its session and needs no rule.
     Follows,
 }
 
-/// The vendor's names of types for queries, and what they are in ICMP.
+/// The Junos names of the query types, with their ICMPv4 type numbers.
 const QUERY_NAMES: [(&str, &str); 4] =
     [("echo-request", "8"), ("timestamp", "13"), ("info-request", "15"), ("mask-request", "17")];
 
-/// `None`: messages that never pass.
+/// Classifies an ICMP type given by name or number. Returns `None` for types that Tidegate never forwards.
 fn icmp(protocol: u32, kind: &str) -> Option<IcmpKind> {
     let named = QUERY_NAMES.iter().find(|(name, _)| *name == kind);
     let number = match (protocol, named) {
@@ -134,13 +134,13 @@ fn icmp(protocol: u32, kind: &str) -> Option<IcmpKind> {
     }
 }
 
-/// A protocol by its name or number.
+/// Parses a protocol name or number.
 pub(super) fn protocol(text: &str) -> Option<u32> {
     let named = PROTOCOLS.iter().find(|(name, _)| *name == text);
     named.map(|(_, number)| u32::from(*number)).or_else(|| number(text, 1..=255).ok())
 }
 
-/// What `inactivity-timeout` says.
+/// Parses an `inactivity-timeout` value, which is a number of seconds or `never`.
 pub(super) fn timeout(text: &str) -> Option<DraftSeconds> {
     match text {
         "never" => Some(DraftSeconds(Ttl::Never)),
@@ -148,7 +148,7 @@ pub(super) fn timeout(text: &str) -> Option<DraftSeconds> {
     }
 }
 
-/// A port or a range, each by number or name.
+/// Parses a port or port range given by number or name, and returns it in numeric form.
 fn ports(text: &str) -> Option<String> {
     let port = |text: &str| {
         let named = PORTS.iter().find(|(name, _)| *name == text);
@@ -167,7 +167,7 @@ fn ports(text: &str) -> Option<String> {
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Wider {
-    /// An application that is written when a rule needs it: name and terms.
+    /// The name and terms of an application that is written only if a rule needs it.
     Terms(String, Vec<DraftTerm>),
     Protocol(u32),
     Any,

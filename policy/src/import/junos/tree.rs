@@ -1,29 +1,29 @@
-//! The configuration as a tree of words: `set a b c` and `a { b c; }` are the same path.
+//! Represents a Junos configuration as a tree of words, in which `set a b c` and `a { b c; }` are the same
+//! path.
 
 use super::super::ImportRefusal;
 use hashbrown::HashMap;
 use std::borrow::Cow;
 
-/// A word of the source.
+/// A word from the configuration file.
 pub(super) type SourceWord<'t> = Cow<'t, str>;
 
-/// Words in a tree. An export has one or two new ones a line.
+/// Maximum number of nodes in a tree. An export typically adds one or two nodes per line.
 const WORDS_MAX: usize = 4_000_000;
 
-/// Words below one another. The vendor's own paths have some 25.
+/// Maximum depth of the tree. Real Junos paths are up to about 25 words long.
 const DEPTH_MAX: u8 = 100;
 
-/// No such node.
+/// Sentinel index for a missing node.
 const NONE: u32 = u32::MAX;
 
-/// A node of which nothing is said takes the judgement of the one above.
+/// Sentinel `judgement` for a node that inherits the import status of its parent.
 const UNJUDGED: u32 = u32::MAX;
 
-/// A node of a [`WordTree`].
+/// Identifies a node of a [`WordTree`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(super) struct Id(u32);
 
-/// The node above all others.
 pub(super) const ROOT: Id = Id(0);
 
 #[derive(Debug)]
@@ -35,15 +35,17 @@ struct TreeNode<'t> {
     last: u32,
     next: u32,
     previous: u32,
-    /// Of siblings with the same number, other than 0, only the newest stays.
+    /// Siblings with the same non-zero value are mutually exclusive: only the most recently added one is
+    /// kept.
     one_of: u8,
     inactive: bool,
     depth: u8,
-    /// What became of it and of all below it: a number in `WordTree::reasons`.
+    /// The import status of the node and its subtree, as an index into `WordTree::reasons`.
     judgement: u32,
 }
 
-/// Words below words, siblings in their order. Every change takes the same time, however large the tree.
+/// An ordered tree of configuration words. The cost of a change does not depend on the total size of the
+/// tree.
 #[derive(Debug)]
 pub(super) struct WordTree<'t> {
     nodes: Vec<TreeNode<'t>>,
@@ -62,7 +64,7 @@ impl<'t> WordTree<'t> {
         &self.node(id).word
     }
 
-    /// Where the word was first written.
+    /// Returns the source line on which the node was first defined.
     pub(super) fn line(&self, id: Id) -> u32 {
         self.node(id).line
     }
@@ -79,45 +81,47 @@ impl<'t> WordTree<'t> {
         self.node_mut(id).inactive = inactive;
     }
 
-    /// The child of that name, active or not.
+    /// Returns the child named `word`, even if it is inactive.
     pub(super) fn find(&self, parent: Id, word: &str) -> Option<Id> {
         self.index.get(&(parent.0, Cow::Borrowed(word))).copied().map(Id)
     }
 
-    /// The active node at the end of a path.
+    /// Returns the node at `path`, or `None` if any node on the path is missing or inactive.
     pub(super) fn at(&self, from: Id, path: &[&str]) -> Option<Id> {
         let step = |at, word: &&str| self.find(at, word).filter(|id| !self.is_inactive(*id));
         path.iter().try_fold(from, step)
     }
 
-    /// All children, in order.
+    /// Returns all children in order, including inactive ones.
     pub(super) fn all(&self, parent: Id) -> impl Iterator<Item = Id> + '_ {
         let some = |id: u32| Some(Id(id)).filter(|id| id.0 != NONE);
         std::iter::successors(some(self.node(parent).first), move |id| some(self.node(*id).next))
     }
 
-    /// The active children, in order.
+    /// Returns the active children in order.
     pub(super) fn children(&self, parent: Id) -> impl Iterator<Item = Id> + '_ {
         self.all(parent).filter(|id| !self.is_inactive(*id))
     }
 
-    /// The active children of the node at the end of a path.
+    /// Returns the active children of the node at `path`.
     pub(super) fn below<'a>(&'a self, from: Id, path: &[&str]) -> impl Iterator<Item = Id> + use<'a, 't> {
         self.at(from, path).into_iter().flat_map(|id| self.children(id))
     }
 
-    /// The same without `apply-groups` and its like, which may stand anywhere.
+    /// Returns the active children of the node at `path`, except for `apply-groups` and similar statements
+    /// that are valid at any level.
     pub(super) fn said<'a>(&'a self, from: Id, path: &[&str]) -> impl Iterator<Item = Id> + use<'a, 't> {
         const ANYWHERE: [&str; 4] = ["apply-groups", "apply-groups-except", "apply-flags", "apply-macro"];
         self.below(from, path).filter(|id| !ANYWHERE.contains(&self.word(*id)))
     }
 
-    /// The one value at the end of a path.
+    /// Returns the first active child of the node at `path`, which is the value of a single-valued statement.
     pub(super) fn value(&self, from: Id, path: &[&str]) -> Option<Id> {
         self.below(from, path).next()
     }
 
-    /// The child of that name, made as the last one if there is none. It replaces siblings with the same `one_of`.
+    /// Returns the child named `word`, appending it if it does not exist. Removes any siblings with the same
+    /// non-zero `one_of`.
     pub(super) fn add(
         &mut self,
         parent: Id,
@@ -157,7 +161,7 @@ impl<'t> WordTree<'t> {
         Ok(id)
     }
 
-    /// Whether a child with that `one_of` is there and active.
+    /// Returns true if `parent` has an active child with this non-zero `one_of`.
     pub(super) fn has_one_of(&self, parent: Id, one_of: u8) -> bool {
         one_of != 0 && self.children(parent).any(|id| self.node(id).one_of == one_of)
     }
@@ -166,7 +170,7 @@ impl<'t> WordTree<'t> {
         self.node(id).one_of
     }
 
-    /// Takes a node away with all below it; it has no parent then.
+    /// Detaches a node and its subtree from the tree. For the root, detaches all children instead.
     pub(super) fn remove(&mut self, id: Id) {
         if id == ROOT {
             self.all(ROOT).collect::<Vec<_>>().into_iter().for_each(|id| self.remove(id));
@@ -180,7 +184,7 @@ impl<'t> WordTree<'t> {
         }
     }
 
-    /// Puts a node directly before or after a sibling.
+    /// Moves a node directly before or after a sibling.
     pub(super) fn move_to(&mut self, id: Id, sibling: Id, before: bool) {
         if id == sibling {
             return;
@@ -190,7 +194,7 @@ impl<'t> WordTree<'t> {
         if before { self.link(id, previous, sibling.0) } else { self.link(id, sibling.0, next) }
     }
 
-    /// Says why a node and all below it are not taken over; with an empty reason, that they are.
+    /// Records why a node and its subtree are not imported. An empty reason marks them as imported.
     pub(super) fn judge(&mut self, id: Id, reason: impl Into<String>) {
         let reason = reason.into();
         if self.reasons.last() != Some(&reason) {
@@ -199,7 +203,8 @@ impl<'t> WordTree<'t> {
         self.node_mut(id).judgement = self.reasons.len() as u32 - 1;
     }
 
-    /// Why a node is not taken over; empty if it is, or is not there any more.
+    /// Returns the reason why a node is not imported, or an empty string if it is imported or has been
+    /// removed.
     pub(super) fn judgement(&self, id: Id) -> &str {
         let mut judged = None;
         let mut at = id;
@@ -251,7 +256,7 @@ impl<'t> WordTree<'t> {
         &mut self.nodes[id.0 as usize]
     }
 
-    /// The word itself, to add it elsewhere.
+    /// Returns a clone of the node's word that does not borrow the tree.
     pub(super) fn word_of(&self, id: Id) -> SourceWord<'t> {
         self.node(id).word.clone()
     }

@@ -1,4 +1,5 @@
-//! From a ruleset to a policy: which packets of a flow pass which hooks.
+//! Converts a ruleset to a policy by evaluating the packets of each flow at the netfilter hooks that they
+//! traverse.
 
 use super::super::draft::{Draft, DraftMss, NameBook};
 use super::super::report::{Effect, ImportReport};
@@ -15,10 +16,12 @@ use super::walk::Walker;
 use super::zones::Zones;
 use std::collections::BTreeSet;
 
-/// So many drops of later packets are compared with the permits, to say which of them close something.
+/// Maximum number of drops of later packets that are compared with the permits, to report which drops block a
+/// permitted flow.
 const DROPS_COMPARED_MAX: usize = 64;
 
-/// `known`: the families whose rules the files hold.
+/// Converts the ruleset to a policy. `known` lists the address families for which the input contains a
+/// ruleset.
 pub(super) fn convert(
     ruleset: &Ruleset,
     zones: &Zones,
@@ -86,8 +89,9 @@ pub(super) fn convert(
     Ok(objects.draft)
 }
 
-/// A session lets all packets of its flow pass. So a flow is permitted only if the source passes its first packet,
-/// the later ones, and the answers, each at all their hooks.
+/// Returns the filter decisions for entire flows. A session permits all packets of its flow, so a flow is
+/// permitted only if the ruleset accepts its first packet, later packets and replies at every hook. `forth`
+/// lists the hooks of the original direction, and `back` those of the reply direction.
 fn filter(
     walker: &mut Walker<'_>,
     view: View<'_>,
@@ -116,7 +120,7 @@ fn filter(
     Ok(list)
 }
 
-/// The places of those drops of `further` packets that may be about flows which `first` passes.
+/// Returns the locations of the drops in `further` that may affect flows whose first packet `first` accepts.
 fn closing(first: &[Decision], further: &[Decision], work: &Work) -> Result<Vec<u32>, TooLarge> {
     let mut places = Vec::new();
     if are_alike(first, further) {
@@ -141,13 +145,14 @@ fn closing(first: &[Decision], further: &[Decision], work: &Work) -> Result<Vec<
     Ok(places)
 }
 
-/// The addresses of the families that may pass. Closed are those of which the files tell nothing, and IPv6 where it is
-/// not filtered: such a router mostly has it switched off, which a ruleset does not show.
+/// Returns the addresses of the IP families that the policy may permit at `hook`, and reports the others. A
+/// family is denied if the input has no ruleset for it. Unfiltered IPv6 is also denied, because such a router
+/// usually has IPv6 disabled, which the ruleset does not show.
 fn open_families(walker: &mut Walker<'_>, hook: Hook, known: &[IpFamily]) -> Ranges {
     let chains = walker.ruleset.base_chains(hook, false);
     let of = |family| chains.iter().filter(move |(table, ..)| table.family.is_none_or(|of| of == family));
     let is_closed = |family| of(family).any(|(.., base)| base.drops);
-    // A few drops for both families, beside a firewall for IPv4, are no firewall for IPv6.
+    // A few dual-stack drop rules next to a default-deny IPv4 firewall do not count as an IPv6 firewall.
     let is_filtered = |family| {
         let counts = |table: &Table| table.family.is_some() || !is_closed(IpFamily::V4);
         is_closed(family) || of(family).any(|(table, chain, _)| !chain.rules.is_empty() && counts(table))

@@ -1,4 +1,4 @@
-//! Lists of decisions, of which the first that matches counts: what chains come to, and what a policy is.
+//! Operations on first-match decision lists, which represent both evaluated chains and the resulting policy.
 
 use super::flows::{Axis, Flows, TooLarge, Work, joined, without_all};
 use super::overlaps::Overlaps;
@@ -7,17 +7,18 @@ use super::zones::Zones;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-/// Most decisions in a list. A policy has fewer rules, but some decisions turn out to be needless.
+/// Maximum length of a decision list. This exceeds the rule limit of a policy, because redundant decisions
+/// are removed later.
 pub(super) const DECISIONS_MAX: usize = 200_000;
-/// In a longer list, decisions are not compared each with each to find needless ones.
+/// Maximum list length at which all pairs of decisions are compared to find redundant ones.
 const COMPARED_MAX: usize = 2_000;
-/// There, each is compared with so many beside it.
+/// The number of neighbours that each decision is compared with in a longer list.
 const NEIGHBOURS: usize = 4;
 
-/// What becomes of a flow.
+/// The verdict for a flow.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Fate {
-    /// It goes on as it is.
+    /// The flow is accepted unchanged.
     Pass,
     Deny,
     Reject,
@@ -32,14 +33,15 @@ impl Fate {
     }
 }
 
-/// How much a decision tells people. Where two chains pass a flow, the rule is named after the one that tells more.
+/// Ranks how informative the origin of a decision is. If two chains accept a flow, the rule is named after
+/// the higher-ranked decision.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Weight {
-    /// No chain decides, or it is about later packets of the flow.
+    /// No chain matched, or the decision concerns later packets of the flow.
     Implied,
-    /// The policy of a chain.
+    /// The default policy of a chain.
     Policy,
-    /// A rule that somebody wrote.
+    /// An explicit rule.
     Written,
 }
 
@@ -50,17 +52,17 @@ pub(super) struct Decision {
     pub(super) place: u32,
     pub(super) weight: Weight,
     pub(super) log: bool,
-    /// Why it denies flows that the source may let pass.
+    /// The reason why this decision denies flows that the original ruleset may accept.
     pub(super) doubt: Option<Rc<str>>,
 }
 
 impl Decision {
-    /// A decision that no rule stands for.
+    /// Creates a decision that does not correspond to any rule.
     pub(super) fn implied(flows: Flows, fate: Fate) -> Decision {
         Decision { flows, fate, place: 0, weight: Weight::Implied, log: false, doubt: None }
     }
 
-    /// The same decision about other flows.
+    /// Returns a clone of this decision for a different set of flows.
     pub(super) fn about(&self, flows: Flows) -> Decision {
         Decision { flows, ..self.clone() }
     }
@@ -89,7 +91,7 @@ pub(super) fn overlaps(list: &[Decision]) -> Overlaps {
     Overlaps::new(list.iter().map(|decision| &decision.flows))
 }
 
-/// What `first` passes is decided by `second`. Both decide about all flows.
+/// Composes two lists: flows that `first` accepts are evaluated by `second`. Each list must cover all flows.
 pub(super) fn then(first: &[Decision], second: &[Decision], work: &Work) -> Result<Vec<Decision>, TooLarge> {
     let (mut list, overlaps) = (Vec::new(), overlaps(second));
     for a in first {
@@ -115,13 +117,14 @@ pub(super) fn then(first: &[Decision], second: &[Decision], work: &Work) -> Resu
     Ok(tidy(list))
 }
 
-/// Whether two lists have the same decisions.
+/// Returns true if two lists have the same verdicts, locations and flows.
 pub(super) fn are_alike(a: &[Decision], b: &[Decision]) -> bool {
     a.len() == b.len()
         && a.iter().zip(b).all(|(a, b)| (a.fate, a.place, &a.flows) == (b.fate, b.place, &b.flows))
 }
 
-/// A flow passes if it passes both filters. The one that makes the shorter list comes first.
+/// Returns a list that accepts only the flows that both lists accept. Composes the lists in the order that is
+/// estimated to give the shorter result.
 pub(super) fn both(a: &[Decision], b: &[Decision], work: &Work) -> Result<Vec<Decision>, TooLarge> {
     let length = |first: &[Decision], second: &[Decision]| {
         first.len() + first.iter().filter(|d| d.fate == Fate::Pass).count() * second.len().saturating_sub(1)
@@ -132,7 +135,7 @@ pub(super) fn both(a: &[Decision], b: &[Decision], work: &Work) -> Result<Vec<De
     if length(a, b) <= length(b, a) { then(a, b, work) } else { then(b, a, work) }
 }
 
-/// The same without decisions that no flow comes to, or that only repeat what follows them.
+/// Removes decisions that are shadowed by an earlier decision or made redundant by a later one.
 pub(super) fn tidy(list: Vec<Decision>) -> Vec<Decision> {
     let compared = if list.len() <= COMPARED_MAX { COMPARED_MAX } else { NEIGHBOURS };
     let (mut kept, mut seen) = (Vec::<Decision>::new(), BTreeSet::new());
@@ -146,7 +149,7 @@ pub(super) fn tidy(list: Vec<Decision>) -> Vec<Decision> {
             kept.push(decision);
         }
     }
-    // From the end, so that each is compared with what stays.
+    // Iterate backwards, so that each decision is compared only with decisions that are kept.
     let mut later = Vec::<Decision>::new();
     for decision in kept.into_iter().rev() {
         let is_wanted = decision.weight == Weight::Written && decision.doubt.is_none();
@@ -155,7 +158,7 @@ pub(super) fn tidy(list: Vec<Decision>) -> Vec<Decision> {
             true => next.can_replace(&decision),
             false => next.flows.overlaps(&decision.flows),
         });
-        // What people wrote stays, unless it is the end of a chain that says what the policy says.
+        // Keep explicit rules, except for a final rule that merely repeats the chain's policy.
         let is_needless =
             next.is_some_and(|next| next.acts_like(&decision)) && (!is_wanted || later.len() == 1);
         if !is_needless {
@@ -166,7 +169,7 @@ pub(super) fn tidy(list: Vec<Decision>) -> Vec<Decision> {
     later
 }
 
-/// The flows that come to a decision of the list, and match it.
+/// Returns the subset of `flows` that reaches decision `i`, because no earlier decision matches it.
 pub(super) fn reaching(
     list: &[Decision],
     i: usize,
@@ -176,8 +179,8 @@ pub(super) fn reaching(
     joined(without_all(vec![flows], list[..i].iter().map(|earlier| &earlier.flows), work)?, work)
 }
 
-/// If a decision of the list were about the `wider` flows: those of them that it would take from later decisions of
-/// another fate.
+/// Returns the flows that decision `i` would capture from later decisions with a different verdict if it were
+/// widened to `wider`. Deny and reject count as the same verdict.
 pub(super) fn taken_from_others(
     (list, overlaps): (&[Decision], &Overlaps),
     i: usize,
@@ -204,7 +207,7 @@ pub(super) fn taken_from_others(
     Ok(taken)
 }
 
-/// These flows, and the same between all other interfaces of their zones.
+/// Widens the ingress and egress interfaces of the flows to all interfaces of their zones.
 pub(super) fn of_whole_zones(flows: &Flows, zones: &Zones) -> Flows {
     let wider = |flows: Flows, axis| flows.replaced(axis, zones.whole(&flows[axis])).unwrap_or(flows);
     [Axis::In, Axis::Out].into_iter().fold(flows.clone(), wider)

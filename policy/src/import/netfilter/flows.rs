@@ -1,4 +1,4 @@
-//! Sets of flows, and the bound on the work with them.
+//! Set operations on flows, and the work limit that bounds their cost.
 
 use super::numbers::{self, IpFamily, PORT_MAX};
 use super::ranges::Ranges;
@@ -6,13 +6,13 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::ops::Index;
 
-/// What flows are told apart by. The order counts in [`Flows::without`]: source ports are split after services, so
-/// only for protocols that have ports.
+/// A dimension of a flow set. [`Flows::without`] depends on the order: source ports are split after services,
+/// and therefore only for protocols that have ports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Axis {
-    /// The interface by which the first packet comes, as its index.
+    /// Index of the ingress interface of the first packet.
     In,
-    /// The one by which it leaves.
+    /// Index of the egress interface of the first packet.
     Out,
     /// [`PLAIN`], [`TRANSLATED`] or [`LOCAL`].
     Kind,
@@ -25,15 +25,15 @@ pub(super) enum Axis {
 const AXES: [Axis; 7] =
     [Axis::In, Axis::Out, Axis::Kind, Axis::Source, Axis::Destination, Axis::Service, Axis::SourcePort];
 
-/// A flow that goes where it says.
+/// A flow whose destination is not translated.
 pub(super) const PLAIN: u128 = 0;
-/// A flow that destination NAT has led on.
+/// A flow whose destination has been translated by destination NAT.
 pub(super) const TRANSLATED: u128 = 1;
-/// Before destination NAT: a flow to an address of the router, whichever that is.
+/// A flow that is addressed to any of the router's own addresses, before destination NAT.
 pub(super) const LOCAL: u128 = 2;
 
-/// All flows that have one of the values of each [`Axis`]: what one rule can match. Never empty; source and
-/// destination have the same families.
+/// The Cartesian product of a set of values for each [`Axis`], which is what a single rule can match. The set
+/// is never empty, and its source and destination have the same address families.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct Flows([Ranges; 7]);
 
@@ -46,7 +46,7 @@ impl Index<Axis> for Flows {
 }
 
 impl Flows {
-    /// All flows of these kinds between so many interfaces.
+    /// Returns all flows of the given kinds. `interfaces` is the number of interfaces.
     pub(super) fn all(interfaces: usize, kinds: &[u128]) -> Flows {
         let interfaces = Ranges::span(0, interfaces.saturating_sub(1) as u128);
         let addresses = Ranges::span(0, u128::MAX);
@@ -61,12 +61,12 @@ impl Flows {
         ])
     }
 
-    /// Those of them that have one of these values.
+    /// Restricts one axis to `values`. Returns `None` if no flows remain.
     pub(super) fn with(&self, axis: Axis, values: &Ranges) -> Option<Flows> {
         self.replaced(axis, self[axis].and(values))
     }
 
-    /// The same with other values on one axis.
+    /// Replaces the values of one axis. Returns `None` if no flows remain.
     pub(super) fn replaced(&self, axis: Axis, values: Ranges) -> Option<Flows> {
         if values.is_empty() {
             return None;
@@ -77,7 +77,7 @@ impl Flows {
     }
 
     pub(super) fn overlaps(&self, other: &Flows) -> bool {
-        // Addresses and services tell most rules apart.
+        // Compare in reverse order, because most rules differ in their addresses or services.
         self.0.iter().zip(&other.0).rev().all(|(a, b)| a.overlaps(b))
     }
 
@@ -95,12 +95,13 @@ impl Flows {
         common.map(|flows| work.made(flows)).transpose()
     }
 
-    /// Those that are not among the others, as sets that do not overlap.
+    /// Returns `self` minus `other`, as disjoint sets.
     pub(super) fn without(&self, other: &Flows, work: &Work) -> Result<Vec<Flows>, TooLarge> {
         let Some(common) = self.and(other, work)? else { return Ok(vec![self.clone()]) };
         let (mut pieces, mut rest) = (Vec::new(), self.clone());
         for axis in AXES {
-            // Sources that differ by their family only are told apart with the destinations, in the same piece.
+            // If the sources differ only in address family, the split on the destination covers them in the
+            // same piece.
             let by_destination = || rest.replaced(Axis::Destination, common[Axis::Destination].clone());
             if common[axis].covers(&rest[axis])
                 || axis == Axis::Source
@@ -128,7 +129,7 @@ impl Flows {
     }
 }
 
-/// The flows of a region that are in none of the sets `taken`.
+/// Returns the flows in `region` that are in none of the `taken` sets.
 pub(super) fn without_all<'f>(
     mut region: Vec<Flows>,
     taken: impl IntoIterator<Item = &'f Flows>,
@@ -150,7 +151,7 @@ pub(super) fn without_all<'f>(
     Ok(region)
 }
 
-/// The same flows in fewer sets: those that differ on one axis only are joined.
+/// Reduces the number of sets by merging those that differ on only one axis.
 pub(super) fn joined(mut region: Vec<Flows>, work: &Work) -> Result<Vec<Flows>, TooLarge> {
     for axis in [Axis::Service, Axis::Destination, Axis::Source, Axis::Out, Axis::In, Axis::Kind] {
         if region.len() < 2 {
@@ -177,26 +178,27 @@ pub(super) fn joined(mut region: Vec<Flows>, work: &Work) -> Result<Vec<Flows>, 
     Ok(region)
 }
 
-/// Most steps of an import: one is about a comparison of two rules. It bounds time and memory.
+/// Maximum number of steps in an import, which bounds its time and memory use. One step is roughly one
+/// comparison of two rules.
 pub(super) const STEPS_MAX: usize = 40_000_000;
-/// What a new set of flows counts as, beside its ranges.
+/// The cost in steps of a new flow set, in addition to the cost of its ranges.
 const STEPS_OF_A_SET: usize = 20;
 
-/// Counts the steps of an import. Chains multiply each other, and so do exceptions: a small ruleset can stand for
-/// more rules than any memory holds.
+/// Counts the steps of an import. Composing chains and subtracting exceptions both multiply the number of
+/// rules, so even a small ruleset could exhaust memory.
 #[derive(Debug, Default)]
 pub(super) struct Work {
     steps: Cell<usize>,
-    /// The place of the rule that is being worked on.
+    /// The location of the rule that is being processed, for error messages.
     pub(super) at: Cell<u32>,
 }
 
-/// The ruleset takes more than [`STEPS_MAX`] steps, or makes more rules than a policy has.
+/// The error for a ruleset that needs more than [`STEPS_MAX`] steps or exceeds a policy limit.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct TooLarge {
-    /// The place of the rule at which that was seen.
+    /// The location of the rule at which the limit was exceeded.
     pub(super) at: u32,
-    /// Goes on from "the ruleset needs more".
+    /// Completes the message "the ruleset needs more ...".
     pub(super) of: &'static str,
 }
 
@@ -210,7 +212,7 @@ impl Work {
         }
     }
 
-    /// Counts a new set.
+    /// Charges the cost of a newly created set, and returns the set.
     pub(super) fn made(&self, flows: Flows) -> Result<Flows, TooLarge> {
         self.spend(STEPS_OF_A_SET + 2 * flows.0.iter().map(Ranges::unshared).sum::<usize>())?;
         Ok(flows)

@@ -1,4 +1,4 @@
-//! Reads what `iptables-save` and `ip6tables-save` print: tables, chains, and the lines of rules.
+//! Parses the tables, chains and rule lines in the output of `iptables-save` and `ip6tables-save`.
 
 use super::super::ImportRefusal;
 use super::iptables_rule;
@@ -7,7 +7,7 @@ use super::ruleset::{Base, Chain, DSTNAT, Hook, Place, Ruleset, SRCNAT, Table};
 
 const EXPORT: &str = "run `iptables-save -c` as root and import its output";
 
-/// Adds the tables of a file, and returns the families that it is about.
+/// Adds the tables of a file to `ruleset`, and returns the address families that the file covers.
 pub(super) fn read(text: &str, file: usize, ruleset: &mut Ruleset) -> Result<Vec<IpFamily>, ImportRefusal> {
     let mut family = family_of(text, file, ruleset);
     let mut families = Vec::new();
@@ -16,7 +16,7 @@ pub(super) fn read(text: &str, file: usize, ruleset: &mut Ruleset) -> Result<Vec
     for (number, line) in (1..).zip(text.lines().map(str::trim)) {
         let refuse = |said: &str| ImportRefusal::new(number, said).help(EXPORT);
         if let Some(comment) = line.strip_prefix('#') {
-            // What iptables cannot show is no loss if the JSON of nftables has the table.
+            // A table that iptables cannot display is not an error if the nftables JSON contains that table.
             if (comment.contains("is incompatible") || comment.contains("contains incompatible"))
                 && !ruleset
                     .tables
@@ -63,7 +63,7 @@ pub(super) fn read(text: &str, file: usize, ruleset: &mut Ruleset) -> Result<Vec
                     "this line is outside a table (expected a header such as `*filter` before it)",
                 ));
             }
-            // Else a prompt, or what a terminal adds.
+            // Ignore prompts and other terminal output outside a table.
             continue;
         };
         let program = if family == IpFamily::V4 { "iptables" } else { "ip6tables" };
@@ -122,7 +122,7 @@ pub(super) fn read(text: &str, file: usize, ruleset: &mut Ruleset) -> Result<Vec
         let said = format!("the file ends inside table `{}`, before its COMMIT", table.name);
         return Err(ImportRefusal::new(line, said).help(EXPORT));
     }
-    // Without any rules of its family, the program prints nothing.
+    // `iptables-save` prints nothing if the family has no rules, so an additional file may be empty.
     let is_blank = text.lines().all(|line| line.trim().is_empty() || line.starts_with('#'));
     if families.is_empty() && !(is_blank && file > 0) {
         let help = if text.contains("\"nftables\"") { "import it with `--from nftables`" } else { EXPORT };
@@ -140,7 +140,8 @@ fn family_in_header(line: &str) -> Option<IpFamily> {
         .map(|(_, family)| family)
 }
 
-/// What the header says; else what the addresses say; else IPv6 follows IPv4.
+/// Determines the file's address family from its header, or else from the addresses in its rules. Without
+/// either, a file that follows an IPv4 file is assumed to be IPv6.
 fn family_of(text: &str, file: usize, ruleset: &Ruleset) -> IpFamily {
     let by_address = || {
         let rules = text.lines().filter(|line| !line.trim_start().starts_with('#'));
@@ -153,7 +154,7 @@ fn family_of(text: &str, file: usize, ruleset: &Ruleset) -> IpFamily {
     text.lines().find_map(family_in_header).or_else(by_address).unwrap_or(by_order)
 }
 
-/// Where the chains of a table stand among those of nftables.
+/// Returns the nftables priority of an iptables table at a hook, or `None` if the table is unknown.
 fn priority(table: &str, hook: Hook) -> Option<i64> {
     Some(match (table, hook) {
         ("raw", _) => -300,

@@ -1,11 +1,11 @@
-//! Reads the options of one rule of iptables.
+//! Parses the options of one iptables rule.
 
 use super::numbers::{self, ICMP, ICMPV6, IpFamily, PORT_MAX};
 use super::ranges::Ranges;
 use super::ruleset::{End, LIMIT, NatTarget, REVERSE_PATH, Rule, SEGMENTS, Table, Target, Test};
 use std::net::IpAddr;
 
-/// Targets after which a packet goes on in its chain, with the same addresses and ports.
+/// Non-terminating targets that do not change a packet's addresses or ports.
 const HARMLESS: [&str; 17] = [
     "MARK",
     "CONNMARK",
@@ -25,7 +25,7 @@ const HARMLESS: [&str; 17] = [
     "IDLETIMER",
     "FLOWOFFLOAD",
 ];
-/// Matches that say nothing by their name: their options do.
+/// Match extensions whose name alone imposes no condition. Their options are parsed individually.
 const READ_BY_OPTION: [&str; 15] = [
     "tcp",
     "udp",
@@ -43,8 +43,8 @@ const READ_BY_OPTION: [&str; 15] = [
     "pkttype",
     "set",
 ];
-/// The options of the matches and targets that are evaluated as a whole. Every other option is read as a condition
-/// of the rule, wherever it stands.
+/// The options of the matches and targets that are evaluated as a unit. Every other option is parsed as a
+/// condition of the rule, regardless of its position.
 const EXTENSION_OPTIONS: [(&str, &str); 16] = [
     ("limit", "--limit --limit-burst"),
     (
@@ -98,13 +98,13 @@ impl<'o> RuleOption<'o> {
         format!("cannot parse `{} {}`", self.name, self.values.join(" "))
     }
 
-    /// The one value, as `read` understands it.
+    /// Parses the option's value with `read`. Fails unless there is exactly one valid value.
     fn read<T>(&self, read: impl FnOnce(&'o str) -> Option<T>) -> Result<T, String> {
         read(self.value()?).filter(|_| self.values.len() == 1).ok_or_else(|| self.wrong())
     }
 }
 
-/// The rule and its comment, or what is wrong with the words.
+/// Parses the arguments of a rule. Returns the rule and its comment, or an error message.
 pub(super) fn read(
     words: &[String],
     family: IpFamily,
@@ -188,13 +188,14 @@ fn resolve_option<'o>(name: &'o str, earlier: &[RuleOption<'_>]) -> Result<(&'o 
     }
 }
 
-/// The test of a match as a whole. `None`: its options are read one by one.
+/// Returns the test for a match extension, and appends any assumptions to `missing`. Returns `None` if the
+/// extension's options are parsed individually.
 fn module(name: &str, find: &FindOption<'_>, missing: &mut Vec<String>) -> Option<Test> {
     let mut assume = |holds: bool, what: &str| {
         missing.push(what.to_owned());
         Some(Test::Is(holds))
     };
-    // Whether the rule has an option that holds above a limit, or one that holds below it.
+    // Returns true if the rule matches below the limit, given the names of its "above" and "below" options.
     let is_below = |above: &str, below: &str| match (find(above), find(below)) {
         (Some(above), _) => above.negated,
         (None, below) => below.is_none_or(|below| !below.negated),
@@ -215,7 +216,7 @@ fn module(name: &str, find: &FindOption<'_>, missing: &mut Vec<String>) -> Optio
             assume(find("--update").or(find("--rcheck")).is_some_and(|check| check.negated), LIMIT)
         }
         "rpfilter" => assume(find("--invert").is_none(), REVERSE_PATH),
-        // Nothing comes out of IPsec here.
+        // Tidegate does not terminate IPsec, so no packet arrives through an IPsec policy.
         "policy" if value("--dir") == Some("in") && value("--pol").is_some() => assume(
             value("--pol") == Some("none"),
             "IPsec is not supported, so `-m policy` never matches with `--pol ipsec`, and always matches \
@@ -252,7 +253,7 @@ fn test(option: &RuleOption<'_>, family: IpFamily) -> Result<Test, String> {
                 numbers::protocol(name).map_or_else(|| Test::unknown(&format!("-p {name}")), Test::protocol)
             }
         },
-        // Rules see whole packets, as conntrack makes them.
+        // Rules see only packets that conntrack has reassembled.
         "-f" | "--fragment" => Test::Is(false),
         "--sport"
         | "--source-port"
@@ -273,7 +274,7 @@ fn test(option: &RuleOption<'_>, family: IpFamily) -> Result<Test, String> {
             let (name, code) = text.split_once('/').unwrap_or((text, "0"));
             match numbers::icmp_type(protocol, name) {
                 _ if name == "any" || name == "255" && protocol == ICMP => Test::Is(true),
-                // Queries have no other code.
+                // ICMP queries always have code 0.
                 Some(number) if code == "0" => Test::IcmpType(protocol, Ranges::of([number])),
                 Some(_) => Test::Is(false),
                 None => Test::unknown(&format!("ICMP type {name}")),
@@ -309,7 +310,7 @@ fn target(option: &RuleOption<'_>, table: &Table, find: &FindOption<'_>) -> Resu
     let name = option.value()?;
     let nat = |key: &str, target: fn(NatTarget) -> Target| {
         let to = find(key).ok_or_else(|| format!("target {name} requires {key}"))?;
-        // Without an address, or with ports that are shifted.
+        // Targets without an address, and shifted port ranges, are not supported.
         let is_odd = to.value()?.starts_with(':') || to.value()?.contains('/');
         if is_odd {
             Ok(Target::unknown(&format!("{name} to {}", to.value()?)))
@@ -332,13 +333,14 @@ fn target(option: &RuleOption<'_>, table: &Table, find: &FindOption<'_>) -> Resu
         "CT" if find("--notrack").is_some() => Target::unknown("notrack"),
         "LOG" | "NFLOG" | "ULOG" | "CT" => Target::Continue,
         _ if HARMLESS.contains(&name) => Target::Continue,
-        // Targets have names in capitals. Any other is a chain, which is missed later.
+        // Target names are upper case. Any other name is an undefined chain, which is detected later.
         _ if name.contains(char::is_lowercase) => Target::Jump(name.to_owned()),
         _ => Target::unknown(&format!("-j {name}")),
     })
 }
 
-/// Prefixes, ranges, or addresses with netmasks. `Some(None)`: a netmask has gaps.
+/// Parses a list of prefixes, ranges or addresses with netmasks. Returns `Some(None)` for a non-contiguous
+/// netmask, and `None` for invalid input.
 fn addresses(list: &str, family: IpFamily) -> Option<Option<Ranges>> {
     let mut ranges = Vec::new();
     for text in list.split(',') {
@@ -359,7 +361,7 @@ fn addresses(list: &str, family: IpFamily) -> Option<Option<Ranges>> {
     Some(Some(ranges.into_iter().collect::<Ranges>().and(&family.addresses())))
 }
 
-/// `80,443,5000:5010`; a range may lack an end.
+/// Parses a port list such as `80,443,5000:5010`. A range may be open-ended.
 fn ports(list: &str) -> Option<Ranges> {
     let range = |text: &str| {
         let (first, last) = text.split_once(':').unwrap_or((text, text));
@@ -379,7 +381,7 @@ fn decimal(text: &str) -> Option<&str> {
     (!text.split(['.', '/', '-']).any(is_octal)).then_some(text)
 }
 
-/// `10.0.0.1`, `10.0.0.1-10.0.0.4:80-90`, `[fd00::1]:80`.
+/// Parses a NAT target such as `10.0.0.1`, `10.0.0.1-10.0.0.4:80-90` or `[fd00::1]:80`.
 fn nat_target(text: &str) -> Option<NatTarget> {
     let (addresses, ports) = match text.rsplit_once(':') {
         Some((addresses, ports)) if addresses.ends_with(']') || !addresses.contains(':') => {

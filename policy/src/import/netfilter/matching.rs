@@ -1,7 +1,8 @@
-//! Which flows a test of a packet holds for.
+//! Converts netfilter's per-packet tests to the sets of flows that they match.
 //!
-//! A policy decides about flows, by their real addresses. Netfilter decides about packets, as they look at a hook:
-//! answers have their ends swapped, and at the edges of the router addresses are the outside ones.
+//! A policy matches flows by their real addresses. Netfilter matches packets as they appear at a hook:
+//! replies have source and destination swapped, and packets carry public addresses before DNAT and after
+//! SNAT.
 
 use super::decisions::{Decision, Fate};
 use super::flows::{Axis, Flows, LOCAL, PLAIN, TRANSLATED, TooLarge, Work, joined, without_all};
@@ -19,46 +20,46 @@ const EVERY_ADDRESS: &str = "Tidegate cannot limit a service to only some of the
 const BEFORE_DNAT: &str = "the rule matches on the destination before DNAT, but Tidegate rules see only the \
     translated address and port";
 
-/// Packets of a flow that netfilter may treat differently.
+/// The classes of packets in a flow that netfilter may treat differently.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Packets {
     First,
-    /// The client's further ones.
+    /// The client's packets after the first.
     Later,
     Answers,
 }
 
-/// Where flows lead.
+/// Distinguishes transit flows from flows to the router itself.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Path {
     Through,
     ToRouter,
-    /// Not decided yet: destination NAT comes first.
+    /// Not yet determined, because destination NAT has not been applied.
     Open,
 }
 
-/// A port forward: flows as they come, and as they go on.
+/// A port forward, described by its flows before and after destination NAT.
 #[derive(Debug)]
 pub(super) struct Forward {
     pub(super) before: Flows,
     pub(super) after: Flows,
 }
 
-/// What the router translates.
+/// The NAT that the router performs.
 #[derive(Debug, Default)]
 pub(super) struct Translations {
     pub(super) forwards: Vec<Forward>,
-    /// Flows that leave with another source, without overlaps.
+    /// Disjoint decisions for the flows whose source is translated.
     pub(super) sources: Vec<Decision>,
 }
 
-/// Flows that a test holds for; with a reason: that it may hold for.
+/// Flows that match a test. If a reason is present, the match is uncertain.
 pub(super) type Match = (Flows, Option<Rc<str>>);
 
-/// Some packets of flows, as a base chain sees them.
+/// The context in which tests are evaluated: one class of packets, as seen by a base chain.
 #[derive(Clone, Copy)]
 pub(super) struct View<'v> {
-    /// All flows that there are.
+    /// The set of all flows under consideration.
     pub(super) all: &'v Flows,
     pub(super) zones: &'v Zones,
     pub(super) translations: &'v Translations,
@@ -70,7 +71,7 @@ pub(super) struct View<'v> {
 }
 
 impl View<'_> {
-    /// Those of the matches that all tests hold for.
+    /// Restricts `matches` to the flows that satisfy all `tests`.
     pub(super) fn narrow(&self, mut matches: Vec<Match>, tests: &[Test]) -> Result<Vec<Match>, TooLarge> {
         for test in tests {
             if matches.is_empty() {
@@ -91,7 +92,7 @@ impl View<'_> {
     fn matches(&self, test: &Test) -> Result<Vec<Match>, TooLarge> {
         self.work.spend(4)?;
         let is_answer = self.packets == Packets::Answers;
-        // Which end of the flow an end of the packet is.
+        // Returns true if this endpoint of the packet is the flow's server.
         let is_server = |end: &End| (*end == End::Destination) != is_answer;
         let is_untracked = self.priority <= CONNTRACK && matches!(self.hook, Hook::Prerouting | Hook::Output);
         Ok(match test {
@@ -197,7 +198,8 @@ impl View<'_> {
         })
     }
 
-    /// Whether this end of a packet has its outside address here: before it is translated, or after.
+    /// Returns true if this endpoint of the packet has its public address at the current hook: the
+    /// destination before DNAT, or the source after SNAT.
     fn is_outside(&self, end: End) -> bool {
         self.path == Path::Through
             && match end {
@@ -214,7 +216,8 @@ impl View<'_> {
         sure(self.all.with(axis, values))
     }
 
-    /// Flows to one of these addresses. For the router itself, that must hold of all its addresses or of none.
+    /// Returns the flows whose server has one of these addresses. For traffic to the router, the match is
+    /// uncertain unless it covers all of the router's addresses in the family.
     fn server(&self, addresses: &Ranges) -> Vec<Match> {
         if self.path != Path::ToRouter {
             return self.only(Axis::Destination, addresses);
@@ -229,7 +232,7 @@ impl View<'_> {
         [IpFamily::V4, IpFamily::V6].into_iter().filter_map(of_family).collect()
     }
 
-    /// Flows whose client named one of these addresses or services.
+    /// Returns the flows whose original destination address or service, before DNAT, is in `values`.
     fn original(&self, axis: Axis, values: &Ranges) -> Result<Vec<Match>, TooLarge> {
         match (self.path, axis) {
             (Path::Through, _) => {}
@@ -252,7 +255,7 @@ impl View<'_> {
         Ok(matches)
     }
 
-    /// Flows that leave with one of these source addresses.
+    /// Returns the flows whose source address after SNAT is in `addresses`.
     fn outside_source(&self, addresses: &Ranges) -> Result<Vec<Match>, TooLarge> {
         let sources = &self.translations.sources;
         let own = self.all.with(Axis::Source, addresses).into_iter().collect();

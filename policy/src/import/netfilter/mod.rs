@@ -1,17 +1,18 @@
-//! Linux as a firewall: nftables and iptables (`docs/operating/import.md`).
+//! Imports nftables and iptables rulesets (`docs/operating/import.md`).
 //!
-//! Two readers make one [`ruleset::Ruleset`]. Its chains are followed with sets of flows in place of packets, which
-//! gives a list of decisions for each hook. These lists become NAT tables, rules and services.
+//! Both parsers produce a [`ruleset::Ruleset`]. Its chains are evaluated symbolically, on sets of flows
+//! instead of packets, which yields a decision list for each hook. These lists are converted to NAT tables,
+//! rules and zone services.
 //!
-//! | file | holds |
+//! | Module | Responsibility |
 //! |---|---|
-//! | `nft`, `nft_rule`, `nft_match` | the reader of `nft -j list ruleset` |
-//! | `iptables`, `iptables_rule` | the reader of `iptables-save` |
-//! | `shared_tables` | tables that both nft and iptables show |
-//! | `ruleset`, `survey`, `zones` | tables, chains and rules; which of them count; their interfaces |
-//! | `ranges`, `numbers`, `flows`, `overlaps`, `decisions` | sets of numbers, sets of flows, lists of decisions |
-//! | `matching`, `walk`, `convert` | the flows of a test, of a chain, of all hooks |
-//! | `nat`, `rules`, `objects` | the tables of the policy |
+//! | `nft`, `nft_rule`, `nft_match` | Parse `nft -j list ruleset` |
+//! | `iptables`, `iptables_rule` | Parse `iptables-save` |
+//! | `shared_tables` | Merges tables that appear in both nft and iptables output |
+//! | `ruleset`, `survey`, `zones` | Model the ruleset, find its relevant chains, and assign interfaces to zones |
+//! | `ranges`, `numbers`, `flows`, `overlaps`, `decisions` | Implement number sets, flow sets and decision lists |
+//! | `matching`, `walk`, `convert` | Evaluate a test, a chain and all hooks, respectively |
+//! | `nat`, `rules`, `objects` | Write the policy tables |
 
 mod convert;
 mod decisions;
@@ -43,7 +44,7 @@ use zones::Zones;
 
 pub use shared_tables::find_native_nft_rule;
 
-/// Imports the first text, which is of `vendor`, together with the further files of the options.
+/// Imports `text`, which is in the format of `vendor`, together with the files in `options.further`.
 pub(super) fn import(vendor: Vendor, text: &str, options: &Options<'_>) -> Result<Imported, ImportRefusal> {
     let (mut ruleset, mut report) = (Ruleset::default(), ImportReport::default());
     let mut known = Vec::new();
@@ -84,7 +85,7 @@ pub(super) fn import(vendor: Vendor, text: &str, options: &Options<'_>) -> Resul
     Ok(imported)
 }
 
-/// What holds for the whole import.
+/// Adds general remarks about zones, interface wildcards and NAT to the report.
 fn advise(draft: &Draft, zones: &Zones, options: &Options<'_>, report: &mut ImportReport) {
     let each = zones.zones.iter().map(|zone| format!("{} ({})", zone.name, zones.describe(zone)));
     report.remarks.insert(0, format!("Zones (set with --zone): {}", each.collect::<Vec<_>>().join(", ")));
@@ -125,7 +126,8 @@ fn advise(draft: &Draft, zones: &Zones, options: &Options<'_>, report: &mut Impo
     }
 }
 
-/// The report knows places by their numbers, as if they were lines of one text.
+/// Finishes the report. The report stores location numbers in place of line numbers, so this converts them to
+/// real lines and labels.
 fn finish(report: ImportReport, ruleset: &Ruleset, draft: &Draft) -> Imported {
     let lines: Vec<_> = ruleset.places().iter().map(|place| clip(&place.text)).collect();
     let mut imported = report.finish(&lines.join("\n"), draft);

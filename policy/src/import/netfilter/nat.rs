@@ -1,7 +1,7 @@
-//! `[[destination_nat]]` and `[[source_nat]]` of what NAT chains decide.
+//! Converts the decisions of NAT chains to `[[destination_nat]]` and `[[source_nat]]` tables.
 //!
-//! Flows that no table can translate as the source does are denied: they must not pass untranslated, or fall to a
-//! later table.
+//! Flows whose translation cannot be reproduced are denied, so that they neither pass untranslated nor fall
+//! through to a later table.
 
 use super::super::draft::{Draft, DraftDestinationNat, DraftNatPool, DraftSourceNat, NameBook};
 use super::super::report::{Effect, ImportReport};
@@ -15,28 +15,29 @@ use super::ruleset::{NatTarget, Ruleset};
 use super::zones::Zones;
 use tidegate_rules::{NAT_ADDRESSES_MAX, NAT_TABLES_MAX};
 
-/// Most elements of a list in `[[destination_nat]]`.
+/// Maximum length of a list in `[[destination_nat]]`.
 const LIST_MAX: usize = 64;
-/// Up to so many ranges of ports each gets a table, which clusters of every format take.
+/// Up to this many port ranges are written as separate tables instead of a list, which every cluster format
+/// accepts.
 const TABLES_OF_PORTS_MAX: usize = 4;
 const TABLES: &str = "NAT rules than a policy can hold";
 const IPV6: &str = "IPv6 NAT cannot be imported";
 
-/// `protocol`, `destination_port` and `port` of a table.
+/// The `protocol`, `destination_port` and `port` fields of a `[[destination_nat]]` table.
 type PortKeys = (Vec<String>, Vec<String>, Option<u16>);
 
-/// Writes the tables.
+/// Writes the NAT tables, and collects the flows that must be denied.
 pub(super) struct NatWriter<'n> {
     pub(super) ruleset: &'n Ruleset,
     pub(super) zones: &'n Zones,
     pub(super) work: &'n Work,
     pub(super) names: NameBook,
     pub(super) translations: Translations,
-    /// Flows through the router that must be denied.
+    /// Transit flows that must be denied.
     pub(super) denied: Vec<Decision>,
-    /// The same of flows to the router itself.
+    /// Flows to the router itself that must be denied.
     pub(super) denied_services: Vec<Decision>,
-    /// Flows that port forwards take away from the router itself.
+    /// Flows to the router's own addresses that port forwards redirect.
     pub(super) forwarded_services: Vec<Decision>,
     pub(super) pools: Vec<((u128, u128), String)>,
 }
@@ -111,7 +112,8 @@ impl NatWriter<'_> {
             if lost.is_none() && !decision.fate.stops() {
                 continue;
             }
-            // With a table for the wider flows, none of these is translated any more.
+            // The `keep` table covers the widened flows, so none of them is translated and all must be
+            // denied.
             let flows = if hides && !is_v6 { wider } else { decision.flows.clone() };
             let is_wider = flows != decision.flows;
             let why = decision.doubt.as_deref().or(lost).or(is_wider.then_some(
@@ -201,8 +203,8 @@ impl NatWriter<'_> {
         Ok(())
     }
 
-    /// A node translates addresses that its interfaces have only if some table says `interface`. Where an outside
-    /// address may be such a one, a last table says so, and changes nothing else.
+    /// Appends a no-op table that uses `interface` if a public NAT address may be one of the router's own. A
+    /// node translates its interface addresses only if some table uses `interface`.
     pub(super) fn share_interfaces(&mut self, objects: &mut Objects<'_>) -> Result<(), TooLarge> {
         let own = self.zones.own().unwrap_or_else(numbers::unicast);
         let is_own = self.pools.iter().any(|((first, last), _)| own.overlaps(&Ranges::span(*first, *last)))
@@ -227,7 +229,8 @@ impl NatWriter<'_> {
         Ok(())
     }
 
-    /// If some of these flows may be for an address of the router: the same for all its addresses, as services are.
+    /// Returns the flows that may be addressed to the router, widened to all destinations because zone
+    /// services do not match on the destination address.
     fn as_services(&self, flows: &Flows) -> Option<Flows> {
         let own = self.zones.own().unwrap_or_else(numbers::unicast);
         let flows = flows.with(Axis::Kind, &Ranges::of([LOCAL]))?.with(Axis::Destination, &own)?;
@@ -247,7 +250,8 @@ impl NatWriter<'_> {
         }
     }
 
-    /// A name for the next table, of which there are so many already.
+    /// Allocates a name for the next NAT table. `tables` is the current number of tables. Fails if the limit
+    /// is reached.
     fn name(&mut self, place: u32, tables: usize) -> Result<String, TooLarge> {
         if tables >= NAT_TABLES_MAX {
             return Err(TooLarge { at: place, of: TABLES });
@@ -255,7 +259,7 @@ impl NatWriter<'_> {
         Ok(self.ruleset.allocate_name(place, &mut self.names))
     }
 
-    /// The fewest flows that a `[[destination_nat]]` can match, and that hold these.
+    /// Returns the smallest superset of `flows` that a `[[destination_nat]]` table can match.
     fn as_a_table_can_say(&self, flows: &Flows) -> Flows {
         let services = &flows[Axis::Service];
         let of_others = numbers::by_protocol(services).into_iter().map(|(protocol, _)| protocol);
@@ -272,7 +276,8 @@ impl NatWriter<'_> {
         wider.into_iter().fold(of_whole_zones(flows, self.zones), widen)
     }
 
-    /// Tables that lead flows to a server, or keep them as they are.
+    /// Writes the `[[destination_nat]]` tables that translate `flows` to `to`, or `keep` tables if `to` is
+    /// `None`.
     fn forward(
         &mut self,
         place: u32,
@@ -310,7 +315,7 @@ impl NatWriter<'_> {
         Ok(())
     }
 
-    /// Notes what rules will see of the flows of a port forward.
+    /// Records a port forward with its translated flows, which are the flows that filter rules see.
     fn remember(&mut self, before: &Flows, to: NatTarget) {
         let services = match to.ports {
             Some((port, last)) if port == last => {
@@ -325,7 +330,8 @@ impl NatWriter<'_> {
         self.translations.forwards.extend(after.map(|after| Forward { before: before.clone(), after }));
     }
 
-    /// `address` of a `[[source_nat]]` for these outside addresses.
+    /// Returns the `address` value of a `[[source_nat]]` table for a range of public addresses, and writes a
+    /// pool if needed.
     fn outside(
         &mut self,
         (first, last): (u128, u128),
@@ -364,7 +370,7 @@ impl NatWriter<'_> {
     }
 }
 
-/// Whether a table names the addresses of interfaces, which a cluster refuses.
+/// Returns true if any NAT table uses `interface`, which a cluster rejects.
 pub(super) fn says_interface(draft: &Draft) -> bool {
     let sources = draft.source_nat.iter().map(|table| &table.address);
     sources
@@ -372,13 +378,14 @@ pub(super) fn says_interface(draft: &Draft) -> bool {
         .any(|word| word == "interface")
 }
 
-/// The addresses of IPv4 among these; nothing for all.
+/// Returns the address list for the IPv4 part of `addresses`. The list is empty if it covers all of IPv4.
 fn v4_list(addresses: &Ranges, objects: &mut Objects<'_>) -> Result<Vec<String>, TooLarge> {
     let v4 = IpFamily::V4.addresses();
     if addresses.covers(&v4) { Ok(Vec::new()) } else { objects.addresses(&addresses.and(&v4)) }
 }
 
-/// The keys of the tables that match the services of these flows, and lead them to these ports. `None`: there are none.
+/// Returns the protocol and port fields of the tables that match the services of `flows` and translate them
+/// to the port range `to`. Returns `None` if the mapping cannot be expressed.
 fn port_keys(flows: &Flows, to: Option<(u128, u128)>) -> Option<Vec<PortKeys>> {
     if to.is_none() && flows[Axis::Service].covers(&numbers::all_services()) {
         return Some(vec![PortKeys::default()]);
@@ -391,7 +398,8 @@ fn port_keys(flows: &Flows, to: Option<(u128, u128)>) -> Option<Vec<PortKeys>> {
             _ if to.is_some() => return None,
             _ => protocol.to_string(),
         };
-        // The kernel keeps a port that is among those named, and else chooses one of them.
+        // The kernel keeps the port if it is within the target range, and otherwise chooses a port from that
+        // range.
         let changed = to.filter(|(first, last)| !Ranges::span(*first, *last).covers(&ports));
         match changed {
             Some((port, last)) if port == last && port > 0 && ports.numbers().nth(LIST_MAX).is_none() => {

@@ -1,4 +1,5 @@
-//! Reads what `nft -j list ruleset` prints: tables, chains, sets, and where rules stand.
+//! Parses the tables, chains and sets in the output of `nft -j list ruleset`, and assigns the rules to their
+//! chains.
 
 use super::super::ImportRefusal;
 use super::super::report::{Effect, ImportReport};
@@ -13,10 +14,10 @@ const EXPORT: &str = "run `nft -j list ruleset` as root and import its output";
 const OTHER_TABLES: &str = "to import without this table, run `nft -j list table FAMILY NAME` for each of \
     the other tables and save all output in one file. If you need this table's rules, add them to the policy \
     by hand";
-/// Tables that hold the services of a running node.
+/// The tables in which a running Tidegate node enforces its zone services. The import ignores them.
 const OWN_TABLES: [&str; 2] = ["tidegate", "tidegate_running"];
 
-/// The objects of one table, each with its kind.
+/// The JSON objects of one table, each with its type name.
 type Listed<'j> = Vec<(&'j str, &'j Value)>;
 
 pub(super) fn read(
@@ -60,7 +61,7 @@ pub(super) fn read(
     Ok(())
 }
 
-/// The JSON in a text, which may have prompts and warnings around it.
+/// Extracts the JSON documents from a text that may also contain prompts and warnings.
 pub(super) fn documents(source: &str) -> Result<Vec<Value>, ImportRefusal> {
     let (mut documents, mut at) = (Vec::new(), 0);
     while let Some(line) = source[at..].split_inclusive('\n').next() {
@@ -115,7 +116,7 @@ fn is_dormant((family, name): (&str, &str), listed: &Listed<'_>) -> Result<bool,
         Value::Array(flags) => flags.iter().map(text).collect(),
         flag => vec![text(flag)],
     };
-    // Release 1.0.6 prints freed memory in place of a single flag.
+    // nft 1.0.6 prints freed memory instead of the flag if a table has only one.
     if !flags.iter().all(|flag| matches!(*flag, "dormant" | "owner" | "persist")) {
         let said = format!(
             "cannot tell whether table {family} {name} is active or dormant (disabled): its flags in the \

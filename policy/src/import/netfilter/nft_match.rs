@@ -1,4 +1,4 @@
-//! Reads what rules of nftables compare: fields, values, sets and maps.
+//! Parses the match expressions of nftables rules: fields, values, sets and maps.
 
 use super::numbers::{self, ICMP, ICMPV6, IpFamily, PORT_MAX, TCP};
 use super::ranges::Ranges;
@@ -9,12 +9,12 @@ use std::collections::{BTreeMap, BTreeSet};
 const HIDDEN_NAME: &str = "wildcard interface names (such as `eth*`) cannot be imported from a set. Write a \
     separate nftables rule for each wildcard, and import again";
 
-/// Bits of `ct state` and `ct status`.
+/// Bit values of `ct state` and `ct status`.
 const CT_STATES: [(&str, u128); 5] =
     [("invalid", 1), ("established", 2), ("related", 4), ("new", 8), ("untracked", 64)];
 const CT_DNAT: u128 = 32;
 
-/// What the left side of a comparison names.
+/// The field that the left operand of a comparison refers to.
 #[derive(Clone, Copy)]
 enum Field {
     Interface(End),
@@ -34,11 +34,12 @@ enum Field {
 /// The named sets, maps, counters and limits of a table.
 pub(super) struct NamedObjects<'j> {
     objects: BTreeMap<(&'j str, &'j str), &'j Value>,
-    /// Sets that rules add to.
+    /// Names of the sets to which rules add elements at run time.
     filled: BTreeSet<&'j str>,
-    /// Tests of named sets, by set and left side: thousands of rules may name one large set.
+    /// Cached tests of named sets, keyed by set name and left operand. Thousands of rules may refer to one
+    /// large set.
     tests: BTreeMap<(&'j str, String), Test>,
-    /// The sets of addresses that rules name.
+    /// The named address sets that rules refer to.
     pub(super) address_sets: Vec<(Ranges, String)>,
 }
 
@@ -55,7 +56,7 @@ impl<'j> NamedObjects<'j> {
         self.objects.get(&(kind, name)).copied()
     }
 
-    /// The test of a `match`.
+    /// Converts a `match` statement to a test, and appends any assumptions to `missing`.
     pub(super) fn test(&mut self, body: &'j Value, missing: &mut Vec<String>) -> Result<Test, String> {
         let (left, right, operator) = (&body["left"], &body["right"], text(&body["op"]));
         if left.is_null() || right.is_null() {
@@ -101,7 +102,7 @@ impl<'j> NamedObjects<'j> {
         Ok(required(left, holds.negated_if(operator == "!=")))
     }
 
-    /// The values of a map, each with the test of its keys.
+    /// Returns each distinct value of a map, with a test that matches the keys for that value.
     pub(super) fn map(
         &mut self,
         body: &'j Value,
@@ -130,7 +131,7 @@ impl<'j> NamedObjects<'j> {
         Ok(tests.into_iter().map(|(test, value)| (required(left, test), value)).collect())
     }
 
-    /// What the right side holds, and the name of its set if it has one.
+    /// Returns the elements of the right operand, and the set's name if the operand is a named set.
     fn elements(
         &self,
         right: &'j Value,
@@ -154,7 +155,8 @@ impl<'j> NamedObjects<'j> {
         Ok((set.get("elem").map_or(&[][..], list), Some(name)))
     }
 
-    /// Whether the left side is one of the elements. Those that are there only for a while may be gone.
+    /// Returns a test for whether the left operand is one of `elements`. Dynamic and expiring elements match
+    /// only uncertainly.
     fn among(&self, left: &Value, elements: Vec<&Value>, set: Option<&str>) -> Test {
         let is_filled = set.is_some_and(|set| self.filled.contains(set));
         let (passing, lasting): (Vec<_>, Vec<_>) =
@@ -174,12 +176,12 @@ impl<'j> NamedObjects<'j> {
     }
 }
 
-/// The text of a JSON string; else nothing.
+/// Returns the value of a JSON string, or an empty string for any other type.
 pub(super) fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-/// Key and value of an object that has one key, as statements and expressions have.
+/// Returns the key and value of a single-key object, which is how nft encodes statements and expressions.
 pub(super) fn kind(value: &Value) -> (&str, &Value) {
     value.as_object().and_then(|object| object.iter().next()).map_or(("", value), |(key, body)| (key, body))
 }
@@ -202,12 +204,12 @@ fn range(value: &Value, read: &dyn Fn(&Value) -> Option<u128>) -> Option<(u128, 
     }
 }
 
-/// A byte, as a number or by its name.
+/// Parses a byte value given as a number or a name.
 fn byte(value: &Value, named: &dyn Fn(&str) -> Option<u128>) -> Option<u128> {
     value.as_u64().filter(|number| *number < 256).map(u128::from).or_else(|| named(value.as_str()?))
 }
 
-/// An element without its comment, counter or timeout.
+/// Returns the value of a set element, without its comment, counter or timeout.
 fn plain(element: &Value) -> &Value {
     element.get("elem").map_or(element, |element| &element["val"])
 }
@@ -279,7 +281,8 @@ fn field(left: &Value) -> Option<Field> {
     })
 }
 
-/// The test, for packets that have the headers which the left side reads. No other packet matches, negated or not.
+/// Adds the implicit protocol dependencies of the left operand to `test`. A packet without the required
+/// headers never matches, even if the test is negated.
 fn required(left: &Value, test: Test) -> Test {
     let mut tests = Vec::new();
     for part in left["concat"].as_array().map_or(std::slice::from_ref(left), Vec::as_slice) {
@@ -298,7 +301,7 @@ fn required(left: &Value, test: Test) -> Test {
     Test::All(tests)
 }
 
-/// Whether the left side has one of these values.
+/// Returns a test for whether the left operand equals one of `elements`.
 fn one_of(left: &Value, elements: &[&Value]) -> Test {
     let values = || elements.iter().map(|element| plain(element));
     if values().any(|value| value == "*") {
@@ -335,7 +338,7 @@ fn one_of(left: &Value, elements: &[&Value]) -> Test {
         Field::IcmpType(protocol) => {
             bytes(&|name| numbers::icmp_type(protocol, name)).map(|types| Test::IcmpType(protocol, types))
         }
-        // Queries have the code 0, which nft shows by the name that it has for errors.
+        // ICMP queries have code 0, which nft prints under the name of the corresponding error code.
         Field::IcmpCode => bytes(&|name| Some(u128::from(!matches!(name, "net-unreachable" | "no-route"))))
             .map(|codes| Test::Is(codes.contains(0))),
         Field::Family => each(&|name| Some(family(name).map_or(Test::Is(false), Test::Family))),
@@ -346,7 +349,7 @@ fn one_of(left: &Value, elements: &[&Value]) -> Test {
     test.unwrap_or_else(|| unknown(left))
 }
 
-/// `<`, `<=`, `>` or `>=` of a port.
+/// Converts a port comparison with `<`, `<=`, `>` or `>=`. Returns `None` for any other comparison.
 fn compared(left: &Value, operator: &str, right: &Value) -> Option<Test> {
     let (Field::Port(end), (port, _)) = (field(left)?, port_range(right)?) else { return None };
     let ports = match operator {
@@ -359,8 +362,8 @@ fn compared(left: &Value, operator: &str, right: &Value) -> Option<Test> {
     Some(Test::Port(end, ports))
 }
 
-/// A comparison of `ct state`, `ct status` or `tcp flags`, which are bits. `None`: it is of something else, or of bits
-/// that are not known.
+/// Converts a comparison of the bitmask fields `ct state`, `ct status` or `tcp flags`. Returns `None` for
+/// other fields or unsupported bits.
 fn flags(left: &Value, operator: &str, elements: &[&Value]) -> Option<Test> {
     let (field, mask) = left.get("&").map_or((left, None), |masked| (&masked[0], Some(&masked[1])));
     let is_tcp = field["payload"]["protocol"] == "tcp" && field["payload"]["field"] == "flags";
@@ -384,14 +387,14 @@ fn flags(left: &Value, operator: &str, elements: &[&Value]) -> Option<Test> {
     Some(match key {
         "flags" => Test::All(vec![Test::protocol(TCP), Test::TcpFlags(SEGMENTS.map(holds))]),
         "state" => Test::State { new: holds(8), established: holds(2) },
-        // A flow has further bits of status, which must not count.
+        // Give up if the result could depend on status bits other than `dnat`.
         _ if is_equality && mask != CT_DNAT || !is_equality && values != [CT_DNAT] => return None,
         _ if holds(CT_DNAT) == holds(0) => Test::Is(holds(0)),
         _ => Test::Dnat.negated_if(holds(0)),
     })
 }
 
-/// A name, a number, a list of them, or them joined by `|`.
+/// Parses a bitmask given as a name, a number, a list, or values joined by `|`.
 fn bits(value: &Value, named: fn(&str) -> Option<u128>) -> Option<u128> {
     match value.get("|").unwrap_or(value).as_array() {
         Some(parts) => parts.iter().try_fold(0, |all, part| Some(all | bits(part, named)?)),

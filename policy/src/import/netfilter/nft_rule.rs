@@ -1,11 +1,11 @@
-//! Reads the statements of one rule of nftables.
+//! Parses the statements of one nftables rule.
 
 use super::nft_match::{NamedObjects, address_range, kind, port_range, text};
 use super::numbers::{IpFamily, TCP};
 use super::ruleset::{LIMIT, NatTarget, Rule, Target, Test};
 use serde_json::Value;
 
-/// The rules that say the same: a map makes one for each of its values.
+/// Converts an nftables rule to an equivalent list of rules. A map produces one rule for each of its values.
 pub(super) fn read<'j>(
     statements: &'j [Value],
     place: u32,
@@ -17,7 +17,8 @@ pub(super) fn read<'j>(
             statements.last().map(verdict).filter(|target| !matches!(target, Target::Unknown(_)));
         return Ok(vec![Rule { target: Target::Hidden(visible.map(Box::new)), ..rule }]);
     }
-    // What a statement does in the middle of a rule, it does whatever the tests behind it say.
+    // A statement in the middle of a rule takes effect regardless of later matches, so it becomes a separate
+    // rule.
     let mut rules = Vec::new();
     for (index, statement) in statements.iter().enumerate() {
         let (name, body) = kind(statement);
@@ -80,7 +81,7 @@ pub(super) fn read<'j>(
                 nat(name, body, &body["addr"])
             }
             "reject" => {
-                // The kind of the answer limits the rule, and nft leaves out the test that says so.
+                // The reject type implies a family or protocol match, which nft omits from its output.
                 let answer = text(&body["type"]);
                 rule.tests.extend(family(answer).or((answer == "tcp reset").then(|| Test::protocol(TCP))));
                 Target::Reject
@@ -95,7 +96,7 @@ pub(super) fn read<'j>(
     Ok(rules)
 }
 
-/// What the counter of a rule says.
+/// Returns the rule's packet count, if it has a counter.
 pub(super) fn packets(statements: &[Value], objects: &NamedObjects<'_>) -> Option<u64> {
     let counter = statements.iter().rev().find_map(|statement| statement.get("counter"))?;
     objects.find("counter", text(counter)).unwrap_or(counter)["packets"].as_u64()
@@ -147,7 +148,8 @@ fn verdict(verdict: &Value) -> Target {
     }
 }
 
-/// What a change of the packet means for its flow. `None`: nothing.
+/// Returns the target that corresponds to a packet modification, or `None` if the modification does not
+/// affect the flow.
 fn mangle(body: &Value) -> Option<Target> {
     let (name, key) = kind(&body["key"]);
     match (name, text(&key["field"])) {
@@ -160,7 +162,7 @@ fn mangle(body: &Value) -> Option<Target> {
     }
 }
 
-/// `to`: an address, addresses, or an address with a port.
+/// Converts a NAT statement to a target. `to` is an address, an address range, or an address with a port.
 fn nat(name: &str, body: &Value, to: &Value) -> Target {
     let (address, port) = match to["concat"].as_array().map(Vec::as_slice) {
         Some([address, port]) => (address, port),

@@ -1,7 +1,7 @@
-//! Addresses, protocols and ports as numbers, and the names that netfilter has for them.
+//! Encodes addresses, protocols and ports as numbers, and parses their netfilter names.
 //!
-//! Both families share one line of numbers: IPv4 is at `::ffff:0:0/96`. A *service* is a protocol with a destination
-//! port or an ICMP type, as one number.
+//! Both address families share one number space, with IPv4 at `::ffff:0:0/96`. A *service* is a protocol
+//! combined with a destination port or ICMP type in one number.
 
 use super::ranges::Ranges;
 use ipnet::{IpNet, Ipv4Subnets, Ipv6Subnets};
@@ -12,10 +12,10 @@ pub(super) const TCP: u128 = 6;
 pub(super) const UDP: u128 = 17;
 pub(super) const ICMPV6: u128 = 58;
 pub(super) const SCTP: u128 = 132;
-/// Protocols whose ports netfilter reads: DCCP and UDP-Lite, too.
+/// The protocols whose ports netfilter can match, including DCCP (33) and UDP-Lite (136).
 pub(super) const WITH_PORTS: [u128; 5] = [TCP, UDP, 33, SCTP, 136];
 pub(super) const PORT_MAX: u128 = 0xffff;
-/// The ICMP messages that begin a flow: protocol, type, and the type of the answer.
+/// The ICMP messages that start a flow, as (protocol, query type, reply type).
 pub(super) const QUERIES: [(u128, u128, u128); 7] = [
     (ICMP, 8, 0),
     (ICMP, 13, 14),
@@ -25,10 +25,9 @@ pub(super) const QUERIES: [(u128, u128, u128); 7] = [
     (ICMPV6, 128, 129),
     (ICMPV6, 160, 161),
 ];
-/// First and last address of IPv4.
+/// The first and last IPv4 address in the shared number space.
 pub(super) const V4: (u128, u128) = (0xffff << 32, 0xffff_ffff_ffff);
 
-/// IPv4 or IPv6.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum IpFamily {
     V4,
@@ -43,7 +42,7 @@ impl IpFamily {
         }
     }
 
-    /// The only family of these addresses, if there is only one.
+    /// Returns the family of the addresses, or `None` if they include both families.
     pub(super) fn of(addresses: &Ranges) -> Option<IpFamily> {
         let v4 = IpFamily::V4.addresses();
         if v4.covers(addresses) {
@@ -64,13 +63,14 @@ pub(super) fn to_address(number: u128) -> IpAddr {
     Ipv6Addr::from(number).to_canonical()
 }
 
-/// First and last address of an address or a prefix.
+/// Parses an address or prefix, and returns its first and last address.
 pub(super) fn prefix(text: &str) -> Option<(u128, u128)> {
     let net = text.parse::<IpNet>().or_else(|_| text.parse::<IpAddr>().map(IpNet::from)).ok()?;
     Some((of_address(net.network()), of_address(net.broadcast())))
 }
 
-/// Addresses that an interface with hosts behind it can have: no loopback, multicast or broadcast.
+/// Returns the addresses that a host can have, excluding unspecified, loopback, multicast and broadcast
+/// addresses.
 pub(super) fn unicast() -> Ranges {
     let special = ["0.0.0.0/8", "127.0.0.0/8", "224.0.0.0/3", "::/127", "ff00::/8"];
     Ranges::span(0, u128::MAX).without(&special.into_iter().filter_map(prefix).collect())
@@ -80,11 +80,11 @@ pub(super) fn multicast() -> Ranges {
     ["224.0.0.0/3", "ff00::/8"].into_iter().filter_map(prefix).collect()
 }
 
-/// Addresses as a policy writes them.
+/// Formats the addresses as a list of prefixes in policy file syntax.
 pub(super) fn prefixes(addresses: &Ranges) -> Vec<String> {
     let v4 = IpFamily::V4.addresses();
     let mut v6 = addresses.without(&v4);
-    // A policy keeps the families apart, so a prefix of IPv6 may span the place that IPv4 has here.
+    // A policy treats the families separately, so an IPv6 prefix may span the range that encodes IPv4 here.
     if v6.contains(V4.0 - 1) && v6.contains(V4.1 + 1) {
         v6 = v6.or(&v4);
     }
@@ -99,7 +99,7 @@ pub(super) fn prefixes(addresses: &Ranges) -> Vec<String> {
     v4.map(IpNet::from).chain(v6.map(IpNet::from)).map(text).collect()
 }
 
-/// These ports, or ICMP types, of these protocols.
+/// Returns the services that combine each of `protocols` with `ports`, which are types for ICMP.
 pub(super) fn services(protocols: impl IntoIterator<Item = u128>, ports: &Ranges) -> Ranges {
     let of = |protocol: u128| {
         ports
@@ -109,18 +109,19 @@ pub(super) fn services(protocols: impl IntoIterator<Item = u128>, ports: &Ranges
     protocols.into_iter().flat_map(of).collect()
 }
 
-/// All services of these protocols.
+/// Returns all services of the given protocols.
 pub(super) fn whole(protocols: &Ranges) -> Ranges {
     protocols.iter().map(|(first, last)| (first << 16, (last << 16) + PORT_MAX)).collect()
 }
 
-/// All services that rules decide about. Other ICMP passes with the flow that it is about, or never.
+/// Returns all services that rules apply to. ICMP messages other than queries are forwarded only as part of a
+/// related flow, if at all.
 pub(super) fn all_services() -> Ranges {
     let queries = Ranges::of(QUERIES.map(|(protocol, query, _)| (protocol << 16) + query));
     whole(&Ranges::span(1, 255).without(&Ranges::of([ICMP, ICMPV6]))).or(&queries)
 }
 
-/// Each protocol of these services, with its ports.
+/// Splits services into their protocols, each with its ports.
 pub(super) fn by_protocol(services: &Ranges) -> Vec<(u128, Ranges)> {
     let protocols: Ranges = services.iter().map(|(first, last)| (first >> 16, last >> 16)).collect();
     let ports = |protocol| {
@@ -130,7 +131,7 @@ pub(super) fn by_protocol(services: &Ranges) -> Vec<(u128, Ranges)> {
     protocols.numbers().map(|protocol| (protocol, ports(protocol))).collect()
 }
 
-/// `80`, or `80-90`.
+/// Formats a port or range, such as `80` or `80-90`.
 pub(super) fn port_text((first, last): (u128, u128)) -> String {
     if first == last { first.to_string() } else { format!("{first}-{last}") }
 }
@@ -162,7 +163,7 @@ pub(super) fn tcp_flag(word: &str) -> Option<u128> {
     named(TCP_FLAGS, word)
 }
 
-/// A byte, as a number or by its name in a list.
+/// Parses a byte value given as a number or as a name from a `name=value` list.
 fn named(list: &str, word: &str) -> Option<u128> {
     let mut names = list.split(' ').filter_map(|pair| pair.split_once('='));
     let number = names.find(|(name, _)| name.eq_ignore_ascii_case(word)).map_or(word, |(_, number)| number);

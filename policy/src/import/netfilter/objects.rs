@@ -1,4 +1,4 @@
-//! The address sets and applications that rules, tables and services name.
+//! Writes the address sets and applications that rules, NAT tables and zone services refer to.
 
 use super::super::draft::{Draft, DraftAddressSet, DraftApplication, DraftTerm, NameBook};
 use super::flows::{Axis, Flows, TooLarge, Work};
@@ -8,12 +8,12 @@ use crate::read_objects::{ADDRESS_SETS_MAX, APPLICATIONS_MAX, PREFIXES_MAX};
 use std::collections::BTreeMap;
 use tidegate_rules::{NODE_SERVICES, PREDEFINED, predefined};
 
-/// More prefixes than these get an address set.
+/// Maximum number of prefixes that are listed inline. A longer list becomes an address set.
 const INLINE_MAX: usize = 4;
-/// Terms of an application, and applications of a rule.
+/// Maximum number of terms in an application, and of applications in a rule.
 const TERMS_MAX: usize = 1024;
 
-/// Writes each object once.
+/// Writes address sets and applications to the draft, reusing identical ones.
 pub(super) struct Objects<'o> {
     pub(super) draft: Draft,
     set_names: &'o BTreeMap<Ranges, String>,
@@ -22,7 +22,7 @@ pub(super) struct Objects<'o> {
     prefixes: usize,
     applications: BTreeMap<(Ranges, Ranges, bool), Vec<String>>,
     own_applications: BTreeMap<Vec<DraftTerm>, String>,
-    /// Predefined applications of ports, and `ping`, with their services.
+    /// The predefined TCP and UDP applications and `ping`, each with its services.
     predefined: Vec<(&'static str, Ranges)>,
     names: [NameBook; 2],
 }
@@ -31,7 +31,8 @@ impl<'o> Objects<'o> {
     pub(super) fn new(set_names: &'o BTreeMap<Ranges, String>, work: &'o Work) -> Self {
         let has_ports = |protocol: u8| matches!(protocol.into(), TCP | UDP);
         let of_ports = PREDEFINED.iter().filter(|known| known.terms.iter().all(|t| has_ports(t.protocol)));
-        // With a timeout of its own, an application would end connections that the source keeps.
+        // Skip applications that have their own timeout, which could expire connections that netfilter would
+        // keep.
         let of_ports = of_ports.filter(|known| known.timeout_s.is_none()).map(|known| {
             let services = known.terms.iter().map(|term| {
                 let protocol = u128::from(term.protocol) << 16;
@@ -40,7 +41,7 @@ impl<'o> Objects<'o> {
             (known.name, services.collect::<Ranges>())
         });
         let mut predefined: Vec<_> = of_ports.collect();
-        // Whole protocols first, so that they are not split into their ports.
+        // Put applications for entire protocols first, so that a protocol is not split into individual ports.
         predefined.sort_by_key(|(_, services)| services.iter().all(|(first, last)| last - first < PORT_MAX));
         predefined.push(("ping", Ranges::of([(ICMP << 16) + 8, (ICMPV6 << 16) + 128])));
         Objects {
@@ -56,7 +57,8 @@ impl<'o> Objects<'o> {
         }
     }
 
-    /// `source` and `destination` of these flows. One of them is enough to say the family.
+    /// Returns the `source` and `destination` lists of a rule for these flows. One list is enough to restrict
+    /// the address family, so the other may be `any`.
     pub(super) fn ends(&mut self, flows: &Flows) -> Result<(Vec<String>, Vec<String>), TooLarge> {
         let (source, destination) = (&flows[Axis::Source], &flows[Axis::Destination]);
         let is_whole =
@@ -98,11 +100,12 @@ impl<'o> Objects<'o> {
         Ok(written)
     }
 
-    /// `application` of these flows. Of protocols whose ports a policy cannot name, a permit gets nothing and a deny
-    /// all; so the list may be empty.
+    /// Returns the `application` list of a rule for these flows. If the flows match ports of a protocol for
+    /// which a policy cannot, a permit omits that protocol and a deny covers all of it. The list may
+    /// therefore be empty.
     pub(super) fn applications(&mut self, flows: &Flows, permits: bool) -> Result<Vec<String>, TooLarge> {
         let (mut services, source_ports) = (flows[Axis::Service].clone(), &flows[Axis::SourcePort]);
-        // The other family's ICMP is no traffic, and would only keep `ping` from being used.
+        // Add the other family's echo request, which cannot occur in these flows, so that `ping` can be used.
         let echo = |protocol: u128, query: u128| Ranges::of([(protocol << 16) + query]);
         let (v4, v6) = (echo(ICMP, 8), echo(ICMPV6, 128));
         match IpFamily::of(&flows[Axis::Source]) {
@@ -119,7 +122,8 @@ impl<'o> Objects<'o> {
             if rest.covers(&numbers::all_services()) {
                 (rest, names) = (Ranges::default(), vec!["any".to_owned()]);
             }
-            // Only whole ranges: a port out of the middle of one would split it.
+            // Use a predefined application only if it matches entire ranges, because removing a port from the
+            // middle would split a range.
             for (name, services) in &self.predefined {
                 let is_protocol = services.iter().all(|(first, last)| last - first == PORT_MAX);
                 let is_apart = || services.iter().all(|range| rest.iter().any(|other| other == range));

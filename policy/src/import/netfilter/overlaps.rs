@@ -1,13 +1,13 @@
-//! Finds, among many sets of flows, the few that may overlap another one.
+//! An index that quickly finds the flow sets that may overlap a given set.
 
 use super::flows::{Axis, Flows, TooLarge, Work};
 use std::collections::BTreeMap;
 
-/// The axes that tell the rules of long chains apart.
+/// The indexed axes, which are those that usually differ between the rules of a long chain.
 const SEARCHED: [Axis; 3] = [Axis::Source, Axis::Destination, Axis::Service];
 
-/// For each axis: the lowest value of each set, with its index, sorted and grouped by how far its values reach. Sets of
-/// one group that overlap a range all begin shortly before it, or in it.
+/// For each axis, stores the lowest value and index of every set, sorted and grouped by an upper bound on the
+/// set's width. A set can overlap a range only if it starts inside the range or at most that width before it.
 pub(super) struct Overlaps([BTreeMap<u128, Vec<(u128, usize)>>; 3]);
 
 impl Overlaps {
@@ -24,7 +24,7 @@ impl Overlaps {
         }))
     }
 
-    /// In order, the indexes of all sets that overlap these flows, and of some more.
+    /// Returns the sorted indices of all sets that overlap `flows`. The result may include false positives.
     pub(super) fn near(&self, flows: &Flows, work: &Work) -> Result<Vec<usize>, TooLarge> {
         let on_axis = SEARCHED.iter().zip(&self.0).map(|(axis, groups)| {
             let (lowest, highest) = flows[*axis].bounds();

@@ -1,9 +1,10 @@
-//! Sets of numbers: addresses, ports, protocols, interfaces.
+//! Sets of integers, used for addresses, ports, protocols and interfaces.
 
 use std::rc::Rc;
 
-/// Sorted inclusive ranges that neither overlap nor touch. A large set is shared by all rules that name it, and an
-/// operation with a small one searches it instead of walking it.
+/// A set of integers, stored as sorted inclusive ranges that are neither overlapping nor adjacent. Clones
+/// share their storage, so many rules can refer to one large set. Operations that combine a large and a small
+/// set use binary search on the large one.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub(super) struct Ranges(Rc<Vec<(u128, u128)>>);
 
@@ -35,12 +36,12 @@ impl Ranges {
         self.0.iter().copied()
     }
 
-    /// Every number: for small sets.
+    /// Iterates over the individual numbers. Use this only for small sets.
     pub(super) fn numbers(&self) -> impl Iterator<Item = u128> + '_ {
         self.iter().flat_map(|(first, last)| first..=last)
     }
 
-    /// How many ranges there are.
+    /// Returns the number of ranges.
     pub(super) fn len(&self) -> usize {
         self.0.len()
     }
@@ -49,12 +50,12 @@ impl Ranges {
         self.0.is_empty()
     }
 
-    /// How many ranges take memory for this set alone.
+    /// Returns the number of ranges, or 0 if the storage is shared with another set.
     pub(super) fn unshared(&self) -> usize {
         if Rc::strong_count(&self.0) == 1 { self.len() } else { 0 }
     }
 
-    /// The lowest and the highest number.
+    /// Returns the lowest and highest number, or `(0, 0)` for an empty set.
     pub(super) fn bounds(&self) -> (u128, u128) {
         (self.0.first().map_or(0, |range| range.0), self.0.last().map_or(0, |range| range.1))
     }
@@ -104,7 +105,7 @@ impl Ranges {
         self.and(&Ranges(Rc::new(gaps)))
     }
 
-    /// The ranges that end at this number or later.
+    /// Returns the ranges that end at or after `number`.
     fn from(&self, number: u128) -> &[(u128, u128)] {
         &self.0[self.0.partition_point(|range| range.1 < number)..]
     }

@@ -1,4 +1,4 @@
-//! `[[rule]]` and `services` of what filter chains decide.
+//! Converts the decisions of filter chains to `[[rule]]` tables and zone `services`.
 
 use super::super::draft::{DraftLog, DraftRule, DraftService, DraftSourcedZone, NameBook};
 use super::super::report::{Effect, ImportReport};
@@ -14,11 +14,12 @@ use crate::read_objects::APPLICATIONS_MAX;
 use crate::read_rules::RULES_MAX;
 use std::collections::BTreeSet;
 
-/// Entries in `services` of a zone.
+/// Maximum number of entries in a zone's `services`.
 const SERVICES_MAX: usize = 256;
-/// Sources of the services of all zones.
+/// Maximum total number of source prefixes in the services of all zones.
 const SERVICE_PREFIXES_MAX: usize = 100_000;
-/// What a ruleset needs too many of if its input chains have long lists of addresses.
+/// The `TooLarge::of` text for exceeding the service limits, typically because an input chain has long
+/// address lists.
 pub(super) const SERVICES: &str = "entries for access to the firewall itself than a policy can hold";
 const DESCRIPTION_BYTES_MAX: usize = 255;
 const UNUSED: &str = "no hits in the original ruleset";
@@ -34,7 +35,7 @@ pub(super) struct RuleWriter<'r> {
 }
 
 impl RuleWriter<'_> {
-    /// `all`: every flow through the router.
+    /// Writes the rules for transit traffic. `all` is the set of all flows through the router.
     pub(super) fn rules(
         &mut self,
         list: Vec<Decision>,
@@ -48,7 +49,8 @@ impl RuleWriter<'_> {
         objects.draft.log = logs.then_some(DraftLog { default_deny: true });
         while list.pop_if(|last| last.fate == Fate::Deny && last.log == logs).is_some() {}
         let list = self.fitted(list)?;
-        // Counters that are all zero tell of a ruleset that was just loaded.
+        // If all counters are zero, the ruleset was probably just loaded, so they do not indicate unused
+        // rules.
         let has_counted = self.ruleset.places().iter().any(|place| place.packets.is_some_and(|n| n > 0));
         let (mut names, mut unused) = (NameBook::default(), BTreeSet::new());
         let mut closed: Vec<String> = Vec::new();
@@ -117,7 +119,7 @@ impl RuleWriter<'_> {
         Ok(())
     }
 
-    /// The zones, each with what it may reach of the node. `all`: every flow to the router.
+    /// Writes the zones and their `services`. `all` is the set of all flows to the router.
     pub(super) fn zones(
         &mut self,
         list: Vec<Decision>,
@@ -128,7 +130,7 @@ impl RuleWriter<'_> {
         let mut prefixes = 0;
         for zone in &self.zones.zones {
             let Some(all) = all.with(Axis::In, &zone.members) else { continue };
-            // Services have no order and no deny: each is what is left of a permit.
+            // Services are unordered and can only permit, so subtract the earlier denies from each permit.
             let (mut denied, mut permitted) = (Vec::new(), Vec::new());
             for run in list.chunk_by(|a, b| a.fate.stops() == b.fate.stops()) {
                 let mut flows = Vec::new();
@@ -143,7 +145,8 @@ impl RuleWriter<'_> {
                 }
             }
             let mut permitted = joined(permitted, self.work)?;
-            // An input chain that passes all of a family is no limit that a port forward could be part of.
+            // If the input chain accepts an entire address family, it does not restrict services, so do not
+            // subtract the forwarded ports.
             let is_family = |flows: &Flows| {
                 IpFamily::of(&flows[Axis::Source]).is_some_and(|family| {
                     all.with(Axis::Source, &family.addresses()).is_some_and(|all| flows.covers(&all))
@@ -179,7 +182,8 @@ impl RuleWriter<'_> {
         Ok(())
     }
 
-    /// A program of the node comes before a port forward. So it must not be reached at a port that the source forwards.
+    /// Removes the forwarded ports from the permitted services, and reports each conflict. In Tidegate, a
+    /// process on the node would otherwise take precedence over the port forward.
     fn without_forwarded(
         &mut self,
         mut permitted: Vec<Flows>,
@@ -202,7 +206,8 @@ impl RuleWriter<'_> {
         Ok(permitted)
     }
 
-    /// Each rule of the source stays a rule, unless a policy cannot hold them all. Then neighbours are joined.
+    /// Merges adjacent decisions with the same action if the list exceeds the policy limits. Otherwise
+    /// returns the list unchanged, so that each original rule remains a separate rule.
     fn fitted(&mut self, list: Vec<Decision>) -> Result<Vec<Decision>, TooLarge> {
         let services: BTreeSet<_> = list.iter().map(|decision| &decision.flows[Axis::Service]).collect();
         if list.len() <= RULES_MAX && services.len() <= APPLICATIONS_MAX {
@@ -222,7 +227,8 @@ impl RuleWriter<'_> {
         Ok(fitted)
     }
 
-    /// Decisions about whole zones: a flow passes if it does between all their interfaces.
+    /// Converts per-interface decisions to per-zone decisions. A flow is permitted only if it is permitted
+    /// between all interfaces of its zones.
     fn by_zones(&mut self, list: Vec<Decision>) -> Result<Vec<Decision>, TooLarge> {
         let (mut whole, overlaps) = (Vec::new(), overlaps(&list));
         for (i, decision) in list.iter().enumerate() {
@@ -257,8 +263,8 @@ impl RuleWriter<'_> {
         Ok(whole)
     }
 
-    /// A rule can ask for translated flows, but not for the others. Where that counts, all translated flows are
-    /// decided first.
+    /// Moves the decisions for translated flows to the front if necessary. A rule can be restricted to
+    /// translated flows, but not to untranslated flows.
     fn translated_first(
         &self,
         list: Vec<Decision>,
@@ -307,7 +313,7 @@ fn closed_traffic(decision: &Decision, all: &Flows) -> Option<&'static str> {
     (decision.doubt.is_some() && is_total).then_some(traffic)
 }
 
-/// One line of a length that a policy takes.
+/// Builds a single-line rule description, truncated to the length that a policy allows.
 fn description(is_unused: bool, comment: Option<&str>) -> Option<String> {
     let parts: Vec<_> = is_unused.then_some(UNUSED).into_iter().chain(comment).collect();
     let mut text = parts.join(": ").replace(char::is_control, " ");
