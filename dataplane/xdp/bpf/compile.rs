@@ -1,15 +1,16 @@
-//! Has clang compile C for the kernel; a part of build scripts.
+//! Compiles BPF programs with clang. Included by build scripts.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Compiles one program, or ends the build with the name of the package to install.
+/// Compiles one program into `OUT_DIR`. On failure, aborts the build and names the packages to install if any
+/// are missing.
 pub(crate) fn compile(source: &str, options: &[&str], out: &str) {
     let clang = std::env::var("CLANG").unwrap_or_else(|_| "clang".into());
     let out = PathBuf::from(std::env::var("OUT_DIR").expect("cargo sets OUT_DIR")).join(out);
     let mut command = Command::new(&clang);
     command.args(["-target", "bpf", "-O2", "-g", "-Wall", "-Werror", "-mcpu=v3"]);
-    // The kernel's uapi headers want <asm/types.h>, which Debian keeps by architecture.
+    // The kernel's uapi headers include <asm/types.h>, which Debian installs in a per-architecture directory.
     let arch = std::env::var("CARGO_CFG_TARGET_ARCH").unwrap_or_default();
     let multiarch = format!("/usr/include/{arch}-linux-gnu");
     if Path::new(&multiarch).is_dir() {

@@ -1,18 +1,18 @@
 // SPDX-License-Identifier: Apache-2.0
 //
-// Sends frames that may hold several packets into a veth pair of the node's own (src/cutter.rs). The other end has an XDP program,
-// so the kernel cuts them on their way, into the packets that their sender meant.
+// Redirects frames that may be GSO packets into a private veth pair (src/cutter.rs). The receiving end has an
+// XDP program, so the kernel segments each frame on the way, into the packets that the sender intended.
 #include <linux/bpf.h>
 #include <linux/pkt_cls.h>
 #include <bpf/bpf_helpers.h>
 #include "cut.h"
 
 struct cutter {
-	// The end of the pair to send by.
+	// The transmitting end of the veth pair.
 	__u32 ifindex;
-	// The address of the device that received the packet.
+	// The MAC address of the interface that received the packet.
 	__u8 mac[ETH_ALEN];
-	// The longest frame that the pair carries whole.
+	// The longest frame that the veth pair carries without segmentation.
 	__u16 whole;
 };
 
@@ -23,7 +23,7 @@ struct {
 	__type(value, struct cutter);
 } cutter SEC(".maps");
 
-// Packets that nobody can cut: their sender meant them to be so large.
+// Counts dropped packets, such as oversized ones that cannot be segmented because they are not GSO packets.
 struct {
 	__uint(type, BPF_MAP_TYPE_ARRAY);
 	__uint(max_entries, 1);

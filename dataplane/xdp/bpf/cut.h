@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0 OR GPL-2.0-only
 //
-// How tidegate.bpf.c marks a packet that cut.bpf.c is to have cut: by a destination that is nobody's. If nobody takes the packet
-// after all, the kernel drops it like any that is for another host.
+// tidegate.bpf.c marks a packet for segmentation by cut.bpf.c by giving it a destination MAC address that no
+// host has. If cut.bpf.c does not redirect the packet, the kernel drops it like any frame addressed to
+// another host.
 #include <linux/if_ether.h>
 
 static __always_inline void mark(__u8 *address)

@@ -1,22 +1,23 @@
 // SPDX-License-Identifier: Apache-2.0 OR GPL-2.0-only
 //
-// The express lane (docs/internals/express-lane.md): forwards the packets of sessions that an engine has let in, as the engine
-// would. Whatever is not certain to be forwarded goes the common way, to the engine.
+// The XDP fast path (docs/internals/express-lane.md). It forwards the packets of sessions that an engine has
+// offloaded, exactly as the engine would. Any packet that the engine would not certainly forward takes the
+// slow path to the engine.
 #include "express_memory.h"
 #include "express_tcp.h"
 
-// A packet that may go by the lane, as far as its headers tell.
+// The parsed headers of a packet that may be eligible for the fast path.
 struct candidate {
 	struct end from, to;
-	// Bytes of the IP packet, and of its upper layer.
+	// Lengths in bytes of the IP packet and of its TCP or UDP part.
 	__u32 length, upper;
-	// Sum of the pseudo-header.
+	// Checksum of the pseudo-header.
 	__u32 pseudo;
 	__be16 from_port, to_port;
 	__u8 protocol;
-	// What it leaves with, if that is not what it came with: addresses and ports as they stand in the headers.
+	// The addresses and ports after NAT, in header byte order. Zero if the session has no NAT.
 	__be32 new_from, new_to, new_ports;
-	// The number of its lane.
+	// Index of the packet's entry in `express_lanes`.
 	__u32 lane;
 };
 
@@ -42,7 +43,7 @@ static __always_inline struct lane *find_lane(struct candidate *p, const struct 
 		return 0;
 #pragma unroll
 	for (int i = 0; i < BUCKET_ENTRIES; i++) {
-		// Without a branch: all ones where the upper halves are the same.
+		// Branchless: the mask is all ones if the upper 32 bits of the entry and the hash are equal.
 		__u64 entry = bucket->entries[i], other = (entry >> 32) ^ (hash >> 32);
 
 		number |= entry & (__s64)(other - 1) >> 63;
@@ -53,7 +54,7 @@ static __always_inline struct lane *find_lane(struct candidate *p, const struct 
 	return bpf_map_lookup_elem(&express_lanes, &p->lane);
 }
 
-// 0 if the lane's session has this direction.
+// Returns 0 if the addresses and ports match the entry's original direction.
 static __always_inline __u64 differs(const struct lane *lane, const struct end *from, const struct end *to, __be16 from_port,
 				     __be16 to_port)
 {
@@ -61,15 +62,17 @@ static __always_inline __u64 differs(const struct lane *lane, const struct end *
 	       (lane->to.low ^ to->low) | (lane->from_port ^ from_port) | (lane->to_port ^ to_port);
 }
 
-// Where the last `left` of so many bytes begin. Computed anew each time: a pointer that only moves on is another state for the
-// verifier after each step, and all that follows is verified for each of them.
+// Returns a pointer to the last `left` of the `all` bytes at `bytes`. The pointer is recomputed each time,
+// because a pointer that is advanced gives the verifier a new state after every step, and all later code is
+// verified once per state.
 static __always_inline void *rest(void *bytes, __u32 all, __u32 *left)
 {
 	asm volatile("" : "+r"(*left));
 	return bytes + (all - *left & 0x1fff);
 }
 
-// Sum over the upper layer, which begins at `bytes`; -1 if it is too long.
+// Returns the one's complement sum of the TCP or UDP header and payload at `bytes`, or -1 if they are too
+// long.
 static __always_inline __s64 add_up(struct xdp_md *ctx, void *bytes, void *end, const struct candidate *p)
 {
 	const __u32 all = p->upper;
@@ -95,7 +98,8 @@ static __always_inline __s64 add_up(struct xdp_md *ctx, void *bytes, void *end, 
 		return part;
 	if (left >= sizeof(last))
 		return -1;
-	// Linux 6.1 wants to see that it is neither 0 nor too much, which the compiler would leave out.
+	// The Linux 6.1 verifier needs proof that the length is nonzero and bounded. The barrier stops the compiler
+	// from optimizing that proof away.
 	asm volatile("" : "+r"(left));
 	left = (left - 1 & sizeof(last) - 1) + 1;
 	if (bpf_xdp_load_bytes(ctx, sizeof(struct ethhdr) + p->length - left, last, left))
@@ -103,13 +107,15 @@ static __always_inline __s64 add_up(struct xdp_md *ctx, void *bytes, void *end, 
 	return (__u32)bpf_csum_diff(0, 0, (void *)last, sizeof(last), part);
 }
 
-// What must be written into the checksum field, which holds `found`; 0 if it is right as it is, -1 if it is wrong. A local stack
-// may have left the rest of the sum to a device (`partial`): see docs/internals/packet-path.md.
+// Verifies the TCP or UDP checksum `found`. Returns 0 if it is correct, and -1 if the packet must take the
+// slow path. If `partial` is set, a local stack may have left the checksum for the NIC to complete, and the
+// function then returns the value to write. See docs/internals/packet-path.md.
 static __always_inline __s32 complete(struct xdp_md *ctx, void *upper, void *end, const struct candidate *p, __be16 found, __u32 partial)
 {
 	__s64 sum;
 
-	// None (RFC 768), as tunnels send it over IPv6 too (RFC 6935). Inside one may be missing: the engine looks.
+	// No checksum (RFC 768), which tunnels also use over IPv6 (RFC 6935). The inner packet's checksum may still
+	// be partial, which only the engine checks.
 	if (!found && p->protocol == IPPROTO_UDP)
 		return partial ? -1 : 0;
 	sum = add_up(ctx, upper, end, p);
@@ -123,7 +129,8 @@ static __always_inline __s32 complete(struct xdp_md *ctx, void *upper, void *end
 	return sum ? sum : 0xffff;
 }
 
-// Which wing of a lane a packet is of; -1: of none.
+// Returns the packet's direction in the entry: 0 for original, 1 for reply, -1 if neither matches. For a NAT
+// session, also stores the translated addresses and ports in `p`.
 static __always_inline int wing_of(const struct lane *lane, struct candidate *p)
 {
 	__u64 hosts = lane->from.high;
@@ -151,26 +158,28 @@ static __always_inline int wing_of(const struct lane *lane, struct candidate *p)
 	return 1;
 }
 
-// What other addresses add to a checksum (RFC 1624 equation 3).
+// Returns the checksum adjustment for the translated addresses (RFC 1624 equation 3).
 static __always_inline __u64 new_addresses(const struct candidate *p)
 {
 	return (__u64)(__u32)~p->from.low + p->new_from + (__u32)~p->to.low + p->new_to;
 }
 
-// The checksum of the upper layer for the ends that a packet leaves with.
+// Updates the TCP or UDP checksum for the translated addresses and ports.
 static __always_inline void translate_sum(__be16 *field, const struct candidate *p)
 {
 	__u32 ports = p->from_port | (__u32)p->to_port << 16;
 	__be16 sum;
 
-	// UDP: there is none.
+	// A zero UDP checksum means that there is none.
 	if (!*field && p->protocol == IPPROTO_UDP)
 		return;
 	sum = ~fold((__u16)~*field + new_addresses(p) + (__u32)~ports + p->new_ports);
 	*field = !sum && p->protocol == IPPROTO_UDP ? 0xffff : sum;
 }
 
-// Forwards a packet but for its IP header and ports. 0, with nothing changed: it is the engine's.
+// Looks up and validates the packet, updates the entry, rewrites the MAC addresses and the TCP or UDP
+// checksum, and returns the XDP action of the redirect. The caller must update the IP header and ports.
+// Returns 0, with nothing changed, if the packet must take the slow path.
 static __always_inline int take_lane(struct xdp_md *ctx, const struct sockets *here, struct ethhdr *eth, void *upper,
 				     struct candidate *p)
 {
@@ -260,11 +269,13 @@ static __always_inline int read6(struct ipv6hdr *ip, void *end, struct candidate
 	__builtin_memcpy(&p->to, &ip->daddr, sizeof(p->to));
 	p->protocol = ip->nexthdr;
 	p->pseudo = fold((__u64)words[0] + words[1] + words[2] + words[3] + words[4] + words[5] + words[6] + words[7]);
-	// What has no upper half would look like IPv4 here. Only addresses that are never forwarded do.
+	// An address whose upper 64 bits are zero would be mistaken for IPv4 here. Such addresses are never
+	// forwarded.
 	return p->from.high && p->to.high;
 }
 
-// What becomes of a frame without a tag; 0 if the lane has nothing to do with it.
+// Runs the fast path on an untagged frame. Returns the XDP action, or 0 if the fast path does not handle the
+// frame.
 static __always_inline int express(struct xdp_md *ctx)
 {
 	void *end = (void *)(long)ctx->data_end;
@@ -287,7 +298,8 @@ static __always_inline int express(struct xdp_md *ctx)
 	if ((p.protocol != IPPROTO_TCP && p.protocol != IPPROTO_UDP) || p.length + sizeof(*eth) > frame ||
 	    p.upper < sizeof(*ports))
 		return 0;
-	// Behind either header, as a number that the verifier does not know: so it looks at all that follows once.
+	// Skip the IPv4 or IPv6 header with an offset that the verifier cannot predict, so that it verifies the
+	// following code once instead of once per address family.
 	ports = (void *)ip + (p.length - p.upper & 0x3f);
 	if (!is_there(ports, sizeof(*ports), end))
 		return 0;

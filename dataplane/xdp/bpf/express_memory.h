@@ -1,20 +1,21 @@
 // SPDX-License-Identifier: Apache-2.0 OR GPL-2.0-only
 //
-// What the express lane shares with the engines. dataplane/src/express/memory.rs and marks.rs have the same layout in words.
+// The memory that the XDP fast path shares with the engines. dataplane/src/express/memory.rs and marks.rs
+// define the same layout in 64-bit words.
 
 #define BUCKET_ENTRIES 8
 #define EXPRESS_PORTS 65
-// In the first word of a wing: packets from this bit on, bytes below.
+// Layout of `wing.traffic`: the packet count starts at this bit, and the byte count is below it.
 #define PACKETS_AT 38
-// In the second of a lane's ways: its packets leave with other ends than they come with.
+// Flag in `lane.ways[1].rest`: the session has a NAT mapping.
 #define TRANSLATED 0x0400
-// There too: a FIN is the engine's.
+// Flag in `lane.ways[1].rest`: FINs take the slow path.
 #define NO_FINS 0x0800
-// In a wing's phase, as `phase` in dataplane/src/session/tcp/plain.rs.
+// Bits of `wing.phase`. They must match `phase` in dataplane/src/session/tcp/plain.rs.
 #define OWES_ACK 1
 #define SENT_FIN 2
 #define ACKED_FIN 4
-// Lanes of a group of marks, and groups of a page.
+// Number of entries per group of dirty marks, and of groups per page.
 #define MARKS 64
 
 struct end {
@@ -25,12 +26,12 @@ struct wing {
 	__u64 traffic;
 	__u32 seen_ms;
 	__u32 sent, acked, edge, window;
-	// How far it is in opening and closing; 0 in between.
+	// Progress of this direction in opening or closing the connection, or 0 while it is established.
 	__u32 phase;
 };
 
-// IPv4 needs only the lower word of an end. What a translated session's first direction leaves with is in the upper ones: both
-// addresses, and both ports.
+// The fast-path entry of one session. An IPv4 address uses only `low`. For a NAT session, `from.high` holds
+// both translated addresses of the original direction, and `to.high` holds both translated ports.
 struct lane {
 	struct end from, to;
 	__be16 from_port, to_port;
@@ -39,7 +40,10 @@ struct lane {
 	__u32 stamp, idle_ms;
 	struct {
 		__u8 mac[ETH_ALEN];
-		// Of the first way the MTU of both; of the second the shifts of the windows, and whose checksums may be partial.
+		// Packed to keep the entry within two cache lines.
+		// - ways[0]: the MTU for both directions.
+		// - ways[1]: bits 0-3 and 4-7: TCP window scale, original and reply; bits 8-9: partial checksums allowed,
+		//   per direction; bit 10: TRANSLATED; bit 11: NO_FINS.
 		__u16 rest;
 	} ways[2];
 	struct wing wings[2];
@@ -50,12 +54,13 @@ _Static_assert(sizeof(struct lane) == 128, "two cache lines");
 struct shard {
 	__u64 lease_ns;
 	__u32 stamp, now_ms;
-	// What is added to the number of one of its lanes to find the lane's mark.
+	// Added to the index of one of this shard's entries to get the index of its dirty mark.
 	__u32 marks_offset;
 	__u32 spare[11];
 };
 
-// Lanes whose phase has changed, and the groups that have one. A byte each, so that processors need no lock to set them.
+// A page of dirty marks: the entries whose TCP phase has changed, and the groups that contain such an entry.
+// Each mark is a byte, so that CPUs can set marks without a lock.
 struct marks {
 	__u8 groups[MARKS];
 	__u8 lanes[MARKS * MARKS];
@@ -65,7 +70,7 @@ struct bucket {
 	__u64 entries[BUCKET_ENTRIES];
 };
 
-// All of them are shared by the programs of all ports: src/express.rs makes them, with their true sizes.
+// The programs on all interfaces share the following maps. src/express.rs creates them with their real sizes.
 struct {
 	__uint(type, BPF_MAP_TYPE_ARRAY);
 	__uint(map_flags, BPF_F_MMAPABLE);
@@ -98,7 +103,8 @@ struct {
 	__type(value, struct marks);
 } express_marks SEC(".maps");
 
-// The address of each port, by its number plus one; 0 where nothing may leave.
+// The MAC address of each interface, indexed by port id + 1. Zero disables fast-path transmission on the
+// interface.
 struct {
 	__uint(type, BPF_MAP_TYPE_ARRAY);
 	__uint(max_entries, EXPRESS_PORTS);
@@ -113,7 +119,8 @@ struct {
 	__uint(value_size, sizeof(struct bpf_devmap_val));
 } express_out SEC(".maps");
 
-// Whether so many bytes are there. The compiler may not compute with `end`: the verifier forbids that.
+// Returns true if `bytes` bytes at `at` are within the packet. The barrier stops the compiler from doing
+// arithmetic on `end`, which the verifier forbids.
 static __always_inline int is_there(void *at, __u32 bytes, void *end)
 {
 	void *behind = at + bytes;

@@ -1,20 +1,21 @@
 // SPDX-License-Identifier: Apache-2.0 OR GPL-2.0-only
 //
-// The express lane's part of TCP tracking: the segments of which it is certain what the engine would make of them.
+// TCP tracking in the XDP fast path. It handles only the segments for which the engine's result is certain.
 #include <linux/tcp.h>
 
-// As LEARN_AFTER_MS in dataplane/src/session/tcp/window.rs: how long one wing's bounds hold without the other.
+// Time for which one direction's window bounds stay valid without traffic in the other direction. Must match
+// LEARN_AFTER_MS in dataplane/src/session/tcp/window.rs.
 #define ALONE_MAX_MS 5000
-// As WINDOW_MIN and REACH_MAX there.
+// Must match WINDOW_MIN and REACH_MAX in the same file.
 #define WINDOW_MIN 66000
 #define REACH_MAX (1 << 30)
-// No operation twice, then timestamps: the options that every segment of a connection has (RFC 7323 appendix A).
+// NOP, NOP, timestamps: the option layout of ordinary segments (RFC 7323 appendix A).
 #define TIMESTAMPS bpf_htonl(0x0101080a)
 #define FLAG_FIN 0x01
 #define FLAG_PSH 0x08
 #define FLAG_ACK 0x10
 
-// What is written before it is not written after it: engines read in the opposite order.
+// A compiler barrier that keeps stores in program order. The engines read in the opposite order.
 #define in_order() asm volatile("" ::: "memory")
 
 // Returns how far an old number may lie behind the newest one: half of what the engine allows. The other half covers segments that
@@ -31,19 +32,20 @@ static __always_inline __u32 later(__u32 a, __u32 b)
 	return (__s32)(b - a) >= 0 ? b : a;
 }
 
-// The phase of a wing after a segment inside the window, which ends at `behind`; -1: the segment is the engine's. Every segment
-// that passes here restarts the session's timer (J4, J6).
+// Returns the sender's phase after an in-window segment, or -1 if the segment must take the slow path.
+// `behind` is the sequence number just past the segment. Every segment accepted here restarts the session's
+// timer (J4, J6).
 static __always_inline int next_phase(const struct wing *own, const struct wing *other, __u32 behind, __u32 ack, __u32 fin)
 {
 	__u32 before = own->phase & 7, theirs = other->phase, phase = before;
 	__s32 ahead = behind - own->sent;
 
-	// Nothing passes before the segment that acknowledges the whole SYN-ACK.
+	// No segment is accepted before the one that acknowledges the entire SYN-ACK.
 	if (theirs & OWES_ACK)
 		return -1;
 	if (before & OWES_ACK)
 		return fin || ack != other->sent ? -1 : 0;
-	// Nothing is sent behind a FIN.
+	// No data may follow a FIN, and a new FIN must come after all data.
 	if (before & SENT_FIN ? ahead > 0 : fin && ahead < 0)
 		return -1;
 	if (fin)
@@ -52,17 +54,18 @@ static __always_inline int next_phase(const struct wing *own, const struct wing 
 		return phase;
 	if ((__s32)(ack - other->sent) >= 0)
 		phase |= ACKED_FIN;
-	// After both FINs only the last acknowledgement restarts the timer.
+	// After both FINs, only the final ACK restarts the timer.
 	if (before & SENT_FIN && (phase == before || !(theirs & ACKED_FIN)))
 		return -1;
 	return phase;
 }
 
-// What `follow` says of a segment.
+// The result of `follow`. NEW_PHASE means that the segment was accepted and changed the sender's phase.
 enum followed { NOT_TAKEN, TAKEN, NEW_PHASE };
 
-// Moves a wing to where a segment of `length` bytes leaves it, unless that is unusual, or not inside the bounds of both wings: see
-// `is_inside` and `take` in dataplane/src/session/tcp.
+// Updates the sender's TCP state (`own`) for a segment of `length` bytes. Returns NOT_TAKEN, with nothing
+// changed, if the segment is unusual or outside the window bounds of either direction. See `is_inside` and
+// `take` in dataplane/src/session/tcp.
 static __always_inline enum followed follow(struct tcphdr *tcp, void *end, __u32 length, struct wing *own,
 					    const struct wing *other, __u32 shift, __u32 no_fins, __u32 now_ms)
 {
@@ -111,7 +114,7 @@ static __always_inline enum followed follow(struct tcphdr *tcp, void *end, __u32
 	return NEW_PHASE;
 }
 
-// Has the engine look at a lane in its next pass.
+// Sets an entry's dirty mark, so that the engine reads the entry in its next pass.
 static __always_inline void mark_lane(__u32 place)
 {
 	__u32 page = place / (MARKS * MARKS);
@@ -119,7 +122,7 @@ static __always_inline void mark_lane(__u32 place)
 
 	if (!marks)
 		return;
-	// The verifier must see the bounds of this very number.
+	// The barrier makes the verifier see the bounds on the same register that is used as the index.
 	asm volatile("" : "+r"(place));
 	place &= MARKS * MARKS - 1;
 	marks->lanes[place] = 1;

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0 OR GPL-2.0-only
 //
-// Counts the packets that the express lane sent and a port's driver, or the far end of a veth pair, did not take. The XDP program
-// hears nothing of them, and only a tracepoint tells.
+// Counts the packets that the XDP fast path redirected and that the egress driver or veth peer then dropped.
+// The XDP program cannot see these drops, which only tracepoints report.
 #include <linux/types.h>
 #include <linux/bpf.h>
 #include <bpf/bpf_helpers.h>
@@ -11,7 +11,7 @@
 #define DEVICES_MAX 64
 #define PORTS 65
 
-// What is read of the kernel's own structures: where it stands there is settled when the program is loaded.
+// The kernel structure fields that the programs read. Their offsets are relocated at load time (CO-RE).
 #pragma clang attribute push(__attribute__((preserve_access_index)), apply_to = record)
 struct ns_common {
 	unsigned int inum;
@@ -31,7 +31,7 @@ struct net_device {
 };
 #pragma clang attribute pop
 
-// The number of the port that packets leave by there.
+// Maps an egress ifindex to its port id.
 struct {
 	__uint(type, BPF_MAP_TYPE_HASH);
 	__uint(max_entries, DEVICES_MAX);
@@ -46,7 +46,8 @@ struct {
 	__type(value, __u64);
 } lost SEC(".maps");
 
-// How often a driver took none of what it was given: it does not take redirected frames at all.
+// Counts, per port, how often a driver rejected an entire batch, which indicates that it does not accept
+// redirected frames.
 struct {
 	__uint(type, BPF_MAP_TYPE_ARRAY);
 	__uint(max_entries, PORTS);
@@ -54,7 +55,7 @@ struct {
 	__type(value, __u64);
 } refused SEC(".maps");
 
-// The daemon's network namespace: others have interfaces of the same numbers.
+// Inode number of the daemon's network namespace. Other namespaces reuse the same ifindex values.
 const volatile __u32 namespace = 0;
 
 SEC("tp_btf/xdp_devmap_xmit")
@@ -76,7 +77,8 @@ int BPF_PROG(tidegate_lost, const struct net_device *from, const struct net_devi
 	return 0;
 }
 
-// What the kernel refuses before it asks the driver: the port has just stopped taking packets.
+// Counts redirects that fail before they reach the driver, because the interface has just stopped accepting
+// packets.
 SEC("tp_btf/xdp_redirect_err")
 int BPF_PROG(tidegate_refused, const struct net_device *from, const void *program, const void *to, int err, int map_type, __u32 map,
 	     __u32 index)

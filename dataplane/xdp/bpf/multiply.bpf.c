@@ -1,16 +1,17 @@
 // SPDX-License-Identifier: Apache-2.0
 //
-// The kernel's part of a multiplier (`src/multiplier/`). `multiply` broadcasts a trigger to all places of a device map, which
-// lead to one port. Behind each place `fill` makes of its copy the next frame of `ring`.
+// The kernel side of XDP batch transmit (`src/multiplier/`). `multiply` broadcasts a trigger frame to all
+// entries of a devmap, which all point to the same interface. For each entry, `fill` overwrites the clone
+// with the next frame from `ring`.
 //
-// There is a map for each power of two, so that no copy is left over: the kernel would count it as lost, and if it is the
-// last one, not tell the driver to send.
+// There is one devmap for each power of two, so that no clone is left over. The kernel would count a surplus
+// clone as a drop, and if that clone were the last one, the kernel would not flush the driver's queue.
 #include <linux/bpf.h>
 #include <linux/if_ether.h>
 #include <bpf/bpf_endian.h>
 #include <bpf/bpf_helpers.h>
 
-// The same numbers stand in `src/multiplier/`.
+// These constants must match those in `src/multiplier/`.
 #define SLOTS 512
 #define FRAME_MAX 256
 #define TRIGGER 0x88b5
@@ -20,12 +21,13 @@ struct slot {
 	__u8 bytes[FRAME_MAX];
 };
 
-// In the slot behind the last one. Frames are numbered from 0.
+// The ring's cursors, stored in the slot after the last frame slot. Frames are numbered from 0.
 struct control {
-	// The worker's: the frame that it writes next, and the first one that it has not given up.
+	// Written by the worker: the next frame to write, and the first frame that has not been abandoned.
 	__u64 head;
 	__u64 first;
-	// Ours: the frame that leaves next, and the first one for which no copy is made yet.
+	// Written by these programs: the next frame to transmit, and the first frame for which no clone has been
+	// made.
 	__u64 tail;
 	__u64 copied;
 };
@@ -85,7 +87,7 @@ int multiply(struct xdp_md *ctx)
 	return XDP_DROP;
 }
 
-// The link has one queue, so one of these runs at a time.
+// The trigger's veth has one queue, so only one instance of this program runs at a time.
 SEC("xdp/devmap")
 int fill(struct xdp_md *ctx)
 {
@@ -104,7 +106,7 @@ int fill(struct xdp_md *ctx)
 		tail = first;
 	if (tail >= head)
 		return XDP_DROP;
-	// The slot is found by way of `head`, so no processor reads it before that.
+	// Derive the slot index from `head`. The data dependency stops the CPU from reading the slot before `head`.
 	left = head - tail;
 	asm volatile("" : "+r"(left));
 	key = (head - left) % SLOTS;
@@ -113,7 +115,7 @@ int fill(struct xdp_md *ctx)
 		return XDP_DROP;
 	length = *(volatile __u64 *)&slot->length;
 	is_filled = !bpf_xdp_adjust_tail(ctx, length - bpf_xdp_get_buff_len(ctx));
-	// The verifier is to see the bounds on the very register that the call gets.
+	// The barrier makes the verifier see the bounds on the same register that is passed to the helper.
 	asm volatile("" : "+r"(length));
 	if (length < ETH_HLEN || length > FRAME_MAX || !is_filled)
 		return XDP_DROP;

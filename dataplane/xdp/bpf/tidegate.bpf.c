@@ -1,22 +1,24 @@
 // SPDX-License-Identifier: Apache-2.0 OR GPL-2.0-only
 //
-// Under either licence: the kernel lends its metadata functions to programs under its own only.
+// Dual-licensed because the kernel offers its XDP metadata functions only to GPL programs.
 //
-// The second wall of "fail closed": decides, before the kernel's stack sees a frame, whether it is
-// for this node (kernel) or in transit (AF_XDP, or nowhere).
+// The main XDP program, and the second fail-closed guard. Before the kernel's stack sees a frame, the program
+// decides whether the frame is for this node (passed to the kernel) or in transit (sent to an AF_XDP socket,
+// or dropped).
 //
-// The program is attached through netlink, so it outlives the process. A socket that goes away
-// with its process leaves `xsks_map` by itself; from then on the redirect below finds no socket
-// and the frame is dropped, while ARP, neighbour discovery and the node's own addresses go on.
+// The program is attached through netlink, so it outlives the daemon. When the daemon exits, the kernel
+// removes its sockets from `xsks_map`. The redirect then fails and transit frames are dropped, while ARP,
+// neighbour discovery and traffic to the node's own addresses keep working.
 //
-// Virtual addresses are on no interface: the workers answer for them. What asks for one goes to the
-// socket, so a process that is gone is silent for them at once.
+// Virtual addresses are not configured on any interface. ARP and neighbour discovery for them go to the
+// socket and are answered by the workers, so the node stops answering as soon as the daemon exits.
 //
-// A frame's VLAN counts like its addresses. With VLAN_BESIDE, for devices that keep the tag beside the frame, the program
-// asks the kernel for it, and puts it back for the socket.
+// A frame's VLAN is as significant as its addresses. VLAN_BESIDE selects a build for interfaces that strip
+// the tag into metadata: the program reads the tag from the kernel and reinserts it before redirecting the
+// frame to the socket.
 //
-// Whatever is passed to the kernel must be of a kind that the kernel does not forward, even with
-// its forwarding switched on by hand: an address of this node, or a link-local scope.
+// Invariant: the program passes only packets that the kernel would not forward even if someone enabled IP
+// forwarding, that is, packets to an address of this node or with link-local scope.
 #include <linux/bpf.h>
 #include <linux/if_ether.h>
 #include <linux/in.h>
@@ -30,7 +32,8 @@
 #define QUEUES_MAX 64
 #define LOCAL_MAX 65536
 #define VIRTUAL_MAX 512
-// Identifiers of queries that leave with an address of this node, from here on: the kernel counts its own up from 1.
+// ICMP queries that are translated to an address of this node use identifiers from this value up. The kernel
+// assigns its own identifiers upwards from 1.
 #define TRANSLATED_QUERIES 0xff00
 #define DHCP_SERVER 67
 #define DHCP_CLIENT 68
@@ -38,13 +41,13 @@
 #define NEIGHBOUR_SOLICITATION 135
 #define NEIGHBOUR_ADVERTISEMENT 136
 #define VLAN_ID 0x0fff
-// Below this the EtherType is the length of an 802.2 frame (IEEE 802.3 clause 3.2.6).
+// A smaller value in the EtherType field is the length of an 802.2 frame (IEEE 802.3 clause 3.2.6).
 #define ETHERTYPE_MIN 0x0600
 #define ETH_P_PTP 0x88f7
-// What fits into every size of packet buffer.
+// Frames up to this length fit in a packet buffer of any supported size.
 #define ALWAYS_FITS 1792
 
-// The order of `Counter` in src/program/mod.rs.
+// The order must match `Counter` in src/program/mod.rs.
 enum counter {
 	PASS_LOCAL,
 	PASS_ARP,
@@ -56,7 +59,7 @@ enum counter {
 	DROP_OTHER_DEVICE,
 	REACHED_STACK,
 	COUNTERS,
-	// No counter, but what is decided of a frame that none of them counts.
+	// Not a counter: the verdict for a frame that goes to the AF_XDP socket.
 	TO_SOCKET,
 };
 
@@ -64,7 +67,7 @@ struct address6 {
 	__u32 word[4];
 };
 
-// An address that hosts of a VLAN use; 0 stands for frames without a tag.
+// Map keys for a virtual address in a VLAN. VLAN 0 means untagged.
 struct in_vlan4 {
 	__u32 vlan;
 	__u32 address;
@@ -75,13 +78,13 @@ struct in_vlan6 {
 	struct address6 address;
 };
 
-// IEEE 802.1Q clause 9.3, where the EtherType would be.
+// A VLAN tag, which takes the position of the EtherType (IEEE 802.1Q clause 9.3).
 struct tag {
 	__be16 protocol;
 	__be16 control;
 };
 
-// RFC 826, for IPv4 on Ethernet. Bytes alone, for nothing here is aligned.
+// An ARP packet for IPv4 over Ethernet (RFC 826). The fields are byte arrays because they are unaligned.
 struct arp {
 	__u8 header[8];
 	__u8 sender_mac[6];
@@ -90,7 +93,7 @@ struct arp {
 	__u8 target[4];
 };
 
-// RFC 4861 sections 4.1 to 4.4: a router solicitation ends before the target.
+// A neighbour discovery message (RFC 4861 sections 4.1 to 4.4). A router solicitation has no `target`.
 struct discovery {
 	__u8 type;
 	__u8 code;
@@ -98,7 +101,7 @@ struct discovery {
 	__u8 target[16];
 };
 
-// Looked up by this name when a socket is created: do not rename.
+// Do not rename: the map is looked up by name when a socket is created.
 struct {
 	__uint(type, BPF_MAP_TYPE_XSKMAP);
 	__uint(max_entries, QUEUES_MAX);
@@ -109,7 +112,7 @@ struct {
 struct {
 	__uint(type, BPF_MAP_TYPE_HASH);
 	__uint(max_entries, LOCAL_MAX);
-	// Memory for what there is: each port has a map of its own.
+	// Allocate entries on demand, because each interface has its own instance of the map.
 	__uint(map_flags, BPF_F_NO_PREALLOC);
 	__type(key, __u32);
 	__type(value, __u8);
@@ -123,7 +126,8 @@ struct {
 	__type(value, __u8);
 } local_v6 SEC(".maps");
 
-// Virtual addresses behind this device. `ff02::2` among them: the workers answer router solicitations.
+// The virtual addresses on this interface. The IPv6 map contains `ff02::2` if the workers answer router
+// solicitations.
 struct {
 	__uint(type, BPF_MAP_TYPE_HASH);
 	__uint(max_entries, VIRTUAL_MAX);
@@ -138,21 +142,22 @@ struct {
 	__type(value, __u8);
 } virtual_v6 SEC(".maps");
 
-// What the sockets of the device can take.
+// Settings of the interface and its AF_XDP sockets, written by the daemon.
 struct sockets {
-	// The device that they are bound to.
+	// The interface to which the sockets are bound.
 	__u32 ifindex;
-	// Bytes that a packet buffer holds.
+	// Capacity of a packet buffer in bytes.
 	__u32 room;
-	// The device's address.
+	// The interface's MAC address.
 	__u8 mac[ETH_ALEN];
-	// The longest frame of one packet, if cut.bpf.c takes what may be several; or 0.
+	// The longest frame that can be a single packet, or 0 if GSO segmentation (cut.bpf.c) is not in use.
 	__u16 whole;
-	// For the express lane: the number of the device's port plus one, or 0; and how flows are found.
+	// Fast path settings: the interface's port id + 1 (0 disables the fast path), and the mask and hash key of
+	// the flow index.
 	__u32 port;
 	__u32 index_mask;
 	__u64 key[2];
-	// Translated flows have addresses of this node, too.
+	// Nonzero if NAT also translates to this node's own addresses.
 	__u64 shares;
 };
 
@@ -170,7 +175,7 @@ struct {
 	__type(value, __u64);
 } counters SEC(".maps");
 
-// One's complement sum.
+// Folds a 64-bit sum into a 16-bit one's complement sum.
 static __always_inline __u32 fold(__u64 sum)
 {
 	sum = (sum & 0xffffffff) + (sum >> 32);
@@ -197,10 +202,10 @@ static __always_inline void count(__u32 which)
 }
 
 #ifdef VLAN_BESIDE
-// `bpf_xdp_metadata_rx_vlan_tag`: src/program/beside.rs puts the kernel's number of it here.
+// A placeholder for `bpf_xdp_metadata_rx_vlan_tag`. src/program/variant.rs patches in the kfunc's BTF id.
 static int (*const rx_vlan_tag)(const struct xdp_md *, __be16 *, __u16 *) = (void *)0x7ead;
 
-// The tag that the device took out of the frame, if it did.
+// Returns the VLAN tag that the interface stripped from the frame, or a zero tag if there is none.
 static __always_inline struct tag tag_beside(struct xdp_md *ctx)
 {
 	__be16 protocol = 0;
@@ -211,7 +216,7 @@ static __always_inline struct tag tag_beside(struct xdp_md *ctx)
 	return (struct tag){ protocol, bpf_htons(control) };
 }
 
-// Puts it back where it was.
+// Reinserts a VLAN tag after the MAC addresses. Returns 0 on success.
 static __always_inline int put_back(struct xdp_md *ctx, struct tag tag)
 {
 	__u8 addresses[2 * ETH_ALEN];
@@ -240,24 +245,26 @@ static __always_inline int put_back(struct xdp_md *ctx, struct tag tag)
 }
 #endif
 
-// What the kernel would drop on its way to the socket without telling whose frame it was.
+// Returns the drop counter for a frame that the socket cannot receive, or 0. The kernel would drop such a
+// frame during the redirect without attributing the drop.
 static __always_inline __u32 is_refused(struct xdp_md *ctx, const struct sockets *to, struct tag beside)
 {
 	__u32 length = ctx->data_end - ctx->data;
 
 	if (!to || !to->ifindex)
 		return 0;
-	// A bond, or a card that stands for another one, has its program run there: that device has queues of its own.
+	// A bond, or a NIC that fronts another NIC, runs its program on the lower device, which has its own queues.
 	if (ctx->ingress_ifindex != to->ifindex)
 		return DROP_OTHER_DEVICE;
 	if (beside.protocol)
 		length += sizeof(beside);
-	// Merged by the kernel, or left by a local sender for a device to cut.
+	// Oversized frames come from GRO, or from a local sender that relies on segmentation offload.
 	return length > ALWAYS_FITS && length > to->room ? DROP_TOO_LARGE : 0;
 }
 
-// UDP whose checksum is left to a device, which holds the sum of its pseudo-header so far. It may be several datagrams: merged by
-// the kernel, or left by a local sender for a device to part. Their length does not tell.
+// Returns true for UDP with a partial checksum, that is, one that covers only the pseudo-header. Such a
+// packet may hold several datagrams, from GRO or from a local sender that relies on segmentation offload, and
+// its length does not reveal that.
 static __always_inline int is_unfinished_udp(struct ethhdr *eth, void *end)
 {
 	struct udphdr *udp;
@@ -283,7 +290,8 @@ static __always_inline int is_unfinished_udp(struct ethhdr *eth, void *end)
 	return (void *)(udp + 1) <= end && udp->check == fold(sum + bpf_htons(IPPROTO_UDP) + udp->len);
 }
 
-// Leaves a frame of the device's own to cut.bpf.c, if that is there and the frame may hold several packets.
+// Marks a frame for cut.bpf.c and returns 1 if GSO segmentation is in use, the frame is addressed to this
+// interface, and it may hold several packets.
 static __always_inline int have_cut(struct xdp_md *ctx, const struct sockets *to)
 {
 	struct ethhdr *eth = (void *)(long)ctx->data;
@@ -302,7 +310,8 @@ static __always_inline int have_cut(struct xdp_md *ctx, const struct sockets *to
 	return 1;
 }
 
-// Transit, and everything that the engine counts as a drop of its own reason.
+// Redirects a frame to the AF_XDP socket, unless it must be segmented or dropped. This applies to transit
+// traffic, and to all frames that the engine drops and counts with a specific reason.
 static __always_inline int to_socket(struct xdp_md *ctx, struct tag beside)
 {
 	__u32 first = 0;
@@ -341,7 +350,7 @@ static __always_inline int is_virtual6(const void *bytes, __u32 vlan)
 	return bpf_map_lookup_elem(&virtual_v6, &key) != 0;
 }
 
-// Who asks for a virtual address, and who says that it is his.
+// Classifies ARP. The workers get every packet that asks for a virtual address or claims one.
 static __always_inline __u32 arp(struct arp *arp, void *end, __u32 vlan)
 {
 	if ((void *)(arp + 1) <= end && (is_virtual4(arp->target, vlan) || is_virtual4(arp->sender, vlan)))
@@ -349,7 +358,8 @@ static __always_inline __u32 arp(struct arp *arp, void *end, __u32 vlan)
 	return PASS_ARP;
 }
 
-// The same in IPv6, whatever the destination: the group of the address, all nodes, or one of them.
+// Returns true for neighbour discovery about a virtual address, whether it is sent to the solicited-node
+// group, to all nodes or by unicast. Also returns true for router solicitations that the workers answer.
 static __always_inline int is_for_workers(struct ipv6hdr *ip, void *end, __u32 vlan)
 {
 	struct discovery *message = (void *)(ip + 1);
@@ -373,14 +383,15 @@ static __always_inline __u32 ipv4(struct iphdr *ip, void *end)
 	if (bpf_map_lookup_elem(&local_v4, &destination))
 		return PASS_LOCAL;
 	if ((destination & bpf_htonl(0xf0000000)) == bpf_htonl(0xe0000000)) {
-		// 224.0.0.0/24: local network control (RFC 5771 section 4), never forwarded. Older hosts send
-		// their membership reports (IGMP) to the group itself; a TTL of 1 ends here.
+		// 224.0.0.0/24 is for local network control and is never forwarded (RFC 5771 section 4). Older hosts send
+		// IGMP membership reports to the group address itself, with a TTL of 1, so these are not forwarded either.
 		if ((destination & bpf_htonl(0xffffff00)) == bpf_htonl(0xe0000000) ||
 		    (ip->protocol == IPPROTO_IGMP && ip->ttl == 1))
 			return PASS_LINK_LOCAL;
 		return TO_SOCKET;
 	}
-	// DHCP, whose servers, relays and clients may run on this node; other broadcasts are not for us.
+	// Pass DHCP broadcasts, because a server, relay or client may run on this node. The kernel gets no other
+	// broadcasts.
 	if (destination == bpf_htonl(0xffffffff) && ip->protocol == 17 && ip->ihl == 5) {
 		struct udphdr *udp = (void *)(ip + 1);
 
@@ -401,13 +412,14 @@ static __always_inline __u32 ipv6(struct ipv6hdr *ip, void *end, __u32 vlan)
 	if (is_for_workers(ip, end, vlan))
 		return TO_SOCKET;
 	__builtin_memcpy(&destination, &ip->daddr, sizeof(destination));
-	// Other virtual addresses are like any that is not of this node.
+	// A link-local virtual address must not match the link-local rule below. Other virtual addresses need no
+	// special case, because they are not local addresses.
 	if (bytes[0] == 0xfe && is_virtual6(&destination, vlan))
 		return TO_SOCKET;
-	// Link-local scope, multicast (ff02::/16, flags aside) or unicast (fe80::/10): neighbour
-	// discovery, listener reports, DHCPv6. A router forwards neither (RFC 4291 section 2.5.6).
-	// Neighbour discovery to a global address is for one of ours, or not for us.
-	// A report to a wider group (MLDv1) has hop-by-hop options and a hop limit of 1, so it ends here too.
+	// Pass link-local multicast (ff02::/16, ignoring the flags) and unicast (fe80::/10), which carry neighbour
+	// discovery, MLD reports and DHCPv6. A router forwards neither (RFC 4291 section 2.5.6). Neighbour discovery
+	// to a global address is passed below only if the address is local. An MLDv1 report to a group of wider
+	// scope has hop-by-hop options and a hop limit of 1, so it is not forwarded either.
 	if ((bytes[0] == 0xff && ((bytes[1] & 0x0f) == 0x02 ||
 				  (ip->hop_limit == 1 && ip->nexthdr == IPPROTO_HOPOPTS))) ||
 	    (bytes[0] == 0xfe && (bytes[1] & 0xc0) == 0x80))
@@ -417,8 +429,8 @@ static __always_inline __u32 ipv6(struct ipv6hdr *ip, void *end, __u32 vlan)
 	return TO_SOCKET;
 }
 
-// Whether a program of this node waits for what comes with these ends. `opens`: it begins a connection. Other segments are not
-// a listener's: towards other hosts its port may be that of a translated flow.
+// Returns true if a local socket would receive a packet with this tuple. `opens` is set for an initial SYN.
+// No other segment matches a listening socket, because a NAT session with another host may use the same port.
 static __always_inline int has_socket(struct xdp_md *ctx, struct bpf_sock_tuple *ends, __u8 protocol, int opens)
 {
 	struct bpf_sock *socket;
@@ -439,7 +451,7 @@ static __always_inline int has_socket(struct xdp_md *ctx, struct bpf_sock_tuple 
 	return is_its;
 }
 
-// Ports of TCP and UDP, and what tells a first segment.
+// The TCP or UDP ports, and the TCP flags.
 struct upper {
 	__be16 from, to;
 	__u8 rest[9], flags;
@@ -448,12 +460,13 @@ struct upper {
 struct icmp {
 	__u8 type, code;
 	__be16 checksum, id, sequence;
-	// The packet that an error is about.
+	// The packet quoted in an ICMP error.
 	struct iphdr about;
 	__be16 from, to, more, rest;
 };
 
-// Whether a packet to an address of this node may be of a translated flow: nobody here waits for it. Fragments do not say.
+// Returns true if a packet to a local IPv4 address may belong to a NAT session, because no local socket
+// expects it. Fragments cannot be classified, so they always count as translated.
 static __always_inline int is_translated(struct xdp_md *ctx)
 {
 	struct ethhdr *eth = (void *)(long)ctx->data;
@@ -479,7 +492,7 @@ static __always_inline int is_translated(struct xdp_md *ctx)
 	ends.ipv4.daddr = ip->daddr;
 	upper = (void *)(ip + 1);
 	if (ip->protocol == IPPROTO_UDP) {
-		// A DHCP client listens without a socket of the kind that is found.
+		// A DHCP client uses a kind of socket that the lookup does not find.
 		if ((void *)(&upper->to + 1) > end || upper->to == bpf_htons(DHCP_CLIENT))
 			return 0;
 		ends.ipv4.sport = upper->from;
@@ -505,7 +518,7 @@ static __always_inline int is_translated(struct xdp_md *ctx)
 		return bpf_ntohs(icmp->more) >= TRANSLATED_QUERIES;
 	if (icmp->about.protocol != IPPROTO_TCP && icmp->about.protocol != IPPROTO_UDP)
 		return 0;
-	// As its answer would come.
+	// Look up the tuple of a reply to the quoted packet.
 	ends.ipv4.saddr = icmp->about.daddr;
 	ends.ipv4.daddr = icmp->about.saddr;
 	ends.ipv4.sport = icmp->to;
@@ -513,7 +526,7 @@ static __always_inline int is_translated(struct xdp_md *ctx)
 	return !has_socket(ctx, &ends, icmp->about.protocol, 0);
 }
 
-// Whose a frame is: what counts it on its way to the kernel, or `TO_SOCKET`.
+// Classifies a frame. Returns the PASS_* counter for a frame that goes to the kernel, or `TO_SOCKET`.
 static __always_inline __u32 decide(struct ethhdr *eth, void *end, struct tag beside)
 {
 	struct tag *tag = (void *)(eth + 1) - sizeof(__be16);
@@ -521,11 +534,12 @@ static __always_inline __u32 decide(struct ethhdr *eth, void *end, struct tag be
 	__be16 protocol = eth->h_proto;
 	__u32 vlan = bpf_ntohs(beside.control) & VLAN_ID;
 
-	// 01:80:c2:00:00:00 to 0f: LLDP, LACP, spanning tree (IEEE 802.1Q table 8-1), never bridged.
+	// 01:80:c2:00:00:00 to 0f: LLDP, LACP and spanning tree, which are never bridged (IEEE 802.1Q table 8-1).
 	if (eth->h_dest[0] == 0x01 && eth->h_dest[1] == 0x80 && eth->h_dest[2] == 0xc2 &&
 	    eth->h_dest[3] == 0 && eth->h_dest[4] == 0 && eth->h_dest[5] <= 0x0f)
 		return PASS_LINK_CONTROL;
-	// One tag. With another one the frame is nobody's, which the workers count.
+	// Skip at most one VLAN tag. A double-tagged frame belongs to no interface, and goes to the workers to be
+	// counted.
 	if (protocol == bpf_htons(ETH_P_8021Q) && !beside.protocol) {
 		if ((void *)(tag + 1) + sizeof(protocol) > end)
 			return TO_SOCKET;
@@ -533,8 +547,8 @@ static __always_inline __u32 decide(struct ethhdr *eth, void *end, struct tag be
 		protocol = *(__be16 *)(tag + 1);
 		packet += sizeof(*tag);
 	}
-	// IS-IS, spanning tree of other makers, discovery: 802.2 frames to a group. None of them holds a packet that the kernel
-	// would forward.
+	// Pass 802.2 multicast frames: IS-IS, and proprietary spanning tree and discovery protocols. None of them
+	// carries a packet that the kernel would forward.
 	if (bpf_ntohs(protocol) < ETHERTYPE_MIN)
 		return eth->h_dest[0] & 1 ? PASS_LINK_CONTROL : TO_SOCKET;
 	switch (protocol) {
@@ -585,5 +599,5 @@ int tidegate_stack(struct __sk_buff *skb)
 	return 0;
 }
 
-// The kernel does not know "Apache-2.0 OR GPL-2.0-only".
+// The kernel does not recognize the string "Apache-2.0 OR GPL-2.0-only".
 char _license[] SEC("license") = "GPL";

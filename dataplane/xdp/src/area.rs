@@ -1,12 +1,12 @@
-//! The packet memory: one area for all ports, cut into frames, each of which exists exactly once.
+//! Packet memory: one area (the UMEM) that all interfaces share, divided into frames that each have exactly
+//! one owner.
 //!
-//! `afxdp` does not tie a buffer to its area, and its rings swallow buffers by address. This module
-//! and [`crate::socket`] are the only ones that know its buffers; the rest of the crate moves
-//! [`PortFrame`]s, which can be neither made, copied nor taken apart outside.
+//! `afxdp` does not tie a buffer to its area, and its rings consume buffers and keep only their addresses.
+//! Only this module and [`crate::socket`] handle its buffers. The rest of the crate moves [`PortFrame`]s,
+//! which cannot be created, copied or unwrapped outside the crate.
 //!
-//! The area is mapped once and never unmapped: the kernel may write to it as long as any socket
-//! lives, and nothing would be won by taking it away before the process ends. So no frame can
-//! outlive its memory.
+//! The area is never unmapped, so no frame can outlive its memory. The kernel may write to the area as long
+//! as any socket exists, and unmapping it before the process exits would gain nothing.
 
 use crate::ledger::Ledger;
 use afxdp::buf::Buf;
@@ -18,10 +18,10 @@ use tidegate_dataplane::engine::Frame;
 use tidegate_dataplane::fragment::FragmentNote;
 use tidegate_dataplane::route::PortId;
 
-/// Bytes at the start of each frame that belong to the driver (`XDP_PACKET_HEADROOM`).
+/// Bytes reserved for the driver at the start of each frame (`XDP_PACKET_HEADROOM`).
 pub const HEADROOM: usize = 256;
 
-/// What travels with a frame in user space. Lost, and of no use, while the kernel has it.
+/// Per-frame metadata in user space. It is not preserved, or needed, while the kernel owns the frame.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Tag {
     port: u8,
@@ -31,30 +31,30 @@ pub(crate) struct Tag {
 pub(crate) type RawBuffer = BufMmap<'static, Tag>;
 pub(crate) type RawArea = MmapArea<'static, Tag>;
 
-/// A packet in the memory area, owned by whoever holds this. It is moved, never copied; dropping
-/// one outside of a pool would lose its memory, so the crate's own code never does (see the audit).
+/// An exclusively owned packet buffer in the memory area. It is moved, never copied. Dropping a frame leaks
+/// its memory, so the crate always returns frames to a pool, and the frame audit checks that.
 #[derive(Debug)]
 pub struct PortFrame(pub(crate) RawBuffer);
 
 impl PortFrame {
-    /// Marks the port that it came in by; whatever was noted on the packet before it is gone.
+    /// Sets the ingress interface and clears the fragment note of the previous packet.
     #[inline]
     pub(crate) fn set_port(&mut self, port: PortId) {
         *self.0.get_user_mut() = Tag { port: port.0, note: None };
     }
 
-    /// Bytes that it can hold.
+    /// Returns the maximum packet length in bytes.
     pub fn capacity(&self) -> usize {
         usize::from(self.0.get_capacity())
     }
 
-    /// Sets the number of bytes on the wire; at most the capacity.
+    /// Sets the packet length in bytes, clamped to the capacity.
     #[inline]
     pub(crate) fn set_len(&mut self, len: usize) {
         self.0.set_len(len.min(self.capacity()) as u16);
     }
 
-    /// Overwrites it with a packet. Returns false, and leaves it alone, when that does not fit.
+    /// Copies a packet into the frame. Returns false, with the frame unchanged, if the packet does not fit.
     #[inline]
     pub(crate) fn write(&mut self, packet: &[u8]) -> bool {
         if packet.len() > self.capacity() {
@@ -94,30 +94,29 @@ impl Frame for PortFrame {
     }
 }
 
-/// How the memory is cut.
+/// The layout of the memory area.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AreaConfig {
-    /// Workers, each with a pool of its own.
+    /// Number of workers. Each has its own pool of frames.
     pub workers: u16,
-    /// Frames of each worker's pool.
     pub frames_per_worker: u32,
-    /// Bytes of a frame, headroom included: 2048 (an MTU up to 1,778) or 4096 (up to 3,826).
+    /// Frame size including headroom: 2048 (for an MTU up to 1,778) or 4096 (up to 3,826).
     pub frame_bytes: u32,
 }
 
-/// The memory area. Shared by all sockets and workers.
+/// The packet memory that all sockets and workers share.
 pub struct Area {
     raw: Arc<RawArea>,
     base: usize,
     config: AreaConfig,
     frame_shift: u32,
-    /// A bitwise copy of each frame's buffer as it was made, to mint a frame anew that the kernel
-    /// had when its socket was closed. Never read as a buffer before that.
+    /// A bitwise copy of each frame's original buffer, used to recreate a frame that the kernel owned when
+    /// its socket was closed. Only `mint` reads a copy as a buffer.
     prototypes: Mutex<Box<[MaybeUninit<RawBuffer>]>>,
 }
 
 impl Area {
-    /// Maps the memory and makes all frames: for each worker its pool, in order.
+    /// Maps the memory and creates all frames. Returns the area and one pool per worker, in worker order.
     pub fn new(config: AreaConfig) -> Result<(Arc<Area>, Vec<Vec<PortFrame>>), AreaError> {
         if !matches!(config.frame_bytes, 2048 | 4096) {
             return Err(AreaError::FrameBytes(config.frame_bytes));
@@ -130,16 +129,16 @@ impl Area {
         let (raw, buffers) =
             RawArea::new(total as usize, config.frame_bytes as usize, MmapAreaOptions::default())
                 .map_err(|_| AreaError::Map { bytes: u64::from(total) * u64::from(config.frame_bytes) })?;
-        // Never unmapped, see the module's opening.
+        // Leak a reference so that the area is never unmapped. See the module documentation.
         std::mem::forget(Arc::clone(&raw));
         let prototypes = buffers
             .iter()
             .map(|b| {
                 let mut copy = MaybeUninit::uninit();
-                // SAFETY: `b` is a valid, initialized buffer and `copy` has its size and alignment. The
-                // copy is held as uninitialized memory, so no second `&mut` to the frame exists; it
-                // becomes a buffer in `mint` alone, under the condition stated there. A buffer has no
-                // destructor that frees anything.
+                // SAFETY: `b` is a valid, initialized buffer, and `copy` has the same size and alignment. The
+                // copy stays a `MaybeUninit`, so no second `&mut` to the frame exists. Only `mint` turns it
+                // into a buffer, under the condition stated there. A buffer has no destructor that frees
+                // anything.
                 unsafe { std::ptr::copy_nonoverlapping(b, MaybeUninit::as_mut_ptr(&mut copy), 1) };
                 copy
             })
@@ -155,46 +154,44 @@ impl Area {
         Ok((Arc::new(area), pools))
     }
 
-    /// How it was cut.
     pub fn config(&self) -> AreaConfig {
         self.config
     }
 
-    /// Frames in it.
     pub fn frames_total(&self) -> u32 {
         self.config.frames_per_worker * u32::from(self.config.workers)
     }
 
-    /// Bytes that one frame holds.
+    /// Returns the maximum packet length in bytes: the frame size minus the headroom.
     pub fn frame_capacity(&self) -> usize {
         self.config.frame_bytes as usize - HEADROOM
     }
 
-    /// The worker whose pool a frame belongs to.
+    /// Returns the worker to whose pool the frame belongs.
     #[inline]
     pub(crate) fn home(&self, frame: &PortFrame) -> u16 {
         (self.number(frame) / self.config.frames_per_worker) as u16
     }
 
-    /// The numbers of the frames of a worker's pool.
+    /// Returns the range of frame numbers in a worker's pool.
     pub(crate) fn frames_of(&self, worker: u16) -> std::ops::Range<u32> {
         let first = u32::from(worker) * self.config.frames_per_worker;
         first..first + self.config.frames_per_worker
     }
 
-    /// The number of a frame: its place in the area.
+    /// Returns the frame's index in the area.
     #[inline]
     pub(crate) fn number(&self, frame: &PortFrame) -> u32 {
         self.buffer_number(&frame.0)
     }
 
-    /// The number of a buffer that a socket is about to lend.
+    /// Returns the frame number of a raw buffer, such as one that is about to be passed to the kernel.
     #[inline]
     pub(crate) fn buffer_number(&self, buffer: &RawBuffer) -> u32 {
         (self.offset(buffer) >> self.frame_shift) as u32
     }
 
-    /// The memory that sockets register.
+    /// Returns the memory that sockets register as their UMEM.
     pub(crate) fn raw(&self) -> &Arc<RawArea> {
         &self.raw
     }
@@ -204,9 +201,9 @@ impl Area {
         buffer.get_data().as_ptr() as usize - self.base
     }
 
-    /// Takes a buffer that a ring handed out, if it was lent and is not a copy. `None` is a ring that
-    /// names a frame which the kernel was not given: the buffer is forgotten, for the frame is
-    /// somebody else's.
+    /// Takes ownership of a buffer returned by a ring, and removes it from `lent`. Returns `None` and
+    /// discards the buffer if the kernel was never given that frame, because the frame then has another
+    /// owner.
     #[inline]
     pub(crate) fn accept(&self, lent: &mut Ledger, buffer: RawBuffer) -> Option<PortFrame> {
         let offset = self.offset(&buffer);
@@ -221,8 +218,8 @@ impl Area {
         Some(self.realign(number, buffer, place))
     }
 
-    /// A driver may put the packet elsewhere in its frame (room for metadata before it). The rings of
-    /// `afxdp` only send from the usual place, so the packet moves there.
+    /// Moves a packet to offset `HEADROOM` of its frame. A driver may use another offset to leave space for
+    /// metadata, but the `afxdp` rings transmit only from the standard offset.
     #[cold]
     fn realign(&self, number: u32, buffer: RawBuffer, place: usize) -> PortFrame {
         let room = (self.config.frame_bytes as usize).saturating_sub(place);
@@ -231,9 +228,10 @@ impl Area {
         drop(buffer);
         let start = number as usize * self.config.frame_bytes as usize;
         let base = self.raw.get_ptr().cast::<u8>();
-        // SAFETY: the frame was lent and is now ours alone (`accept` saw its bit), both ranges lie
-        // within it (`place + len <= frame_bytes`, `HEADROOM + len <= frame_bytes`), and `copy` allows
-        // them to overlap. `start` is within the mapping because the ledger knows only frames of it.
+        // SAFETY: the frame was lent to the kernel and is now exclusively ours (`accept` removed it from the
+        // ledger). Both ranges lie within the frame (`place + len <= frame_bytes`, `HEADROOM + len <=
+        // frame_bytes`), and `copy` allows them to overlap. `start` is within the mapping because the ledger
+        // holds only frames of this area.
         unsafe { std::ptr::copy(base.add(start + place), base.add(start + HEADROOM), len) };
         let mut frame = self.mint(number);
         frame.set_len(len);
@@ -241,20 +239,20 @@ impl Area {
         frame
     }
 
-    /// Makes the frames of a closed socket anew.
+    /// Recreates the frames that the kernel owned when a socket was closed.
     ///
-    /// The caller must have closed the socket: then the kernel reads and writes none of them, and the
-    /// ledger says that nobody else has them.
+    /// The caller must have closed the socket, so that the kernel no longer accesses the frames. The ledger
+    /// guarantees that they have no other owner.
     pub(crate) fn recover(&self, lent: Ledger) -> Vec<PortFrame> {
         lent.iter().map(|number| self.mint(number)).collect()
     }
 
     fn mint(&self, number: u32) -> PortFrame {
         let prototypes = self.prototypes.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-        // SAFETY: every prototype was initialized in `new`. Reading it makes a second buffer of this
-        // frame only if another one exists: both callers hold the frame's bit from a ledger, which was
-        // set when the one buffer went into a kernel ring (and was consumed there), and is cleared
-        // when it comes back; `Area::recover` consumes the ledger, `accept` took the bit out.
+        // SAFETY: `new` initialized every prototype, and no other buffer for this frame exists. Both callers
+        // found the frame in a ledger. A frame is added to a ledger when a kernel ring consumes its only
+        // buffer, and removed when it returns. The entry cannot be used twice: `Area::recover` consumes the
+        // ledger, and `accept` removed the entry.
         let buffer = unsafe { prototypes[number as usize].assume_init_read() };
         PortFrame(buffer)
     }
@@ -266,25 +264,24 @@ impl std::fmt::Debug for Area {
     }
 }
 
-/// The memory area could not be made.
+/// An error from creating the memory area.
 #[derive(Debug, thiserror::Error)]
 pub enum AreaError {
-    /// Not a size that the kernel takes.
+    /// The kernel does not support this frame size.
     #[error("invalid packet buffer size of {0} bytes: the size must be 2048 or 4096")]
     FrameBytes(u32),
-    /// None, or absurdly many.
+    /// The total number of frames is zero or too large.
     #[error(
         "the total number of packet buffers must be between 1 and 4194304; the total is \
          `frames.per_worker` multiplied by the number of workers"
     )]
     Frames,
-    /// No memory.
+    /// The memory could not be mapped.
     #[error(
         "cannot allocate {bytes} bytes of packet memory; lower `frames.per_worker` in node.toml, or use \
         fewer workers"
     )]
     Map {
-        /// Size asked for.
         bytes: u64,
     },
 }
@@ -295,7 +292,7 @@ mod tests {
 
     const SMALL: AreaConfig = AreaConfig { workers: 2, frames_per_worker: 8, frame_bytes: 2048 };
 
-    // Red when a pool gets frames of another, or a frame's number is computed wrong.
+    // Fails if a pool gets another pool's frames, or if a frame number is computed incorrectly.
     #[test]
     fn every_frame_has_one_number_and_one_home() {
         let (area, pools) = Area::new(SMALL).unwrap();
@@ -310,7 +307,7 @@ mod tests {
         assert_eq!(seen.len(), 16);
     }
 
-    // Red when `accept` takes a buffer that was not lent: the same frame would exist twice.
+    // Fails if `accept` takes a buffer that was never lent to the kernel, which would duplicate the frame.
     #[test]
     fn a_buffer_that_was_not_lent_is_refused() {
         let (area, mut pools) = Area::new(SMALL).unwrap();
@@ -324,7 +321,7 @@ mod tests {
         assert_eq!(area.number(&again[0]), number);
     }
 
-    // Red when a packet that a driver put elsewhere in its frame is sent from the usual place as it is.
+    // Fails if a packet that a driver placed at a nonstandard offset is not moved to the standard offset.
     #[test]
     fn a_packet_at_an_unusual_place_moves_to_the_usual_one() {
         let (area, mut pools) = Area::new(SMALL).unwrap();
@@ -341,7 +338,7 @@ mod tests {
         assert_eq!(area.number(&moved), number);
     }
 
-    // Red when sizes that the kernel refuses, or an area without frames, are taken.
+    // Fails if an unsupported frame size or frame count is accepted.
     #[test]
     fn impossible_cuts_are_refused() {
         assert!(matches!(

@@ -1,8 +1,9 @@
-//! Keeps CPUs awake that have just received packets.
+//! Keeps CPUs that have recently received packets from going idle.
 //!
-//! A CPU that has nothing to do halts, and needs tens of microseconds before it runs the process that a packet wakes. So a
-//! thread on each CPU spins while packets come there, in the class that everything else displaces at once. One more thread
-//! looks at the kernel's counts to see where they come.
+//! An idle CPU halts, and then needs tens of microseconds to run the process that a packet wakes. To avoid
+//! that latency, a thread on each CPU spins while packets arrive there. The threads use `SCHED_IDLE`, so any
+//! other task preempts them immediately. One more thread polls the kernel's softirq counters to find the CPUs
+//! that receive packets.
 
 use crate::sys;
 use std::sync::Arc;
@@ -10,31 +11,28 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, JoinHandle, Thread};
 use std::time::{Duration, Instant};
 
-/// How long a CPU stays awake after a packet, at least.
+/// Minimum time for which a CPU stays awake after a packet.
 const AWAKE: Duration = Duration::from_millis(10);
-/// Between two looks at the counts.
+/// Polling interval for the softirq counters.
 const LOOK: Duration = Duration::from_millis(5);
 const COUNTS: &str = "/proc/softirqs";
 
-/// What the threads share.
 struct Shared {
     start: Instant,
     ends: AtomicBool,
-    /// Until when each CPU is to be awake, in nanoseconds from the start.
+    /// The deadline until which each CPU spins, in nanoseconds since `start`.
     until_ns: Vec<AtomicU64>,
 }
 
-/// The threads. They end with it.
+/// Owns the spinning and polling threads. Dropping it stops and joins them.
 pub struct KeepAwake {
     shared: Arc<Shared>,
     threads: Vec<JoinHandle<()>>,
 }
 
 impl KeepAwake {
-    /// Begins, on all CPUs that this process may use.
-    ///
-    /// # Errors
-    /// The kernel gives no threads, or does not say where packets come.
+    /// Starts the threads, on all CPUs that this process may use. Fails if a thread cannot be spawned or
+    /// `/proc/softirqs` cannot be read.
     pub fn start() -> std::io::Result<KeepAwake> {
         let counts = received(&std::fs::read_to_string(COUNTS)?);
         let shared = Arc::new(Shared {
@@ -48,7 +46,7 @@ impl KeepAwake {
             let (shared, cpu) = (awake.shared.clone(), *cpu);
             let spinner = thread::Builder::new().name(format!("awake-{cpu}"));
             let spinner = spinner.spawn(move || {
-                // One that may not run there, or would be in the way of others, is of no use.
+                // Do not spin if the thread cannot be pinned to the CPU, or would compete with other tasks.
                 if sys::pin_to_cpu(cpu).is_ok() && sys::yield_to_all().is_ok() {
                     spin(&shared, place);
                 }
@@ -68,7 +66,7 @@ impl Drop for KeepAwake {
         self.shared.ends.store(true, Ordering::Relaxed);
         for thread in self.threads.drain(..) {
             thread.thread().unpark();
-            // One that has panicked has ended, too.
+            // An error means that the thread panicked, so it has exited anyway.
             let _ = thread.join();
         }
     }
@@ -78,7 +76,7 @@ fn spin(shared: &Shared, place: usize) {
     while !shared.ends.load(Ordering::Relaxed) {
         let until = Duration::from_nanos(shared.until_ns[place].load(Ordering::Relaxed));
         if shared.start.elapsed() < until {
-            // Some kernels let others in only when a process calls them, or at the next tick.
+            // Some kernels switch to another task only on a system call or at the next tick.
             thread::yield_now();
         } else {
             thread::park();
@@ -93,7 +91,7 @@ fn watch(shared: &Shared, spinners: &[(usize, Thread)], mut before: Vec<(usize, 
         let now = received(&text);
         let until_ns = (shared.start.elapsed() + AWAKE).as_nanos() as u64;
         for (place, spinner) in spinners {
-            // A CPU that was taken away or came back is another line: the next look compares it.
+            // CPU hotplug shifts the columns. Skip a column whose CPU has changed until the next poll.
             if let (Some(then), Some(now)) = (before.get(*place), now.get(*place))
                 && then.0 == now.0
                 && then.1 != now.1
@@ -106,7 +104,7 @@ fn watch(shared: &Shared, spinners: &[(usize, Thread)], mut before: Vec<(usize, 
     }
 }
 
-/// How often each CPU has taken in packets, by its number.
+/// Parses `/proc/softirqs` into pairs of CPU number and `NET_RX` count.
 fn received(softirqs: &str) -> Vec<(usize, u64)> {
     let mut lines = softirqs.lines();
     let cpus = lines.next().unwrap_or_default().split_whitespace();
@@ -119,7 +117,7 @@ fn received(softirqs: &str) -> Vec<(usize, u64)> {
 mod tests {
     use super::*;
 
-    // Red when another kind of work is taken for packets, or a CPU gets the count of another one.
+    // Fails if another softirq is counted as received packets, or a count is assigned to the wrong CPU.
     #[test]
     fn packets_are_counted_for_each_cpu() {
         let text = "            CPU0       CPU2\n      TIMER:   1   2\n     NET_TX:   3   4\n     NET_RX:   50   60\n";
@@ -127,7 +125,7 @@ mod tests {
         assert_eq!(received(""), []);
     }
 
-    // Red when a thread outlives the value: a daemon that ends would hang.
+    // Fails if the threads do not exit on drop, which would hang the daemon at shutdown.
     #[test]
     fn the_threads_end() {
         drop(KeepAwake::start().unwrap());

@@ -1,9 +1,10 @@
-//! Has the kernel cut frames that hold several packets, for devices in the generic mode.
+//! GSO segmentation for interfaces in generic XDP mode.
 //!
-//! There a program sees packets as the kernel's stack has them: merged on receipt (GRO), or as a sender on this machine left
-//! them for a device to cut (TSO). The XDP program marks such a packet, and another one right behind it (bpf/cut.bpf.c) sends
-//! it into a veth pair of the node's own. The other end of the pair has an XDP program and sockets like any port. So the
-//! kernel must cut the packet on its way there, and does it as its sender meant.
+//! In generic mode, the XDP program sees packets as the kernel's stack holds them: merged on receipt (GRO),
+//! or not yet segmented by a sender on the same machine (TSO). The XDP program marks such a packet, and a tc
+//! program (bpf/cut.bpf.c) then redirects it into a private veth pair. The receiving end has an XDP program
+//! and AF_XDP sockets like any other interface, so the kernel must segment the packet on the way, and does so
+//! as the sender intended.
 
 use crate::error::PortError;
 use crate::ethtool;
@@ -17,28 +18,30 @@ use std::io;
 /// The object that build.rs compiled from bpf/cut.bpf.c.
 static OBJECT: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/cut.bpf.o"));
 const PROGRAM: &str = "tidegate_cut";
-/// What the names of all pairs' ends begin with: where packets go in, and where they come out.
+/// Name prefixes of the transmitting and the receiving end of each veth pair.
 const NAMES: [&str; 2] = ["tgcut", "tgrcv"];
-/// Largest MTU of a veth end that has an XDP program, rounded down.
+/// The largest MTU of a veth interface with an XDP program, rounded down.
 const MTU_MAX: u32 = 3_498;
 
-/// An MTU that fits into every size of packet buffer: a sender may have a larger one than the device.
+/// The minimum MTU of the pair, because a sender may have a larger MTU than the interface. It fits in a
+/// packet buffer of any supported size.
 const MTU_MIN: u32 = 1_774;
 const ETHERNET_LEN: u32 = 14;
 const TAG_LEN: u32 = 4;
 
-/// The pair of a device and the program that sends into it. Both go with the value; after a `kill -9` they stay until the
-/// device is opened again.
+/// The GSO segmenter of one interface: a veth pair and the tc program that redirects into it. Dropping the
+/// value removes both. After a `kill -9`, they remain until the interface is opened again.
 #[derive(Debug)]
 pub(crate) struct Cutter {
     device: u32,
-    /// The end by which cut packets come.
+    /// The veth end that receives the segmented packets.
     pub(crate) receives: CandidatePort,
     _program: Ebpf,
 }
 
 impl Cutter {
-    /// Makes it, and a count of what it cannot cut.
+    /// Creates the segmenter for an interface, replacing any leftover one. Also returns the map that counts
+    /// the packets that cannot be segmented.
     pub(crate) fn new(device: &CandidatePort) -> Result<(Cutter, Map), PortError> {
         let cannot = |source| PortError::Kernel {
             what: format!("GSO segmentation setup failed on {}", device.name),
@@ -55,7 +58,7 @@ impl Cutter {
         let [sends, receives] = &names(device.ifindex);
         netlink::make_veth([sends, receives], device.mtu.max(MTU_MIN)).map_err(cannot)?;
         for end in [sends, receives] {
-            // Needs no addresses. It works with them, where this cannot be set.
+            // The pair needs no addresses, but still works with them if IPv6 cannot be disabled.
             let _ = std::fs::write(format!("/proc/sys/net/ipv6/conf/{end}/disable_ipv6"), "1");
         }
         let made = || {
@@ -70,12 +73,12 @@ impl Cutter {
         Ok((Cutter { device: device.ifindex, receives, _program: program }, lost))
     }
 
-    /// The longest frame of one packet of that device.
+    /// Returns the length of the longest untagged frame that is a single packet on this interface.
     pub(crate) fn whole(device: &CandidatePort) -> u16 {
         frame_len(device.mtu)
     }
 
-    /// Whether its pair is still there.
+    /// Returns true if the veth pair still exists.
     pub(crate) fn is_sound(&self) -> bool {
         CandidatePort::at(self.receives.ifindex).is_ok()
     }
@@ -87,12 +90,12 @@ impl Drop for Cutter {
     }
 }
 
-/// Removes the pair of a device, if there is one.
+/// Removes the veth pair of the interface with this ifindex, if the pair exists.
 pub(crate) fn remove(device: u32) {
     let _ = netlink::remove(&names(device)[0]);
 }
 
-/// Whether an interface is an end of such a pair.
+/// Returns true if `name` is the name of either end of a segmenter's veth pair.
 pub(crate) fn is_end(name: &str) -> bool {
     let number = NAMES.iter().find_map(|start| name.strip_prefix(start));
     number.is_some_and(|number| number.parse::<u32>().is_ok())
@@ -106,7 +109,8 @@ fn frame_len(mtu: u32) -> u16 {
     u16::try_from(mtu + ETHERNET_LEN).unwrap_or(u16::MAX)
 }
 
-/// Puts the program behind the device's XDP program, in place of one that an earlier process left.
+/// Attaches the program at the interface's tc ingress hook, which runs after XDP. Replaces a program left by
+/// an earlier process.
 fn load(device: &CandidatePort, to: u32) -> Result<(Ebpf, Map), EbpfError> {
     let mut bpf = EbpfLoader::new().load(OBJECT)?;
     let mut cutter = [0; 12];
@@ -119,7 +123,7 @@ fn load(device: &CandidatePort, to: u32) -> Result<(Ebpf, Map), EbpfError> {
     let program = bpf.program_mut(PROGRAM).ok_or(ProgramError::NotLoaded)?;
     let program: &mut SchedClassifier = program.try_into()?;
     program.load()?;
-    // Where they are there already, or nothing is left, these fail.
+    // These calls fail harmlessly if the qdisc already exists or there is no leftover program.
     let _ = tc::qdisc_add_clsact(&device.name);
     let _ = tc::qdisc_detach_program(&device.name, TcAttachType::Ingress, PROGRAM);
     program.attach(&device.name, TcAttachType::Ingress)?;
@@ -130,7 +134,8 @@ fn load(device: &CandidatePort, to: u32) -> Result<(Ebpf, Map), EbpfError> {
 mod tests {
     use super::*;
 
-    // Red when an interface of somebody else counts as an end, or a name is longer than the kernel takes.
+    // Fails if an unrelated interface is mistaken for a segmenter's veth, or a name exceeds the kernel's
+    // limit.
     #[test]
     fn ends_are_known_by_their_names() {
         assert!(names(u32::MAX).iter().all(|name| is_end(name) && name.len() < 16));

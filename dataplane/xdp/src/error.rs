@@ -1,199 +1,176 @@
-//! What can go wrong, and what to do about it.
+//! Errors of interfaces and workers, with advice on how to fix them.
 
 use crate::area::AreaError;
 use std::io;
 
-/// A port could not be found or opened.
+/// An error from finding, opening or configuring an interface.
 #[derive(Debug, thiserror::Error)]
 pub enum PortError {
-    /// No interface answers the selector.
+    /// No interface matches the selector.
     #[error(
         "cannot find an interface {selector} in this network namespace; `ip address` lists the \
          interfaces"
     )]
     NotFound {
-        /// Name, address or prefix as configured.
+        /// The configured name, address or prefix.
         selector: String,
     },
-    /// More than one does.
+    /// More than one interface matches the selector.
     #[error(
         "there is more than one interface {selector} ({names}); set `interface` in the `[[port]]` entry to \
          one of these names"
     )]
     Ambiguous {
-        /// Prefix as configured.
+        /// The configured address or prefix.
         selector: String,
-        /// Their names.
+        /// The names of the matching interfaces, separated by commas.
         names: String,
     },
-    /// It is a kind of interface that cannot be a port.
+    /// This kind of interface cannot be used as a `[[port]]`.
     #[error("{name} is {what}, so it cannot be used in a `[[port]]` entry")]
     Unsuitable {
-        /// Interface.
         name: String,
-        /// Why not.
+        /// The kind of interface, as a noun phrase.
         what: &'static str,
     },
-    /// More receive queues than the XDP program's table of sockets has places.
+    /// The interface has more receive queues than the XDP program's socket map has entries.
     #[error(
         "interface {name} has {queues} receive queues, but Tidegate supports at most {most}; run \
          `ethtool -L {name} combined {most}`"
     )]
     Queues {
-        /// Interface.
         name: String,
-        /// How many it has.
         queues: u32,
-        /// How many are possible.
+        /// The maximum supported number of queues.
         most: u32,
     },
-    /// More addresses than the XDP program has places for.
+    /// The addresses do not fit in the XDP program's maps.
     #[error(
         "too many {kind} addresses: the XDP program supports {most} IPv4 and {most} IPv6 addresses, but one \
          of the two families has {count}; remove the excess addresses"
     )]
     Addresses {
-        /// How many.
+        /// The number of addresses in the larger family.
         count: usize,
-        /// Local, or virtual ones behind a port.
+        /// Either "local" or "virtual".
         kind: &'static str,
-        /// How many are possible.
+        /// The maximum number of addresses per family.
         most: usize,
     },
-    /// Ring sizes that the kernel does not take.
+    /// The ring sizes are not supported.
     #[error(
         "invalid AF_XDP ring sizes (rx {rx}, tx {tx}, fill {fill}): each must be a power of two from 64 to \
          2048"
     )]
     Rings {
-        /// Receive ring.
         rx: u32,
-        /// Transmit ring.
         tx: u32,
-        /// Fill ring.
         fill: u32,
     },
-    /// Its MTU does not fit into a frame.
+    /// A packet of the interface's MTU does not fit in a packet buffer.
     #[error(
         "{name} has an MTU of {mtu}, but packets larger than {fits} bytes are dropped because they do not \
          fit in a packet buffer. Run `ip link set dev {name} mtu {fits}`{advice}",
         advice = frames_advice(*mtu, *frame_bytes, *fits)
     )]
     MtuTooLarge {
-        /// Interface.
         name: String,
-        /// Its MTU.
         mtu: u32,
-        /// Configured frame size.
+        /// The configured size of a packet buffer.
         frame_bytes: u32,
-        /// Largest MTU that fits.
+        /// The largest MTU that fits.
         fits: u32,
     },
-    /// Packets were larger than a frame, though its MTU fits.
+    /// The interface received packets larger than a packet buffer, although its MTU fits.
     #[error(
         "interface {name} has dropped packets larger than its MTU ({count} so far). Lower the MTU on the \
          sending host with `ip link set dev DEVICE mtu {mtu}`. If that MTU is already {mtu}, disable \
          segmentation offload on the sending host with `ethtool -K DEVICE tso off gso off`"
     )]
     TooLarge {
-        /// Interface.
         name: String,
-        /// Its MTU.
         mtu: u32,
-        /// Packets since its program is there.
+        /// Packets dropped since the XDP program was attached.
         count: u64,
     },
-    /// Somebody else's XDP program is there.
+    /// Another application's XDP program is attached to the interface.
     #[error(
         "another application's XDP program ({program:?}, id {id}) is attached to {name}, so Tidegate cannot \
          attach its own. Remove the program with `ip link set dev {name} xdp off`. If the program is \
          attached through a bpf_link, stop the application instead"
     )]
     ForeignProgram {
-        /// Interface.
         name: String,
-        /// Program's name, or "?" if it cannot be read.
+        /// The program's name, or "?" if it cannot be read.
         program: String,
-        /// Kernel's number of it.
+        /// The kernel's id of the program.
         id: u32,
     },
-    /// The program did not load.
+    /// The XDP program could not be loaded.
     #[error("cannot load the XDP program: {reason}{advice}", advice = capability_advice(*permission))]
     Load {
-        /// aya's words, verifier's included.
+        /// The error message from aya, including the verifier's output.
         reason: String,
-        /// Whether the kernel said "not permitted".
+        /// True if the error was `EPERM` or `EACCES`.
         permission: bool,
     },
-    /// The program did not attach.
+    /// The XDP program could not be attached.
     #[error("cannot attach the XDP program to {name}: {source}{advice}", advice = capability_advice(is_permission(source)))]
     Attach {
-        /// Interface.
         name: String,
-        /// Kernel's answer.
         source: io::Error,
     },
     /// The driver refused to remove the program.
     #[error("cannot remove the XDP program from {name}: {source}{advice}", advice = detach_advice(name, *mtu, source))]
     Detach {
-        /// The interface.
         name: String,
-        /// Its MTU.
         mtu: u32,
-        /// The kernel's error.
         source: io::Error,
     },
-    /// The packet memory was refused.
+    /// The packet memory could not be registered with the kernel.
     #[error("cannot set up packet memory for {name}: {source}{advice}", advice = memlock_advice(source))]
     Umem {
-        /// Interface.
         name: String,
-        /// Kernel's answer.
         source: io::Error,
     },
-    /// The socket was refused.
+    /// An AF_XDP socket could not be created or bound.
     #[error("cannot bind an AF_XDP socket to {name} queue {queue}: {source}{advice}", advice = socket_advice(source))]
     Socket {
-        /// Interface.
         name: String,
-        /// Queue.
         queue: u32,
-        /// Kernel's answer.
         source: io::Error,
     },
-    /// A question to the kernel failed.
+    /// Another request to the kernel failed.
     #[error("{what}: {source}")]
     Kernel {
-        /// What was asked.
+        /// A description of the failed operation.
         what: String,
-        /// Kernel's answer.
         source: io::Error,
     },
-    /// The port is not open.
+    /// The interface is not open.
     #[error("the interface's AF_XDP sockets were closed unexpectedly")]
     Closed,
-    /// The port is open already.
+    /// The interface is already open.
     #[error(
         "Tidegate already uses interface {name} for a `[[port]]` entry; check that no two entries in \
          node.toml select that interface"
     )]
     AlreadyOpen {
-        /// Interface.
         name: String,
     },
-    /// Another port's frames would pass for its own.
+    /// VLAN tags are not visible on the interface, so a VLAN's frames would be mistaken for untagged traffic.
     #[error(
         "interface {name} and its VLAN interface {vlan} cannot both be `[[port]]` entries. The XDP program \
          cannot see VLAN tags on {name}, so it cannot tell their traffic apart. Configure a `[[port]]` for \
          each VLAN interface, and none for {name} itself"
     )]
     VlansHidden {
-        /// Interface.
+        /// The parent interface.
         name: String,
-        /// A VLAN's interface on it.
+        /// A VLAN interface on that parent.
         vlan: String,
     },
-    /// The workers have stopped.
+    /// A worker has stopped or does not respond.
     #[error(
         "a worker thread that forwards packets has stopped or is not responding; if this persists, restart \
          the daemon"
@@ -201,41 +178,37 @@ pub enum PortError {
     Stopped,
 }
 
-/// The workers could not be started, or no longer answer.
+/// An error from starting the workers or sending them a command.
 #[derive(Debug, thiserror::Error)]
 pub enum WorkerError {
-    /// The memory area.
+    /// The packet memory could not be created.
     #[error(transparent)]
     Area(#[from] AreaError),
-    /// A thread or eventfd.
+    /// A worker's thread or eventfd could not be created.
     #[error("cannot start worker {worker}: {source}")]
     Start {
-        /// Worker.
         worker: u16,
-        /// Kernel's answer.
         source: io::Error,
     },
-    /// The number of engines is not the number of workers.
+    /// The number of pipelines differs from the number of workers.
     #[error(
         "internal error: the daemon cannot start, because it prepared {pipelines} worker threads instead \
          of {workers}. Please report this bug"
     )]
     Pipelines {
-        /// Engines given.
         pipelines: usize,
-        /// Workers configured.
         workers: u16,
     },
-    /// Too many.
+    /// The number of workers is out of range.
     #[error("cannot start {0} workers: the number of workers must be between 1 and 64")]
     Workers(u16),
-    /// A command found its queue full.
+    /// The worker's command queue is full.
     #[error("worker thread {0} is overloaded and did not accept the request")]
     Busy(u16),
-    /// A command found its worker stopped.
+    /// The command was sent to a worker that has stopped.
     #[error("worker {0} has stopped")]
     Stopped(u16),
-    /// Frames were lost: a bug, and the numbers that show it.
+    /// The frame audit found that frames have leaked, which is a bug.
     #[error(
         "internal error: some packet buffers are unaccounted for (only {found} of {total} are left). \
          Restart the daemon to recover the missing buffers",
@@ -245,7 +218,7 @@ pub enum WorkerError {
     Audit(crate::stats::FrameAudit),
 }
 
-/// What larger frames would do for an MTU.
+/// Returns advice to use larger packet buffers, or an empty string if they would not support this MTU.
 fn frames_advice(mtu: u32, frame_bytes: u32, fits: u32) -> String {
     // `fits` already allows for the headroom, the Ethernet header and a VLAN tag.
     let most = fits + 4096_u32.saturating_sub(frame_bytes);

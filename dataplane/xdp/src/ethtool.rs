@@ -1,4 +1,4 @@
-//! What a device's driver is asked and told through `ethtool`'s call.
+//! Reads and changes NIC driver settings through the `SIOCETHTOOL` ioctl.
 
 use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixDatagram;
@@ -9,7 +9,7 @@ const ETHTOOL_GFLAGS: u32 = 0x25;
 const ETHTOOL_SFLAGS: u32 = 0x26;
 const ETHTOOL_GFEATURES: u32 = 0x3a;
 const ETHTOOL_GCHANNELS: u32 = 0x3c;
-/// The hardware takes VLAN tags out of received frames (`rxvlan`), or puts them into sent ones (`txvlan`).
+/// Hardware VLAN offloads: stripping tags on receive (`rxvlan`) and inserting them on transmit (`txvlan`).
 const ETH_FLAG_RXVLAN: u32 = 1 << 8;
 const ETH_FLAG_TXVLAN: u32 = 1 << 7;
 
@@ -54,14 +54,15 @@ struct FeatureBlocks {
     blocks: [[u32; 4]; FEATURE_WORDS],
 }
 
-/// A structure that begins with the number of a command which reads and writes that structure alone.
+/// A structure that starts with an ethtool command number. The command must access no memory outside the
+/// structure.
 trait EthtoolCommand {}
 impl EthtoolCommand for Channels {}
 impl EthtoolCommand for DriverInfo {}
 impl EthtoolCommand for FeatureBlocks {}
 impl EthtoolCommand for EthtoolValue {}
 
-/// Whether the driver answered.
+/// Runs an ethtool command on the named interface. Returns true on success.
 fn ask<C: EthtoolCommand>(name: &str, command: &mut C) -> bool {
     #[repr(C)]
     struct EthtoolRequest<C> {
@@ -70,7 +71,7 @@ fn ask<C: EthtoolCommand>(name: &str, command: &mut C) -> bool {
         // `struct ifreq` is 40 bytes; the kernel copies all of them.
         rest: [u8; 16],
     }
-    // Any socket of this network namespace will do; this kind needs no address.
+    // Any socket in this network namespace works, and this kind needs no address.
     let Ok(socket) = UnixDatagram::unbound() else { return false };
     let mut request =
         EthtoolRequest { name: [0; libc::IFNAMSIZ], data: std::ptr::from_mut(command), rest: [0; 16] };
@@ -78,13 +79,13 @@ fn ask<C: EthtoolCommand>(name: &str, command: &mut C) -> bool {
         return false;
     }
     request.name[..name.len()].copy_from_slice(name.as_bytes());
-    // SAFETY: the request has the size and layout of `struct ifreq` on this architecture, its name ends
-    // with a zero, and its data points to the structure of its command, which outlives the call.
+    // SAFETY: `request` has the size and layout of `struct ifreq` on this architecture, and its name is
+    // NUL-terminated. Its `data` points to the structure that the command expects, which outlives the call.
     let ret = unsafe { libc::ioctl(socket.as_raw_fd(), SIOCETHTOOL, std::ptr::from_mut(&mut request)) };
     ret == 0
 }
 
-/// Receive and transmit queues in use, as the driver says; `None` when it does not.
+/// Returns the numbers of receive and transmit queues in use, or `None` if the driver does not report them.
 pub(crate) fn channels(name: &str) -> Option<(u32, u32)> {
     let mut channels = Channels { command: ETHTOOL_GCHANNELS, ..Channels::default() };
     ask(name, &mut channels).then_some((channels.rx + channels.combined, channels.tx + channels.combined))
@@ -98,7 +99,7 @@ pub(crate) fn features(name: &str) -> Features {
     features.blocks.map(|[_, _, active, _]| active)
 }
 
-/// The name of its driver; empty when it does not say.
+/// Returns the name of the interface's driver, or an empty string if it cannot be read.
 pub(crate) fn driver(name: &str) -> String {
     let mut info = DriverInfo { command: ETHTOOL_GDRVINFO, driver: [0; 32], rest: [0; 160] };
     ask(name, &mut info);
@@ -106,17 +107,18 @@ pub(crate) fn driver(name: &str) -> String {
     String::from_utf8_lossy(driver).into_owned()
 }
 
-/// Has the hardware leave VLAN tags in received frames; whether it does.
+/// Disables VLAN tag stripping (`rxvlan`), so that received frames keep their tags. Returns true on success.
 pub(crate) fn keep_vlan_tags(name: &str) -> bool {
     switch_off(name, ETH_FLAG_RXVLAN)
 }
 
-/// Has the kernel put VLAN tags into the frames that it sends by a device; whether it does.
+/// Disables VLAN tag insertion offload (`txvlan`), so that the kernel writes tags into outgoing frames.
+/// Returns true on success.
 pub(crate) fn send_vlan_tags(name: &str) -> bool {
     switch_off(name, ETH_FLAG_TXVLAN)
 }
 
-/// Whether the device is without that afterwards.
+/// Clears an offload flag. Returns true if the flag is clear afterwards or the flags cannot be read.
 fn switch_off(name: &str, flag: u32) -> bool {
     let switched_on = || {
         let mut flags = EthtoolValue { command: ETHTOOL_GFLAGS, data: 0 };

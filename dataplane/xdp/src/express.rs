@@ -1,5 +1,5 @@
-//! The express lane's part of the kernel: the maps that the XDP programs of all ports and the engines share, and which ports
-//! packets may leave by (`docs/internals/express-lane.md`).
+//! The BPF maps of the XDP fast path, which the engines and the XDP programs on all interfaces share. They
+//! include the set of egress interfaces. See `docs/internals/express-lane.md`.
 
 use crate::error::PortError;
 use crate::port::CandidatePort;
@@ -17,31 +17,31 @@ use tidegate_dataplane::route::PortId;
 pub(crate) static EXPRESS: &[u8] =
     aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/tidegate-express.bpf.o"));
 
-/// Most sessions that have a lane, in all shards: 145 MiB. The first slots of a table are those that are in use.
+/// Maximum number of fast-path entries over all shards, which take 145 MiB. Entries cover the first slots of
+/// a session table, which are the ones filled first.
 const LANES_MAX: u32 = 1 << 20;
-/// Lanes for each bucket of the index: half of its entries.
+/// Fast-path entries per bucket of the index: half of a bucket's capacity.
 const LANES_PER_BUCKET: u32 = 4;
 const OUT: &str = "express_out";
 const MACS: &str = "express_macs";
 
-/// The kernel refuses maps of the lane, or what is to be in them.
+/// An error from creating or updating the fast path's maps.
 #[derive(Debug, thiserror::Error)]
 #[error("the XDP fast path is unavailable: {0}")]
 pub struct ExpressError(String);
 
-/// The lane's maps. They live as long as the process: workers and programs use their memory until its end.
+/// The maps of the XDP fast path. Their memory stays mapped until the process exits, because the workers and
+/// XDP programs keep using it.
 pub struct ExpressMaps {
-    /// Whether the far ends of veth pairs take redirected frames, where the kernel cannot say it (before Linux 6.3).
+    /// Assume that veth peers accept redirected frames on kernels that cannot report it (before Linux 6.3).
     pub trusts_veth: bool,
     maps: BTreeMap<String, Map>,
     memory: ExpressMemory,
 }
 
 impl ExpressMaps {
-    /// Makes room for so many sessions in so many shards, as far as there are lanes. `key` is random.
-    ///
-    /// # Errors
-    /// When the kernel does not know such maps, or has no memory for them.
+    /// Creates the maps for `sessions` sessions, up to `LANES_MAX`, divided among `shards` shards. `key` is a
+    /// random hash key. Fails if the kernel does not support these maps or is out of memory.
     pub fn create(sessions: u32, shards: u16, key: [u64; 2]) -> Result<ExpressMaps, ExpressError> {
         let shards = u32::from(shards.max(1));
         let lanes = (sessions.div_ceil(shards)).min(LANES_MAX / shards).max(1) * shards;
@@ -56,7 +56,7 @@ impl ExpressMaps {
                 "express_marks" => pages,
                 _ => declared.max_entries(),
             };
-            // Without the names of its types, which are part of another object.
+            // Create the map without BTF, because its type information belongs to another object.
             let wanted = aya_obj::Map::new_from_params(
                 declared.map_type(),
                 declared.key_size(),
@@ -79,7 +79,7 @@ impl ExpressMaps {
         Ok(ExpressMaps { trusts_veth: false, maps, memory })
     }
 
-    /// What engines and workers share with the programs.
+    /// Returns the memory that the engines and workers share with the XDP programs.
     pub fn memory(&self) -> ExpressMemory {
         self.memory
     }
@@ -88,7 +88,7 @@ impl ExpressMaps {
         self.maps.get(name)
     }
 
-    /// Lets packets of the lane leave by a port, with this address.
+    /// Enables fast-path transmission on an interface, with the interface's MAC address as the source.
     pub fn open(&mut self, port: PortId, device: &CandidatePort) -> Result<(), ExpressError> {
         let number = number(port);
         let out = self.maps.get_mut(OUT).ok_or_else(missing)?;
@@ -98,7 +98,7 @@ impl ExpressMaps {
         self.set_mac(number, u64::from_le_bytes([a, b, c, d, e, f, 0, 0]))
     }
 
-    /// Nothing of the lane leaves by it any more.
+    /// Disables fast-path transmission on an interface.
     pub(crate) fn close(&mut self, port: PortId) -> Result<(), ExpressError> {
         self.set_mac(number(port), 0)
     }
@@ -109,19 +109,19 @@ impl ExpressMaps {
     }
 }
 
-/// A port as the programs know it: 0 is none.
+/// Returns the number by which the XDP programs identify an interface: its port id + 1, because 0 means none.
 pub(crate) fn number(port: PortId) -> u32 {
     u32::from(port.0) + 1
 }
 
-/// The memory of an array, for as long as the process lives.
+/// Maps the first `words` 64-bit words of a BPF array into memory for the lifetime of the process.
 fn words_of(map: Option<&Map>, words: usize) -> Result<&'static [AtomicU64], ExpressError> {
     let Some(Map::Array(data)) = map else { return Err(missing()) };
     let mapped = MmapOptions::new().len(words * size_of::<u64>()).map_raw(data.fd().as_fd().as_raw_fd());
-    // Never unmapped: nobody could tell when the last worker has looked.
+    // The mapping is leaked, because there is no way to know when the last worker has stopped using it.
     let mapped: &'static MmapRaw = Box::leak(Box::new(mapped.map_err(|e| cannot(&e))?));
-    // SAFETY: the mapping begins at a page, holds `words` whole words and stays for good. The kernel's programs write there
-    // too, so everybody here reads and writes it by atomic operations alone, which is what this type gives.
+    // SAFETY: the mapping is page-aligned, is `words` 64-bit words long and is never unmapped. BPF programs
+    // write to it concurrently, so user space must access it only atomically, which `AtomicU64` enforces.
     Ok(unsafe { std::slice::from_raw_parts(mapped.as_mut_ptr().cast::<AtomicU64>(), words) })
 }
 
@@ -140,7 +140,7 @@ fn cannot(error: &dyn std::error::Error) -> ExpressError {
     ExpressError(format!("{error}{cause}"))
 }
 
-/// The maps of the express lane, as the program declares them.
+/// Returns the fast path's map definitions from the BPF object.
 pub(crate) fn express_maps() -> io::Result<Vec<(String, aya_obj::Map)>> {
     let object = aya_obj::Object::parse(EXPRESS).map_err(io::Error::other)?;
     Ok(object.maps.into_iter().filter(|(name, _)| name.starts_with("express_")).collect())

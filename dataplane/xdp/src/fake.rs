@@ -1,7 +1,8 @@
-//! An AF_XDP queue in memory: the same [`PacketIo`], a wire that a test holds.
+//! An in-memory [`PacketIo`] that replaces an AF_XDP queue in tests. The test holds the other end of the
+//! link.
 //!
-//! It shares the packet memory and the rules of the real one (a fill list, a transmit ring of bounded
-//! size, completions that come later), so that the worker's loop runs over it unchanged.
+//! The fake uses the real packet memory and behaves like a real queue (a fill list, a bounded transmit ring
+//! and deferred completions), so the worker loop runs on it unchanged.
 
 use crate::area::Area;
 use crate::area::PortFrame;
@@ -20,7 +21,7 @@ struct WireState {
     stalled: bool,
 }
 
-/// The far end of a [`FakeQueue`]. Clones are the same wire.
+/// The test's end of the link to a [`FakeQueue`]. Clones refer to the same link.
 #[derive(Clone, Debug)]
 pub struct FakeWire {
     cable: Arc<Mutex<WireState>>,
@@ -28,10 +29,7 @@ pub struct FakeWire {
 }
 
 impl FakeWire {
-    /// A wire with nothing on it.
-    ///
-    /// # Errors
-    /// When the process has no descriptor left for its wake-up.
+    /// Creates an empty link. Fails if its eventfd cannot be created.
     pub fn new() -> std::io::Result<FakeWire> {
         Ok(FakeWire { cable: Arc::default(), arrival: Arc::new(EventFd::new()?) })
     }
@@ -42,17 +40,17 @@ impl FakeWire {
         self.arrival.wake();
     }
 
-    /// What the node has sent since the last call.
+    /// Removes and returns the frames that the node has sent.
     pub fn take(&self) -> Vec<Vec<u8>> {
         std::mem::take(&mut self.cable().from_node)
     }
 
-    /// Stops, or starts again, the taking of frames from the node's transmit ring.
+    /// Stalls or resumes transmission from the node's transmit ring.
     pub fn stall(&self, stalled: bool) {
         self.cable().stalled = stalled;
     }
 
-    /// Frames that the node has not taken yet.
+    /// Returns the number of frames that the node has not received yet.
     pub fn waiting(&self) -> usize {
         self.cable().to_node.len()
     }
@@ -62,7 +60,7 @@ impl FakeWire {
     }
 }
 
-/// One queue of one in-memory device.
+/// One queue of an in-memory interface.
 #[derive(Debug)]
 pub struct FakeQueue {
     area: Arc<Area>,
@@ -76,7 +74,7 @@ pub struct FakeQueue {
 }
 
 impl FakeQueue {
-    /// A queue at the end of a wire, with rings of `ring_frames` frames.
+    /// Creates a queue attached to `wire`, with rings of `ring_frames` frames.
     pub fn new(area: &Arc<Area>, wire: FakeWire, ring_frames: usize) -> FakeQueue {
         FakeQueue {
             area: Arc::clone(area),

@@ -1,11 +1,11 @@
-//! The proof that no frame was lost or doubled: every worker stands still at a barrier, and each
-//! names the frames that it has. Takes some ten nanoseconds a frame.
+//! Verifies that no frame has been leaked or duplicated. All workers pause at a barrier, and each reports the
+//! frames that it holds. The audit takes on the order of ten nanoseconds per frame.
 
 use crate::stats::FrameAudit;
 use std::sync::Barrier;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
 
-/// Where a frame was found.
+/// The location in which the audit found a frame.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum FramePlace {
     Free,
@@ -14,7 +14,7 @@ pub(crate) enum FramePlace {
     Held,
 }
 
-/// One count over all workers.
+/// The state of one audit, shared by all workers.
 pub(crate) struct FrameCount {
     total: u32,
     seen: Box<[AtomicU64]>,
@@ -34,7 +34,7 @@ impl FrameCount {
         }
     }
 
-    /// Waits until every worker is here, or is done counting.
+    /// Blocks until all workers reach the barrier. Called before and after counting.
     pub(crate) fn meet(&self) {
         self.barrier.wait();
     }

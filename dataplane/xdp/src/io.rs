@@ -1,5 +1,5 @@
-//! What a worker needs of one queue of one port: [`PacketIo`], with AF_XDP behind it
-//! ([`crate::socket`]) or a fake in memory ([`crate::fake`]).
+//! [`PacketIo`], the worker's abstraction of one interface queue. It is implemented by AF_XDP sockets
+//! ([`crate::socket`]) and by an in-memory fake ([`crate::fake`]).
 
 use crate::area::PortFrame;
 use crate::stats::{QueueStats, SocketState};
@@ -7,48 +7,48 @@ use arrayvec::ArrayVec;
 use std::os::fd::RawFd;
 use tidegate_dataplane::engine::BATCH_MAX;
 
-/// Frames of one batch.
 pub type Batch = ArrayVec<PortFrame, BATCH_MAX>;
 
-/// Receive, transmit and memory side of one queue of one port. Owned by one worker.
+/// Receive, transmit and buffer management for one queue of one interface. A single worker owns each queue.
 ///
-/// Frames that are inside (lent to the kernel, staged for transmission) stay accounted for: they
-/// come out through [`PacketIo::receive`], [`PacketIo::complete`] or [`PacketIo::close`].
+/// Every frame that the queue holds (lent to the kernel or staged for transmission) is eventually returned by
+/// [`PacketIo::receive`], [`PacketIo::complete`] or [`PacketIo::close`].
 pub trait PacketIo: Send + Sized + 'static {
-    /// Takes received frames until `out` is full or none is left. Never blocks.
+    /// Appends received frames to `out` until it is full or none is left. Never blocks.
     fn receive(&mut self, out: &mut Batch);
 
-    /// Stages a frame for [`PacketIo::flush`]. Given back when the transmit ring is full.
+    /// Stages a frame for [`PacketIo::flush`]. Returns the frame as the error if the transmit ring is full.
     fn transmit(&mut self, frame: PortFrame) -> Result<(), PortFrame>;
 
-    /// Sends what is staged, and what an earlier kick left in the ring.
+    /// Transmits the staged frames, and any frames that an earlier kick left in the ring.
     fn flush(&mut self);
 
-    /// Takes frames that were sent, at most one batch.
+    /// Appends frames whose transmission has completed to `out`, up to its capacity.
     fn complete(&mut self, out: &mut Batch);
 
-    /// Lends frames from the pool for receiving, as many as the fill ring lacks.
+    /// Tops up the fill ring with frames from `pool`.
     fn fill(&mut self, pool: &mut Vec<PortFrame>);
 
-    /// Says how many frames it may keep for receiving, and how many for sending; its rings may hold fewer.
+    /// Limits the number of frames that the queue may hold for receiving, and separately for transmitting.
+    /// The ring sizes may impose a lower limit.
     fn limit(&mut self, frames: u32);
 
-    /// Whether the kernel has too few frames to receive into.
+    /// Returns true if the kernel is running short of receive buffers.
     fn starved(&self) -> bool;
 
-    /// Whether something is under way that no poll reports: the worker comes back soon.
+    /// Returns true if work is in progress that `poll` does not report, so the worker must check again soon.
     fn busy(&self) -> bool;
 
-    /// Whether something has come that no poll reports: looked at right before the worker sleeps. Who puts it there rings
-    /// the worker's bell.
+    /// Returns true if input is waiting that `poll` does not report. The worker checks this just before it
+    /// sleeps, and the producer must wake the worker after queueing input.
     fn has_mail(&self) -> bool {
         false
     }
 
-    /// What to poll for reading, if it has one.
+    /// Returns the descriptor to poll for input, if there is one.
     fn fd(&self) -> Option<RawFd>;
 
-    /// Counters since it was opened.
+    /// Returns the counters since the queue was opened.
     fn stats(&mut self) -> QueueStats;
 
     /// Returns the state of the rings, if the queue is an AF_XDP socket.
@@ -56,12 +56,12 @@ pub trait PacketIo: Send + Sized + 'static {
         None
     }
 
-    /// Reports the number of every frame inside.
+    /// Calls `report` with the number of each frame that the queue holds.
     fn each_frame(&self, report: &mut dyn FnMut(u32));
 
-    /// Frames inside.
+    /// Returns the number of frames that the queue holds.
     fn frames(&self) -> u32;
 
-    /// Ends it, and hands back every frame that was inside. May block.
+    /// Closes the queue and returns all frames that it held. May block.
     fn close(self) -> Vec<PortFrame>;
 }

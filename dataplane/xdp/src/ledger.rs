@@ -1,7 +1,8 @@
-//! Which frames are lent to the kernel: one bit for each frame of the area.
+//! Tracks the frames that are lent to the kernel, with one bit per frame of the area.
 //!
-//! Every socket keeps one. It proves that a frame that comes back was given (a frame that was not
-//! would exist twice), and it names the frames that a closed socket takes with it.
+//! Each socket has a ledger. The ledger verifies that a frame returned by a ring was actually lent, because
+//! accepting any other frame would duplicate it. It also identifies the frames to recover when the socket is
+//! closed.
 
 /// A set of frame numbers.
 #[derive(Clone, Debug)]
@@ -11,12 +12,12 @@ pub(crate) struct Ledger {
 }
 
 impl Ledger {
-    /// An empty set over `frames` frame numbers.
+    /// Creates an empty set for frame numbers below `frames`.
     pub(crate) fn new(frames: u32) -> Ledger {
         Ledger { words: vec![0; frames.div_ceil(64) as usize].into_boxed_slice(), len: 0 }
     }
 
-    /// Adds a frame; whether it was absent.
+    /// Adds a frame. Returns true if it was absent.
     #[inline]
     pub(crate) fn insert(&mut self, frame: u32) -> bool {
         let (word, bit) = (frame as usize / 64, 1u64 << (frame % 64));
@@ -26,7 +27,7 @@ impl Ledger {
         absent
     }
 
-    /// Removes a frame; whether it was present.
+    /// Removes a frame. Returns true if it was present.
     #[inline]
     pub(crate) fn remove(&mut self, frame: u32) -> bool {
         let (word, bit) = (frame as usize / 64, 1u64 << (frame % 64));
@@ -37,12 +38,11 @@ impl Ledger {
         present
     }
 
-    /// How many frames are in it.
     pub(crate) fn len(&self) -> u32 {
         self.len
     }
 
-    /// The frames, in order.
+    /// Iterates over the frame numbers in ascending order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = u32> + '_ {
         self.words.iter().enumerate().flat_map(|(i, word)| {
             let mut rest = *word;
@@ -61,7 +61,7 @@ impl Ledger {
 mod tests {
     use super::*;
 
-    // Red when `remove` stops saying whether the frame was there, or the count drifts.
+    // Fails if `insert` or `remove` misreports whether the frame was present, or the count drifts.
     #[test]
     fn a_frame_is_in_it_once() {
         let mut l = Ledger::new(130);

@@ -1,22 +1,29 @@
-//! AF_XDP ports, the XDP program and the worker threads: everything of the dataplane that touches the
-//! kernel or memory that the kernel shares. The only crate with `unsafe`.
+//! AF_XDP sockets, the XDP program and the worker threads: the parts of the dataplane that interact with the
+//! kernel or with memory that it shares. This is the only crate that uses `unsafe`.
 //!
-//! | module | holds |
+//! 1. Call [`sysctl::enforce`] to disable kernel forwarding, and repeat the call periodically.
+//! 2. Start the workers with [`workers::Workers::spawn`], giving each a [`pipeline::Pipeline`].
+//! 3. Create a [`ports::OpenPorts`], with [`express::ExpressMaps`] to enable the XDP fast path.
+//! 4. Open each interface with [`ports::OpenPorts::open`], and call [`ports::OpenPorts::look_after`] about
+//!    once a second.
+//!
+//! | Module | Contents |
 //! |---|---|
-//! | [`workers`], [`pipeline`] | starting workers for engines, commands, numbers, the frame audit |
-//! | [`ports`], [`port`] | opening and closing ports at run time; which interface a port is |
-//! | [`process_port`], [`queue`] | ports whose far end is in this process, and queues of either kind |
-//! | [`program`] | the XDP program that outlives the process: the second wall of fail closed |
-//! | [`express`], `cards` | the express lane: maps that programs, engines and workers share, ports that take part; what is known about NIC drivers |
-//! | `multiplier` | a cheaper way out for batches of small frames |
-//! | [`awake`] | CPUs that have just received packets do not halt |
-//! | [`sysctl`] | the first wall: the kernel's own forwarding is off, and stays off |
-//! | [`area`], [`socket`], [`io`], [`fake`] | packet memory, AF_XDP sockets, and a fake of them in memory |
-//! | [`stats`], [`published`], [`error`] | every number, how it is read, every error |
+//! | [`workers`], [`pipeline`] | Worker threads, commands, statistics and the frame audit |
+//! | [`ports`], [`port`] | Opening and closing interfaces at run time; selecting an interface |
+//! | [`process_port`], [`queue`] | In-process virtual interfaces, and a queue type that covers both kinds of interface |
+//! | [`program`] | The XDP program, which outlives the process: the second fail-closed guard |
+//! | [`express`], `cards` | The shared maps and egress interfaces of the XDP fast path; known NIC driver behaviour |
+//! | `multiplier` | XDP batch transmit, a cheaper way to send batches of small frames |
+//! | [`awake`] | Keeping CPUs that receive packets from going idle |
+//! | [`sysctl`] | Keeping kernel forwarding disabled: the first fail-closed guard |
+//! | [`area`], [`socket`], [`io`], [`fake`] | Packet memory, AF_XDP sockets, and an in-memory fake for tests |
+//! | [`stats`], [`published`], [`error`] | Counters, their publication, and error types |
 //!
-//! Only `area`, `express`, `multiplier`, `socket`, `sys` and `ethtool` hold `unsafe`; each block says what it relies on.
+//! Only `area`, `express`, `multiplier`, `socket`, `sys` and `ethtool` contain `unsafe`, and each block
+//! documents what it relies on.
 #![deny(unsafe_code)]
-// This is a shell: it reads the clock, and waits.
+// This crate is an I/O layer, so it may read the clock and block.
 #![allow(clippy::disallowed_methods)]
 
 #[allow(unsafe_code)]

@@ -1,4 +1,4 @@
-//! What the express lane sends and a port does not take (bpf/lost.bpf.c).
+//! Counts the packets that the XDP fast path redirected but the egress interface dropped (bpf/lost.bpf.c).
 
 use crate::error::PortError;
 use aya::maps::{Array, HashMap, Map};
@@ -13,13 +13,13 @@ static OBJECT: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/lo
 const PROGRAMS: [(&str, &str); 2] =
     [("tidegate_lost", "xdp_devmap_xmit"), ("tidegate_refused", "xdp_redirect_err")];
 
-/// The programs, which count as long as the value lives.
+/// Owns the tracepoint programs that count the drops. Dropping the value detaches them.
 pub(crate) struct LaneLosses {
     bpf: Ebpf,
 }
 
 impl LaneLosses {
-    /// Has the kernel count from now on, in the network namespace of the calling thread.
+    /// Attaches the tracepoint programs, which count drops in the calling thread's network namespace.
     pub(crate) fn count() -> Result<LaneLosses, PortError> {
         let cannot = |source| PortError::Kernel {
             what: "cannot count the frames that the XDP fast path fails to transmit".into(),
@@ -40,7 +40,7 @@ impl LaneLosses {
         Ok(LaneLosses { bpf })
     }
 
-    /// What is lost at that device counts at this port.
+    /// Attributes drops on the interface with ifindex `device` to `port`.
     pub(crate) fn follow(&mut self, device: u32, port: PortId) {
         let devices = self.bpf.map_mut("port_of").and_then(|map| HashMap::<_, u32, u32>::try_from(map).ok());
         if let Some(mut devices) = devices
@@ -56,12 +56,12 @@ impl LaneLosses {
         }
     }
 
-    /// How many packets a port did not take.
+    /// Returns the number of redirected packets that the interface dropped.
     pub(crate) fn of(&self, port: PortId) -> u64 {
         self.count_of("lost", port)
     }
 
-    /// How often the port's driver took none at all.
+    /// Returns how often the interface's driver rejected an entire batch of redirected frames.
     pub(crate) fn refusals(&self, port: PortId) -> u64 {
         self.count_of("refused", port)
     }

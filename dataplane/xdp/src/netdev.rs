@@ -1,26 +1,27 @@
-//! What the kernel says of a device's XDP features (generic netlink family `netdev`, Linux 6.3).
+//! Queries an interface's XDP features through the generic netlink family `netdev` (Linux 6.3).
 
 use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_GENERIC};
 use std::io;
 
 const REQUEST: u16 = 1;
 const ERROR: u16 = 2;
-/// `GENL_ID_CTRL`, the family that knows the numbers of the others.
+/// `GENL_ID_CTRL`, the family that resolves family names to ids.
 const CONTROL: u16 = 16;
 const GET_FAMILY: u8 = 3;
 const FAMILY_ID: u16 = 1;
 const FAMILY_NAME: u16 = 2;
-/// `NETDEV_CMD_DEV_GET` and its attributes, of <linux/netdev.h>.
+/// `NETDEV_CMD_DEV_GET` and its attributes, from <linux/netdev.h>.
 const GET_DEVICE: u8 = 1;
 const IFINDEX: u16 = 1;
 const XDP_FEATURES: u16 = 3;
-/// `NETDEV_XDP_ACT_NDO_XMIT`: frames that XDP redirects may leave by it.
+/// `NETDEV_XDP_ACT_NDO_XMIT`: the interface can transmit XDP-redirected frames.
 const SENDS: u64 = 4;
 const MESSAGE_HEADER: usize = 16;
 const GENERIC_HEADER: usize = 4;
 const ATTRIBUTE_HEADER: usize = 4;
 
-/// Whether frames that an XDP program redirects may leave by a device now; `None`: this kernel cannot say.
+/// Returns whether the interface can currently transmit XDP-redirected frames, or `None` if the kernel cannot
+/// report it.
 pub(crate) fn takes_frames(ifindex: u32) -> io::Result<Option<bool>> {
     let family = match ask(CONTROL, GET_FAMILY, FAMILY_NAME, b"netdev\0", FAMILY_ID) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -30,7 +31,7 @@ pub(crate) fn takes_frames(ifindex: u32) -> io::Result<Option<bool>> {
     Ok(Some(features & SENDS != 0))
 }
 
-/// Asks a question with one attribute; returns one number of the answer.
+/// Sends a request with one attribute, and returns the integer attribute `wanted` from the reply.
 fn ask(family: u16, command: u8, key: u16, value: &[u8], wanted: u16) -> io::Result<u64> {
     let mut socket = Socket::new(NETLINK_GENERIC)?;
     socket.bind_auto()?;
@@ -41,7 +42,7 @@ fn ask(family: u16, command: u8, key: u16, value: &[u8], wanted: u16) -> io::Res
     message.extend((total as u32).to_ne_bytes());
     message.extend(family.to_ne_bytes());
     message.extend(REQUEST.to_ne_bytes());
-    // Sequence number and port: the socket is asked once.
+    // Sequence number and port id. Constants suffice, because the socket is used for only one request.
     message.extend([1, 0, 0, 0, 0, 0, 0, 0]);
     message.extend([command, 1, 0, 0]);
     message.extend((attribute as u16).to_ne_bytes());
@@ -53,7 +54,7 @@ fn ask(family: u16, command: u8, key: u16, value: &[u8], wanted: u16) -> io::Res
     number(&answer, wanted)
 }
 
-/// The number that an attribute of an answer holds.
+/// Returns the integer attribute `wanted` from a netlink reply, or the error that the reply carries.
 fn number(answer: &[u8], wanted: u16) -> io::Result<u64> {
     let short = || io::Error::new(io::ErrorKind::InvalidData, "cannot parse the kernel's netlink reply");
     let header = answer.first_chunk::<MESSAGE_HEADER>().ok_or_else(short)?;
@@ -80,7 +81,7 @@ fn number(answer: &[u8], wanted: u16) -> io::Result<u64> {
 mod tests {
     use super::*;
 
-    // Red when a number is read from the wrong place, or half an answer ends in a panic.
+    // Fails if an attribute is read from the wrong offset, or a truncated reply causes a panic.
     #[test]
     fn an_answer_is_read_to_its_end_and_no_further() {
         let mut answer = vec![0; MESSAGE_HEADER + GENERIC_HEADER];

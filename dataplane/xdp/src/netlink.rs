@@ -1,8 +1,8 @@
-//! The few questions to the kernel's routing socket that opening a port needs, asked synchronously:
-//! which interfaces there are, what XDP program one has, and setting it.
+//! The synchronous rtnetlink requests needed to open an interface: listing interfaces and addresses, creating
+//! veth pairs, and querying and attaching XDP programs.
 //!
-//! A program attached this way belongs to the device, not to a file descriptor of ours: it outlives
-//! the process. (aya attaches by a bpf_link, which does not.)
+//! A program attached through netlink belongs to the interface, not to a file descriptor, so it outlives the
+//! process. aya attaches programs with a bpf_link, which does not.
 
 use netlink_packet_core::{
     NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REQUEST, NetlinkDeserializable, NetlinkMessage,
@@ -19,12 +19,13 @@ use std::io;
 use std::net::IpAddr;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
-/// How a program is attached: by the driver, or by the generic path that every device has.
+/// The mode in which an XDP program is attached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum XdpMode {
-    /// In the driver (`XDP_FLAGS_DRV_MODE`): fast.
+    /// Native XDP, which runs in the driver and is fast (`XDP_FLAGS_DRV_MODE`).
     Driver,
-    /// After the kernel has built its own packet (`XDP_FLAGS_SKB_MODE`): for drivers without XDP.
+    /// Generic XDP, which runs after the kernel has allocated an skb and works with any driver
+    /// (`XDP_FLAGS_SKB_MODE`).
     Generic,
 }
 
@@ -40,18 +41,18 @@ impl XdpMode {
 /// An attached XDP program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Attached {
-    /// Kernel's number of the program.
+    /// The kernel's id of the program.
     pub(crate) id: u32,
-    /// Where; `None` for hardware, or several at once.
+    /// `None` if the program is offloaded to hardware, or if programs are attached in several modes.
     pub(crate) mode: Option<XdpMode>,
 }
 
-/// The VLAN of a VLAN interface.
+/// The parent and VLAN id of a VLAN interface.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Vlan {
-    /// The interface that its frames come by, with a tag.
+    /// The ifindex of the interface that carries the tagged frames.
     pub parent: u32,
-    /// Its number, from 1 to 4094.
+    /// The VLAN id, from 1 to 4094.
     pub id: u16,
 }
 
@@ -68,13 +69,13 @@ pub(crate) struct Interface {
     pub(crate) ethernet: bool,
     pub(crate) loopback: bool,
     pub(crate) kind: Option<String>,
-    /// Of an 802.1Q VLAN whose parent is in this namespace.
+    /// Set only for an 802.1Q VLAN interface whose parent is in this network namespace.
     pub(crate) vlan: Option<Vlan>,
     pub(crate) num_rx_queues: u32,
     pub(crate) xdp: Option<Attached>,
 }
 
-/// Every interface of this network namespace.
+/// Returns all interfaces in this network namespace.
 pub(crate) fn links() -> io::Result<Vec<Interface>> {
     let answers = request(Message::GetLink(LinkMessage::default()), NLM_F_DUMP)?;
     Ok(answers
@@ -86,7 +87,7 @@ pub(crate) fn links() -> io::Result<Vec<Interface>> {
         .collect())
 }
 
-/// One interface, if it exists.
+/// Returns the interface with this ifindex, or `None` if it does not exist.
 pub(crate) fn link(ifindex: u32) -> io::Result<Option<Interface>> {
     let mut question = LinkMessage::default();
     question.header.index = ifindex;
@@ -100,7 +101,7 @@ pub(crate) fn link(ifindex: u32) -> io::Result<Option<Interface>> {
     }
 }
 
-/// Every address of this network namespace, with its interface.
+/// Returns all IP addresses in this network namespace, each with the ifindex of its interface.
 pub(crate) fn addresses() -> io::Result<Vec<(u32, IpAddr)>> {
     let answers = request(Message::GetAddress(AddressMessage::default()), NLM_F_DUMP)?;
     Ok(answers
@@ -121,7 +122,8 @@ pub(crate) fn addresses() -> io::Result<Vec<(u32, IpAddr)>> {
         .collect())
 }
 
-/// Attaches a program (or, without one, removes what is there). Replaces what the same mode has.
+/// Attaches a program, replacing any program in the same mode. If `program` is `None`, detaches the program
+/// in that mode.
 pub(crate) fn set_xdp(
     ifindex: u32,
     program: Option<BorrowedFd<'_>>,
@@ -134,7 +136,7 @@ pub(crate) fn set_xdp(
     ask(Message::SetLink(message), NLM_F_ACK).map(drop)
 }
 
-/// Makes a veth pair with these names, which is up.
+/// Creates a veth pair with the given names and brings both ends up.
 pub(crate) fn make_veth(names: [&str; 2], mtu: u32) -> io::Result<()> {
     let [mut one, other] = names.map(|name| {
         let mut end = LinkMessage::default();
@@ -149,7 +151,7 @@ pub(crate) fn make_veth(names: [&str; 2], mtu: u32) -> io::Result<()> {
     let peer = LinkInfo::Data(InfoData::Veth(InfoVeth::Peer(other)));
     one.attributes.push(LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::Veth), peer]));
     request(Message::NewLink(one), NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL)?;
-    // Neither comes up before the other is there.
+    // Neither end can be brought up until both exist.
     for name in names {
         let mut end = LinkMessage::default();
         (end.header.flags, end.header.change_mask) = (LinkFlags::Up, LinkFlags::Up);
@@ -159,7 +161,8 @@ pub(crate) fn make_veth(names: [&str; 2], mtu: u32) -> io::Result<()> {
     Ok(())
 }
 
-/// Removes an interface. By its name, which has to be one of our own: a number may be another one's meanwhile.
+/// Deletes an interface, which must be one that Tidegate created. It is identified by name, because its
+/// ifindex may have been reused.
 pub(crate) fn remove(name: &str) -> io::Result<()> {
     let mut message = LinkMessage::default();
     message.attributes.push(LinkAttribute::IfName(name.to_owned()));
@@ -235,11 +238,11 @@ fn attached(xdp: &[LinkXdp]) -> Option<Attached> {
     ids.into_iter().flatten().next().map(|id| Attached { id, mode })
 }
 
-/// What the kernel says when it refuses.
+/// An error from a netlink request.
 #[derive(Debug)]
 pub(crate) struct KernelRefusal {
     pub(crate) error: io::Error,
-    /// A driver's own words, where it has some.
+    /// The extended ACK message from the kernel or driver, if any.
     pub(crate) said: Option<String>,
 }
 
@@ -255,7 +258,8 @@ impl From<KernelRefusal> for io::Error {
     }
 }
 
-/// The words in an error message (`NLMSGERR_ATTR_MSG`): they follow the request that it quotes.
+/// Extracts the extended ACK text (`NLMSGERR_ATTR_MSG`) from a netlink error, in which it follows the echoed
+/// request.
 fn words_of(error: &[u8]) -> Option<String> {
     const CAPPED: u16 = 0x100;
     const HAS_ATTRIBUTES: u16 = 0x200;
@@ -281,7 +285,7 @@ fn request(message: Message, flags: u16) -> io::Result<Vec<Message>> {
     Ok(ask(message, flags)?)
 }
 
-/// Sends one request and collects its answers.
+/// Sends one request and collects the replies.
 fn ask(message: Message, flags: u16) -> Result<Vec<Message>, KernelRefusal> {
     let mut socket = Socket::new(NETLINK_ROUTE)?;
     socket.set_ext_ack(true)?;
@@ -306,7 +310,7 @@ fn ask(message: Message, flags: u16) -> Result<Vec<Message>, KernelRefusal> {
             if len < 16 || len > rest.len() {
                 break;
             }
-            // An answer that the parser does not know (a newer kernel) is left out, not fatal.
+            // In a dump, skip a message that cannot be parsed, because it may come from a newer kernel.
             match parse(&rest[..len]) {
                 Some(NetlinkPayload::Done(_)) => return Ok(answers),
                 Some(NetlinkPayload::Error(e)) => {
@@ -347,7 +351,8 @@ fn parse<M: NetlinkDeserializable>(bytes: &[u8]) -> Option<NetlinkPayload<M>> {
 mod tests {
     use super::*;
 
-    // Red when a driver's words are looked for in the wrong place: behind the quoted request, or behind its header alone.
+    // Fails if the extended ACK text is not found after the full echoed request, or after its header if the
+    // echo is capped.
     #[test]
     fn the_kernels_words_follow_the_request() {
         let quoted = 20u32.to_ne_bytes();
@@ -362,7 +367,7 @@ mod tests {
         }
     }
 
-    // Needs no privilege. Red when links or addresses are not read.
+    // Fails if interfaces or addresses cannot be listed. Needs no privileges.
     #[test]
     fn loopback_is_there() {
         let links = links().unwrap();

@@ -1,4 +1,4 @@
-//! What a worker feeds: the engine, or a stand-in of a test.
+//! The packet processor that a worker drives: the engine, or a test double.
 
 use crate::area::PortFrame;
 use arrayvec::ArrayVec;
@@ -8,63 +8,66 @@ use tidegate_dataplane::fragment::Settled;
 use tidegate_dataplane::route::PortSet;
 use tidegate_dataplane::time::Now;
 
-/// What a pipeline says after it has talked to other nodes.
+/// The result of [`Pipeline::exchange`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Exchanged {
-    /// Whether there was anything to do.
+    /// True if there was any work to do.
     pub worked: bool,
-    /// Within how many milliseconds it wants to be asked again; `u32::MAX`: when something comes.
+    /// Maximum delay before the next call, or `u32::MAX` if no call is needed until input arrives.
     pub again_ms: u32,
 }
 
 impl Exchanged {
-    /// Nothing done, nothing waited for.
+    /// No work was done and no timer is pending.
     pub const NOTHING: Exchanged = Exchanged { worked: false, again_ms: u32::MAX };
 }
 
-/// Batch in, verdicts out. See [`tidegate_dataplane::engine::Engine`] for what each call means.
+/// Turns batches of packets into verdicts. See [`tidegate_dataplane::engine::Engine`] for the meaning of each
+/// call.
 pub trait Pipeline: Send + 'static {
-    /// What it says of itself; see [`crate::published`].
+    /// The statistics that the pipeline publishes. See [`crate::published`].
     type Figures: Default + Send + Sync + 'static;
 
-    /// Decides about a batch: one verdict for each frame, in order.
+    /// Processes a batch and produces one verdict per frame, in order.
     fn process(&mut self, frames: &mut [PortFrame], verdicts: &mut ArrayVec<Verdict, BATCH_MAX>, now: Now);
-    /// Ages; called after batches, and at least as often as the idle sleep of the worker is long.
+    /// Runs periodic work such as session ageing. Called before each pass receives packets, and so at least
+    /// once per idle sleep of the worker.
     fn begin_pass(&mut self, now: Now);
-    /// A command is about to look at it, or to change it.
+    /// Called before a command reads or modifies the pipeline.
     fn begin_task(&mut self, now: Now) {
         let _ = now;
     }
-    /// Packets of its own.
+    /// Returns the queue of packets that the pipeline generated itself.
     fn outbox(&mut self) -> &mut Outbox;
-    /// Hands over what the control side must hear of.
+    /// Passes each pending event for the control plane to `each`.
     fn take_events(&mut self, each: &mut dyn FnMut(Event));
-    /// Takes one datagram whose waiting fragments may go on, or must be dropped.
+    /// Returns the next datagram whose held fragments can now be released or must be dropped.
     fn next_settled(&mut self) -> Option<Settled>;
     /// Counts a frame that the worker dropped.
     fn count_drop(&mut self, reason: DropReason);
-    /// The same where the frame is at hand.
+    /// Counts a drop like `count_drop`, for callers that still have the frame.
     fn dropped(&mut self, frame: &PortFrame, reason: DropReason) {
         let _ = frame;
         self.count_drop(reason);
     }
-    /// Hears that what is in the outbox is about to leave.
+    /// Called just before the packets in the outbox are transmitted.
     fn outbox_leaves(&mut self) {}
-    /// Hears of a frame whose next hop did not answer in time; the worker frees it.
+    /// Reports a frame whose next hop could not be resolved in time. The worker frees the frame.
     fn neighbour_failed(&mut self, frame: &PortFrame, now: Now);
-    /// What it has to say of itself now; asked some times a second.
+    /// Returns the current statistics. Called several times per second.
     fn figures(&self) -> Self::Figures;
-    /// Replaces the ports between which packets may go by the express lane.
+    /// Replaces the set of interfaces between which the XDP fast path may forward.
     fn set_express_ports(&mut self, ports: PortSet) {
         let _ = ports;
     }
-    /// Talks to other nodes; called at the end of each pass. Bounded.
+    /// Does a bounded amount of replication work. Called at the end of each pass.
     fn exchange(&mut self, now: Now) -> Exchanged {
         let _ = now;
         Exchanged::NOTHING
     }
-    /// Whether something has come from other nodes since: looked at right before the worker sleeps. Who puts
-    /// something there rings the worker's bell ([`crate::workers::Workers::ring`]).
+    /// Returns true if input from other nodes has arrived since the last exchange. The worker checks this
+    /// just before it sleeps, and the producer must wake the worker after queueing input
+    /// ([`crate::workers::Workers::ring`]).
     fn has_mail(&self) -> bool {
         false
     }

@@ -1,4 +1,5 @@
-//! What a handshake yields, and the data messages that are made with it (sections 5.4.5, 5.4.6).
+//! Session keys, and the encryption and decryption of data messages (WireGuard paper, sections 5.4.5 and
+//! 5.4.6).
 
 use super::message::{DATA_HEAD, Kind, TAG};
 use super::noise::Agreed;
@@ -8,20 +9,21 @@ use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use tidegate_dataplane::time::Now;
 use tidegate_rules::PEER_MTU_MAX;
 
-/// Keys of this age are not used any more (section 6.1). Nobody sends 2^60 messages in that time, so counters need no limit.
+/// Keys expire at this age (REJECT_AFTER_TIME, section 6.1). No sender can reach 2^60 messages in that time,
+/// so the message counters need no limit.
 const REJECT_AFTER_MS: u64 = 180_000;
-/// Payloads are padded to a multiple of this.
+/// Payloads are padded to a multiple of this many bytes.
 const PADDING: usize = 16;
-/// Longest data message that is sent.
+/// Maximum length of an outgoing data message, in bytes.
 pub(super) const SEALED_MAX: usize = DATA_HEAD + PEER_MTU_MAX as usize + TAG;
 
-/// The keys of one handshake.
+/// The session keys derived from one handshake.
 pub(super) struct Keys {
-    /// What messages to us name them by.
+    /// The receiver index by which incoming messages select these keys.
     pub(super) index: u32,
     remote_index: u32,
     pub(super) born: Now,
-    /// Of their initiator: whoever sends after this asks for new ones.
+    /// Sending at or after this time triggers a rekey. `None` if this side was the responder.
     pub(super) renew_at: Option<Now>,
     sent: u64,
     window: ReplayWindow,
@@ -53,7 +55,8 @@ impl Keys {
         now.since(self.born) < REJECT_AFTER_MS
     }
 
-    /// The data message of a packet; `None`: it is longer than `mtu`.
+    /// Pads and encrypts a packet into a data message in `out`. Returns `None` if the packet is longer than
+    /// `mtu`.
     #[inline]
     pub(super) fn seal<'o>(
         &mut self,
@@ -76,7 +79,8 @@ impl Keys {
         Some(message)
     }
 
-    /// The payload of a data message, with its padding.
+    /// Decrypts a data message in place and checks it against the replay window. Returns the payload,
+    /// including padding.
     #[inline]
     pub(super) fn open<'m>(&mut self, message: &'m mut [u8]) -> Result<&'m [u8], TunnelDrop> {
         let (head, sealed) = message.split_first_chunk_mut::<DATA_HEAD>().ok_or(TunnelDrop::Malformed)?;
@@ -87,19 +91,20 @@ impl Keys {
     }
 }
 
-/// All keys of a peer (section 6.3).
+/// The current, previous and next session keys of a peer (section 6.3).
 #[derive(Default)]
 pub(super) struct KeyRing {
-    /// What is sent with.
+    /// The keys used for sending.
     current: Option<Box<Keys>>,
-    /// For messages that are still on their way.
+    /// Kept for messages that are still in flight.
     previous: Option<Box<Keys>>,
-    /// Of a handshake that we have answered: only a message with them shows that the peer has them too.
+    /// Keys from a handshake in which this side was the responder. They are unconfirmed until the peer sends
+    /// a message with them.
     next: Option<Box<Keys>>,
 }
 
 impl KeyRing {
-    /// Those to send with.
+    /// Returns the current keys, unless they have expired.
     #[inline]
     pub(super) fn sending(&mut self, now: Now) -> Option<&mut Keys> {
         self.current.as_deref_mut().filter(|keys| keys.is_good(now))
@@ -109,7 +114,7 @@ impl KeyRing {
         self.current.as_deref()
     }
 
-    /// Those that a message names.
+    /// Returns the unexpired keys with the given receiver index.
     #[inline]
     pub(super) fn named(&mut self, index: u32, now: Now) -> Option<&mut Keys> {
         let all = [&mut self.current, &mut self.previous, &mut self.next];
@@ -122,18 +127,20 @@ impl KeyRing {
         [&self.current, &self.next, &self.previous].into_iter().flatten().map(|keys| keys.index)
     }
 
-    /// Our initiation was answered. If both sides have called at once, the peer sends with the keys of its own call.
+    /// Installs the keys from a handshake that this side initiated. If both sides initiated at once, the peer
+    /// sends with the keys from its own initiation, so `next` is kept as `previous`.
     pub(super) fn initiated(&mut self, keys: Box<Keys>) {
         let before = self.current.replace(keys);
         self.previous = self.next.take().or(before);
     }
 
-    /// We have answered one.
+    /// Stores the unconfirmed keys from a handshake that the peer initiated.
     pub(super) fn responded(&mut self, keys: Box<Keys>) {
         self.next = Some(keys);
     }
 
-    /// A message has come with those keys; `true`: they are sent with from now on.
+    /// Promotes `next` to `current` if an authenticated message used its index. Returns true if the keys were
+    /// promoted.
     #[inline]
     pub(super) fn confirm(&mut self, index: u32) -> bool {
         let Some(next) = self.next.take_if(|next| next.index == index) else { return false };
@@ -141,7 +148,7 @@ impl KeyRing {
         true
     }
 
-    /// Forgets those that are too old; `true`: there were some.
+    /// Discards expired keys. Returns true if there were any.
     pub(super) fn expire(&mut self, now: Now) -> bool {
         let all = [&mut self.current, &mut self.previous, &mut self.next];
         all.map(|keys| keys.take_if(|keys| !keys.is_good(now)).is_some()).contains(&true)

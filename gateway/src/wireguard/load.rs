@@ -1,44 +1,45 @@
-//! Who gets a handshake when there are too many (section 5.3). Reading an initiation costs as much as fifty packets, so under
-//! load its sender must first show by a cookie that it gets answers at its address.
+//! Admission control for handshakes under load (WireGuard paper, section 5.3). Processing an initiation costs
+//! as much as fifty data packets, so under load the sender must first return a cookie to prove that it can
+//! receive at its source address.
 
 use super::macs::{self, Cookie, NONCE};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use tidegate_dataplane::time::Now;
 
-/// Initiations that wait to be read; further ones are dropped.
+/// Maximum number of queued initiations. Further initiations are dropped.
 pub(super) const WAITING_MAX: usize = 1_024;
-/// With so many that wait there is load.
+/// The device is under load when this many initiations are queued.
 const WAITING_LOAD: usize = 256;
-/// So there is with so many in a second that came to nothing.
+/// The device is also under load after this many failed initiations in one second.
 const IN_VAIN_LOAD: u32 = 100;
-/// How long load lasts.
+/// Time for which the device stays under load after the last trigger.
 const LOAD_MS: u64 = 1_000;
-/// Initiations in a second that are answered with a cookie; further ones are dropped.
+/// Maximum number of cookie replies per second. Further initiations without a valid cookie are dropped.
 const COOKIES_MAX: u32 = 200_000;
-/// Under load: initiations of one host in a second, and hosts in a second.
+/// Limits under load: initiations per host per second, and distinct hosts per second.
 const OF_HOST_MAX: u8 = 20;
 const HOSTS_MAX: usize = 8_192;
-/// How long a cookie is good.
+/// Lifetime of a cookie, and of the secret from which cookies are derived.
 pub(super) const COOKIE_MS: u64 = 120_000;
 
-/// What becomes of an initiation.
+/// The admission decision for a received initiation.
 pub(super) enum Admission {
     Read,
-    /// It is to come again with this cookie, which is sent with that nonce.
+    /// Send a cookie reply with this cookie and nonce. The initiator must retry with the cookie.
     Cookie(Cookie, [u8; NONCE]),
     Drop,
 }
 
-/// What cookies are made of for a while.
+/// The periodically rotated secret from which cookies are derived.
 struct Secret {
     key: [u8; 32],
-    /// Random, and counted on from there.
+    /// Starts at a random value and is incremented for each cookie reply.
     nonce: [u8; NONCE],
     drawn: Now,
 }
 
-/// What has happened in a second.
+/// Rate-limit counters for the current one-second window.
 #[derive(Default)]
 struct Second {
     began: Now,
@@ -62,7 +63,7 @@ impl Load {
         &mut self.second
     }
 
-    /// An initiation was read, and came to nothing.
+    /// Counts an initiation that was processed but failed. Too many failures put the device under load.
     pub(super) fn in_vain(&mut self, now: Now) {
         let second = self.second(now);
         second.in_vain += 1;
@@ -71,7 +72,8 @@ impl Load {
         }
     }
 
-    /// Decides about an initiation with a right `mac1`, behind so many that wait.
+    /// Decides whether to process an initiation whose `mac1` is valid. `waiting` is the number of initiations
+    /// already queued.
     pub(super) fn admit(
         &mut self,
         (initiation, source): (&[u8], SocketAddr),
@@ -114,7 +116,7 @@ impl Load {
 
 impl Second {
     fn has_room_for(&mut self, source: IpAddr) -> bool {
-        // A host of IPv6 has a whole /64.
+        // An IPv6 host can use an entire /64, so count by prefix.
         let host = match source {
             IpAddr::V6(ip) => Ipv6Addr::from(u128::from(ip) >> 64 << 64).into(),
             v4 => v4,

@@ -1,4 +1,5 @@
-//! The two MACs at the end of a handshake, and the cookies that the second is made with (sections 5.4.4, 5.4.7).
+//! The `mac1` and `mac2` fields of handshake messages, and the cookies that key `mac2` (WireGuard paper,
+//! sections 5.4.4 and 5.4.7).
 
 use super::message::{COOKIE_REPLY, Kind, TAG, index};
 use blake2::digest::consts::U16;
@@ -8,14 +9,13 @@ use chacha20poly1305::{AeadInPlace, Tag, XChaCha20Poly1305, XNonce};
 use std::net::{IpAddr, SocketAddr};
 use tidegate_rules::PublicKey;
 
-/// What shows that a sender gets answers at its address.
+/// Proof that a sender can receive packets at its source address.
 pub(super) type Cookie = [u8; TAG];
-/// The first MAC of a message.
 pub(super) type Mac1 = [u8; TAG];
-/// Bytes of the nonce in a cookie reply, which stands behind kind and index.
+/// Length in bytes of the nonce in a cookie reply. The nonce follows the message type and receiver index.
 pub(super) const NONCE: usize = 24;
 
-/// `key` has at most 32 bytes.
+/// Returns a keyed BLAKE2s state that has absorbed `text`. The key must be at most 32 bytes long.
 fn keyed<const N: usize>(key: &[u8; N], text: &[u8]) -> Blake2sMac<U16> {
     const { assert!(N <= 32) };
     let mac =
@@ -27,12 +27,12 @@ fn mac<const N: usize>(key: &[u8; N], text: &[u8]) -> [u8; TAG] {
     keyed(key, text).finalize().into_bytes().into()
 }
 
-/// Whether a text ends with its MAC. Takes the same time wherever it does not.
+/// Returns true if `text` ends with a valid MAC of the preceding bytes. The comparison is constant-time.
 fn ends_with_mac<const N: usize>(key: &[u8; N], text: &[u8]) -> bool {
     text.split_last_chunk::<TAG>().is_some_and(|(text, mac)| keyed(key, text).verify_slice(mac).is_ok())
 }
 
-/// The cookie of a source, for as long as the secret stays.
+/// Derives the cookie for a source address and port. The cookie is valid until the secret is rotated.
 pub(super) fn cookie(secret: &[u8; 32], source: SocketAddr) -> Cookie {
     let mut text = [0; 18];
     let ip = match source.ip() {
@@ -44,12 +44,13 @@ pub(super) fn cookie(secret: &[u8; 32], source: SocketAddr) -> Cookie {
     mac(secret, &text)
 }
 
-/// Whether a handshake was made with that cookie.
+/// Returns true if the handshake message's `mac2` is valid for the cookie.
 pub(super) fn has_mac2(handshake: &[u8], cookie: &Cookie) -> bool {
     ends_with_mac(cookie, handshake)
 }
 
-/// What anybody can derive from a public key: messages to its owner show by it that their sender knows whom it means.
+/// The `mac1` and cookie encryption keys, which anyone can derive from a public key. A valid `mac1` proves
+/// that the sender knows the recipient's public key.
 pub(super) struct MacKeys {
     mac1: [u8; 32],
     cookies: [u8; 32],
@@ -62,12 +63,13 @@ impl MacKeys {
         MacKeys { mac1: derive(b"mac1----"), cookies: derive(b"cookie--") }
     }
 
-    /// Whether a handshake is for the owner.
+    /// Returns true if the handshake message's `mac1` is valid for this public key.
     pub(super) fn has_mac1(&self, handshake: &[u8]) -> bool {
         ends_with_mac(&self.mac1, &handshake[..handshake.len() - TAG])
     }
 
-    /// Fills in the MACs of a handshake to the owner.
+    /// Writes `mac1` and `mac2` into a handshake message addressed to this public key, and returns `mac1`.
+    /// Without a cookie, `mac2` is zero.
     pub(super) fn finish(&self, handshake: &mut [u8], cookie: Option<&Cookie>) -> Mac1 {
         let (first, second) = (handshake.len() - 2 * TAG, handshake.len() - TAG);
         let mac1 = mac(&self.mac1, &handshake[..first]);
@@ -77,7 +79,7 @@ impl MacKeys {
         mac1
     }
 
-    /// The owner's answer to a handshake that it wants again with this cookie.
+    /// Builds the cookie reply with which the owner of this public key asks the sender to retry `handshake`.
     pub(super) fn cookie_reply(
         &self,
         handshake: &[u8],
@@ -95,7 +97,8 @@ impl MacKeys {
         Some(reply)
     }
 
-    /// The cookie in such an answer to the handshake with that MAC.
+    /// Decrypts the cookie in a cookie reply. Returns `None` unless the reply is authentic and belongs to the
+    /// handshake message with this `mac1`.
     pub(super) fn cookie_in(&self, reply: &[u8], mac1: &Mac1) -> Option<Cookie> {
         let mut cookie: Cookie = reply.get(32..48)?.try_into().ok()?;
         let (nonce, tag) =

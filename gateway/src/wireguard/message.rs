@@ -1,18 +1,19 @@
-//! The four messages (section 5.4). Numbers in them are little-endian.
+//! Wire format of the four message types (WireGuard paper, section 5.4). Integers are little-endian.
 
-/// Bytes of an authentication tag, a MAC and a cookie.
+/// Length in bytes of an authentication tag, a MAC or a cookie.
 pub(super) const TAG: usize = 16;
-/// Bytes of an initiation, of a response and of a cookie reply.
+/// Lengths in bytes of the three fixed-size messages.
 pub(super) const INITIATION: usize = 148;
 pub(super) const RESPONSE: usize = 92;
 pub(super) const COOKIE_REPLY: usize = 64;
-/// Bytes before the payload of a data message.
+/// Length in bytes of a data message's header.
 pub(super) const DATA_HEAD: usize = 16;
-/// Where Noise's part stands in an initiation, and in a response: behind the indexes, before the MACs.
+/// Byte ranges of the Noise message in an initiation and in a response: after the indexes and before the
+/// MACs.
 pub(super) const INITIATION_NOISE: std::ops::Range<usize> = 8..INITIATION - 2 * TAG;
 pub(super) const RESPONSE_NOISE: std::ops::Range<usize> = 12..RESPONSE - 2 * TAG;
 
-/// The first byte of a message; three zeros follow.
+/// The message type: the first byte of a message, followed by three zero bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Kind {
     Initiation = 1,
@@ -22,7 +23,7 @@ pub(super) enum Kind {
 }
 
 impl Kind {
-    /// Of a datagram that is as long as its kind asks.
+    /// Returns the datagram's message type, or `None` if the type is unknown or the length is wrong for it.
     #[inline]
     pub(super) fn of(datagram: &[u8]) -> Option<Kind> {
         match (u32::from_le_bytes(*datagram.first_chunk()?), datagram.len()) {
@@ -34,7 +35,7 @@ impl Kind {
         }
     }
 
-    /// Writes it, and the indexes that follow.
+    /// Writes the message type, followed by `indexes`, at the start of `message`.
     #[inline]
     pub(super) fn write(self, indexes: &[u32], message: &mut [u8]) {
         let numbers = std::iter::once(self as u32).chain(indexes.iter().copied());
@@ -42,7 +43,8 @@ impl Kind {
     }
 }
 
-/// The first index of a message, or with `1` the second. A handshake names its sender's first, the others their receiver's.
+/// Returns the first (`which` = 0) or second (`which` = 1) index of a message, or 0 if the message is too
+/// short. The first index is the sender's in an initiation or response, and the receiver's in other messages.
 #[inline]
 pub(super) fn index(message: &[u8], which: usize) -> u32 {
     message.get(4 + 4 * which..).and_then(<[u8]>::first_chunk).map_or(0, |bytes| u32::from_le_bytes(*bytes))

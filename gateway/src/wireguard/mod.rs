@@ -1,17 +1,18 @@
-//! WireGuard, so that its tunnels outlive the node that has them.
+//! A WireGuard implementation whose tunnels survive the loss of a node.
 //!
-//! Keys of tunnels never leave a node. Other nodes hear where each peer is, and the one that takes over calls them all with
-//! initiations. Sections are those of the protocol's paper, "WireGuard: Next Generation Kernel Network Tunnel".
+//! Session keys never leave a node. Instead, each peer's endpoint is replicated, and the node that takes over
+//! sends a handshake initiation to every peer. [`Device`] is the entry point. Section numbers refer to the
+//! paper "WireGuard: Next Generation Kernel Network Tunnel".
 //!
-//! | file | holds |
+//! | File | Contents |
 //! |---|---|
-//! | `device/` | all peers: their packets, handshakes, and what other nodes hear of them |
-//! | `peer`, `call` | one of them with its timers; the initiations that it is sent |
-//! | `message`, `macs` | the four messages; `mac1`, `mac2` and cookies |
-//! | `noise` | the handshake, which is `snow`'s |
-//! | `keys`, `replay` | what a handshake yields; counters that were seen |
-//! | `load` | who gets a handshake when there are too many |
-//! | `record` | what nodes tell each other |
+//! | `device/` | The set of peers: data path, handshakes and replication |
+//! | `peer`, `call` | Per-peer state and timers; retransmission of initiations |
+//! | `message`, `macs` | The four message types; `mac1`, `mac2` and cookies |
+//! | `noise` | The Noise handshake, implemented by `snow` |
+//! | `keys`, `replay` | Session keys; the anti-replay window |
+//! | `load` | Admission control for handshakes under load |
+//! | `record` | The peer state that is replicated between nodes |
 
 mod call;
 mod device;

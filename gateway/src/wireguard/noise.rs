@@ -1,5 +1,6 @@
-//! The handshake (sections 5.4.2, 5.4.3). It is `snow`'s; here are the primitives that it is given, so that it draws no random
-//! number itself and computes no public key twice.
+//! The Noise handshake (WireGuard paper, sections 5.4.2 and 5.4.3), implemented by `snow`. This module
+//! supplies the cryptographic primitives, so that `snow` generates no random numbers itself and does not
+//! compute a public key twice.
 
 use super::record::Timestamp;
 use blake2::{Blake2s256, Digest};
@@ -12,31 +13,30 @@ use tidegate_rules::{PresharedKey, PublicKey, SecretKey};
 
 const PROTOCOL: &str = "Noise_IKpsk2_25519_ChaChaPoly_BLAKE2s";
 const PROLOGUE: &[u8] = b"WireGuard v1 zx2c4 Jason@zx2c4.com";
-/// The message that the preshared key goes into.
+/// The position of the preshared key in the handshake pattern (the `psk2` modifier).
 const PRESHARED_AT: usize = 2;
 
-/// The public key of a private one.
+/// Derives the public key from a private key.
 pub fn public_key(private: &SecretKey) -> PublicKey {
     PublicKey(MontgomeryPoint::mul_base_clamped(private.0).0)
 }
 
-/// The keys of the two directions.
+/// The transport keys that a completed handshake produces.
 pub(super) struct Agreed {
     pub(super) sending: [u8; 32],
     pub(super) receiving: [u8; 32],
 }
 
-/// A private key with its public one.
 #[derive(Clone)]
 pub(super) struct KeyPair {
     private: SecretKey,
     pub(super) public: PublicKey,
 }
 
-/// An initiation that waits for its response.
+/// The initiator's handshake state while it waits for the response.
 pub(super) struct Initiated(HandshakeState);
 
-/// An initiation that was read, and is not answered yet.
+/// The responder's handshake state after it has decrypted an initiation and before it responds.
 pub(super) struct Heard {
     state: HandshakeState,
     pub(super) from: PublicKey,
@@ -54,7 +54,8 @@ impl KeyPair {
         builder.prologue(PROLOGUE).ok()?.local_private_key(&self.private.0).ok()
     }
 
-    /// Writes Noise's part of an initiation. `None`: that is no key to agree on anything with.
+    /// Writes the Noise message of an initiation to `out`. Returns `None` if `to` is unusable for key
+    /// agreement.
     pub(super) fn initiate(
         &self,
         to: &PublicKey,
@@ -67,7 +68,8 @@ impl KeyPair {
         Some(Initiated(state))
     }
 
-    /// Reads it. `ephemeral` is for the response.
+    /// Decrypts the Noise message of an initiation, or returns `None` if it is invalid. `ephemeral` is the
+    /// ephemeral private key for the response.
     pub(super) fn hear(&self, initiation: &[u8], ephemeral: [u8; 32]) -> Option<Heard> {
         let mut state = self.builder(ephemeral)?.build_responder().ok()?;
         let mut timestamp = [0; 12];
@@ -87,7 +89,7 @@ fn share(state: &mut HandshakeState, preshared: &PresharedKey) -> Option<()> {
 }
 
 impl Heard {
-    /// Writes Noise's part of the response.
+    /// Writes the Noise message of the response to `out`, and returns the transport keys.
     pub(super) fn respond(mut self, preshared: &PresharedKey, out: &mut [u8]) -> Option<Agreed> {
         share(&mut self.state, preshared)?;
         self.state.write_message(&[], out).ok()?;
@@ -97,7 +99,8 @@ impl Heard {
 }
 
 impl Initiated {
-    /// Reads it. After a wrong one the right one is still taken.
+    /// Decrypts the Noise message of a response and returns the transport keys. An invalid response returns
+    /// `None`, and a valid one is still accepted afterwards.
     pub(super) fn finish(&mut self, preshared: &PresharedKey, response: &[u8]) -> Option<Agreed> {
         share(&mut self.0, preshared)?;
         self.0.read_message(response, &mut []).ok()?;
@@ -106,7 +109,7 @@ impl Initiated {
     }
 }
 
-/// For one handshake.
+/// Supplies `snow` with the cryptographic primitives for one handshake.
 struct Primitives {
     own: KeyPair,
     ephemeral: [u8; 32],
@@ -130,7 +133,7 @@ impl CryptoResolver for Primitives {
     }
 }
 
-/// Random bytes for one key.
+/// A single-use random source that returns the pre-generated ephemeral key.
 struct Drawn(Option<[u8; 32]>);
 
 impl Random for Drawn {
@@ -154,7 +157,8 @@ impl Dh for KeyPair {
         32
     }
 
-    /// Only the static key is ever set, and each pair begins as that.
+    /// Does nothing: `snow` sets only the static key, and every key pair is already initialized with that
+    /// key.
     fn set(&mut self, private: &[u8]) {
         debug_assert!(private == self.private.0);
     }
@@ -176,7 +180,7 @@ impl Dh for KeyPair {
 
     fn dh(&self, public: &[u8], out: &mut [u8]) -> Result<(), Error> {
         let shared = MontgomeryPoint(*public.first_chunk().ok_or(Error::Dh)?).mul_clamped(self.private.0);
-        // A point of low order: everybody knows what comes of it (RFC 7748 section 6.1).
+        // Reject low-order points, for which the shared secret is predictable (RFC 7748 section 6.1).
         if shared == MontgomeryPoint([0; 32]) {
             return Err(Error::Dh);
         }

@@ -1,4 +1,4 @@
-//! One peer, and its timers (section 6).
+//! Per-peer state and timers (WireGuard paper, section 6).
 
 use super::call::Call;
 use super::keys::{KeyRing, SEALED_MAX};
@@ -10,41 +10,43 @@ use std::sync::Arc;
 use tidegate_dataplane::time::Now;
 use tidegate_rules::{PresharedKey, WireGuardPeer};
 
-/// A packet that nothing answers is answered by a keepalive after this.
+/// A keepalive is sent if nothing else has been sent this long after a received packet (KEEPALIVE_TIMEOUT).
 const KEEPALIVE_MS: u64 = 10_000;
-/// So a peer that says nothing for this long has lost its keys; and one that does not answer calls is gone.
+/// Because of keepalives, a peer that is silent for this long after a packet to it is assumed to have lost
+/// its keys. A peer that ignores initiations for this long is considered unreachable.
 const SILENCE_MS: u64 = 15_000;
-/// An initiator that only receives renews keys of this age.
+/// An initiator that only receives rekeys when its keys reach this age.
 const RENEW_AT_LAST_MS: u64 = 165_000;
-/// Indexes in a record: those of the keys that a peer may be using.
+/// Maximum number of session indexes in a replicated record. They identify the keys that the peer may be
+/// using.
 pub(super) const INDEXES_MAX: usize = 4;
 
-/// A peer as operators see it.
+/// A peer's state as shown to operators.
 #[derive(Clone, Debug)]
 pub struct PeerStatus {
-    /// What the policy says of it.
+    /// The peer's configuration in the policy.
     pub settings: Arc<WireGuardPeer>,
-    /// Where it was heard from last.
+    /// The source address of the peer's last authenticated message.
     pub endpoint: Option<SocketAddr>,
-    /// When the keys in use were made; `None`: it has no tunnel here.
+    /// Creation time of the current keys, or `None` if the peer has no tunnel on this node.
     pub handshake: Option<Now>,
-    /// Packets and bytes from it, and to it.
+    /// `(packets, bytes)`: first received from the peer, then sent to it.
     pub traffic: [(u64, u64); 2],
 }
 
-/// What a peer's timers ask for.
+/// The actions that a peer's timers require: starting a handshake (`call`) or sending a keepalive.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct Due {
     pub(super) call: bool,
     pub(super) keepalive: bool,
 }
 
-/// Something that happens at most once in a while.
+/// A rate limiter that allows one action per interval.
 #[derive(Default)]
 pub(super) struct Seldom(Option<Now>);
 
 impl Seldom {
-    /// Whether it may now; then it does.
+    /// Returns true at most once per `every_ms`, and restarts the interval when it does.
     pub(super) fn may(&mut self, every_ms: u64, now: Now) -> bool {
         let may = self.0.is_none_or(|last| now.since(last) >= every_ms);
         if may {
@@ -57,41 +59,44 @@ impl Seldom {
 pub(super) struct Peer {
     pub(super) settings: Arc<WireGuardPeer>,
     pub(super) keys: KeyRing,
-    /// Of its last authentic message, here or at another node.
+    /// The addresses of the peer's last authenticated message, received by this node or another.
     pub(super) ends: Option<Ends>,
-    /// Where its `endpoint` is.
+    /// The resolved addresses of the peer's configured `endpoint`.
     pub(super) places: Vec<Ends>,
-    /// Indexes of keys that another node had, until the peer uses ours.
+    /// Indexes of session keys that another node held. They are kept until the peer uses this node's keys.
     pub(super) inherited: Vec<u32>,
-    /// The indexes that the device finds it by.
+    /// The indexes under which this peer is registered in `Device::by_index`.
     pub(super) listed: Vec<u32>,
-    /// The highest of its initiations.
+    /// The highest timestamp in any initiation accepted from the peer.
     pub(super) timestamp: Timestamp,
-    /// When its record was written, and the number of that change.
+    /// The write time of the peer's replicated record. `change` is the local sequence number of its latest
+    /// change.
     pub(super) written_ms: u64,
     pub(super) change: u64,
     pub(super) call: Option<Call>,
-    /// Since when calls have come to nothing.
+    /// Time of the first initiation that has not been followed by a successful handshake.
     pub(super) unanswered_since: Option<Now>,
-    /// Packets that wait for keys.
+    /// Outgoing packets that wait for session keys.
     pub(super) staged: Vec<Vec<u8>>,
-    /// Since when it has a tunnel, and from where.
+    /// The time at which the tunnel came up, and the peer's address at that time.
     pub(super) up: Option<(Now, SocketAddr)>,
     pub(super) traffic: [(u64, u64); 2],
-    /// Answers to its initiations.
+    /// Rate limit for handshake responses to the peer.
     pub(super) responses: Seldom,
-    /// Answers to messages with inherited indexes: keepalives, and calls to where they came from.
+    /// Rate limits for reactions to messages with inherited indexes: keepalives (`reminders`), and
+    /// initiations to the messages' source address (`moves`).
     pub(super) reminders: Seldom,
     pub(super) moves: Seldom,
-    /// Answers to those who send to it while it is gone.
+    /// Rate limit for ICMP errors to hosts that send to the peer while it is unreachable.
     pub(super) errors: Seldom,
     macs: MacKeys,
-    /// Of the last handshake that it was sent.
+    /// The `mac1` of the last handshake message sent to the peer, needed to decrypt a cookie reply.
     mac1: Option<Mac1>,
     cookie: Option<(Cookie, Now)>,
     last_sent: Now,
     last_heard: Now,
-    /// Since when a packet of it is not answered, and one to it.
+    /// Time of the first packet received since the last transmission (`owed_since`), and of the first packet
+    /// sent since the last reception (`awaited_since`). Keepalives start neither timer.
     owed_since: Option<Now>,
     awaited_since: Option<Now>,
 }
@@ -127,7 +132,9 @@ impl Peer {
         }
     }
 
-    /// The data message of a packet, or of none as a keepalive, and where it goes. `None`: there are no keys, or it is too long.
+    /// Encrypts a packet, or a keepalive if `packet` is empty, and updates the timers. Returns the addresses
+    /// to use and the data message, or `None` if there is no endpoint, there are no valid keys or the packet
+    /// exceeds the MTU.
     #[inline]
     pub(super) fn seal<'o>(
         &mut self,
@@ -143,7 +150,8 @@ impl Peer {
         Some(sealed)
     }
 
-    /// An authentic message has come; `true`: by other ends than the last one.
+    /// Updates the timers and the endpoint after an authenticated message. Returns true if the addresses
+    /// changed.
     #[inline]
     pub(super) fn heard(&mut self, ends: Ends, has_packet: bool, now: Now) -> bool {
         (self.last_heard, self.awaited_since) = (now, None);
@@ -153,31 +161,35 @@ impl Peer {
         self.ends.replace(ends) != Some(ends)
     }
 
-    /// Fills in the MACs of a handshake to it.
+    /// Writes the MACs into an outgoing handshake message, using the peer's cookie if it has not expired.
     pub(super) fn finish(&mut self, handshake: &mut [u8], now: Now) {
         let cookie = self.cookie.as_ref().filter(|(_, got)| now.since(*got) < COOKIE_MS);
         self.mac1 = Some(self.macs.finish(handshake, cookie.map(|(cookie, _)| cookie)));
     }
 
-    /// Takes its cookie reply. `None`: it answers nothing of ours; `true`: the cookie is a new one.
+    /// Stores the cookie from a cookie reply. Returns `Some(true)` if the cookie changed, and `None` if the
+    /// reply does not match the last handshake message sent.
     pub(super) fn take_cookie(&mut self, reply: &[u8], now: Now) -> Option<bool> {
         let cookie = self.macs.cookie_in(reply, self.mac1.as_ref()?)?;
         self.mac1 = None;
         Some(self.cookie.replace((cookie, now)).is_none_or(|(before, _)| before != cookie))
     }
 
-    /// Whether a call could ever reach it.
+    /// Returns true if an initiation is possible: the preshared key is not hidden, and the peer has a last
+    /// known or configured endpoint.
     pub(super) fn can_be_called(&self) -> bool {
         self.settings.preshared_key != PresharedKey::Hidden
             && (self.ends.is_some() || self.settings.endpoint.is_some())
     }
 
-    /// Of one without keys: whether a packet would wait for them in vain.
+    /// Returns true if a peer without keys is unreachable, so that queueing packets for it is pointless.
     pub(super) fn is_gone(&self, now: Now) -> bool {
         !self.can_be_called() || self.unanswered_since.is_some_and(|since| now.since(since) >= SILENCE_MS)
     }
 
-    /// Where the next initiation goes: to where it was and to its `endpoint` in turn.
+    /// Returns the addresses for the next initiation. Retries rotate through the last known endpoint and the
+    /// resolved addresses of the configured `endpoint`. An address to which the peer may have moved has
+    /// priority.
     pub(super) fn way_to_call(&self) -> Option<Ends> {
         let call = self.call.as_ref()?;
         let places = self.places.iter().copied().filter(|place| Some(*place) != self.ends);
@@ -186,7 +198,7 @@ impl Peer {
         call.moved_to.or(all.get(turn).copied())
     }
 
-    /// What its timers ask for now.
+    /// Checks the timers and returns the actions that are due. The silence timer is cleared when it fires.
     pub(super) fn due(&mut self, now: Now) -> Due {
         let is_over = |since: Option<Now>, ms: u64| since.is_some_and(|since| now.since(since) >= ms);
         let keepalive_ms = u64::from(self.settings.keepalive_s) * 1_000;
@@ -202,7 +214,8 @@ impl Peer {
         Due { call: is_old || is_silent, keepalive: is_kept_alive || is_over(self.owed_since, KEEPALIVE_MS) }
     }
 
-    /// Those that its messages may name.
+    /// Returns the receiver indexes that the peer's messages may carry: first the local keys', then the
+    /// inherited ones.
     pub(super) fn indexes(&self) -> impl Iterator<Item = u32> {
         self.keys.indexes().chain(self.inherited.iter().copied())
     }

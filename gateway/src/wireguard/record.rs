@@ -1,25 +1,26 @@
-//! What nodes tell each other of peers: where each is, and what keeps handshakes in order. No key of a tunnel is among it.
+//! The peer state that nodes replicate: each peer's endpoint, and the timestamps that order handshakes.
+//! Session keys are never replicated.
 
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use tidegate_dataplane::time::Now;
 use tidegate_rules::PublicKey;
 
-/// The two ends of a tunnel. A NAT before the peer lets in only what comes from ours.
+/// The local and remote UDP addresses of a tunnel. The local address matters because a NAT in front of the
+/// peer admits only packets from that address.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Ends {
-    /// Ours.
     pub local: SocketAddr,
-    /// The peer's.
     pub remote: SocketAddr,
 }
 
-/// TAI64N: seconds and nanoseconds. An initiation counts only if its timestamp is above all before it (section 5.1).
+/// A TAI64N timestamp: seconds and nanoseconds. An initiation is accepted only if its timestamp is higher
+/// than all earlier ones (WireGuard paper, section 5.1).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Timestamp(u64, u32);
 
 impl Timestamp {
-    /// The second of TAI64 in which 1970 began.
+    /// The TAI64 second of the Unix epoch.
     const EPOCH: u64 = (1 << 62) + 10;
 
     fn at(unix_ms: u64) -> Timestamp {
@@ -36,46 +37,48 @@ impl Timestamp {
     }
 }
 
-/// One peer. Of two records the one that was written later counts, and the higher timestamp.
+/// The replicated state of one peer. When two records are merged, the later write wins, and the higher
+/// `timestamp` is kept.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct PeerRecord {
     pub(super) key: PublicKey,
-    /// By the [`Floor`] of the node that had the tunnel.
+    /// Write time in Unix milliseconds, according to the [`Floor`] of the node that had the tunnel.
     pub(super) written_ms: u64,
     pub(super) ends: Option<Ends>,
-    /// What the peer's messages name their keys by.
+    /// The receiver indexes that the peer's messages may carry.
     pub(super) indexes: Vec<u32>,
-    /// The highest of its initiations.
+    /// The highest timestamp in any initiation accepted from the peer.
     pub(super) timestamp: Timestamp,
 }
 
-/// One line of what a node tells the others.
+/// A replication message from one node to the others.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct PeerNews {
-    /// The gateway's time, as far as the node knows it.
+    /// The gateway's clock in Unix milliseconds, if the sender knows it.
     pub(super) floor_ms: Option<u64>,
     pub(super) peers: Vec<PeerRecord>,
 }
 
-/// The gateway's time: never below that of any node that has had it. With its own clock, a node that is behind would be
-/// ignored by all peers until it has caught up.
+/// The gateway's clock, which is never behind that of any node that has been active. If a node with a slow
+/// clock used its own time, all peers would ignore its initiations until it had caught up.
 #[derive(Default)]
 pub(super) struct Floor {
-    /// Unix time at the node's start, in ms.
+    /// The Unix time in milliseconds that corresponds to `Now(0)`, the start of the node.
     start_ms: Option<u64>,
     last: Timestamp,
 }
 
 impl Floor {
-    /// What is told counts as so much earlier: both nodes round to milliseconds, and would drive each other on.
+    /// Subtracted from a time received from another node. Both nodes round to milliseconds, and would
+    /// otherwise keep pushing each other's clock forward.
     const ROUNDING_MS: u64 = 2;
 
-    /// It is at least that late now.
+    /// Advances the clock, if necessary, so that it reads at least `unix_ms` at `now`.
     pub(super) fn raise(&mut self, unix_ms: u64, now: Now) {
         self.start_ms = self.start_ms.max(Some(unix_ms.saturating_sub(now.0)));
     }
 
-    /// Another node says so.
+    /// Advances the clock, if necessary, to a time received from another node.
     pub(super) fn learn(&mut self, unix_ms: u64, now: Now) {
         self.raise(unix_ms.saturating_sub(Floor::ROUNDING_MS), now);
     }
@@ -84,7 +87,7 @@ impl Floor {
         self.start_ms.map(|start| start.saturating_add(now.0))
     }
 
-    /// For an initiation: above all before it.
+    /// Returns a timestamp for an initiation. Successive results are strictly increasing.
     pub(super) fn timestamp(&mut self, now: Now) -> Timestamp {
         let Timestamp(seconds, nanos) = self.last;
         self.last =

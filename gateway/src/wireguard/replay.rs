@@ -1,10 +1,11 @@
-//! Which counters were seen (section 5.4.6, RFC 6479).
+//! The anti-replay window for message counters (WireGuard paper, section 5.4.6; RFC 6479).
 
 const WORDS: usize = 32;
-/// How far a counter may lie behind the highest: one word is always being reused.
+/// Maximum distance of an accepted counter behind the highest one. One word of the bitmap is always being
+/// reused.
 const BEHIND_MAX: u64 = (WORDS as u64 - 1) * 64;
 
-/// The counters near the highest one.
+/// A circular bitmap of the recently received counters.
 #[derive(Default)]
 pub(super) struct ReplayWindow {
     highest: u64,
@@ -12,7 +13,8 @@ pub(super) struct ReplayWindow {
 }
 
 impl ReplayWindow {
-    /// Notes the counter of an authentic message; `false`: it was seen before, or is too old to tell.
+    /// Records the counter of an authenticated message. Returns false if it is a duplicate or is behind the
+    /// window.
     #[inline]
     pub(super) fn admit(&mut self, counter: u64) -> bool {
         let place = |word: u64| (word % WORDS as u64) as usize;
@@ -42,7 +44,7 @@ mod tests {
             cases: 64, failure_persistence: None, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default()
         })]
 
-        /// Red when a counter passes twice, or one that is merely late does not.
+        /// Fails if a counter is accepted twice, or if a late counter inside the window is rejected.
         #[test]
         fn it_answers_as_a_set_of_all_counters_does(steps in prop::collection::vec((-3_i64..=3, 0_u32..12), 1..600)) {
             let (mut window, mut all, mut counter) = (ReplayWindow::default(), BTreeSet::<u64>::new(), 0_u64);

@@ -1,5 +1,5 @@
-//! What a multiplier has in the kernel. Its veth pair is in a network namespace of its own, which has no name: no other program
-//! sees it, and it goes with the process however that ends.
+//! The kernel objects for XDP batch transmit. The trigger's veth pair is in a private, unnamed network
+//! namespace, so other programs cannot see it, and it disappears however the process exits.
 
 use super::{COPIES, FRAME_MAX, SLOT_WORDS, SLOTS};
 use crate::{netlink, sys};
@@ -14,28 +14,30 @@ use std::sync::atomic::AtomicU64;
 
 static OBJECT: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/multiply.bpf.o"));
 
-/// The end that multiplies, and the one that is sent on. That comes up last, so it finds a carrier.
+/// Names of the veth end that runs the `multiply` program and of the end that sends triggers. The sending end
+/// is brought up last, so that it has carrier immediately.
 const LINK: [&str; 2] = ["multiply", "trigger"];
 const RING_WORDS: usize = (SLOTS + 1) * SLOT_WORDS;
-/// Of the first type that is free for local experiments.
+/// The trigger frame, with the first local experimental EtherType (0x88b5).
 const TRIGGER: [u8; FRAME_MAX] = {
     let mut frame = [0xff; FRAME_MAX];
     (frame[12], frame[13]) = (0x88, 0xb5);
     frame
 };
-/// The shortest frame of Ethernet.
+/// The minimum Ethernet frame length, without the FCS.
 const TRIGGER_MIN: usize = 60;
 
 pub(super) struct Kernel {
     _programs: Ebpf,
     ring: MmapRaw,
-    /// Keeps the namespace.
+    /// The packet socket that sends triggers. It also keeps the namespace alive.
     trigger: OwnedFd,
 }
 
 impl Kernel {
     pub(super) fn new(ifindex: u32) -> io::Result<Kernel> {
-        // The port's number counts in the namespace of the caller.
+        // Load the programs before changing namespace, because `ifindex` is valid only in the caller's
+        // namespace.
         let mut programs = load(ifindex)?;
         let Some(Map::Array(ring)) = programs.map("ring") else { return Err(missing()) };
         let ring =
@@ -54,15 +56,17 @@ impl Kernel {
         Ok(Kernel { _programs: programs, ring, trigger })
     }
 
-    /// The slots, and the words behind them.
+    /// Returns the shared ring: the frame slots, followed by the control words.
     #[inline]
     pub(super) fn ring(&self) -> &[AtomicU64] {
-        // SAFETY: the mapping begins at a page, holds so many whole words, and outlives this borrow. The kernel's program
-        // writes there too, so it is read and written by atomic operations alone, which is what this type gives.
+        // SAFETY: the mapping is page-aligned, is `RING_WORDS` 64-bit words long and outlives this borrow.
+        // The BPF programs write to it concurrently, so user space must access it only atomically, which
+        // `AtomicU64` enforces.
         unsafe { std::slice::from_raw_parts(self.ring.as_mut_ptr().cast::<AtomicU64>(), RING_WORDS) }
     }
 
-    /// Sends a trigger that has room for frames of that length. One that is lost shows in the ring.
+    /// Sends a trigger that is large enough for frames of `longest` bytes. Errors are ignored, because a lost
+    /// trigger is detected from the ring's cursors.
     pub(super) fn trigger(&self, longest: usize) {
         let _ = send(&self.trigger, &TRIGGER[..longest.clamp(TRIGGER_MIN, FRAME_MAX)], SendFlags::DONTWAIT);
     }
@@ -79,9 +83,9 @@ fn program<'a>(programs: &'a mut Ebpf, name: &str) -> io::Result<&'a mut Xdp> {
     Ok(program)
 }
 
-/// Programs whose copies lead to that interface.
+/// Loads the BPF object and points every devmap entry at `ifindex`, with `fill` as its program.
 fn load(ifindex: u32) -> io::Result<Ebpf> {
-    // Nothing in it depends on the kernel's types, and reading them takes longer than all else.
+    // Skip the kernel's BTF: the programs do not need it, and parsing it would dominate the load time.
     let mut programs = aya::EbpfLoader::new().btf(None).load(OBJECT).map_err(io::Error::other)?;
     let fill = program(&mut programs, "fill")?.fd().map_err(io::Error::other)?.try_clone()?;
     for count in (0..=COPIES.ilog2()).map(|power| 1 << power) {
@@ -98,7 +102,7 @@ fn attach(programs: &mut Ebpf, interface: &str) -> io::Result<()> {
     program(programs, "multiply")?.attach(interface, Default::default()).map(drop).map_err(io::Error::other)
 }
 
-/// A program at that interface that drops what comes.
+/// Attaches the `multiply` program to an interface, where it drops all incoming frames.
 #[cfg(test)]
 pub(super) fn load_at(interface: &str) -> io::Result<Ebpf> {
     let mut programs = Ebpf::load(OBJECT).map_err(io::Error::other)?;
@@ -107,12 +111,13 @@ pub(super) fn load_at(interface: &str) -> io::Result<Ebpf> {
 
 /// Moves the calling thread into a new network namespace.
 pub(super) fn leave_network() -> io::Result<()> {
-    // SAFETY: it takes no pointer, and with this flag the thread keeps its memory and its descriptors.
+    // SAFETY: the call takes no pointers, and with `CLONE_NEWNET` alone the thread keeps its memory and
+    // descriptors.
     let ret = unsafe { libc::unshare(libc::CLONE_NEWNET) };
     if ret == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// A socket that sends frames by an interface, and receives none.
+/// Opens a packet socket that transmits on an interface and receives nothing.
 fn sender(ifindex: u32) -> io::Result<OwnedFd> {
     let socket: OwnedFd = sys::packet_socket()?;
     sys::bind_packet_socket(&socket, ifindex, 0)?;

@@ -1,12 +1,14 @@
-//! A second way out of a port, for batches of small frames (`docs/internals/packet-path.md#small-frames`).
+//! XDP batch transmit: an alternative to AF_XDP for sending batches of small frames
+//! (`docs/internals/packet-path.md#small-frames`).
 //!
-//! In copy mode AF_XDP makes a packet of the kernel's stack of each frame. A multiplier writes the frames into a map, and sends
-//! a trigger; XDP broadcasts that to up to 64 places of a device map, and a program behind each fills in the next frame.
+//! In copy mode, AF_XDP allocates a kernel packet (skb) for each frame. A `Multiplier` instead writes the
+//! frames into a BPF map and sends a trigger frame. XDP broadcasts the trigger to up to 64 devmap entries,
+//! and each entry's program overwrites its clone with the next frame.
 //!
-//! | file | holds |
+//! | File | Contents |
 //! |---|---|
-//! | this one | the ring of frames, and what becomes of those that do not leave |
-//! | `kernel` | programs, maps and the trigger's link |
+//! | `mod.rs` | The ring of frames, with retries and timeouts |
+//! | `kernel` | The BPF programs, their maps and the trigger's veth pair |
 
 #[allow(unsafe_code)]
 mod kernel;
@@ -17,47 +19,47 @@ use std::io;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 
-/// Frames of one trigger: a power of two, up to this.
+/// Maximum number of frames per trigger. Each trigger sends a power of two.
 const COPIES: u64 = 64;
-/// Frames of the ring: two whole batches, so that one which was given up is not written over by the next.
+/// Number of ring slots: two full batches, so that the next batch does not overwrite an abandoned one.
 const SLOTS: usize = 2 * BATCH_MAX;
-/// Longest frame.
+/// Maximum frame length in bytes.
 const FRAME_MAX: usize = 256;
-/// Words of a slot: the length, then the frame.
+/// Size of a slot in 64-bit words: the length, followed by the frame.
 const SLOT_WORDS: usize = 1 + FRAME_MAX / 8;
-/// Words behind the last slot, as `struct control` has them.
+/// Word offsets of the fields of `struct control`, which follows the last slot.
 const HEAD: usize = SLOTS * SLOT_WORDS;
 const FIRST: usize = HEAD + 1;
 const TAIL: usize = HEAD + 2;
 
-/// Fewest frames of a batch: a trigger costs as much as several frames.
+/// Minimum number of frames per batch, because a trigger costs as much as several frames.
 const BATCH_MIN: usize = 24;
-/// Most.
+/// Maximum number of frames per batch.
 pub(crate) const BATCH_MAX: usize = 256;
-/// Frames that have not left get another trigger after this long,
+/// Delay before unsent frames are triggered again.
 const AGAIN_NS: u64 = 1_000_000;
-/// and are given up after this long.
+/// Delay before unsent frames are abandoned.
 const GIVE_UP_NS: u64 = 20_000_000;
-/// Then AF_XDP sends everything for so long.
+/// Backoff after frames were abandoned, during which AF_XDP sends all frames.
 const REST_NS: u64 = 10_000_000_000;
 
-/// Of one queue of one port.
+/// The XDP batch transmitter of one interface queue.
 pub(crate) struct Multiplier {
     kernel: Kernel,
-    /// Frames that were written, and those of them that have left or were given up.
+    /// Number of frames written to the ring (`head`), and of those that were sent or abandoned (`done`).
     head: u64,
     done: u64,
-    /// Of the batch: a trigger is as long.
+    /// Length of the longest frame in the current batch, which determines the trigger's length.
     longest: usize,
-    /// Since when the batch is known not to have left at once, and when it was triggered last.
+    /// For a delayed batch: the time at which the delay was first noticed, and the time of the last trigger.
     late_ns: Option<(u64, u64)>,
     rests_until_ns: Option<u64>,
-    /// Frames that were given up.
+    /// Frames abandoned since the last call to `take_lost`.
     lost: u64,
 }
 
 impl Multiplier {
-    /// For the interface with that number, which must take redirected frames.
+    /// Creates a transmitter for an interface, which must accept XDP-redirected frames.
     pub(crate) fn new(ifindex: u32) -> io::Result<Multiplier> {
         let kernel = Kernel::new(ifindex)?;
         Ok(Multiplier { kernel, head: 0, done: 0, longest: 0, late_ns: None, rests_until_ns: None, lost: 0 })
@@ -67,7 +69,8 @@ impl Multiplier {
         &self.kernel.ring()[at]
     }
 
-    /// Whether it is the better way for so many frames, of which that is the longest.
+    /// Returns true if a batch of `frames` frames, none longer than `longest` bytes, should use batch
+    /// transmit. Returns false while the previous batch is in flight, and during the backoff.
     #[inline]
     pub(crate) fn takes(&mut self, frames: usize, longest: usize) -> bool {
         if !(BATCH_MIN..=BATCH_MAX).contains(&frames) || longest > FRAME_MAX || self.is_sending() {
@@ -77,7 +80,7 @@ impl Multiplier {
         self.rests_until_ns.is_none()
     }
 
-    /// Adds a frame of a batch that it [takes](Multiplier::takes).
+    /// Copies a frame into the ring. [`Multiplier::takes`] must have accepted the batch.
     #[inline]
     pub(crate) fn put(&mut self, frame: &[u8]) {
         let slot = &self.kernel.ring()[self.head as usize % SLOTS * SLOT_WORDS..][..SLOT_WORDS];
@@ -92,7 +95,7 @@ impl Multiplier {
         self.longest = self.longest.max(frame.len());
     }
 
-    /// Sends the batch. Mostly the kernel has done so when this returns.
+    /// Sends the batch. The kernel has usually transmitted it by the time this returns.
     pub(crate) fn send(&mut self) {
         self.word(HEAD).store(self.head, Release);
         self.trigger();
@@ -112,13 +115,14 @@ impl Multiplier {
         }
     }
 
-    /// Whether frames of the batch had not left at the last look.
+    /// Returns true if frames of the batch were still unsent when the ring was last checked.
     #[inline]
     pub(crate) fn is_sending(&self) -> bool {
         self.done < self.head
     }
 
-    /// Sees to such frames: the kernel may have put its work off, or have lost a trigger.
+    /// Checks on unsent frames, and triggers them again or abandons them after a timeout. The kernel may have
+    /// deferred its work or lost a trigger.
     #[cold]
     pub(crate) fn go_on(&mut self, now_ns: u64) {
         self.look();
@@ -137,7 +141,7 @@ impl Multiplier {
         }
     }
 
-    /// Frames that were given up since the last call.
+    /// Returns the number of frames abandoned since the last call.
     pub(crate) fn take_lost(&mut self) -> u64 {
         std::mem::take(&mut self.lost)
     }
@@ -148,7 +152,8 @@ mod tests {
     use super::*;
     use crate::netlink;
 
-    /// Red when a batch whose trigger is lost never leaves, or one that cannot leave holds up its port for good.
+    /// Fails if a batch is never sent after a lost trigger, or if a batch that cannot be sent blocks the
+    /// interface forever.
     #[test]
     fn frames_that_have_not_left_are_triggered_again_and_then_given_up() {
         let test = || {
@@ -157,7 +162,7 @@ mod tests {
             }
             netlink::make_veth(["far", "port"], 1_500).unwrap();
             let port = netlink::links().unwrap().into_iter().find(|link| link.name == "port").unwrap();
-            // An end takes redirected frames where its peer has a program.
+            // A veth accepts redirected frames if its peer has an XDP program.
             let _far = kernel::load_at("far").unwrap();
             let mut it = Multiplier::new(port.ifindex).unwrap();
             let fill = |it: &mut Multiplier| {

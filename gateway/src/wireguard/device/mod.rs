@@ -1,11 +1,11 @@
-//! One side of all tunnels: what `wg` calls an interface.
+//! The WireGuard device: the local end of all tunnels, which `wg` calls an interface.
 //!
-//! | file | holds |
+//! | File | Contents |
 //! |---|---|
-//! | this one | peers as the policy names them; serving, and letting go; timers |
-//! | `packets` | what goes through tunnels. Nothing there is costly |
-//! | `handshakes` | what is costly, one piece at a time |
-//! | `copies` | what other nodes hear, and tell |
+//! | `mod.rs` | Peer configuration, takeover and deactivation, timers |
+//! | `packets` | The data path, which does no expensive work |
+//! | `handshakes` | Expensive handshake processing, one step at a time |
+//! | `copies` | Replication of peer state between nodes |
 
 mod copies;
 mod handshakes;
@@ -27,74 +27,86 @@ use std::sync::Arc;
 use tidegate_dataplane::time::Now;
 use tidegate_rules::{Endpoint, PublicKey, SecretKey, WireGuardPeer};
 
-/// Events that wait to be taken: each of all peers may come and go. Further ones are lost.
+/// Maximum number of queued events: enough for every peer to connect and disconnect. Further events are
+/// dropped.
 const EVENTS_MAX: usize = 32_768;
 
-/// Fills bytes with random ones that are good for keys.
+/// Fills a buffer with cryptographically secure random bytes.
 pub type Entropy = Box<dyn FnMut(&mut [u8]) + Send>;
 
-/// Where a device's packets go.
+/// The packet output of a [`Device`].
 pub trait Wires {
-    /// Sends a UDP datagram; `false`: there is no room.
+    /// Sends a UDP datagram. Returns false if the output queue is full.
     fn send(&mut self, ends: Ends, datagram: &[u8]) -> bool;
-    /// Passes on an IP packet of the peer with that number; `false`: there is no room.
+    /// Delivers an IP packet from the peer with the given id. Returns false if the output queue is full.
     fn deliver(&mut self, peer: usize, packet: &[u8]) -> bool;
-    /// Counts what is dropped.
+    /// Counts a dropped packet.
     fn dropped(&mut self, why: TunnelDrop);
 }
 
-/// A peer has a tunnel here from now on, or has had one.
+/// Reports that a peer's tunnel came up or went down on this node.
 #[derive(Clone, Debug)]
 pub struct PeerEvent {
-    /// The peer.
+    /// The peer's configuration.
     pub settings: Arc<WireGuardPeer>,
-    /// Where it was when the tunnel began.
+    /// The peer's address when the tunnel came up.
     pub source: SocketAddr,
-    /// How long the tunnel was up; `None`: it is now.
+    /// The lifetime of a tunnel that went down, or `None` if the tunnel came up.
     pub duration_ms: Option<u64>,
 }
 
-/// Handshakes so far.
+/// Cumulative handshake counters.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct HandshakeCounts {
-    /// Initiations that were sent.
+    /// Initiations sent.
     pub calls: u64,
-    /// Those of them that were answered.
+    /// Sent initiations that received a valid response.
     pub calls_answered: u64,
-    /// Initiations of peers that were answered.
+    /// Responses sent to peers' initiations.
     pub responses: u64,
-    /// Initiations that were answered with a cookie.
+    /// Cookie replies sent.
     pub cookies: u64,
 }
 
-/// The number of a peer, which stays while the policy has its key.
+/// An index into `Device::peers`. It is stable for as long as the policy contains the peer's public key.
 type PeerId = usize;
 
-/// All peers of one private key.
+/// A WireGuard interface: one private key and all its peers. The device performs no I/O and reads no clock.
+///
+/// 1. Create the device with [`Device::new`], and configure its peers with [`Device::go_by`].
+/// 2. Call [`Device::take_over`] when this node becomes active, and [`Device::let_go`] when it stops being
+///    active.
+/// 3. Pass outgoing IP packets to [`Device::send`] and incoming datagrams to [`Device::receive`].
+/// 4. Between packets, call [`Device::work`] while [`Device::has_work`] returns true. Call [`Device::tick`]
+///    periodically.
+/// 5. Resolve the endpoints that [`Device::sought`] returns, and pass the results to [`Device::found`].
+/// 6. Send the messages from [`Device::news_after`] to the other nodes, which pass them to [`Device::learn`].
 pub struct Device {
     own: KeyPair,
     macs: MacKeys,
     entropy: Entropy,
-    /// Only then it sends and takes anything.
+    /// True while this node is active. An inactive device neither sends nor accepts packets.
     serves: bool,
     floor: Floor,
-    /// By their numbers.
+    /// Indexed by `PeerId`.
     peers: Vec<Option<Peer>>,
     by_key: BTreeMap<PublicKey, PeerId>,
     by_index: BTreeMap<u32, PeerId>,
-    /// By the first address of each prefix.
+    /// The peers' allowed prefixes, keyed by network address.
     by_prefix: BTreeMap<IpAddr, (IpNet, PeerId)>,
-    /// By the number of each one's last change; and the number of the newest.
+    /// Peers keyed by the sequence number of their latest change. `changes` is the highest sequence number
+    /// assigned.
     by_change: BTreeMap<u64, PeerId>,
     changes: u64,
-    /// Peers whose next initiation is due, by [`Line`]: each at most once in each.
+    /// Peers whose next initiation is due, in one queue per priority ([`Line`]). A peer is in each queue at
+    /// most once.
     lines: [VecDeque<PeerId>; 2],
     initiations: VecDeque<(Ends, [u8; INITIATION])>,
     responses: VecDeque<(Ends, [u8; RESPONSE])>,
-    /// Calls and the initiations of others take turns.
+    /// Alternates between sending an initiation and processing a received one.
     is_turn_of_calls: bool,
     load: Load,
-    /// Packets that wait for keys, of all peers.
+    /// Number of packets waiting for session keys, summed over all peers.
     staged: usize,
     sealed: [u8; SEALED_MAX],
     events: Vec<PeerEvent>,
@@ -103,7 +115,7 @@ pub struct Device {
 }
 
 impl Device {
-    /// One without peers, that does not serve yet.
+    /// Creates an inactive device with no peers.
     pub fn new(private_key: SecretKey, entropy: Entropy) -> Device {
         let own = KeyPair::of(private_key);
         Device {
@@ -131,7 +143,7 @@ impl Device {
         }
     }
 
-    /// Whether it sends and takes anything.
+    /// Returns true if the device is active, and therefore sends and accepts packets.
     pub fn serves(&self) -> bool {
         self.serves
     }
@@ -140,7 +152,8 @@ impl Device {
         self.peers.get_mut(id)?.as_mut()
     }
 
-    /// Has these peers from now on, whose keys differ and whose prefixes do not overlap. A tunnel stays if its keys do.
+    /// Replaces the set of peers. Public keys must be unique and allowed prefixes must not overlap. A tunnel
+    /// stays up if the peer's public key and preshared key are unchanged.
     pub fn go_by(&mut self, peers: &[Arc<WireGuardPeer>], now: Now) {
         let wanted: BTreeSet<&PublicKey> = peers.iter().map(|peer| &peer.public_key).collect();
         let gone: Vec<(PublicKey, PeerId)> =
@@ -173,7 +186,8 @@ impl Device {
         }
     }
 
-    /// Serves from now on, and calls all peers that another node has heard from: the most recent first.
+    /// Activates the device and queues a handshake with every peer whose endpoint is known from replication,
+    /// most recently updated peer first.
     pub fn take_over(&mut self, now: Now, unix_ms: u64) {
         self.serves = true;
         self.floor.raise(unix_ms, now);
@@ -181,7 +195,7 @@ impl Device {
         known.into_iter().for_each(|id| self.call_at_takeover(id, now));
     }
 
-    /// Serves no more, and forgets all keys.
+    /// Deactivates the device and discards all session keys and pending handshakes.
     pub fn let_go(&mut self, now: Now) {
         self.serves = false;
         for id in 0..self.peers.len() {
@@ -195,7 +209,8 @@ impl Device {
         self.responses.clear();
     }
 
-    /// Ends the tunnels of such peers, forgets where they are, and says how many were up. They may come back by themselves.
+    /// Closes the tunnels of the matching peers and forgets their last known endpoints. Returns the number of
+    /// tunnels that were up. The peers may reconnect.
     pub fn clear(&mut self, matches: impl Fn(&WireGuardPeer) -> bool, now: Now) -> usize {
         let mut ended = 0;
         for id in 0..self.peers.len() {
@@ -225,14 +240,15 @@ impl Device {
         self.settle(id, now);
     }
 
-    /// After a peer's keys or its call have changed: it is found by their indexes, and its tunnel is up or down.
+    /// Updates `by_index` and the tunnel's up/down state, and queues an event if that state changed. Must be
+    /// called after a peer's keys or pending handshake change.
     fn settle(&mut self, id: PeerId, now: Now) {
         let Some(peer) = self.peers.get_mut(id).and_then(Option::as_mut) else { return };
         for index in std::mem::take(&mut peer.listed) {
             self.by_index.remove(&index);
         }
         let of_call = peer.call.as_ref().and_then(|call| call.sent.as_ref()).map(|(index, _)| *index);
-        // Another node may have drawn an index that another peer has here.
+        // An index chosen by another node may already belong to a different peer on this node.
         let is_listed = |index: &u32| *self.by_index.entry(*index).or_insert(id) == id;
         peer.listed = peer.indexes().chain(of_call).filter(is_listed).collect();
         let event = match (peer.up, peer.ends.filter(|_| peer.keys.current().is_some())) {
@@ -245,7 +261,7 @@ impl Device {
         }
     }
 
-    /// A peer needs new keys.
+    /// Starts or extends a handshake attempt for a peer that needs new keys.
     fn call(&mut self, id: PeerId, now: Now) {
         let Some(peer) = self.peer(id).filter(|peer| peer.can_be_called()) else { return };
         let call = peer.call.get_or_insert_with(|| Call::new(now));
@@ -255,7 +271,8 @@ impl Device {
         }
     }
 
-    /// A peer has keys that this node lacks.
+    /// Starts a low-priority handshake attempt for a peer whose session keys this node does not have. Does
+    /// nothing if the device is inactive or the peer has no last known endpoint.
     fn call_at_takeover(&mut self, id: PeerId, now: Now) {
         let serves = self.serves;
         let Some(peer) = self.peer(id).filter(|peer| serves && peer.ends.is_some() && peer.can_be_called())
@@ -274,7 +291,7 @@ impl Device {
         }
     }
 
-    /// Runs the timers: ten times a second is enough. `unix_ms` is the machine's clock.
+    /// Runs the timers. Ten calls per second are enough. `unix_ms` is the system's wall-clock time.
     pub fn tick(&mut self, now: Now, unix_ms: u64, wires: &mut impl Wires) {
         if !self.serves {
             return;
@@ -305,7 +322,8 @@ impl Device {
         }
     }
 
-    /// Peers with an `endpoint` that have no tunnel, or do not answer: [`Device::found`] says where they are.
+    /// Returns the peers whose configured `endpoint` needs resolving, because they have no tunnel or do not
+    /// respond. Pass the results to [`Device::found`].
     pub fn sought(&self) -> Vec<(PublicKey, Endpoint)> {
         let is_sought = |peer: &&Peer| {
             self.serves
@@ -315,7 +333,8 @@ impl Device {
         sought.filter_map(|peer| Some((peer.settings.public_key, peer.settings.endpoint.clone()?))).collect()
     }
 
-    /// That is where a peer's `endpoint` is now.
+    /// Sets the addresses to which a peer's configured `endpoint` resolves. If an address is new, a pending
+    /// handshake tries it immediately.
     pub fn found(&mut self, key: &PublicKey, places: Vec<Ends>, now: Now) {
         let Some(peer) = self.by_key.get(key).copied().and_then(|id| self.peer(id)) else { return };
         if let Some(call) =
@@ -327,27 +346,26 @@ impl Device {
         peer.places = places;
     }
 
-    /// All peers.
+    /// Returns the status of every configured peer.
     pub fn peers(&self) -> impl Iterator<Item = PeerStatus> {
         self.peers.iter().flatten().map(Peer::status)
     }
 
-    /// How many have a tunnel here.
+    /// Returns the number of peers that have a tunnel on this node.
     pub fn connected(&self) -> usize {
         self.peers.iter().flatten().filter(|peer| peer.up.is_some()).count()
     }
 
-    /// Tunnels that have begun and ended since the last call.
+    /// Removes and returns the queued tunnel up and down events.
     pub fn take_events(&mut self) -> Vec<PeerEvent> {
         std::mem::take(&mut self.events)
     }
 
-    /// Handshakes so far.
     pub fn handshakes(&self) -> HandshakeCounts {
         self.counts
     }
 
-    /// Packets and bytes from all peers, and to them.
+    /// Returns `(packets, bytes)` summed over all peers: first received, then sent.
     pub fn traffic(&self) -> [(u64, u64); 2] {
         self.traffic
     }

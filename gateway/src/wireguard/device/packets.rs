@@ -1,4 +1,5 @@
-//! What goes into tunnels, and what comes by the gateway's UDP port. With keys at hand nothing is allocated.
+//! The data path: encrypts outgoing packets and processes datagrams that arrive on the gateway's UDP port. It
+//! does not allocate while session keys are available.
 
 use super::super::call::{Call, Line};
 use super::super::load::Admission;
@@ -11,16 +12,18 @@ use crate::too_big::host_unreachable;
 use std::net::IpAddr;
 use tidegate_dataplane::time::Now;
 
-/// Packets that wait for the keys of one peer, and of all; further ones are dropped.
+/// Maximum number of packets that wait for session keys, per peer and in total. Further packets are dropped.
 const STAGED_OF_PEER_MAX: usize = 64;
 const STAGED_MAX: usize = 16_384;
-/// Responses that wait to be read; further ones are dropped, and their peers called again.
+/// Maximum number of queued handshake responses. Further responses are dropped, and the initiations are
+/// retransmitted.
 const RESPONSES_MAX: usize = 4_096;
-/// Between two errors about packets for a peer that is gone.
+/// Minimum interval between ICMP errors about packets for an unreachable peer.
 const ERROR_EVERY_MS: u64 = 10;
-/// Between two calls to where a peer may have moved: anybody who has seen a message of it can ask for one.
+/// Minimum interval between initiations to an address to which a peer may have moved. Anyone who has captured
+/// one of the peer's messages can trigger such an initiation.
 const MOVED_EVERY_MS: u64 = 1_000;
-/// Between two keepalives to a peer that has not noticed its new keys.
+/// Minimum interval between keepalives to a peer that has not switched to its new keys.
 const REMINDER_EVERY_MS: u64 = 100;
 
 fn count(traffic: &mut (u64, u64), packet: &[u8]) {
@@ -28,14 +31,15 @@ fn count(traffic: &mut (u64, u64), packet: &[u8]) {
 }
 
 impl Device {
-    /// The peer that has an address.
+    /// Returns the peer whose allowed prefixes contain the address.
     #[inline]
     fn owner(&self, address: IpAddr) -> Option<PeerId> {
         let (_, (prefix, id)) = self.by_prefix.range(..=address).next_back()?;
         prefix.contains(&address).then_some(*id)
     }
 
-    /// Sends an IP packet to the peer that has its destination; `false`: none has.
+    /// Sends an IP packet to the peer whose allowed prefixes contain its destination. Returns false if there
+    /// is no such peer. A result of true does not mean that the packet was sent: it may be queued or dropped.
     pub fn send(&mut self, packet: &[u8], now: Now, wires: &mut impl Wires) -> bool {
         let Some(id) = addresses(packet).and_then(|(_, dst)| self.owner(dst)) else { return false };
         match self.serves {
@@ -49,7 +53,7 @@ impl Device {
     fn send_to(&mut self, id: PeerId, packet: &[u8], now: Now, wires: &mut impl Wires) {
         let Some(peer) = self.peers.get_mut(id).and_then(Option::as_mut) else { return };
         if packet.len() > peer.settings.mtu.into() {
-            // The engine has not heard of a shorter `mtu` yet.
+            // The engine has not yet been updated with a reduced `mtu`.
             return wires.dropped(TunnelDrop::TooBig);
         }
         let Some((ends, message)) = peer.seal(packet, now, &mut self.sealed) else {
@@ -69,7 +73,8 @@ impl Device {
         }
     }
 
-    /// A packet waits for keys, unless its peer is gone.
+    /// Starts a handshake and queues the packet until keys are available. Drops the packet if the peer is
+    /// unreachable or the queue is full.
     #[cold]
     fn stage(&mut self, id: PeerId, packet: &[u8], now: Now, wires: &mut impl Wires) {
         self.call(id, now);
@@ -84,7 +89,8 @@ impl Device {
         }
     }
 
-    /// Drops a packet for a peer that is gone. The error goes back as if the peer had sent it: the session leads it on.
+    /// Drops a packet for an unreachable peer and replies with a rate-limited ICMP host unreachable. The
+    /// error is delivered as if the peer had sent it, so that the firewall session forwards it to the sender.
     pub(super) fn refuse(&mut self, id: PeerId, packet: &[u8], now: Now, wires: &mut impl Wires) {
         wires.dropped(TunnelDrop::NoTunnel);
         if self.peer(id).is_some_and(|peer| peer.errors.may(ERROR_EVERY_MS, now))
@@ -100,7 +106,8 @@ impl Device {
         staged
     }
 
-    /// A peer has new keys to send with: its call is over, other nodes hear of it, and what has waited leaves.
+    /// Starts using new sending keys: ends the handshake attempt, marks the peer for replication and sends
+    /// the queued packets.
     pub(super) fn begin_with_keys(&mut self, id: PeerId, now: Now, wires: &mut impl Wires) {
         if let Some(peer) = self.peer(id) {
             (peer.call, peer.unanswered_since) = (None, None);
@@ -110,7 +117,8 @@ impl Device {
         self.take_staged(id).iter().for_each(|packet| self.send_to(id, packet, now, wires));
     }
 
-    /// Takes a datagram that has come by these ends, and overwrites it. A handshake waits for [`Device::work`].
+    /// Processes a UDP datagram received on `ends`, decrypting it in place. Handshake messages are queued for
+    /// [`Device::work`].
     pub fn receive(&mut self, ends: Ends, datagram: &mut [u8], now: Now, wires: &mut impl Wires) {
         let taken = match Kind::of(datagram) {
             _ if !self.serves => Err(TunnelDrop::NoKeys),
@@ -165,8 +173,9 @@ impl Device {
         Ok(())
     }
 
-    /// A message names keys that another node had. Nobody can tell whether the peer has sent it, so it moves nothing: only
-    /// the answer to a call there does.
+    /// Handles a data message for keys that another node held, by sending a keepalive or starting a
+    /// handshake. The message cannot be authenticated, so it does not change the peer's endpoint. Only a
+    /// valid response to an initiation sent to the new address does.
     #[cold]
     fn remind(&mut self, id: PeerId, (ends, index): (Ends, u32), now: Now, wires: &mut impl Wires) {
         let Some(peer) = self.peer(id).filter(|peer| peer.inherited.contains(&index) && peer.can_be_called())
@@ -174,7 +183,7 @@ impl Device {
             return;
         };
         if peer.call.is_none() && peer.keys.sending(now).is_some() {
-            // The first message with the new keys is lost, or still on its way.
+            // The first message with the new keys was lost or is still in flight.
             if peer.reminders.may(REMINDER_EVERY_MS, now) {
                 self.keep_alive(id, now, wires);
             }
@@ -210,7 +219,8 @@ impl Device {
         Err(TunnelDrop::UnderLoad)
     }
 
-    /// Needs no cookie, however many come: it names a call of ours.
+    /// Queues a handshake response. No cookie is required even under load, because the response must carry
+    /// the index of a pending initiation.
     fn take_response(&mut self, ends: Ends, message: &[u8]) -> Result<(), TunnelDrop> {
         self.called(index(message, 1)).ok_or(TunnelDrop::NoKeys)?;
         if !self.macs.has_mac1(message) {
@@ -223,7 +233,7 @@ impl Device {
         Ok(())
     }
 
-    /// The peer whose last initiation has that index.
+    /// Returns the peer whose latest outgoing initiation has the given sender index.
     pub(super) fn called(&self, index: u32) -> Option<PeerId> {
         let id = *self.by_index.get(&index)?;
         let (sent, _) = self.peers.get(id)?.as_ref()?.call.as_ref()?.sent.as_ref()?;
