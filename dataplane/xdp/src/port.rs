@@ -1,7 +1,7 @@
-//! Which interface a port is, and what the rest needs to know of it.
+//! Finds the network interface of a `[[port]]` entry and reads its properties.
 //!
-//! A container's interfaces are not named in the order of its configuration, so a port is selected
-//! by name, by one of its addresses, or by the prefix that an address of it lies in.
+//! A container's interfaces are not named in configuration order, so an interface can be selected by name, by
+//! one of its addresses, or by a prefix that contains one of its addresses.
 
 use crate::area::HEADROOM;
 use crate::error::PortError;
@@ -13,21 +13,20 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use tidegate_dataplane::route::PortId;
 
-/// How the configuration names a port's interface.
+/// The way in which the configuration identifies an interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PortSelector {
-    /// By name.
     Name(String),
-    /// By an address of it.
+    /// The interface that has this address.
     Address(IpAddr),
-    /// By a prefix that exactly one interface has an address in.
+    /// The interface that has an address in this prefix. Exactly one interface must match.
     Prefix(IpNet),
 }
 
 impl FromStr for PortSelector {
     type Err = std::convert::Infallible;
 
-    /// `10.0.0.1`, `10.0.0.0/24`, or a name.
+    /// Parses an address (`10.0.0.1`) or a prefix (`10.0.0.0/24`). Any other text is an interface name.
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         Ok(if let Ok(address) = text.parse() {
             PortSelector::Address(address)
@@ -49,12 +48,10 @@ impl std::fmt::Display for PortSelector {
     }
 }
 
-/// A port, as configured.
+/// The configuration of one `[[port]]` entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PortSpec {
-    /// Its number.
     pub id: PortId,
-    /// Its interface.
     pub selector: PortSelector,
 }
 
@@ -63,37 +60,33 @@ pub struct PortSpec {
 pub struct LinkState {
     /// The interface is administratively up and has carrier.
     pub is_up: bool,
-    /// How often the carrier has come or gone. This reveals a flap between two checks.
+    /// Number of carrier transitions. This reveals a flap between two checks.
     pub carrier_changes: u32,
 }
 
-/// An interface that can be a port, as it was when asked.
+/// A snapshot of an Ethernet interface that is suitable for a `[[port]]` entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CandidatePort {
-    /// Kernel's number; a new one when the interface is made again.
+    /// The kernel's interface index, which changes if the interface is recreated.
     pub ifindex: u32,
-    /// Name.
     pub name: String,
-    /// MAC address.
     pub mac: [u8; 6],
-    /// MTU in bytes.
     pub mtu: u32,
     /// Administratively up.
     pub up: bool,
-    /// The state of its link.
     pub link: LinkState,
     /// Receive queues in use.
     pub rx_queues: u32,
     /// Transmit queues in use.
     pub tx_queues: u32,
-    /// `veth`, ...; `None` for hardware.
+    /// The link kind, such as `veth`, or `None` for a physical NIC.
     pub kind: Option<String>,
-    /// Of a VLAN interface: whose frames it has.
+    /// The parent and VLAN id, if this is a VLAN interface.
     pub vlan: Option<Vlan>,
 }
 
 impl CandidatePort {
-    /// Finds a port's interface in this network namespace.
+    /// Finds the one interface in this network namespace that matches the selector.
     pub fn find(selector: &PortSelector) -> Result<CandidatePort, PortError> {
         let links = netlink::links()
             .map_err(|source| PortError::Kernel { what: "cannot list interfaces".into(), source })?;
@@ -149,7 +142,7 @@ impl CandidatePort {
         })
     }
 
-    /// The interface with this number.
+    /// Reads the current state of the interface with this ifindex.
     pub(crate) fn at(ifindex: u32) -> Result<CandidatePort, PortError> {
         let link = netlink::link(ifindex).map_err(|source| PortError::Kernel {
             what: "cannot read the state of an interface".into(),
@@ -161,7 +154,8 @@ impl CandidatePort {
         )
     }
 
-    /// Whether its largest packet fits into a frame, with a tag of `tag` bytes.
+    /// Checks that an MTU-sized packet, with its Ethernet header and a VLAN tag of `tag` bytes, fits in a
+    /// packet buffer.
     pub(crate) fn check_mtu(&self, frame_bytes: u32, tag: u32) -> Result<(), PortError> {
         let fits = frame_bytes - HEADROOM as u32 - 14 - tag;
         if self.mtu <= fits {
@@ -187,7 +181,7 @@ fn stack_tx_queues(link: &Interface) -> Option<u32> {
 
 #[cfg(test)]
 impl CandidatePort {
-    /// An interface that is not there.
+    /// Returns a fictitious interface for tests.
     pub(crate) fn example(kind: Option<&str>) -> CandidatePort {
         CandidatePort {
             ifindex: 1,
@@ -208,7 +202,7 @@ impl CandidatePort {
 mod tests {
     use super::*;
 
-    // Red when a prefix or an address is taken for a name, or the other way round.
+    // Fails if an address, a prefix or a name is parsed as the wrong kind of selector.
     #[test]
     fn selectors_are_told_apart() {
         let of = |text: &str| text.parse::<PortSelector>().unwrap();
@@ -217,7 +211,7 @@ mod tests {
         assert_eq!(of("fd00::/64"), PortSelector::Prefix("fd00::/64".parse().unwrap()));
     }
 
-    // Red when the loopback is taken for a port, or a missing interface is not said by its selector.
+    // Fails if the loopback interface is accepted, or the error for a missing interface omits the selector.
     #[test]
     fn unusable_interfaces_are_refused_by_name() {
         let e = CandidatePort::find(&PortSelector::Name("lo".into())).unwrap_err();
@@ -226,7 +220,7 @@ mod tests {
         assert!(e.to_string().contains("203.0.113.0/24"), "{e}");
     }
 
-    // Red when a packet could be larger than a frame: the kernel would drop it without a word.
+    // Fails if an MTU too large for a packet buffer is accepted. The kernel would silently drop such packets.
     #[test]
     fn an_mtu_beyond_a_frame_is_refused() {
         let info = CandidatePort { mtu: 1779, ..CandidatePort::example(None) };

@@ -1,18 +1,18 @@
-//! The ports of a node: opening, closing and opening again at run time, while packets flow.
+//! Opens, closes and reopens a node's interfaces at run time, while packets flow.
 //!
-//! Sockets are made and closed here, in the caller's thread (closing one waits for the kernel), and
-//! moved to the workers by command. Queue `q` of every port goes to worker `q % workers`; a worker
-//! without a transmit queue of a port sends through one that has it.
+//! Sockets are created and closed in the caller's thread, because closing one blocks in the kernel, and are
+//! handed to the workers by command. Queue `q` of each interface goes to worker `q % workers`. A worker that
+//! has no transmit queue on an interface sends through a worker that has one.
 //!
-//! After the last port of a device is closed, all frames are counted: each must be found once.
+//! After the last port on a device is closed, a frame audit checks that every frame is found exactly once.
+//! Reading statistics never waits for these operations.
 //!
-//! Who reads the ports' numbers waits for none of that.
+//! A port is a `[[port]]` entry, and its device is the interface that has the XDP program and the sockets.
+//! The device is the port's own interface, or the parent of a VLAN interface if VLAN tags are visible on the
+//! parent. All ports on a device share its program and sockets. See [`devices`].
 //!
-//! A port is on a device: its interface, or for a VLAN's interface the parent, if frames are seen there with their tags.
-//! All ports of a device share its program and its sockets. See [`devices`].
-//!
-//! `care` checks open ports periodically, with the help of `health` (symptoms of not forwarding) and `recovery` (limits on
-//! repairs). `queues` binds the sockets.
+//! `care` checks open ports periodically, using `health` (symptoms of forwarding failure) and `recovery`
+//! (limits on repairs). `queues` binds the sockets.
 
 mod care;
 mod counted;
@@ -65,43 +65,44 @@ pub struct PortSettings {
 struct OpenPort {
     info: CandidatePort,
     segment: PortSegment,
-    /// While it receives the frames of all groups (J13).
+    /// The socket that keeps the interface in all-multicast mode, if that is enabled (J13).
     groups: Option<OwnedFd>,
-    /// What has joined the groups in which hosts ask for the virtual addresses behind it.
+    /// The socket that has joined the solicited-node multicast groups of the interface's virtual addresses.
     solicited: Option<UdpSocket>,
 }
 
 struct PortTable {
     open: BTreeMap<PortId, OpenPort>,
-    /// By the numbers of their interfaces. Each has a port.
+    /// Keyed by ifindex. Each device serves at least one port.
     devices: BTreeMap<u32, Device>,
     /// The repair history of each interface, by index. It is kept when reopening the interface fails.
     recovery: BTreeMap<u32, Recovery>,
     local: BTreeSet<IpAddr>,
-    /// Whether translated flows have these, too.
+    /// True if NAT also translates to the addresses in `local`.
     shares_local: bool,
-    /// Virtual addresses by port, whether it is open or not.
+    /// The virtual addresses of each port, including ports that are not open.
     behind: BTreeMap<PortId, BTreeSet<IpAddr>>,
     express: ExpressPorts,
 }
 
-/// Opens and closes AF_XDP ports for a set of workers. Calls block (a close for some tens of
-/// milliseconds): from an async runtime, call them on a blocking thread.
+/// Opens and closes AF_XDP interfaces for a set of workers. Calls block (closing takes tens of milliseconds),
+/// so an async runtime must make them on a blocking thread.
 pub struct OpenPorts<P: Pipeline> {
     workers: Arc<Workers<P, PortQueue>>,
     settings: PortSettings,
-    /// Held while a port is opened or closed, which may take long.
+    /// Locked while a port is opened or closed, which can take a long time.
     table: Mutex<PortTable>,
-    /// Every port that was ever open. Held for moments only.
+    /// Counters of every port that has ever been open. Locked only briefly.
     counted: Mutex<BTreeMap<PortId, Counted>>,
-    /// Programs for the next devices.
+    /// Programs that `prepare` has loaded for devices that are not open yet.
     loaded: Mutex<Vec<Program>>,
-    /// What the express lane loses, where the kernel tells.
+    /// Counters of fast-path transmit drops, if the kernel can report them.
     losses: Option<Mutex<LaneLosses>>,
 }
 
 impl<P: Pipeline> OpenPorts<P> {
-    /// No port yet. `express`: the express lane, or why there is none.
+    /// Creates an instance with no open ports. `express` holds the maps of the XDP fast path, or the reason
+    /// that the fast path is unavailable.
     pub fn new(
         workers: Arc<Workers<P, PortQueue>>,
         settings: PortSettings,
@@ -136,16 +137,17 @@ impl<P: Pipeline> OpenPorts<P> {
         }
     }
 
-    /// Loads a program for a device that is opened later. The kernel checks it for longer than all else takes: several may be
-    /// loaded at once, while ports can only be opened one after the other.
+    /// Preloads an XDP program for a device that will be opened later. BPF verification is the slowest part
+    /// of opening a port, and can run in parallel here, whereas ports are opened one at a time.
     pub fn prepare(&self) -> Result<(), PortError> {
         let program = Program::load(&BTreeSet::new())?;
         self.loaded().push(program);
         Ok(())
     }
 
-    /// Opens a port: the program of its device (a leftover of ours is replaced), then a socket for each receive
-    /// queue. The interface may be down; it is ready once it comes up.
+    /// Opens a port. Unless its device is already open, attaches the XDP program, replacing one left by an
+    /// earlier run, and binds a socket to each receive queue. The interface may be down, and starts working
+    /// when it comes up.
     pub fn open(&self, spec: &PortSpec) -> Result<CandidatePort, PortError> {
         let mut table = self.table();
         let mut info = CandidatePort::find(&spec.selector)?;
@@ -158,7 +160,7 @@ impl<P: Pipeline> OpenPorts<P> {
         self.settings.rings.check()?;
         let segment = self.device_of(&mut table, &info)?;
         self.connect(&table, spec.id, segment)?;
-        // Without the groups a port still forwards, and IPv4 hosts find their gateway.
+        // Failure is not fatal: the interface still forwards, and IPv4 hosts can still resolve their gateway.
         let behind = table.behind.get(&spec.id).cloned().unwrap_or_default();
         let solicited = join(&info, &behind).unwrap_or_else(|error| {
             tracing::error!(
@@ -183,11 +185,13 @@ impl<P: Pipeline> OpenPorts<P> {
         Ok(info)
     }
 
-    /// Closes a port. With the last one of a device all its frames come back; the program stays on the interface, if
-    /// there still is one, and drops transit. Whether the port was open.
+    /// Closes a port, and returns true if it was open. Closing the last port on a device reclaims all the
+    /// device's frames. The XDP program stays attached, if the interface still exists, and drops transit
+    /// traffic.
     ///
     /// # Panics
-    /// When a frame exists twice: going on would mix packets of different flows.
+    /// Panics if the audit finds a duplicated frame, because continuing would mix packets from different
+    /// flows.
     pub fn close(&self, port: PortId) -> Result<bool, WorkerError> {
         let mut table = self.table();
         self.leave_express(&mut table, port);
@@ -213,7 +217,8 @@ impl<P: Pipeline> OpenPorts<P> {
         if audit.is_whole() { Ok(true) } else { Err(WorkerError::Audit(audit)) }
     }
 
-    /// Says whether an open port receives frames to all groups, whatever its kernel wants itself (J13). Closing it ends that.
+    /// Enables or disables all-multicast mode on an open interface, regardless of the groups that the kernel
+    /// has joined (J13). Closing the port disables the mode.
     pub fn receive_groups(&self, port: PortId, receive: bool) -> Result<(), PortError> {
         let mut table = self.table();
         let Some(open) = table.open.get_mut(&port).filter(|open| open.groups.is_some() != receive) else {
@@ -229,17 +234,18 @@ impl<P: Pipeline> OpenPorts<P> {
         Ok(())
     }
 
-    /// What is open.
+    /// Returns the open ports, each with its interface as it was when opened.
     pub fn list(&self) -> BTreeMap<PortId, CandidatePort> {
         self.table().open.iter().map(|(id, open)| (*id, open.info.clone())).collect()
     }
 
-    /// Whether a port is open, and its program is still the one on the interface.
+    /// Returns true if the port is open and its XDP program is still attached.
     pub fn is_sound(&self, port: PortId) -> bool {
         self.table().device(port).is_some_and(Device::is_sound)
     }
 
-    /// Whether frames of other VLANs can be told from those of an open port. If not, they pass for its own.
+    /// Returns false if the port is open and VLAN tags are not visible on it, so that frames of other VLANs
+    /// are mistaken for its own traffic.
     pub fn sees_vlans(&self, port: PortId) -> bool {
         self.table().device(port).is_none_or(|device| device.program.sees_tags())
     }
@@ -262,7 +268,8 @@ impl<P: Pipeline> OpenPorts<P> {
         generic.into_iter().chain(copy).collect()
     }
 
-    /// Tells all programs the addresses of this node: what they pass to the kernel.
+    /// Sets the node's own addresses in all XDP programs, which pass packets for these addresses to the
+    /// kernel.
     pub fn set_local_addresses(&self, addresses: BTreeSet<IpAddr>) -> Result<(), PortError> {
         let mut table = self.table();
         for device in table.devices.values_mut() {
@@ -272,19 +279,19 @@ impl<P: Pipeline> OpenPorts<P> {
         Ok(())
     }
 
-    /// Says whether translated flows have addresses of this node, too: what comes there for none of its programs goes to the
-    /// workers then.
+    /// Sets whether NAT also translates to the node's own addresses. If so, packets for these addresses go to
+    /// the workers unless a local socket expects them.
     pub fn share_local_addresses(&self, shares: bool) -> Result<(), PortError> {
         let mut table = self.table();
         table.shares_local = shares;
         table.devices.values_mut().try_for_each(|device| device.program.share_local(shares))
     }
 
-    /// Replaces the virtual addresses, by the port behind which hosts use them: what asks for them there goes to the
-    /// workers, and not to the kernel. It is so for ports that open later, too. `ff02::2` among a port's addresses: router
-    /// solicitations go there as well.
+    /// Replaces the virtual addresses of all ports, including ports that are opened later. ARP and neighbour
+    /// discovery for a port's virtual addresses go to the workers instead of the kernel. If the addresses
+    /// include `ff02::2`, router solicitations also go to the workers.
     ///
-    /// A port that fails does not keep others from theirs; the first error is returned.
+    /// A failure on one port does not stop the others from being updated. The first error is returned.
     pub fn set_virtual_addresses(
         &self,
         addresses: BTreeMap<PortId, BTreeSet<IpAddr>>,
@@ -299,7 +306,8 @@ impl<P: Pipeline> OpenPorts<P> {
         let PortTable { open, behind, .. } = &mut *table;
         for (id, open) in open {
             match join(&open.info, &behind.get(id).cloned().unwrap_or_default()) {
-                // The new socket is a member before the old one leaves.
+                // The new socket joins the groups before the old socket leaves them, so membership is not
+                // interrupted.
                 Ok(socket) => open.solicited = socket,
                 Err(error) => result = result.and(Err(error)),
             }
@@ -307,7 +315,8 @@ impl<P: Pipeline> OpenPorts<P> {
         result
     }
 
-    /// Numbers of every port that was ever open, by what the workers have published.
+    /// Returns the counters of every port that has ever been open, using the statistics that the workers have
+    /// published.
     pub fn stats(&self, published: &[Arc<Published<P::Figures>>]) -> BTreeMap<PortId, PortStats> {
         let mut ports: BTreeMap<PortId, PortStats> = BTreeMap::new();
         for (id, counted) in &*self.counted() {
@@ -325,7 +334,6 @@ impl<P: Pipeline> OpenPorts<P> {
         ports
     }
 
-    /// The workers that it serves.
     pub fn workers(&self) -> &Arc<Workers<P, PortQueue>> {
         &self.workers
     }
@@ -346,7 +354,8 @@ impl<P: Pipeline> OpenPorts<P> {
         self.counted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What a device's program counts stands at one of its ports: the one without a VLAN, else that of the lowest.
+    /// Attributes each XDP program's counters to one port on its device: the untagged port, or else the one
+    /// with the lowest VLAN id.
     fn count_programs(&self, table: &PortTable) {
         let at_port = |(index, device): (&u32, &Device)| {
             let on_it = table.open.iter().filter(|(_, open)| open.segment.device == *index);
@@ -357,8 +366,9 @@ impl<P: Pipeline> OpenPorts<P> {
     }
 }
 
-/// Joins the groups in which hosts ask for these addresses. The XDP program sees the frames in any case, but an interface
-/// and a switch with MLD snooping deliver only what somebody has joined (RFC 4861 section 7.2.1).
+/// Joins the solicited-node multicast groups of `addresses`, and returns the socket that holds the
+/// memberships. The XDP program sees every frame that is received, but NICs and switches with MLD snooping
+/// deliver only joined groups (RFC 4861 section 7.2.1).
 fn join(port: &CandidatePort, addresses: &BTreeSet<IpAddr>) -> Result<Option<UdpSocket>, PortError> {
     let groups: BTreeSet<Ipv6Addr> = addresses.iter().filter_map(solicited_group).collect();
     if groups.is_empty() {
@@ -375,7 +385,8 @@ fn join(port: &CandidatePort, addresses: &BTreeSet<IpAddr>) -> Result<Option<Udp
     Ok(Some(socket))
 }
 
-/// The solicited-node group of an address (RFC 4291 section 2.7.1); a group is its own.
+/// Returns the solicited-node group of an IPv6 address (RFC 4291 section 2.7.1). A multicast address is
+/// returned unchanged, and an IPv4 address gives `None`.
 fn solicited_group(address: &IpAddr) -> Option<Ipv6Addr> {
     match address {
         IpAddr::V4(_) => None,
@@ -387,8 +398,8 @@ fn solicited_group(address: &IpAddr) -> Option<Ipv6Addr> {
     }
 }
 
-/// Sockets of the worker that gets most of them when these ports are open: one for each queue. A port whose interface is not
-/// there counts as one with a single queue.
+/// Returns the largest number of sockets that one worker gets when these ports are open, with one socket per
+/// receive queue. A missing interface counts as one queue.
 pub fn sockets_per_worker(ports: &[PortSelector], workers: u16) -> u32 {
     let mut devices: BTreeMap<u32, u32> = BTreeMap::new();
     let mut missing = 0;
@@ -397,7 +408,7 @@ pub fn sockets_per_worker(ports: &[PortSelector], workers: u16) -> u32 {
             missing += 1;
             continue;
         };
-        // VLANs share their parent's queues, if it shows their tags.
+        // VLAN interfaces share their parent's queues if VLAN tags are visible on the parent.
         let parent = info.vlan.and_then(|vlan| CandidatePort::at(vlan.parent).ok());
         let device = parent.filter(|parent| !program::hides_tags(parent)).unwrap_or(info);
         devices.insert(device.ifindex, device.rx_queues.min(QUEUES_MAX));
@@ -409,7 +420,8 @@ pub fn sockets_per_worker(ports: &[PortSelector], workers: u16) -> u32 {
 mod tests {
     use super::*;
 
-    // Red when a port joins another group than the one in which hosts ask (the example of RFC 4291 section 2.7.1).
+    // Fails if the solicited-node group is computed incorrectly. Uses the example from RFC 4291 section
+    // 2.7.1.
     #[test]
     fn hosts_ask_in_the_solicited_node_group() {
         let group = |address: &str| solicited_group(&address.parse().unwrap()).map(|group| group.to_string());

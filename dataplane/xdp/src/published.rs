@@ -1,8 +1,8 @@
-//! What each worker says of itself, for whoever looks.
+//! The statistics that each worker publishes.
 //!
-//! A worker publishes its numbers every [`PUBLISH_MS`] at the end of a pass, whether anybody reads them or not. Reading
-//! takes no lock and asks no worker: however often it is done, no packet waits for it, and a worker that stands still
-//! can be read too.
+//! A worker publishes every [`PUBLISH_MS`], at the end of a pass, whether or not there are readers. Reading
+//! takes no lock and does not involve the worker, so it never delays packets and also works while the worker
+//! is stalled.
 
 use crate::stats::{QueueReport, QueueStats, SocketState, WorkerStats};
 use arc_swap::ArcSwap;
@@ -10,27 +10,26 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tidegate_dataplane::route::PortId;
 
-/// Between two publications. An idle worker wakes more often than that for its sweep. Each costs a copy of the counters
-/// and a system call for each queue.
+/// Interval between publications. An idle worker already wakes more often than this for its sweep. Each
+/// publication costs a copy of the counters and one system call per queue.
 pub const PUBLISH_MS: u64 = 20;
 
-/// One worker's numbers, all of the same moment: the end of a pass.
+/// A consistent snapshot of one worker's statistics, taken at the end of a pass.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Published<F> {
-    /// How often it has published: 0 before its first pass. A number that has grown since a moment says that all that
-    /// happened in this worker before that moment is in here.
+    /// Number of publications so far, or 0 before the first pass. If the number has increased since some
+    /// point in time, the snapshot includes everything that the worker did before that point.
     pub times: u64,
-    /// Its own numbers.
     pub stats: WorkerStats,
-    /// Its open queues.
+    /// Counters of the open queues.
     pub queues: Vec<QueueReport>,
-    /// Its AF_XDP sockets, by interface index and queue.
+    /// State of the AF_XDP sockets, keyed by ifindex and queue.
     pub sockets: BTreeMap<(u32, u32), SocketState>,
-    /// What its closed queues had counted, by port.
+    /// Accumulated counters of the closed queues, by port.
     pub closed: BTreeMap<PortId, QueueStats>,
-    /// What its pipeline says.
+    /// The pipeline's statistics.
     pub pipeline: F,
 }
 
-/// Where a worker publishes.
+/// The shared cell that holds a worker's latest snapshot.
 pub(crate) type Board<F> = Arc<ArcSwap<Published<F>>>;

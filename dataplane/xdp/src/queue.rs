@@ -1,4 +1,4 @@
-//! A queue of a port of either kind.
+//! A queue type that covers both AF_XDP sockets and in-process ports.
 
 use crate::area::PortFrame;
 use crate::io::{Batch, PacketIo};
@@ -7,11 +7,11 @@ use crate::socket::XskQueue;
 use crate::stats::{QueueStats, SocketState};
 use std::os::fd::RawFd;
 
-/// What a node's workers receive from and send by.
+/// A queue on which a worker receives and transmits.
 pub enum PortQueue {
-    /// An AF_XDP socket of a device.
+    /// An AF_XDP socket on a network interface.
     Device(XskQueue),
-    /// A port whose far end is in this process.
+    /// A queue of an in-process port.
     Process(ProcessQueue),
 }
 

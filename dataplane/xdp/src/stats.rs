@@ -1,8 +1,9 @@
-//! Every number that this crate counts, in one place.
+//! All counters of this crate.
 
 use tidegate_dataplane::route::PortId;
 
-/// One queue of one port, since its socket was opened; a [`PortStats`] goes on over port flaps.
+/// Counters of one interface queue since its socket was opened. [`PortStats`] accumulates them across
+/// reopens.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct QueueStats {
     /// Frames received.
@@ -13,31 +14,34 @@ pub struct QueueStats {
     pub tx_packets: u64,
     /// Bytes given to the transmit ring, Ethernet headers included.
     pub tx_bytes: u64,
-    /// Those of the frames that left by a multiplier.
+    /// The part of `tx_packets` that was sent by XDP batch transmit.
     pub tx_multiplied: u64,
     /// Frames that found the transmit ring full (dropped as `transmit_full`).
     pub tx_full: u64,
-    /// Times that the kernel found nothing in the fill ring (`rx_fill_ring_empty_descs`).
+    /// Number of times that the kernel found the fill ring empty (`rx_fill_ring_empty_descs`).
     pub fill_empty: u64,
     /// Frames that the kernel dropped because the receive ring was full (`rx_ring_full`).
     pub rx_ring_full: u64,
-    /// Frames that the kernel dropped for any other reason: it had no free packet buffer (`rx_dropped`).
+    /// Frames that the kernel dropped for another reason, such as having no free packet buffer
+    /// (`rx_dropped`).
     pub kernel_dropped: u64,
-    /// Descriptors that the kernel refused (`rx_invalid_descs + tx_invalid_descs`): always 0, or a bug.
+    /// Descriptors that the kernel rejected (`rx_invalid_descs + tx_invalid_descs`). A nonzero value
+    /// indicates a bug.
     pub invalid_descriptors: u64,
-    /// Frames that a ring named although the kernel did not have them: always 0, or a bug.
+    /// Frames that a ring returned although they were not lent to the kernel. A nonzero value indicates a
+    /// bug.
     pub ledger_refused: u64,
-    /// Kicks that failed for another reason than a full queue or a device that is down or gone.
+    /// Kicks that failed for a reason other than a full queue or an interface that is down or deleted.
     pub kick_errors: u64,
 }
 
 impl QueueStats {
-    /// Adds another queue's numbers.
+    /// Adds another queue's counters.
     pub fn add(&mut self, other: &QueueStats) {
         self.with(other, |mine, theirs| mine.wrapping_add(theirs));
     }
 
-    /// Takes away what is counted elsewhere.
+    /// Subtracts counts that are attributed elsewhere, saturating at zero.
     pub(crate) fn subtract(&mut self, other: &QueueStats) {
         self.with(other, |mine, theirs| mine.saturating_sub(theirs));
     }
@@ -77,16 +81,14 @@ impl QueueStats {
     }
 }
 
-/// One queue of one port, and the worker that serves it.
+/// The counters of one interface queue, with the worker that serves the queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct QueueReport {
-    /// Port.
     pub port: PortId,
-    /// Receive queue.
+    /// Index of the receive queue.
     pub queue: u32,
-    /// Worker.
     pub worker: u16,
-    /// Its counters, earlier sockets of the same port and worker not included.
+    /// Counters of the current socket only, excluding earlier sockets of the same port and worker.
     pub stats: QueueStats,
 }
 
@@ -107,76 +109,76 @@ pub struct SocketState {
     pub tx_failures: u64,
 }
 
-/// One worker.
+/// The counters and gauges of one worker.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WorkerStats {
-    /// Its number.
     pub worker: u16,
-    /// Passes through its loop: a worker whose number stands still is stuck.
+    /// Number of passes through the worker loop. If it stops increasing, the worker is stuck.
     pub heartbeat: u64,
     /// Batches given to the engine.
     pub batches: u64,
-    /// Times that it slept in poll.
+    /// Number of times that the worker slept in `poll`.
     pub sleeps: u64,
-    /// Frames handed to another worker.
+    /// Frames handed over to another worker.
     pub handover_out: u64,
-    /// Frames taken from another worker.
+    /// Frames received from another worker.
     pub handover_in: u64,
     /// Frames dropped because the ring to the other worker was full.
     pub handover_full: u64,
-    /// Frames that another worker asked it to send from a queue that only it has.
+    /// Frames sent on behalf of workers that have no transmit queue on the interface.
     pub transmit_for_others: u64,
-    /// Frames waiting for a neighbour.
+    /// Frames now waiting for neighbour resolution.
     pub held: u64,
-    /// Frames waiting for the first fragment of their datagram.
+    /// Frames now waiting for the first fragment of their datagram.
     pub held_fragments: u64,
-    /// Frames in its pool.
+    /// Frames now in the worker's pool.
     pub frames_free: u64,
-    /// Frames that its sockets have.
+    /// Frames that the worker's sockets now hold.
     pub frames_lent: u64,
-    /// Packets of the engine's own that found no free frame or no place in a transmit ring.
+    /// Packets generated by the engine that were dropped because no frame was free or a transmit ring was
+    /// full.
     pub outbox_dropped: u64,
-    /// Events that did not fit into the channel to the control side.
+    /// Events dropped because the channel to the control plane was full.
     pub events_left_out: u64,
-    /// Times that its pool was empty while a fill ring wanted frames.
+    /// Number of times that the pool was empty while a fill ring needed frames.
     pub pool_empty: u64,
-    /// Commands carried out.
+    /// Commands executed.
     pub commands: u64,
 }
 
-/// One port, summed over its queues and over every socket that it has had.
+/// The counters of one port, summed over all queues and all sockets that it has ever had.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PortStats {
-    /// Sum over queues and time.
+    /// The sum of the counters of all current and closed queues.
     pub total: QueueStats,
-    /// What the XDP programs on it counted.
+    /// The sum of the counters of the port's XDP programs.
     pub program: ProgramStats,
-    /// Times that it was opened.
+    /// Number of times that the port was opened.
     pub opened: u64,
-    /// Times that its XDP program was put back after somebody had taken it off.
+    /// Number of times that the XDP program was reattached after it had been removed externally.
     pub program_put_back: u64,
-    /// Packets of the express lane that it did not take.
+    /// Packets that the XDP fast path redirected to this interface and that the interface dropped.
     pub express_lost: u64,
 }
 
-/// What the XDP program counted.
+/// The XDP program's frame counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ProgramStats {
     /// Passed to the kernel: destination is an address of this node.
     pub pass_local: u64,
     /// Passed to the kernel: ARP.
     pub pass_arp: u64,
-    /// Passed to the kernel: link-local scope, neighbour discovery among it.
+    /// Passed to the kernel: link-local scope, including neighbour discovery.
     pub pass_link_local: u64,
     /// Passed to the kernel: LLDP, LACP, spanning tree, IS-IS.
     pub pass_link_control: u64,
-    /// Larger than a packet buffer, and left to the kernel to be cut.
+    /// Passed to the kernel for GSO segmentation, because the frame may hold several packets.
     pub pass_to_cut: u64,
-    /// Dropped: transit, and no socket bound.
+    /// Dropped: transit traffic on a queue with no bound socket.
     pub drop_no_socket: u64,
-    /// Dropped: larger than a packet buffer, and not to be cut.
+    /// Dropped: larger than a packet buffer, and could not be segmented.
     pub drop_too_large: u64,
-    /// Dropped: received by another device than the one that the sockets are bound to.
+    /// Dropped: received on an interface other than the one to which the sockets are bound.
     pub drop_other_device: u64,
 }
 
@@ -186,12 +188,12 @@ impl ProgramStats {
         self.pass_local + self.pass_arp + self.pass_link_local + self.pass_link_control + self.pass_to_cut
     }
 
-    /// Adds what another program counted.
+    /// Adds another program's counters.
     pub(crate) fn add(&mut self, other: &ProgramStats) {
         self.with(other, u64::saturating_add);
     }
 
-    /// Takes away what stands elsewhere.
+    /// Subtracts counts that are attributed elsewhere, saturating at zero.
     pub(crate) fn subtract(&mut self, other: &ProgramStats) {
         self.with(other, u64::saturating_sub);
     }
@@ -223,27 +225,27 @@ impl ProgramStats {
     }
 }
 
-/// Where all frames are, counted while every worker stood still.
+/// The result of a frame audit: the locations of all frames, counted while every worker was paused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FrameAudit {
-    /// Frames that were made.
+    /// Frames allocated.
     pub total: u32,
-    /// Different frames that were found.
+    /// Distinct frames found. The sum of `free`, `lent`, `in_rings` and `held`.
     pub found: u32,
-    /// Frames that were found a second time: always 0, or memory is shared that must not be.
+    /// Frames found more than once. A nonzero value means that a packet buffer has two owners.
     pub duplicates: u32,
-    /// Of those found: in pools.
+    /// Frames in the workers' pools.
     pub free: u32,
-    /// Of those found: lent to the kernel or staged.
+    /// Frames lent to the kernel or staged for transmission.
     pub lent: u32,
-    /// Of those found: in rings between workers.
+    /// Frames in the handover rings between workers.
     pub in_rings: u32,
-    /// Of those found: waiting for a neighbour or a first fragment.
+    /// Frames waiting for neighbour resolution or a first fragment.
     pub held: u32,
 }
 
 impl FrameAudit {
-    /// Whether every frame was found once.
+    /// Returns true if every frame was found exactly once.
     pub fn is_whole(&self) -> bool {
         self.found == self.total && self.duplicates == 0
     }

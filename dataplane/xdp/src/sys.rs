@@ -1,4 +1,4 @@
-//! System calls that the standard library does not have, each behind a safe function.
+//! Safe wrappers for system calls that the standard library does not provide.
 
 use aya_obj::generated::bpf_insn;
 use rustix::event::{EventfdFlags, eventfd};
@@ -13,7 +13,7 @@ const SOL_XDP: libc::c_int = 283;
 const XDP_STATISTICS: libc::c_int = 7;
 const XDP_MAX_TX_SKB_BUDGET: libc::c_int = 9;
 
-/// Wakes a worker that sleeps in poll.
+/// An eventfd for waking a worker that sleeps in `poll`.
 #[derive(Debug)]
 pub(crate) struct EventFd(OwnedFd);
 
@@ -26,21 +26,21 @@ impl EventFd {
         self.0.as_raw_fd()
     }
 
-    /// Makes it readable. A full counter is readable already, so no error matters.
+    /// Makes the eventfd readable. Errors are ignored, because a full counter is already readable.
     pub(crate) fn wake(&self) {
         let _ = rustix::io::write(&self.0, &1u64.to_ne_bytes());
     }
 
-    /// Makes it unreadable again.
+    /// Resets the eventfd, so that it is no longer readable.
     pub(crate) fn clear(&self) {
         let _ = rustix::io::read(&self.0, &mut [0_u8; 8]);
     }
 }
 
-/// Bytes given to a TCP connection that the machine at its other end has not acknowledged.
+/// Returns the number of bytes written to a TCP connection that the remote host has not acknowledged.
 pub fn unacknowledged_bytes(connection: &impl AsFd) -> io::Result<u32> {
     let mut bytes: libc::c_int = 0;
-    // SAFETY: the pointer is to a writable `int`, which is what this request gives.
+    // SAFETY: the pointer refers to a writable `int`, which is the type that `TIOCOUTQ` writes.
     let ret = unsafe {
         libc::ioctl(connection.as_fd().as_raw_fd(), libc::TIOCOUTQ, std::ptr::from_mut(&mut bytes))
     };
@@ -64,7 +64,7 @@ pub(crate) fn bind_packet_socket(socket: &OwnedFd, ifindex: u32, protocol: u16) 
         sll_addr: [0; 8],
     };
     let length = size_of::<libc::sockaddr_ll>() as libc::socklen_t;
-    // SAFETY: the pointer is to a whole `sockaddr_ll`, and the length says so.
+    // SAFETY: the pointer refers to an initialized `sockaddr_ll`, and `length` is its size.
     let ret = unsafe { libc::bind(socket.as_raw_fd(), std::ptr::from_ref(&address).cast(), length) };
     if ret == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
@@ -72,7 +72,7 @@ pub(crate) fn bind_packet_socket(socket: &OwnedFd, ifindex: u32, protocol: u16) 
 /// Makes a packet socket receive every frame that arrives on an interface, and none that leaves by it.
 pub(crate) fn receive_incoming_frames(socket: &OwnedFd, ifindex: u32) -> io::Result<()> {
     let on: libc::c_int = 1;
-    // SAFETY: the pointer is to a whole `int`, and the length says so.
+    // SAFETY: the pointer refers to an initialized `int`, and the length argument is its size.
     let ret = unsafe {
         libc::setsockopt(
             socket.as_raw_fd(),
@@ -88,8 +88,8 @@ pub(crate) fn receive_incoming_frames(socket: &OwnedFd, ifindex: u32) -> io::Res
     bind_packet_socket(socket, ifindex, libc::ETH_P_ALL as u16)
 }
 
-/// Has an interface receive frames to all groups, as long as the socket that it returns lives: with the process that
-/// ends too.
+/// Puts an interface in all-multicast mode until the returned socket is closed, which also happens when the
+/// process exits.
 pub(crate) fn receive_all_groups(ifindex: u32) -> io::Result<OwnedFd> {
     let socket = packet_socket()?;
     let membership = libc::packet_mreq {
@@ -98,7 +98,7 @@ pub(crate) fn receive_all_groups(ifindex: u32) -> io::Result<OwnedFd> {
         mr_alen: 0,
         mr_address: [0; 8],
     };
-    // SAFETY: the pointer is to a whole `packet_mreq`, and the length says so.
+    // SAFETY: the pointer refers to an initialized `packet_mreq`, and the length argument is its size.
     let ret = unsafe {
         libc::setsockopt(
             socket.as_raw_fd(),
@@ -111,33 +111,35 @@ pub(crate) fn receive_all_groups(ifindex: u32) -> io::Result<OwnedFd> {
     if ret == 0 { Ok(socket) } else { Err(io::Error::last_os_error()) }
 }
 
-/// A UDP socket for IPv6 that listens nowhere: to join groups with. The standard library only makes bound ones.
+/// Opens an unbound IPv6 UDP socket, for joining multicast groups. The standard library creates only bound
+/// sockets.
 pub(crate) fn unbound_udp6() -> io::Result<UdpSocket> {
     let socket = socket_with(AddressFamily::INET6, SocketType::DGRAM, SocketFlags::CLOEXEC, None)?;
     Ok(UdpSocket::from(socket))
 }
 
-/// Sleeps until one of `fds` is ready or the time is over. A signal ends it early, which is no error.
+/// Sleeps until one of `fds` is ready or the timeout expires, and returns the number of ready descriptors.
+/// Returns 0 on any error, including interruption by a signal.
 pub(crate) fn poll(fds: &mut [libc::pollfd], timeout_ms: i32) -> usize {
-    // SAFETY: pointer and length describe one valid, writable slice of pollfd.
+    // SAFETY: the pointer and length describe a valid, writable slice of `pollfd`.
     let ready = unsafe { libc::poll(fds.as_mut_ptr(), fds.len() as libc::nfds_t, timeout_ms) };
     usize::try_from(ready).unwrap_or(0)
 }
 
-/// What a kick of the transmit side found.
+/// The result of a transmit kick.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kick {
-    /// The kernel took everything that was in the ring.
+    /// The kernel took all frames in the ring.
     Drained,
-    /// Something is left: kick again.
+    /// Frames remain in the ring, so the caller must kick again.
     More,
-    /// The device is down or gone; the port will be closed.
+    /// The interface is down or was deleted, and the port will be closed.
     Gone,
-    /// Anything else.
+    /// Any other error.
     Failed,
 }
 
-/// Makes the kernel send what is in a transmit ring.
+/// Asks the kernel to send the frames in a socket's transmit ring.
 pub(crate) fn kick_tx(fd: BorrowedFd<'_>) -> Kick {
     match send(fd, &[], SendFlags::DONTWAIT) {
         Ok(_) => Kick::Drained,
@@ -147,7 +149,7 @@ pub(crate) fn kick_tx(fd: BorrowedFd<'_>) -> Kick {
     }
 }
 
-/// Makes the driver look into the fill ring.
+/// Wakes the driver to take new buffers from the fill ring.
 pub(crate) fn kick_rx(fd: BorrowedFd<'_>) {
     let _ = recv(fd, &mut [0_u8; 0], RecvFlags::DONTWAIT);
 }
@@ -164,12 +166,12 @@ pub(crate) struct XdpStatistics {
     pub(crate) tx_ring_empty_descs: u64,
 }
 
-/// The kernel's counters of a socket; zeros where it has none.
+/// Returns the kernel's counters for an AF_XDP socket. Counters that the kernel does not provide are zero.
 pub(crate) fn xdp_statistics(fd: BorrowedFd<'_>) -> XdpStatistics {
     let mut stats = XdpStatistics::default();
     let mut len = size_of::<XdpStatistics>() as libc::socklen_t;
-    // SAFETY: `stats` is `len` writable bytes of plain integers; the kernel writes no more than `len`,
-    // and any bytes are valid integers.
+    // SAFETY: `stats` is `len` writable bytes, and the kernel writes at most `len` bytes. The fields are
+    // integers, so any bit pattern is valid.
     unsafe {
         libc::getsockopt(
             fd.as_raw_fd(),
@@ -182,10 +184,10 @@ pub(crate) fn xdp_statistics(fd: BorrowedFd<'_>) -> XdpStatistics {
     stats
 }
 
-/// Lets one kick send up to `frames` (32 otherwise); whether the kernel knows how. If not, the
-/// caller kicks as long as something is left.
+/// Lets one kick send up to `frames` frames instead of 32. Returns false if the kernel does not support this,
+/// in which case the caller must kick until the ring is drained.
 pub(crate) fn set_tx_budget(fd: BorrowedFd<'_>, frames: u32) -> bool {
-    // SAFETY: the pointer is to four readable bytes and the length says so.
+    // SAFETY: the pointer refers to a readable `u32`, and the length argument is its size.
     let ret = unsafe {
         libc::setsockopt(
             fd.as_raw_fd(),
@@ -198,15 +200,16 @@ pub(crate) fn set_tx_budget(fd: BorrowedFd<'_>, frames: u32) -> bool {
     ret == 0
 }
 
-/// Keeps a descriptor from child processes: a socket that lives on in one would not be closed when
-/// it is closed here, and its queue would stay taken.
+/// Sets close-on-exec on a descriptor. A socket inherited by a child process would stay open after it is
+/// closed here, and would keep its queue busy.
 pub(crate) fn set_cloexec(fd: RawFd) -> io::Result<()> {
-    // SAFETY: no pointer is passed; a number that names no file is answered with an error.
+    // SAFETY: the call takes no pointers, and an invalid descriptor only causes an error.
     let ret = unsafe { libc::fcntl(fd, libc::F_SETFD, libc::FD_CLOEXEC) };
     if ret == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Runs an XDP program on a frame (`BPF_PROG_TEST_RUN`) and returns its answer; the frame is what the program made of it.
+/// Runs an XDP program on a frame (`BPF_PROG_TEST_RUN`) and returns the XDP action. `frame` is replaced with
+/// the program's output.
 pub(crate) fn run_xdp(program: BorrowedFd<'_>, frame: &mut Vec<u8>) -> io::Result<u32> {
     /// The `test` member of `union bpf_attr`.
     #[repr(C)]
@@ -230,7 +233,7 @@ pub(crate) fn run_xdp(program: BorrowedFd<'_>, frame: &mut Vec<u8>) -> io::Resul
         padding: u32,
     }
     const BPF_PROG_TEST_RUN: libc::c_long = 10;
-    // A program may put a VLAN tag in.
+    // Leave space for the program to insert a VLAN tag.
     let mut out = vec![0; frame.len() + 64];
     let mut run = TestRun {
         program: program.as_raw_fd() as u32,
@@ -240,8 +243,9 @@ pub(crate) fn run_xdp(program: BorrowedFd<'_>, frame: &mut Vec<u8>) -> io::Resul
         data_out: out.as_mut_ptr() as u64,
         ..TestRun::default()
     };
-    // SAFETY: `run` is laid out as the kernel reads it, with zeros beyond what is used; the kernel reads `size_in` bytes at
-    // `data_in`, which is `frame`, and writes into `run` and up to `size_out` bytes at `data_out`, which is `out`.
+    // SAFETY: `run` has the layout that the kernel expects, and its unused fields are zero. The kernel reads
+    // `size_in` bytes at `data_in`, which is `frame`. It writes to `run`, and up to `size_out` bytes at
+    // `data_out`, which is `out`.
     let ret = unsafe {
         libc::syscall(libc::SYS_bpf, BPF_PROG_TEST_RUN, std::ptr::from_mut(&mut run), size_of::<TestRun>())
     };
@@ -253,15 +257,15 @@ pub(crate) fn run_xdp(program: BorrowedFd<'_>, frame: &mut Vec<u8>) -> io::Resul
     Ok(run.answer)
 }
 
-/// The descriptors of this process that are AF_XDP sockets.
+/// Returns this process's AF_XDP socket descriptors.
 pub(crate) fn xdp_sockets() -> io::Result<BTreeSet<RawFd>> {
     let mut found = BTreeSet::new();
     for entry in std::fs::read_dir("/proc/self/fd")? {
         let Some(fd) = entry?.file_name().to_str().and_then(|n| n.parse::<RawFd>().ok()) else { continue };
         let mut domain: libc::c_int = 0;
         let mut len = size_of::<libc::c_int>() as libc::socklen_t;
-        // SAFETY: `domain` is `len` writable bytes. The number may name any file or none by now: the
-        // kernel answers an error then.
+        // SAFETY: `domain` is `len` writable bytes. `fd` may have been closed or reused by now, which at
+        // worst causes an error.
         let ret = unsafe {
             libc::getsockopt(
                 fd,
@@ -278,12 +282,12 @@ pub(crate) fn xdp_sockets() -> io::Result<BTreeSet<RawFd>> {
     Ok(found)
 }
 
-/// Raises the limit on locked memory as far as this process may. Failing is no error yet: newer
-/// kernels charge packet memory elsewhere, and CAP_IPC_LOCK lifts the limit.
+/// Raises the locked-memory limit as far as this process is allowed to. Failure is ignored, because newer
+/// kernels account for packet memory elsewhere and CAP_IPC_LOCK lifts the limit.
 pub(crate) fn raise_memlock() {
     let unlimited = libc::rlimit { rlim_cur: libc::RLIM_INFINITY, rlim_max: libc::RLIM_INFINITY };
     let mut limit = unlimited;
-    // SAFETY: both calls get a pointer to a valid rlimit that lives on this stack.
+    // SAFETY: each call gets a pointer to a valid `rlimit` on this stack frame.
     unsafe {
         if libc::setrlimit(libc::RLIMIT_MEMLOCK, &unlimited) == 0 {
             return;
@@ -295,28 +299,28 @@ pub(crate) fn raise_memlock() {
     }
 }
 
-/// How many processors work.
+/// Returns the number of online CPUs.
 pub(crate) fn processors() -> u32 {
-    // SAFETY: no pointer is passed.
+    // SAFETY: the call takes no pointers.
     let count = unsafe { libc::sysconf(libc::_SC_NPROCESSORS_ONLN) };
     u32::try_from(count).unwrap_or(1)
 }
 
-/// `CLOCK_MONOTONIC`, by which XDP programs tell the time.
+/// Returns `CLOCK_MONOTONIC`, the clock that XDP programs use, in nanoseconds.
 pub(crate) fn monotonic_ns() -> u64 {
     let mut now = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: the pointer is to a writable timespec. This clock is always there.
+    // SAFETY: the pointer refers to a writable `timespec`. This clock always exists.
     unsafe { libc::clock_gettime(libc::CLOCK_MONOTONIC, &mut now) };
     now.tv_sec as u64 * 1_000_000_000 + now.tv_nsec as u64
 }
 
-/// Binds the calling thread to one CPU.
+/// Pins the calling thread to one CPU.
 pub(crate) fn pin_to_cpu(cpu: usize) -> io::Result<()> {
     if cpu >= libc::CPU_SETSIZE as usize {
         return Err(io::Error::from_raw_os_error(libc::EINVAL));
     }
-    // SAFETY: an all-zero cpu_set_t is the empty set, `cpu` is below its size, and the call reads
-    // exactly `size_of_val(&set)` bytes of it; thread 0 is the caller.
+    // SAFETY: an all-zero `cpu_set_t` is the empty set, `cpu` is below `CPU_SETSIZE`, and the call reads
+    // exactly `size_of_val(&set)` bytes. Thread id 0 means the caller.
     let ret = unsafe {
         let mut set: libc::cpu_set_t = std::mem::zeroed();
         libc::CPU_SET(cpu, &mut set);
@@ -325,17 +329,18 @@ pub(crate) fn pin_to_cpu(cpu: usize) -> io::Result<()> {
     if ret == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// From now on everything else that wants to run displaces the calling thread at once.
+/// Moves the calling thread to `SCHED_IDLE`, so that any other runnable task preempts it immediately.
 pub(crate) fn yield_to_all() -> io::Result<()> {
     let parameters = libc::sched_param { sched_priority: 0 };
-    // SAFETY: the pointer is to a whole `sched_param`; thread 0 is the caller.
+    // SAFETY: the pointer refers to an initialized `sched_param`. Thread id 0 means the caller.
     let ret = unsafe { libc::sched_setscheduler(0, libc::SCHED_IDLE, &parameters) };
     if ret == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Loads an XDP program (`BPF_PROG_LOAD`), for one device if one is given. Its license is the kernel's.
+/// Loads an XDP program (`BPF_PROG_LOAD`) with the licence "GPL". If `ifindex` is given, the program is bound
+/// to that interface.
 pub(crate) fn load_xdp(name: &str, instructions: &[bpf_insn], ifindex: Option<u32>) -> io::Result<OwnedFd> {
-    /// The members of `union bpf_attr` for this command, as far as they are used.
+    /// The fields of `union bpf_attr` for this command, up to the last one used.
     #[repr(C)]
     #[derive(Default)]
     struct ProgLoadAttr {
@@ -366,8 +371,9 @@ pub(crate) fn load_xdp(name: &str, instructions: &[bpf_insn], ifindex: Option<u3
     };
     load.name.iter_mut().zip(name.bytes().take(15)).for_each(|(to, from)| *to = from);
     let call = |load: &mut ProgLoadAttr| {
-        // SAFETY: `load` is laid out as the kernel reads it. It reads `instruction_count` instructions of eight bytes at
-        // `instructions` and the text at `license`, and writes up to `log_size` bytes at `log`; all outlive the call.
+        // SAFETY: `load` has the layout that the kernel expects. The kernel reads `instruction_count`
+        // eight-byte instructions at `instructions` and the C string at `license`, and writes up to
+        // `log_size` bytes at `log`. All these buffers outlive the call.
         let fd = unsafe {
             libc::syscall(libc::SYS_bpf, BPF_PROG_LOAD, std::ptr::from_mut(load), size_of::<ProgLoadAttr>())
         };
@@ -376,17 +382,18 @@ pub(crate) fn load_xdp(name: &str, instructions: &[bpf_insn], ifindex: Option<u3
     let fd = match call(&mut load) {
         Ok(fd) => fd,
         Err(error) => {
-            // Once more, for the verifier's words: the last say what it did not like. It takes long to write them.
+            // Load again with the verifier log, whose last lines explain the rejection. Logging is too slow
+            // for the first attempt.
             let mut log = vec![0u8; 1 << 20];
             (load.log_level, load.log_size, load.log) = (1, log.len() as u32, log.as_mut_ptr() as u64);
-            // It is refused again.
+            // This call is expected to fail in the same way.
             let _ = call(&mut load);
             let text = String::from_utf8_lossy(log.split(|byte| *byte == 0).next().unwrap_or_default());
             let last: Vec<&str> = text.lines().rev().take(3).collect();
             return Err(io::Error::new(error.kind(), format!("{error}: {}", last.join(" < "))));
         }
     };
-    // SAFETY: the call just made this descriptor and nobody else knows it.
+    // SAFETY: the system call has just created this descriptor, so it has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(fd as RawFd) })
 }
 
@@ -394,7 +401,7 @@ pub(crate) fn load_xdp(name: &str, instructions: &[bpf_insn], ifindex: Option<u3
 mod tests {
     use super::*;
 
-    // Red when a wake is lost, or a cleared eventfd still ends the sleep.
+    // Fails if a wakeup is lost, or a cleared eventfd is still readable.
     #[test]
     fn an_eventfd_wakes_once() {
         let e = EventFd::new().unwrap();
@@ -407,7 +414,8 @@ mod tests {
         assert_eq!(poll(&mut fds, 0), 0);
     }
 
-    // Red when something that is no AF_XDP socket counts as one: its descriptor would be kicked.
+    // Fails if another kind of socket is mistaken for an AF_XDP socket, which would cause kicks on the wrong
+    // descriptor.
     #[test]
     fn other_sockets_are_not_ours() {
         let udp = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();

@@ -1,32 +1,34 @@
-//! The first wall of fail closed: the kernel itself forwards nothing, whatever becomes of this process.
+//! The first fail-closed guard: sysctl settings that stop the kernel from forwarding, whatever happens to
+//! this process.
 //!
-//! Forwarding is off for all, default and every data port, IPv4 and IPv6; router advertisements,
-//! redirects and source routes are refused there, so that nothing on the wire changes the routes that
-//! are mirrored. Checked at start and again by the caller every few seconds: what was changed by hand
-//! is put right and reported; what cannot be is reported as an error to shout about.
+//! IPv4 and IPv6 forwarding are disabled for `all`, `default` and every firewall interface. Router
+//! advertisements, redirects and source routes are also refused there, so that network traffic cannot change
+//! the routes that Tidegate mirrors. The caller checks the settings at startup and every few seconds. Manual
+//! changes are reverted and reported, and a setting that cannot be fixed is reported as a serious error.
 //!
-//! One key of a port says "forwarding" and means something else: whether the kernel calls itself a router when it answers a
-//! neighbour solicitation. If it does not, hosts drop a default route that they learned from a router advertisement (RFC 4861
-//! section 7.2.5). The kernel forwards IPv6 only by the key for `all`, or by `force_forwarding`, so `forwarding` of a port is on.
-//! Default routes that other interfaces have learned stay.
+//! The per-interface IPv6 `forwarding` setting is an exception, and is enabled. It does not control
+//! forwarding, which depends only on the `all` setting and on `force_forwarding`. It controls the Router flag
+//! in neighbour advertisements, without which hosts drop a default route learned from a router advertisement
+//! (RFC 4861 section 7.2.5). Default routes that other interfaces have learned are preserved.
 //!
-//! Multicast forwarding is not among them: the kernel has it on exactly while a multicast routing daemon runs, whose routes
-//! the node forwards by (J13). What the second wall passes to the kernel, no kernel leads on.
+//! Multicast forwarding is not managed here. The kernel enables it exactly while a multicast routing daemon
+//! runs, and the node forwards by that daemon's routes (J13). The XDP program, which is the second guard,
+//! passes only packets that the kernel never forwards.
 //!
-//! Works on /proc/sys/net, which shows the network namespace of this process.
+//! The module uses /proc/sys/net, which reflects the network namespace of this process.
 
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// A setting that had to be put right.
+/// A setting that was wrong and has been corrected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fixed {
-    /// Its name as sysctl has it (`net.ipv4.ip_forward`).
+    /// The sysctl name, such as `net.ipv4.ip_forward`.
     pub name: String,
-    /// What it was.
+    /// The previous value.
     pub was: String,
-    /// What it is now.
+    /// The new value.
     pub now: &'static str,
 }
 
@@ -40,53 +42,50 @@ impl fmt::Display for Fixed {
     }
 }
 
-/// A setting that is wrong and could not be put right: the kernel may forward past this node.
+/// A setting that is wrong and could not be corrected. The kernel may forward traffic past the firewall.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "sysctl {name} is {is} and must be {wanted}, but Tidegate cannot change the setting ({source}); run \
      `sysctl -w {name}={wanted}`"
 )]
 pub struct Unfixable {
-    /// Its name.
+    /// The sysctl name.
     pub name: String,
-    /// What it is ("?" if it cannot be read).
+    /// The current value, or "?" if it cannot be read.
     pub is: String,
-    /// What it has to be.
+    /// The required value.
     pub wanted: &'static str,
-    /// Why not.
     pub source: io::Error,
 }
 
-/// What a check found.
+/// The result of checking the settings.
 #[derive(Debug, Default)]
 pub struct SysctlReport {
-    /// Settings checked.
+    /// Number of settings checked.
     pub checked: usize,
-    /// Put right.
     pub fixed: Vec<Fixed>,
-    /// Wrong still.
     pub unfixable: Vec<Unfixable>,
-    /// Ports on which the kernel does not call itself a router, and cannot be told to.
+    /// Interfaces on which the IPv6 Router flag is off and could not be enabled.
     pub no_router: Vec<Unfixable>,
 }
 
 impl SysctlReport {
-    /// Whether the wall stands.
+    /// Returns true if all settings that the fail-closed guard needs are correct.
     pub fn holds(&self) -> bool {
         self.unfixable.is_empty()
     }
 }
 
-/// For all interfaces together, and for those to come. The order matters: writing `ip_forward` or
-/// `conf/all/forwarding` resets others, so they come first.
+/// Global settings. They must be written first, because writing `ip_forward` or `conf/all/forwarding` resets
+/// other settings.
 const GLOBAL: &[(&str, &str)] = &[("ipv4/ip_forward", "0"), ("ipv6/conf/all/forwarding", "0")];
 
-/// For `all` and `default`: the kernel forwards nothing, and calls itself no router.
+/// For `all` and `default`: disables IPv6 forwarding and the Router flag.
 const NO_ROUTER: (&str, &str, &str) = ("ipv6", "forwarding", "0");
-/// For each port: it calls itself one.
+/// For each firewall interface: enables the Router flag in neighbour advertisements.
 const ROUTER: (&str, &str, &str) = ("ipv6", "forwarding", "1");
 
-/// For `all`, `default` and each port.
+/// Settings for `all`, `default` and each firewall interface.
 const EACH: &[(&str, &str, &str)] = &[
     ("ipv4", "forwarding", "0"),
     ("ipv4", "accept_redirects", "0"),
@@ -99,13 +98,13 @@ const EACH: &[(&str, &str, &str)] = &[
     ("ipv6", "accept_source_route", "0"),
 ];
 
-/// Checks and puts right the settings of this network namespace for the given ports. A setting that
-/// does not exist (no IPv6, a port that is just gone) is no fault.
+/// Checks and corrects the settings of this network namespace for the named interfaces. A setting that does
+/// not exist is ignored, for example if IPv6 is disabled or an interface has just been deleted.
 pub fn enforce<'a>(ports: impl IntoIterator<Item = &'a str>) -> SysctlReport {
     enforce_in(Path::new("/proc/sys/net"), ports)
 }
 
-/// The same below another directory.
+/// Like [`enforce`], but uses `root` instead of /proc/sys/net.
 pub fn enforce_in<'a>(root: &Path, ports: impl IntoIterator<Item = &'a str>) -> SysctlReport {
     let mut report = SysctlReport::default();
     for (name, wanted) in GLOBAL {
@@ -114,20 +113,21 @@ pub fn enforce_in<'a>(root: &Path, ports: impl IntoIterator<Item = &'a str>) -> 
     for place in ["all", "default"] {
         enforce_place(root, place, EACH.iter().chain([&NO_ROUTER]), &mut report);
     }
-    // An interface's name is one path component, or it is none.
+    // Ignore names that are not a single path component, because no interface can have such a name.
     let ports: Vec<&str> =
         ports.into_iter().filter(|p| !p.is_empty() && !p.contains('/') && *p != "..").collect();
     for port in &ports {
         enforce_place(root, port, EACH, &mut report);
     }
     if report.holds() {
-        // No part of the wall: neither a repair nor a hole.
+        // The Router flag is not part of the fail-closed guard, so it appears in neither `fixed` nor
+        // `unfixable`.
         report.no_router = make_routers(root, &ports);
     }
     report
 }
 
-/// Has the kernel call itself a router on the ports; those where it does not.
+/// Enables the IPv6 Router flag on the interfaces. Returns the settings that could not be changed.
 fn make_routers(root: &Path, ports: &[&str]) -> Vec<Unfixable> {
     let (family, name, wanted) = ROUTER;
     let is_none = |port: &&str| {
@@ -137,8 +137,9 @@ fn make_routers(root: &Path, ports: &[&str]) -> Vec<Unfixable> {
     if !ports.iter().any(is_none) {
         return Vec::new();
     }
-    // With the first such port the kernel forgets what default routes it has learned, also those of interfaces that are no
-    // ports, except where `accept_ra` is 2.
+    // Enabling the flag on the first interface makes the kernel purge the default routes learned from router
+    // advertisements, even on other interfaces. It spares interfaces whose `accept_ra` is 2, so set that
+    // value temporarily.
     let learning = learning(root, ports);
     let set = |value: &str| learning.iter().for_each(|file| drop(std::fs::write(file, value)));
     let mut routers = SysctlReport::default();
@@ -148,7 +149,8 @@ fn make_routers(root: &Path, ports: &[&str]) -> Vec<Unfixable> {
     routers.unfixable
 }
 
-/// The `accept_ra` of interfaces that take routes from advertisements while they are no routers, but for the ports.
+/// Returns the `accept_ra` files that are set to 1 (accept advertisements unless the interface is a router),
+/// except those of the firewall interfaces, `all` and `default`.
 fn learning(root: &Path, ports: &[&str]) -> Vec<PathBuf> {
     let places = std::fs::read_dir(root.join("ipv6/conf")).into_iter().flatten().flatten();
     let others = places.filter(|place| {
@@ -219,18 +221,19 @@ mod tests {
         root
     }
 
-    // Red when a setting of all, default or a port is left as it is, or a fix is not reported.
+    // Fails if a wrong setting of `all`, `default` or an interface is not corrected, or a correction is not
+    // reported.
     #[test]
     fn everything_wrong_is_put_right_and_reported() {
         let root = tree("fix", "1");
         let report = enforce_in(&root, ["eth0.5", "gone"]);
         assert!(report.holds());
-        // All but the port's `ipv6.forwarding`, which is to be 1.
+        // Every setting is corrected except the interface's `ipv6.forwarding`, which must be 1.
         assert_eq!(report.fixed.len(), 1 + 3 * 10 - 1);
         assert!(report.fixed.iter().any(|f| f.name == "net.ipv4.conf.eth0/5.forwarding"));
         let now = |key: &str| std::fs::read_to_string(root.join("ipv6/conf").join(key)).unwrap();
         assert_eq!(now("eth0.5/accept_ra"), "0");
-        // Red when the kernel could forward, or does not call itself a router behind a port.
+        // Fails if the kernel could forward, or the Router flag is off on a firewall interface.
         assert_eq!(["all", "default"].map(|place| now(&format!("{place}/forwarding"))), ["0", "0"]);
         assert_eq!((now("eth0.5/forwarding").trim(), now("eth0.5/force_forwarding").trim()), ("1", "0"));
         let again = enforce_in(&root, ["eth0.5"]);
@@ -238,7 +241,7 @@ mod tests {
         std::fs::remove_dir_all(root).unwrap();
     }
 
-    // Red when a setting that cannot be changed passes for right.
+    // Fails if a wrong setting that cannot be changed is reported as correct.
     #[test]
     fn what_cannot_be_put_right_is_said() {
         let root = tree("stuck", "0");
@@ -248,7 +251,7 @@ mod tests {
         let report = enforce_in(&root, ["eth0.5", "../../etc"]);
         assert!(!report.holds());
         assert!(report.unfixable[0].to_string().contains("net.ipv4.conf.all.send_redirects"));
-        // Red when the kernel calls itself a router while the wall has a hole.
+        // Fails if the Router flag is enabled while the fail-closed guard is incomplete.
         assert_eq!(std::fs::read_to_string(root.join("ipv6/conf/eth0.5/forwarding")).unwrap().trim(), "0");
         std::fs::remove_dir_all(root).unwrap();
     }

@@ -1,4 +1,5 @@
-//! The periodic check of an open port: it follows changes of the interface, repairs what it can, and reports the rest.
+//! The periodic check of an open port. It tracks changes to the interface, repairs what it can and reports
+//! other faults.
 
 use super::devices::Device;
 use super::health::{Sample, Symptom};
@@ -16,26 +17,26 @@ use crate::{cards, ethtool};
 use std::time::Instant;
 use tidegate_dataplane::route::PortId;
 
-/// What a look at an open port found.
+/// The result of checking an open port.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Care {
-    /// Its receive queues.
+    /// Number of receive queues.
     pub queues: u32,
-    /// What was wrong and is mended.
+    /// A log message about a repair that was made or attempted.
     pub mended: Option<String>,
-    /// Why it does not carry all traffic, and what helps.
+    /// The reason that the interface loses traffic, with advice on how to fix it.
     pub trouble: Option<String>,
     /// True if `trouble` means that the interface does not forward, which counts like a lost carrier.
     pub is_not_forwarding: bool,
-    /// Why its packets do not go by the express lane; `None`: they may.
+    /// The reason that the interface cannot use the XDP fast path, or `None` if it can.
     pub no_express: Option<String>,
 }
 
 /// A decision to close an interface's sockets and open it again.
 struct Reopen {
-    /// What has changed, for the log.
+    /// The change that requires reopening, for the log.
     cause: String,
-    /// Why native mode must not be tried.
+    /// The reason, if any, that native mode must not be tried.
     generic: Option<GenericReason>,
 }
 
@@ -48,7 +49,8 @@ impl<P: Pipeline> OpenPorts<P> {
             return Err(PortError::Closed);
         };
         let mut care = Care::default();
-        // The port of a deleted interface is closed by the caller, which follows the kernel's interfaces.
+        // If the interface was deleted, the caller closes the port, because the caller monitors the kernel's
+        // interfaces.
         if let Ok(now) = CandidatePort::at(index) {
             let reopen: Option<Reopen> = match self.put_program_back(&mut table, port, &now) {
                 Ok(mended) => {

@@ -1,4 +1,5 @@
-//! What is counted of a port beside its queues, over all programs that its device has had.
+//! Per-port counters other than those of the queues, accumulated over all XDP programs that the port's device
+//! has had.
 
 use crate::program::ProgramCounters;
 use crate::stats::{PortStats, ProgramStats};
@@ -8,13 +9,14 @@ use tidegate_dataplane::route::PortId;
 
 #[derive(Default)]
 pub(super) struct Counted {
-    /// How often it was opened.
+    /// Number of times that the port was opened.
     pub(super) opened: u64,
-    /// How often its program was put back.
+    /// Number of times that the XDP program was reattached.
     pub(super) put_back: u64,
-    /// The program that counts for it, and what that had counted for another port of the device.
+    /// The counters of the program now attributed to this port, and the baseline that was attributed to other
+    /// ports on the device.
     program: Option<(Arc<ProgramCounters>, ProgramStats)>,
-    /// What earlier ones counted.
+    /// Totals from the programs that were previously attributed to this port.
     earlier: ProgramStats,
 }
 
@@ -33,7 +35,8 @@ impl Counted {
     }
 }
 
-/// Says which program counts for which port from now on.
+/// Attributes each program's counters to the port given in `now`. Earlier counts stay with the port to which
+/// they were attributed.
 pub(super) fn follow(ports: &mut BTreeMap<PortId, Counted>, mut now: BTreeMap<PortId, Arc<ProgramCounters>>) {
     let mut left = Vec::new();
     for (port, counted) in &mut *ports {

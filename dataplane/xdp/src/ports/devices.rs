@@ -1,9 +1,10 @@
-//! The devices that ports are on: opening them with a program and sockets, and which one a port is on.
+//! Opens devices (interfaces with an XDP program and sockets) and maps each port to its device.
 //!
-//! A VLAN's interface (`eth1.100`) is served through its parent, so that several of them, and the parent itself, are
-//! ports side by side in the driver's own mode. That needs frames with their tags. Where the parent hides them (a bond, a
-//! bridge, veth before Linux 6.8), the VLAN's interface is a device by itself, in generic mode; its parent cannot be a
-//! port then, for it would take the VLAN's frames for its own.
+//! A VLAN interface such as `eth1.100` is served through its parent, so that several VLANs and the parent
+//! itself can all be ports in native XDP mode. That requires VLAN tags to be visible on the parent. If the
+//! parent hides them (a bond, a bridge, or veth before Linux 6.8), the VLAN interface becomes a separate
+//! device in generic mode. The parent then cannot be a port, because it would mistake the VLAN's frames for
+//! its own.
 
 use super::health::Health;
 use super::queues::CopyReason;
@@ -23,15 +24,15 @@ use std::sync::PoisonError;
 use std::time::Instant;
 use tidegate_dataplane::route::PortId;
 
-/// An interface with our program and our sockets.
+/// An interface with Tidegate's XDP program and AF_XDP sockets.
 pub(super) struct Device {
     pub(super) info: CandidatePort,
     pub(super) program: Program,
-    /// In the generic mode.
+    /// The GSO segmenter, which is used only in generic mode.
     pub(super) cutter: Option<Cutter>,
     pub(super) too_large: TooLarge,
     pub(super) socket_mode: SocketMode,
-    /// Why the sockets are in copy mode although zero-copy is configured.
+    /// The reason that the sockets are in copy mode although zero-copy is configured.
     pub(super) copy_reason: Option<CopyReason>,
     /// The features after the program was attached, which can itself change them.
     pub(super) features: Features,
@@ -39,14 +40,14 @@ pub(super) struct Device {
 }
 
 impl Device {
-    /// Whether its program is still the one on the interface.
+    /// Returns true if this device's XDP program is still attached to the interface.
     pub(super) fn is_sound(&self) -> bool {
         self.program.is_attached(self.info.ifindex)
     }
 }
 
 impl PortTable {
-    /// What an open port is on.
+    /// Returns the device of an open port.
     pub(super) fn device(&self, port: PortId) -> Option<&Device> {
         self.devices.get(&self.open.get(&port)?.segment.device)
     }
@@ -75,7 +76,8 @@ impl PortTable {
         })
     }
 
-    /// Tells a device's program the virtual addresses behind its ports, each with its VLAN.
+    /// Writes the virtual addresses of all ports on a device, each with its VLAN id, to the device's XDP
+    /// program.
     pub(super) fn tell_virtual(&mut self, device: u32) -> Result<(), PortError> {
         let mut wanted: BTreeSet<InVlan> = BTreeSet::new();
         for (port, open) in self.open.iter().filter(|(_, open)| open.segment.device == device) {
@@ -87,7 +89,7 @@ impl PortTable {
 }
 
 impl<P: Pipeline> OpenPorts<P> {
-    /// The segment that an interface is on; its device is opened if it is not yet.
+    /// Returns the device and VLAN through which an interface is served, and opens the device if necessary.
     pub(super) fn device_of(
         &self,
         table: &mut PortTable,
@@ -110,9 +112,10 @@ impl<P: Pipeline> OpenPorts<P> {
         Ok(PortSegment { device: info.ifindex, vlan: 0 })
     }
 
-    /// Whether VLANs can be served through this device, which is open then.
+    /// Returns true if VLANs can be served through `parent`, in which case `parent` is open on return. May
+    /// open and close `parent` to find out.
     fn is_through(&self, table: &mut PortTable, parent: &CandidatePort) -> Result<bool, PortError> {
-        // A VLAN within a VLAN is served by itself.
+        // A nested VLAN always becomes a separate device.
         if parent.vlan.is_some() || program::hides_tags(parent) {
             return Ok(false);
         }
@@ -122,7 +125,7 @@ impl<P: Pipeline> OpenPorts<P> {
         if let Some(sees) = sees(table) {
             return Ok(sees);
         }
-        // Another VLAN of it has found that out already.
+        // Another VLAN of this parent is a separate device, so the parent is already known to hide tags.
         if vlan_by_itself(table, parent).is_some() {
             return Ok(false);
         }
@@ -135,7 +138,8 @@ impl<P: Pipeline> OpenPorts<P> {
         Ok(sees)
     }
 
-    /// A VLAN's interface that is a device by itself gets nothing while a parent is one.
+    /// Fails if any ancestor of a VLAN interface is an open device. As a separate device, the VLAN interface
+    /// would then receive nothing.
     fn must_not_be_open(
         &self,
         table: &PortTable,
@@ -163,7 +167,8 @@ impl<P: Pipeline> OpenPorts<P> {
             let (name, queues) = (info.name.clone(), info.rx_queues);
             return Err(PortError::Queues { name, queues, most: QUEUES_MAX });
         }
-        // The kernel puts no program below another one, and none of an open port is there: an earlier process left it.
+        // The kernel does not attach a program to the parent of an interface that has one. No open port is on
+        // these VLAN interfaces, so any program there was left by an earlier process.
         program::detach_vlans(info)?;
         let generic: Option<GenericReason> = generic.or_else(|| table.reserve_native_attempt(info));
         let program = self.loaded().pop().map_or_else(|| Program::load(&table.local), Ok)?;
@@ -181,8 +186,9 @@ impl<P: Pipeline> OpenPorts<P> {
         let (socket_mode, copy_reason) = match self.open_queues(info, program.mode()) {
             Ok(opened) => opened,
             Err(error) => {
-                // Another daemon may have the sockets, and needs its own program; if that cannot be put back,
-                // ours stays and drops transit. The first error says more than a second.
+                // Another daemon may own the queues, so restore its program. If that fails, this program
+                // stays attached and drops transit traffic. The original error is the more useful one to
+                // report.
                 let _ = program.put_back(info);
                 return Err(error);
             }
@@ -213,7 +219,7 @@ impl<P: Pipeline> OpenPorts<P> {
         table.devices.insert(info.ifindex, device);
         table.record_attach(info.ifindex);
         if is_generic && !cutter::is_end(&info.name) {
-            // Without it the port works, but for packets that a sender nearby did not cut.
+            // Failure is not fatal: only unsegmented GRO and TSO packets are lost.
             if let Err(error) = self.open_cutter(table, info) {
                 tracing::error!(
                     device = info.name,
@@ -226,7 +232,7 @@ impl<P: Pipeline> OpenPorts<P> {
         Ok(())
     }
 
-    /// Has packets that are too large for a device cut, and received by sockets of their own.
+    /// Sets up GSO segmentation for an interface, and opens the sockets that receive the segmented packets.
     fn open_cutter(&self, table: &mut PortTable, info: &CandidatePort) -> Result<(), PortError> {
         let (cutter, uncut) = Cutter::new(info)?;
         let end = cutter.receives.ifindex;
@@ -242,7 +248,7 @@ impl<P: Pipeline> OpenPorts<P> {
         device.program.have_cut(Cutter::whole(info), uncut)
     }
 
-    /// Takes a device out of the table, and its sockets away.
+    /// Removes a device and its GSO segmenter from the table, and closes their sockets.
     pub(super) fn take_down(&self, table: &mut PortTable, device: u32) -> Result<(), WorkerError> {
         let cutter = table.devices.remove(&device).and_then(|device| device.cutter);
         let _moving = self.workers.frames_moving.lock().unwrap_or_else(PoisonError::into_inner);
@@ -255,7 +261,8 @@ impl<P: Pipeline> OpenPorts<P> {
         Ok(())
     }
 
-    /// Closes a device and opens it as it is now, under its ports. If that fails, they are closed.
+    /// Closes a device, reopens it with the interface's current settings and reconnects its ports. If
+    /// reopening fails, the ports are closed.
     pub(super) fn renew(
         &self,
         table: &mut PortTable,
@@ -281,8 +288,8 @@ impl<P: Pipeline> OpenPorts<P> {
         opened
     }
 
-    /// Has every worker take a port's frames for its own, and send by it: first those that can by themselves, so that
-    /// nobody is told to send through a worker that cannot yet.
+    /// Makes all workers receive and transmit on a port. Workers with their own transmit queue are connected
+    /// first, so that no worker sends through one that is not ready.
     pub(super) fn connect(
         &self,
         table: &PortTable,
@@ -312,13 +319,14 @@ impl<P: Pipeline> OpenPorts<P> {
     }
 }
 
-/// An open VLAN of this interface that is a device by itself.
+/// Returns a VLAN interface of `parent` that is open as a separate device, if there is one.
 fn vlan_by_itself<'t>(table: &'t PortTable, parent: &CandidatePort) -> Option<&'t CandidatePort> {
     let mut open = table.devices.values().map(|device| &device.info);
     open.find(|other| other.vlan.is_some_and(|vlan| vlan.parent == parent.ifindex))
 }
 
-/// How each worker sends by a device of which the first `senders` queues can: queue `q` is worker `q % workers`'s.
+/// Returns each worker's transmit path for a device whose first `senders` queues can transmit. Queue `q`
+/// belongs to worker `q % workers`.
 fn ways(workers: u32, senders: u32) -> Vec<(u16, TransmitPath)> {
     let way = |worker: u32| match senders {
         0 => TransmitPath::None,
@@ -332,7 +340,7 @@ fn ways(workers: u32, senders: u32) -> Vec<(u16, TransmitPath)> {
 mod tests {
     use super::*;
 
-    // Red when a worker is told to send through one that has no queue, or not by its own.
+    // Fails if a worker sends through a worker that has no queue, or does not use its own queue.
     #[test]
     fn workers_without_a_queue_send_through_those_that_have_one() {
         use TransmitPath::{None, Queue, Via};

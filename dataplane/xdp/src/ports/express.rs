@@ -1,4 +1,4 @@
-//! Which ports take part in the express lane: looked at whenever a port is.
+//! Decides which interfaces use the XDP fast path. The decision is repeated in each periodic port check.
 
 use super::{OpenPorts, PortTable};
 use crate::express::{ExpressError, ExpressMaps};
@@ -8,25 +8,28 @@ use crate::program::lane::{self, LanePlace};
 use std::collections::BTreeMap;
 use tidegate_dataplane::route::{PortId, PortSet};
 
-/// The lane as the ports have it.
+/// The fast-path state of all ports.
 pub(super) struct ExpressPorts {
-    /// Or why there is none.
+    /// The fast path's maps, or the reason that the fast path is unavailable.
     pub(super) maps: Result<ExpressMaps, String>,
-    /// Between these packets go by it.
+    /// The ports between which the fast path may forward.
     ports: PortSet,
-    /// Ports of which only the driver's name speaks, or the configuration.
+    /// Ports that are assumed to accept redirected frames only because of their driver's name or the
+    /// configuration.
     presumed: BTreeMap<PortId, Presumed>,
-    /// How many multipliers each port of the lane has.
+    /// Number of XDP batch transmitters on each fast-path port.
     pub(super) multipliers: BTreeMap<PortId, usize>,
 }
 
-/// What a port that presumably takes redirected frames has refused, as of the last look.
+/// Tracks redirect failures on an interface that is only assumed to accept redirected frames. The counters
+/// are those of the last check.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 struct Presumed {
     refusals: u64,
-    /// How often its carrier came or went: a driver refuses frames in such a moment, too.
+    /// Number of carrier transitions. Failures around a transition are ignored, because a driver also rejects
+    /// frames then.
     carrier_changes: u64,
-    /// It is out until the daemon starts again.
+    /// True if the interface is excluded from the fast path until the daemon restarts.
     refuses: bool,
 }
 
@@ -54,7 +57,8 @@ impl ExpressPorts {
 }
 
 impl<P: Pipeline> OpenPorts<P> {
-    /// Lets a port that is `now` like this take part, if it can. Why not, if it cannot.
+    /// Enables or disables the fast path on a port, given the interface's current state `now`. Returns the
+    /// reason if the port cannot use the fast path.
     pub(super) fn follow_express(
         &self,
         table: &mut PortTable,
@@ -87,8 +91,9 @@ impl<P: Pipeline> OpenPorts<P> {
         }
     }
 
-    /// Whether a port that presumably takes redirected frames has refused some. Where losses are not counted nobody would
-    /// notice, so no port is presumed to take them.
+    /// Returns the reason to exclude a port that is only assumed to accept redirected frames, or `None` if it
+    /// has rejected none. If drops cannot be counted, failures would go unnoticed, so every such port is
+    /// excluded.
     fn refuses(&self, table: &mut PortTable, port: PortId, now: &CandidatePort) -> Option<String> {
         let Some(losses) = self.losses() else {
             return Some(
@@ -125,12 +130,12 @@ impl<P: Pipeline> OpenPorts<P> {
         Ok(())
     }
 
-    /// Nothing that comes or goes by it takes the lane any more.
+    /// Disables the fast path for packets that enter or leave through this port.
     pub(super) fn leave_express(&self, table: &mut PortTable, port: PortId) {
         if !table.express.ports.contains(port) {
             return;
         }
-        // First the engines: from then on no session has a lane to it.
+        // Update the engines first, so that no session stays offloaded to this port.
         self.set_express(table, port, false);
         self.remove_multipliers(table, port);
         let Ok(maps) = &mut table.express.maps else { return };
@@ -154,7 +159,8 @@ impl<P: Pipeline> OpenPorts<P> {
         }
         table.express.ports = ports;
         for worker in 0..self.workers.count() {
-            // A worker that has stopped forwards nothing: its lease is over.
+            // Errors can be ignored: a stopped worker's lease expires, so the fast path stops forwarding its
+            // sessions.
             let _ = self.workers.call_worker(worker, move |w, _| w.pipeline.set_express_ports(ports));
         }
     }
@@ -164,7 +170,8 @@ impl<P: Pipeline> OpenPorts<P> {
 mod tests {
     use super::*;
 
-    // Red when a port that refuses frames stays in the lane, or one is put out because its cable was.
+    // Fails if a port that rejects frames stays in the fast path, or if a port is excluded because of a link
+    // flap.
     #[test]
     fn a_port_that_refuses_frames_is_out_unless_its_carrier_had_gone() {
         let mut port = Presumed::default();

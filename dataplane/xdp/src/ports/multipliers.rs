@@ -1,4 +1,5 @@
-//! Which queues have a multiplier: those of ports in the express lane, which take redirected frames.
+//! Manages XDP batch transmit. It is used only on the queues of fast-path interfaces, which accept redirected
+//! frames.
 
 use super::{OpenPorts, PortTable};
 use crate::multiplier::Multiplier;
@@ -8,13 +9,15 @@ use crate::queue::PortQueue;
 use crate::socket::SocketMode;
 use tidegate_dataplane::route::PortId;
 
-/// Of a node: each takes some hundredths of a second to make. Further queues send by AF_XDP alone.
+/// Maximum number of batch transmitters per node, because each takes tens of milliseconds to create. Further
+/// queues send only through AF_XDP.
 const MULTIPLIERS_MAX: usize = 64;
 
 impl<P: Pipeline> OpenPorts<P> {
-    /// Once for each time that a port joins the lane. Without them it works all the same.
+    /// Creates batch transmitters for a port's queues, once each time the port joins the fast path. Failure
+    /// is not fatal.
     pub(super) fn add_multipliers(&self, table: &mut PortTable, port: PortId, device: &CandidatePort) {
-        // A multiplier copies each frame, which a zero-copy socket does not need to do.
+        // Batch transmit copies each frame, which a zero-copy socket does not need to do.
         let is_zero_copy: bool = table.device(port).is_some_and(|it| it.socket_mode == SocketMode::ZeroCopy);
         if is_zero_copy || table.express.multipliers.contains_key(&port) {
             return;
@@ -46,7 +49,8 @@ impl<P: Pipeline> OpenPorts<P> {
         }
     }
 
-    /// The one that is left over is dropped here, not on the worker.
+    /// Replaces a worker's batch transmitter for a port. The unused transmitter is dropped in this thread,
+    /// not in the worker's.
     fn set_multiplier(&self, worker: u16, port: PortId, multiplier: Option<Box<Multiplier>>) {
         drop(self.workers.call_worker(worker, move |w, _| match w.queue_to(port) {
             Some(PortQueue::Device(queue)) => queue.set_multiplier(multiplier),

@@ -1,4 +1,4 @@
-//! Ports whose far end is in this process.
+//! Opens in-process ports: virtual interfaces whose other end is in this process.
 
 use super::OpenPorts;
 use crate::error::WorkerError;
@@ -10,10 +10,8 @@ use std::sync::Arc;
 use tidegate_dataplane::route::PortId;
 
 impl<P: Pipeline> OpenPorts<P> {
-    /// Opens one for all workers, for as long as they run.
-    ///
-    /// # Errors
-    /// A worker does not answer.
+    /// Opens an in-process port with one queue per worker. The port stays open for as long as the workers
+    /// run. Fails if a worker does not respond.
     pub fn open_process_port(
         &self,
         port: PortId,
@@ -21,7 +19,7 @@ impl<P: Pipeline> OpenPorts<P> {
         far_end: &Arc<dyn FarEnd>,
     ) -> Result<ProcessPort, WorkerError> {
         let (far, queues) = ProcessPort::new(self.workers.area(), self.workers.bells(), macs, far_end);
-        // No interface has such a number.
+        // Use a device number that cannot collide with a real ifindex.
         let segment = PortSegment { device: u32::MAX - u32::from(port.0), vlan: 0 };
         for (worker, queue) in (0..).zip(queues) {
             self.workers.call_worker(worker, move |w, _| {

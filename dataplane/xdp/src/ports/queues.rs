@@ -13,7 +13,7 @@ use crate::socket::{SocketMode, XskQueue};
 use crate::worker::DeviceQueue;
 use std::{fmt, io};
 
-/// Why an interface is in copy mode although zero-copy is configured.
+/// The reason that an interface is in copy mode although zero-copy is configured.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum CopyReason {
     /// Zero-copy drivers neither receive nor transmit without a native program.

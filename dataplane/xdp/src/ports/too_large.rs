@@ -2,24 +2,25 @@
 
 use std::time::{Duration, Instant};
 
-/// How long after the last packet that was too large the port is said to lose such.
+/// Time for which the fault is reported after the last oversized frame.
 const TOO_LARGE_SHOWN: Duration = Duration::from_secs(60);
 
-/// Frames that a device lost because they were larger than its MTU, as of the last look.
+/// An interface's count of dropped oversized frames, and its MTU, as of the last check.
 pub(super) struct TooLarge {
     count: u64,
     mtu: u32,
-    /// When there were more than before, with the MTU that the device has now.
+    /// The time at which the count last increased under the current MTU.
     at: Option<Instant>,
 }
 
 impl TooLarge {
-    /// None yet, at the MTU with which the device was opened.
+    /// Starts with no drops, at the MTU with which the interface was opened.
     pub(super) fn new(mtu: u32) -> Self {
         TooLarge { count: 0, mtu, at: None }
     }
 
-    /// Takes a look, and says whether such frames were lost lately. Another MTU is a new start.
+    /// Records the current count and MTU. Returns true if oversized frames were dropped within
+    /// `TOO_LARGE_SHOWN`. An MTU change clears the condition.
     pub(super) fn lately(&mut self, count: u64, mtu: u32) -> bool {
         if mtu != self.mtu {
             self.at = None;

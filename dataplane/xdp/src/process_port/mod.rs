@@ -1,7 +1,8 @@
-//! A port without a device: its far end is in this process. The tunnel gateway's packets come and go by such ports (B1).
+//! In-process ports: virtual interfaces whose other end is in this process. The tunnel gateway exchanges
+//! packets with the workers through such ports (B1).
 //!
-//! Each worker has a queue of it, with a ring of packets in either direction. Frames of the packet memory stay with the
-//! workers: packets are copied.
+//! Each worker has a queue with one packet ring per direction. Packets are copied, so packet buffers never
+//! leave the workers.
 
 mod ring;
 
@@ -16,48 +17,48 @@ use std::sync::{Arc, Mutex, PoisonError};
 use tidegate_dataplane::addr::Mac;
 use tidegate_dataplane::engine::Frame;
 
-/// Bytes that wait in one direction for each worker: some 400 full packets.
+/// Ring size per worker and direction: about 400 full-size packets.
 const RING_BYTES: usize = 512 << 10;
-/// Room in a ring that is worth waking somebody for.
+/// Free bytes that a ring must have before a waiting producer is woken.
 const ROOM: usize = RING_BYTES / 4;
-/// Frames that a queue keeps to receive into: two batches.
+/// Number of receive buffers that a queue keeps: two batches.
 const FRAMES_KEPT: usize = 128;
-/// Bytes of an Ethernet header.
+/// Length of an Ethernet header in bytes.
 const ETHERNET: usize = 14;
 
-/// Link addresses at the two ends of a port without a device.
+/// The MAC addresses of the two ends of an in-process port.
 #[derive(Clone, Copy, Debug)]
 pub struct ProcessMacs {
-    /// The port's own.
+    /// The MAC address of the workers' end.
     pub port: Mac,
-    /// That of the far end.
+    /// The MAC address of the other end.
     pub far_end: Mac,
 }
 
-/// Who is at the far end, to be woken up. Called by workers: must not block.
+/// Callbacks that wake the other end of an in-process port. Workers call them, so they must not block.
 pub trait FarEnd: Send + Sync + 'static {
-    /// Packets have come from a worker.
+    /// Signals that packets from `worker` are ready to be received.
     fn has_packets(&self, worker: usize);
-    /// A worker that had no room for a packet has some again.
+    /// Signals that the ring to `worker`, which was too full, has free space again.
     fn has_room(&self, worker: usize);
 }
 
-/// The far end of one worker's queue.
+/// The other end's side of one worker's rings.
 struct FarQueue {
     to_port: Mutex<PacketWriter>,
     from_port: Mutex<PacketReader>,
-    /// Somebody waits for room in `to_port`.
+    /// Set while a producer waits for free space in `to_port`.
     is_awaited: Arc<AtomicBool>,
 }
 
-/// The far end of a port: IP packets to and from the workers.
+/// The handle through which the other end of an in-process port exchanges IP packets with the workers.
 pub struct ProcessPort {
     queues: Vec<FarQueue>,
     bells: Arc<[Bell]>,
 }
 
 impl ProcessPort {
-    /// A port, and its queue for each worker.
+    /// Creates the port and one queue per worker.
     pub(crate) fn new(
         area: &Arc<Area>,
         bells: &Arc<[Bell]>,
@@ -86,19 +87,20 @@ impl ProcessPort {
         (ProcessPort { queues: far, bells: bells.clone() }, near)
     }
 
-    /// How many workers have a queue of it.
+    /// Returns the number of workers, each of which has one queue.
     pub fn workers(&self) -> usize {
         self.queues.len()
     }
 
-    /// Gives an IP packet, in two parts, to a worker; `false`: there is no room. [`ProcessPort::wake`] is to follow the last
-    /// one.
+    /// Queues an IP packet, the concatenation of `parts`, for a worker. Returns false if the ring is full.
+    /// Call [`ProcessPort::wake`] after the last packet of a batch.
     pub fn send(&self, worker: usize, parts: [&[u8]; 2]) -> bool {
         let Some(queue) = self.queues.get(worker) else { return false };
         queue.to_port.lock().unwrap_or_else(PoisonError::into_inner).push(parts)
     }
 
-    /// Whether a worker has room for a long packet. If not, [`FarEnd::has_room`] tells when it has.
+    /// Returns true if a worker's ring has space for a large packet. Otherwise, [`FarEnd::has_room`] is
+    /// called when it does.
     pub fn has_room(&self, worker: usize) -> bool {
         let Some(queue) = self.queues.get(worker) else { return true };
         let to_port = queue.to_port.lock().unwrap_or_else(PoisonError::into_inner);
@@ -106,25 +108,26 @@ impl ProcessPort {
             return true;
         }
         queue.is_awaited.store(true, Ordering::SeqCst);
-        // The worker may have made room before it could see that somebody waits for it.
+        // Check again: the worker may have drained the ring before it could see the flag.
         to_port.room() >= ROOM
     }
 
-    /// Wakes a worker that was given packets, if it sleeps.
+    /// Wakes a worker, if it is asleep, to process queued packets.
     pub fn wake(&self, worker: usize) {
         if let Some(bell) = self.bells.get(worker) {
             bell.ring();
         }
     }
 
-    /// Takes an IP packet of a worker, and says how long it is.
+    /// Copies the next IP packet from a worker into `out` and returns its length, or `None` if there is no
+    /// packet. A packet that does not fit is discarded and reported with length 0.
     pub fn receive(&self, worker: usize, out: &mut [u8]) -> Option<usize> {
         let queue = self.queues.get(worker)?;
         queue.from_port.lock().unwrap_or_else(PoisonError::into_inner).pop(out)
     }
 }
 
-/// A worker's queue of such a port.
+/// A worker's queue on an in-process port.
 pub struct ProcessQueue {
     worker: usize,
     area: Arc<Area>,
@@ -133,16 +136,17 @@ pub struct ProcessQueue {
     departures: PacketWriter,
     far_end: Arc<dyn FarEnd>,
     is_awaited: Arc<AtomicBool>,
-    /// To receive into.
+    /// Empty receive buffers.
     free: Vec<PortFrame>,
-    /// Copied, and not taken back yet.
+    /// Transmitted frames that have been copied to the ring and wait for `complete`.
     sent: Vec<PortFrame>,
     has_sent: bool,
     stats: QueueStats,
 }
 
 impl ProcessQueue {
-    /// Takes the next packet into a frame; `None`: there is no other, or it does not fit.
+    /// Copies the next packet into `frame` behind an Ethernet header. Returns the frame length, or `None` if
+    /// the ring is empty. A packet that does not fit is discarded, and yields a frame with only the header.
     fn take(&mut self, frame: &mut PortFrame) -> Option<usize> {
         frame.set_len(frame.capacity());
         let data = frame.data_mut();

@@ -1,29 +1,29 @@
-//! Packets of any length in a ring of bytes, from one thread to another: each is its length, then its bytes.
+//! A single-producer, single-consumer byte ring for variable-length packets. Each packet is prefixed with its
+//! length.
 
 use rtrb::{Consumer, Producer, RingBuffer};
 
-/// Bytes of a length.
+/// Size of the length prefix in bytes.
 const LENGTH: usize = 2;
 
-/// The end that packets are put in.
 pub(super) struct PacketWriter(Producer<u8>);
 
-/// The end that they come out of.
 pub(super) struct PacketReader(Consumer<u8>);
 
-/// A ring that holds so many bytes.
+/// Creates a ring with a capacity of `bytes` bytes.
 pub(super) fn ring(bytes: usize) -> (PacketWriter, PacketReader) {
     let (producer, consumer) = RingBuffer::new(bytes);
     (PacketWriter(producer), PacketReader(consumer))
 }
 
 impl PacketWriter {
-    /// Bytes that are free.
+    /// Returns the number of free bytes.
     pub(super) fn room(&self) -> usize {
         self.0.slots()
     }
 
-    /// Puts in a packet that consists of these parts; `false`, with nothing put in, when there is no room.
+    /// Appends the concatenation of `parts` as one packet. Returns false, with the ring unchanged, if it does
+    /// not fit.
     pub(super) fn push(&mut self, parts: [&[u8]; 2]) -> bool {
         let length = parts[0].len() + parts[1].len();
         let Ok(header) = u16::try_from(length) else { return false };
@@ -37,7 +37,7 @@ impl PacketWriter {
     }
 }
 
-/// A place to write that may go on at the ring's begin.
+/// A write cursor over a region that may wrap around the end of the ring.
 struct Spread<'a> {
     first: &'a mut [u8],
     second: &'a mut [u8],
@@ -55,12 +55,13 @@ impl Spread<'_> {
 }
 
 impl PacketReader {
-    /// Takes a packet out into `out`, and says how long it is. One that does not fit is lost, and comes as length 0.
+    /// Moves the next packet into `out` and returns its length, or `None` if the ring is empty. A packet that
+    /// does not fit is discarded and reported with length 0.
     pub(super) fn pop(&mut self, out: &mut [u8]) -> Option<usize> {
         let mut header = [0; LENGTH];
         let chunk = self.0.read_chunk(LENGTH).ok()?;
         let (first, second) = chunk.as_slices();
-        // Not committed: the length stays in the ring.
+        // This chunk is not committed, so the length prefix stays in the ring.
         join(first, second, 0, &mut header);
         let length = usize::from(u16::from_ne_bytes(header));
         let chunk = self.0.read_chunk(LENGTH + length).ok()?;
@@ -74,13 +75,13 @@ impl PacketReader {
         self.0.is_empty()
     }
 
-    /// Bytes that wait.
+    /// Returns the number of queued bytes.
     pub(super) fn len(&self) -> usize {
         self.0.slots()
     }
 }
 
-/// Copies what stands from `skip` on in two slices, one after the other.
+/// Fills `out` from the concatenation of `first` and `second`, starting at offset `skip`.
 fn join(first: &[u8], second: &[u8], skip: usize, out: &mut [u8]) {
     let (before, after) = (first.get(skip..).unwrap_or_default(), skip.saturating_sub(first.len()));
     let (here, there) = out.split_at_mut(out.len().min(before.len()));
@@ -98,7 +99,8 @@ mod tests {
 
         #[test]
         fn packets_come_out_as_they_went_in(lengths in prop::collection::vec((0..40usize, 0..40usize), 1..200)) {
-            // Red when a packet that lies across the ring's end is joined wrong, or a full ring takes half of one.
+            // Fails if a packet that wraps around the end of the ring is corrupted, or a full ring accepts
+            // part of a packet.
             let (mut writer, mut reader) = ring(100);
             let mut waiting = std::collections::VecDeque::<Vec<u8>>::new();
             for (number, (a, b)) in lengths.into_iter().enumerate() {

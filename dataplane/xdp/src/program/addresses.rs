@@ -1,4 +1,4 @@
-//! What the XDP program knows of addresses: this node's, and the virtual ones behind its device.
+//! The XDP program's address maps: the node's own addresses and the interface's virtual addresses.
 
 use super::no_map;
 use crate::error::PortError;
@@ -8,10 +8,10 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
 
-/// A virtual address, and the VLAN in which hosts ask for it; 0 for frames without a tag.
+/// A VLAN id and a virtual address in that VLAN. VLAN 0 means untagged.
 pub type InVlan = (u16, IpAddr);
 
-/// An address in a form that the program looks up: a key of the map of its family.
+/// An address that can be converted to a key of the program's IPv4 or IPv6 map.
 pub(super) trait KnownAddress: Copy + Ord {
     type V4: Pod;
     type V6: Pod;
@@ -25,7 +25,7 @@ pub(super) enum AddressKey<A, B> {
     V6(B),
 }
 
-/// An address of this node is its own in every VLAN.
+/// The node's own addresses apply in every VLAN, so their keys contain no VLAN id.
 impl KnownAddress for IpAddr {
     type V4 = [u8; 4];
     type V6 = [u8; 16];
@@ -42,7 +42,7 @@ impl KnownAddress for IpAddr {
     }
 }
 
-/// `struct in_vlan4` and `struct in_vlan6`.
+/// The keys have the layout of `struct in_vlan4` and `struct in_vlan6`.
 impl KnownAddress for InVlan {
     type V4 = [u8; 8];
     type V6 = [u8; 20];
@@ -65,19 +65,20 @@ impl KnownAddress for InVlan {
     }
 }
 
-/// A set of addresses in the program: a map for each family.
+/// A set of addresses in the XDP program, stored in one map per address family.
 #[derive(Debug)]
 pub(super) struct Addresses<K> {
     pub(super) kind: &'static str,
     pub(super) v4: &'static str,
     pub(super) v6: &'static str,
     pub(super) most: usize,
-    /// What is known to be there.
+    /// The addresses that are currently in the maps.
     pub(super) known: BTreeSet<K>,
 }
 
 impl<K: KnownAddress> Addresses<K> {
-    /// New ones first, so that none is missing meanwhile, unless both together would not fit.
+    /// Updates the maps to contain exactly `wanted`. Adds addresses before it removes any, so that none is
+    /// temporarily missing, unless the old and new sets together would not fit.
     pub(super) fn replace(&mut self, bpf: &mut Ebpf, wanted: &BTreeSet<K>) -> Result<(), PortError> {
         let v4 = wanted.iter().filter(|a| a.address().is_ipv4()).count();
         let count = v4.max(wanted.len() - v4);
@@ -97,7 +98,7 @@ impl<K: KnownAddress> Addresses<K> {
         Ok(())
     }
 
-    /// Changes one address in the program's map, and then in what is known to be there.
+    /// Adds or removes one address in the program's map, and updates `known` on success.
     fn change(&mut self, bpf: &mut Ebpf, address: K, present: bool) -> Result<(), PortError> {
         match address.key() {
             AddressKey::V4(key) => set(bpf, self.v4, key, present),

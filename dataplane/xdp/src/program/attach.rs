@@ -1,4 +1,5 @@
-//! Attaching the program to an interface: at first, after somebody removed it, and in place of itself.
+//! Attaches the XDP program to an interface: initially, after it was removed externally, or as a replacement
+//! for itself.
 
 use super::mode::{self, GenericReason};
 use super::sockets::SocketFacts;

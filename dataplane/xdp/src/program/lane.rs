@@ -1,4 +1,5 @@
-//! Builds of the program beyond the plain one: which a device gets, and the express lane that some have.
+//! Loads the optional builds of the XDP program, configures the fast path in them, and checks whether an
+//! interface can use it.
 
 use super::sockets::SocketFacts;
 use super::variant::{self, Variant};
@@ -15,7 +16,8 @@ use std::os::fd::OwnedFd;
 use tidegate_dataplane::route::PortId;
 
 impl Program {
-    /// Has it forward the packets of the express lane that come in by its device as by this port, or none.
+    /// Enables the fast path for packets received on this interface, identifying it as `port`. `None`
+    /// disables the fast path.
     pub(crate) fn set_express(
         &mut self,
         port: Option<PortId>,
@@ -37,12 +39,13 @@ impl Program {
         self.tell_sockets()
     }
 
-    /// Why it has no express lane.
+    /// Returns the reason that the fast-path build could not be loaded or attached, if it failed.
     pub(crate) fn without_express(&self) -> Option<&str> {
         self.without_express.as_deref()
     }
 
-    /// Loads one with the express lane for frames that a test hands to [`Program::run`], as if they came in by this port.
+    /// Loads the fast-path build for tests, without attaching it. Frames passed to [`Program::run`] are
+    /// treated as received on `port`.
     pub fn load_express(port: PortId, mac: [u8; 6], maps: &ExpressMaps) -> Result<Program, PortError> {
         let mut program = Program::load(&BTreeSet::new())?;
         let fd = program.load_variant(Variant { beside: false, express: true }, None, Some(maps));
@@ -65,18 +68,19 @@ impl Program {
     }
 }
 
-/// Whether a device can take part in the express lane.
+/// The result of checking whether an interface can use the XDP fast path.
 pub(crate) enum LanePlace {
-    /// It does not, for this reason.
+    /// The interface cannot use the fast path, for this reason.
     No(String),
-    /// The kernel says that redirected frames may leave by it.
+    /// The kernel reports that the interface can transmit redirected frames.
     Yes,
-    /// This kernel cannot say. By what is known of its driver, or by the configuration's word, they may: a port that refuses
-    /// any is out.
+    /// The kernel cannot report the capability, but the driver's name or the configuration implies it. The
+    /// interface is excluded if it rejects any frame.
     Presumably,
 }
 
-/// Whether packets of the lane can come and go by a device. `trusts_veth`: see [`ExpressMaps::trusts_veth`].
+/// Checks whether the fast path can receive and transmit on an interface. For `trusts_veth`, see
+/// [`ExpressMaps::trusts_veth`].
 pub(crate) fn place(
     device: &CandidatePort,
     program: &Program,

@@ -1,13 +1,14 @@
-//! The XDP program on a port: the wall that stays when the process goes.
+//! The XDP program on an interface: the fail-closed guard that outlives the process.
 //!
-//! It is attached through netlink, so the device keeps it, its maps and the last known local
-//! addresses after the process has died or ended: the node's own ARP, neighbour discovery and
-//! addresses go on, transit finds no socket and is dropped. An orderly stop leaves it there too
-//! (fail closed); [`detach`] removes it on request. On start a leftover of ours is replaced in one
-//! step; a program that is not ours is an error that says how to remove it.
+//! The program is attached through netlink, so the interface keeps the program, its maps and the last known
+//! local addresses after the process exits or crashes. ARP, neighbour discovery and traffic to the node's own
+//! addresses keep working, while transit traffic finds no socket and is dropped. An orderly shutdown also
+//! leaves the program attached, and [`detach`] removes it on request. At startup, a program left by an
+//! earlier run is replaced atomically. Another application's program causes an error that explains how to
+//! remove it.
 //!
-//! It must see the VLAN tag of each frame: another VLAN than the port's may not pass under the port's zone. See
-//! [`tags`].
+//! The program must see each frame's VLAN tag, so that traffic from another VLAN is not treated as part of
+//! the interface's zone. See [`tags`].
 
 mod addresses;
 mod attach;
@@ -42,22 +43,23 @@ use variant::Variant;
 
 /// The object that build.rs compiled from bpf/tidegate.bpf.c.
 static OBJECT: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/tidegate.bpf.o"));
-/// Its one program, by which a leftover is known as ours.
+/// The name of the XDP program, which also identifies a program left by an earlier run.
 const PROGRAM: &str = "tidegate_xdp";
 const COUNTERS: &str = "counters";
 const SOCKETS: &str = "sockets";
-/// Receive queues that its table of sockets has places for (`QUEUES_MAX` there).
+/// Maximum number of receive queues: the size of the program's socket map (`QUEUES_MAX` in the C source).
 pub const QUEUES_MAX: u32 = 64;
-/// Most addresses of this node that the program knows (`LOCAL_MAX` there).
+/// Maximum number of local addresses per address family (`LOCAL_MAX` in the C source).
 pub const LOCAL_ADDRESSES_MAX: usize = 65_536;
-/// Most virtual addresses behind a port that it knows (`VIRTUAL_MAX` there): more than a policy has.
+/// Maximum number of virtual addresses per interface and address family (`VIRTUAL_MAX` in the C source). A
+/// policy cannot have this many.
 const VIRTUAL_ADDRESSES_MAX: usize = 512;
 
 const XDP_DROP: u32 = 1;
 const XDP_PASS: u32 = 2;
 const XDP_REDIRECT: u32 = 4;
 
-/// Order of the program's `enum counter`.
+/// The order must match `enum counter` in the C source.
 #[derive(Clone, Copy)]
 enum Counter {
     PassLocal,
@@ -75,12 +77,12 @@ enum Counter {
 #[derive(Debug)]
 pub(crate) struct ProgramCounters {
     map: Map,
-    /// Packets too large that nobody could cut.
+    /// The GSO segmenter's count of oversized packets that it could not segment.
     uncut: OnceLock<Map>,
 }
 
 impl ProgramCounters {
-    /// What it has counted, over all CPUs.
+    /// Returns the counters, summed over all CPUs.
     pub(crate) fn read(&self) -> ProgramStats {
         let sum = |which: Counter| self.sum(which);
         let uncut = self.uncut.get().and_then(|map| Array::<_, u64>::try_from(map).ok()?.get(&0, 0).ok());
@@ -103,23 +105,23 @@ impl ProgramCounters {
     }
 }
 
-/// What the program does with a frame.
+/// The program's verdict on a test frame.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Answer {
-    /// It goes to the kernel's stack.
+    /// The frame is passed to the kernel's stack.
     Passes,
-    /// It goes to a socket; there is none in a test.
+    /// The frame is dropped. This includes frames for an AF_XDP socket, because a test run has no socket.
     Dropped,
-    /// It leaves by another port: the express lane.
+    /// The fast path redirects the frame to an interface.
     Forwarded,
 }
 
-/// A loaded and attached program with its maps. Dropping it leaves the program on the device.
+/// A loaded XDP program and its maps. Dropping the value does not detach the program from its interface.
 #[derive(Debug)]
 pub struct Program {
     bpf: Ebpf,
     counters: Arc<ProgramCounters>,
-    /// Why the program is in generic mode; `None` in native mode.
+    /// The reason that the program is in generic mode, or `None` in native mode.
     generic: Option<GenericReason>,
     /// The build that is attached.
     build: Variant,
@@ -129,20 +131,20 @@ pub struct Program {
     spare: Option<OwnedFd>,
     /// The packet socket whose filter counts the frames that reach the kernel's stack.
     stack_socket: Option<OwnedFd>,
-    /// Why it has no express lane.
+    /// The reason that the fast-path build could not be loaded or attached.
     without_express: Option<String>,
     sockets: SocketFacts,
     sees_tags: bool,
-    /// The kernel's number of it, once it is on a device.
+    /// The kernel's id of the program, once it is attached.
     id: Option<u32>,
     local: Addresses<IpAddr>,
     behind: Addresses<InVlan>,
-    /// What it replaced, until it is to stay.
+    /// The program that this one replaced, kept for a rollback until `keep` is called.
     before: Option<(ProgramFd, XdpMode)>,
 }
 
 impl Program {
-    /// Loads a program without putting it anywhere.
+    /// Loads the program with the given local addresses, without attaching it.
     pub fn load(local: &BTreeSet<IpAddr>) -> Result<Program, PortError> {
         let mut bpf = EbpfLoader::new().load(OBJECT).map_err(|e| load_error(&e))?;
         load(&mut bpf)?;
@@ -182,14 +184,15 @@ impl Program {
         Ok(program)
     }
 
-    /// Has the kernel run the program on a frame that came from nowhere (`BPF_PROG_TEST_RUN`); whether
-    /// it would pass it to the kernel's stack. There is no socket on such a run, so everything else is
-    /// dropped. Counts as any frame does.
+    /// Runs the program on a test frame (`BPF_PROG_TEST_RUN`), and returns true if the frame would be passed
+    /// to the kernel's stack. A test run has no socket, so frames for the workers are dropped. The run
+    /// updates the program's counters like a real frame.
     pub fn would_pass(&self, frame: &[u8]) -> io::Result<bool> {
         self.run(&mut frame.to_vec()).map(|answer| answer == Answer::Passes)
     }
 
-    /// The same, and what it made of the frame.
+    /// Runs the program on a test frame and returns the verdict. `frame` is replaced with the program's
+    /// output.
     pub fn run(&self, frame: &mut Vec<u8>) -> io::Result<Answer> {
         match sys::run_xdp(self.loaded().map_err(io::Error::other)?, frame)? {
             XDP_PASS => Ok(Answer::Passes),
@@ -199,7 +202,6 @@ impl Program {
         }
     }
 
-    /// How it is attached.
     pub fn mode(&self) -> XdpMode {
         if self.generic.is_some() { XdpMode::Generic } else { XdpMode::Driver }
     }
@@ -209,30 +211,32 @@ impl Program {
         self.generic.as_ref()
     }
 
-    /// Whether it sees the VLAN tags of frames. If not, those of other VLANs pass for the device's own.
+    /// Returns true if the program can see VLAN tags. Otherwise, frames of other VLANs are mistaken for
+    /// untagged traffic.
     pub fn sees_tags(&self) -> bool {
         self.sees_tags
     }
 
-    /// Replaces the set of this node's addresses. More than [`LOCAL_ADDRESSES_MAX`] of a family are refused as a whole.
+    /// Replaces the set of the node's own addresses. Fails without changing anything if either family has
+    /// more than [`LOCAL_ADDRESSES_MAX`].
     pub fn set_local(&mut self, addresses: &BTreeSet<IpAddr>) -> Result<(), PortError> {
         self.local.replace(&mut self.bpf, addresses)
     }
 
-    /// Replaces the set of virtual addresses behind the device: what asks for them in their VLAN goes to the sockets, not to
-    /// the kernel. `ff02::2` among them stands for router solicitations.
+    /// Replaces the interface's virtual addresses. ARP and neighbour discovery for an address in its VLAN go
+    /// to the sockets instead of the kernel. Including `ff02::2` does the same for router solicitations.
     pub fn set_virtual(&mut self, addresses: &BTreeSet<InVlan>) -> Result<(), PortError> {
         self.behind.replace(&mut self.bpf, addresses)
     }
 
-    /// Says whether translated flows have addresses of this node, too: what comes there and no program of the node waits for goes
-    /// to the sockets.
+    /// Sets whether NAT also translates to the node's own addresses. If so, packets for these addresses go to
+    /// the AF_XDP sockets unless a local socket expects them.
     pub fn share_local(&mut self, shares: bool) -> Result<(), PortError> {
         self.sockets.shares = shares;
         self.tell_sockets()
     }
 
-    /// Tells the program what it may hand to the sockets: `struct sockets` there.
+    /// Writes `self.sockets` to the program's `sockets` map (`struct sockets` in the C source).
     fn tell_sockets(&mut self) -> Result<(), PortError> {
         let map = self.bpf.map_mut(SOCKETS).ok_or_else(|| no_map(SOCKETS))?;
         let set = Array::<_, [u8; SOCKETS_LEN]>::try_from(map)
@@ -240,37 +244,38 @@ impl Program {
         set.map_err(|e| load_error(&e))
     }
 
-    /// From now on frames that may hold several packets are cut behind it. One packet has at most `whole` bytes, and `uncut`
-    /// counts larger ones that cannot be cut.
+    /// Makes the program pass frames that may hold several packets to the GSO segmenter. `whole` is the
+    /// maximum frame length of a single packet. `uncut` is the map that counts oversized packets that cannot
+    /// be segmented.
     pub(crate) fn have_cut(&mut self, whole: u16, uncut: Map) -> Result<(), PortError> {
-        // A program gets a cutter once.
+        // A program is given a segmenter only once.
         let _ = self.counters.uncut.set(uncut);
         self.sockets.whole = whole;
         self.tell_sockets()
     }
 
-    /// What it has counted, over all CPUs.
+    /// Returns the counters, summed over all CPUs.
     pub fn stats(&self) -> ProgramStats {
         self.counters.read()
     }
 
-    /// The same, for whoever must not wait for the program's owner.
+    /// Returns a handle for reading the counters without locking the program's owner.
     pub(crate) fn counters(&self) -> Arc<ProgramCounters> {
         Arc::clone(&self.counters)
     }
 
-    /// Whether it is still what the device runs. (An operator may have removed it by hand.)
+    /// Returns true if this program is still attached to the interface. An operator may have removed it.
     pub fn is_attached(&self, ifindex: u32) -> bool {
         let there = netlink::link(ifindex).ok().flatten().and_then(|l| l.xdp).map(|a| a.id);
         self.id.is_some() && self.id == there
     }
 
-    /// The program that is, or would be, on the device.
+    /// Returns the descriptor of the build that is attached, or that would be attached.
     fn loaded(&self) -> Result<BorrowedFd<'_>, PortError> {
         self.variant.as_ref().map_or_else(|| self.plain(), |fd| Ok(fd.as_fd()))
     }
 
-    /// The program as aya loaded it.
+    /// Returns the descriptor of the basic build, which aya loaded.
     fn plain(&self) -> Result<BorrowedFd<'_>, PortError> {
         let program: Option<&Xdp> = self.bpf.program(PROGRAM).and_then(|p| p.try_into().ok());
         program
@@ -280,7 +285,8 @@ impl Program {
     }
 }
 
-/// Whether no program on a device can see the VLAN tags of its frames.
+/// Returns true if no XDP program can see VLAN tags on this interface. As a side effect, disables VLAN tag
+/// stripping on a physical NIC.
 pub(crate) fn hides_tags(device: &CandidatePort) -> bool {
     tags::find(device) == Tags::Hidden
 }
@@ -291,7 +297,8 @@ pub(crate) fn has_generic_program(device: &CandidatePort) -> bool {
     link.and_then(|link| link.xdp?.mode) == Some(XdpMode::Generic)
 }
 
-/// Names of the interfaces that our program is on, whether a daemon runs or not.
+/// Returns the names of the interfaces that have Tidegate's XDP program, whether or not a daemon is running.
+/// The veth pairs of GSO segmenters are omitted.
 pub fn interfaces() -> Result<Vec<String>, PortError> {
     let failed = |what: String| move |source| PortError::Kernel { what, source };
     let mut ours = Vec::new();
@@ -306,8 +313,9 @@ pub fn interfaces() -> Result<Vec<String>, PortError> {
     Ok(ours)
 }
 
-/// Takes our program off a device, for an operator who wants the kernel to forward by itself again.
-/// Whether there was one; somebody else's is left alone and reported.
+/// Removes Tidegate's XDP program and GSO segmenter from an interface, so that an operator can use kernel
+/// forwarding again. Returns true if the program was attached. Another application's program is left in place
+/// and reported as an error.
 pub fn detach(port: &CandidatePort) -> Result<bool, PortError> {
     cutter::remove(port.ifindex);
     match leftover(port)? {
@@ -322,7 +330,7 @@ pub fn detach(port: &CandidatePort) -> Result<bool, PortError> {
     }
 }
 
-/// Takes our programs off the interfaces of a device's VLANs.
+/// Removes Tidegate's XDP programs from all VLAN interfaces of `device`.
 pub(crate) fn detach_vlans(device: &CandidatePort) -> Result<(), PortError> {
     let failed = |source| PortError::Kernel { what: "cannot list interfaces".into(), source };
     for link in netlink::links().map_err(failed)? {
@@ -333,7 +341,8 @@ pub(crate) fn detach_vlans(device: &CandidatePort) -> Result<(), PortError> {
     Ok(())
 }
 
-/// What is on the device already, if it is ours.
+/// Returns the attached program if it is Tidegate's, or `None` if there is no program. Fails if the program
+/// is another application's.
 fn leftover(port: &CandidatePort) -> Result<Option<Attached>, PortError> {
     let link = netlink::link(port.ifindex).map_err(|source| PortError::Kernel {
         what: format!("cannot read the state of {}", port.name),
@@ -375,7 +384,8 @@ fn no_map(name: &str) -> PortError {
     PortError::Load { reason: format!("the BPF object has no map named {name}"), permission: false }
 }
 
-/// Flattens aya's error: the reason is a few sources down.
+/// Flattens an aya error and its chain of sources into one message, because the real cause is several levels
+/// down.
 fn load_error(e: &(dyn std::error::Error + 'static)) -> PortError {
     let mut reason = e.to_string();
     let mut permission = false;

@@ -5,10 +5,10 @@ use crate::port::CandidatePort;
 use crate::{cards, ethtool};
 use std::io;
 
-/// What the kernel answers for a driver that has no XDP support at all.
+/// Part of the kernel's error message for a driver that has no XDP support.
 const NO_NATIVE_XDP: &str = "does not support XDP in native mode";
 
-/// Why an interface is in generic mode.
+/// The reason that an interface is in generic mode.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct GenericReason {
     /// A clause that can follow "because".

@@ -1,8 +1,8 @@
-//! What the program is told of its device and of the sockets bound to it.
+//! The settings that the XDP program receives about its interface and the AF_XDP sockets bound to it.
 
 pub(super) const SOCKETS_LEN: usize = 48;
 
-/// `struct sockets` of the program.
+/// Mirrors `struct sockets` in bpf/tidegate.bpf.c, which documents the fields.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct SocketFacts {
     pub(super) ifindex: u32,

@@ -1,29 +1,30 @@
-//! Where a device has the VLAN tags of the frames that it receives.
+//! Determines where an XDP program can find the VLAN tags of an interface's received frames.
 
 use crate::ethtool;
 use crate::port::CandidatePort;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Tags {
-    /// In the frame, where an XDP program sees them.
+    /// The tag is in the frame, where an XDP program can read it.
     InFrame,
-    /// Beside it; the program that asks for them may find them.
+    /// The tag is in the frame's metadata, which a program may be able to query.
     Beside,
-    /// Lost before a program sees the frame.
+    /// The tag is removed before an XDP program sees the frame.
     Hidden,
 }
 
-/// Finds out, and has hardware leave them in the frame.
+/// Returns the location of the interface's VLAN tags. On a physical NIC, first disables hardware tag
+/// stripping.
 pub(super) fn find(device: &CandidatePort) -> Tags {
     match device.kind.as_deref() {
-        // The sender's stack leaves the tag beside the frame, whatever this end is told.
+        // The sender's stack puts the tag in the metadata, regardless of this end's offload settings.
         Some("veth") => Tags::Beside,
-        // Frames come as they are on the wire, or as another program wrote them.
+        // Frames arrive as they were on the wire, or as another program wrote them.
         Some("tun" | "vlan" | "vxlan" | "geneve" | "gretap" | "ip6gretap") => Tags::InFrame,
-        // The kernel has taken the tag out before it hands the frame to a bridge, a bond or a macvlan.
+        // The kernel strips the tag before it passes the frame to a bridge, a bond or a macvlan.
         Some(_) => Tags::Hidden,
         None if ethtool::keep_vlan_tags(&device.name) => Tags::InFrame,
-        // Its driver may have no answer to who asks.
+        // Stripping cannot be disabled, and the driver may not support the metadata query.
         None => Tags::Hidden,
     }
 }

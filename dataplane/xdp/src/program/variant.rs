@@ -1,9 +1,10 @@
-//! Builds of the program that aya cannot load: one asks the kernel for the VLAN tag that a device keeps beside the frame, as
-//! veth does (`bpf_xdp_metadata_rx_vlan_tag`, Linux 6.8); one has the express lane (Linux 5.18); one both.
+//! Loads the builds of the XDP program that aya cannot load. One build reads the VLAN tag from frame
+//! metadata, where veth keeps it (`bpf_xdp_metadata_rx_vlan_tag`, Linux 6.8). Another contains the fast path
+//! (Linux 5.18), and a third does both.
 //!
-//! The first is bound to its device, and calls a function of the kernel by its number. The second shares maps with those of
-//! other ports. aya does none of it, so these objects are read by the library that aya reads with, and loaded by a call of
-//! our own.
+//! The metadata build is bound to its interface and calls a kfunc by BTF id. The fast-path build shares maps
+//! with the programs on other interfaces. aya supports none of this, so this module parses the objects with
+//! `aya_obj` and loads them with a direct `bpf` system call.
 
 use super::{OBJECT, PROGRAM};
 use crate::express::EXPRESS;
@@ -18,32 +19,34 @@ use std::sync::OnceLock;
 static BESIDE: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/tidegate-beside.bpf.o"));
 static BOTH: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/tidegate-express-beside.bpf.o"));
 const FUNCTION: &str = "bpf_xdp_metadata_rx_vlan_tag";
-/// What the program calls in its place (`rx_vlan_tag` there).
+/// The placeholder helper id that the program calls instead of the kfunc (`rx_vlan_tag` in the C source).
 const PLACEHOLDER: i32 = 0x7ead;
 const BPF_CALL: u8 = 0x85;
 const BPF_PSEUDO_KFUNC_CALL: u8 = 2;
 
-/// What a build has beyond the plain one.
+/// The optional features of a build.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Variant {
-    /// It asks for the tag beside a frame.
+    /// The build reads VLAN tags from frame metadata.
     pub(super) beside: bool,
-    /// It has the express lane.
+    /// The build contains the XDP fast path.
     pub(super) express: bool,
 }
 
-/// The number of the function in this kernel, if it has it. It takes a moment to find, and stays.
+/// Returns the BTF id of the VLAN tag kfunc, or `None` if the kernel does not have it. The lookup is slow, so
+/// the result is cached.
 fn function() -> Option<u32> {
     static FOUND: OnceLock<Option<u32>> = OnceLock::new();
     *FOUND.get_or_init(|| Btf::from_sys_fs().ok()?.id_by_type_name_kind(FUNCTION, BtfKind::Func).ok())
 }
 
-/// Whether this kernel tells an XDP program of the tag beside a frame.
+/// Returns true if this kernel lets an XDP program read the VLAN tag from frame metadata.
 pub(super) fn can_ask_for_tags() -> bool {
     function().is_some()
 }
 
-/// Loads a build for a device, or for none, with maps that are there already.
+/// Loads a build that uses existing maps, which `map` looks up by name. `ifindex` is the interface that the
+/// build is for, if any.
 pub(super) fn load<'p>(
     variant: Variant,
     map: impl Fn(&str) -> Option<&'p Map>,
@@ -73,7 +76,7 @@ pub(super) fn load<'p>(
             call.imm = function as i32;
         }
     }
-    // Only what calls a function of the device's driver belongs to the device.
+    // Only a program that calls a driver's kfunc needs to be bound to the interface.
     sys::load_xdp(PROGRAM, &program.instructions, ifindex.filter(|_| variant.beside))
 }
 

@@ -1,16 +1,16 @@
-//! One AF_XDP socket on one queue of one device: `afxdp` made sound.
+//! An AF_XDP socket on one queue of one interface: a sound wrapper around the `afxdp` crate.
 //!
-//! What that crate leaves open, and how it is closed here:
+//! The wrapper works around these problems in `afxdp`:
 //!
-//! - Its buffers know nothing of who has them. A [`Ledger`] says which frames the rings have; what a
-//!   ring hands out must be in it (see [`crate::area`]).
-//! - Its rings must not be touched after the socket is gone, and the socket's teardown reads the fill
-//!   and completion rings. All live in one [`XskQueue`], whose fields fall in the right order.
-//! - It hides the descriptor: found as the one AF_XDP socket that a creation adds to /proc/self/fd,
-//!   under a process-wide lock.
-//! - It panics when a kick finds the device deleted. That one call is caught; see `send_staged`.
-//! - Its errors are negative numbers, and a kick says nothing of what it left in the ring (a copy-mode
-//!   kick sends 32 frames): [`PacketIo::flush`] kicks by itself until the ring is drained.
+//! - Buffers do not track their owner. A [`Ledger`] records the frames that the rings hold, and every frame
+//!   that a ring returns must be in it (see [`crate::area`]).
+//! - Rings must not be accessed after the socket is gone, and the socket's teardown reads the fill and
+//!   completion rings. One [`XskQueue`] owns all of them and drops its fields in the correct order.
+//! - The file descriptor is private. It is found as the one AF_XDP socket that creation adds to
+//!   /proc/self/fd, under a process-wide lock.
+//! - A kick panics if the interface has been deleted. That panic is caught: see `send_staged`.
+//! - Error codes are negative, and a kick does not report whether it left frames in the ring (in copy mode it
+//!   sends 32 frames). [`PacketIo::flush`] issues its own kicks until the ring is drained.
 
 mod mode;
 mod multiplied;
@@ -39,22 +39,25 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tidegate_dataplane::engine::{BATCH_MAX, Frame};
 
-/// Frames of one kick in copy mode on kernels that cannot be told otherwise (`TX_BATCH_SIZE`).
+/// Frames sent per kick in copy mode, on kernels where that is not configurable (`TX_BATCH_SIZE`).
 const KICK_FRAMES: usize = 32;
-/// Frames that move between pool and fill ring at once, so that its shared lines are touched rarely.
+/// Minimum number of frames to move from the pool to the fill ring at once, to limit accesses to the ring's
+/// shared cache lines.
 const FILL_STEP: u32 = 32;
-/// A socket on a queue that another has just left is refused for a moment: waited for, this long.
+/// Backoff between bind attempts. A queue reports `EBUSY` for a short time after its previous socket is
+/// closed.
 const REBIND_WAITS_MS: [u64; 8] = [2, 5, 10, 25, 50, 100, 250, 500];
 
-/// The descriptor of a new socket is told by comparison, so one is made at a time.
+/// Serializes socket creation, because a new descriptor is identified by comparing the open descriptors
+/// before and after.
 static CREATION: Mutex<()> = Mutex::new(());
 
 type QueueRings = Box<ArrayDeque<[RawBuffer; PENDING_LEN], Wrapping>>;
 
 /// A bound socket with its rings.
 pub struct XskQueue {
-    // The order of the first six is the order of teardown: the socket goes with the last of `rx`, `tx`
-    // and `_socket`, and reads the rings of `fill` and `completion` while it does.
+    // The first six fields must be dropped in this order. The socket is destroyed with the last of `rx`, `tx`
+    // and `_socket`, and its teardown reads the rings of `fill` and `completion`.
     rx: SocketRx<'static, Tag>,
     tx: SocketTx<'static, Tag>,
     _socket: Arc<Socket<'static, Tag>>,
@@ -69,7 +72,8 @@ pub struct XskQueue {
     area: Arc<Area>,
     lent: Ledger,
     rings: RingSizes,
-    /// Frames to lend for receiving, and the most that may be under way out.
+    /// Number of frames to keep lent for receiving (`fill_target`), and maximum number in flight for
+    /// transmission (`tx_most`).
     fill_target: u32,
     tx_most: u32,
     fill_lent: u32,
@@ -80,18 +84,18 @@ pub struct XskQueue {
     undrained: bool,
     received: QueueRings,
     staged: QueueRings,
-    /// No frame of `staged` is longer.
+    /// An upper bound on the length of the frames in `staged`.
     longest: usize,
     multiplier: Option<Box<Multiplier>>,
-    /// Frames that it has copied, and that are not taken back yet.
+    /// Frames that the batch transmitter has copied and that wait for `complete`.
     copied: Vec<PortFrame>,
     scratch: Vec<RawBuffer>,
     stats: QueueStats,
 }
 
 impl XskQueue {
-    /// Binds a socket to a queue of a device that has our program. `frames` fill its fill ring; on an
-    /// error all of them come back with it.
+    /// Binds a socket to a queue of an interface that has Tidegate's XDP program, retrying while the queue is
+    /// busy. `frames` go into the fill ring. On failure, all frames are returned with the error.
     pub fn open(
         area: &Arc<Area>,
         device: &CandidatePort,
@@ -131,7 +135,7 @@ impl XskQueue {
             Ok(made) => made,
             Err(e) => return Err((umem_error(e), frames)),
         };
-        // Filled before bind: some drivers take their frames at that moment.
+        // Fill the ring before binding, because some drivers take their buffers during the bind.
         let mut lent = Ledger::new(area.frames_total());
         let mut scratch = Vec::with_capacity(BATCH_MAX);
         lend(area, &mut fill, &mut lent, &mut frames, &mut scratch, rings.fill);
@@ -166,8 +170,8 @@ impl XskQueue {
                 return Err((PortError::Socket { name: device.name.clone(), queue, source }, frames));
             }
         };
-        // SAFETY: `fd` was found by comparison when the umem was made, and the socket owns it from then
-        // until its teardown, which is after this borrow.
+        // SAFETY: `fd` is the descriptor that `create_umem` identified. `socket` owns it until its teardown,
+        // which comes after this borrow ends.
         let borrowed = unsafe { BorrowedFd::borrow_raw(fd) };
         let whole_ring = sys::set_tx_budget(borrowed, rings.tx);
         let socket = XskQueue {
@@ -207,12 +211,12 @@ impl XskQueue {
     }
 
     fn borrow_fd(&self) -> BorrowedFd<'_> {
-        // SAFETY: `_socket` owns this descriptor and closes it in its teardown only, which cannot come
-        // before the end of this borrow of `self`.
+        // SAFETY: `_socket` owns this descriptor and closes it only in its teardown, which cannot happen
+        // while `self` is borrowed.
         unsafe { BorrowedFd::borrow_raw(self.fd) }
     }
 
-    /// Has the kernel send what is in the transmit ring.
+    /// Asks the kernel to send the frames in the transmit ring.
     fn kick(&mut self) {
         match sys::kick_tx(self.borrow_fd()) {
             Kick::More => {}
@@ -224,12 +228,13 @@ impl XskQueue {
         }
     }
 
-    /// Gives staged frames to the transmit ring; `afxdp` kicks once a call.
+    /// Moves staged frames into the transmit ring and returns how many were moved. `afxdp` kicks once per
+    /// call.
     ///
-    /// Its kick panics on an error that it does not expect: the device was deleted (ENXIO), or has
-    /// fewer transmit queues than at bind. A firewall must outlive a deleted interface, so that panic
-    /// is caught. It strikes after the ring was written and published and holds nothing half done,
-    /// which is why going on is right: what left `staged` is in the ring.
+    /// That kick panics on an unexpected error: the interface was deleted (ENXIO), or has fewer transmit
+    /// queues than at bind time. A firewall must survive a deleted interface, so the panic is caught.
+    /// Continuing is safe because the panic occurs after the ring has been written and published, with no
+    /// operation half done: every frame that left `staged` is in the ring.
     fn send_staged(&mut self) -> usize {
         for buffer in self.staged.iter() {
             self.lent.insert(number(&self.area, buffer));
@@ -237,7 +242,7 @@ impl XskQueue {
         let before = self.staged.len();
         let (tx, staged, most) = (&mut self.tx, &mut self.staged, self.kick_frames);
         let panicked = expect_panic(|| {
-            // The result is Ok always; how many were taken is read off the queue.
+            // The result is always `Ok`. The length of `staged` shows how many frames were taken.
             let _ = tx.try_send(staged, most);
         });
         if panicked {
@@ -257,7 +262,7 @@ impl PacketIo for XskQueue {
         {
             return;
         }
-        // Draining all of it also takes the queue back to its start, which keeps it in the cache.
+        // Draining the deque completely also resets it to its start, which keeps it in the cache.
         for buffer in self.received.drain(..) {
             match self.area.accept(&mut self.lent, buffer) {
                 Some(frame) => {
@@ -274,14 +279,16 @@ impl PacketIo for XskQueue {
     fn transmit(&mut self, frame: PortFrame) -> Result<(), PortFrame> {
         if self.tx_lent as usize + self.staged.len() >= self.tx_most as usize {
             self.stats.tx_full += 1;
-            // A kick that failed while the link was down has left the ring full, and nothing else would repeat it.
+            // Request another kick. One that failed while the link was down leaves the ring full, and nothing
+            // else would retry it.
             self.undrained = true;
             return Err(frame);
         }
         self.stats.tx_packets += 1;
         self.stats.tx_bytes += frame.data().len() as u64;
         self.longest = frame.data().len().max(if self.staged.is_empty() { 0 } else { self.longest });
-        // There is room: the queue holds twice the largest ring, and `Wrapping` would push out the oldest.
+        // The deque cannot be full, because its capacity is twice the largest ring. If it were, `Wrapping`
+        // would evict the oldest frame.
         let pushed_out = self.staged.push_back(frame.0);
         debug_assert!(pushed_out.is_none());
         Ok(())
@@ -351,7 +358,8 @@ impl PacketIo for XskQueue {
 
     fn limit(&mut self, frames: u32) {
         self.fill_target = self.rings.fill.min(frames);
-        // Transmitted frames come back by themselves, so a socket may always take a whole batch.
+        // Transmitted frames are returned without needing incoming traffic, so a socket may always accept a
+        // full batch.
         self.tx_most = self.rings.tx.min(frames.max(BATCH_MAX as u32));
     }
 
@@ -415,13 +423,14 @@ impl PacketIo for XskQueue {
     }
 }
 
-/// Number of a buffer that is not in a frame at the moment.
+/// Returns the frame number of a raw buffer that is not wrapped in a `PortFrame`.
 #[inline]
 fn number(area: &Area, buffer: &RawBuffer) -> u32 {
     area.buffer_number(buffer)
 }
 
-/// Moves up to `most` frames from a pool into the fill ring; how many.
+/// Moves up to `most` frames from `pool` into the fill ring and records them in `lent`. Returns the number
+/// moved.
 fn lend(
     area: &Area,
     fill: &mut UmemFillQueue<'static, Tag>,
@@ -441,7 +450,7 @@ fn lend(
             lent.insert(number(area, &frame.0));
             scratch.push(frame.0);
         }
-        // All or none: the ring takes as many as asked for, or has no room.
+        // All or nothing: the ring takes all `step` frames, or none if it has too little space.
         let taken = fill.fill(scratch, step).unwrap_or(0);
         for buffer in scratch.drain(..) {
             lent.remove(number(area, &buffer));
@@ -458,7 +467,7 @@ fn lend(
 type UmemParts =
     (Arc<Umem<'static, Tag>>, UmemCompletionQueue<'static, Tag>, UmemFillQueue<'static, Tag>, RawFd);
 
-/// Registers the area, and finds the descriptor that this made.
+/// Registers the area as a UMEM, and finds the socket descriptor that the registration created.
 fn create_umem(area: &Arc<RawArea>, rings: RingSizes) -> io::Result<UmemParts> {
     let _one_at_a_time = CREATION.lock().unwrap_or_else(PoisonError::into_inner);
     let before = sys::xdp_sockets()?;
@@ -468,7 +477,8 @@ fn create_umem(area: &Arc<RawArea>, rings: RingSizes) -> io::Result<UmemParts> {
             UmemNewError::RingNotPowerOfTwo => io::Error::from_raw_os_error(libc::EINVAL),
         })?;
     let after = sys::xdp_sockets()?;
-    // Sockets are closed without the lock, so `before` may name some that are gone; one is new.
+    // Sockets are closed without the lock, so `before` may contain descriptors that are gone. Exactly one
+    // must be new.
     let mut new = after.difference(&before);
     match (new.next(), new.next()) {
         (Some(fd), None) => {
@@ -479,7 +489,7 @@ fn create_umem(area: &Arc<RawArea>, rings: RingSizes) -> io::Result<UmemParts> {
     }
 }
 
-/// libbpf returns `-errno`, and `afxdp` wraps it as it is.
+/// Corrects the sign of an error code: libbpf returns `-errno`, and `afxdp` wraps that value unchanged.
 fn kernel_error(e: &io::Error) -> io::Error {
     match e.raw_os_error() {
         Some(n) => io::Error::from_raw_os_error(n.abs()),

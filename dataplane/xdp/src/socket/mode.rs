@@ -13,7 +13,7 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 const RELEASE_POLL: Duration = Duration::from_millis(5);
 const PROBE_UMEM_BYTES: u32 = 4096;
 
-/// How frames get between the NIC and the packet buffers.
+/// The way in which frames move between the NIC and the packet buffers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SocketMode {
     /// The driver uses its own buffers, and the kernel copies each frame (`XDP_COPY`).

@@ -1,4 +1,5 @@
-//! When a queue sends by its multiplier. Neither way begins before the other has handed all its frames to the driver.
+//! Chooses between AF_XDP and XDP batch transmit. Neither path starts until the other has handed all its
+//! frames to the driver.
 
 use super::XskQueue;
 use crate::area::PortFrame;
@@ -6,16 +7,19 @@ use crate::multiplier::{BATCH_MAX, Multiplier};
 use crate::sys;
 use tidegate_dataplane::engine::Frame;
 
-/// Copied frames that wait to be taken back; with more, AF_XDP sends.
+/// Maximum number of copied frames that wait for `complete`. A batch that would exceed this is sent through
+/// AF_XDP.
 pub(super) const COPIED_MAX: usize = 2 * BATCH_MAX;
 
 impl XskQueue {
-    /// Has that one from now on, or none. The one before is to be dropped where nothing waits for the kernel.
+    /// Replaces the batch transmitter and returns the previous one. Dropping that one waits for the kernel,
+    /// so drop it outside the worker.
     pub(crate) fn set_multiplier(&mut self, multiplier: Option<Box<Multiplier>>) -> Option<Box<Multiplier>> {
         std::mem::replace(&mut self.multiplier, multiplier)
     }
 
-    /// `true`: there is nothing for AF_XDP to send now.
+    /// Sends the staged frames by batch transmit if they qualify. Returns true if AF_XDP must not send now,
+    /// because the frames were sent here or an earlier batch is still in flight.
     #[inline]
     pub(super) fn flush_by_multiplier(&mut self) -> bool {
         let Some(multiplier) = &mut self.multiplier else { return false };

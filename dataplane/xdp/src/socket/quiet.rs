@@ -1,4 +1,4 @@
-//! A panic that is expected: caught, and without a message.
+//! Catches expected panics and suppresses their messages.
 
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -8,8 +8,8 @@ thread_local! {
     static EXPECTING: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Runs `f`; whether it panicked. The panic leaves no message. What `f` changes must be whole at the
-/// point of the panic.
+/// Runs `f` and returns true if it panicked. The panic prints no message. Any state that `f` modifies must be
+/// consistent at the point of the panic.
 pub(super) fn expect_panic(f: impl FnOnce()) -> bool {
     EXPECTING.set(true);
     let result = catch_unwind(AssertUnwindSafe(f));
@@ -17,8 +17,8 @@ pub(super) fn expect_panic(f: impl FnOnce()) -> bool {
     result.is_err()
 }
 
-/// Puts a filter before the process's panic hook that keeps the caught panics of [`expect_panic`]
-/// quiet. Every other panic goes on to the hook.
+/// Wraps the process's panic hook, once, to silence the panics that [`expect_panic`] catches. All other
+/// panics reach the previous hook.
 pub(super) fn install_panic_filter() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
@@ -35,7 +35,7 @@ pub(super) fn install_panic_filter() {
 mod tests {
     use super::*;
 
-    // Red when an expected panic gets out, or a later one is swallowed.
+    // Fails if an expected panic escapes, or a later unexpected one is suppressed.
     #[test]
     fn only_the_expected_panic_is_kept() {
         install_panic_filter();

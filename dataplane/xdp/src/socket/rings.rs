@@ -1,9 +1,9 @@
-//! Sizes of rings.
+//! AF_XDP ring sizes.
 
 use crate::error::PortError;
 use afxdp::PENDING_LEN;
 
-/// Sizes of a socket's rings, in frames; each a power of two.
+/// The sizes of a socket's rings, in frames. Each must be a power of two.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RingSizes {
     /// Receive ring.
@@ -21,13 +21,13 @@ impl Default for RingSizes {
 }
 
 impl RingSizes {
-    /// Frames that a worker with so many sockets needs for none of them to wait for another: full fill
-    /// and transmit rings, and a batch and a full hand-over ring in its hands.
+    /// Returns the number of frames that a worker needs so that none of its sockets waits for another: enough
+    /// for full fill and transmit rings on each socket, plus a batch and a full handover ring.
     pub fn frames_per_worker(&self, sockets: u32) -> u32 {
         sockets.max(1).saturating_mul(self.fill.saturating_add(self.tx)).saturating_add(1024)
     }
 
-    /// Whether the kernel and `afxdp` take them.
+    /// Checks that the kernel and `afxdp` support these sizes.
     pub fn check(&self) -> Result<(), PortError> {
         let possible = |n: u32| n.is_power_of_two() && (64..=RING_MAX).contains(&n);
         if possible(self.rx) && possible(self.tx) && possible(self.fill) {
@@ -37,5 +37,5 @@ impl RingSizes {
     }
 }
 
-/// Most frames of a ring: what the queues of `afxdp` hold ([`PENDING_LEN`]) with room to spare.
+/// Maximum ring size in frames: half the capacity of the `afxdp` queues ([`PENDING_LEN`]), to leave a margin.
 const RING_MAX: u32 = PENDING_LEN as u32 / 2;
