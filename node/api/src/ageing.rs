@@ -1,98 +1,94 @@
-//! How full the session tables are, and whether the cluster ages sessions aggressively for it.
+//! API types for session table occupancy and cluster-wide aggressive ageing.
 
 use serde::{Deserialize, Serialize};
 
-/// `cluster occupancy`.
+/// The response of `cluster occupancy`.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct ClusterOccupancy {
-    /// Each living full node; the only one of a node in no cluster.
+    /// One entry for each live firewall node. A standalone node lists only itself.
     pub nodes: Vec<NodeOccupancy>,
-    /// All of them together.
+    /// Totals for the cluster.
     pub cluster: TotalOccupancy,
-    /// Percent at which aggressive ageing begins; 100: never.
+    /// The occupancy at which aggressive ageing starts, in percent. 100 disables aggressive ageing.
     pub high_watermark: u32,
-    /// Percent at which it ends.
+    /// The occupancy at which aggressive ageing stops, in percent.
     pub low_watermark: u32,
-    /// Whether it is on.
+    /// The current ageing mode.
     pub ageing: AgeingShow,
-    /// Occupancy of the cluster in percent over the last five minutes, oldest first: the highest of each
-    /// `history_step_s`.
+    /// Cluster occupancy over the last five minutes, in percent, oldest first. Each value is the peak of one
+    /// `history_step_s` interval.
     pub history_percent: Vec<f64>,
-    /// Seconds for which one value of `history_percent` stands.
+    /// The interval that each value in `history_percent` covers, in seconds.
     pub history_step_s: u32,
-    /// Full nodes whose tables are not known: what they own is not counted.
+    /// Firewall nodes whose occupancy is unknown. The sessions that they own are not counted.
     #[serde(default)]
     pub unanswered_nodes: Vec<super::UnansweredNode>,
 }
 
-/// One node's table.
+/// The occupancy of one node's session table.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct NodeOccupancy {
-    /// The node.
     pub node: String,
-    /// Its number.
     pub node_id: u16,
-    /// Sessions that it owns.
+    /// Sessions that the node owns.
     pub owned: u64,
-    /// Slots in use: copies of other nodes' sessions too.
+    /// Session slots in use, including replicas of other nodes' sessions.
     pub used: u64,
-    /// Slots.
+    /// Total number of session slots.
     pub capacity: u64,
-    /// Share of the slots in use.
     pub occupancy_percent: f64,
-    /// By how many slots in use it grows in a second, over the last ten; null: not known yet.
+    /// Change in `used` per second, over the last ten seconds. Null if not known yet.
     pub growth_per_s: Option<f64>,
 }
 
-/// The tables of all nodes together.
+/// The session table occupancy of the cluster.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct TotalOccupancy {
-    /// Different sessions in the cluster.
+    /// Number of distinct sessions in the cluster.
     pub sessions: u64,
-    /// Sessions for which every node has room: the smallest table.
+    /// The capacity of the smallest table, because every node stores every session.
     pub capacity: u64,
-    /// The share.
     pub occupancy_percent: f64,
-    /// By how many sessions it grows in a second, over the last ten; null: not known yet.
+    /// Change in `sessions` per second, over the last ten seconds. Null if not known yet.
     pub growth_per_s: Option<f64>,
 }
 
-/// Whether sessions are aged aggressively.
+/// The current ageing mode and the reason for it.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct AgeingShow {
-    /// Number of the decision: one more each time that it is switched on or off. 0: it never was.
+    /// Incremented each time aggressive ageing starts or stops. 0 if it has never started.
     pub epoch: u64,
-    /// Whether it is on.
+    /// True while aggressive ageing is on.
     pub aggressive: bool,
-    /// Who decides: `cluster`; without a majority this node, by `heard_tables` or by its `own_table`.
+    /// The source of the decision: `cluster`, or without quorum this node, based on the tables of reachable
+    /// nodes (`heard_tables`) or on its own table (`own_table`).
     pub decided_by: String,
-    /// Why; null: it never was on.
+    /// The reason for the current mode. Null if aggressive ageing has never started.
     pub cause: Option<String>,
-    /// Since when (RFC 3339, UTC); null: since the start.
+    /// The time of the last mode change (RFC 3339, UTC). Null if the mode has not changed since startup.
     pub since: Option<String>,
 }
 
-/// The sessions of a node age aggressively from here on, or normally again.
+/// A node's transition to or from aggressive ageing.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct AgeingTurnShow {
-    /// When (RFC 3339, UTC).
+    /// The time of the transition (RFC 3339, UTC).
     pub time: String,
-    /// The node.
     pub node: String,
-    /// How its sessions age now.
+    /// The new ageing mode.
     #[serde(flatten)]
     pub ageing: AgeingShow,
-    /// What ended early since the turn before; zero when it begins.
+    /// Sessions ended early since the previous transition. Zero when aggressive ageing starts.
     pub reaped: ReapedShow,
 }
 
-/// Sessions that ended before their timeout.
+/// Counts of sessions that ended before their normal timeout, by cause.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ReapedShow {
-    /// By `aging.early_ageout`.
+    /// Sessions ended by `aging.early_ageout`.
     pub early_ageout: u64,
-    /// By a cutoff of their own, `aging.early`.
+    /// Sessions ended by a specific cutoff in `aging.early`.
     pub early: u64,
-    /// Unfinished handshakes beyond `limits.half_open_percent`.
+    /// Half-open connections ended because they exceeded `limits.half_open_percent`.
     pub half_open: u64,
 }

@@ -1,104 +1,105 @@
-//! Packets of all nodes: `session capture`.
+//! API types for `session capture`, which captures packets on all nodes.
 
 use super::{SessionQuery, UnansweredNode};
 use serde::{Deserialize, Serialize};
 
-/// The longest that a capture may last.
+/// Maximum duration of a capture, in milliseconds.
 pub const CAPTURE_MS_MAX: u64 = 3_600_000;
-/// Sessions of a node that leave the express lane for one capture, at most.
+/// Maximum number of sessions per node that one capture takes off the XDP fast path.
 pub const CAPTURE_SESSIONS_MAX: usize = 1_000;
 
-/// What to capture.
+/// The parameters of a capture.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CaptureRequest {
-    /// Of which sessions, and of which packets without one.
+    /// A filter that selects sessions, and also packets that have no session.
     #[serde(default)]
     pub query: SessionQuery,
-    /// For how long.
+    /// The duration of the capture.
     pub lasts_ms: u64,
-    /// Bytes of each frame, at most; null: all.
+    /// Maximum number of bytes captured per frame. Null captures entire frames.
     #[serde(default)]
     pub snap_bytes: Option<u16>,
 }
 
-/// One line of a capture. The first three are those of [`super::WatchLine`].
+/// One line of a capture stream. The first three variants match those of [`super::WatchLine`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub enum CaptureLine {
-    /// The first line: from here on every packet is taken.
+    /// The first line, which signals that capturing has started.
     Watching(super::Watched),
-    /// A node is not heard of any more; it is asked again.
+    /// A node stopped responding. The request to that node is retried.
     Lost(UnansweredNode),
-    /// It is heard of again. Its clock may be another one.
+    /// A lost node is responding again. Its clock offset may have changed.
     Found {
-        /// The node.
         node: String,
     },
-    /// How a node's times are read. It comes before the node's first packet, and again every few seconds.
+    /// A node's clock offset. Sent before the node's first packet, and again every few seconds.
     Clock(NodeClock),
-    /// What a node has taken; also when that is nothing.
+    /// A batch of packets from one node, which may be empty.
     Packets(CapturedPackets),
-    /// The last line: the time is over.
+    /// The last line, sent when the capture's duration has elapsed.
     End,
 }
 
 impl CaptureLine {
-    /// Reads a line. A capture has many: this is compiled here, where it is optimised.
+    /// Parses one line. This non-generic wrapper keeps the parser in this crate, which is compiled with
+    /// optimisation, because a capture has many lines.
     ///
     /// # Errors
-    /// What serde says of a line of another version.
+    /// Fails if the line cannot be parsed, for example because it comes from a different release.
     pub fn read(line: &[u8]) -> serde_json::Result<CaptureLine> {
         serde_json::from_slice(line)
     }
 }
 
-/// A node's clock, compared with that of the node that was asked.
+/// A node's clock relative to that of the node that received the request (the reference clock).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct NodeClock {
-    /// The node.
     pub node: String,
-    /// Added to its times, this gives those of the asked node.
+    /// The offset to add to this node's timestamps to convert them to the reference clock.
     pub offset_us: i64,
-    /// By how much that may be wrong, either way.
+    /// The maximum error of `offset_us`, in either direction.
     pub error_us: u64,
-    /// Unix time at which the clock of the asked node was 0. A reader keeps the first one: the time of day may be set.
+    /// The Unix time at which the reference clock was 0. Readers should keep the first value, because the
+    /// wall clock may be stepped.
     pub zero_unix_us: i64,
 }
 
-/// Packets of one node. Those of one worker are in the order of its decisions.
+/// A batch of packets from one node. The packets of each worker are in processing order.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct CapturedPackets {
-    /// The node.
     pub node: String,
-    /// No packet that follows is earlier than this, by the node's clock.
+    /// A lower bound for the timestamps in all later batches, on the node's clock.
     pub until_us: u64,
-    /// Its ports, in its first line.
+    /// The node's interface names. Present only in its first batch.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<String>,
-    /// The packets.
     pub packets: Vec<CapturedPacket>,
-    /// Packets since the last line that are meant and missing: they came faster than the limit, or than they were read.
+    /// Matching packets omitted since the previous batch, because they exceeded the rate limit or the reader
+    /// was too slow.
     pub left_out: u64,
-    /// Packets of any flow since the last line that the XDP program or the kernel dropped: no worker saw them.
+    /// Packets of any flow that the XDP program or the kernel dropped since the previous batch, before a
+    /// worker saw them.
     pub dropped_unseen: u64,
-    /// Whether sessions that are meant stay in the express lane, unseen: [`CAPTURE_SESSIONS_MAX`].
+    /// True if [`CAPTURE_SESSIONS_MAX`] was reached, so that some matching sessions remain on the XDP fast
+    /// path and are not captured.
     pub is_lane_limit_reached: bool,
 }
 
-/// A frame at a port.
+/// A frame captured on an interface.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct CapturedPacket {
-    /// When, by the node's clock.
+    /// The timestamp, on the node's clock.
     pub at_us: u64,
-    /// The port's name.
+    /// The name of the interface.
     pub port: String,
-    /// Whether it leaves there; otherwise it comes in.
+    /// True for a transmitted frame, false for a received one.
     pub leaves: bool,
-    /// Bytes of the whole frame.
+    /// The original length of the frame.
     pub length_bytes: u16,
-    /// The frame, or its first bytes, in Base64.
+    /// The frame in Base64, possibly truncated.
     pub data: String,
-    /// Verdict, session, rule and translation, in words.
+    /// A description of the verdict, session, rule and NAT mapping.
     pub comment: String,
 }

@@ -1,4 +1,4 @@
-//! HTTP/JSON over the control socket: what every verb speaks.
+//! The HTTP/JSON client for the control socket, used by the CLI commands.
 
 use crate::ErrorBody;
 use crate::exit::{Exit, VerbFailure};
@@ -13,24 +13,25 @@ use std::marker::PhantomData;
 use std::path::PathBuf;
 use tokio::net::UnixStream;
 
-/// Longest line that a stream may carry: far above any session's JSON.
+/// Maximum length of a line in a streamed response, in bytes. This is far larger than the JSON of any
+/// session.
 const LINE_BYTES_MAX: usize = 1 << 20;
-/// Longest answer that is read whole.
+/// Maximum size of a buffered response, in bytes.
 const BODY_BYTES_MAX: usize = 64 << 20;
 
-/// A client of one daemon.
+/// A client for one daemon's control socket.
 #[derive(Clone, Debug)]
 pub struct ControlClient {
     socket: PathBuf,
 }
 
 impl ControlClient {
-    /// A client of the daemon at that control socket. Connects with each request.
+    /// Creates a client for the control socket at this path. Each request opens a new connection.
     pub fn new(socket: impl Into<PathBuf>) -> Self {
         ControlClient { socket: socket.into() }
     }
 
-    /// The answer to a question that says nothing else.
+    /// Calls an API endpoint that takes no parameters, and returns the parsed response.
     pub async fn get<Q>(&self, question: Q) -> Result<Q::Answer, VerbFailure>
     where
         Q: Question<Request = Nothing, Answer: DeserializeOwned>,
@@ -38,7 +39,7 @@ impl ControlClient {
         self.ask(question, &Nothing {}).await
     }
 
-    /// The answer to a question.
+    /// Calls an API endpoint and returns the parsed response.
     pub async fn ask<Q>(&self, question: Q, request: &Q::Request) -> Result<Q::Answer, VerbFailure>
     where
         Q: Question<Answer: DeserializeOwned>,
@@ -47,14 +48,14 @@ impl ControlClient {
         serde_json::from_slice(&bytes).map_err(not_understood)
     }
 
-    /// GET; the answer as text.
+    /// Sends a GET request for `path` and returns the response body as text.
     pub async fn text(&self, path: &str) -> Result<String, VerbFailure> {
         let response = self.send(path, None).await?;
         let bytes = self.successful(response).await?;
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 
-    /// The answer to a question line by line, as it comes.
+    /// Calls a streaming API endpoint and returns a reader for the response lines.
     pub async fn follow<Q, T>(
         &self,
         question: Q,
@@ -99,7 +100,7 @@ impl ControlClient {
         }
     }
 
-    /// A body makes it a POST.
+    /// Sends a POST request if there is a body, and a GET request otherwise.
     async fn send(&self, path: &str, body: Option<Vec<u8>>) -> Result<Response<Incoming>, VerbFailure> {
         let method = if body.is_some() { Method::POST } else { Method::GET };
         let stream = UnixStream::connect(&self.socket).await.map_err(|e| self.unreachable(&e))?;
@@ -141,7 +142,7 @@ impl ControlClient {
     }
 }
 
-/// A streamed answer.
+/// A streamed response with one JSON value per line.
 pub struct StreamedLines<T> {
     body: Incoming,
     buffer: BytesMut,
@@ -150,7 +151,7 @@ pub struct StreamedLines<T> {
 }
 
 impl<T: DeserializeOwned> StreamedLines<T> {
-    /// The next value, or `None` at the end.
+    /// Returns the next parsed value, or `None` at the end of the stream.
     pub async fn next_value(&mut self) -> Result<Option<T>, VerbFailure> {
         let line = self.next().await?;
         line.map(|line| serde_json::from_slice(&line)).transpose().map_err(not_understood)
@@ -158,7 +159,7 @@ impl<T: DeserializeOwned> StreamedLines<T> {
 }
 
 impl<T> StreamedLines<T> {
-    /// The next line without its newline, or `None` at the end.
+    /// Returns the next line without its newline, or `None` at the end of the stream.
     pub async fn next(&mut self) -> Result<Option<Bytes>, VerbFailure> {
         loop {
             if let Some(end) = self.buffer.iter().position(|b| *b == b'\n') {
@@ -191,10 +192,11 @@ fn not_understood(e: serde_json::Error) -> VerbFailure {
     ))
 }
 
-/// The daemon's own words for a failure, or the bare status.
+/// Converts an error response to a command failure. Uses the daemon's error message, or the HTTP status and
+/// raw body if the body cannot be parsed.
 fn failure(status: StatusCode, body: &[u8]) -> VerbFailure {
     match serde_json::from_slice::<ErrorBody>(body) {
-        // What every release says to a path that it does not have.
+        // Every release returns this message for an unknown path.
         Ok(ErrorBody { message, .. }) if message == "no such path" => VerbFailure::error(
             "the daemon runs an older release that does not support this command\n  \
              help: `tidegate status` shows the daemon's release; restart the daemon after an upgrade",
@@ -216,7 +218,8 @@ mod tests {
 
     #[test]
     fn an_older_daemon_is_named_as_the_cause() {
-        // Pass its answer on, and an operator looks for a path that nobody has typed.
+        // Fails if "no such path" is shown unchanged, which would send the operator looking for a path that
+        // they never typed.
         let body = ErrorBody { exit: Exit::Error, message: "no such path".into(), diagnostics: Vec::new() };
         let told = failure(StatusCode::NOT_FOUND, &serde_json::to_vec(&body).unwrap());
         assert!(told.message.contains("older release") && told.exit == Exit::Error, "{told}");

@@ -1,406 +1,400 @@
-//! The cluster: who is in it, what it agrees on, and the tokens by which nodes join.
+//! API types for cluster membership, status, history and join tokens.
 
 use crate::words::{MemberRole, Standing};
 use serde::{Deserialize, Serialize};
 
-/// `cluster status`, and the cluster's part of `status`: the cluster as this node sees it.
+/// This node's view of the cluster: the response of `cluster status`, and the cluster section of `status`.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct ClusterStatus {
     /// The cluster's name.
     pub cluster: String,
-    /// Its id, hexadecimal.
+    /// The cluster ID, in hexadecimal.
     pub cluster_id: String,
-    /// 1, and one more for each forced recovery.
+    /// Starts at 1, and increases with each forced recovery.
     pub generation: u32,
-    /// This node's number.
+    /// This node's ID.
     pub node_id: u64,
     /// This node's name.
     pub node: String,
     /// `node` or `witness`.
     pub role: MemberRole,
-    /// `member`, `removed`, `fenced` or `store_failed`.
+    /// This node's membership state: `member`, `removed`, `fenced` or `store_failed`.
     pub standing: Standing,
-    /// What that means and what to do; null for a member.
+    /// An explanation of `standing` and how to fix it. Null if `standing` is `member`.
     pub standing_note: Option<String>,
     /// `leader`, `follower`, `candidate` or `learner`.
     pub raft_role: String,
     /// Raft term.
     pub term: u64,
-    /// Number of the leader that this node knows.
+    /// The ID of the Raft leader, if this node knows of one.
     pub leader_id: Option<u64>,
-    /// Its name.
+    /// The name of the Raft leader.
     pub leader: Option<String>,
-    /// Whether a change can be agreed on, as far as this node can see.
+    /// True if the cluster has quorum, as far as this node can determine.
     pub quorum: bool,
-    /// Why a change is refused now; null: it is not.
+    /// The reason that changes are currently refused. Null if they are accepted.
     pub changes_refused: Option<String>,
-    /// Log index of the last committed entry that this node knows.
+    /// Index of the last log entry known to be committed.
     pub commit_index: u64,
-    /// Log index of the last entry that it applied.
+    /// Index of the last applied log entry.
     pub applied_index: u64,
-    /// End of this node's certificate (RFC 3339, UTC).
+    /// Expiry of this node's certificate (RFC 3339, UTC).
     pub certificate_expires_at: String,
-    /// Seconds until then; negative: it has expired.
+    /// Seconds until the certificate expires. Negative if it has expired.
     pub certificate_remaining_s: i64,
-    /// Why it could not be renewed the last time; null: it could, or was not due.
+    /// The error from the last certificate renewal. Null if the renewal succeeded or none was due.
     pub certificate_renewal_error: Option<String>,
-    /// The policy, as agreed and as enforced here.
+    /// The committed policy and the policy that this node enforces.
     pub policy: ClusterPolicy,
-    /// The format that the cluster agreed on: what every member speaks.
+    /// The cluster format, which every member supports.
     #[serde(default)]
     pub format: u16,
-    /// All members, this one too.
+    /// All members, including this one.
     pub members: Vec<MemberStatus>,
 }
 
-/// The policy of a cluster, seen from one node.
+/// The state of the cluster's policy on one node.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct ClusterPolicy {
-    /// The revision that this node is to enforce; null: none was agreed on yet, or it was withdrawn here.
+    /// The revision that this node should enforce. Null if none has been committed, or if it was withdrawn on
+    /// this node.
     pub agreed_revision: Option<u32>,
-    /// SHA-256 of its text, hexadecimal.
+    /// SHA-256 of the text of `agreed_revision`, in hexadecimal.
     pub agreed_sha256: Option<String>,
-    /// The revision that all engines of this node enforce; null: none, everything is denied.
+    /// The revision that all of this node's engines enforce. Null if there is none and all traffic is denied.
     pub enforced_revision: Option<u32>,
-    /// SHA-256 of its text, hexadecimal.
+    /// SHA-256 of the text of `enforced_revision`, in hexadecimal.
     pub enforced_sha256: Option<String>,
-    /// A revision that waits for its confirmation.
+    /// The revision that is awaiting confirmation, if any.
     pub pending: Option<PendingPolicy>,
-    /// The newest revision, when its time ran out unconfirmed and this node fell back from it before the
-    /// cluster could agree on that.
+    /// The latest revision, if its confirmation deadline passed and this node rolled it back before the
+    /// cluster could commit the rollback.
     pub fell_back_from: Option<u32>,
-    /// Why the agreed revision is not enforced here; null: it is, or is about to be.
+    /// The reason that this node does not enforce `agreed_revision`. Null if it does, or is about to.
     pub error: Option<String>,
 }
 
-/// A revision that waits for its confirmation.
+/// A policy revision that is awaiting confirmation (commit-confirm).
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct PendingPolicy {
-    /// Its number.
     pub revision: u32,
-    /// Seconds that are left, by this node's clock.
+    /// Seconds until the confirmation deadline, by this node's clock.
     pub remaining_s: f64,
-    /// The revision that comes back otherwise; null: none, everything would be denied.
+    /// The revision that a rollback would restore. Null if there is none, in which case all traffic would be
+    /// denied.
     pub fallback_revision: Option<u32>,
 }
 
-/// One member, as this node sees it.
+/// The status of one member, as seen by this node.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct MemberStatus {
-    /// Its number.
     pub node_id: u64,
-    /// Its name.
     pub node: String,
     /// `node` or `witness`.
     pub role: MemberRole,
-    /// Whether it votes.
+    /// True if the member is a Raft voter.
     pub votes: bool,
-    /// Whether it leads.
+    /// True if the member is the Raft leader.
     pub leads: bool,
-    /// Whether it is the node that answers.
+    /// True for the node that produced this response.
     pub this_node: bool,
-    /// Whether this node is connected to it; of this node itself true.
+    /// True if this node is connected to the member. Always true for this node itself.
     pub connected: bool,
-    /// Why not.
+    /// The reason that the member is not connected.
     pub problem: Option<String>,
-    /// Where members reach it.
+    /// The member's advertised addresses.
     pub addresses: Vec<String>,
-    /// Where this node reaches it.
+    /// The address at which this node reaches the member.
     pub address: Option<String>,
-    /// Round trip time in milliseconds.
+    /// Round-trip time, in milliseconds.
     pub rtt_ms: Option<f64>,
-    /// Its release.
+    /// The Tidegate release that the member runs.
     pub version: Option<String>,
-    /// The newest format that it speaks; null: it was not heard since this node started.
+    /// The newest cluster format that the member supports. Null if it has not connected since this node
+    /// started.
     #[serde(default)]
     pub format: Option<u16>,
-    /// The revision that its engines enforce; null: none, or not known. A witness enforces none.
+    /// The revision that the member's engines enforce. Null if there is none, as on a witness, or if it is
+    /// unknown.
     pub enforced_revision: Option<u32>,
-    /// SHA-256 of its text, hexadecimal.
+    /// SHA-256 of the text of `enforced_revision`, in hexadecimal.
     pub enforced_sha256: Option<String>,
-    /// End of its certificate (RFC 3339, UTC).
+    /// Expiry of the member's certificate (RFC 3339, UTC).
     pub certificate_expires_at: Option<String>,
-    /// When it joined (RFC 3339, UTC).
+    /// The time at which the member joined (RFC 3339, UTC).
     pub joined_at: String,
 }
 
-/// `cluster members`.
+/// The response of `cluster members`.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Members {
     /// The cluster's name.
     pub cluster: String,
-    /// Its generation.
+    /// The cluster's recovery generation.
     pub generation: u32,
-    /// Whether this is the newest membership; otherwise, without quorum, what this node last knew.
+    /// True if the list is known to be up to date. Without quorum, it is this node's last known state.
     pub current: bool,
-    /// The format that the cluster agreed on: what every member speaks.
+    /// The cluster format, which every member supports.
     #[serde(default)]
     pub format: u16,
-    /// All members.
     pub members: Vec<MemberStatus>,
-    /// Former members: their numbers never return.
+    /// Former members. Their node IDs are never reused.
     pub removed: Vec<FormerMember>,
 }
 
-/// A node that was removed.
+/// A member that was, or would be, removed from the cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FormerMember {
-    /// Its number.
     pub node_id: u64,
-    /// Its name.
     pub node: String,
 }
 
-/// Body of `cluster init`.
+/// The request body of `cluster init`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct InitRequest {
     /// The cluster's name.
     pub name: String,
-    /// This node's name; null: as configured.
+    /// This node's name. Null uses the configured name.
     pub node: Option<String>,
-    /// Where other nodes reach it.
+    /// The addresses at which peers reach this node.
     pub addresses: Vec<String>,
 }
 
-/// Body of `cluster join`.
+/// The request body of `cluster join`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct JoinRequest {
-    /// The join token.
     pub token: String,
-    /// This node's name; null: as configured.
+    /// This node's name. Null uses the configured name.
     pub node: Option<String>,
-    /// Where other nodes reach it.
+    /// The addresses at which peers reach this node.
     pub addresses: Vec<String>,
 }
 
-/// `cluster init` and `cluster join`: what this node is now.
+/// The response of `cluster init` and `cluster join`, which describes this node's new membership.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Joined {
     /// The cluster's name.
     pub cluster: String,
-    /// Its id, hexadecimal.
+    /// The cluster ID, in hexadecimal.
     pub cluster_id: String,
-    /// This node's number.
     pub node_id: u64,
     /// This node's name.
     pub node: String,
     /// `node` or `witness`.
     pub role: MemberRole,
-    /// The policy revision in force; null: none yet.
+    /// The active policy revision. Null if there is none yet.
     pub policy_revision: Option<u32>,
 }
 
-/// Body of `cluster token create`.
+/// The request body of `cluster token create`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TokenRequest {
-    /// How long it is good, in milliseconds.
+    /// The token's lifetime, in milliseconds.
     pub ttl_ms: u64,
-    /// What may join with it: `node` or `witness`.
+    /// The role that the token admits: `node` or `witness`.
     pub role: MemberRole,
 }
 
-/// `cluster token create`: the only time that the secret is shown.
+/// The response of `cluster token create`. This is the only time that the token's secret is shown.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct TokenCreated {
-    /// Its public part, for `cluster token revoke`.
+    /// The token's public ID, for `cluster token revoke`.
     pub id: String,
-    /// The token.
+    /// The complete token, including its secret.
     pub token: String,
-    /// What may join with it.
+    /// The role that the token admits.
     pub role: MemberRole,
-    /// Until when (RFC 3339, UTC).
+    /// The expiry time (RFC 3339, UTC).
     pub expires_at: String,
 }
 
-/// `cluster token list`.
+/// The response of `cluster token list`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct TokenList {
-    /// Whether this is the newest state; otherwise, without quorum, what this node last knew.
+    /// True if the list is known to be up to date. Without quorum, it is this node's last known state.
     pub current: bool,
-    /// All that may still matter.
+    /// All tokens that the cluster state still records.
     pub tokens: Vec<TokenShow>,
 }
 
 /// One join token, without its secret.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct TokenShow {
-    /// Its public part.
+    /// The token's public ID.
     pub id: String,
-    /// What may join with it.
+    /// The role that the token admits.
     pub role: MemberRole,
     /// `open`, `used` or `expired`.
     pub state: String,
-    /// Until when it can be used (RFC 3339, UTC).
+    /// The expiry time (RFC 3339, UTC).
     pub expires_at: String,
-    /// Number of the node that used it.
+    /// The ID of the node that used the token.
     pub used_by_id: Option<u64>,
-    /// Its name.
+    /// The name of the node that used the token.
     pub used_by: Option<String>,
 }
 
-/// Body of `cluster token revoke`.
+/// The request body of `cluster token revoke`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RevokeRequest {
-    /// The token's public part, or the token itself.
+    /// The token's public ID, or the complete token.
     pub id: String,
 }
 
-/// Body of `cluster remove`.
+/// The request body of `cluster remove`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RemoveRequest {
-    /// Name or number.
+    /// The node's name or ID.
     pub node: String,
-    /// Only say what would go.
+    /// Report what would be removed, without changing anything.
     #[serde(default)]
     pub preview: bool,
 }
 
-/// `cluster remove`.
+/// The response of `cluster remove`.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Removal {
-    /// The member.
     pub member: MemberStatus,
-    /// Members that vote, with it.
+    /// Number of voting members before the removal.
     pub voters: u32,
 }
 
-/// Body of `cluster remove --stolen`.
+/// The request body of `cluster remove --stolen`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct StolenRequest {
-    /// Name or number; also of a node that was removed already.
+    /// The node's name or ID. The node may already have been removed.
     pub node: String,
-    /// Only say what would happen.
+    /// Report what would happen, without changing anything.
     #[serde(default)]
     pub preview: bool,
-    /// Numbers of the members that may go as well because they are away; null: all that are.
+    /// The IDs of the unreachable members that may be removed as well. Null allows all unreachable members to
+    /// be removed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub away: Option<Vec<u64>>,
 }
 
-/// `cluster remove --stolen`.
+/// The response of `cluster remove --stolen`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct StolenRemoval {
     /// The stolen node.
     pub node: FormerMember,
-    /// Members that were away, and go as well: they can join again.
+    /// Unreachable members that are removed as well. They can join again.
     pub away: Vec<FormerMember>,
-    /// Whether the cluster has a new CA. It needs none after the loss of a witness.
+    /// True if the cluster gets a new CA. A stolen witness does not require one.
     pub new_ca: bool,
-    /// What the node knows and only people can change, a phrase each.
+    /// The secrets known to the stolen node that an operator must change manually, one phrase each.
     pub known: Vec<String>,
-    /// Members that hold the new CA and have not answered since: if they do not come back, they have to join again.
+    /// Members that stored the new CA but have not responded since. If they do not reconnect, they must join
+    /// again.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub silent: Vec<FormerMember>,
 }
 
-/// Body of verbs that take no choice.
+/// The empty request body of commands that have no options.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NoChoice {}
 
-/// `cluster rotate`.
+/// The response of `cluster rotate`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Rotated {
-    /// Each member.
+    /// One result per member.
     pub nodes: Vec<RotatedNode>,
 }
 
-/// One member's new certificate.
+/// The result of renewing one member's certificate.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RotatedNode {
-    /// Its number.
     pub node_id: u64,
-    /// Its name.
     pub node: String,
-    /// End of the new certificate (RFC 3339, UTC).
+    /// Expiry of the new certificate (RFC 3339, UTC).
     pub certificate_expires_at: Option<String>,
-    /// Why it has none.
+    /// The reason that the certificate was not renewed.
     pub error: Option<String>,
 }
 
-/// Body of `cluster recover`.
+/// The request body of `cluster recover`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RecoverRequest {
-    /// Only say what would be lost.
+    /// Report what would be lost, without changing anything.
     pub preview: bool,
 }
 
-/// `cluster recover`.
+/// The response of `cluster recover`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Recovery {
-    /// The cluster's generation, after it or, as a preview, now.
+    /// The cluster's generation after the recovery, or the current generation in a preview.
     pub generation: u32,
-    /// The node that carries on.
+    /// The surviving node.
     pub node: String,
     /// Members that are (or would be) fenced.
     pub fenced: Vec<FormerMember>,
-    /// The policy revision in force.
+    /// The active policy revision.
     pub policy_revision: Option<u32>,
 }
 
-/// `cluster history`: every change that was agreed on, and who asked for it.
+/// The response of `cluster history`: the committed changes and who requested them.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ClusterHistory {
-    /// Whether this is the newest state; otherwise, without quorum, what this node last knew.
+    /// True if the history is known to be up to date. Without quorum, it is this node's last known state.
     pub current: bool,
     /// Oldest first.
     pub entries: Vec<HistoryEntry>,
-    /// When sessions began to age aggressively and when normally again, oldest first.
+    /// Transitions to and from aggressive ageing, oldest first.
     #[serde(default)]
     pub ageing: Vec<AgeingEpoch>,
 }
 
-/// One epoch of ageing.
+/// One ageing epoch: the period between two changes of the ageing mode.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct AgeingEpoch {
-    /// Its number.
     pub epoch: u64,
-    /// When it began, by the clock of the node that proposed it (RFC 3339, UTC).
+    /// The start time, by the clock of the proposing node (RFC 3339, UTC).
     pub at: String,
-    /// Whether sessions age aggressively in it.
+    /// True if ageing is aggressive during this epoch.
     pub aggressive: bool,
-    /// Why, with figures.
+    /// The reason for the change, with the relevant figures.
     pub cause: String,
-    /// The node that proposed it.
+    /// The node that proposed the change.
     pub via: String,
 }
 
-/// One change.
+/// One committed change.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct HistoryEntry {
-    /// Log index.
+    /// The Raft log index.
     pub index: u64,
-    /// When, by the clock of the node that was asked (RFC 3339, UTC).
+    /// The time of the request, by the clock of the node that received it (RFC 3339, UTC).
     pub at: String,
-    /// Who asked.
+    /// The requester.
     pub by: String,
-    /// The node that was asked.
+    /// The node that received the request.
     pub via: String,
-    /// What was asked.
+    /// A description of the requested change.
     pub what: String,
-    /// What became of it.
+    /// A description of the result.
     pub outcome: String,
 }
 
-/// `cluster reissue`.
+/// The response of `cluster reissue`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Reissued {
-    /// Where the new key and certificate are.
+    /// The directory that contains the new key and certificate.
     pub directory: String,
-    /// End of the new certificate (RFC 3339, UTC).
+    /// Expiry of the new certificate (RFC 3339, UTC).
     pub certificate_expires_at: String,
 }
 
-/// How much of the history is asked for.
+/// Query parameters for `cluster history`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct HistoryQuery {
-    /// Only so many of the newest entries.
+    /// Return only this many of the newest entries.
     pub last: Option<usize>,
 }

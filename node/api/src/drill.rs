@@ -1,123 +1,121 @@
-//! Drills: rehearsed failures, measured and judged.
+//! API types for drills: failover tests that inject a fault, then measure and check the result.
 
 use crate::words::MemberRole;
 use serde::{Deserialize, Serialize};
 
-/// `drill list`.
+/// The response of `drill list`.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct DrillList {
-    /// All that there are.
     pub drills: Vec<DrillInfo>,
 }
 
-/// One drill.
+/// The description of an available drill.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct DrillInfo {
-    /// What `drill run` calls it.
+    /// The name to pass to `drill run`.
     pub name: String,
-    /// What it does to the cluster, in a sentence.
+    /// A one-sentence description of the drill's effect on the cluster.
     pub does: String,
-    /// What should come of it.
+    /// The expected result.
     pub expects: String,
-    /// What `drill.allow` of a node that it hurts must name.
+    /// The faults that `drill.allow` must list on each affected node.
     pub needs: Vec<String>,
-    /// Why it cannot run here now; null: it can.
+    /// The reason that the drill cannot run now. Null if it can.
     pub problem: Option<String>,
 }
 
-/// Body of `POST /v1/drills/plan` and `POST /v1/drills/run`.
+/// The request body of `POST /v1/drills/plan` and `POST /v1/drills/run`.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct DrillRequest {
-    /// Which drill.
+    /// The name of the drill.
     pub name: String,
-    /// The node that it hurts; without one the drill chooses, such as the node that holds the virtual addresses.
+    /// The node to inject the fault into. If omitted, the drill chooses one, such as the active node.
     #[serde(default)]
     pub node: Option<String>,
-    /// Where `tidegate probe client` answers, as a URL.
+    /// The URL at which `tidegate probe client` serves its results.
     #[serde(default)]
     pub probe: Option<String>,
-    /// Who asked, when a member passes it on.
+    /// The original requester, set when a member forwards the request.
     #[serde(default)]
     pub by: Option<String>,
 }
 
-/// What a drill is about to do.
+/// A description of a drill that is about to run.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct DrillPlan {
-    /// Which drill.
+    /// The name of the drill.
     pub name: String,
-    /// What it will do, with names.
+    /// The planned actions, with node names.
     pub does: String,
-    /// What should come of it, with figures.
+    /// The expected result, with thresholds.
     pub expects: String,
-    /// The nodes that it hurts.
+    /// The nodes that faults will be injected into.
     pub hurts: Vec<String>,
-    /// The member that conducts it and keeps its report.
+    /// The member that coordinates the drill and stores its report.
     pub conductor: String,
-    /// It is over by then, whatever happens.
+    /// The maximum duration of the drill, in seconds.
     pub lasts_s_max: u64,
     /// A side effect on real traffic that the operator should know before confirming.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
 }
 
-/// How a drill stands, or ended.
+/// The status or result of a drill.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DrillVerdict {
-    /// It is not over.
     #[default]
     Running,
-    /// All that should come of it came.
+    /// All checks passed.
     Passed,
-    /// Something did not.
+    /// At least one check failed.
     Failed,
-    /// The machine was too slow to tell, or a figure is missing.
+    /// The machine was too slow for a reliable result, or a measurement is missing.
     Inconclusive,
-    /// It was stopped before its end.
+    /// The drill was stopped before it finished.
     Stopped,
 }
 
-/// `drill report`: the record of one drill. Tables, pages and JUnit files are made of it.
+/// The record of one drill, returned by `drill report`. Tables, HTML pages and JUnit files are rendered from
+/// it.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct DrillReport {
-    /// Its id: `drill report ID`.
+    /// The ID to pass to `drill report`.
     pub id: String,
-    /// Which drill.
+    /// The name of the drill.
     pub name: String,
-    /// How it stands.
     pub verdict: DrillVerdict,
-    /// The same in a sentence.
+    /// A one-sentence summary of the result.
     pub summary: String,
     /// The cluster's name.
     pub cluster: String,
-    /// The member that conducted it.
+    /// The member that coordinated the drill.
     pub conductor: String,
-    /// Who asked for it.
+    /// The requester.
     pub by: String,
-    /// When it began (RFC 3339, UTC).
+    /// The start time (RFC 3339, UTC).
     pub started_at: String,
-    /// How long it took, so far.
+    /// The duration, or the elapsed time if the drill is still running.
     pub took_ms: u64,
-    /// What it was to do.
+    /// The planned actions.
     pub does: String,
-    /// What was to come of it.
+    /// The expected result.
     pub expects: String,
-    /// The nodes that it hurt.
+    /// The nodes that faults were injected into.
     pub hurts: Vec<String>,
-    /// All members at its start.
+    /// All members at the start of the drill.
     pub nodes: Vec<DrillNode>,
-    /// What happened, by time.
+    /// The drill's events, in chronological order.
     pub timeline: Vec<DrillStep>,
-    /// The longest gap of each flow that a probe sent; null: there was no probe.
+    /// The distribution of the longest traffic gap per probe flow. Null if no probe was used.
     pub gaps_ms: Option<Gaps>,
-    /// Each flow of the probe, those with the longest gaps first; at most 100.
+    /// Up to 100 probe flows, with the longest gaps first.
     pub flows: Vec<DrillFlow>,
-    /// What became of the sessions.
+    /// Counts of the sessions that survived and that were lost.
     pub sessions: DrillSessions,
-    /// What was judged.
+    /// The individual checks and their results.
     pub checks: Vec<DrillCheck>,
-    /// What aggressive ageing did. Only the flood drills have it.
+    /// The effect of aggressive ageing. Present only for flood drills.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ageing: Option<DrillAgeing>,
 }
@@ -136,84 +134,82 @@ pub struct DrillAgeing {
 /// A member at the start of a drill.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct DrillNode {
-    /// Its name.
     pub node: String,
     /// `node` or `witness`.
     pub role: MemberRole,
-    /// Its release.
+    /// The Tidegate release that the member runs.
     pub version: Option<String>,
 }
 
-/// One thing that happened.
+/// One event in a drill's timeline.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct DrillStep {
-    /// Since the first fault; before it: negative.
+    /// Time since the first fault, in milliseconds. Negative for earlier events.
     pub at_ms: i64,
-    /// `ready`, `inject`, `detect`, `decide`, `first_packet`, `restore`, `whole`, or `note`.
+    /// The event type: `ready`, `inject`, `detect`, `decide`, `first_packet`, `restore`, `whole` (the cluster
+    /// has recovered) or `note`.
     pub what: String,
-    /// Where.
+    /// The node on which the event occurred.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
-    /// In a few words.
+    /// A short description.
     pub text: String,
 }
 
-/// Gaps of several flows, in milliseconds.
+/// The distribution of the longest traffic gap per flow, in milliseconds.
 #[derive(Clone, Copy, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct Gaps {
-    /// Half of the flows had none longer.
+    /// The median.
     pub p50: f64,
-    /// 99 of a hundred had none longer.
+    /// The 99th percentile.
     pub p99: f64,
-    /// The longest.
     pub max: f64,
 }
 
-/// One flow of the probe, during the drill.
+/// Measurements for one probe flow during a drill.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct DrillFlow {
-    /// As the probe names it: protocol, both ends.
+    /// The probe's name for the flow: its protocol and both endpoints.
     pub flow: String,
-    /// Its longest gap.
+    /// The flow's longest traffic gap.
     pub gap_max_ms: f64,
-    /// Datagrams that did not come back.
+    /// Datagrams that were not echoed back.
     pub lost: u64,
-    /// Times that its connection broke.
+    /// Number of times that the connection was broken.
     pub resets: u64,
-    /// Bytes that were not those that were sent.
+    /// Received bytes that differed from those sent.
     pub corrupted_bytes: u64,
 }
 
-/// Sessions before and after.
+/// A comparison of the sessions before and after a drill.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct DrillSessions {
-    /// There were so many, of those that were looked at.
+    /// Number of sessions sampled before the drill.
     pub before: u64,
-    /// Of these so many are still there.
+    /// Number of sampled sessions that still exist.
     pub kept: u64,
-    /// The others, by why they ended.
+    /// The remaining sampled sessions, grouped by the reason that they ended.
     pub lost: Vec<LostSessions>,
 }
 
-/// Sessions that ended for one reason.
+/// The number of sessions that ended for one reason.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct LostSessions {
-    /// Why, as session logs say it; `unknown`: nobody told.
+    /// The reason as it appears in session logs, or `unknown` if none was reported.
     pub cause: String,
-    /// How many.
     pub sessions: u64,
 }
 
-/// One thing that was judged.
+/// The result of one check in a drill.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct DrillCheck {
-    /// What, in a few words.
+    /// A short, stable name for the check.
     pub name: String,
     /// `passed`, `failed` or `inconclusive`.
     pub verdict: DrillVerdict,
-    /// What should be.
+    /// The expected value.
     pub expected: String,
-    /// What was.
+    /// The observed value.
     pub found: String,
 }
 
@@ -232,56 +228,56 @@ impl DrillCheck {
     }
 }
 
-/// `drill report` without an id: what a node keeps.
+/// The response of `drill report` without an ID: the stored reports.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct DrillReports {
     /// Newest first.
     pub reports: Vec<DrillReport>,
-    /// Members whose reports are missing.
+    /// Members that did not respond, and whose reports are therefore missing.
     #[serde(default)]
     pub unanswered_nodes: Vec<super::UnansweredNode>,
 }
 
-/// What one member says of itself to the member that conducts a drill.
+/// The state that a member reports to the coordinator of a drill.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct NodeLook {
-    /// As `status` shows it, without what others would have to be asked for.
+    /// The node's `status` output, without the parts that require querying other members.
     pub status: super::Status,
-    /// What drills may do to it, and what one does now.
+    /// The faults that the node allows, and the fault that is currently active.
     pub faults: super::FaultsShow,
-    /// Redundancy groups that it answers for.
+    /// The redundancy groups for which this node is active.
     pub holds: Vec<u8>,
-    /// Of these, those that an operator put there.
+    /// The groups in `holds` that an operator moved to this node.
     pub held_by_hand: Vec<u8>,
-    /// Packets that found the session table full since its start.
+    /// Packets that found the session table full, since the daemon started.
     pub table_full: u64,
-    /// Log index of the last entry that it applied.
+    /// Index of the last applied Raft log entry.
     pub applied: u64,
-    /// SHA-256 of the cluster's state there, hexadecimal.
+    /// SHA-256 of the cluster state at index `applied`, in hexadecimal.
     pub state_sha256: String,
-    /// Share of a session table from which ageing is aggressive, in percent.
+    /// The occupancy at which aggressive ageing starts, in percent.
     pub high_watermark: u32,
     /// Sessions that aggressive ageing has ended since the daemon started. Releases up to 0.4.0 do not report it.
     #[serde(default)]
     pub aged_out: Option<u64>,
 }
 
-/// Body of `POST /v1/drills/end`.
+/// The request body of `POST /v1/drills/end`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct DrillEnd {
-    /// The id of its report.
+    /// The ID of the drill's report.
     pub id: String,
-    /// The member that conducts it.
+    /// The member that coordinates the drill.
     pub conductor: String,
 }
 
-/// `GET /v1/drills/report`.
+/// Query parameters for `GET /v1/drills/report`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct DrillReportQuery {
-    /// The id of one report; without it the newest ones of all members.
+    /// The ID of one report. If omitted, the newest reports of all members are returned.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
-    /// Which member has it; without it all are asked.
+    /// The member that stores the report. If omitted, all members are queried.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub conductor: Option<String>,
 }

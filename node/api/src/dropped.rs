@@ -1,70 +1,68 @@
-//! Dropped flows of all nodes as they happen: `drops --follow`.
+//! API types for `drops --follow`, which streams dropped flows from all nodes.
 
 use super::UnansweredNode;
 use serde::{Deserialize, Serialize};
 
-/// One line of `drops --follow -o json`. The first four are those of [`super::WatchLine`].
+/// One line of `drops --follow -o json`. The first four variants match those of [`super::WatchLine`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub enum DropLine {
-    /// The first line: from here on drops are told.
+    /// The first line, which signals that drops are now being reported.
     Watching(super::Watched),
-    /// A node is not heard of any more; it is asked again.
+    /// A node stopped responding. The request to that node is retried.
     Lost(UnansweredNode),
-    /// It is heard of again.
+    /// A lost node is responding again.
     Found {
-        /// The node.
         node: String,
     },
-    /// More was dropped than is told.
+    /// Some drops were omitted from the stream.
     LeftOut {
-        /// Packets, or lines of another node.
+        /// Number of omitted packets, or of omitted lines from another node.
         count: u64,
     },
-    /// Packets of a flow were dropped. Its first one is told at once, further ones once a second.
+    /// Packets of a flow were dropped. The first drop is reported immediately, and further drops once per
+    /// second.
     Dropped(Box<DroppedFlow>),
-    /// Packets were dropped that no worker saw, so that their flows are not known. Only without a filter.
+    /// Packets were dropped before a worker saw them, so their flows are unknown. Reported only when no
+    /// filter is set.
     Counted {
-        /// When that was noticed (RFC 3339, UTC).
+        /// The time at which the drops were noticed (RFC 3339, UTC).
         time: String,
-        /// Where.
         node: String,
-        /// Why, as `drops` names it.
+        /// The drop reason, as named by `drops`.
         reason: String,
-        /// How many.
         packets: u64,
     },
 }
 
-/// Packets of one flow that were dropped for one reason. Addresses and ports are those that they came with.
+/// Packets of one flow that were dropped for the same reason. Addresses and ports are as received, before
+/// NAT.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct DroppedFlow {
-    /// When the last of them came (RFC 3339, UTC).
+    /// Arrival time of the latest packet (RFC 3339, UTC).
     pub time: String,
-    /// The node that dropped them.
+    /// The node that dropped the packets.
     pub node: String,
-    /// Why, as `drops` names it.
+    /// The drop reason, as named by `drops`.
     pub reason: String,
-    /// The rule that refused them or, if they have a session, the one that let it in; as `from/to/name`.
+    /// The rule that denied the packets or, if they have a session, the rule that permitted it. The format is
+    /// `from/to/name`.
     pub rule: Option<String>,
-    /// Their session.
+    /// The ID of the packets' session, if any.
     pub session: Option<String>,
     /// Protocol name or number.
     pub protocol: String,
-    /// Source address.
     pub source: String,
-    /// Source port, or identifier of an ICMP query.
+    /// The source port, or the identifier of an ICMP query.
     pub source_port: Option<u16>,
-    /// Destination address.
     pub destination: String,
-    /// Destination port.
     pub destination_port: Option<u16>,
-    /// Logical port that they came in by.
+    /// The name of the ingress interface.
     pub ingress_port: String,
-    /// Its zone.
+    /// The zone of the ingress interface.
     pub from_zone: Option<String>,
-    /// The zone that they were for, if it came to that.
+    /// The destination zone, if it was determined before the drop.
     pub to_zone: Option<String>,
-    /// How many, since the flow's last line.
+    /// Packets dropped since the previous line for this flow.
     pub packets: u64,
 }

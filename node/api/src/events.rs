@@ -1,36 +1,37 @@
-//! What happened to the nodes of a cluster, in one order.
+//! API types for the event log, which merges the events of all members into one timeline.
 
 use crate::words::EventKind;
 use serde::{Deserialize, Serialize};
 
-/// One event. A field that makes no sense for its kind is left out.
+/// One event. Fields that do not apply to its kind are omitted.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct EventShow {
-    /// When (RFC 3339, UTC).
+    /// The time of the event (RFC 3339, UTC).
     pub time: String,
-    /// The same in Unix milliseconds. Never lower than that of an event that the node knew of before.
+    /// The same time in Unix milliseconds. Never earlier than any event that the node already knew of.
     pub at_unix_ms: u64,
-    /// The node that noted it; if several did, the first one.
+    /// The node that recorded the event, or the first one if several did.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub node: String,
-    /// Its number.
+    /// The ID of `node`.
     #[serde(default)]
     pub node_id: u16,
-    /// Grows from one event of a node to the next, also over restarts.
+    /// A per-node sequence number that keeps increasing across restarts.
     pub number: u64,
-    /// `group`, `ageing`, `member`, `policy`, `node`, `drill`, or `journal`: about the events themselves.
+    /// `group`, `ageing`, `member`, `policy`, `node`, `drill`, or `journal` for events about the event log
+    /// itself.
     pub kind: EventKind,
-    /// What happened, in one word: `taken`, `let_go`, `aggressive`, `normal`, `joined`, `down`, ...
+    /// A keyword for the event type, such as `taken`, `let_go`, `aggressive`, `normal`, `joined` or `down`.
     pub what: String,
-    /// The same in a few words.
+    /// A short description.
     pub text: String,
-    /// Why, or who asked for it.
+    /// The cause of the event, or its requester.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cause: Option<String>,
-    /// How long it took.
+    /// The duration of the operation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub took_ms: Option<u64>,
-    /// Sessions that moved with it.
+    /// Number of sessions that moved with the event.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sessions: Option<u64>,
     /// Redundancy group.
@@ -42,41 +43,41 @@ pub struct EventShow {
     /// Policy revision.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<u32>,
-    /// SHA-256 of the policy's text, hexadecimal.
+    /// SHA-256 of the policy text, in hexadecimal.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sha256: Option<String>,
-    /// The node that a group comes from.
+    /// The node that a redundancy group moved from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from: Option<String>,
-    /// Its number.
+    /// The ID of `from`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from_id: Option<u16>,
-    /// The node that a group goes to.
+    /// The node that a redundancy group moved to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to: Option<String>,
-    /// Its number.
+    /// The ID of `to`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to_id: Option<u16>,
-    /// Another node that it is about.
+    /// Another node that the event concerns.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub peer: Option<String>,
-    /// Its number.
+    /// The ID of `peer`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub peer_id: Option<u16>,
-    /// The same text at every node that notes the same event: such an event is shown once.
+    /// A deduplication key. Nodes that record the same event use the same key, and the event is shown once.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shared: Option<String>,
-    /// All nodes that noted it.
+    /// All nodes that recorded the event.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub noted_by: Vec<String>,
 }
 
-/// `events`.
+/// The response of `events`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct EventList {
     /// Oldest first.
     pub events: Vec<EventShow>,
-    /// Members whose events are missing.
+    /// Members that did not respond, and whose events are therefore missing.
     #[serde(default)]
     pub unanswered_nodes: Vec<super::UnansweredNode>,
 }
@@ -85,47 +86,48 @@ pub struct EventList {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum EventLine {
-    /// An event, old or new.
+    /// A past or new event.
     Event(Box<EventShow>),
-    /// A member does not answer. It is asked again, and what it notes meanwhile comes later.
+    /// A member stopped responding. The request is retried, and events that the member records in the
+    /// meantime arrive later.
     Lost(super::UnansweredNode),
-    /// A member that was lost answers again.
+    /// A lost member is responding again.
     Found {
-        /// The node.
         node: String,
     },
 }
 
-/// Which events are asked for.
+/// Query parameters for `events`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct EventQuery {
-    /// Those since then: `10m` ago, or an RFC 3339 time. Without it the newest.
+    /// The start time: a duration before now, such as `10m`, or an RFC 3339 time. If omitted, the newest
+    /// events are returned.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub since: Option<String>,
 }
 
-/// What a member asks another one for: only its own events.
+/// A query from one member to another for the events that the other member recorded itself.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct OwnEventQuery {
-    /// Not older than this (Unix time in ms).
+    /// Return only events at or after this Unix time, in milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub since_unix_ms: Option<u64>,
-    /// With a higher number than this.
+    /// Return only events with a higher sequence number than this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub after: Option<u64>,
-    /// At most so many, the newest.
+    /// Return at most this many of the newest events.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last: Option<usize>,
 }
 
-/// A member's own events.
+/// The response to an [`OwnEventQuery`].
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct OwnEvents {
     /// Oldest first.
     pub events: Vec<EventShow>,
-    /// The number of its newest one, whether it was asked for or not.
+    /// The sequence number of the member's newest event, even if that event did not match the query.
     pub newest: u64,
-    /// The time of the newest event of any node that it knows of.
+    /// The time of the newest event from any node that the member knows of.
     #[serde(default)]
     pub latest_unix_ms: u64,
 }

@@ -1,27 +1,27 @@
-//! Exit codes: every way that a verb can end, mapped in one place.
+//! The exit codes of all commands, and the error type that carries them.
 
 use std::process::ExitCode;
 
-/// How a verb ended. The numbers are part of the command line's contract.
+/// The outcome of a command. The exit codes are a stable part of the command-line interface.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Exit {
-    /// Done.
+    /// The command succeeded.
     Ok,
-    /// It failed.
+    /// The command failed.
     Error,
-    /// The command line, a configuration or a policy file is wrong.
+    /// The command line, a configuration file or a policy file is invalid.
     Usage,
-    /// No daemon answers at the control socket, or the cluster has no quorum.
+    /// No daemon responds on the control socket, or the cluster has no quorum.
     Unreachable,
-    /// A safety gate refused: the verb needs a confirmation that was not given.
+    /// A safety check refused the command, because a required confirmation was not given.
     Refused,
-    /// Answered, but something that should work does not, or is missing from the answer.
+    /// The command completed, but something is unhealthy or the response is incomplete.
     Degraded,
 }
 
 impl Exit {
-    /// The process's exit code.
+    /// Returns the numeric process exit code.
     pub fn code(self) -> u8 {
         match self {
             Exit::Ok => 0,
@@ -40,31 +40,29 @@ impl From<Exit> for ExitCode {
     }
 }
 
-/// A verb's failure: what to print on stderr, and the exit code.
+/// A failed command: the message to print on stderr, and the exit code.
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
 pub struct VerbFailure {
-    /// Exit code.
     pub exit: Exit,
-    /// What happened and what to do about it. Empty: nothing more to say.
+    /// A description of the failure and how to fix it. Empty if there is nothing more to print.
     pub message: String,
 }
 
-/// How a verb ends.
+/// The result of running a command.
 pub type VerbResult = Result<Exit, VerbFailure>;
 
 impl VerbFailure {
-    /// A failure with that exit code and message.
     pub fn new(exit: Exit, message: impl Into<String>) -> Self {
         VerbFailure { exit, message: message.into() }
     }
 
-    /// An ordinary error (exit code 1).
+    /// Creates a general error (exit code 1).
     pub fn error(message: impl Into<String>) -> Self {
         VerbFailure::new(Exit::Error, message)
     }
 
-    /// A usage or configuration error (exit code 2).
+    /// Creates a usage or configuration error (exit code 2).
     pub fn usage(message: impl Into<String>) -> Self {
         VerbFailure::new(Exit::Usage, message)
     }

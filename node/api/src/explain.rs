@@ -1,158 +1,154 @@
-//! Why a flow passes or fails: `explain`.
+//! API types for `explain`, which shows why a flow is forwarded or dropped.
 
 use super::{SessionShow, UnansweredNode};
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 
-/// A flow, as an operator names it.
+/// The flow to explain, as specified by the operator.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ExplainQuery {
-    /// Protocol: a name or a number.
+    /// The protocol name or number.
     pub protocol: String,
-    /// Who begins it.
+    /// The address that initiates the flow.
     pub source: IpAddr,
-    /// Its port; null: any that a client would choose.
+    /// The source port. Null means a typical client port.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source_port: Option<u16>,
-    /// Whom it is for.
     pub destination: IpAddr,
-    /// Its port; null where the protocol has none.
+    /// The destination port. Null if the protocol has no ports.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub destination_port: Option<u16>,
-    /// The port or network interface that it comes in by; null: the one that leads back to its source.
+    /// The ingress interface, by its `[[port]]` name or its Linux name. Null selects the interface on the
+    /// route back to the source.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub interface: Option<String>,
-    /// By the policy of then: how long ago, or a time in UTC.
+    /// Evaluate the policy that was active at this time, given as a duration before now or a UTC time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at: Option<String>,
 }
 
-/// What becomes of the flow.
+/// The response of `explain` for a flow.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct Explained {
-    /// What each node would do with its first packet, the one that was asked first.
+    /// Each node's verdict on the flow's first packet, starting with the queried node.
     pub nodes: Vec<Explanation>,
-    /// Its sessions, wherever they are; the youngest few.
+    /// The newest few matching sessions, from all nodes.
     pub sessions: Vec<SessionShow>,
-    /// Nodes without an answer.
+    /// Nodes that did not respond.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unanswered_nodes: Vec<UnansweredNode>,
 }
 
-/// What one node would do.
+/// One node's verdict on a flow.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Explanation {
-    /// Its name.
     pub node: String,
-    /// Its number.
     pub node_id: u16,
-    /// `forwarded`, `dropped`, `local`: for the node itself or from it, or `direct`: it does not come by this node.
+    /// `forwarded`, `dropped`, `local` (to or from the node itself) or `direct` (the flow does not pass
+    /// through this node).
     pub outcome: String,
-    /// The reason, as `drops` names it (`service`: the node itself is not to be reached); null: it is not dropped.
+    /// The drop reason as named by `drops`, or `service` if access to the node itself is denied. Null if the
+    /// flow is not dropped.
     pub drop_reason: Option<String>,
-    /// The rule that decides, as `from/to/name`; null: none does.
+    /// The matching rule, as `from/to/name`. Null if no rule decides the outcome.
     pub rule: Option<String>,
-    /// The policy that it is of.
+    /// The policy revision that contains the rule.
     pub revision: Option<u32>,
-    /// Its line there.
+    /// The rule's line number in that revision.
     pub line: Option<u32>,
-    /// The way of its first packet, step by step.
+    /// The processing steps for the first packet, in order.
     pub steps: Vec<ExplainStep>,
-    /// Packets between the two addresses that were dropped here lately.
+    /// Packets between the two addresses that this node dropped recently.
     pub recent_drops: Vec<RecentDropShow>,
-    /// The last flow like it, whatever its source port, that this node sent on, and that aged out without an answer.
+    /// The latest matching flow, with any source port, that this node forwarded and that timed out without a
+    /// reply.
     #[serde(default)]
     pub unanswered: Option<UnansweredFlowShow>,
 }
 
-/// One step of the way.
+/// One step in the processing of a packet.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ExplainStep {
-    /// `addresses`, `comes_in`, `translation`, `route`, `sender`, `services`, `program`, `neighbour`, `zones`, `rule`, `table`, `leaves_as`
-    /// or `policy`.
+    /// The type of step: `addresses`, `comes_in`, `translation`, `route`, `sender`, `services`, `program`,
+    /// `neighbour`, `zones`, `rule`, `table`, `leaves_as` or `policy`.
     pub about: String,
-    /// What is found, in words.
+    /// A description of the step's result.
     pub says: String,
-    /// Whether the flow ends here.
+    /// True if the flow fails at this step.
     pub fails: bool,
 }
 
-/// A flow that nothing came back of.
+/// A flow that received no reply.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct UnansweredFlowShow {
-    /// Its source, with the port.
+    /// The source address and port.
     pub source: String,
-    /// Its destination, with the port.
+    /// The destination address and port.
     pub destination: String,
-    /// Packets that were sent on.
+    /// Number of packets forwarded.
     pub packets: u64,
-    /// Seconds since its session ended.
+    /// Seconds since the flow's session ended.
     pub ago_s: u64,
 }
 
-/// Packets of a flow that were dropped.
+/// Recently dropped packets of one flow.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct RecentDropShow {
-    /// Why, as `drops` names it.
+    /// The drop reason, as named by `drops`.
     pub reason: String,
-    /// One sentence about that.
+    /// A one-sentence explanation of the reason.
     pub description: String,
-    /// The rule that refused them, as `from/to/name`.
+    /// The rule that denied the packets, as `from/to/name`.
     #[serde(default)]
     pub rule: Option<String>,
-    /// Protocol name or number; empty from a member of an older release.
+    /// The protocol name or number. Empty if the member runs an older release.
     #[serde(default)]
     pub protocol: String,
-    /// Source of the packets, with its port.
+    /// The source address and port.
     pub source: String,
-    /// Their destination, with its port.
+    /// The destination address and port.
     pub destination: String,
-    /// The port that the last one came in by.
+    /// The ingress interface of the latest packet.
     pub port: Option<String>,
-    /// How many.
     pub packets: u64,
-    /// Seconds since the last one.
+    /// Seconds since the latest packet.
     pub ago_s: u64,
 }
 
-/// One address, as an operator names it.
+/// The host address to explain.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct HostQuery {
-    /// The address.
     pub address: IpAddr,
 }
 
-/// What the nodes know of one address.
+/// The response of `explain` for a single address.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct HostExplained {
-    /// The address.
     pub address: IpAddr,
-    /// What each node knows, the one that was asked first.
+    /// Each node's information about the address, starting with the queried node.
     pub nodes: Vec<HostAtNode>,
-    /// Sessions that it has begun, on all nodes.
+    /// Number of sessions from the address, on all nodes.
     pub sessions_from: u64,
-    /// Sessions that lead to it.
+    /// Number of sessions to the address.
     pub sessions_to: u64,
-    /// The youngest few of both.
+    /// The newest few sessions from or to the address.
     pub sessions: Vec<SessionShow>,
-    /// Nodes without an answer.
+    /// Nodes that did not respond.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unanswered_nodes: Vec<UnansweredNode>,
 }
 
-/// What one node knows of it.
+/// One node's information about an address.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct HostAtNode {
-    /// Its name.
     pub node: String,
-    /// Its number.
     pub node_id: u16,
-    /// The way to the address: `route`, `zone`, `neighbour`.
+    /// The lookup steps for the address: `route`, `zone` and `neighbour`.
     pub steps: Vec<ExplainStep>,
-    /// Packets from or to it that were dropped here lately, the last first.
+    /// Packets from or to the address that this node dropped recently, newest first.
     pub recent_drops: Vec<RecentDropShow>,
-    /// Flows from or to it that were sent on, and aged out without an answer; the last first.
+    /// Forwarded flows from or to the address that timed out without a reply, newest first.
     pub unanswered: Vec<UnansweredFlowShow>,
 }

@@ -1,51 +1,50 @@
-//! Faults that a node does to itself when it is asked to, for a drill.
+//! API types for the faults that a node injects into itself during a drill.
 
 use serde::{Deserialize, Serialize};
 
-/// What a node suffers.
+/// A fault to inject.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 pub enum NodeFault {
-    /// The daemon dies as by kill -9. Who supervises it starts it again.
+    /// The daemon exits abruptly, as if killed with `kill -9`. Its supervisor restarts it.
     Exit,
-    /// The daemon stands still.
+    /// The daemon stalls.
     Freeze,
-    /// Nothing passes between this node and others: heartbeats, Raft, sessions.
+    /// A partition that blocks heartbeats, Raft messages and session records between this node and its peers.
     Cut {
-        /// Names of the others; empty: all.
+        /// The names of the affected peers. An empty list means all peers.
         #[serde(default)]
         peers: Vec<String>,
-        /// Which way.
+        /// The direction to block.
         #[serde(default)]
         way: CutWay,
     },
-    /// Packets between nodes get lost, both ways.
+    /// Random packet loss between this node and its peers, in both directions.
     Loss {
-        /// Names of the others; empty: all.
+        /// The names of the affected peers. An empty list means all peers.
         #[serde(default)]
         peers: Vec<String>,
-        /// Of a hundred.
+        /// The percentage of packets to drop.
         percent: u8,
     },
-    /// What this node sends to others leaves later.
+    /// A delay on the packets that this node sends to its peers.
     Delay {
-        /// Names of the others; empty: all.
+        /// The names of the affected peers. An empty list means all peers.
         #[serde(default)]
         peers: Vec<String>,
-        /// By so much.
         delay_ms: u32,
     },
-    /// This node gives the cluster's lead away.
+    /// This node gives up the Raft leadership.
     StepDown,
-    /// Marked sessions that belong to nobody take places in the session table.
+    /// Marked dummy sessions fill the session table.
     Fill {
-        /// Until so much of it is in use.
+        /// The target occupancy, in percent.
         percent: u8,
     },
 }
 
 impl NodeFault {
-    /// As `drill.allow` names it.
+    /// Returns the fault's name as used in `drill.allow`.
     pub fn name(&self) -> &'static str {
         match self {
             NodeFault::Exit => "exit",
@@ -59,51 +58,47 @@ impl NodeFault {
     }
 }
 
-/// Which packets a cut stops.
+/// The direction in which a partition blocks packets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum CutWay {
-    /// All.
     #[default]
     Both,
-    /// Those that others send to this node.
+    /// Packets from peers to this node.
     In,
-    /// Those that this node sends.
+    /// Packets from this node to peers.
     Out,
 }
 
-/// Body of `POST /v1/faults`.
+/// The request body of `POST /v1/faults`.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct FaultRequest {
-    /// What.
     pub fault: NodeFault,
-    /// For how long: the node ends it by itself.
+    /// The duration, after which the node ends the fault automatically.
     #[serde(default)]
     pub lasts_ms: u64,
-    /// The drill that it is part of.
+    /// The drill that the fault belongs to.
     #[serde(default)]
     pub drill: Option<String>,
-    /// Who asked, when a member passes it on.
+    /// The original requester, set when a member forwards the request.
     #[serde(default)]
     pub by: Option<String>,
 }
 
-/// `GET /v1/faults`, and the answer to `POST /v1/faults`.
+/// The response of `GET /v1/faults` and `POST /v1/faults`.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct FaultsShow {
-    /// The node.
     pub node: String,
-    /// What this node lets itself be asked for (`drill.allow`).
+    /// The faults that this node allows (`drill.allow`).
     pub allowed: Vec<String>,
-    /// What it suffers now.
+    /// The active fault, if any.
     pub now: Option<FaultNow>,
 }
 
-/// A fault that is going on.
+/// An active fault.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct FaultNow {
-    /// What.
     pub fault: NodeFault,
-    /// Until it ends by itself.
+    /// The time until the fault ends automatically.
     pub remaining_ms: u64,
 }

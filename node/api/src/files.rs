@@ -1,13 +1,11 @@
-//! Files that a person saves, as text.
+//! Reads text files written by operators.
 
 use std::fs::File;
 use std::path::Path;
 use tidegate_policy::text::{TextError, read, utf8};
 
-/// The text of a file that must be UTF-8, unless it has more than so many bytes.
-///
-/// # Errors
-/// Why there is none.
+/// Reads a UTF-8 text file. Fails if the file cannot be read, is larger than `bytes_max` bytes or is not
+/// valid UTF-8.
 pub fn read_utf8(file: &Path, bytes_max: usize) -> Result<String, TextError> {
     utf8(read(File::open(file)?, bytes_max)?)
 }

@@ -1,157 +1,142 @@
-//! The tunnel gateway.
+//! API types for the VPN gateways: the tunnel gateway and WireGuard.
 
 use serde::{Deserialize, Serialize};
 
-/// Current number, highest so far, and all that there ever were.
+/// The current, peak and cumulative values of a count.
 #[derive(Serialize, Deserialize, Clone, Copy, Debug, Default)]
 pub struct TallyShow {
-    /// Now.
     pub current: u64,
-    /// At most at one time.
     pub peak: u64,
-    /// So far.
     pub total: u64,
 }
 
-/// `gateway sessions`.
+/// The response of `gateway sessions`.
 #[derive(Serialize, Deserialize, Clone, Debug, Default)]
 pub struct GatewaySessions {
-    /// The node that has the gateway, and answers.
+    /// The node that runs the gateway and produced this response.
     pub node: String,
-    /// Tunnels that are not up yet.
+    /// Tunnels that are still connecting.
     pub short_lived: TallyShow,
-    /// Federations through which packets pass.
+    /// Federations that are carrying traffic.
     pub cached: TallyShow,
-    /// Federations without a tunnel, or through which nothing passes.
+    /// Federations that have no tunnel or are idle.
     pub dormant: TallyShow,
-    /// Every federation.
     pub federations: Vec<FederationShow>,
-    /// Every peer of `[wireguard]`, by name.
+    /// All `[wireguard]` peers, sorted by name.
     #[serde(default)]
     pub peers: Vec<PeerShow>,
 }
 
-/// A peer of `[wireguard]`.
+/// The status of a `[wireguard]` peer.
 #[derive(Serialize, Deserialize, Clone, Debug, Default)]
 pub struct PeerShow {
-    /// Its name.
     pub name: String,
-    /// Its key.
     pub public_key: String,
-    /// Its zone.
     pub zone: String,
-    /// Its prefixes.
+    /// The peer's allowed IP prefixes.
     pub allowed: Vec<String>,
-    /// Where it was heard from last; `null`: nowhere yet.
+    /// The address from which the peer last sent a packet. Null if none has been received.
     pub endpoint: Option<String>,
-    /// Whether it has keys to send with.
+    /// True if this node has session keys for sending to the peer.
     pub connected: bool,
-    /// Since they were made.
+    /// Seconds since the last handshake.
     pub handshake_s: Option<f64>,
-    /// Packets that came from it at this node.
+    /// Packets that this node received from the peer.
     pub rx_packets: u64,
-    /// Their bytes.
     pub rx_bytes: u64,
-    /// Packets that went to it.
+    /// Packets sent to the peer.
     pub tx_packets: u64,
-    /// Their bytes.
     pub tx_bytes: u64,
 }
 
-/// `[wireguard]` in `gateway show`.
+/// The `[wireguard]` section of `gateway show`.
 #[derive(Serialize, Deserialize, Clone, Debug, Default)]
 pub struct WireGuardShow {
-    /// Where peers reach it, by UDP.
+    /// The UDP addresses at which peers reach the gateway.
     pub addresses: Vec<String>,
-    /// Its key.
     pub public_key: String,
-    /// Peers in the policy.
+    /// Number of peers in the policy.
     pub peers: u64,
-    /// Those with keys to send with.
+    /// Number of peers for which this node has session keys for sending.
     pub connected: u64,
-    /// Initiations that this node has sent.
+    /// Handshake initiations that this node sent.
     pub calls: u64,
-    /// Those of them that were answered.
+    /// Handshake initiations from this node that received a response.
     pub calls_answered: u64,
-    /// Initiations of peers that it has answered.
+    /// Handshake responses that this node sent.
     pub responses: u64,
-    /// Initiations that it has answered with a cookie, because there were too many.
+    /// Cookie replies that this node sent because it received too many initiations.
     pub cookies: u64,
 }
 
-/// A federation: all apps of one user's device that come and go together.
+/// A federation: the apps on one user's device that share a login, and that log in and out together.
 #[derive(Serialize, Deserialize, Clone, Debug, Default)]
 pub struct FederationShow {
-    /// Its number.
     pub id: String,
     /// `short-lived`, `cached` or `dormant`.
     pub state: String,
-    /// The user.
     pub user: String,
-    /// Its `[[auth_group]]`.
+    /// The federation's `[[auth_group]]`.
     pub group: String,
-    /// The device, if it names itself.
+    /// The device name, if the client sent one.
     pub device: Option<String>,
     /// The federation's name, if it has one.
     pub federation: Option<String>,
-    /// Its apps.
     pub apps: Vec<TunnelAppShow>,
-    /// Since the last packet.
+    /// Seconds since the last packet.
     pub idle_s: f64,
-    /// Until its apps must authenticate again whatever they do; `null`: never.
+    /// Seconds until the login expires, regardless of activity. Null if it never expires.
     pub ends_in_s: Option<f64>,
-    /// Until it is destroyed if nobody comes back; `null`: it is not dormant.
+    /// Seconds until the federation is destroyed unless a client returns. Null if it is not dormant.
     pub destroyed_in_s: Option<f64>,
 }
 
-/// An app of a federation.
+/// An app in a federation.
 #[derive(Serialize, Deserialize, Clone, Debug, Default)]
 pub struct TunnelAppShow {
-    /// Its name; empty: it has none.
+    /// The app's name. Empty if it has none.
     pub name: String,
     /// `app` or `full`.
     pub kind: String,
-    /// Its addresses.
+    /// The IP addresses assigned to the app.
     pub addresses: Vec<String>,
-    /// Whether it has a tunnel now.
+    /// True if the app currently has a tunnel.
     pub connected: bool,
-    /// Packets that came by this tunnel.
+    /// Packets received through the tunnel.
     pub rx_packets: u64,
-    /// Their bytes.
     pub rx_bytes: u64,
-    /// Packets that went into it.
+    /// Packets sent into the tunnel.
     pub tx_packets: u64,
-    /// Their bytes.
     pub tx_bytes: u64,
 }
 
-/// `gateway show`.
+/// The response of `gateway show`.
 #[derive(Serialize, Deserialize, Clone, Debug, Default)]
 pub struct GatewayShow {
-    /// The node that answers: the one that has the gateway, if one does.
+    /// The node that produced this response. This is the node that runs the gateway, if any does.
     pub node: String,
-    /// Whether clients are served there.
+    /// True if that node is serving clients.
     pub serves: bool,
-    /// Why not.
+    /// The reason that the node is not serving clients.
     pub problem: Option<String>,
-    /// Its redundancy group.
+    /// The gateway's redundancy group.
     pub group: u8,
-    /// Where clients of `[gateway]` reach it, by UDP.
+    /// The UDP addresses at which `[gateway]` clients reach the gateway.
     pub addresses: Vec<String>,
-    /// End of the certificate that it shows, as Unix time in seconds.
+    /// Expiry of the gateway's certificate, as Unix time in seconds.
     pub certificate_until_unix_s: Option<i64>,
-    /// Revocation lists of the groups that have a CA.
+    /// The revocation list status of each authentication group that has a CA.
     #[serde(default)]
     pub revocation: Vec<RevocationShow>,
-    /// Addresses for clients.
+    /// The client address pools.
     pub pools: Vec<PoolShow>,
-    /// Credentials since the daemon started, by means and result.
+    /// Authentication attempts since the daemon started, by method and result.
     pub authentications: Vec<AuthenticationCount>,
     /// Refused reconnect tokens, by reason.
     pub tokens_refused: Vec<ReasonCount>,
-    /// Dropped packets of tunnels, by reason.
+    /// Dropped tunnel packets, by reason.
     pub dropped: Vec<ReasonCount>,
-    /// `null`: the policy has no `[wireguard]`.
+    /// Null if the policy has no `[wireguard]` table.
     #[serde(default)]
     pub wireguard: Option<WireGuardShow>,
 }
@@ -159,71 +144,68 @@ pub struct GatewayShow {
 /// The revocation lists of one `[[auth_group]]`.
 #[derive(Serialize, Deserialize, Clone, Debug, Default)]
 pub struct RevocationShow {
-    /// The group.
     pub group: String,
-    /// When the first of them expires, as Unix time in seconds; `None`: one is missing.
+    /// The earliest expiry of the lists, as Unix time in seconds. `None` if a list is missing.
     pub until_unix_s: Option<i64>,
-    /// Lists that are missing, expired, or of another CA, each with its remedy.
+    /// A warning, with its fix, for each list that is missing, expired or issued by another CA.
     pub warnings: Vec<String>,
 }
 
-/// Addresses for clients.
+/// The usage of a client address pool.
 #[derive(Serialize, Deserialize, Clone, Debug, Default)]
 pub struct PoolShow {
     /// The `[[auth_group]]`.
     pub group: String,
-    /// The prefix.
+    /// The pool's IP prefix.
     pub pool: String,
-    /// Addresses that clients have, or come back to.
+    /// Number of addresses that are assigned to clients or reserved for their return.
     pub taken: u64,
-    /// All that there are.
+    /// Total number of addresses in the pool.
     pub size: f64,
 }
 
-/// How often something was shown, and what came of it.
+/// The number of authentication attempts with one method and result.
 #[derive(Serialize, Deserialize, Clone, Debug, Default)]
 pub struct AuthenticationCount {
-    /// `password`, `certificate` or `token`.
+    /// The authentication method: `password`, `certificate` or `token`.
     pub means: String,
     /// `accepted` or `refused`.
     pub result: String,
-    /// How often.
     pub count: u64,
 }
 
-/// How often something happened for a reason.
+/// The number of events with one reason.
 #[derive(Serialize, Deserialize, Clone, Debug, Default)]
 pub struct ReasonCount {
-    /// The reason.
     pub reason: String,
-    /// How often.
     pub count: u64,
 }
 
-/// `gateway clear`: what matches all that is given.
+/// The request body of `gateway clear`. A login or tunnel must match all of the given filters.
 #[derive(Serialize, Deserialize, Clone, Debug, Default)]
 #[serde(deny_unknown_fields)]
 pub struct GatewayClear {
-    /// This federation.
+    /// Clear the federation with this ID.
     pub id: Option<String>,
-    /// Those of this user.
+    /// Clear the federations of this user.
     pub user: Option<String>,
-    /// The tunnel of this peer. Left out where it is not given: older members refuse what they do not know.
+    /// Clear the tunnel of this WireGuard peer. Omitted when unset, because older members reject unknown
+    /// fields.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub peer: Option<String>,
-    /// All: nothing else is given.
+    /// Clear everything. No other filter may be set.
     #[serde(default)]
     pub all: bool,
-    /// Between nodes: who asked.
+    /// The original requester, set when a member forwards the request.
     #[serde(default)]
     pub by: Option<String>,
 }
 
-/// What it did.
+/// The response of `gateway clear`.
 #[derive(Serialize, Deserialize, Clone, Debug, Default)]
 pub struct GatewayCleared {
-    /// Federations that it ended.
+    /// Number of federations ended.
     pub federations: u64,
-    /// Tunnels that ended with them, and those of peers.
+    /// Number of tunnels closed, including those of WireGuard peers.
     pub tunnels: u64,
 }

@@ -1,141 +1,135 @@
-//! Redundancy groups.
+//! API types for redundancy groups.
 
 use crate::words::GroupRole;
 use serde::{Deserialize, Serialize};
 
-/// `group list`.
+/// The response of `group list`.
 #[derive(Serialize, Deserialize, Clone, Debug, Default)]
 pub struct GroupList {
-    /// The policy's groups.
+    /// All redundancy groups in the policy.
     pub groups: Vec<GroupShow>,
 }
 
-/// One group.
+/// The status of one redundancy group.
 #[derive(Serialize, Deserialize, Clone, Debug, Default)]
 pub struct GroupShow {
-    /// Its number.
     pub id: u8,
-    /// Its virtual addresses.
+    /// The group's virtual addresses.
     pub addresses: Vec<GroupAddress>,
-    /// Name of the node that answers for them; `null`: none does.
+    /// The name of the active node. Null if no node is active.
     pub holder: Option<String>,
-    /// Grows with each change of holder.
+    /// A counter that increases each time the active node changes.
     pub claim: u32,
-    /// Why the holder has it.
+    /// The reason that the active node took the group.
     pub cause: Option<String>,
-    /// An operator put it there: no priority moves it.
+    /// True if an operator moved the group, in which case priorities do not move it.
     pub manual: bool,
-    /// Another node may answer as well: it is not heard, and there is no witness.
+    /// True if split brain is possible, because another node is unreachable and no witness can break the tie.
     pub doubt: bool,
-    /// What each node is to it.
+    /// Each node's role in the group.
     pub nodes: Vec<GroupNode>,
 }
 
 /// A virtual address.
 #[derive(Serialize, Deserialize, Clone, Debug, Default)]
 pub struct GroupAddress {
-    /// The port behind which hosts use it.
+    /// The interface on which hosts use the address.
     pub port: String,
-    /// The address.
     pub address: String,
 }
 
-/// A node, to a group.
+/// A node's status within a redundancy group.
 #[derive(Serialize, Deserialize, Clone, Debug, Default)]
 pub struct GroupNode {
-    /// Its name.
     pub node: String,
-    /// The highest is preferred; 0: never holds it.
+    /// The node with the highest priority is preferred. A node with priority 0 never becomes active.
     pub priority: u8,
-    /// `holder`, `standby`, `unfit` (it cannot or must not hold the group) or `unheard`.
+    /// `holder` (active), `standby`, `unfit` (cannot or must not become active) or `unheard` (unreachable).
     pub role: GroupRole,
-    /// Whether it has all sessions.
+    /// True if the node has all sessions.
     pub in_sync: bool,
-    /// What it lacks, in words.
+    /// The node's readiness issues, as text.
     pub problems: Vec<String>,
-    /// The same as facts.
+    /// The same readiness issues in structured form.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub lacks: Vec<super::Lack>,
 }
 
-/// `cluster switchover`, `cluster failover`.
+/// The request body of `cluster switchover` and `cluster failover`.
 #[derive(Serialize, Deserialize, Clone, Debug, Default)]
 pub struct MoveRequest {
-    /// Which group; without one all that are elsewhere.
+    /// The group to move. If omitted, all groups that are not already on the target node are moved.
     pub group: Option<u8>,
-    /// Name or number of the node that gets them.
+    /// The name or ID of the target node. Required for a switchover. A forced failover defaults to the
+    /// queried node.
     pub to: Option<String>,
-    /// Without waiting for anything, and against every objection.
+    /// Take over immediately, without a handover or readiness checks. The request is still refused if the
+    /// target node cannot or must not be active for the group.
     pub forced: bool,
 }
 
-/// What was moved.
+/// The response of `cluster switchover` and `cluster failover`.
 #[derive(Serialize, Deserialize, Clone, Debug, Default)]
 pub struct Moves {
-    /// One for each group.
+    /// One entry per moved group.
     pub moves: Vec<GroupMove>,
 }
 
-/// One group's move.
+/// The result of moving one redundancy group.
 #[derive(Serialize, Deserialize, Clone, Debug, Default)]
 pub struct GroupMove {
-    /// Which group.
     pub group: u8,
-    /// Name of the node that had it, if one did.
+    /// The name of the previously active node, if there was one.
     pub from: Option<String>,
-    /// Name of the node that has it.
+    /// The name of the new active node.
     pub to: String,
-    /// From the request until the new holder answered.
+    /// The time from the request until the new node became active.
     pub took_ms: u64,
 }
 
-/// `group reset`.
+/// The request body of `group reset`.
 #[derive(Serialize, Deserialize, Clone, Copy, Debug, Default)]
 pub struct ResetRequest {
-    /// Which group.
     pub group: u8,
 }
 
-/// `node drain`, `node undrain`.
+/// The request body of `node drain` and `node undrain`.
 #[derive(Serialize, Deserialize, Clone, Copy, Debug, Default)]
 pub struct DrainRequest {
-    /// Out, or in again.
+    /// True to drain the node, false to return it to service.
     pub drained: bool,
 }
 
-/// What became of it.
+/// The response of `node drain` and `node undrain`.
 #[derive(Serialize, Deserialize, Clone, Debug, Default)]
 pub struct DrainReply {
-    /// This node.
+    /// This node's name.
     pub node: String,
-    /// Whether it is out now.
+    /// True if the node is now drained.
     pub drained: bool,
-    /// Groups that it still holds, because no other node could serve them as well.
+    /// Groups for which the node is still active, because no other node could serve them equally well.
     pub still_held: Vec<u8>,
-    /// Why.
+    /// The reasons that the groups in `still_held` did not move.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<String>,
 }
 
-/// What one member asks another one to do with a group.
+/// A command from one member to another about a redundancy group.
 #[derive(Serialize, Deserialize, Clone, Copy, Debug)]
 #[serde(rename_all = "snake_case")]
 pub enum GroupWish {
-    /// To its holder: give it to that node.
+    /// Asks the active node to hand the group over to another node.
     Give {
-        /// Which group.
         group: u8,
-        /// Number of the node.
+        /// The ID of the target node.
         to: u16,
     },
-    /// To any node: take it.
+    /// Asks the receiving node to take over the group.
     Take {
-        /// Which group.
         group: u8,
     },
-    /// To its holder: priorities count again.
+    /// Asks the active node to clear the manual override, so that priorities apply again.
     Reset {
-        /// Which group.
         group: u8,
     },
 }

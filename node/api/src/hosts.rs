@@ -1,4 +1,5 @@
-//! Who has most sessions, packets, bytes and refused tries: `top --by`.
+//! API types for `top --by`, which ranks hosts, rules or ports by sessions, packets, bytes or refused
+//! connection attempts.
 
 use super::{SessionQuery, UnansweredNode};
 use clap::ValueEnum;
@@ -36,24 +37,25 @@ pub enum Measure {
     Refused,
 }
 
-/// The question. In a query string the filter's keys stand beside the others.
+/// Query parameters for `top --by`. In a query string, the filter's keys are at the same level as the others.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(try_from = "BTreeMap<String, String>")]
 pub struct HostsQuery {
-    /// What is added up by.
+    /// The key to group by.
     pub by: Grouping,
-    /// Who comes first.
+    /// The measure to sort by, in descending order.
     pub most: Measure,
-    /// Rows, at most.
+    /// Maximum number of rows.
     pub limit: u16,
-    /// For how long refused tries are counted: the answer takes that long.
+    /// The sampling period for refused attempts, in milliseconds. The response is delayed by this time.
     pub over_ms: u64,
-    /// Which sessions and tries.
+    /// A filter that selects the sessions and attempts to count.
     #[serde(flatten)]
     pub filter: SessionQuery,
 }
 
-/// By hand, because serde reads no number and no flag of a query string beside a flattened part.
+/// Parses the query manually, because serde cannot read numbers or booleans from a query string for a struct
+/// with a flattened field.
 impl TryFrom<BTreeMap<String, String>> for HostsQuery {
     type Error = String;
 
@@ -81,52 +83,52 @@ impl TryFrom<BTreeMap<String, String>> for HostsQuery {
     }
 }
 
-/// The answer.
+/// The response of `top --by`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct TopHosts {
-    /// What is added up by.
+    /// The key that the rows are grouped by.
     pub by: Grouping,
-    /// Who comes first.
+    /// The measure that the rows are sorted by.
     pub most: Measure,
-    /// For how long refused tries were counted.
+    /// The sampling period for refused attempts, in milliseconds.
     pub over_ms: u64,
-    /// The first ones.
+    /// The top rows, in descending order.
     pub rows: Vec<HostRow>,
-    /// The sums over all, also those that are no row.
+    /// Totals over all keys, including those not listed in `rows`.
     pub total: HostFigures,
-    /// Whether rows may have more than is said: there were more of them, or more tries, than a node keeps apart.
+    /// True if the figures may be too low, because there were more keys or attempts than a node can track.
     pub is_approximate: bool,
-    /// Workers of this node that did not answer.
+    /// This node's workers that did not respond.
     pub unanswered_workers: Vec<u16>,
-    /// Nodes that did not answer: their part is missing.
+    /// Nodes that did not respond, and whose figures are therefore missing.
     pub unanswered_nodes: Vec<UnansweredNode>,
 }
 
-/// One host, rule or port.
+/// The figures for one host, rule or port.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct HostRow {
-    /// An address, `from/to/name` (`default` or `-` for tries that no rule refused), or such as `tcp/443`.
+    /// An address, a rule as `from/to/name`, or a protocol and port such as `tcp/443`. Attempts that no rule
+    /// refused appear as `default` (the default deny) or `-`.
     pub name: String,
-    /// What it has.
     #[serde(flatten)]
     pub figures: HostFigures,
 }
 
-/// What somebody has.
+/// Session and traffic counts for one row, or for the total.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct HostFigures {
     /// Live sessions.
     pub sessions: u64,
-    /// Their packets since they began, of both directions.
+    /// Packets of the live sessions since they started, in both directions.
     pub packets: u64,
-    /// Their IP bytes, likewise.
+    /// IP bytes of the live sessions since they started, in both directions.
     pub bytes: u64,
-    /// First packets that were dropped during the look.
+    /// First packets dropped during the sampling period.
     pub refused: u64,
 }
 
 impl HostFigures {
-    /// One of them.
+    /// Returns the figure for `measure`.
     pub fn of(&self, measure: Measure) -> u64 {
         match measure {
             Measure::Sessions => self.sessions,
@@ -136,7 +138,7 @@ impl HostFigures {
         }
     }
 
-    /// Adds another part.
+    /// Adds `other` to these figures, saturating on overflow.
     pub fn add(&mut self, other: &HostFigures) {
         self.sessions = self.sessions.saturating_add(other.sessions);
         self.packets = self.packets.saturating_add(other.packets);
@@ -152,7 +154,7 @@ mod tests {
 
     #[test]
     fn the_question_survives_a_query_string() {
-        // Red when a flag or a number of it is read as text, or an unknown key is passed over.
+        // Fails if a boolean or number in the query is parsed as a string, or if an unknown key is ignored.
         let (destination_port, policy) = (Some("443".into()), Some("true".into()));
         let filter = SessionQuery {
             destination_port,

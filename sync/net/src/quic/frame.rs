@@ -1,41 +1,43 @@
-//! Framing: an envelope (version, kind, length) before each message, and lengths before those of a Raft
-//! stream. What comes in is hostile: nothing is allocated because a peer announced it, and every length has
-//! a limit.
+//! Message framing on QUIC streams. Each message starts with a header (version, kind, length), except on a
+//! Raft stream, where each message has only a length prefix.
+//!
+//! Input is untrusted: every length has a limit, and memory is allocated as data arrives, never from an
+//! announced length.
 
 use bytes::{Bytes, BytesMut};
 use quinn::{ReadError, ReadExactError, RecvStream, SendStream, WriteError};
 
-/// The envelope's version. The hello negotiates everything else; this one says how to read an envelope.
+/// The version of the header format. All other versions are negotiated in the hello exchange.
 const ENVELOPE: u8 = 1;
-/// Bytes of an envelope.
+/// Size of a message header, in bytes.
 const HEADER: usize = 6;
 
-/// What a message, or a stream, is.
+/// The type of a message or stream.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum MessageKind {
-    /// The first message of a connection between members.
+    /// The first message on a connection between members.
     Hello,
-    /// Its answer.
+    /// The response to `Hello`.
     HelloAnswer,
-    /// A question to a member.
+    /// An RPC request to a member.
     Request,
-    /// Its answer.
+    /// The response to `Request`.
     Answer,
-    /// Raft messages follow, each with its length.
+    /// Opens a stream of length-prefixed Raft messages.
     Raft,
-    /// One long Raft message: a snapshot, or a long entry.
+    /// One large Raft message, such as a snapshot or a large entry.
     Bulk,
     /// A join request.
     Join,
-    /// Its answer.
+    /// The response to `Join`.
     JoinAnswer,
-    /// A request from daemon to daemon.
+    /// An API request from one daemon to another.
     Ask,
-    /// How its answer begins; the rest follows as it is made.
+    /// The start of the response to `Ask`. The body is streamed after it.
     Reply,
-    /// A certificate that is good from later on, to be good from now.
+    /// A request to reissue a certificate that is not valid yet, so that it is valid from now.
     Antedate,
-    /// Its answer.
+    /// The response to `Antedate`.
     Antedated,
 }
 
@@ -56,7 +58,7 @@ impl MessageKind {
     ];
 
     pub(crate) fn number(self) -> u8 {
-        // Numbers on the wire begin at 1 and never change their meaning.
+        // Wire numbers start at 1 and must never be reassigned.
         MessageKind::ALL.iter().position(|kind| *kind == self).map_or(0, |at| at as u8 + 1)
     }
 
@@ -64,16 +66,16 @@ impl MessageKind {
         MessageKind::ALL.get(usize::from(number).checked_sub(1)?).copied()
     }
 
-    /// Longest message, in bytes.
+    /// Returns the maximum body size for this kind of message, in bytes.
     pub(crate) fn limit(self) -> usize {
         match self {
             MessageKind::Hello => 4 << 10,
-            // With the members.
+            // Includes the member list.
             MessageKind::HelloAnswer => 256 << 10,
-            // A policy of the greatest length, and what is around it.
+            // The largest policy, plus overhead.
             MessageKind::Request => (8 << 20) + (64 << 10),
             MessageKind::Answer => 64 << 10,
-            // The stream's header only.
+            // A Raft stream's header has no body.
             MessageKind::Raft => 0,
             MessageKind::Bulk => 256 << 20,
             MessageKind::Join => 64 << 10,
@@ -85,11 +87,11 @@ impl MessageKind {
     }
 }
 
-/// Longest Raft message on the shared stream; a longer one gets a stream of its own, so that no heartbeat
-/// waits behind it.
+/// Maximum size of a Raft message on the shared stream, in bytes. A larger message gets its own stream, so
+/// that it does not delay Raft heartbeats.
 pub(crate) const RAFT_LONGEST: usize = 64 << 10;
 
-/// Why a message could not be read or written.
+/// An error from reading or writing a message.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum MessageError {
     #[error("unknown message header version {0}")]
@@ -118,7 +120,7 @@ pub(crate) enum MessageError {
 }
 
 impl MessageError {
-    /// Whether the peer broke the rules, rather than that the connection ended.
+    /// Returns true if the peer violated the protocol, or false if the stream or connection merely ended.
     pub(crate) fn is_violation(&self) -> bool {
         !matches!(self, MessageError::Read(_) | MessageError::Write(_) | MessageError::Short)
     }
@@ -133,7 +135,7 @@ impl From<ReadExactError> for MessageError {
     }
 }
 
-/// One message as bytes: envelope and body.
+/// Encodes a message as a header followed by `body`. Fails if the body exceeds the limit for `kind`.
 pub(crate) fn envelope(kind: MessageKind, body: &[u8]) -> Result<Vec<u8>, MessageError> {
     if body.len() > kind.limit() {
         return Err(MessageError::TooLong { bytes: body.len(), limit: kind.limit() });
@@ -143,7 +145,7 @@ pub(crate) fn envelope(kind: MessageKind, body: &[u8]) -> Result<Vec<u8>, Messag
     Ok(bytes)
 }
 
-/// An envelope alone, for a body that is written after it.
+/// Encodes only the header, for a body that is written separately.
 pub(crate) fn header(kind: MessageKind, length: usize) -> [u8; HEADER] {
     let length = u32::try_from(length).unwrap_or(u32::MAX).to_le_bytes();
     [ENVELOPE, kind.number(), length[0], length[1], length[2], length[3]]
@@ -162,14 +164,15 @@ fn parse_header(header: [u8; HEADER]) -> Result<(MessageKind, usize), MessageErr
     }
 }
 
-/// Reads an envelope: what follows, and its length, which is within the kind's limit.
+/// Reads a header and returns the message kind and body length. Fails if the length exceeds the limit for
+/// that kind.
 pub(crate) async fn read_header(stream: &mut RecvStream) -> Result<(MessageKind, usize), MessageError> {
     let mut header = [0; HEADER];
     stream.read_exact(&mut header).await?;
     parse_header(header)
 }
 
-/// Reads a message of that kind; another kind is refused.
+/// Reads a message and returns its body. Fails if the message is not of the `wanted` kind.
 pub(crate) async fn read_message(
     stream: &mut RecvStream,
     wanted: MessageKind,
@@ -181,7 +184,7 @@ pub(crate) async fn read_message(
     read_body(stream, length).await
 }
 
-/// Reads so many bytes; takes memory only as they come.
+/// Reads exactly `length` bytes, allocating memory only as the data arrives.
 pub(crate) async fn read_body(stream: &mut RecvStream, length: usize) -> Result<Bytes, MessageError> {
     let mut body = BytesMut::new();
     while body.len() < length {
@@ -193,7 +196,8 @@ pub(crate) async fn read_body(stream: &mut RecvStream, length: usize) -> Result<
     Ok(body.freeze())
 }
 
-/// Reads the next message of a Raft stream; `None` when the peer ended it in between.
+/// Reads the next message from a Raft stream. Returns `None` if the peer finished the stream at a message
+/// boundary.
 pub(crate) async fn read_raft(stream: &mut RecvStream) -> Result<Option<Bytes>, MessageError> {
     let mut length = [0; 4];
     match stream.read_exact(&mut length).await {
@@ -208,14 +212,14 @@ pub(crate) async fn read_raft(stream: &mut RecvStream) -> Result<Option<Bytes>, 
     }
 }
 
-/// Appends a message for a Raft stream.
+/// Appends a length-prefixed Raft message to `batch`.
 pub(crate) fn put_raft(batch: &mut Vec<u8>, message: &[u8]) {
     let length = u32::try_from(message.len()).unwrap_or(u32::MAX);
     batch.extend_from_slice(&length.to_le_bytes());
     batch.extend_from_slice(message);
 }
 
-/// Writes one message.
+/// Writes a message with its header.
 pub(crate) async fn write_message(
     stream: &mut SendStream,
     kind: MessageKind,
@@ -231,7 +235,7 @@ mod tests {
 
     #[test]
     fn envelopes_are_read_as_written_and_others_refused() {
-        // Red without the checks of version, kind and limit in `parse_header`.
+        // Fails if `parse_header` does not check the version, the kind or the length limit.
         for kind in MessageKind::ALL {
             assert!(matches!(parse_header(header(kind, 0)), Ok((k, 0)) if k == kind), "{kind:?}");
             let above = parse_header(header(kind, kind.limit() + 1));

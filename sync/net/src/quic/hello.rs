@@ -1,7 +1,8 @@
-//! The first exchange of a connection between members: who is it, and can the two talk.
+//! The hello exchange, which starts every connection between members. It identifies both sides and negotiates
+//! the protocol version.
 //!
-//! The range of protocol versions comes first and is read alone, so that also a peer whose hello looks
-//! otherwise is told, and told about, in plain words.
+//! The version range comes first and is parsed on its own, so that both sides can report a version mismatch
+//! clearly even if the rest of the hello has a different layout.
 
 use super::frame::MessageError;
 use serde::{Deserialize, Serialize};
@@ -11,12 +12,11 @@ use tidegate_sync::cluster::{ClusterId, Member, NodeId, StoreId};
 use tidegate_sync::codec;
 use tidegate_sync::format::Format;
 
-/// The protocol versions that this build speaks: one more than the number of the newest [`Format`] that it does.
+/// An inclusive range of supported protocol versions. A protocol version is one more than the number of the
+/// corresponding [`Format`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Versions {
-    /// The oldest.
     pub min: u16,
-    /// The newest.
     pub max: u16,
 }
 
@@ -27,12 +27,12 @@ impl Default for Versions {
 }
 
 impl Versions {
-    /// The newest format that comes with them.
+    /// Returns the newest cluster format that this range supports.
     pub(crate) fn newest_format(self) -> Format {
         Format(self.max.saturating_sub(1))
     }
 
-    /// The newest that both speak.
+    /// Returns the newest version in both ranges, or `None` if they do not overlap.
     pub(crate) fn common(self, other: Versions) -> Option<u16> {
         let newest = self.max.min(other.max);
         (newest >= self.min.max(other.min)).then_some(newest)
@@ -48,24 +48,22 @@ impl fmt::Display for Versions {
     }
 }
 
-/// Who a member says that it is. The certificate says the same of cluster and node.
+/// The identity that a member claims. The cluster and node IDs must match its certificate.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Hello {
-    /// Its cluster.
     pub(crate) cluster: ClusterId,
-    /// Its id.
     pub(crate) node: NodeId,
-    /// The generation that it belongs to.
+    /// The recovery generation that the member belongs to.
     pub(crate) generation: u32,
-    /// Its Raft store.
+    /// The ID of the member's Raft store.
     pub(crate) store: StoreId,
-    /// Drawn at its start, so that two processes under one id are told apart.
+    /// A random ID chosen at startup, which distinguishes two processes with the same node ID.
     pub(crate) boot: [u8; 16],
-    /// Its build, for people.
+    /// The build string, for display only.
     pub(crate) build: String,
 }
 
-/// Longest build string that is shown.
+/// Maximum number of characters of a peer's build string that are displayed.
 pub(crate) const BUILD_LONGEST: usize = 64;
 
 impl Hello {
@@ -75,7 +73,7 @@ impl Hello {
         bytes
     }
 
-    /// The versions of a hello, and the rest of it.
+    /// Splits an encoded hello into its version range and the remaining bytes.
     pub(crate) fn versions(bytes: &[u8]) -> Result<(Versions, &[u8]), MessageError> {
         let (head, rest) = bytes.split_first_chunk::<4>().ok_or(MessageError::Short)?;
         let [a, b, c, d] = *head;
@@ -87,26 +85,26 @@ impl Hello {
     }
 }
 
-/// Why a hello was refused.
+/// The reason code in a hello refusal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum HelloCode {
-    /// No common version.
+    /// The two nodes have no compatible version.
     Version,
-    /// Not a member, as far as the refusing node knows.
+    /// The connecting node is not in the refusing node's member list.
     Unknown,
-    /// A former member.
+    /// The connecting node was removed from the cluster.
     Removed,
-    /// A member of an older generation.
+    /// The connecting node belongs to an older generation.
     Fenced,
-    /// Another store than the one that it joined with.
+    /// The connecting node's Raft store is not the one that it joined with.
     Store,
-    /// Another process with the same id is alive.
+    /// Another process with the same node ID is still alive.
     Duplicate,
-    /// It says something else than its certificate, or is of another cluster.
+    /// The hello does not match the certificate, or names another cluster.
     Identity,
-    /// The refusing node takes no part itself.
+    /// The refusing node is itself no longer a member.
     Out,
-    /// A code of a later version.
+    /// An unknown code from a later release.
     Other(u16),
 }
 
@@ -135,14 +133,13 @@ impl HelloCode {
     }
 }
 
-/// A refusal as it goes over the wire: readable by every version.
+/// The refusal of a hello. Its wire format is the same in every protocol version.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct HelloRefusal {
-    /// Why.
     pub(crate) code: HelloCode,
-    /// With [`HelloCode::Fenced`]: the newer generation.
+    /// The newer generation, if `code` is [`HelloCode::Fenced`].
     pub(crate) number: u64,
-    /// Why, in words.
+    /// A human-readable explanation.
     pub(crate) text: String,
 }
 
@@ -158,13 +155,13 @@ impl fmt::Display for HelloRefusal {
     }
 }
 
-/// The answer to a hello.
+/// The response to a hello.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum HelloAnswer {
-    /// Come in: the version that both use from now on, who answers, and the members that it knows: a node
-    /// that was away while others joined would refuse a new leader, and never learn of it.
+    /// The hello was accepted. Carries the negotiated version, and the responder's hello and member list.
+    /// Without the list, a node that was offline while others joined could reject a new leader and never
+    /// learn that it had joined.
     Accepted { version: u16, hello: Hello, members: BTreeMap<NodeId, Member> },
-    /// The caller is refused.
     Refused(HelloRefusal),
 }
 
@@ -205,7 +202,8 @@ impl HelloAnswer {
     }
 }
 
-/// A peer's words, made fit for a log line: no control characters, not too long.
+/// Sanitises text from a peer for logging: replaces control characters with `?` and truncates to `longest`
+/// characters.
 pub(crate) fn printable(text: &str, longest: usize) -> String {
     text.chars().take(longest).map(|c| if c.is_control() { '?' } else { c }).collect()
 }
@@ -216,7 +214,7 @@ mod tests {
 
     #[test]
     fn the_newest_common_version_is_taken() {
-        // Take the maximum of the maxima, and the second line is red.
+        // The second assertion fails if `common` takes the larger of the two maximums.
         let v = |min, max| Versions { min, max };
         assert_eq!(v(1, 1).common(v(1, 1)), Some(1));
         assert_eq!(v(1, 3).common(v(2, 9)), Some(3));
@@ -244,7 +242,7 @@ mod tests {
             let refused = HelloAnswer::Refused(HelloRefusal { code, number: 8, text: "no".to_owned() });
             assert_eq!(HelloAnswer::read(&refused.write()).unwrap(), refused);
         }
-        // Red without `printable`: a peer would write lines of its own into the log.
+        // Fails without `printable`, which stops a peer from injecting lines into the log.
         let evil = HelloRefusal::new(HelloCode::Unknown, "a\nb\u{1b}[2J");
         let HelloAnswer::Refused(read) = HelloAnswer::read(&HelloAnswer::Refused(evil).write()).unwrap()
         else {

@@ -1,7 +1,7 @@
-//! QUIC between members: endpoints, framing, and the first exchange.
+//! QUIC transport between members: endpoints, framing and the hello exchange.
 //!
-//! Every member dials every other one and sends its own traffic only on the connection that it dialled:
-//! two connections a pair, and no tie to break.
+//! Every member connects to every other member, and sends its own traffic only on its outbound connection.
+//! Each pair therefore has two connections, and simultaneous connects need no tie-break.
 
 pub(crate) mod endpoint;
 pub(crate) mod frame;

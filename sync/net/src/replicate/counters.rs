@@ -1,4 +1,4 @@
-//! What the exchange counts.
+//! Counters and status types for session replication and heartbeats.
 
 use crate::member::counters::count;
 use std::net::SocketAddr;
@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use tidegate_dataplane::time::Now;
 use tidegate_sync::replication::heartbeat::PATHS_MAX;
 
-/// The counters behind [`PeerTraffic`].
+/// The atomic counters behind [`PeerTraffic`].
 #[derive(Default)]
 pub(crate) struct PeerCounters {
     pub(crate) bytes_sent: AtomicU64,
@@ -24,11 +24,11 @@ pub(crate) struct PeerCounters {
     pub(crate) beats_received: AtomicU64,
     pub(crate) beats_old: AtomicU64,
     pub(crate) beats_forged: AtomicU64,
-    /// By the peer's numbering.
+    /// Indexed by the path number that the peer assigns.
     pub(crate) paths: PathTable,
 }
 
-/// Heartbeats by each path.
+/// Receive counters for each heartbeat path.
 pub(crate) struct PathTable(pub(crate) Box<[PathCounters]>);
 
 impl Default for PathTable {
@@ -37,12 +37,12 @@ impl Default for PathTable {
     }
 }
 
-/// Heartbeats that came by one path.
+/// Receive counters for one heartbeat path.
 #[derive(Default)]
 pub(crate) struct PathCounters {
     pub(crate) received: AtomicU64,
     pub(crate) missing: AtomicU64,
-    /// When the newest came, in ms of the node's clock.
+    /// Arrival time of the latest heartbeat, in milliseconds on the node's clock.
     pub(crate) at_ms: AtomicU64,
 }
 
@@ -54,98 +54,97 @@ impl PathCounters {
     }
 }
 
-/// Heartbeats that belong to nobody.
+/// Counters for packets on the heartbeat sockets that cannot be attributed to a peer.
 #[derive(Default)]
 pub(crate) struct HeartCounters {
     pub(crate) malformed: AtomicU64,
     pub(crate) unknown_key: AtomicU64,
 }
 
-/// One look at the exchange.
+/// A snapshot of replication and heartbeat statistics.
 #[derive(Clone, PartialEq, Debug)]
 pub struct ExchangeHealth {
-    /// Where this node takes heartbeats.
+    /// The addresses at which this node receives heartbeats.
     pub heartbeats: Vec<SocketAddr>,
-    /// All other full members, by node.
+    /// One entry for each member that this node exchanges heartbeats with, ordered by node ID.
     pub peers: Vec<PeerTraffic>,
-    /// Packets to the heartbeats' sockets that are none.
+    /// Packets on the heartbeat sockets that were not valid heartbeats.
     pub heartbeats_malformed: u64,
-    /// Heartbeats under a key that is not known (any more): of a process that has no link yet, or strangers'.
+    /// Heartbeats with an unknown or expired key, from a process that has no link yet or from a non-member.
     pub heartbeats_unknown_key: u64,
-    /// Connections for session records that were refused.
+    /// Inbound replication connections that were refused.
     pub connections_refused: u64,
 }
 
-/// The exchange with one peer, since this process began.
+/// Replication and heartbeat statistics for one peer, since this process started.
 #[derive(Clone, PartialEq, Debug)]
 pub struct PeerTraffic {
-    /// Its node number.
+    /// The peer's node ID.
     pub node: u16,
-    /// Number of the link that is up.
+    /// The number of the current link, or `None` if the link is down.
     pub link: Option<u64>,
-    /// Where it was reached.
+    /// The address at which the peer was last reached.
     pub address: Option<SocketAddr>,
-    /// Why it is not reached; `None` while it is.
+    /// The last connection error, or `None` while connected.
     pub last_error: Option<String>,
-    /// Round trip, in microseconds, as QUIC estimates it.
+    /// QUIC's estimate of the round-trip time, in microseconds.
     pub rtt_us: Option<u64>,
-    /// Packets of this node's present connection to it, and those that were lost.
+    /// Packets sent on the current outbound connection.
     pub packets_sent: u64,
-    /// Packets of that connection that were lost.
+    /// Packets lost on the current outbound connection.
     pub packets_lost: u64,
-    /// Bytes of batches that were handed to QUIC.
+    /// Bytes of record batches passed to QUIC.
     pub bytes_sent: u64,
-    /// Bytes of batches that came.
+    /// Bytes of record batches received.
     pub bytes_received: u64,
-    /// Batches that were handed to QUIC.
+    /// Record batches passed to QUIC.
     pub batches_sent: u64,
-    /// Batches that came.
     pub batches_received: u64,
-    /// Acknowledgements that were handed to QUIC.
+    /// Acknowledgements passed to QUIC.
     pub backs_sent: u64,
-    /// Acknowledgements that came.
+    /// Acknowledgements received.
     pub backs_received: u64,
-    /// Batches that were too long to be sent.
+    /// Outgoing messages discarded because they were empty or too large.
     pub swallowed: u64,
-    /// Links that came up.
+    /// Number of times that the link came up.
     pub links: u64,
-    /// Links that a newer connection of the peer ended.
+    /// Links that were replaced by a newer connection from the peer.
     pub replaced: u64,
-    /// Rounds over its addresses that reached nobody.
+    /// Dial rounds in which all of the peer's addresses failed.
     pub dials_failed: u64,
-    /// Links or connections that were closed because it broke the protocol.
+    /// Links or connections closed because the peer violated the protocol.
     pub refused: u64,
-    /// Heartbeats to it, on all paths together.
+    /// Heartbeat packets sent, summed over all paths.
     pub heartbeats_sent: u64,
-    /// Heartbeats that the system did not take.
+    /// Heartbeat packets that the kernel refused to send.
     pub heartbeats_failed: u64,
-    /// Heartbeats from it, on all paths together, each once.
+    /// Heartbeats received. A heartbeat that arrives over several paths counts once.
     pub heartbeats_received: u64,
-    /// Heartbeats that were not newer than the newest on their path: repeated, or late.
+    /// Duplicate or late heartbeats, which were not newer than the latest one on their path.
     pub heartbeats_old: u64,
-    /// Heartbeats under its key whose seal was wrong, or whose content was not what the key is for.
+    /// Heartbeats that named the peer's key but had an invalid MAC, invalid contents or the wrong sender.
     pub heartbeats_forged: u64,
-    /// Ways by which heartbeats came.
+    /// The paths on which heartbeats have been received.
     pub paths: Vec<PathHealth>,
 }
 
-/// One pair of addresses, as heartbeats come by it.
+/// Receive statistics for one heartbeat path, which is a pair of addresses.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PathHealth {
     /// The peer's address.
     pub from: Option<SocketAddr>,
-    /// Own address.
+    /// This node's address.
     pub to: Option<SocketAddr>,
-    /// Heartbeats that came.
     pub received: u64,
-    /// Heartbeats that did not come though later ones did.
+    /// Heartbeats lost, as detected from gaps in the sequence numbers.
     pub missing: u64,
-    /// Age of the newest, in ms.
+    /// Time since the latest heartbeat, in milliseconds.
     pub age_ms: u64,
 }
 
 impl PeerCounters {
-    /// The ways by which something came; a path's number is (the peer's socket) x (own addresses) + (own address).
+    /// Returns statistics for the paths that have received a heartbeat. A path's number is `peer_socket_index
+    /// * own.len() + own_address_index`.
     pub(crate) fn path_health(&self, theirs: &[SocketAddr], own: &[SocketAddr], now: Now) -> Vec<PathHealth> {
         let paths = self.paths.0.iter().enumerate();
         let used = paths.filter(|(_, path)| path.received.load(Relaxed) > 0);

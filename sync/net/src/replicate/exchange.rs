@@ -1,4 +1,4 @@
-//! The running exchange of a node, and its end.
+//! Starts and stops session replication and heartbeats on a node.
 
 use super::ExchangeHealth;
 use super::greeting::takes_streams;
@@ -12,31 +12,34 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 
-/// Why a node does not exchange sessions.
+/// An error from starting session replication.
 #[derive(Debug, thiserror::Error)]
 pub enum ExchangeError {
-    /// It does already.
+    /// Replication is already running.
     #[error("session replication is already running")]
     Runs,
-    /// Too many workers, or none; or a witness with workers.
+    /// A firewall node has no workers or too many, or a witness has workers.
     #[error(
         "{0} is not a valid number of workers. Configure 1 to {STREAMS_MAX} in `[workers]` on a firewall \
          node (a witness has none)"
     )]
     Streams(u16),
-    /// Node numbers are given out for ever; session ids have room for so many.
+    /// The node ID does not fit in the 16 bits that session IDs reserve for it. Node IDs are never reused.
     #[error(
         "node ID {0} exceeds 65535, the limit for session replication. A cluster never reuses node IDs, so \
          only a new cluster can assign a lower one"
     )]
     Number(u64),
-    /// No socket for heartbeats.
+    /// A heartbeat socket could not be opened.
     #[error("cannot open the heartbeat socket: {0}")]
     Socket(#[from] io::Error),
 }
 
-/// The exchange of session records and heartbeats with all other members; with a witness, of heartbeats alone. Dropped, it ends as a killed process
-/// would; [`Exchange::stop`] ends it in order.
+/// A handle to the running exchange of session records and heartbeats with the other members. Witnesses
+/// exchange only heartbeats.
+///
+/// Dropping the handle stops the exchange without notifying peers, as if the process had been killed.
+/// [`Exchange::stop`] shuts it down gracefully.
 pub struct Exchange {
     plane: Arc<ExchangeShared>,
     ending: Arc<Ending>,
@@ -44,7 +47,8 @@ pub struct Exchange {
 }
 
 impl Exchange {
-    /// Starts it. The thread of the heartbeats takes over the priority of the calling one.
+    /// Binds the heartbeat sockets and starts the exchange. The heartbeat thread inherits the scheduling
+    /// priority of the calling thread.
     pub(crate) fn start(
         shared: &Arc<MemberShared>,
         config: ExchangeConfig,
@@ -73,17 +77,18 @@ impl Exchange {
         Ok(Exchange { plane, ending, thread: Mutex::new(Some(thread)) })
     }
 
-    /// One look at all peers.
+    /// Returns a snapshot of the statistics for all peers.
     pub fn health(&self) -> ExchangeHealth {
         self.plane.health()
     }
 
-    /// Where this node takes heartbeats, as its peers are told.
+    /// Returns the heartbeat addresses that this node advertises to its peers.
     pub fn heartbeats(&self) -> &[SocketAddr] {
         &self.plane.advertised_heartbeats
     }
 
-    /// Says farewell, so that peers take over at once, and closes all links. The heart is gone when this returns.
+    /// Sends final heartbeats so that peers take over immediately, and closes all links. The heartbeat thread
+    /// has exited when this returns.
     pub async fn stop(self) {
         self.ending.in_order.store(true, Ordering::Release);
         self.end();
@@ -106,8 +111,10 @@ impl Drop for Exchange {
     }
 }
 
-/// Where peers reach the sockets for heartbeats. A node that listens elsewhere than where it is reached is reached at the
-/// port after the one that it advertises.
+/// Returns the heartbeat addresses to advertise to peers.
+///
+/// If `listen` is empty, these are the bound addresses. Otherwise, they are the advertised addresses with the
+/// next higher port, or with the first bound port if a socket had to fall back to another port.
 fn told(advertised: &[SocketAddr], listen: &[SocketAddr], bound: &[SocketAddr]) -> Vec<SocketAddr> {
     if listen.is_empty() {
         return bound.to_vec();
@@ -132,7 +139,7 @@ mod tests {
         let at = |list: &[&str]| list.iter().map(|a| a.parse().unwrap()).collect::<Vec<SocketAddr>>();
         let bound = at(&["10.0.0.1:5001"]);
         assert_eq!(told(&at(&["10.0.0.1:5000"]), &[], &bound), bound);
-        // Behind a translation, with the port after each.
+        // Behind NAT, each heartbeat address uses the advertised port plus one.
         let (advertised, listen) = (at(&["192.0.2.1:7000", "192.0.2.2:7000"]), at(&["0.0.0.0:5000"]));
         let beside = told(&advertised, &listen, &at(&["0.0.0.0:5001"]));
         assert_eq!(beside, at(&["192.0.2.1:7001", "192.0.2.2:7001"]));

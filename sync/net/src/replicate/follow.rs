@@ -1,4 +1,4 @@
-//! Keeps a task for each member that there is something to exchange with.
+//! Keeps one link task running for each peer as the membership changes.
 
 use crate::member::peer::DialledPeer;
 use crate::replicate::link;
@@ -9,13 +9,15 @@ use std::time::Duration;
 use tidegate_sync::cluster::{Member, NodeId, Role};
 use tokio::sync::mpsc;
 
-/// Connections of one peer that wait to be paired; a further one is closed, and its peer dials again.
+/// Maximum number of inbound connections from one peer that can wait to be paired. A further connection is
+/// closed, and the peer reconnects.
 const ARRIVALS: usize = 4;
-/// How often the membership is looked at without a sign of a change: a node that was told of comes by no other way.
+/// Polling interval for the membership. Polling is the only way that this task learns of members reported by
+/// a peer.
 const LOOK: Duration = Duration::from_secs(1);
 
 impl ExchangeShared {
-    /// Keeps a task for each of them, and ends those of who is none any more.
+    /// Spawns a link task for each new peer, and stops the tasks of peers that are no longer members.
     pub(crate) async fn follow(self: Arc<Self>) {
         let (mut state, mut standing) = (self.shared.state.subscribe(), self.shared.standing.subscribe());
         loop {

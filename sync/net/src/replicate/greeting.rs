@@ -1,4 +1,4 @@
-//! What two nodes tell each other of themselves when a connection for session records begins, right after the hello.
+//! The replication parameters that two nodes exchange right after the hello on a replication connection.
 
 use super::wiring::STREAMS_MAX;
 use crate::quic::frame::{MessageError, read_body};
@@ -8,26 +8,25 @@ use std::net::SocketAddr;
 use tidegate_sync::cluster::Role;
 use tidegate_sync::codec;
 
-/// Longest greeting.
+/// Maximum size of an encoded greeting, in bytes.
 const LONGEST: usize = 1_024;
-/// Most addresses for heartbeats: as many as a member has.
+/// Maximum number of heartbeat addresses, equal to the limit on a member's addresses.
 pub(super) const ADDRESSES_MAX: usize = 8;
 
-/// How a node replicates.
+/// A node's replication parameters.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Greeting {
-    /// Boot number of its engines.
+    /// The node's incarnation number.
     pub(crate) boot: u32,
-    /// Streams that it sends on: its workers; 0: it is a witness.
+    /// Number of record streams that the node sends: one per worker, or 0 for a witness.
     pub(crate) streams: u16,
-    /// How long it has been up.
     pub(crate) uptime_ms: u64,
-    /// Where it takes heartbeats.
+    /// The addresses at which the node receives heartbeats.
     pub(crate) heartbeats: Vec<SocketAddr>,
 }
 
 impl Greeting {
-    /// Its length comes first.
+    /// Encodes the greeting with a 4-byte length prefix.
     pub(super) fn write(&self) -> Vec<u8> {
         let body = codec::encode(self);
         let length = u32::try_from(body.len()).unwrap_or(u32::MAX);
@@ -58,7 +57,7 @@ impl Greeting {
     }
 }
 
-/// Whether a member of that role may have so many streams.
+/// Returns true if `streams` is a valid number of streams for a member with this role.
 pub(super) fn takes_streams(role: Role, streams: u16) -> bool {
     match role {
         Role::Node => (1..=STREAMS_MAX).contains(&streams),

@@ -1,7 +1,7 @@
-//! The thread of the heartbeats: says many times a second that this node is there, and hears the others.
+//! The heartbeat thread, which sends this node's heartbeats and receives those of its peers.
 //!
-//! A thread of its own, with nothing else to do: neither bulk data nor Raft nor a busy runtime hold a heartbeat up.
-//! Nothing is allocated for a heartbeat.
+//! A dedicated thread ensures that bulk data, Raft and a busy async runtime cannot delay heartbeats. Sending
+//! and receiving a heartbeat does not allocate.
 
 use super::counters::HeartCounters;
 use super::keys::{Hearing, HeartbeatKeys, Speaking};
@@ -22,27 +22,28 @@ use tidegate_sync::replication::heartbeat::{
     HEARTBEAT_BYTES_MAX, Heartbeat, HeartbeatCover, Newest, PACKET_BYTES_MAX,
 };
 
-/// Packets that are read from one socket before the own heartbeats have their turn again: a flood must not hold them
-/// up. What is too much stays in the socket's buffer, and the kernel drops the rest.
+/// Maximum number of packets read from one socket per iteration, so that a flood cannot delay outgoing
+/// heartbeats. Excess packets stay in the socket buffer, or are dropped by the kernel.
 const READ_MAX: usize = 64;
-/// Shortest and longest interval that is kept, whatever the policy says, in ms.
+/// The range to which the policy's heartbeat interval is clamped, in milliseconds.
 const INTERVAL_MS: (u32, u32) = (1, 60_000);
-/// Farewells when the node stops in order: its sessions are taken over at once, without the wait for silence.
+/// Number of final heartbeats sent on a graceful shutdown. They let peers take over this node's sessions
+/// without waiting for a timeout.
 const FAREWELLS: usize = 3;
 
-/// How the thread is told to end.
+/// Flags that ask the heartbeat thread to exit.
 #[derive(Default)]
 pub(super) struct Ending {
     pub(super) end: AtomicBool,
-    /// In order: peers are told.
+    /// True for a graceful shutdown, in which the thread notifies the peers.
     pub(super) in_order: AtomicBool,
 }
 
-/// What came under one key.
+/// Replay protection state for one key.
 #[derive(Default)]
 struct Window {
     newest: Newest,
-    /// The newest on any path.
+    /// The highest sequence number received on any path.
     last: u64,
 }
 
@@ -55,7 +56,7 @@ pub(super) struct HeartbeatThread {
     windows: BTreeMap<u64, Window>,
     sequence: u64,
     message: Heartbeat,
-    /// What a drill delays.
+    /// Heartbeats delayed by a drill.
     late: LateHeartbeats,
 }
 
@@ -73,7 +74,7 @@ impl HeartbeatThread {
         HeartbeatThread { exchange, handler, sockets, ending, keys, windows, sequence: 0, message, late }
     }
 
-    /// Runs until it is told to end, or the member stops.
+    /// Runs until the exchange or the member stops.
     pub(super) fn run(mut self) {
         let sockets = std::mem::take(&mut self.sockets);
         let mut polled: Vec<PollFd<'_>> =
@@ -89,7 +90,8 @@ impl HeartbeatThread {
             }
             let next = self.late.send(&sockets, Instant::now()).map_or(due, |late| due.min(late));
             wait(&mut polled, next.saturating_duration_since(Instant::now()).min(gap));
-            // The process may have been stopped meanwhile: the handler learns that before it hears anybody.
+            // The process may have been paused during the wait. The handler must detect that before it
+            // processes any heartbeats.
             self.handler.tick(self.exchange.now());
             self.refresh();
             for socket in &sockets {
@@ -105,13 +107,13 @@ impl HeartbeatThread {
         self.ending.end.load(Ordering::Acquire) || *self.exchange.shared.stop.borrow()
     }
 
-    /// From one heartbeat to the next.
+    /// Returns the time between two transmissions: the heartbeat interval divided by [`COPIES`].
     fn gap(&self) -> Duration {
         let interval_ms = self.handler.interval_ms().clamp(INTERVAL_MS.0, INTERVAL_MS.1);
         Duration::from_millis(u64::from(interval_ms)) / COPIES
     }
 
-    /// Takes new keys; what came under old ones is forgotten with them.
+    /// Loads the current keys, and discards the replay state of keys that were removed.
     fn refresh(&mut self) {
         let keys = self.exchange.keys.now();
         if !Arc::ptr_eq(&keys, &self.keys) {
@@ -148,7 +150,8 @@ impl HeartbeatThread {
         }
     }
 
-    /// Peers need not wait for silence.
+    /// Sends final heartbeats that mark this node as unable to forward, so that peers do not have to wait for
+    /// a timeout.
     fn farewell(&mut self, sockets: &[UdpSocket]) {
         self.handler.say(&mut self.message, self.exchange.now());
         (self.message.workers_ok, self.message.in_sync) = (false, false);
@@ -161,7 +164,8 @@ impl HeartbeatThread {
     fn read(&mut self, socket: &UdpSocket) {
         let mut bytes = [0; PACKET_BYTES_MAX + 1];
         for _ in 0..READ_MAX {
-            // Nothing there; or an error of a packet that was sent, which is that peer's trouble.
+            // Stop if the socket is empty, or reports an error for a packet sent earlier, which concerns only
+            // that peer.
             let Ok((length, from)) = socket.recv_from(&mut bytes) else { return };
             if self.exchange.shared.options.impairments.lets_in(from.ip()) {
                 self.take(&bytes[..length]);
@@ -169,7 +173,8 @@ impl HeartbeatThread {
         }
     }
 
-    /// Judges a packet; only what is proven and new comes to the handler.
+    /// Validates a received packet, and passes it to the handler if it is an authentic heartbeat that has not
+    /// been seen before.
     fn take(&mut self, bytes: &[u8]) {
         let HeartCounters { malformed, unknown_key } = &self.exchange.heart;
         let Ok((node, cover)) = Heartbeat::cover(bytes) else { return count(malformed) };
@@ -189,7 +194,7 @@ impl HeartbeatThread {
             Ok(it) if it.from == hearing.it => it,
             _ => return count(&counters.beats_forged),
         };
-        // Each heartbeat comes by several paths, and counts once.
+        // The same heartbeat arrives over several paths, but is delivered only once.
         if cover.sequence > window.last {
             window.last = cover.sequence;
             count(&counters.beats_received);
@@ -198,7 +203,8 @@ impl HeartbeatThread {
     }
 }
 
-/// Gives each path's packet to `put`, which says whether it left.
+/// Encodes and authenticates the heartbeat for each path to `peer`, and passes the packet to `put`, which
+/// returns false if sending failed.
 fn send_to(
     peer: &Speaking,
     message: &Heartbeat,
@@ -213,26 +219,26 @@ fn send_to(
         peer.seal.seal(&mut bytes[..length]);
         match put(*socket, *to, &bytes[..length]) {
             true => count(&peer.counters.beats_sent),
-            // No route, a full queue: as if it was lost on its way.
+            // Treat a send error (no route, full queue) as ordinary packet loss.
             false => count(&peer.counters.beats_failed),
         }
     }
 }
 
-/// Waits for a packet, at most so long.
+/// Waits up to `at_most` for a socket to become readable.
 fn wait(polled: &mut [PollFd<'_>], at_most: Duration) {
-    // At least a little, so that a thread that is late does not spin.
+    // Wait for a minimum time, so that a thread that is behind schedule does not spin.
     let at_most = at_most.max(Duration::from_micros(100));
     let timeout = Timespec {
         tv_sec: i64::try_from(at_most.as_secs()).unwrap_or(i64::MAX),
         tv_nsec: at_most.subsec_nanos().into(),
     };
-    // An interruption is an early return.
+    // An interrupted poll simply returns early.
     let _ = rustix::event::poll(polled, Some(&timeout));
 }
 
-/// A socket for heartbeats beside each listening address: at the next port, or where that is taken at a free one, which
-/// peers are told.
+/// Binds a heartbeat socket for each listening address, on the next higher port. If that port is unavailable,
+/// uses an ephemeral port, which peers learn from the greeting.
 pub(super) fn bind(listening: &[SocketAddr]) -> std::io::Result<Vec<UdpSocket>> {
     let one = |address: &SocketAddr| {
         let beside = address.port().checked_add(1).map(|port| SocketAddr::new(address.ip(), port));

@@ -1,8 +1,9 @@
-//! Keys of the heartbeats: from the TLS exporter of the connections for session records, so whoever could not make the
-//! handshake cannot make a heartbeat.
+//! Heartbeat authentication keys. They are derived from the TLS exporter of the replication connections, so
+//! only a peer that completed the handshake can produce a valid heartbeat.
 //!
-//! Each connection has one key, for the direction from its dialler to its acceptor. A key outlives its connection: when
-//! QUIC is cut, heartbeats go on. It ends with the eighth after it of the same boot, with a newer boot, or with membership.
+//! Each connection yields one key, for heartbeats from the client to the server. A key outlives its
+//! connection, so heartbeats continue if QUIC is interrupted. A key is discarded when eight newer keys exist
+//! for the same incarnation, when a new incarnation connects, or when the peer leaves the cluster.
 
 use super::counters::PeerCounters;
 use arc_swap::ArcSwap;
@@ -14,17 +15,17 @@ use tidegate_dataplane::session::owner::Boot;
 use tidegate_sync::cluster::NodeId;
 use tidegate_sync::replication::heartbeat::{PATHS_MAX, SEAL_BYTES};
 
-/// The exporter's label; the context says from whom to whom.
+/// The TLS exporter label. The exporter context holds the sender's and receiver's node IDs.
 const LABEL: &[u8] = b"EXPORTER-tidegate-heartbeat";
 
-/// One key and its name, which heartbeats carry.
+/// An HMAC key, with the key ID (`name`) that heartbeats carry.
 pub(crate) struct Seal {
     pub(crate) name: u64,
     key: hmac::Key,
 }
 
 impl Seal {
-    /// The key of a connection for heartbeats from its dialler to its acceptor.
+    /// Derives the key for heartbeats from the connection's client (`dialler`) to its server (`acceptor`).
     pub(crate) fn of(
         connection: &Connection,
         dialler: NodeId,
@@ -44,7 +45,7 @@ impl Seal {
         Seal { name, key: hmac::Key::new(hmac::HMAC_SHA256, key) }
     }
 
-    /// Fills in the seal at the end.
+    /// Writes the MAC into the last [`SEAL_BYTES`] of `bytes`.
     pub(crate) fn seal(&self, bytes: &mut [u8]) {
         if let Some((content, seal)) = bytes.split_last_chunk_mut::<SEAL_BYTES>() {
             let tag = hmac::sign(&self.key, content);
@@ -52,7 +53,7 @@ impl Seal {
         }
     }
 
-    /// Whether the seal at the end is right; takes the same time wherever it is not.
+    /// Returns true if the MAC at the end of `bytes` is valid. The comparison runs in constant time.
     pub(crate) fn is_right(&self, bytes: &[u8]) -> bool {
         let Some((content, seal)) = bytes.split_last_chunk::<SEAL_BYTES>() else { return false };
         let tag = hmac::sign(&self.key, content);
@@ -61,17 +62,18 @@ impl Seal {
     }
 }
 
-/// To a peer: its present boot, by these ways.
+/// The key and paths for sending heartbeats to a peer's current incarnation.
 pub(crate) struct Speaking {
     pub(crate) it: Boot,
     pub(crate) seal: Seal,
-    /// Own socket, the peer's address, and the path's number.
+    /// For each path: the local socket index, the peer's address and the path number.
     pub(crate) paths: Vec<(usize, SocketAddr, u8)>,
     pub(crate) counters: Arc<PeerCounters>,
 }
 
 impl Speaking {
-    /// By every pair of own socket and address of the peer that are of one family, at most [`PATHS_MAX`].
+    /// Creates a path for each pair of a local socket and a peer address in the same address family, up to
+    /// [`PATHS_MAX`] paths.
     pub(crate) fn new(
         it: Boot,
         seal: Seal,
@@ -93,26 +95,27 @@ impl Speaking {
     }
 }
 
-/// From a peer's boot.
+/// A key for verifying heartbeats from one incarnation of a peer.
 pub(crate) struct Hearing {
     pub(crate) it: Boot,
     pub(crate) seal: Seal,
     pub(crate) counters: Arc<PeerCounters>,
 }
 
-/// All keys in use. Small: read with each heartbeat, replaced with each connection.
+/// All send and receive keys in use. The set is small, is read for every heartbeat, and is replaced for every
+/// new connection.
 #[derive(Clone, Default)]
 pub(crate) struct HeartbeatKeys {
     pub(crate) speaking: Vec<Arc<Speaking>>,
     pub(crate) hearing: Vec<Arc<Hearing>>,
 }
 
-/// The keys as they change.
+/// The current heartbeat keys, updated by copy-on-write.
 #[derive(Default)]
 pub(crate) struct KeyRing(ArcSwap<HeartbeatKeys>);
 
-/// Keys of one boot that are taken. More than one: a peer that dialled again goes on with the key before until it has got
-/// the answer, which may be lost, several times over.
+/// Maximum number of receive keys per incarnation. A peer that reconnects keeps using its previous key until
+/// it receives the hello response, and that response may be lost several times.
 const KEPT: usize = 8;
 
 impl KeyRing {
@@ -120,7 +123,7 @@ impl KeyRing {
         self.0.load_full()
     }
 
-    /// Speaks to a peer with this key from now on.
+    /// Replaces the key and paths used to send heartbeats to a peer.
     pub(crate) fn speak(&self, speaking: Speaking) {
         let speaking = Arc::new(speaking);
         self.0.rcu(|keys| {
@@ -131,14 +134,15 @@ impl KeyRing {
         });
     }
 
-    /// Takes heartbeats sealed with this key from now on; those of another boot of the node no more.
+    /// Adds a receive key, evicting the oldest one if the incarnation already has [`KEPT`] keys. Removes all
+    /// keys for other incarnations of the same node.
     pub(crate) fn hear(&self, hearing: Hearing) {
         let hearing = Arc::new(hearing);
         self.0.rcu(|keys| {
             let mut keys = HeartbeatKeys::clone(keys);
             let it = hearing.it;
             keys.hearing.retain(|h| h.it.node != it.node || h.it == it);
-            // Its old boot, if there was another one, understands nothing any more.
+            // A send key for an earlier incarnation is useless to the new one.
             keys.speaking.retain(|s| s.it.node != it.node || s.it == it);
             let known = keys.hearing.iter().filter(|h| h.it == it).count();
             if known >= KEPT
@@ -151,7 +155,7 @@ impl KeyRing {
         });
     }
 
-    /// Only of these nodes.
+    /// Removes the keys of all nodes for which `member` returns false.
     pub(crate) fn retain(&self, member: impl Fn(u16) -> bool) {
         let keys = self.0.load();
         let all = keys.speaking.iter().map(|s| s.it.node).chain(keys.hearing.iter().map(|h| h.it.node));

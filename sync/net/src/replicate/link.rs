@@ -1,8 +1,9 @@
-//! The link with one peer: the connection that this node dialled and the one that the peer dialled, as a pair.
+//! The replication link to one peer, which pairs this node's outbound connection with the peer's inbound
+//! connection.
 //!
-//! One task for each peer owns both, so what the node hears of the link is in order. Records leave by the own
-//! connection and come by the peer's; acknowledgements take the way back of the same connection. When one of the two
-//! ends, the other is closed too: a link is whole or not there.
+//! One task per peer owns both connections, so link events reach the node in order. Records are sent on the
+//! outbound connection and received on the inbound one. Acknowledgements return on the connection that
+//! carried the records. When either connection ends, the other is closed too, so a link is never half up.
 
 use super::meet::dial;
 use super::shared::{ExchangePeer, ExchangeShared, PeerConnection};
@@ -19,10 +20,10 @@ use tidegate_dataplane::session::owner::Boot;
 use tokio::sync::mpsc::{self, Receiver};
 use tokio::task::JoinSet;
 
-/// Pause after a link that the peer broke, or that the node did not want.
+/// Delay before reconnecting after the peer violated the protocol or this node rejected the link.
 const PENALTY: Duration = Duration::from_secs(1);
 
-/// Keeps a link with a peer until it is no member any more.
+/// Maintains the link to a peer, reconnecting as necessary, until the peer is no longer a member.
 pub(super) async fn keep(
     exchange: Arc<ExchangeShared>,
     peer: Arc<ExchangePeer>,
@@ -58,7 +59,8 @@ pub(super) async fn keep(
     }
 }
 
-/// Waits until both connections lead to the same process; `false`: the peer is none any more.
+/// Waits until the outbound and inbound connections are both established to the same peer process. Returns
+/// false if the peer is no longer a member.
 async fn pair(
     exchange: &Arc<ExchangeShared>,
     peer: &Arc<ExchangePeer>,
@@ -89,7 +91,8 @@ async fn pair(
     true
 }
 
-/// Closes a connection to another process than the one that has just been met: that one is the older.
+/// Closes `held` if it leads to a different process than the new connection `met`. The process behind `held`
+/// is then the older one.
 fn drop_other(held: &mut Option<PeerConnection>, met: &PeerConnection) {
     if let Some(old) = held.take_if(|held| held.process != met.process) {
         old.close(Close::Replaced);
@@ -105,20 +108,20 @@ fn over(side: &Option<PeerConnection>) -> Pin<Box<dyn Future<Output = ()> + Send
     }
 }
 
-/// How a link ended.
+/// The reason that a link ended.
 enum LinkEnd {
     Closed(String),
     Violation(String),
-    /// A newer connection of the peer is there.
+    /// The peer opened a newer connection.
     Replaced(PeerConnection),
-    /// The node has no place for the peer.
+    /// This node has no free slot for the peer.
     Unwanted,
-    /// The peer is no member any more.
+    /// The peer is no longer a member.
     Gone,
 }
 
 impl LinkEnd {
-    /// What the peer is told.
+    /// Returns the close code and reason to send to the peer.
     fn close(&self, peer: &ExchangePeer) -> (Close, String) {
         match self {
             LinkEnd::Closed(why) => (Close::Done, why.clone()),
@@ -168,7 +171,7 @@ fn ended(exchange: &ExchangeShared, peer: &ExchangePeer, end: &LinkEnd, text: &s
     peer.dialled.last().error = Some(text);
 }
 
-/// Tells the node of the link's end, also when the task is dropped.
+/// Drop guard that reports the link as down, even if the task is cancelled.
 struct LinkGuard<'a> {
     exchange: &'a ExchangeShared,
     peer: &'a ExchangePeer,
@@ -182,7 +185,8 @@ impl Drop for LinkGuard<'_> {
     }
 }
 
-/// Two connections that carry nothing: heartbeats are sealed with their keys.
+/// Keeps a heartbeat-only link open until it ends. The two connections carry no data, and exist only to
+/// provide the heartbeat keys.
 async fn stand(
     peer: &ExchangePeer,
     own: &PeerConnection,
@@ -199,7 +203,8 @@ async fn stand(
     }
 }
 
-/// Carries batches and acknowledgements until something ends.
+/// Reports the link as up, then transfers batches and acknowledgements until a stream or connection ends or
+/// the peer is removed.
 async fn link(
     exchange: &Arc<ExchangeShared>,
     peer: &Arc<ExchangePeer>,
@@ -252,7 +257,7 @@ async fn link(
         },
         () = peer.dialled.removed() => LinkEnd::Gone,
     };
-    // The intakes first: nothing comes by this link once the node heard that it is down.
+    // Stop the stream tasks first, so that no data is delivered after the link is reported as down.
     tasks.shutdown().await;
     drop(up);
     end

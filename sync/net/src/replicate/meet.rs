@@ -1,5 +1,5 @@
-//! How a connection for session records begins, on both sides: hellos as between all members, and a greeting behind each.
-//! From then on the heartbeats of the side that dialled are sealed with the connection's key.
+//! Setup of a replication connection, on both the client and the server. Each side sends the usual hello
+//! followed by a greeting. From then on, the client authenticates its heartbeats with the connection's key.
 
 use super::greeting::Greeting;
 use super::keys::{Hearing, Seal, Speaking};
@@ -24,7 +24,7 @@ const RECORDS: Purpose = Purpose {
     config: |tls| &tls.sync,
 };
 
-/// Dials a peer until a connection stands.
+/// Connects to a peer, retrying until a replication connection is established.
 pub(super) async fn dial(exchange: &Arc<ExchangeShared>, peer: &ExchangePeer) -> PeerConnection {
     dial::dial(&exchange.shared, &peer.dialled, &RECORDS, |connection| meet(exchange, peer, connection)).await
 }
@@ -55,7 +55,8 @@ impl RecordsServer for ExchangeShared {
     }
 }
 
-/// Takes a connection whose certificate is a member's; it goes to the task of that peer.
+/// Accepts an inbound replication connection from an authenticated member, and passes it to that peer's link
+/// task.
 async fn serve(exchange: &ExchangeShared, id: NodeId, connection: &Connection, place: LobbyPlace) {
     let Err(why) = greet::in_time(&place, let_in(exchange, id, connection)).await else { return };
     count(&exchange.connections_refused);
@@ -76,7 +77,7 @@ async fn let_in(exchange: &ExchangeShared, id: NodeId, connection: &Connection) 
         "session replication is not set up for the connecting node yet; that node will retry",
     ))?;
     limit_sync(connection, greeting.streams);
-    // Before the answer: the first heartbeat may come right after it.
+    // Install the key before responding, because the first heartbeat may follow the response immediately.
     let it = Boot { node: peer.node, boot: greeting.boot };
     let seal = Seal::of(connection, id, shared.id).map_err(CallerError::Other)?;
     exchange.keys.hear(Hearing { it, seal, counters: peer.counters.clone() });

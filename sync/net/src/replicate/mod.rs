@@ -1,17 +1,17 @@
-//! Session records between nodes, and their heartbeats.
+//! Transport for session replication and heartbeats between nodes.
 //!
-//! | file | holds |
+//! | Module | Contents |
 //! |---|---|
-//! | `wiring` | what the node plugs in: where batches go to and come from, the heart |
-//! | `exchange` | the running whole: [`Exchange`] |
-//! | `shared` | what the tasks share; the table of peers |
-//! | `link`, `meet`, `greeting`, `stream` | two connections with each peer, as one link |
-//! | `heartbeats`, `keys` | heartbeats, and what they are sealed with |
-//! | `counters` | what is counted |
+//! | `wiring` | The node's interfaces: batch senders and receivers, and the heartbeat handler |
+//! | `exchange` | Startup and shutdown, through the [`Exchange`] handle |
+//! | `shared` | State shared by the tasks, including the peer table |
+//! | `link`, `meet`, `greeting`, `stream` | The two connections to each peer that form one link |
+//! | `heartbeats`, `keys` | The heartbeat thread and its authentication keys |
+//! | `counters` | Statistics |
 //!
-//! Records have connections of their own ([`crate::pki::ALPN_SYNC`]), apart from Raft and questions, so that bulk data
-//! holds up neither; heartbeats are UDP packets of their own, apart from both. Here bytes are moved and limited; what
-//! they mean is judged by `tidegate_sync::replication`.
+//! Session records use dedicated QUIC connections ([`crate::pki::ALPN_SYNC`]), so that bulk data does not
+//! delay Raft or API requests. Heartbeats are plain UDP packets, independent of all connections. This module
+//! only transfers bytes and enforces size limits. `tidegate_sync::replication` interprets them.
 
 mod counters;
 mod exchange;

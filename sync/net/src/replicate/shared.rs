@@ -1,4 +1,4 @@
-//! What the tasks of the exchange share, and the table of peers, which follows the membership.
+//! State shared by the replication tasks, including the peer table that tracks the membership.
 
 use super::counters::{ExchangeHealth, HeartCounters, PeerCounters, PeerTraffic};
 use super::greeting::Greeting;
@@ -16,36 +16,35 @@ use tidegate_dataplane::time::Now;
 use tidegate_sync::cluster::{Member, NodeId, Role};
 use tokio::sync::{mpsc, watch};
 
-/// The exchange of one node, as its tasks see it.
 pub(crate) struct ExchangeShared {
     pub(crate) shared: Arc<MemberShared>,
     pub(crate) config: ExchangeConfig,
     pub(crate) links: Arc<dyn LinkObserver>,
-    /// Where this node takes heartbeats, as it tells its peers; and the addresses of the sockets.
+    /// The heartbeat addresses advertised to peers. `sockets` holds the locally bound addresses.
     pub(crate) advertised_heartbeats: Vec<SocketAddr>,
     pub(crate) sockets: Vec<SocketAddr>,
     pub(crate) keys: KeyRing,
     pub(crate) heart: HeartCounters,
     pub(crate) connections_refused: AtomicU64,
     pub(crate) stop: watch::Sender<bool>,
-    /// Number of the newest link.
+    /// The most recently assigned link number.
     link: AtomicU64,
     peers: Mutex<BTreeMap<NodeId, Arc<ExchangePeer>>>,
 }
 
-/// Another member.
+/// Replication state for one peer.
 pub(crate) struct ExchangePeer {
     pub(crate) dialled: DialledPeer,
     pub(crate) node: u16,
-    /// Heartbeats go to and fro, and no sessions: one of the two is a witness.
+    /// True if this node or the peer is a witness, so that they exchange heartbeats but no sessions.
     pub(crate) only_beats: bool,
     pub(crate) counters: Arc<PeerCounters>,
-    /// Connections that it dialled.
+    /// Passes the peer's inbound connections to its link task.
     pub(crate) arrivals: mpsc::Sender<PeerConnection>,
     pub(crate) status: Mutex<PeerLinkStatus>,
 }
 
-/// What is known of the way to a peer.
+/// The current link number, outbound connection and heartbeat addresses of a peer, for status reports.
 #[derive(Default)]
 pub(crate) struct PeerLinkStatus {
     pub(crate) link: Option<u64>,
@@ -53,11 +52,11 @@ pub(crate) struct PeerLinkStatus {
     pub(crate) heartbeats: Vec<SocketAddr>,
 }
 
-/// One of the two connections with a peer, after hello and greeting.
+/// One of the two connections of a link, after the hello and greeting.
 pub(crate) struct PeerConnection {
     pub(crate) connection: Connection,
     pub(crate) greeting: Greeting,
-    /// The process at the other end.
+    /// The random process ID from the peer's hello.
     pub(crate) process: [u8; 16],
 }
 
@@ -135,12 +134,12 @@ impl ExchangeShared {
         self.link.fetch_add(1, Relaxed) + 1
     }
 
-    /// The node's clock.
+    /// Returns the current time on the node's clock.
     pub(crate) fn now(&self) -> Now {
         self.config.started.reading()
     }
 
-    /// What this node tells of itself.
+    /// Returns this node's greeting.
     pub(crate) fn greeting(&self) -> Greeting {
         Greeting {
             boot: self.config.boot,
@@ -150,7 +149,7 @@ impl ExchangeShared {
         }
     }
 
-    /// Runs a task until it ends or the exchange stops.
+    /// Spawns a task that is cancelled when the exchange stops.
     pub(crate) fn spawn(self: &Arc<Self>, task: impl Future<Output = ()> + Send + 'static) {
         let mut stop = self.stop.subscribe();
         self.shared.spawn(async move {
@@ -162,13 +161,14 @@ impl ExchangeShared {
         });
     }
 
-    /// What a member is.
+    /// Returns a member's role. An unknown member is treated as a firewall node.
     pub(crate) fn role(&self, id: NodeId) -> Role {
         self.shared.known_members().get(&id).map_or(Role::Node, |member| member.role)
     }
 
-    /// Whom this node exchanges anything with: none while it takes no part. Witnesses are
-    /// among them since [`WITNESSES_BEAT`], but not for each other.
+    /// Returns the members that this node should have links to, or none if it was removed or fenced. From
+    /// cluster format [`WITNESSES_BEAT`] on, firewall nodes also link to witnesses. Witnesses never link to
+    /// each other.
     pub(crate) fn members(&self) -> BTreeMap<NodeId, Member> {
         let hears_witnesses =
             self.shared.state.borrow().format >= WITNESSES_BEAT && self.shared.role == Role::Node;
@@ -183,7 +183,7 @@ impl ExchangeShared {
         members
     }
 
-    /// One look at everything.
+    /// Returns a snapshot of the statistics for all peers.
     pub(crate) fn health(&self) -> ExchangeHealth {
         let peers: Vec<Arc<ExchangePeer>> = self.peers().values().cloned().collect();
         let now = self.now();

@@ -1,4 +1,4 @@
-//! The bytes that open a replication link.
+//! Snapshot test for the wire encoding of the replication greeting.
 
 use super::greeting::Greeting;
 use tidegate_snapshots::Snapshot;

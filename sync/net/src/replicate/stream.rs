@@ -1,12 +1,12 @@
-//! Batches and what is said on the way back, as bytes of streams.
+//! Framing of record batches and acknowledgements on QUIC streams.
 //!
-//! | stream | begins with | then |
+//! | Stream | Header | Contents |
 //! |---|---|---|
-//! | records, opened by the dialler, one for each of its workers | `R`, version, number of the stream (2 bytes) | batches, each after its length (4 bytes) |
-//! | way back, opened by the acceptor | `B`, version, 0, 0 | messages, each after its length (4 bytes) |
+//! | Records: opened by the client, one per worker | `R`, version, stream number (2 bytes) | Batches, each with a 4-byte length prefix |
+//! | Acknowledgements: opened by the server | `B`, version, 0, 0 | Messages, each with a 4-byte length prefix |
 //!
-//! What is in a batch is of no interest here. What comes in is hostile: every length has a limit, and a stream has
-//! room for one message.
+//! Batches are opaque to this module. Input is untrusted: every length has a limit, and each stream buffers
+//! only one message.
 
 use super::counters::PeerCounters;
 use super::wiring::{BACK_BYTES_MAX, BATCH_BYTES_MAX, Intake};
@@ -23,18 +23,18 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 const VERSION: u8 = 1;
-/// Messages that go into one write.
+/// Maximum number of messages combined into one write.
 const TOGETHER: usize = 32;
-/// How long a stream's first bytes may take once it is there.
+/// Timeout for reading the header of a newly accepted stream.
 const BEGIN: Duration = Duration::from_secs(5);
 
-/// Why a stream ended.
+/// The reason that a stream ended.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum StreamEnd {
-    /// With its connection, or by its peer.
+    /// The connection ended, or the peer closed the stream.
     #[error("{0}")]
     Closed(String),
-    /// The peer broke the protocol.
+    /// The peer violated the protocol.
     #[error("{0}")]
     Violation(String),
 }
@@ -52,7 +52,7 @@ fn closed(error: impl std::fmt::Display) -> StreamEnd {
     StreamEnd::Closed(error.to_string())
 }
 
-/// Counts what goes through one kind of stream.
+/// Counts the messages and bytes on one kind of stream.
 pub(super) struct Meter {
     counters: Arc<PeerCounters>,
     of: fn(&PeerCounters) -> (&AtomicU64, Option<&AtomicU64>),
@@ -84,12 +84,12 @@ impl Meter {
     }
 }
 
-/// What a stream is for.
+/// The purpose of a stream.
 #[derive(Clone, Copy)]
 pub(super) enum Use {
-    /// Records of that worker.
+    /// Session records from the worker with this index.
     Records(u16),
-    /// The way back.
+    /// Acknowledgements.
     Back,
 }
 
@@ -112,7 +112,8 @@ impl Use {
     }
 }
 
-/// Writes what comes out of a queue to a stream of its own until the connection ends.
+/// Opens a stream and writes the messages from `queue` to it until the connection ends. Empty and oversized
+/// messages are counted and discarded.
 pub(super) async fn write(
     connection: Connection,
     what: Use,
@@ -120,7 +121,7 @@ pub(super) async fn write(
     meter: Meter,
 ) -> Result<(), StreamEnd> {
     let mut stream = connection.open_uni().await.map_err(closed)?;
-    // So that the other side knows of the stream before the first batch.
+    // Send the header now, so that the peer learns of the stream before the first batch.
     stream.write_all(&what.head()).await.map_err(closed)?;
     let mut together: Vec<Vec<u8>> = Vec::with_capacity(TOGETHER);
     let mut chunks: Vec<Bytes> = Vec::with_capacity(2 * TOGETHER);
@@ -136,7 +137,8 @@ pub(super) async fn write(
         }
         write_chunks(&mut stream, &mut chunks).await?;
     }
-    // The sender is gone, the link is not: the stream stays open, for its end would be the link's.
+    // The queue's sender is gone, but the link is still up. Keep the stream open, because closing it would
+    // end the link.
     std::future::pending().await
 }
 
@@ -146,7 +148,7 @@ async fn write_chunks(stream: &mut SendStream, chunks: &mut Vec<Bytes>) -> Resul
     Ok(())
 }
 
-/// Takes the peer's streams of records, each of its workers' one, and reads them until the connection ends.
+/// Accepts the peer's record streams, one per worker, and reads them until the connection ends.
 pub(super) async fn read_records(
     connection: Connection,
     intakes: Vec<Box<dyn Intake>>,
@@ -193,7 +195,7 @@ async fn head(stream: &mut RecvStream) -> Result<[u8; 4], StreamEnd> {
     Ok(head)
 }
 
-/// Takes the peer's way back and reads it until the connection ends.
+/// Accepts the peer's acknowledgement stream and reads it until the connection ends.
 pub(super) async fn read_back(
     connection: Connection,
     intake: Box<dyn Intake>,
@@ -206,7 +208,8 @@ pub(super) async fn read_back(
     }
 }
 
-/// Reads messages and hands them over, one at a time: nothing is read while the receiver is busy.
+/// Reads messages and passes them to `intake` one at a time. Nothing is read while `intake` is busy, which
+/// provides backpressure.
 async fn read(
     mut stream: RecvStream,
     what: Use,
@@ -236,7 +239,8 @@ async fn read(
     }
 }
 
-/// Reads a message into the memory of the one before, once that is dropped. Each read takes all packets that have come.
+/// Reads a message of `length` bytes, reusing the previous message's buffer if that message has been dropped.
+/// Each read consumes all of the message's data that has arrived.
 async fn read_into(room: &mut BytesMut, stream: &mut RecvStream, length: usize) -> Result<Bytes, StreamEnd> {
     room.reserve(length);
     let mut rest = stream.take(length as u64);

@@ -1,4 +1,5 @@
-//! What a node plugs into the exchange: where batches go to and come from, and the heart.
+//! The interfaces between a node and the replication transport: batch senders and receivers, link events and
+//! the heartbeat handler.
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -10,89 +11,93 @@ use tidegate_sync::replication::frame::{BODY_BYTES_MAX, ENVELOPE_BYTES};
 use tidegate_sync::replication::heartbeat::Heartbeat;
 use tokio::sync::mpsc;
 
-/// Longest batch of records, in bytes. A longer one that is announced closes the link.
+/// Maximum size of a record batch, in bytes. The link is closed if a peer announces a larger one.
 pub const BATCH_BYTES_MAX: usize = ENVELOPE_BYTES + BODY_BYTES_MAX;
-/// Longest message on the way back (acknowledgements), in bytes.
+/// Maximum size of a message on the acknowledgement stream, in bytes.
 pub const BACK_BYTES_MAX: usize = 4 << 10;
-/// Most streams of a node: one for each worker.
+/// Maximum number of record streams per node. Each worker has one stream.
 pub const STREAMS_MAX: u16 = 64;
-/// Batches that wait in each stream's queue for QUIC to take them; when it is full the worker keeps its batch and goes
-/// on coalescing.
+/// Capacity of each record stream's send queue, in batches. When the queue is full, the worker keeps its
+/// batch and continues to coalesce updates.
 pub const QUEUE: usize = 32;
-/// Messages that wait for the way back; when it is full the sender of acknowledgements waits.
+/// Capacity of the acknowledgement send queue, in messages. When the queue is full, the sender must retry
+/// later.
 pub const BACK_QUEUE: usize = 1_024;
 
-/// Since this format of the cluster witnesses take part in heartbeats.
+/// The first cluster format in which witnesses take part in heartbeats.
 pub const WITNESSES_BEAT: Format = Format(1);
 
-/// What this node's exchange is.
+/// This node's replication settings.
 #[derive(Clone, Debug)]
 pub struct ExchangeConfig {
-    /// Boot number of this node's engines: grows from start to start.
+    /// This node's incarnation number, which increases with every start.
     pub boot: u32,
-    /// Streams that it sends on: its workers, 1 to [`STREAMS_MAX`]; a witness has none.
+    /// Number of record streams to send, one per worker: 1 to [`STREAMS_MAX`], or 0 on a witness.
     pub streams: u16,
-    /// When the node's [`Now`] was 0.
+    /// The instant at which the node's [`Now`] clock was 0.
     pub started: Started,
-    /// The thread of the heartbeats has this name.
+    /// The name of the heartbeat thread.
     pub thread: String,
 }
 
-/// Two nodes can talk, in both directions: this node's own connection stands, and the peer's to it. When one of the
-/// two breaks, the link is down and both are made anew; the link after it has another number.
+/// An established link to a peer, which consists of an outbound and an inbound connection. If either fails,
+/// the link goes down and both are re-established under a new link number.
 pub struct PeerLink {
-    /// The boot of the peer at the other end.
+    /// The peer's node ID and incarnation.
     pub it: Boot,
-    /// Number of this link, never used twice in this process; grows.
+    /// The link number, which increases and is never reused within this process.
     pub number: u64,
-    /// How many streams it sends on: its workers.
+    /// Number of record streams that the peer sends, one per worker.
     pub streams: u16,
-    /// How long that boot has been up.
+    /// The uptime that the peer reported when it connected.
     pub uptime_ms: u64,
-    /// The sending ends of this node's streams to it, one for each own worker, in their order.
+    /// The senders for this node's record streams, indexed by local worker.
     pub senders: Vec<FrameSender>,
-    /// The way back to it: acknowledgements of what it sends.
+    /// The sender for acknowledgements of the peer's records.
     pub back: FrameSender,
 }
 
-/// Where what comes in by a link goes to.
+/// The receivers for a link's incoming streams.
 pub struct Intakes {
-    /// One for each of the peer's streams, in their order.
+    /// One receiver for each of the peer's record streams, indexed by stream number.
     pub streams: Vec<Box<dyn Intake>>,
-    /// For what it says on the way back.
+    /// The receiver for the peer's acknowledgements.
     pub back: Box<dyn Intake>,
 }
 
-/// Takes what comes in by one stream, in order.
+/// A receiver for the messages of one stream, called in order.
 pub trait Intake: Send {
-    /// Takes one batch (at most [`BATCH_BYTES_MAX`] bytes; on the way back [`BACK_BYTES_MAX`]). Nothing more is read
-    /// from the stream until the future is done: that is the back-pressure. It is dropped when the link goes down.
+    /// Processes one message of at most [`BATCH_BYTES_MAX`] bytes, or [`BACK_BYTES_MAX`] on the
+    /// acknowledgement stream. Nothing more is read from the stream until the future completes, which
+    /// provides backpressure. The future is dropped if the link goes down.
     ///
     /// # Errors
-    /// The peer broke the protocol: why. The link is closed, and the refusal counted.
+    /// An error describes a protocol violation by the peer. The violation is counted and the link is closed.
     fn take(&mut self, batch: Bytes) -> BoxFuture<'_, Result<(), String>>;
 }
 
-/// Hears of links between full members. Called from the tasks of the exchange, for one peer in order: each `up` is followed by one `down` of
-/// the same number before the next `up`. Must not block.
+/// Receives events for links between firewall nodes. The methods are called from the replication tasks and
+/// must not block. For each peer, every accepted `up` is followed by one `down` with the same link number
+/// before the next `up`.
 pub trait LinkObserver: Send + Sync + 'static {
-    /// A link is up. What comes in by it goes to these intakes. `None`: this node cannot take the peer (no place for
-    /// one more); the link is closed and tried again later.
+    /// Called when a link comes up. Returns the receivers for the link's incoming streams, or `None` if this
+    /// node has no free slot for the peer. In that case, the link is closed and retried later.
     fn up(&self, link: PeerLink) -> Option<Intakes>;
-    /// A link is down. Its intakes are gone already, and its senders swallow what they get.
+    /// Called when a link goes down. Its receivers have already been dropped, and its senders discard any
+    /// further messages.
     fn down(&self, node: u16, link: u64);
 }
 
-/// The sending end of one stream: of a worker, or the way back. Dropped with the link.
+/// The sender for one record or acknowledgement stream. Valid for the lifetime of the link.
 #[derive(Clone, Debug)]
 pub struct FrameSender(pub(super) mpsc::Sender<Vec<u8>>);
 
 impl FrameSender {
-    /// Hands a batch over; never blocks. At most [`BATCH_BYTES_MAX`] bytes, on the way back [`BACK_BYTES_MAX`]: a longer one is swallowed and
-    /// counted. What is handed over after the link broke is swallowed: its end is on its way to the caller.
+    /// Queues a message without blocking. Returns the message as the error if the queue is full.
     ///
-    /// # Errors
-    /// The queue is full: the batch comes back.
+    /// A message larger than [`BATCH_BYTES_MAX`] bytes, or [`BACK_BYTES_MAX`] on the acknowledgement stream,
+    /// is counted and discarded. A message sent after the link has failed is also discarded, and the caller
+    /// learns of the failure through [`LinkObserver::down`].
     pub fn send(&self, batch: Vec<u8>) -> Result<(), Vec<u8>> {
         match self.0.try_send(batch) {
             Ok(()) | Err(mpsc::error::TrySendError::Closed(_)) => Ok(()),
@@ -100,37 +105,36 @@ impl FrameSender {
         }
     }
 
-    /// Whether it takes another batch now.
+    /// Returns true if the queue can take another message.
     pub fn has_room(&self) -> bool {
         self.0.capacity() > 0
     }
 }
 
-/// The heart: runs on a thread of its own, which is not niced and does nothing else. It is where the
-/// [`Coordinator`](tidegate_sync::replication::coordinator::Coordinator) lives, so that what a heartbeat says is true at
-/// the moment that it leaves, and a pause of the process is noticed before the first one after it. Everything here is
-/// quick: no lock that others hold for long, no I/O.
+/// Produces and consumes heartbeats on the dedicated heartbeat thread, which is not niced.
+///
+/// The [`Coordinator`](tidegate_sync::replication::coordinator::Coordinator) runs here, so that a heartbeat's
+/// contents are current when it is sent, and a process stall is detected before the next heartbeat. All
+/// methods must return quickly: they must not do I/O or take locks that are held for long.
 pub trait HeartbeatHandler: Send + 'static {
-    /// A heartbeat came: its seal is right, and it is new.
+    /// Called for each authenticated heartbeat that has not been seen before.
     fn heard(&mut self, it: &Heartbeat, now: Now);
-    /// Called several times in each interval, and before each `say`: the place to take in what workers and links have
-    /// to tell, and to let time pass.
+    /// Called several times per interval, and before each regular `say`, to process events from workers and
+    /// links and to advance timers.
     fn tick(&mut self, now: Now);
-    /// What this node says of itself now; `from` is filled in already.
+    /// Fills in this node's next heartbeat. The `from` field is already set.
     fn say(&mut self, into: &mut Heartbeat, now: Now);
-    /// The interval between heartbeats in ms, by the policy in force. Each leaves [`COPIES`] times in it, evenly spread,
-    /// so that the loss of some costs nothing.
+    /// Returns the active policy's heartbeat interval, in milliseconds. [`COPIES`] evenly spaced heartbeats
+    /// are sent per interval, so that losing some of them is harmless.
     fn interval_ms(&self) -> u32;
 }
 
-/// How often a heartbeat leaves in an interval. With 30 % loss, five in a row are missed once a minute (one in each 100 ms);
-/// fifteen in a row once in a month.
+/// Number of heartbeats sent per interval. With 30% packet loss and one chance per 100 ms, five consecutive
+/// losses occur about once a minute, but fifteen occur less than once a month.
 pub const COPIES: u32 = 3;
 
-/// What the exchange is plugged into.
+/// The callbacks that connect the replication transport to the node.
 pub struct Wiring {
-    /// Hears of links.
     pub links: Arc<dyn LinkObserver>,
-    /// The heart.
     pub heart: Box<dyn HeartbeatHandler>,
 }

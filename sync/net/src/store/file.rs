@@ -1,4 +1,4 @@
-//! The store as a file.
+//! The file backend of the Raft store.
 
 use super::RaftStore;
 use crate::files;
@@ -10,35 +10,31 @@ use std::path::{Path, PathBuf};
 use tidegate_sync::cluster::StoreId;
 use tidegate_sync::raft::StoreError;
 
-/// Why a store's file cannot be used.
+/// An error from creating, opening or locking a store file.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreOpenError {
-    /// The file itself.
+    /// An I/O error occurred on the file.
     #[error("{}: {error}", .path.display())]
     File {
-        /// The file.
         path: PathBuf,
-        /// Why.
         error: io::Error,
     },
-    /// Others may read or write it.
+    /// Other users have access to the file.
     #[error(transparent)]
     Mode(#[from] files::FileError),
-    /// Another process has it open.
+    /// Another process has locked the file.
     #[error("{}: the Raft store is locked, because another process has this store open. \
              Stop the daemon that uses this directory", .0.display())]
     Locked(PathBuf),
-    /// What is in it.
+    /// The store's contents could not be read or written, or are corrupt.
     #[error("{}: {error}. To fix this, {}", .path.display(), remedy(.error))]
     Store {
-        /// The file.
         path: PathBuf,
-        /// Why.
         error: StoreError,
     },
 }
 
-/// What an operator does about a store that failed.
+/// Returns instructions for the operator on how to fix a store error.
 pub fn remedy(error: &StoreError) -> &'static str {
     match error {
         StoreError::Full(_) => "free up disk space, then restart the daemon",
@@ -51,17 +47,15 @@ pub fn remedy(error: &StoreError) -> &'static str {
 }
 
 impl RaftStore {
-    /// Creates the file of a new, empty store, mode 0600; it has its name only once it is whole.
-    ///
-    /// # Errors
-    /// There is one already, or the storage's.
+    /// Creates an empty store file with mode 0600. The file is initialised under a temporary name and then
+    /// renamed to `path`. Fails if `path` already exists.
     pub fn create_file(path: &Path, id: StoreId) -> Result<RaftStore, StoreOpenError> {
         let fault = |error| StoreOpenError::File { path: path.to_owned(), error };
         if path.try_exists().map_err(fault)? {
             return Err(fault(io::Error::from(io::ErrorKind::AlreadyExists)));
         }
         let new = files::beside(path);
-        // Left by an attempt that did not end.
+        // Remove any temporary file left by an interrupted attempt.
         match std::fs::remove_file(&new) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(fault(error)),
             _ => {}
@@ -76,21 +70,14 @@ impl RaftStore {
         Ok(store)
     }
 
-    /// Opens the file of a store, and locks it.
-    ///
-    /// # Errors
-    /// See [`StoreOpenError`].
+    /// Locks and opens an existing store file.
     pub fn open_file(path: &Path) -> Result<RaftStore, StoreOpenError> {
         let file = Self::lock_file(path)?;
         RaftStore::open(FileStorage { file })
             .map_err(|error| StoreOpenError::Store { path: path.to_owned(), error })
     }
 
-    /// Locks the file of a store and does not look into it: as long as the file is held, no daemon runs
-    /// on it.
-    ///
-    /// # Errors
-    /// See [`StoreOpenError`].
+    /// Locks a store file without reading it. No daemon can use the store while the returned file is open.
     pub fn lock_file(path: &Path) -> Result<File, StoreOpenError> {
         let fault = |error| StoreOpenError::File { path: path.to_owned(), error };
         let file = OpenOptions::new().read(true).write(true).open(path).map_err(fault)?;
@@ -107,7 +94,7 @@ fn lock(file: &File, path: &Path) -> Result<(), StoreOpenError> {
     })
 }
 
-/// A locked file beneath redb.
+/// A redb storage backend on a locked file.
 #[derive(Debug)]
 pub struct FileStorage {
     file: File,

@@ -1,4 +1,5 @@
-//! What the log is, without what its entries say; and what a change would make of it.
+//! In-memory metadata of the Raft log, and validation of changes against it. Entry payloads are not kept in
+//! memory.
 
 use super::record::SnapshotState;
 use prost::Message;
@@ -8,27 +9,28 @@ use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 use tidegate_sync::raft::{StoreBatch, StoreError};
 
-/// What the file holds.
+/// Metadata that mirrors the contents of the store file.
 #[derive(Debug, Default)]
 pub(super) struct StoredLog {
     pub(super) hard: HardState,
     pub(super) snapshot: SnapshotState,
     pub(super) conf_state: ConfState,
-    /// Terms of all entries, from the one after the snapshot on.
+    /// The term of each entry, starting with the first entry after the snapshot.
     pub(super) terms: VecDeque<u64>,
 }
 
-/// A change that was checked against the log.
+/// A change that has been validated against the log.
 #[derive(Debug)]
 pub(super) struct CheckedChange<'a> {
     pub(super) snapshot: Option<(&'a Snapshot, SnapshotState)>,
-    /// Entries that go, by index.
+    /// The indexes of the entries to remove.
     pub(super) remove: Option<RangeInclusive<u64>>,
     pub(super) entries: &'a [Entry],
     pub(super) hard: HardState,
-    /// Index and term of the last entry afterwards.
+    /// Index and term of the last entry after the change.
     pub(super) last: (u64, u64),
-    /// Whether it may not be lost: everything but an advance of the commit index.
+    /// True if the change must be synced to disk. Only a change that merely advances the commit index may be
+    /// lost.
     pub(super) durable: bool,
 }
 
@@ -37,7 +39,7 @@ impl StoredLog {
         self.snapshot.index + 1
     }
 
-    /// Index and term of the last entry, or of the snapshot.
+    /// Returns the index and term of the last entry, or of the snapshot if there are no entries.
     pub(super) fn last(&self) -> (u64, u64) {
         let term = self.terms.back().copied().unwrap_or(self.snapshot.term);
         (self.snapshot.index + self.terms.len() as u64, term)
@@ -51,7 +53,7 @@ impl StoredLog {
         self.terms.get(at as usize).copied().ok_or(StorageError::Unavailable)
     }
 
-    /// Whether entries `low..high` are there.
+    /// Checks that the log contains the entries `low..high`.
     pub(super) fn holds(&self, low: u64, high: u64) -> Result<(), StorageError> {
         match () {
             () if low < self.first() => Err(StorageError::Compacted),
@@ -60,7 +62,8 @@ impl StoredLog {
         }
     }
 
-    /// Checks what is to be written.
+    /// Validates a batch against the log and returns the change to write. An inconsistent batch fails with
+    /// `Corrupt`.
     pub(super) fn plan<'a>(&self, batch: &StoreBatch<'a>) -> Result<CheckedChange<'a>, StoreError> {
         let mut change = CheckedChange {
             snapshot: None,
@@ -117,7 +120,8 @@ impl StoredLog {
         Ok(change)
     }
 
-    /// What is cut off when entries from `index` on are written.
+    /// Checks that entries can be written starting at `index`, and records in `change` which existing entries
+    /// must be truncated.
     fn follows(&self, index: u64, change: &mut CheckedChange<'_>) -> Result<(), StoreError> {
         let (last, _) = change.last;
         if index == last + 1 {
@@ -133,7 +137,8 @@ impl StoredLog {
         Ok(())
     }
 
-    /// Checks a snapshot that is to stand for the log's beginning. `None`: there is a newer one.
+    /// Validates a snapshot that will replace the start of the log. Returns `None` if the stored snapshot is
+    /// at least as recent.
     pub(super) fn plan_compaction<'a>(
         &self,
         snapshot: &'a Snapshot,
@@ -158,10 +163,10 @@ impl StoredLog {
         }))
     }
 
-    /// Makes the change.
+    /// Applies a change to the in-memory metadata.
     pub(super) fn take(&mut self, change: CheckedChange<'_>) {
         if let Some(remove) = change.remove {
-            // Either the log's beginning or its end goes, or both.
+            // The range is a prefix of the log, a suffix or the entire log.
             let (from, to) = (remove.start() - self.first(), remove.end() + 1 - self.first());
             self.terms.drain(from as usize..to as usize);
         }

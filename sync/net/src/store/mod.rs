@@ -1,15 +1,17 @@
-//! The durable Raft log of a node: redb, with checksums of our own.
+//! A node's durable Raft log, stored in redb with additional checksums.
 //!
-//! What was persisted and answered is there after a crash; what is damaged is refused, never handed out
-//! changed. redb gives neither by itself: it reads records unchecked, panics on some damage, and takes a
-//! damaged newest transaction for one that was never finished and returns to the one before. So
-//! - every record carries a checksum, and everything is read and checked when the store is opened,
-//!   after redb has checked its own pages;
-//! - one state record, written in each transaction, says what must be there;
-//! - a mark beside redb's part of the file says which transaction was finished last;
-//! - nothing that redb does on a damaged file leaves this module as a panic.
+//! Acknowledged writes survive a crash, and corrupt data is rejected instead of returned. redb alone
+//! guarantees neither: it does not verify records on read, it panics on some corruption, and it treats a
+//! corrupt latest transaction as incomplete and rolls back to the previous one. This module therefore adds
+//! the following:
 //!
-//! After an error the store is to be dropped; nothing more is written, and it may be opened again.
+//! - Every record has a checksum. When the store is opened, redb verifies its pages, and then every record is
+//!   read and verified.
+//! - A state record, written in every transaction, describes what the store must contain.
+//! - A commit marker outside redb's part of the file records the last completed transaction.
+//! - Panics in redb are caught and converted to errors.
+//!
+//! After an error, the store rejects all writes and must be dropped. It may then be reopened.
 
 mod file;
 mod log;
@@ -39,10 +41,10 @@ const STATE: RedbTable = RedbTable::new("state");
 const ENTRIES: RedbTable = RedbTable::new("entries");
 const PIECES: RedbTable = RedbTable::new("snapshot");
 
-/// The durable Raft log. See the module's text.
+/// The durable Raft log. See [`crate::store`] for its guarantees.
 #[derive(Debug)]
 pub struct RaftStore {
-    // Dropped first: redb may still write.
+    // Must be dropped first, because redb may still write on drop.
     db: Option<Database>,
     below: GuardedStorage,
     id: StoreId,
@@ -51,27 +53,25 @@ pub struct RaftStore {
 }
 
 impl RaftStore {
-    /// Drawn when the store was created.
+    /// Returns the random ID assigned when the store was created.
     pub fn id(&self) -> StoreId {
         self.id
     }
 
-    /// Whether nothing was ever persisted.
+    /// Returns true if nothing has ever been persisted.
     pub fn is_empty(&self) -> bool {
         self.mark.seq == 0
     }
 
-    /// Ends orderly, so that the next opening has nothing to repair.
-    ///
-    /// # Errors
-    /// The medium's; what was persisted is safe nevertheless.
+    /// Closes the store cleanly, so that the next open needs no repair. Persisted data is safe even if this
+    /// fails.
     pub fn close(mut self) -> Result<(), StoreError> {
         self.flush()?;
         let Some(db) = self.db.take() else { return Ok(()) };
         guarded(&self.below, || db.close().map_err(|e| redb_error(&self.below, e)))
     }
 
-    /// Drops the store without writing anything more, as a crash would.
+    /// Drops the store without any further writes, as a crash would.
     pub fn abandon(self) {
         self.below.fail(StoreError::Io("the store was abandoned".to_owned()));
     }
@@ -98,7 +98,7 @@ impl RaftStore {
         Ok(())
     }
 
-    /// One redb transaction; synced when it returns.
+    /// Writes the change in one redb transaction, which is synced before this returns.
     fn transact(&self, change: &CheckedChange<'_>, seq: u64) -> Result<(), redb::Error> {
         let Some(db) = &self.db else { return Err(redb::Error::DatabaseClosed) };
         let transaction = db.begin_write()?;
@@ -134,7 +134,7 @@ impl RaftStore {
         Ok(())
     }
 
-    /// Reads, and remembers a failure like one of a write.
+    /// Runs `f` in a read transaction. A read error fails the store, just as a write error does.
     fn read<T>(&self, f: impl FnOnce(&ReadTransaction) -> Result<T, StoreError>) -> raft::Result<T> {
         let read = self.usable().and_then(|()| {
             guarded(&self.below, || {
@@ -204,7 +204,7 @@ impl Storage for RaftStore {
         Ok(self.log.last().0)
     }
 
-    /// The newest snapshot; an empty one before the first.
+    /// Returns the latest snapshot, or an empty one if none has been stored.
     fn snapshot(&self, request_index: u64, _to: u64) -> raft::Result<Snapshot> {
         let state = &self.log.snapshot;
         if state.index < request_index {
@@ -217,9 +217,11 @@ impl Storage for RaftStore {
     }
 }
 
-/// Runs what calls redb. redb panics on damage that neither its checks nor ours see first (a page that
-/// rotted after the store was opened); that is a damaged store like any other, and no reason for a
-/// firewall to stop. Nothing of redb is used again afterwards but its drop.
+/// Runs `call`, and converts a panic in redb to a `Corrupt` error.
+///
+/// redb panics on corruption that no checksum catches first, such as a page that was damaged after the store
+/// was opened. That must not stop the firewall. After a panic, the database is only dropped and never used
+/// again.
 fn guarded<T>(below: &GuardedStorage, call: impl FnOnce() -> Result<T, StoreError>) -> Result<T, StoreError> {
     catch_unwind(AssertUnwindSafe(call)).unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str);
@@ -228,7 +230,8 @@ fn guarded<T>(below: &GuardedStorage, call: impl FnOnce() -> Result<T, StoreErro
     })
 }
 
-/// What an error of redb means; the storage's own first error counts more than what redb made of it.
+/// Converts a redb error to a [`StoreError`]. If the storage backend has already failed, returns that
+/// original error instead.
 fn redb_error(below: &GuardedStorage, error: impl Into<redb::Error>) -> StoreError {
     if let Some(fault) = below.fault() {
         return fault;

@@ -1,4 +1,4 @@
-//! Creating and opening: everything in the file is read and checked before any of it is used.
+//! Creates and opens the Raft store. On open, the entire file is read and verified before any of it is used.
 
 use super::log::StoredLog;
 use super::record::{self, PIECE, RecordPlace, STATE_LIMIT, SnapshotState, StoreState};
@@ -16,17 +16,14 @@ use tidegate_sync::cluster::StoreId;
 use tidegate_sync::codec;
 use tidegate_sync::raft::StoreError;
 
-/// redb's page cache, in bytes. The replica reads the log once.
+/// Size of redb's page cache, in bytes. It can be small, because the Raft member reads the log only once.
 const CACHE: usize = 4 << 20;
 
 impl RaftStore {
-    /// A new, empty store on an empty storage.
+    /// Creates an empty store. Fails if `storage` is not empty.
     ///
-    /// A crash in here leaves something that cannot be opened: see [`RaftStore::create_file`], which
-    /// gives the file its name only afterwards.
-    ///
-    /// # Errors
-    /// The storage's, or it is not empty.
+    /// A crash during this call leaves storage that cannot be opened. [`RaftStore::create_file`] avoids that
+    /// by renaming the file into place afterwards.
     pub fn create(storage: impl StorageBackend, id: StoreId) -> Result<RaftStore, StoreError> {
         let below = GuardedStorage::new(storage);
         let io = |what: &'static str| {
@@ -43,7 +40,7 @@ impl RaftStore {
         Ok(store)
     }
 
-    /// All tables, and the state record that says that nothing is in them.
+    /// Creates the tables and writes the state record of an empty store.
     fn first_transaction(&self) -> Result<(), redb::Error> {
         let Some(db) = &self.db else { return Err(redb::Error::DatabaseClosed) };
         let transaction = db.begin_write()?;
@@ -56,10 +53,8 @@ impl RaftStore {
         Ok(())
     }
 
-    /// Opens a store and checks all of it.
-    ///
-    /// # Errors
-    /// `Corrupt` for anything that is not as it was written, else the storage's error.
+    /// Opens a store and verifies all of its contents. Fails with `Corrupt` if any data differs from what was
+    /// written.
     pub fn open(storage: impl StorageBackend) -> Result<RaftStore, StoreError> {
         Self::open_with_cache(storage, CACHE)
     }
@@ -88,11 +83,11 @@ fn open_checked(
     let (id, mark) = below.read_header()?;
     let len = below.whole_len().map_err(|e| storage::classify("read the file size", &e))?;
     if len <= HEADER {
-        // redb would begin a new store here.
+        // redb would silently initialise a new database here.
         return Err(StoreError::Corrupt("the file is truncated after its header".to_owned()));
     }
     let db = open_redb(below, cache, true)?;
-    // Before redb is dropped after a failure: then it is not to write.
+    // Record a failure before `db` is dropped, so that redb cannot write to the corrupt file.
     let checked = check(below, &db, id, mark).map_err(|e| below.fail(e));
     let (log, seq) = checked?;
     let mark = Mark { count: mark.count, seq, commit: log.hard.commit };
@@ -186,7 +181,7 @@ fn read_terms(
     Ok(terms)
 }
 
-/// The entries of these indexes, as long as `more` wants them.
+/// Reads the entries in `indexes`, stopping before the first one for which `more` returns false.
 pub(super) fn entries(
     below: &GuardedStorage,
     transaction: &ReadTransaction,
@@ -217,7 +212,7 @@ fn entry(key: u64, sealed: &[u8]) -> Result<Entry, StoreError> {
     }
 }
 
-/// The data of the snapshot, checked.
+/// Reads, verifies and concatenates the chunks of the snapshot.
 pub(super) fn snapshot_data(
     below: &GuardedStorage,
     transaction: &ReadTransaction,
@@ -237,7 +232,7 @@ pub(super) fn snapshot_data(
     Ok(data)
 }
 
-/// Calls `f` with each record of a table that must hold `count` of them.
+/// Calls `f` for each record of `table`. Fails unless the table has exactly `count` records.
 fn each(
     below: &GuardedStorage,
     transaction: &ReadTransaction,
@@ -252,7 +247,7 @@ fn each(
     for item in table.iter().map_err(|e| redb_error(below, e))? {
         let (key, sealed) = item.map_err(|e| redb_error(below, e))?;
         seen += 1;
-        // Also an end for a walk in circles.
+        // This also stops the iteration if corruption has created a cycle.
         if seen > count {
             break;
         }

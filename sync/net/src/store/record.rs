@@ -1,20 +1,21 @@
-//! Records in the file: each carries a checksum over its place, its key and its bytes, because redb hands
-//! out whatever is on the medium.
+//! The record format of the Raft store. Each record has a checksum over its type, key and data, because redb
+//! does not verify the data that it reads.
 
 use serde::{Deserialize, Serialize};
 use tidegate_sync::cluster::StoreId;
 use tidegate_sync::raft::StoreError;
 
-/// Where a record lies; part of its checksum, so that one is not taken for another.
+/// The type of a record. It is included in the checksum, so that records of different types cannot be
+/// confused.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum RecordPlace {
-    /// The one [`StoreState`].
+    /// The single [`StoreState`] record.
     State = 1,
-    /// A log entry; its key is the index.
+    /// A log entry, keyed by its index.
     Entry = 2,
-    /// A piece of the snapshot; its key counts from 0.
+    /// A snapshot chunk, keyed by its position, starting at 0.
     Piece = 3,
-    /// A mark in our header.
+    /// A commit marker in the file header.
     Mark = 4,
 }
 
@@ -34,12 +35,12 @@ pub(super) fn checksum(place: RecordPlace, key: u64, parts: &[&[u8]]) -> [u8; 4]
     parts.iter().fold(start, |sum, part| crc32c::crc32c_append(sum, part)).to_le_bytes()
 }
 
-/// Bytes with their checksum before them.
+/// Returns `bytes` prefixed with the record's checksum.
 pub(super) fn seal(place: RecordPlace, key: u64, bytes: &[u8]) -> Vec<u8> {
     [&checksum(place, key, &[bytes])[..], bytes].concat()
 }
 
-/// The bytes of a sealed record.
+/// Verifies a record's checksum and returns its data.
 pub(super) fn unseal(place: RecordPlace, key: u64, sealed: &[u8]) -> Result<&[u8], StoreError> {
     let damaged = || match place {
         RecordPlace::Entry | RecordPlace::Piece => {
@@ -51,41 +52,41 @@ pub(super) fn unseal(place: RecordPlace, key: u64, sealed: &[u8]) -> Result<&[u8
     if *sum == checksum(place, key, &[bytes]) { Ok(bytes) } else { Err(damaged()) }
 }
 
-/// Longest state record, in bytes: a few numbers and the ids of the members.
+/// Maximum size of the state record, in bytes. The record holds only a few numbers and the member IDs.
 pub(super) const STATE_LIMIT: usize = 64 << 10;
-/// Length of a piece of a snapshot, in bytes: with what is around it, it just fits into one of redb's pages, whose
-/// lengths are powers of two.
+/// Size of a snapshot chunk, in bytes. With its overhead, a chunk just fits in one redb page, whose size is a
+/// power of two.
 pub(super) const PIECE: usize = 60 << 10;
 
-/// Everything but entries and the snapshot's bytes; written whole in each transaction, so that a store
-/// in which a part went missing contradicts itself.
+/// All stored state other than the entries and the snapshot data. Every transaction rewrites this record, so
+/// that missing data shows up as an inconsistency.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(super) struct StoreState {
     /// The store that this record belongs to.
     pub(super) store: Option<StoreId>,
-    /// Number of the transaction.
+    /// The sequence number of the transaction.
     pub(super) seq: u64,
     pub(super) term: u64,
     pub(super) vote: u64,
     pub(super) commit: u64,
     pub(super) snapshot: SnapshotState,
-    /// Index and term of the last entry; the snapshot's without entries.
+    /// Index and term of the last entry, or of the snapshot if there are no entries.
     pub(super) last: (u64, u64),
 }
 
-/// The newest snapshot; all zero when there was none yet.
+/// Metadata of the latest snapshot. All fields are zero or empty if there is none.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(super) struct SnapshotState {
     pub(super) index: u64,
     pub(super) term: u64,
-    /// The Raft configuration, as raft-rs writes it.
+    /// The Raft configuration, as an encoded raft-rs `ConfState`.
     pub(super) conf_state: Vec<u8>,
-    /// Length of its data, in bytes.
+    /// Size of the snapshot data, in bytes.
     pub(super) bytes: u64,
 }
 
 impl SnapshotState {
-    /// In how many pieces its data lies.
+    /// Returns the number of chunks in which the snapshot data is stored.
     pub(super) fn pieces(&self) -> u64 {
         self.bytes.div_ceil(PIECE as u64)
     }

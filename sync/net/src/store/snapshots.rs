@@ -1,4 +1,5 @@
-//! The bytes of the Raft store's own records. The file around them is redb's.
+//! Snapshot tests for the encoding of the Raft store's records and header. The rest of the file format
+//! belongs to redb.
 
 use super::record::{PIECE, RecordPlace, SnapshotState, StoreState, seal};
 use super::storage::{GuardedStorage, Mark};

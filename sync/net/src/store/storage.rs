@@ -1,4 +1,4 @@
-//! What lies beneath redb: our own header block, and one place that sees every error of the storage.
+//! The storage layer beneath redb, which adds the store's file header and records the first storage error.
 
 use super::record;
 use redb::StorageBackend;
@@ -8,28 +8,31 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tidegate_sync::cluster::StoreId;
 use tidegate_sync::raft::StoreError;
 
-/// Length of our header, in bytes; redb's part of the file begins after it.
+/// Size of the store's file header, in bytes. redb's data starts after it.
 pub(super) const HEADER: u64 = 4_096;
 const MAGIC: &[u8; 16] = b"tidegate raft 1\n";
-/// Where the marks are: in sectors of their own, so that a torn write hurts one of them at most.
+/// File offsets of the two commit markers. They are in separate sectors, so that a torn write damages at most
+/// one.
 const MARKS: [u64; 2] = [512, 1_024];
 const MARK: usize = 28;
 
-/// What the store knows to be done, written after the fact and without a sync of its own: a lower bound.
-/// redb alone would take a file whose newest transaction is damaged for one that crashed before it was
-/// written, and go back to the one before.
+/// A commit marker, which records the store's progress. It is written after each change without a sync of its
+/// own, so it is a lower bound.
+///
+/// Without the marker, redb would treat a corrupt latest transaction as one interrupted by a crash, and would
+/// roll back to the previous one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct Mark {
-    /// Counts marks; the higher one is the newer.
+    /// The marker's sequence number. The marker with the higher number is newer.
     pub(super) count: u64,
-    /// Number of the newest transaction that was synced.
+    /// The sequence number of the latest synced transaction.
     pub(super) seq: u64,
-    /// Commit index.
+    /// The Raft commit index.
     pub(super) commit: u64,
 }
 
-/// The storage, shared between redb and the store. After the first error it refuses everything: nothing
-/// is written on top of a failure, not even by what redb does when it is dropped.
+/// A storage backend shared by redb and the store. After the first error, it rejects all operations, so that
+/// nothing is written after a failure, even when redb is dropped.
 #[derive(Clone, Debug)]
 pub(super) struct GuardedStorage(Arc<GuardedState>);
 
@@ -50,12 +53,13 @@ impl GuardedStorage {
         }))
     }
 
-    /// The first error, if there was one.
+    /// Returns the first error, if one has occurred.
     pub(super) fn fault(&self) -> Option<StoreError> {
         self.fault_slot().clone()
     }
 
-    /// Makes `error` the first one, unless there was one already; from now on nothing is written.
+    /// Records `error` unless an earlier error exists, and returns the first error. All further I/O is
+    /// rejected.
     pub(super) fn fail(&self, error: StoreError) -> StoreError {
         self.fault_slot().get_or_insert(error).clone()
     }
@@ -64,7 +68,8 @@ impl GuardedStorage {
         self.0.fault.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Does one thing with the storage, and remembers its failure.
+    /// Runs one storage operation and records its error, if any. `what` describes the operation in the error
+    /// message.
     fn at<T>(&self, what: &str, f: impl FnOnce(&dyn StorageBackend) -> Result<T, Error>) -> Result<T, Error> {
         if let Some(fault) = self.fault() {
             return Err(Error::other(fault));
@@ -77,12 +82,12 @@ impl GuardedStorage {
         })
     }
 
-    /// Length of the whole storage, our header included.
+    /// Returns the size of the storage, including the file header.
     pub(super) fn whole_len(&self) -> Result<u64, Error> {
         self.at("read the file size", |s| s.len())
     }
 
-    /// Writes the header of a new store.
+    /// Writes the file header of a new store.
     pub(super) fn found(&self, id: StoreId) -> Result<(), Error> {
         let mut header = [0; HEADER as usize];
         header[..16].copy_from_slice(MAGIC);
@@ -93,7 +98,7 @@ impl GuardedStorage {
         self.at("write the Raft store's header", |s| s.write(0, &header))
     }
 
-    /// Reads the header.
+    /// Verifies the file header, and returns the store ID and the newest valid commit marker.
     pub(super) fn read_header(&self) -> Result<(StoreId, Mark), StoreError> {
         let mut header = [0; HEADER as usize];
         let read = self.at("read the Raft store's header", |s| s.read(0, &mut header));
@@ -112,13 +117,13 @@ impl GuardedStorage {
         Ok((id, marks.max_by_key(|m| m.count).unwrap_or_default()))
     }
 
-    /// Writes a mark, in turn to one of two places.
+    /// Writes a commit marker, alternating between the two offsets.
     pub(super) fn write_mark(&self, id: StoreId, mark: &Mark) -> Result<(), Error> {
         let at = MARKS[(mark.count % 2) as usize];
         self.at("write to the file", |s| s.write(at, &seal_mark(id, mark)))
     }
 
-    /// Everything written so far is on the medium.
+    /// Flushes all previous writes to disk.
     pub(super) fn sync(&self) -> Result<(), Error> {
         self.at("sync the Raft store", |s| s.sync_data())
     }
@@ -140,7 +145,8 @@ fn unseal_mark(id: StoreId, bytes: &[u8; MARK]) -> Option<Mark> {
     (seal_mark(id, &mark) == *bytes).then_some(mark)
 }
 
-/// Which remedy an error of the storage asks for.
+/// Classifies an I/O error as a full disk, corruption or another I/O failure, each of which needs a different
+/// fix.
 pub(super) fn classify(what: &str, error: &Error) -> StoreError {
     let text = format!("cannot {what}: {error}");
     match error.kind() {
@@ -151,7 +157,8 @@ pub(super) fn classify(what: &str, error: &Error) -> StoreError {
     }
 }
 
-/// redb's view: the storage without our header. Nobody locks through it, the file is locked already.
+/// Presents the storage to redb without the file header. No locking is needed, because the file is already
+/// locked.
 impl StorageBackend for GuardedStorage {
     fn len(&self) -> Result<u64, Error> {
         let whole = self.whole_len()?;
