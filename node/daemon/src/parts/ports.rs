@@ -1,9 +1,9 @@
-//! Opens and closes ports as their interfaces come and go.
+//! Opens and closes the firewall's ports as their network interfaces appear and disappear.
 //!
-//! An interface that goes down keeps its sockets and works again when it comes up; one that is
-//! deleted and made again has a new index, and is opened anew. What fails is tried again, with the
-//! reason shown, until it works: nobody has to restart the node after a flap. What changes under an open port without a word of
-//! the kernel's is looked for every second.
+//! An interface that goes down keeps its sockets and resumes when it comes up. An interface that is deleted
+//! and recreated has a new ifindex and is reopened. Failed operations are reported and retried until they
+//! succeed, so a flap never requires a restart. Open interfaces are also polled every second for changes that
+//! the kernel does not announce.
 
 use crate::parts::delivery::WantedPolicy;
 use crate::parts::troubles::Troubles;
@@ -24,37 +24,37 @@ use tidegate_xdp::socket::SocketMode;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 
-/// First and longest pause before a failed open is tried again.
+/// Initial and maximum backoff before a failed operation is retried.
 const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
 
-/// How often open ports are looked after.
+/// Interval between health checks of the open interfaces.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What [`Troubles`] know too many addresses by.
+/// Key in [`Troubles`] for the problem of too many local addresses.
 const ADDRESSES: &str = "addresses";
 
-/// What is open, and why the rest is not.
+/// Runtime state of one port: whether its interface is open, and any problem.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct PortRuntime {
-    /// Index of the interface that is open.
+    /// The ifindex of the open interface, or `None` if the port is closed.
     pub open: Option<u32>,
-    /// Queues bound.
+    /// Number of bound NIC queues.
     pub queues: u16,
-    /// Why it is not open, or does not carry all traffic.
+    /// The reason that the interface is not open or does not carry all traffic.
     pub problem: Option<String>,
     /// True if the last attempt to open the interface, or to keep it open, failed.
     pub has_open_failed: bool,
     /// True if `problem` means that the open interface does not forward.
     pub is_not_forwarding: bool,
-    /// The modes of the open interface.
+    /// The XDP and socket modes of the open interface.
     pub modes: Option<(XdpMode, SocketMode)>,
-    /// What an operator should know of it though it is open.
+    /// A notice for the operator about the open interface.
     pub note: Option<String>,
-    /// Why its packets do not go by the express lane.
+    /// The reason that the interface does not use the XDP fast path.
     pub no_express: Option<String>,
 }
 
-/// Runtime of all ports, for those who show it.
+/// Runtime state of all ports, shared with status reporting.
 pub(crate) type PortRuntimes = Arc<DashMap<PortId, PortRuntime>>;
 
 /// Returns why a port is down. The result is meaningless for a port that is up.
@@ -72,10 +72,10 @@ pub(crate) fn down_cause(id: PortId, derived: &Derived, runtimes: &PortRuntimes)
     }
 }
 
-/// The task's state.
+/// The task that reconciles the open ports with the kernel's interfaces.
 pub(crate) struct PortKeeper {
     ports: Arc<dyn Ports>,
-    /// Translated flows share addresses with programs of the node, and have other ports.
+    /// Receives the UDP ports of local programs, which NAT must not allocate on the node's own addresses.
     replies: Arc<ReplyIndex>,
     mirror: MirrorHandle,
     table: PortRuntimes,
@@ -83,11 +83,11 @@ pub(crate) struct PortKeeper {
     pause: Duration,
     local: Option<BTreeSet<IpAddr>>,
     policies: watch::Receiver<WantedPolicy>,
-    /// Whether translated flows have the node's own addresses, as the ports know it.
+    /// True if the XDP programs are configured for NAT to the node's own addresses.
     shares_local: bool,
-    /// Open ports, with their interfaces, that receive the frames of all groups.
+    /// Open ports, with their ifindex, that receive all multicast groups.
     groups: BTreeSet<(PortId, u32)>,
-    /// Opened just now, with their interfaces, and not in the routes yet.
+    /// Newly opened ports, with their ifindex, that have not been reported to the kernel mirror yet.
     opened: Vec<(PortId, u32)>,
     /// The interface of each port as of the last update, to notice link events.
     links: BTreeMap<PortId, KernelLink>,
@@ -95,7 +95,6 @@ pub(crate) struct PortKeeper {
 }
 
 impl PortKeeper {
-    /// A keeper of these ports.
     pub(crate) fn new(
         (ports, replies): (Arc<dyn Ports>, Arc<ReplyIndex>),
         mirror: MirrorHandle,
@@ -120,7 +119,7 @@ impl PortKeeper {
         }
     }
 
-    /// Follows the mirror until it ends.
+    /// Reconciles the ports after each kernel or policy update, until the kernel mirror stops.
     pub(crate) async fn run(mut self) {
         let mut updates: watch::Receiver<Update> = self.mirror.updates();
         let mut look = tokio::time::interval(LOOK_INTERVAL);
@@ -154,7 +153,7 @@ impl PortKeeper {
         self.take_care(id, care);
     }
 
-    /// Notes what a look at an open port found.
+    /// Records and logs the result of a health check on an open port. An error marks the port as closed.
     fn take_care(&self, id: PortId, care: Result<PortCare, String>) {
         let Some(before) = self.table.get(&id).map(|runtime| runtime.clone()) else { return };
         let interface: Option<&str> = self.links.get(&id).map(|link| link.name.as_str());
@@ -215,14 +214,16 @@ impl PortKeeper {
 
     async fn settle(&mut self, update: &Update) {
         let mut failed = !self.settle_local(update).await | !self.settle_shared().await;
-        // VLANs first: beside them a trunk that hides their frames is no port.
+        // Open VLANs first, so that a parent interface that hides their tags from XDP is then rejected as a
+        // port.
         let is_vlan = |state: &&PortState| state.link.as_ref().is_some_and(|link| link.is_vlan);
         let (vlans, others): (Vec<_>, Vec<_>) = update.derived.ports.iter().partition(is_vlan);
         self.prepare(&others).await;
         for state in vlans.into_iter().chain(others) {
             failed |= !self.settle_port(state).await;
         }
-        // All at once: a way that leads to a port which is about to open is none that a host should hear of as missing.
+        // Publish all newly opened ports together. Otherwise a route through a port that is about to open
+        // could be reported to hosts as unreachable.
         self.mirror.set_opened(&std::mem::take(&mut self.opened));
         failed |= !self.settle_groups(update).await;
         if failed {
@@ -234,7 +235,7 @@ impl PortKeeper {
         }
     }
 
-    /// At a start, ports are made ready side by side.
+    /// Preloads the XDP programs concurrently for ports that are about to be opened for the first time.
     async fn prepare(&self, ports: &[&PortState]) {
         let opens = |state: &&&PortState| {
             state.link.as_ref().is_some_and(|link| link.admin_up) && !self.table.contains_key(&state.id)
@@ -251,8 +252,10 @@ impl PortKeeper {
         }
     }
 
-    /// The node's own addresses come first: a port that opens before them would take its neighbours'
-    /// pings and BGP for transit.
+    /// Passes the node's own addresses to the XDP programs. Returns false on failure.
+    ///
+    /// This must run before any port opens, or pings and BGP from neighbours would be treated as transit
+    /// traffic.
     async fn settle_local(&mut self, update: &Update) -> bool {
         let all: BTreeSet<IpAddr> = update.derived.local.iter().map(|a| a.to_ip()).collect();
         let known = self.local.as_ref();
@@ -287,7 +290,8 @@ impl PortKeeper {
         }
     }
 
-    /// Where the policy translates to addresses of interfaces, not all that comes there is the kernel's.
+    /// Updates the XDP programs when the policy starts or stops translating to interface addresses. With such
+    /// NAT, not every packet to a local address belongs to the kernel. Returns false on failure.
     async fn settle_shared(&mut self) -> bool {
         let policy = self.policies.borrow_and_update().policy.clone();
         let shares =
@@ -311,7 +315,8 @@ impl PortKeeper {
         shares == self.shares_local
     }
 
-    /// A port that groups' packets come in by must receive them: an interface takes only what its kernel has joined (J13).
+    /// Enables reception of all multicast groups on exactly the ports that are multicast inputs (J13). By
+    /// default, an interface accepts only groups that the kernel has joined. Returns false on failure.
     async fn settle_groups(&mut self, update: &Update) -> bool {
         let inputs = update.derived.multicast.inputs();
         let open = self.table.iter().filter_map(|entry| Some((*entry.key(), entry.value().open?)));
@@ -429,7 +434,7 @@ impl PortKeeper {
     }
 }
 
-/// As many addresses of each family as there is room for. Those that were known before stay.
+/// Returns at most `most` addresses per family from `all`, preferring those already in `known`.
 fn within_limit(all: &BTreeSet<IpAddr>, known: &BTreeSet<IpAddr>, most: usize) -> BTreeSet<IpAddr> {
     let (known, new): (Vec<IpAddr>, Vec<IpAddr>) = all.iter().partition(|ip| known.contains(ip));
     let (v4, v6): (Vec<IpAddr>, Vec<IpAddr>) = known.into_iter().chain(new).partition(IpAddr::is_ipv4);
@@ -449,7 +454,7 @@ mod tests {
 
     #[test]
     fn addresses_beyond_the_limit_take_nobody_elses_room() {
-        // Red when one address too many closes a port, or when a new address makes an old one silent.
+        // Fails if one excess address closes a port, or if a new address displaces an existing one.
         let addresses =
             |texts: &[&str]| texts.iter().map(|it| it.parse().unwrap()).collect::<BTreeSet<IpAddr>>();
         let known = within_limit(&addresses(&["10.0.0.5", "10.0.0.6", "fd00::1"]), &BTreeSet::new(), 2);

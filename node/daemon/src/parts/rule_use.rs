@@ -1,4 +1,4 @@
-//! How often each rule has matched on this node, and when last, over all runs of its daemon: a file says it to the next one.
+//! Tracks each rule's hit count and last hit on this node, and persists them across daemon restarts.
 
 use crate::parts::core::NodeCore;
 use std::collections::BTreeMap;
@@ -8,20 +8,20 @@ use std::time::Duration;
 use tidegate_api::moment::unix_ms;
 use tidegate_api::{RuleUse, lock};
 
-/// Between two looks that are written down: a crash forgets no more.
+/// Interval between saves, and thus the most that a crash can lose.
 const EVERY: Duration = Duration::from_secs(60);
 
-/// All rules, by `from/to/name`.
+/// Usage of each rule, keyed by `from/to/name`.
 pub(crate) type RuleUses = BTreeMap<String, RuleUse>;
 
-/// What was before this run.
+/// Rule usage from earlier runs of the daemon, and the file that stores it.
 pub(crate) struct RuleBook {
     file: PathBuf,
     before: Mutex<RuleUses>,
 }
 
 impl RuleBook {
-    /// Kept beside the node's identity.
+    /// Loads the saved usage from `directory`, which also holds the node's identity.
     pub(crate) fn open(directory: &Path) -> RuleBook {
         let file = directory.join("rule-use.json");
         let before = match std::fs::read(&file) {
@@ -29,13 +29,13 @@ impl RuleBook {
                 tracing::warn!("cannot parse {}: {error}; rule hit counts restart from zero", file.display());
                 RuleUses::new()
             }),
-            // The first start.
+            // The file does not exist on the first start.
             Err(_) => RuleUses::new(),
         };
         RuleBook { file, before: Mutex::new(before) }
     }
 
-    /// The rules of the policy in force; and workers whose part is missing.
+    /// Returns the total usage of each rule in the active policy, and the workers that did not respond.
     pub(crate) async fn now(&self, core: &NodeCore) -> (RuleUses, Vec<u16>) {
         let Some(in_force) = core.policy.current() else { return (RuleUses::new(), Vec::new()) };
         let (names, now_s) = (core.policy.names(), unix_ms() / 1_000);
@@ -74,8 +74,8 @@ impl RuleBook {
     }
 }
 
-/// What is known of the rules in force. One that is new, back after a while, or switched off has had no chance to match: it is
-/// counted from now on.
+/// Carries the earlier usage over to the rules of the active policy. A rule that is new, restored or disabled
+/// has had no chance to match, so its observation period starts at `now_s`.
 fn carried<'a>(before: &RuleUses, in_force: impl Iterator<Item = (&'a str, bool)>, now_s: u64) -> RuleUses {
     let of = |(name, enabled): (&str, bool)| {
         let known =
@@ -86,7 +86,7 @@ fn carried<'a>(before: &RuleUses, in_force: impl Iterator<Item = (&'a str, bool)
     in_force.map(of).collect()
 }
 
-/// Writes them down, for ever.
+/// Saves the rule usage periodically. Never returns.
 pub(crate) async fn keep(core: Arc<NodeCore>, book: Arc<RuleBook>) {
     let mut last = None;
     loop {
@@ -108,7 +108,8 @@ mod tests {
 
     #[test]
     fn a_later_run_and_other_nodes_add_up() {
-        // Begin anew at each start, or believe a node that counts since yesterday for a month, and a used rule looks unused.
+        // A used rule looks unused if counts reset at each start, or if a node's one-day observation is taken
+        // to cover a month.
         let directory = crate::fake::folder("rule-use");
         let book = RuleBook::open(&directory);
         let a = RuleUse { since_unix_s: 100, hits: 3, last_unix_s: Some(150) };
@@ -122,7 +123,8 @@ mod tests {
     }
     #[test]
     fn a_rule_that_could_not_match_is_counted_anew() {
-        // Go on with what was before, and a rule that came back yesterday counts as unused for a month.
+        // Fails if a rule that was restored yesterday keeps its old start time, and so looks unused for a
+        // month.
         let known = RuleUse { since_unix_s: 100, hits: 3, last_unix_s: Some(150) };
         let before = BTreeMap::from(["kept", "off", "gone"].map(|name| (name.to_owned(), known)));
         let now = carried(&before, [("kept", true), ("off", false)].into_iter(), 900);

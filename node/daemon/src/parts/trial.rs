@@ -1,24 +1,26 @@
-//! A policy on trial on a node in no cluster: without a word in time the one before it comes back. A cluster agrees on its trials.
+//! Commit-confirm on a standalone node: the previous policy is restored unless the new one is confirmed in
+//! time. A cluster keeps this state in Raft instead.
 
 use crate::parts::policy::PolicyInForce;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tidegate_api::lock;
 
-/// The trial, if there is one.
+/// The revision that is awaiting confirmation, if any.
 #[derive(Debug, Default)]
 pub(crate) struct Trial(Mutex<Option<OnTrial>>);
 
 #[derive(Debug)]
 struct OnTrial {
     revision: u32,
-    /// The last one that needed no word, or had it.
+    /// The rollback target: the last policy that was confirmed or needed no confirmation.
     before: Arc<PolicyInForce>,
     ends: Instant,
 }
 
 impl Trial {
-    /// A policy came in force: on trial for that long, or for good. Returns whether there is one to fall back to.
+    /// Records that a revision became active and must be confirmed `within` the given time, or is final if
+    /// that is `None`. Returns true if a rollback is now pending, which requires an earlier policy.
     pub(crate) fn begin(
         &self,
         revision: u32,
@@ -35,14 +37,15 @@ impl Trial {
         now.is_some()
     }
 
-    /// Ends the trial of that revision, or of any. Returns what was in force before it.
+    /// Ends the wait for confirmation of `revision`, or of any revision if it is `None`. Returns the rollback
+    /// target if there was a match.
     pub(crate) fn end(&self, revision: Option<u32>) -> Option<Arc<PolicyInForce>> {
         let mut now = lock(&self.0);
         let ended = now.take_if(|trial| revision.is_none_or(|revision| revision == trial.revision));
         ended.map(|trial| trial.before)
     }
 
-    /// What an operator should know of it.
+    /// Returns a notice for the operator if a revision is awaiting confirmation.
     pub(crate) fn note(&self) -> Option<String> {
         let now = lock(&self.0);
         let OnTrial { revision, ends, .. } = now.as_ref()?;

@@ -1,4 +1,4 @@
-//! From an engine's numbers to the names and units that operators read.
+//! Converts the engine's ids and values to the names and units that operators see.
 
 use data_encoding::HEXLOWER;
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ use tidegate_rules::timeouts::TimeoutSource;
 use tidegate_rules::{Policy, Protocols};
 use tidegate_sync::cluster::{ClusterState, NodeId};
 
-/// Protocols with a name.
+/// IP protocols that are shown by name.
 pub(crate) const PROTOCOLS: [(&str, u8); 7] = [
     ("tcp", proto::TCP),
     ("udp", proto::UDP),
@@ -25,34 +25,34 @@ pub(crate) const PROTOCOLS: [(&str, u8); 7] = [
     ("esp", proto::ESP),
 ];
 
-/// A protocol's name, or its number.
+/// Returns the protocol's name, or its number if it has none.
 pub(crate) fn protocol_name(number: u8) -> String {
     let name = PROTOCOLS.iter().find(|(_, n)| *n == number);
     name.map_or_else(|| number.to_string(), |(name, _)| (*name).to_owned())
 }
 
-/// What numbers are called.
+/// The lookup tables needed to show a session with names instead of ids.
 pub(crate) struct NamesView {
-    /// Zones, rules, applications.
+    /// Names of zones, rules and applications.
     pub names: Arc<Names>,
-    /// Ports by number.
+    /// Port names, indexed by port id.
     pub ports: Vec<String>,
-    /// Their zones, likewise.
+    /// Zone names, indexed by port id.
     pub zones: Vec<String>,
-    /// The policy in force, which says why a multicast template has its leaves.
+    /// The active policy, used to find the rule that permits each leaf of a multicast template.
     pub policy: Option<Arc<Policy>>,
-    /// This node.
+    /// This node's name.
     pub node: String,
-    /// Names of nodes by number, former ones too.
+    /// Node names by id, including removed nodes.
     pub nodes: BTreeMap<u16, String>,
-    /// Who is there; `None` while the node is in no cluster.
+    /// The live nodes, or `None` if the node is not in a cluster.
     pub view: Option<Arc<ClusterView>>,
-    /// Protocols whose sessions other nodes are told of.
+    /// The protocols whose sessions are replicated.
     pub replicated: Option<Protocols>,
 }
 
 impl NamesView {
-    /// A session as shown. `wall` is the time of day now.
+    /// Converts a session for display. `wall` is the current wall-clock time.
     pub(crate) fn session(&self, v: &SessionView, worker: u16, wall: SystemTime) -> SessionShow {
         let [forward, reply] = &v.wings;
         let seconds = |ms: u64| ms as f64 / 1000.0;
@@ -86,7 +86,7 @@ impl NamesView {
         }
     }
 
-    /// The leaves of a multicast template (J13).
+    /// Returns the leaves (egress interfaces) of a multicast template (J13).
     fn leaves(&self, v: &SessionView, ports: PortSet) -> Vec<Leaf> {
         let leaf = |port: PortId| {
             let zone = self.zones.get(usize::from(port.0))?;
@@ -104,7 +104,7 @@ impl NamesView {
         ports.iter().filter_map(leaf).collect()
     }
 
-    /// A node's name; its number, if it was never heard of.
+    /// Returns the node's name, or its id if the node is unknown.
     fn node_name(&self, id: u16) -> String {
         match &self.view {
             Some(_) => self.nodes.get(&id).cloned().unwrap_or_else(|| id.to_string()),
@@ -112,7 +112,8 @@ impl NamesView {
         }
     }
 
-    /// Nodes in sync beside the owner, which hold whatever is told; and this one, which holds what it shows.
+    /// Returns the nodes other than the owner that have the session: this node, and every in-sync node if the
+    /// session is replicated.
     fn replicas(&self, v: &SessionView) -> Vec<String> {
         let (Some(view), Some(owner)) = (&self.view, v.owner) else { return Vec::new() };
         let is_replicated = v.shared || self.replicated.is_some_and(|p| p.holds(v.wings[0].tuple.protocol));
@@ -121,7 +122,7 @@ impl NamesView {
         hold.map(|b| self.node_name(b.node)).collect()
     }
 
-    /// The logical name of a port.
+    /// Returns the logical name of a port.
     pub(crate) fn port(&self, port: Option<PortId>) -> Option<String> {
         let port = port?;
         (port == TUNNEL_PORT)
@@ -153,8 +154,8 @@ impl NamesView {
     }
 }
 
-/// A port of a tuple as shown: `None` where the protocol has none. The far side of an ICMP query's
-/// tuple holds no port, only the direction.
+/// Returns the port to display, or `None` if the protocol has no ports. One port field of an ICMP query's
+/// tuple only encodes the direction, and also yields `None`.
 pub(crate) fn shown_port(tuple: &Tuple, port: u16) -> Option<u16> {
     match tuple.protocol {
         proto::TCP | proto::UDP | proto::SCTP => Some(port),
@@ -163,7 +164,7 @@ pub(crate) fn shown_port(tuple: &Tuple, port: u16) -> Option<u16> {
     }
 }
 
-/// What set a timeout, as `session show` says it (F5).
+/// Returns the name that `session show` prints for the source of a timeout (F5).
 pub(crate) fn source_name(source: TimeoutSource) -> String {
     match source {
         TimeoutSource::Application => "application".to_owned(),
@@ -180,12 +181,11 @@ pub(crate) fn source_name(source: TimeoutSource) -> String {
     }
 }
 
-/// Bytes as text.
 pub(crate) fn hex(bytes: &[u8]) -> String {
     HEXLOWER.encode(bytes)
 }
 
-/// What a node is called, also after it was removed.
+/// Returns a node's name, even if the node has been removed from the cluster.
 pub(crate) fn name_of(state: &ClusterState, node: NodeId) -> String {
     let member = state.members.get(&node).map(|m| &m.name).or_else(|| state.removed.get(&node));
     member.map_or_else(|| format!("node {node}"), Clone::clone)

@@ -1,5 +1,6 @@
-//! What workers report beyond sessions: missing neighbours go to the resolver, new sessions without room into the log at a
-//! bounded rate, other holders of virtual addresses to whoever shows them.
+//! Handles worker events other than session events. Missing neighbours go to the resolver, sessions refused
+//! for lack of capacity to a rate-limited log, and other hosts' claims on virtual addresses to the redundancy
+//! groups or the kernel mirror.
 
 use crate::parts::flowlog::RateBound;
 use crate::parts::groups::Redundancy;
@@ -12,10 +13,10 @@ use tidegate_dataplane::drops::DropReason;
 use tidegate_dataplane::engine::Event;
 use tidegate_netlink::{MirrorHandle, Resolver};
 
-/// Lines about new sessions without room in one second, for each reason (J14).
+/// Log lines per second and per reason about sessions refused for lack of capacity (J14).
 const NO_ROOM_LINES_PER_S: u32 = 1;
 
-/// Takes workers' events. Shared by all of them.
+/// The event handler shared by all workers.
 pub(crate) struct WorkerEvents {
     resolver: Resolver,
     mirror: MirrorHandle,
@@ -25,7 +26,6 @@ pub(crate) struct WorkerEvents {
 }
 
 impl WorkerEvents {
-    /// Events of a node.
     pub(crate) fn new(resolver: Resolver, mirror: MirrorHandle, redundancy: Arc<Redundancy>) -> Self {
         WorkerEvents {
             resolver,
@@ -36,12 +36,12 @@ impl WorkerEvents {
         }
     }
 
-    /// Log lines left out because of the bound, since start.
+    /// Returns the number of log lines suppressed by the rate limit since startup.
     pub(crate) fn lines_left_out(&self) -> u64 {
         self.lines_left_out.load(Ordering::Relaxed)
     }
 
-    /// Handles one. Those about sessions and flows go another way.
+    /// Handles one event. Ignores session and flow events, which go to the flow log.
     pub(crate) fn handle(&self, event: Event) {
         match event {
             Event::NeighbourMissing { port, next_hop } => self.resolver.missing(port, next_hop),

@@ -1,4 +1,4 @@
-//! The parts of a node, made and joined.
+//! Creates the components of a node and connects them.
 
 use crate::node::Node;
 use crate::parts::accepted::Accepted;
@@ -54,12 +54,13 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-/// ICMP errors and resets that the whole node writes in a second, at most.
+/// Rate limit for ICMP errors and TCP resets, across all workers.
 const ICMP_ERRORS_PER_S: u32 = 1_000;
-/// Workers' events that wait for the control side; beyond it they are left out and counted.
+/// Capacity of the event queue from the workers to the control plane. Excess events are dropped and counted.
 const EVENTS_MAX: usize = 4_096;
 
-/// Starts workers, mirror, ports and supervision, and joins them to a node. A witness has none of them.
+/// Builds the node and starts its workers, kernel mirror, ports and supervision tasks. A witness runs none of
+/// these.
 pub(crate) fn assemble(
     config: Config,
     boot: u32,
@@ -192,7 +193,7 @@ fn engines(
         let engine = EngineConfig {
             shard,
             shards: count,
-            // What does not divide evenly goes to the first shards: the sum is the configured capacity.
+            // The first shards take the remainder, so that the sum is the configured capacity.
             capacity: config.capacity / shards + u32::from(u32::from(shard) < config.capacity % shards),
             hash_key,
             node_id: config.node_id,
@@ -218,7 +219,7 @@ fn engines(
         engine.book.set_lists(listed.clone());
         match in_force {
             Some(in_force) => _ = engine.set_policy(in_force.policy.clone()),
-            // A member: it is told which ports are its own.
+            // A cluster member gets its NAT ports from the cluster later.
             None => engine.book.set_allocatable_ports(PortBlocks::NONE),
         }
         Ok(engine.into())

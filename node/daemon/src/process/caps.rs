@@ -1,16 +1,16 @@
-//! What the process may do, asked before it tries: a missing capability ends the start with advice,
-//! not with an errno from the middle of it.
+//! Checks the process's capabilities at startup, so that a missing one produces advice instead of a bare
+//! errno later.
 
-/// Capability numbers of `linux/capability.h`.
+/// The required capabilities, with their numbers from `linux/capability.h`.
 ///
-/// CAP_SYS_ADMIN and not CAP_BPF alone: creating a socket beside the attached program looks that program
-/// up by its number, which the kernel grants to CAP_SYS_ADMIN only.
+/// CAP_BPF is not enough: creating a socket for an attached XDP program looks the program up by id, which
+/// requires CAP_SYS_ADMIN.
 const NEEDED: [(&str, u32); 3] = [("CAP_NET_ADMIN", 12), ("CAP_NET_RAW", 13), ("CAP_SYS_ADMIN", 21)];
 const IPC_LOCK: u32 = 14;
-/// Locked memory that AF_XDP rings and small UMEMs need at least, in bytes.
+/// The minimum locked memory for the AF_XDP rings and a small UMEM.
 const MEMLOCK_BYTES_MIN: u64 = 256 << 20;
 
-/// Capabilities are missing.
+/// The names of the missing capabilities.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
     "cannot open AF_XDP sockets: the daemon is missing Linux capabilities ({})\n  help: run as root, or set \
@@ -20,8 +20,8 @@ const MEMLOCK_BYTES_MIN: u64 = 256 << 20;
 )]
 pub(crate) struct Missing(pub Vec<String>);
 
-/// Checks this process. A low limit on locked memory without CAP_IPC_LOCK is only warned about: newer
-/// kernels account BPF memory differently, and only the attempt tells.
+/// Checks that the process has the required capabilities. A low locked-memory limit without CAP_IPC_LOCK only
+/// causes a warning, because newer kernels account BPF memory differently and attaching may still succeed.
 pub(crate) fn check() -> Result<(), Missing> {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let limits = std::fs::read_to_string("/proc/self/limits").unwrap_or_default();
@@ -41,7 +41,7 @@ fn effective(status: &str) -> u64 {
     line.and_then(|hex| u64::from_str_radix(hex.trim(), 16).ok()).unwrap_or(0)
 }
 
-/// The soft limit, which privileged code may yet raise.
+/// Parses the soft limit on locked memory. Privileged code can still raise it.
 fn memlock_bytes(limits: &str) -> u64 {
     let line = limits.lines().find_map(|l| l.strip_prefix("Max locked memory"));
     let soft = line.and_then(|l| l.split_whitespace().next()).unwrap_or("unlimited");
@@ -59,7 +59,7 @@ mod tests {
 
     #[test]
     fn missing_capabilities_are_named() {
-        // Leave one out of NEEDED and its line fails.
+        // Fails if a capability is omitted from `NEEDED`.
         assert_eq!(missing(0), ["CAP_NET_ADMIN", "CAP_NET_RAW", "CAP_SYS_ADMIN"]);
         assert_eq!(missing(1 << 12 | 1 << 13), ["CAP_SYS_ADMIN"]);
         assert!(missing(1 << 12 | 1 << 13 | 1 << 21).is_empty());

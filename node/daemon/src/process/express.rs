@@ -1,10 +1,10 @@
-//! The express lane at the start of the daemon.
+//! Sets up the XDP fast path at startup.
 
 use tidegate_config::{Config, ExpressMode, Role};
 use tidegate_dataplane::express::ExpressMemory;
 use tidegate_xdp::express::ExpressMaps;
 
-/// The express lane's maps, or why there are none.
+/// The BPF maps of the XDP fast path, or the reason that it is unavailable.
 pub(crate) struct ExpressLane(pub(crate) Result<ExpressMaps, String>);
 
 impl ExpressLane {

@@ -9,15 +9,15 @@ use tracing_subscriber::fmt::layer;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
-/// Whether all is done, and what is left of libraries is ended.
+/// Set once the daemon has shut down and only library tasks remain.
 static HAS_ENDED: AtomicBool = AtomicBool::new(false);
 
-/// From now on libraries have nothing to say.
+/// Suppresses all further log messages from libraries.
 pub(crate) fn end() {
     HAS_ENDED.store(true, Ordering::Relaxed);
 }
 
-/// Starts logging for the process. A second call changes nothing.
+/// Starts logging for the process. Later calls have no effect.
 pub(crate) fn start(level: LogLevel, format: LogFormat) {
     let level = match level {
         LogLevel::Error => LevelFilter::ERROR,
@@ -26,24 +26,24 @@ pub(crate) fn start(level: LogLevel, format: LogFormat) {
         LogLevel::Debug => LevelFilter::DEBUG,
         LogLevel::Trace => LevelFilter::TRACE,
     };
-    // Of the libraries only warnings are of use; the netlink ones warn of every attribute that is newer
-    // than they are, with each message. All our crates begin with the first name.
+    // Log only warnings and errors from libraries. The netlink crates are limited to errors, because they
+    // warn about unknown attributes in every message. The `tidegate` prefix matches all our crates.
     let filter = Targets::new()
         .with_default(LevelFilter::WARN)
         .with_target("tidegate", level)
         .with_target("netlink_packet_route", LevelFilter::ERROR)
         .with_target("netlink_proto", LevelFilter::ERROR);
-    // Their tasks end with the process, and call that an error.
+    // Library tasks log errors when they are cancelled at process exit.
     let has_ended = dynamic_filter_fn(|line, _| {
         line.target().starts_with("tidegate") || !HAS_ENDED.load(Ordering::Relaxed)
     });
     let registry = tracing_subscriber::registry().with(filter).with(has_ended);
-    // What cannot be formatted is not worth an end: by default that is written to stderr, and panics when it is gone.
+    // By default, formatting errors are printed to stderr, which panics if stderr is closed.
     let layer = layer().with_writer(LogQueue::to_stderr()).log_internal_errors(false);
     let result = match format {
         LogFormat::Text => registry.with(layer.with_ansi(false)).try_init(),
         LogFormat::Json => registry.with(layer.json().flatten_event(true)).try_init(),
     };
-    // Only a second start in one process (tests) fails, and then logging is on already.
+    // This fails only if logging is already initialised, as happens in tests.
     drop(result);
 }

@@ -1,4 +1,4 @@
-//! The daemon as a process: from the configuration to forwarding, and back in order.
+//! The daemon's life cycle: startup from the configuration, supervision and orderly shutdown.
 
 pub(crate) mod assemble;
 pub(crate) mod caps;

@@ -1,7 +1,7 @@
-//! The file that is there while routers should send traffic to this node (`[ready]`).
+//! Maintains the file that exists while routers should send traffic to this node (`[ready]`).
 //!
-//! A daemon that is killed or stands still cannot remove it. So its text changes each second, and whoever follows it takes one
-//! that stays the same for none.
+//! A daemon that is killed or stalled cannot remove the file. Its content therefore changes every second, and
+//! readers must treat a file that stops changing as absent.
 
 use crate::node::Node;
 use crate::readiness;
@@ -16,19 +16,21 @@ use tidegate_sync_net::clock::since_boot;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
-/// Between two looks at the node.
+/// Interval between readiness checks.
 const LOOK: Duration = Duration::from_millis(250);
-/// An objection counts when it has lasted so long: a new policy does not reach all nodes at the same moment.
+/// A problem must persist this long to count, because a new policy does not reach all nodes at the same
+/// moment.
 const LASTS: Duration = Duration::from_secs(1);
-/// What the file begins with; seconds since the machine's start follow.
+/// The file's prefix, which is followed by the system uptime in seconds.
 const WORD: &str = "ready ";
-/// As what it is shown that the file cannot be kept.
+/// The key under which a failure to update the file is reported.
 const TROUBLE: &str = "ready";
 
-/// Keeps the file true until the daemon stops. Returns when routers have had their time to go elsewhere.
+/// Keeps the file up to date until the daemon stops. Then removes it and, if the node was ready, waits
+/// `linger_s` for routers to react.
 pub(crate) async fn keep(node: Arc<Node>, config: ReadyConfig, mut stopping: watch::Receiver<bool>) {
     let mut verdict = Verdict::default();
-    // What the file holds; not known at first, for a daemon that was killed leaves one.
+    // The file's current state. It starts as unknown, because a killed daemon leaves the file behind.
     let mut written = None;
     loop {
         verdict.follow(readiness::objection(&node), Instant::now());
@@ -51,12 +53,12 @@ pub(crate) async fn keep(node: Arc<Node>, config: ReadyConfig, mut stopping: wat
     }
 }
 
-/// What routers are told.
+/// The debounced readiness that is signalled to routers.
 #[derive(Default)]
 struct Verdict {
     is_ready: bool,
     objected_since: Option<Instant>,
-    /// The last objection in the log.
+    /// The last logged reason for not being ready.
     told: Option<String>,
 }
 
@@ -77,7 +79,7 @@ impl Verdict {
     }
 }
 
-/// Whether it was done; `status` says why not.
+/// Writes or removes the file, and returns true on success. A failure is reported in `status`.
 async fn set(node: &Node, file: &Path, uptime_s: Option<u64>) -> bool {
     let path = file.to_owned();
     let done =
@@ -95,9 +97,9 @@ async fn set(node: &Node, file: &Path, uptime_s: Option<u64>) -> bool {
     done.is_ok()
 }
 
-/// Replaces the file, or removes it.
+/// Replaces the file atomically, or removes it if `uptime_s` is `None`.
 fn write(file: &Path, uptime_s: Option<u64>) -> io::Result<()> {
-    // A slip in the configuration must not cost the policy, or a key.
+    // A mistyped path must not destroy the policy or a key.
     let is_ours = || {
         let mut begins = [0; WORD.len()];
         let read = std::fs::File::open(file).and_then(|mut it| it.read_exact(&mut begins));
@@ -125,7 +127,8 @@ mod tests {
 
     #[test]
     fn only_an_objection_that_lasts_takes_the_routes() {
-        // Without the wait each new policy makes routes flap; a node that has just started is not ready meanwhile.
+        // Without the delay, every new policy makes routes flap. A node that has just started stays not ready
+        // during the delay.
         let (start, mut verdict) = (Instant::now(), Verdict::default());
         let looks = [
             (0, true),
@@ -145,7 +148,7 @@ mod tests {
 
     #[test]
     fn a_file_of_somebody_else_is_left_alone() {
-        // Red when `ready.file` may name the policy, and the daemon removes it.
+        // Fails if the daemon removes or overwrites a policy file that `ready.file` points to by mistake.
         let file = crate::fake::folder("ready-file").join("ready");
         [None, Some(1), Some(22)].into_iter().for_each(|uptime_s| write(&file, uptime_s).unwrap());
         assert_eq!(std::fs::read_to_string(&file).unwrap(), "ready 22\n");

@@ -1,4 +1,4 @@
-//! Start and end of the daemon, step by step.
+//! The daemon's startup and shutdown sequence.
 
 use crate::control::{self, ControlSocket, control_router, metrics_router};
 use crate::node::Node;
@@ -34,27 +34,28 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-/// Threads of the control side: it is idle most of the time, and leaves the cores to the workers.
+/// Control plane threads. They are mostly idle, and leave the cores to the workers.
 const CONTROL_THREADS: usize = 2;
-/// Threads that talk to other nodes. What comes goes through several tasks: on one thread none of them has to be woken up.
+/// Threads for cluster traffic. Each incoming message passes through several tasks, and a single thread
+/// avoids cross-thread wakeups.
 const NETWORK_THREADS: usize = 1;
-/// Threads that encrypt what goes through tunnels, for each worker.
+/// VPN encryption threads per worker.
 const GATEWAY_THREADS: usize = 1;
-/// How long workers and sockets may take to end.
+/// Timeout for stopping the workers and closing sockets.
 const END_MAX: Duration = Duration::from_secs(5);
 
-/// How much the control side's threads yield to the workers (see nice(2)): where CPUs are few, a long list of
-/// sessions must not take them from packets.
+/// Nice value of the control plane threads (see nice(2)). On a machine with few CPUs, listing many sessions
+/// must not starve the workers.
 const CONTROL_NICE: i32 = 10;
 
-/// Why the daemon ends when it should not.
+/// The reason reported for an abnormal exit.
 const TASK_ENDED: &str = "an internal task exited unexpectedly";
 
-/// How long a start waits for the clock whose number cannot be kept, and how often it looks: a clock that was set back is not
-/// waited for.
+/// Maximum wait for the clock to pass an incarnation number that could not be saved. The limit covers a clock
+/// that was set back. `CLOCK_LOOK` is the polling interval.
 const UNKEPT_MAX: Duration = Duration::from_secs(3);
 const CLOCK_LOOK: Duration = Duration::from_millis(50);
-/// How soon an address is tried again that is not there.
+/// Delay before retrying to bind the metrics address.
 const LISTEN_AGAIN: Duration = Duration::from_secs(2);
 
 /// Runs the node until SIGTERM or SIGINT.
@@ -66,12 +67,13 @@ pub fn run(config: &Path) -> Result<(), VerbFailure> {
 
 fn run_node(config: &Path) -> Result<(), VerbFailure> {
     let mut config = tidegate_config::load(config).map_err(|e| VerbFailure::usage(e.to_string()))?;
-    // systemd gives a witness a link there. Who is told to move the directory away must hear where it is.
+    // Under systemd, a witness's directory is a symlink. Messages that ask the operator to move the directory
+    // must show the real path.
     if let Ok(directory) = config.cluster.directory.canonicalize() {
         config.cluster.directory = directory;
     }
     logging::start(config.log_level, config.log_format);
-    // A witness forwards nothing: it needs no capability, and the kernel's forwarding is not its business.
+    // A witness does not forward, so it needs no capabilities and leaves kernel forwarding alone.
     let walls = match config.role {
         Role::Node => {
             caps::check().map_err(|e| VerbFailure::error(e.to_string()))?;
@@ -93,7 +95,7 @@ fn run_node(config: &Path) -> Result<(), VerbFailure> {
     result
 }
 
-/// Who may ask at the control socket, and change nothing.
+/// Looks up the group that has read-only access to the control socket.
 fn readers(config: &Config) -> Result<Option<Readers>, VerbFailure> {
     let Some(name) = &config.read_group else { return Ok(None) };
     Readers::find(name).map(Some).ok_or_else(|| {
@@ -108,7 +110,8 @@ fn runtime(name: &str, threads: usize) -> Result<Runtime, VerbFailure> {
     tokio::runtime::Builder::new_multi_thread()
         .worker_threads(threads)
         .thread_name(name)
-        // Workers, started from the main thread, come first; what is refused here stays as it was.
+        // Workers start from the main thread and keep the higher priority. On failure, the priority stays
+        // unchanged.
         .on_thread_start(|| rustix::process::setpriority_process(None, CONTROL_NICE).unwrap_or_default())
         .enable_all()
         .build()
@@ -131,7 +134,8 @@ fn policy_failure(error: LoadError) -> VerbFailure {
     VerbFailure::new(Exit::Usage, message)
 }
 
-/// The member that this node is, if it is one, and the policy to begin with, if it is none.
+/// Opens the cluster membership if the node has one. Otherwise loads the local policy file, if one is
+/// configured.
 async fn member_or_policy(
     config: &mut Config,
     member_starter: &MemberStarter,
@@ -168,7 +172,8 @@ async fn member_or_policy(
     Ok((None, Some(in_force)))
 }
 
-/// What tells this start from every other one of the node. A member's never repeats; others have nobody to tell.
+/// Returns the incarnation number for this start. A member's number never repeats. A standalone node has no
+/// peers and simply uses the clock.
 async fn boot_number(config: &Config, member: bool) -> Result<u32, VerbFailure> {
     let clock_s =
         || SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |d| d.as_secs() as u32);
@@ -178,8 +183,8 @@ async fn boot_number(config: &Config, member: bool) -> Result<u32, VerbFailure> 
     let directory = Directory::create(&config.cluster.directory);
     let boot = directory.and_then(|directory| directory.next_boot(clock_s()));
     let boot = boot.map_err(|e| VerbFailure::error(format!("cannot update the boot counter: {e}")))?;
-    // On a full disk the next start goes by the clock alone. With the same number the others would take it for this one, and
-    // send it no sessions.
+    // If the number could not be saved (disk full), the next start relies on the clock alone. Wait for the
+    // clock to advance, or peers could mistake the next incarnation for this one and send it no sessions.
     let began = Instant::now();
     while !boot.is_kept && clock_s() <= boot.number && began.elapsed() < UNKEPT_MAX {
         tokio::time::sleep(CLOCK_LOOK).await;
@@ -240,11 +245,12 @@ async fn daemon(
     announce(&node);
     let _awake = keep_awake(&node);
     tasks.spawn(systemd::follow(node.clone()));
-    // On the main thread, which is not niced: the thread of the heartbeats takes over its priority.
+    // Replication starts on the main thread, which is not niced, because the heartbeat thread inherits its
+    // priority.
     let why = tokio::select! {
         why = async {
             let why = ends.wait(&node, &mut tasks).await;
-            // Routers go elsewhere while this node still forwards and replicates.
+            // Let routers move traffic away while this node still forwards and replicates.
             leave.send_replace(true);
             OptionFuture::from(routers).await;
             why
@@ -261,9 +267,9 @@ async fn daemon(
     if let Some(cluster) = node.core.membership.cluster() {
         replicate::let_go_at_end(&cluster).await;
     }
-    // Peers hear that this node is gone before it stops forwarding, and not by its silence.
+    // Announce the departure before forwarding stops, so that peers need not wait for a heartbeat timeout.
     node.replication.leave().await;
-    // The lead goes to another member while this one still forwards.
+    // Transfer Raft leadership while this node still forwards.
     if let Some(cluster) = node.core.membership.cluster()
         && tokio::time::timeout(END_MAX, cluster.shutdown()).await.is_err()
     {
@@ -272,7 +278,7 @@ async fn daemon(
     tasks.shutdown().await;
     node.load.finish().await;
     node.core.journal.finish();
-    // The last holders: sockets close, threads end, the XDP programs stay.
+    // Dropping the last references closes the sockets and stops the threads. The XDP programs stay attached.
     let stopped = tokio::task::spawn_blocking(move || drop((node, xdp)));
     if tokio::time::timeout(END_MAX, stopped).await.is_err() {
         return Err(VerbFailure::error("the workers did not stop in time; the daemon is exiting anyway"));
@@ -282,7 +288,7 @@ async fn daemon(
     if why == TASK_ENDED { Err(VerbFailure::error(why)) } else { Ok(()) }
 }
 
-/// Serves metrics as soon as their address is there: the firewall does not wait for it.
+/// Serves metrics once the address can be bound, retrying without delaying the firewall's startup.
 async fn serve_metrics(
     node: Arc<Node>,
     address: SocketAddr,
@@ -306,7 +312,7 @@ async fn serve_metrics(
     serve(Listener::Metrics(listener), metrics_router(node, metrics), stopping).await;
 }
 
-/// Keeps CPUs from halting after packets, if the configuration wants it.
+/// Keeps CPUs out of sleep states if `workers.keep_awake` is set.
 fn keep_awake(node: &Node) -> Option<KeepAwake> {
     if !node.core.config.workers.keep_awake || node.is_witness() {
         return None;
@@ -335,7 +341,7 @@ fn announce(node: &Node) {
     );
 }
 
-/// What ends the daemon.
+/// The signal handlers that stop or reload the daemon.
 struct EndCauses {
     terminate: tokio::signal::unix::Signal,
     interrupt: tokio::signal::unix::Signal,
@@ -353,8 +359,8 @@ impl EndCauses {
         })
     }
 
-    /// A signal, or a task that should never end and did: a bug, and no state to go on in. SIGHUP reads
-    /// the policy again, as `policy reload` does.
+    /// Waits for a termination signal or for a permanent task to exit, and returns the reason. A task exit is
+    /// a bug after which the daemon cannot safely continue. SIGHUP reloads the policy, like `policy reload`.
     async fn wait(&mut self, node: &Arc<Node>, tasks: &mut JoinSet<()>) -> &'static str {
         loop {
             tokio::select! {

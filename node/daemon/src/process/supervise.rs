@@ -1,4 +1,4 @@
-//! Looks every second whether the workers live, and every few seconds whether both walls stand.
+//! Periodically checks that the workers respond and that both fail-closed protections are in place.
 
 use crate::node::Node;
 use std::sync::Arc;
@@ -8,15 +8,16 @@ use tidegate_api::Walls;
 use tidegate_api::lock;
 use tidegate_dataplane::route::PortId;
 
-/// How often workers are asked for a sign of life, and how long one may take.
+/// Interval and timeout of the workers' liveness check.
 const LIFE_INTERVAL: Duration = Duration::from_secs(1);
-/// How often the walls are looked at.
+/// Interval between checks of the fail-closed protections.
 const WALL_INTERVAL: Duration = Duration::from_secs(3);
 
-/// How long the port of a deleted interface may still count as open, and how soon a program that somebody took off is back.
+/// Grace period in which the port of a deleted interface is closed, or an externally detached XDP program is
+/// reattached.
 const FLAP_GRACE: Duration = Duration::from_millis(1500);
 
-/// Keeps `node.alive` true to the facts.
+/// Keeps `node.alive` up to date, and logs changes.
 pub(crate) async fn workers(node: Arc<Node>) {
     let mut tick = tokio::time::interval(LIFE_INTERVAL);
     loop {
@@ -42,7 +43,7 @@ pub(crate) async fn workers(node: Arc<Node>) {
     }
 }
 
-/// Keeps `node.walls` true to the facts, and the first wall standing.
+/// Keeps the fail-closed status in `node.walls` up to date, and keeps kernel forwarding off.
 pub(crate) async fn walls(node: Arc<Node>) {
     let mut tick = tokio::time::interval(WALL_INTERVAL);
     let mut said = Vec::new();
@@ -70,7 +71,7 @@ pub(crate) async fn walls(node: Arc<Node>) {
 async fn look(node: &Arc<Node>, repaired_before: u64) -> Walls {
     let mut walls = look_once(node, repaired_before).await;
     if !walls.xdp_program_attached {
-        // An interface that was deleted a moment ago is no hole: its port is about to be closed.
+        // A just-deleted interface is not a gap in protection: its port is about to be closed.
         tokio::time::sleep(FLAP_GRACE).await;
         walls = look_once(node, walls.settings_repaired).await;
     }
@@ -94,7 +95,7 @@ async fn look_once(node: &Arc<Node>, repaired_before: u64) -> Walls {
     looked.await.unwrap_or_default()
 }
 
-/// Checks the first wall, sets right what can be, and says what was wrong.
+/// Checks the sysctls that keep kernel forwarding off, repairs those that it can, and returns the result.
 pub(crate) fn first_wall(interfaces: &[String], repaired_before: u64) -> Walls {
     let report = tidegate_xdp::sysctl::enforce(interfaces.iter().map(String::as_str));
     if !report.fixed.is_empty() {

@@ -1,7 +1,7 @@
-//! What systemd is told of the daemon (`Type=notify`, see sd_notify(3)): that it runs, how it is, that it ends.
+//! Notifies systemd of the daemon's startup, status and shutdown (`Type=notify`, see sd_notify(3)).
 //!
-//! While all workers answer, as `/livez` has it, the daemon also says that it is well. One that has not said so for the
-//! unit's `WatchdogSec` is started again. Without systemd there is no socket, and nobody is told.
+//! While all workers respond (the `/livez` condition), the daemon also pings the watchdog. systemd restarts
+//! the daemon after `WatchdogSec` without a ping. Without a notification socket, this module does nothing.
 
 use crate::node::Node;
 use std::ffi::OsStr;
@@ -13,14 +13,16 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::MissedTickBehavior;
 
-/// From one word to the next, at most.
+/// Maximum interval between notifications.
 const INTERVAL_MAX: Duration = Duration::from_secs(1);
-/// So many words fit into the watchdog's time: the daemon may stand still for all of it but an eighth.
+/// Notify systemd at least this many times per watchdog period, so that a stall shorter than 7/8 of the
+/// period does not cause a restart.
 const WORDS_PER_WATCHDOG: u32 = 8;
-/// The longest state that is told. systemd reads 4,096 bytes of a message, and a character has up to four.
+/// Maximum length of the status text. systemd reads 4,096 bytes per message, and a character takes up to
+/// four.
 const STATE_CHARS_MAX: usize = 900;
 
-/// Tells systemd how the node is, from now on. Never ends, as no task of the daemon does.
+/// Sends periodic notifications to systemd. Never returns, because any task exit stops the daemon.
 pub(crate) async fn follow(node: Arc<Node>) {
     if let Some(mut systemd) = Systemd::of_this_process() {
         let mut tick = tokio::time::interval(interval(watchdog()));
@@ -33,14 +35,14 @@ pub(crate) async fn follow(node: Arc<Node>) {
     std::future::pending().await
 }
 
-/// Tells systemd that the daemon has begun to end.
+/// Notifies systemd that shutdown has begun.
 pub(crate) fn ending() {
     if let Some(systemd) = Systemd::of_this_process() {
         systemd.send("STOPPING=1\nSTATUS=stopping");
     }
 }
 
-/// The time without a word after which systemd starts this process again, if it does.
+/// Returns the watchdog timeout, or `None` if the watchdog is not enabled for this process.
 fn watchdog() -> Option<Duration> {
     let number = |name| std::env::var(name).ok()?.parse::<u64>().ok();
     let ours = number("WATCHDOG_PID").is_none_or(|pid| pid == u64::from(std::process::id()));
@@ -54,7 +56,7 @@ fn interval(watchdog: Option<Duration>) -> Duration {
 struct Systemd {
     socket: UnixDatagram,
     address: SocketAddr,
-    /// What it was told last; nothing before the first word.
+    /// The last status sent, or `None` before the first notification.
     state: Option<String>,
 }
 
@@ -64,14 +66,14 @@ impl Systemd {
         Systemd::at(&name).inspect_err(|e| tracing::warn!("cannot notify systemd at {name:?}: {e}")).ok()
     }
 
-    /// A path, or behind an `@` a name that is no file.
+    /// Creates a notifier for a socket path, or for an abstract socket if `name` starts with `@`.
     fn at(name: &OsStr) -> io::Result<Systemd> {
         let address = match name.as_bytes().strip_prefix(b"@") {
             Some(name) => SocketAddr::from_abstract_name(name)?,
             None => SocketAddr::from_pathname(name)?,
         };
         let socket = UnixDatagram::unbound()?;
-        // A word that systemd has no room for is lost, and the next one comes soon.
+        // If systemd's queue is full, drop the notification. The next one follows soon.
         socket.set_nonblocking(true)?;
         Ok(Systemd { socket, address, state: None })
     }
@@ -113,8 +115,8 @@ mod tests {
         String::from_utf8_lossy(&bytes[..length]).lines().map(str::to_owned).collect()
     }
 
-    // Red when READY comes more than once or never, or when a daemon whose worker hangs counts as well: systemd would
-    // never start it again.
+    // Fails unless READY is sent exactly once. Also fails if the watchdog is pinged while a worker hangs,
+    // because systemd would then never restart the daemon.
     #[tokio::test]
     async fn systemd_hears_that_the_node_runs_and_whether_it_is_well() {
         let dir = fake::folder("systemd");
@@ -138,7 +140,7 @@ mod tests {
         std::fs::remove_dir_all(dir).unwrap();
     }
 
-    // Red when the unit's watchdog would end a daemon that a drill lets stand still for 60 s.
+    // Fails if the unit's watchdog would kill a daemon that a drill pauses for 60 s.
     #[test]
     fn the_units_watchdog_outlasts_the_longest_drill() {
         let unit = include_str!("../../../../deploy/systemd/tidegate.service");
@@ -149,7 +151,7 @@ mod tests {
         assert_eq!(interval(Some(Duration::from_secs(4))), Duration::from_millis(500));
     }
 
-    // Red when a socket that is no file is taken for one.
+    // Fails if an abstract socket name is treated as a path.
     #[test]
     fn a_socket_may_have_a_name_instead_of_a_path() {
         let name = format!("tidegate-systemd-{}", std::process::id());

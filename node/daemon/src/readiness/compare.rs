@@ -1,20 +1,21 @@
-//! This node beside another one. Only what another node has counts as missing here.
+//! Compares this node with its peers. Something counts as missing only if another node has it.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use tidegate_api::{Lack, NodeReadiness, PortReadiness};
 
-/// How long a difference must last before it counts: routes and policies do not reach all nodes at the same moment.
+/// A difference must persist this long to count, because routes and policies do not reach all nodes at the
+/// same moment.
 const LASTS: Duration = Duration::from_secs(3);
-/// A node that has just started has no past: what it lacks counts at once.
+/// Initial period in which issues count immediately, because the node has no history yet.
 const STARTS: Duration = Duration::from_secs(10);
 
-/// What this node lacks and one of the others has.
+/// Returns this node's readiness issues: differences in interfaces and routes from any of the other nodes.
 pub(super) fn lacks(own: &NodeReadiness, others: &BTreeMap<u16, NodeReadiness>) -> Vec<Lack> {
     let mut lacks: Vec<Lack> = Vec::new();
     for other in others.values() {
         for theirs in &other.ports {
-            // Not every node need have every port.
+            // Nodes need not have the same set of ports.
             let Some(mine) = own.ports.iter().find(|port| port.port == theirs.port) else { continue };
             lacks.extend(of_port(mine, theirs));
         }
@@ -47,13 +48,16 @@ fn of_port(mine: &PortReadiness, theirs: &PortReadiness) -> Vec<Lack> {
     lacks
 }
 
-/// Whether another node does the work better, by how much each lacks and whether it holds a group. Of two that lack equally much
-/// the holder is taken to be right. Where nobody holds anything both are: else nobody would be ready.
+/// Returns true if the other node is in better condition. Each argument is the number of readiness issues and
+/// whether the node is active for a group.
+///
+/// With equally many issues, the active node wins. If neither is active, neither wins, since otherwise no
+/// node would be ready.
 pub(super) fn is_better(theirs: (usize, bool), own: (usize, bool)) -> bool {
     theirs.0 < own.0 || theirs.0 == own.0 && own.0 > 0 && theirs.1 && !own.1
 }
 
-/// Since when something is missing.
+/// Debounces readiness issues by tracking when each first appeared.
 #[derive(Default)]
 pub(super) struct Lasting {
     began: Option<Instant>,
@@ -61,7 +65,7 @@ pub(super) struct Lasting {
 }
 
 impl Lasting {
-    /// Those that have lasted.
+    /// Records the current issues, and returns those that have persisted for `LASTS`.
     pub(super) fn of(&mut self, lacks: Vec<Lack>, now: Instant) -> Vec<Lack> {
         let has_just_begun = now.duration_since(*self.began.get_or_insert(now)) < STARTS;
         let before = std::mem::take(&mut self.since);
@@ -125,7 +129,7 @@ mod tests {
         let mut narrow = whole.clone();
         narrow.ports[0].mtu = Some(1400);
         assert_eq!(beside(&narrow, &whole), ["shorter_packets"]);
-        // A port that only one of them has.
+        // A port that only one node has is not an issue.
         assert_eq!(beside(&node(&[], &[("0.0.0.0/0", "wan")]), &whole), [""; 0]);
     }
 
@@ -140,7 +144,8 @@ mod tests {
 
     #[test]
     fn nodes_that_differ_are_not_all_unready() {
-        // Red when two uplinks without a group make both nodes unready, or a standby with swapped zones is ready.
+        // Fails if different uplinks without a redundancy group make both nodes not ready, or if a standby
+        // with swapped zones is ready.
         assert!(is_better((0, false), (1, true)) && is_better((1, true), (1, false)));
         assert!(!is_better((1, false), (1, false)) && !is_better((1, false), (1, true)));
         assert!(!is_better((0, true), (0, false)));

@@ -1,6 +1,7 @@
-//! Whether routers should send traffic to this node.
+//! Decides whether routers should send traffic to this node.
 //!
-//! A node stands back only for one that does better: what all nodes lack must not take the routes from all of them.
+//! A node withdraws only in favour of a healthier node, so that a problem common to all nodes does not
+//! withdraw all routes.
 
 use crate::node::Node;
 use crate::parts::cluster::report;
@@ -8,11 +9,11 @@ use std::sync::atomic::Ordering;
 use tidegate_api::{Fitness, PortShow, lacks_in_words};
 use tidegate_workers::dataplane::DataplaneNumbers;
 
-/// What this node finds of itself.
+/// The result of this node's own health check.
 pub(super) struct SelfCheck {
-    /// Why nothing would pass.
+    /// The reason that the node cannot forward at all.
     pub(super) unable: Option<String>,
-    /// What it lacks that another node has.
+    /// The node's readiness issues, if another node is in better condition.
     pub(super) outdone: Option<String>,
     pub(super) out_of_sync: Option<String>,
     pub(super) old_policy: Option<String>,
@@ -20,7 +21,7 @@ pub(super) struct SelfCheck {
 }
 
 impl SelfCheck {
-    /// All but `outdone`, which the caller knows.
+    /// Checks the node. The caller supplies `outdone` through `lacking`.
     pub(super) fn of(node: &Node) -> SelfCheck {
         let ports = node.port_list(&DataplaneNumbers::default()).ports;
         let unable = [
@@ -40,12 +41,12 @@ impl SelfCheck {
         }
     }
 
-    /// With what it lacks beside another node.
+    /// Adds the readiness issues found by comparison with other nodes.
     pub(super) fn lacking(self, lacks: &[tidegate_api::Lack]) -> SelfCheck {
         SelfCheck { outdone: Some(lacks_in_words(lacks)), ..self }
     }
 
-    /// The worst of it, and why.
+    /// Returns the most severe finding and its reason.
     pub(super) fn fitness(&self) -> (Fitness, Option<String>) {
         let worst_first = [
             (Fitness::Unable, self.unable.clone()),
@@ -56,13 +57,15 @@ impl SelfCheck {
         worst_first.into_iter().find(|(_, why)| why.is_some()).unwrap_or((Fitness::Fit, None))
     }
 
-    /// Why routers should send nothing here. `best`: of the other nodes that are there.
+    /// Returns the reason that routers should not send traffic here. `best` is the best fitness among the
+    /// reachable peers.
     pub(super) fn objection(&self, best: Option<Fitness>) -> Option<String> {
         let (own, why) = self.fitness();
         match best {
             _ if own == Fitness::Unable => why,
             Some(best) => why.filter(|_| best < own),
-            // It hears nobody, and knows that nodes on the other side of a cut have sessions that it lacks.
+            // No peer is reachable. Withdraw if nodes across a partition are known to have sessions that this
+            // node is missing.
             None => self.outdone.clone().or_else(|| self.out_of_sync.clone()),
         }
     }
@@ -85,7 +88,8 @@ mod tests {
 
     #[test]
     fn of_two_nodes_the_better_one_keeps_its_routes() {
-        // Go by a node's own troubles alone, and two full tables or two drained nodes take all routes away.
+        // If each node considered only its own problems, two full tables or two drained nodes would withdraw
+        // all routes.
         let all = [Fitness::Fit, Fitness::Drained, Fitness::Behind, Fitness::Lacking, Fitness::Unable];
         for (own, other) in all.into_iter().flat_map(|own| all.map(|other| (own, other))) {
             let stays = check(own).objection(Some(other)).is_none();

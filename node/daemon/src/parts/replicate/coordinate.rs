@@ -1,4 +1,4 @@
-//! The coordinator, on the thread of the heartbeats: what it is told, and what it orders.
+//! Runs the replication coordinator on the heartbeat thread: feeds it messages and executes its orders.
 
 use super::{Replication, lock};
 use crate::parts::groups::GroupKeeper;
@@ -12,51 +12,51 @@ use tidegate_sync::replication::heartbeat::Heartbeat;
 use tidegate_sync::replication::{Back, ResyncWhy, ShardNews, ToShard};
 use tidegate_sync_net::replicate::HeartbeatHandler;
 
-/// A worker whose loop stands still for so many detection times hangs, and so does the node; never less than this
-/// many milliseconds, because a command may take some.
+/// A worker, and with it the node, counts as hung when its loop stalls for this many detection times.
+/// `HANG_MS_MIN` is the lower bound, because a command can legitimately block a worker for a while.
 const HANG_DETECTIONS: u64 = 2;
 const HANG_MS_MIN: u64 = 200;
-/// How old what is shown of the coordinator may be, in milliseconds.
+/// Maximum age of the published coordinator status.
 const SHOW_MS: u64 = 50;
 
-/// What the coordinator is told.
+/// A message to the coordinator.
 pub(super) enum ToCoordinator {
-    /// A worker's shard has news.
+    /// An event from the shard of the given worker.
     News(u16, ShardNews),
-    /// A link is up.
+    /// A link to a peer came up: the peer's incarnation and the link number.
     Up(Boot, u64),
-    /// A link is down.
+    /// A link went down: the node id and the link number.
     Down(u16, u64),
-    /// A peer has (no) room for what this node owns.
+    /// A peer reports whether it has capacity for this node's sessions.
     PeerRoom(u16, bool),
-    /// A peer, or an operator, wants it to be sent everything.
+    /// A peer or an operator requests a resync to the given node.
     Resync(u16),
-    /// An operator wants a peer to send everything.
+    /// An operator requests a resync from the given node.
     Ask(u16),
-    /// The full members, and the witnesses that take part in heartbeats.
+    /// The ids of the nodes, and of the witnesses that exchange heartbeats.
     Members(Vec<u16>, Vec<u16>),
-    /// Another policy is in force.
+    /// The failure detection settings of the active policy.
     Detect(DetectConfig),
-    /// The newest revision that is agreed on, and the one that all workers go by; 0: none.
+    /// The latest committed policy revision, and the revision that all workers enforce. 0 means none.
     Policy { agreed: u32, enforced: u32 },
-    /// An operator wants something of a redundancy group.
+    /// An operator command for a redundancy group.
     Wish(OperatorWish),
 }
 
-/// One worker's loop, as seen from here.
+/// A worker's loop counter and the time at which it last changed.
 #[derive(Clone, Copy, Default)]
 struct Beat {
     count: u64,
     since: Now,
 }
 
-/// The coordinator and what it needs.
+/// The state of the heartbeat thread on a node.
 pub(super) struct CoordinatorThread {
     replication: Arc<Replication>,
     coordinator: Coordinator,
     keeper: GroupKeeper,
     beats: Vec<Beat>,
-    /// What could not be said to a peer yet.
+    /// Back-channel messages that have not been sent yet, with their destination node.
     unsaid: Vec<(u16, Back)>,
     shown: Option<Now>,
 }
@@ -126,12 +126,12 @@ impl CoordinatorThread {
                 );
                 c.worker_paused(now);
             }
-            // Said by acknowledgements, and shown from the shards.
+            // These are covered by acknowledgements and by the shards' own status.
             ShardNews::ResyncSent { .. } | ShardNews::Applied { .. } => {}
         }
     }
 
-    /// Whether all workers' loops turn.
+    /// Samples the workers' loop counters, and returns true if no worker is hung.
     fn workers_turn(&mut self, now: Now) -> bool {
         let detection = u64::from(self.coordinator.view().detection_ms);
         let hang_ms = (HANG_DETECTIONS * detection).max(HANG_MS_MIN);
@@ -144,7 +144,7 @@ impl CoordinatorThread {
         })
     }
 
-    /// Does what the coordinator wants.
+    /// Executes the coordinator's pending orders, updates the redundancy groups and publishes the status.
     fn obey(&mut self, now: Now) {
         let replication = self.replication.clone();
         let mut ordered = false;
@@ -191,7 +191,8 @@ impl CoordinatorThread {
         }
     }
 
-    /// Says to peers what could not be said before; to one without a link it need not be.
+    /// Sends the queued back-channel messages. Keeps those that cannot be sent yet, and discards those for
+    /// peers without a link.
     fn say_back(&mut self) {
         if self.unsaid.is_empty() {
             return;
@@ -227,7 +228,7 @@ impl HeartbeatHandler for CoordinatorThread {
             }
         }
         let turn = self.workers_turn(now);
-        // The numbers of a table fit: it has at most 50 million slots.
+        // The casts cannot truncate: a table has at most 50 million slots.
         let table = self.replication.workers.table(0);
         let [owned, used, capacity] = [table.owned, table.used, table.capacity].map(|n| n as u32);
         self.coordinator.set_local(turn, owned, used, capacity);

@@ -1,4 +1,5 @@
-//! Starts and ends replication with the node's membership, and hands on members, policy and names.
+//! Starts and stops replication as the node joins and leaves a cluster, and passes on changes to the members,
+//! policy and names.
 
 use super::coordinate::{CoordinatorThread, ToCoordinator};
 use super::links::LinkHandler;
@@ -26,18 +27,18 @@ use tidegate_sync_net::replicate::{Exchange, ExchangeConfig, ExchangeError, Wiri
 use tidegate_workers::engine_with_sync::EngineWithSync;
 use tokio::sync::watch;
 
-/// How often the policy's settings are looked at, and a start that failed is tried again.
+/// Interval for polling the policy's settings and for retrying a failed start.
 const LOOK: Duration = Duration::from_secs(1);
-/// A worker may have many sessions to go through.
+/// Timeout for enabling replication in a worker, which may have to scan many sessions.
 const ENABLE_MAX: Duration = Duration::from_secs(60);
-/// How long a node that leaves waits until others have heard what its sessions did last.
+/// Maximum time that a departing node waits for peers to acknowledge its final session updates.
 const FAREWELL_MAX: Duration = Duration::from_secs(3);
-/// How often it looks whether they have.
+/// Polling interval for those acknowledgements.
 const FAREWELL_LOOK: Duration = Duration::from_millis(10);
-/// Slots that a worker looks through at a time, so that no packet waits long.
+/// Slots that a worker scans per call, to bound packet latency.
 const FAREWELL_SLOTS: u32 = 16_384;
 
-/// Follows whatever cluster the node is in. Never ends.
+/// Runs replication for each successive cluster membership of this node. Does not return in normal operation.
 pub(crate) async fn follow(core: Arc<NodeCore>, replication: Arc<Replication>) {
     let mut memberships = core.membership.watch();
     loop {
@@ -63,13 +64,13 @@ pub(crate) async fn follow(core: Arc<NodeCore>, replication: Arc<Replication>) {
         };
         replication.rest().await;
         if ended {
-            // Removed, or fenced: until it has another seat.
+            // The node was removed or fenced. Wait for a new membership.
             drop(memberships.changed().await);
         }
     }
 }
 
-/// One membership, until it ends.
+/// Runs replication until this cluster membership ends.
 async fn member(replication: &Arc<Replication>, cluster: Cluster, policies: watch::Receiver<EnforcedView>) {
     let Ok(number) = u16::try_from(cluster.id().0) else {
         tracing::error!("this node cannot replicate sessions: its node ID exceeds the limit of 65535");
@@ -82,7 +83,8 @@ async fn member(replication: &Arc<Replication>, cluster: Cluster, policies: watc
     }
     let drawn = |cluster: &Cluster| cluster.state().borrow().nat_ports.drawn_by(cluster.id());
     if drawn(&cluster).is_empty() {
-        // It has just joined: others draw what it drew alone.
+        // The node has just joined. The NAT ports that it allocated while standalone now belong to other
+        // nodes.
         replication.allocate_from(PortBlocks::NONE);
     }
     let me = Boot { node: number, boot: replication.origin.boot };
@@ -109,7 +111,7 @@ async fn member(replication: &Arc<Replication>, cluster: Cluster, policies: watc
     }
 }
 
-/// Tells workers and coordinator what the cluster agrees on, until the membership ends.
+/// Passes the cluster's committed state to the workers and the coordinator, until the membership ends.
 async fn hand_on(replication: &Replication, cluster: &Cluster, mut policies: watch::Receiver<EnforcedView>) {
     let (mut state, mut standing) = (cluster.state(), cluster.standing());
     let mut look = tokio::time::interval(LOOK);
@@ -121,7 +123,8 @@ async fn hand_on(replication: &Replication, cluster: &Cluster, mut policies: wat
             replication.peers_read_format_1.store(agreed > Format::FIRST, Ordering::Relaxed);
             replication.broadcast(|| ToShard::Format(agreed));
         }
-        // After the view, by which workers know that others may have sessions with these ports.
+        // This must follow the cluster view, from which workers learn that peers may have sessions on these
+        // ports.
         let drawn = state.borrow().nat_ports.drawn_by(cluster.id());
         if ports.replace(drawn) != Some(drawn) {
             replication.allocate_from(drawn);
@@ -156,7 +159,7 @@ async fn hand_on(replication: &Replication, cluster: &Cluster, mut policies: wat
     }
 }
 
-/// When silence is death, by the policy in force.
+/// Returns the failure detection settings of the active policy, or the defaults if there is none.
 fn detect(policy: &PolicyStore) -> DetectConfig {
     policy.current().map_or_else(DetectConfig::default, |in_force| {
         let settings = in_force.policy.replication();
@@ -165,7 +168,7 @@ fn detect(policy: &PolicyStore) -> DetectConfig {
 }
 
 impl Replication {
-    /// Gives every worker its shard, once.
+    /// Installs a replication shard in every worker. Does nothing after the first success.
     async fn enable(&self) -> Result<(), String> {
         if self.inboxes.get().is_some() {
             return Ok(());
@@ -194,7 +197,7 @@ impl Replication {
         Ok(())
     }
 
-    /// What was meant for a coordinator that is no more.
+    /// Discards messages that were queued for a previous coordinator.
     fn forget_unread(&self) {
         let inbox = lock(&self.for_coordinator);
         while inbox.try_recv().is_ok() {}
@@ -216,7 +219,7 @@ impl Replication {
         cluster.exchange(exchange, wiring)
     }
 
-    /// No cluster any more: this node has nobody to share sessions with.
+    /// Stops replication and returns the shards to standalone operation.
     async fn rest(&self) {
         self.stop().await;
         self.wanted.store(false, Ordering::Relaxed);
@@ -231,7 +234,7 @@ impl Replication {
         *lock(&self.counted) = BTreeMap::new();
     }
 
-    /// Tells what others have not heard of this node's sessions, and says farewell.
+    /// Sends the final session updates to the peers, then announces this node's departure.
     pub(crate) async fn leave(&self) {
         let has_peers = self.view().is_some_and(|view| view.alive().len() > 1);
         if has_peers && tokio::time::timeout(FAREWELL_MAX, self.send_unsent()).await.is_err() {
@@ -243,7 +246,7 @@ impl Replication {
         self.stop().await;
     }
 
-    /// Tells all packets that others have not heard of, and waits until they have.
+    /// Replicates every session with unreported packets, and waits for the peers' acknowledgements.
     async fn send_unsent(&self) {
         for worker in 0..self.workers.count() {
             let tell = |engine: &mut Engine, now: Now, place: u32| {
@@ -260,7 +263,8 @@ impl Replication {
         }
     }
 
-    /// Whether all linked peers hold what a worker's log says below that number.
+    /// Returns true if all connected peers have acknowledged the worker's change log up to `below`
+    /// (exclusive), or if the worker does not respond.
     pub(super) async fn is_heard(&self, worker: u16, below: u64) -> bool {
         let ask = move |with_sync: &mut EngineWithSync, _| {
             let status = with_sync.exchange.as_ref().map(|exchange| exchange.status(&with_sync.engine.book));
@@ -270,7 +274,7 @@ impl Replication {
         self.workers.call_with_sync(FAREWELL_MAX, worker, ask).await.unwrap_or(true)
     }
 
-    /// Says farewell to the peers, which take over at once.
+    /// Stops the exchange and announces this node's departure, so that peers take over immediately.
     async fn stop(&self) {
         let exchange = lock(&self.exchange).take();
         if let Some(exchange) = exchange {

@@ -1,4 +1,4 @@
-//! Links to peers as they come and go, and what comes in by them.
+//! Handles replication links coming up and going down, and the frames received on them.
 
 use super::coordinate::ToCoordinator;
 use super::session_sync::{StreamProgress, WorkerNotice};
@@ -14,13 +14,13 @@ use tidegate_sync::replication::frame::{ENVELOPE_BYTES, read_envelope};
 use tidegate_sync::replication::{Back, BatchReader, BatchReaderConfig, FrameKind, ToShard};
 use tidegate_sync_net::replicate::{FrameSender, Intake, Intakes, LinkObserver, PeerLink};
 
-/// A link that is up.
+/// An established link to a peer, with the sender for its back channel.
 pub(super) struct LiveLink {
     pub(super) number: u64,
     pub(super) back: FrameSender,
 }
 
-/// The exchange's end.
+/// Receives link events from the exchange.
 pub(super) struct LinkHandler(pub(super) Arc<Replication>);
 
 impl LinkObserver for LinkHandler {
@@ -88,7 +88,7 @@ impl LinkObserver for LinkHandler {
     }
 }
 
-/// The body of a frame of that kind.
+/// Returns the frame's body, after checking its kind and length.
 fn body(frame: &[u8], wanted: FrameKind) -> Result<&[u8], String> {
     let (head, body) = frame
         .split_first_chunk::<ENVELOPE_BYTES>()
@@ -103,7 +103,7 @@ fn body(frame: &[u8], wanted: FrameKind) -> Result<&[u8], String> {
     }
 }
 
-/// One of a peer's streams.
+/// Decodes the batches of one incoming stream and distributes their records to the shards.
 struct PeerStream {
     replication: Arc<Replication>,
     peer: Peer,
@@ -142,7 +142,8 @@ impl Intake for PeerStream {
             if awaited {
                 applied.awaits(*stream, number);
             }
-            // Every worker gets a part, if only an empty one: the last to apply it acknowledges the batch.
+            // Every worker gets a part, even an empty one, because the last worker to apply its part
+            // acknowledges the batch.
             for (inbox, items) in replication.inboxes().iter().zip(decoded.shards) {
                 let (peer, link, stream) = (*peer, *link, *stream);
                 inbox.items(ToShard::Items { peer, link, stream, number, sent_at, items }, awaited).await;
@@ -153,7 +154,7 @@ impl Intake for PeerStream {
     }
 }
 
-/// What a peer says of what it was sent.
+/// Handles a peer's back channel: acknowledgements, capacity reports and resync requests.
 struct AckHandler {
     replication: Arc<Replication>,
     peer: Peer,

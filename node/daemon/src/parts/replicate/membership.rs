@@ -1,10 +1,11 @@
-//! What a membership means for the exchange with others.
+//! Derives the participants in replication and heartbeats from the cluster membership.
 
 use tidegate_sync::cluster::Role;
 use tidegate_sync_net::cluster::{Cluster, MembershipState};
 use tidegate_sync_net::replicate::WITNESSES_BEAT;
 
-/// The full members, and the witnesses whose heartbeats come.
+/// Returns the ids of the nodes and of the witnesses. The witness list is empty if the cluster format
+/// predates witness heartbeats.
 pub(super) fn members(cluster: &Cluster) -> (Vec<u16>, Vec<u16>) {
     let state = cluster.state().borrow().clone();
     let of = |role: Role| {
@@ -15,7 +16,7 @@ pub(super) fn members(cluster: &Cluster) -> (Vec<u16>, Vec<u16>) {
     (of(Role::Node), witnesses)
 }
 
-/// Whether a member exchanges anything with the others.
+/// Returns true if a member in this state takes part in heartbeats and replication.
 pub(super) fn taking_part(standing: &MembershipState) -> bool {
     matches!(standing, MembershipState::Member | MembershipState::StoreFailed { .. })
 }

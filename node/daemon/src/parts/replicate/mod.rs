@@ -1,21 +1,20 @@
-//! Replication in the node: from each worker's shard to the peers and back, and who is there.
+//! Connects each worker's replication shard to the peers, and tracks which peers are alive.
 //!
-//! | file | holds |
+//! | File | Responsibility |
 //! |---|---|
-//! | `session_sync` | what runs in each worker, after its engine: the shard and its ends of the channels |
-//! | `links` | links to peers as they come and go, and what comes in by them |
-//! | `coordinate` | the coordinator, on the thread of the heartbeats: what it is told, and what it orders |
-//! | `witness` | the same thread on a witness, which only says whom it hears |
-//! | `follow` | starts and ends all of it with the node's membership, and hands on members, policy and names |
-//! | `nat_ports` | which ports this node draws for translated flows |
-//! | `room` | room for the names and timeouts of the next policy |
-//! | `report` | what of it is shown |
-//! | `tables` | how full the session tables are, here and on the peers |
+//! | `session_sync` | The part that runs in each worker after its engine: the shard and its channels |
+//! | `links` | Link events and incoming frames |
+//! | `coordinate` | The coordinator on the heartbeat thread |
+//! | `witness` | The heartbeat thread of a witness, which reports the nodes that it can reach |
+//! | `follow` | Starts and stops replication with the membership, and passes on members, policy and names |
+//! | `nat_ports` | The ports that this node may allocate for NAT |
+//! | `room` | Frees name and timeout ids for the next policy |
+//! | `report` | Status reporting |
+//! | `tables` | Session table occupancy of the peers |
 //!
-//! Batches go from a worker straight to its stream of a link; what comes in waits, bounded, in the worker's own
-//! channel, and nothing more is read from that stream meanwhile. Acknowledgements leave from the worker that was
-//! the last to apply a batch. Everything else (views, links, resyncs) is rare and goes by a channel that is
-//! never full.
+//! A worker sends batches directly to its own stream on each link. Incoming records wait in a bounded channel
+//! per worker, and a full channel applies backpressure to the stream. The last worker to apply a batch sends
+//! the acknowledgement. Rare control messages (views, links, resyncs) use an unbounded channel.
 
 mod coordinate;
 mod follow;
@@ -53,26 +52,26 @@ use tidegate_sync::replication::{Doubt, ToShard};
 use tidegate_sync_net::replicate::Exchange;
 use tidegate_workers::NodeWorkers;
 
-/// What the engines were made with that replication must know.
+/// Engine parameters that replication must share.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Origin {
-    /// Boot number, in the ids of sessions.
+    /// This node's incarnation number, which is part of its session ids.
     pub(crate) boot: u32,
-    /// Key of the hash by which flows belong to workers.
+    /// Key of the hash that assigns flows to workers.
     pub(crate) hash_key: [u64; 2],
-    /// Zero of the engines' clock.
+    /// Epoch of the engines' clock.
     pub(crate) started: Started,
 }
 
-/// What is counted of a peer outside of the shards.
+/// Per-peer counters that are kept outside the shards.
 #[derive(Clone, Debug, Default)]
 struct PeerCounts {
-    /// Names that were learned from it.
+    /// Number of names learned from the peer.
     names: u32,
     refused: [u64; Doubt::ALL.len()],
 }
 
-/// Replication of one node, from its start on; at rest while the node is in no cluster.
+/// A node's replication state. It exists from startup, and is idle while the node is not in a cluster.
 pub(crate) struct Replication {
     origin: Origin,
     workers: NodeWorkers,
@@ -80,31 +79,32 @@ pub(crate) struct Replication {
     redundancy: Arc<Redundancy>,
     journal: Arc<Journal>,
     hasher: TupleHasher,
-    /// The ways to the shards, from the first membership on.
+    /// One inbox per worker, created when the node first becomes a member.
     inboxes: OnceLock<Vec<ShardInbox>>,
-    /// Node numbers by place. A place stays with its node for the life of the process.
+    /// Node ids by peer index. A node keeps its index for the life of the process.
     places: Mutex<Vec<u16>>,
     links: Mutex<BTreeMap<u16, links::LiveLink>>,
     counted: Mutex<BTreeMap<u16, PeerCounts>>,
-    /// Held for reading while a batch is on its way from a stream to the shards.
+    /// Read-locked while a batch is decoded and queued for the shards. The write lock pauses all intake.
     intake: tokio::sync::RwLock<()>,
     to_coordinator: Sender<ToCoordinator>,
     for_coordinator: Mutex<Receiver<ToCoordinator>>,
     view: ArcSwapOption<ClusterView>,
-    /// The coordinator as it was a moment ago, while there is one.
+    /// The latest published coordinator status, or `None` if no coordinator is running.
     status: ArcSwapOption<CoordinatorStatus>,
-    /// Links and heartbeats, while the node is a full member.
+    /// Links and heartbeats, while the node is a cluster member.
     exchange: Mutex<Option<Exchange>>,
-    /// Whether there should be a coordinator.
+    /// True if a coordinator should be running.
     wanted: AtomicBool,
-    /// Whether the cluster has agreed on a later format than the first: peers say what they wait for.
+    /// True once the cluster uses a format later than the first. Peers then flag the batches whose
+    /// acknowledgement they are waiting for.
     peers_read_format_1: AtomicBool,
     /// On a witness, the roles in each redundancy group according to the nodes' heartbeats.
     witnessed: Arc<Mutex<Vec<witness::GroupRoles>>>,
 }
 
 impl Replication {
-    /// At rest.
+    /// Creates the state with replication idle.
     pub(crate) fn new(
         origin: Origin,
         workers: NodeWorkers,
@@ -136,34 +136,34 @@ impl Replication {
         })
     }
 
-    /// The engines' clock.
+    /// Returns the current time on the engines' clock.
     fn now(&self) -> Now {
         self.origin.started.reading()
     }
 
-    /// Which worker's shard a flow belongs to.
+    /// Returns the index of the shard that handles this flow.
     fn shard_of(&self, tuple: &Tuple) -> u16 {
         shard_of(self.hasher.hash(&tuple.canonical().0), self.workers.count())
     }
 
-    /// Who is there, as this node believes; `None` while it is in no cluster.
+    /// Returns this node's view of the live nodes, or `None` if it is not in a cluster.
     pub(crate) fn view(&self) -> Option<Arc<ClusterView>> {
         self.view.load_full()
     }
 
-    /// As if heartbeats had told that nobody else is alive.
+    /// Sets a view in which no other node is alive.
     #[cfg(test)]
     pub(crate) fn hears_nobody(&self) {
         let me = tidegate_dataplane::session::owner::Boot { node: 1, boot: self.origin.boot };
         self.view.store(Some(Arc::new(ClusterView::alone(me))));
     }
 
-    /// Whether this node is a full member, that is to share its sessions.
+    /// Returns true if this node is a cluster member that should replicate its sessions.
     fn is_wanted(&self) -> bool {
         self.wanted.load(Ordering::Relaxed)
     }
 
-    /// The place of a node; a new one if it is new. `None`: all are taken.
+    /// Returns the node's peer index, allocating one if needed. Returns `None` if all indexes are taken.
     fn place(&self, node: u16) -> Option<Peer> {
         let mut places = lock(&self.places);
         let at = places.iter().position(|n| *n == node).unwrap_or(places.len());
@@ -176,7 +176,7 @@ impl Replication {
         Some(Peer(at as u8))
     }
 
-    /// The node at a place.
+    /// Returns the node id for a peer index.
     fn node_at(&self, peer: Peer) -> Option<u16> {
         lock(&self.places).get(usize::from(peer.0)).copied()
     }
@@ -185,33 +185,33 @@ impl Replication {
         self.inboxes.get().map_or(&[], |inboxes| inboxes)
     }
 
-    /// Tells all shards.
+    /// Sends a control message to every shard.
     fn broadcast(&self, make: impl Fn() -> ToShard) {
         for inbox in self.inboxes() {
             inbox.control(WorkerNotice::Node(make()));
         }
     }
 
-    /// Hands the names on that this process knows: before a policy that uses them.
+    /// Sends the current name table to the shards. Call this before installing a policy that uses new names.
     pub(crate) fn send_names(&self) {
         let names = self.policy.names();
         self.broadcast(|| ToShard::Names(names.clone()));
     }
 
-    /// Everything that this node and a peer own is told anew, both ways.
+    /// Starts a resync with the peer in both directions.
     pub(crate) fn resync(&self, node: u16) {
         self.tell(ToCoordinator::Resync(node));
         self.tell(ToCoordinator::Ask(node));
     }
 
-    /// An operator wants something of a redundancy group.
+    /// Passes an operator command for a redundancy group to the coordinator.
     pub(crate) fn wish(&self, wish: OperatorWish) {
         self.tell(ToCoordinator::Wish(wish));
     }
 
-    /// Tells the coordinator; without one it is of no account.
+    /// Queues a message for the coordinator. The message has no effect if no coordinator is running.
     fn tell(&self, what: ToCoordinator) {
-        // The receiver is held by this very value.
+        // Sending cannot fail, because `self` owns the receiver.
         let _ = self.to_coordinator.send(what);
     }
 }

@@ -1,4 +1,4 @@
-//! Ports for translated flows: this node allocates from its own, and lets those go that are promised to a node which has joined.
+//! Sets the NAT ports that this node allocates, and releases those promised to a newly joined node.
 
 use super::Replication;
 use std::time::Duration;
@@ -10,24 +10,26 @@ use tidegate_sync::replication::ToShard;
 use tidegate_sync_net::cluster::Cluster;
 use tokio::time::{Instant, sleep};
 
-/// How long sessions that others do not know may keep ports which others are to allocate. Then they end.
+/// Grace period for unreplicated sessions on ports that are being handed over. After it, the sessions are
+/// closed.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// How often it is looked for them.
+/// Interval between scans for such sessions.
 const LOOK: Duration = Duration::from_secs(1);
-/// Slots that a worker looks through at a time, so that no packet waits long.
+/// Slots that a worker scans per call, to bound packet latency.
 const SLOTS: u32 = 16_384;
-/// How long a node that ends waits for the cluster's word.
+/// Timeout for committing the release during shutdown.
 const END_MAX: Duration = Duration::from_secs(1);
-/// How long the cluster may take to agree.
+/// Timeout for committing the release in normal operation.
 const PROPOSE_MAX: Duration = Duration::from_secs(10);
 
 impl Replication {
-    /// Tells the workers which ports to allocate.
+    /// Sets the NAT ports that the workers may allocate.
     pub(super) fn allocate_from(&self, ports: PortBlocks) {
         self.broadcast(|| ToShard::NatPorts(ports));
     }
 
-    /// Whether others know all sessions with these ports, so that they can allocate the rest. `end`: those that they do not know end.
+    /// Returns true if the peers have every session that uses `ports`, so they can safely allocate the
+    /// remaining ports. If `end` is set, closes the unreplicated sessions on these ports.
     async fn is_known(&self, ports: PortBlocks, end: bool) -> bool {
         for worker in 0..self.workers.count() {
             let look = move |engine: &mut Engine, now: Now, place: u32| {
@@ -45,7 +47,8 @@ impl Replication {
     }
 }
 
-/// The same at once, for a node that ends: its other sessions with these ports end with it.
+/// Releases the promised ports immediately at shutdown. Unreplicated sessions on these ports end with the
+/// node.
 pub(crate) async fn let_go_at_end(cluster: &Cluster) {
     let node = cluster.id();
     if !cluster.state().borrow().nat_ports.promised_by(node).is_empty()
@@ -59,7 +62,7 @@ pub(crate) async fn let_go_at_end(cluster: &Cluster) {
     }
 }
 
-/// Lets ports go whenever this node has promised some. Never ends.
+/// Releases ports whenever this node has promised some to another node. Never returns.
 pub(super) async fn let_go(replication: &Replication, cluster: &Cluster) {
     let (me, mut state) = (cluster.id(), cluster.state());
     loop {
@@ -67,7 +70,7 @@ pub(super) async fn let_go(replication: &Replication, cluster: &Cluster) {
         let Ok(ports) = promised.map(|state| state.nat_ports.promised_by(me)) else {
             return std::future::pending().await;
         };
-        // The workers have been told to leave them by the first look.
+        // Sleep first, so that the workers have stopped allocating these ports before the first scan.
         let end = Instant::now() + PATIENCE;
         sleep(LOOK).await;
         while !replication.is_known(ports, Instant::now() >= end).await {

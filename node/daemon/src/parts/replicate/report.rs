@@ -1,4 +1,4 @@
-//! What is shown of replication.
+//! Builds the replication status for operators.
 
 use super::witness::GroupRoles;
 use super::{Replication, lock};
@@ -16,7 +16,7 @@ fn name(names: &BTreeMap<u16, String>, node: u16) -> String {
     names.get(&node).cloned().unwrap_or_else(|| node.to_string())
 }
 
-/// Counts of all workers, by name.
+/// Sums the counters by name.
 fn sums(counts: impl Iterator<Item = (&'static str, u64)>) -> BTreeMap<String, u64> {
     let mut sums = BTreeMap::new();
     counts.for_each(|(name, count)| *sums.entry(name.to_owned()).or_default() += count);
@@ -36,7 +36,7 @@ fn view_nodes(view: &Arc<ClusterView>, names: &BTreeMap<u16, String>) -> Vec<Vie
 }
 
 impl Replication {
-    /// `sync status`; `None` while the node is in no cluster, or has just come into one.
+    /// Returns the data for `sync status`, or `None` if the node is not in a cluster or has only just joined.
     pub(crate) fn status(&self, core: &NodeCore, numbers: &Numbers) -> Option<SyncStatus> {
         let coordinator = self.status.load_full()?;
         let view = self.view()?;
@@ -65,7 +65,8 @@ impl Replication {
         })
     }
 
-    /// Why it is not in sync, without asking the workers. `names`: of nodes, by number.
+    /// Returns the reason that the node is not in sync, without querying the workers. `names` maps node ids
+    /// to names.
     pub(crate) fn quick_status(&self, names: &BTreeMap<u16, String>) -> Option<String> {
         let Some(c) = self.status.load_full() else {
             return self.is_wanted().then(|| "not in sync: replication is starting".to_owned());
@@ -136,7 +137,7 @@ fn add(sum: &mut SyncPeer, part: &PeerStatus) {
     ];
     sent.into_iter().for_each(|(kind, n)| *sum.records_sent.entry(kind.to_owned()).or_default() += n);
     received.into_iter().for_each(|(kind, n)| *sum.records_received.entry(kind.to_owned()).or_default() += n);
-    // Every shard needs the same resyncs: one is one for the node.
+    // Each resync runs on every shard, so take the maximum instead of the sum.
     for (why, n) in ResyncWhy::ALL.iter().zip(part.resyncs) {
         let count = sum.resyncs_by_reason.entry(why.name().to_owned()).or_default();
         *count = (*count).max(n);

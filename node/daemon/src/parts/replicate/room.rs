@@ -1,7 +1,7 @@
-//! Room for the names and timeouts of the next policy.
+//! Frees unused name and timeout ids for the next policy.
 //!
-//! Why it exists: sessions outlive policies, and have numbers of what those wrote. There are only so many numbers, and a node
-//! must not need a restart because policies have changed often.
+//! Sessions outlive policies, and refer by id to the names and timeouts of the policy that created them. The
+//! ids are finite, and frequent policy changes must not force a restart.
 
 use super::Replication;
 use crate::parts::delivery::Delivery;
@@ -13,13 +13,13 @@ use tidegate_rules::used_numbers::UsedNumbers;
 use tidegate_workers::{ANSWER_MAX, NoWorkerAnswer};
 use tokio::time::timeout;
 
-/// Slots that a worker looks at between two batches of packets.
+/// Slots that a worker scans between two packet batches.
 const SLICE: u32 = 2_048;
-/// Between two looks at whether a worker has applied what had come for it.
+/// Polling interval while waiting for a worker to drain its inbox.
 const LOOK: Duration = Duration::from_millis(1);
 
 impl Replication {
-    /// Frees the numbers that nothing uses any more, if the next policy might need them.
+    /// Frees unused ids if the next policy could otherwise run out. Pauses incoming replication meanwhile.
     pub(crate) async fn make_room(&self, delivery: &Delivery) {
         if self.policy.names().have_room() {
             return;
@@ -41,7 +41,8 @@ impl Replication {
         }
     }
 
-    /// While nothing comes from other nodes, and workers make sessions by the policy in force alone.
+    /// Collects the ids that sessions use, and frees the rest. The caller must hold the `intake` write lock.
+    /// Waits first until all workers create sessions from the active policy only.
     async fn free_numbers(&self, delivery: &Delivery) -> Result<(), String> {
         if !delivery.is_taken(ANSWER_MAX).await {
             return Err("a worker is still loading the last policy change".to_owned());
@@ -66,7 +67,7 @@ impl Replication {
         Ok(())
     }
 
-    /// Waits until a worker has applied what has come from other nodes.
+    /// Waits until the worker has applied all queued messages from peers.
     async fn read_mail(&self, worker: u16) -> Result<(), NoWorkerAnswer> {
         let has_mail = || {
             self.workers.call_with_sync(ANSWER_MAX, worker, |it, _| {

@@ -1,4 +1,4 @@
-//! What runs in a worker beside its engine: the shard, and its ends of the channels.
+//! The part of replication that runs in each worker: the shard and its channels.
 
 use super::coordinate::ToCoordinator;
 use std::sync::Arc;
@@ -13,45 +13,48 @@ use tidegate_workers::engine_with_sync::EngineExchange;
 use tidegate_xdp::pipeline::Exchanged;
 use tokio::sync::mpsc;
 
-/// Batches' parts that wait for a worker; at the bound nothing more is read from the streams that they come by.
+/// Capacity of a worker's queue of batch parts. When it is full, the streams that feed it are no longer read.
 const ITEMS: usize = 64;
-/// How long the acknowledgement of a batch that nobody awaits may take: it covers all that came meanwhile.
+/// Maximum delay of an acknowledgement that the peer is not waiting for. Acknowledgements are cumulative.
 const ACK_MS: u64 = 100;
-/// How soon a worker looks again for room for an acknowledgement.
+/// Retry delay for an acknowledgement that found the back channel full.
 const SOON_MS: u64 = 1;
 
-/// Rare messages for a worker.
+/// An infrequent control message for a worker.
 pub(super) enum WorkerNotice {
-    /// A link is up: where this worker's batches go, and acknowledgements of the peer's.
+    /// A link came up. `sender` carries this worker's batches, and `back` its acknowledgements.
     Link { peer: Peer, link: u64, sender: FrameSender, back: FrameSender, applied: Arc<StreamProgress> },
-    /// For the shard.
+    /// A message for the shard.
     Node(ToShard),
 }
 
-/// The I/O side's end of the way to one worker.
+/// The sending side of one worker's channels, used by the I/O tasks.
 pub(super) struct ShardInbox {
     worker: u16,
     workers: NodeWorkers,
     control: mpsc::UnboundedSender<WorkerNotice>,
     items: mpsc::Sender<ToShard>,
-    /// Whether something in the worker waits for what peers tell or acknowledge.
+    /// True while the worker is waiting for sessions or acknowledgements from peers.
     waits: Arc<AtomicBool>,
 }
 
 impl ShardInbox {
-    /// Sends what is rare; never waits.
+    /// Sends a control message and wakes the worker. Never blocks.
     pub(super) fn control(&self, control: WorkerNotice) {
-        // Without its worker the process ends.
+        // Sending fails only if the worker is gone, in which case the process exits.
         let _ = self.control.send(control);
         self.workers.wake(self.worker);
     }
 
-    /// Sends a part of a batch, or an acknowledgement; waits while the worker has enough to do. It is not woken unless
-    /// something there waits for it, the peer does (`awaited`), or too much has come: its next pass is never far, and a
-    /// packet finds there what has come before it.
+    /// Queues a batch part or an acknowledgement, waiting while the queue is full.
+    ///
+    /// Wakes the worker only if the worker is waiting for it, the peer is waiting (`awaited`), or the queue
+    /// is at least half full. Otherwise the next pass comes soon enough, and a packet always sees the records
+    /// that arrived before it.
     pub(super) async fn items(&self, items: ToShard, awaited: bool) {
         let _ = self.items.send(items).await;
-        // Pairs with the fence before a worker sleeps: it sees this mail, or `waits` is seen here.
+        // Pairs with the fence before a worker sleeps: either the worker sees this message, or this thread
+        // sees `waits`.
         fence(Ordering::SeqCst);
         if awaited || self.waits.load(Ordering::SeqCst) || self.items.capacity() <= ITEMS / 2 {
             self.workers.wake(self.worker);
@@ -59,14 +62,14 @@ impl ShardInbox {
     }
 }
 
-/// How far each worker has come with each of a link's streams.
+/// Tracks each worker's progress on each incoming stream of a link.
 pub(super) struct StreamProgress {
     workers: usize,
-    /// Of stream `s` and worker `w`: the last batch whose part it has applied, at `s * workers + w`.
+    /// The last batch of stream `s` that worker `w` has applied, at index `s * workers + w`.
     numbers: Box<[AtomicU64]>,
-    /// Of each stream: the last batch that was acknowledged.
+    /// The last acknowledged batch, per stream.
     acked: Box<[AtomicU64]>,
-    /// Of each stream: the last batch whose acknowledgement the peer awaits.
+    /// The last batch whose acknowledgement the peer is waiting for, per stream.
     awaited: Box<[AtomicU64]>,
 }
 
@@ -78,7 +81,8 @@ impl StreamProgress {
         Arc::new(StreamProgress { workers, numbers: zeros(streams * workers), acked, awaited })
     }
 
-    /// The peer awaits that a batch is applied. To be said before any worker gets its part.
+    /// Records that the peer is waiting for this batch's acknowledgement. Call this before any worker gets
+    /// its part.
     pub(super) fn awaits(&self, stream: u16, number: u64) {
         if let Some(awaited) = self.awaited.get(usize::from(stream)) {
             awaited.store(number, Ordering::SeqCst);
@@ -93,12 +97,12 @@ impl StreamProgress {
     fn note(&self, stream: u16, worker: u16, number: u64) {
         let at = usize::from(stream) * self.workers + usize::from(worker);
         if let Some(last) = self.numbers.get(at) {
-            // Of two workers that finish together at least one sees the other's number.
+            // With `SeqCst`, at least one of two workers that finish together sees the other's number.
             last.fetch_max(number, Ordering::SeqCst);
         }
     }
 
-    /// The batch up to which a stream can be acknowledged, if it was not yet.
+    /// Returns the last batch that all workers have applied, or `None` if it is already acknowledged.
     fn due(&self, stream: u16) -> Option<u64> {
         let from = usize::from(stream) * self.workers;
         let all = self.numbers.get(from..from + self.workers)?;
@@ -113,26 +117,26 @@ impl StreamProgress {
     }
 }
 
-/// A link as its worker sees it.
+/// A worker's state for one link.
 struct Linked {
     link: u64,
     sender: FrameSender,
     back: FrameSender,
     applied: Arc<StreamProgress>,
-    /// Streams of the peer of which something was applied since the last acknowledgement, one bit each.
+    /// Bitmask of the peer's streams from which a batch was applied since the last acknowledgement.
     touched: u64,
-    /// When nothing was owed last.
+    /// The last time at which no acknowledgement was pending.
     acked_at: Now,
 }
 
-/// The worker's ends of the channels.
+/// The worker's side of the channels.
 pub(super) struct WorkerChannels {
     worker: u16,
     control: mpsc::UnboundedReceiver<WorkerNotice>,
     items: mpsc::Receiver<ToShard>,
     links: [Option<Linked>; PEERS_MAX],
     to_coordinator: Sender<ToCoordinator>,
-    /// An acknowledgement found the way back full.
+    /// True if an acknowledgement found the back channel full and must be retried.
     owes: bool,
     waits: Arc<AtomicBool>,
 }
@@ -142,7 +146,8 @@ impl WorkerChannels {
         self.links.get_mut(usize::from(peer.0))?.as_mut().filter(|l| l.link == link)
     }
 
-    /// Acknowledges what all workers have applied. Where the way back is full it is tried again in the next pass.
+    /// Acknowledges the batches that all workers have applied. If the back channel is full, the next pass
+    /// retries.
     fn acknowledge(&mut self, now: Now) {
         self.owes = false;
         for linked in self.links.iter_mut().flatten() {
@@ -169,7 +174,7 @@ impl WorkerChannels {
 
 impl ShardWire for WorkerChannels {
     fn next(&mut self) -> Option<ToShard> {
-        // Links come before what comes by them.
+        // Drain control messages first, so that a link is known before its records.
         while let Ok(control) = self.control.try_recv() {
             match control {
                 WorkerNotice::Link { peer, link, sender, back, applied } => {
@@ -193,7 +198,7 @@ impl ShardWire for WorkerChannels {
     fn send(&mut self, peer: Peer, link: u64, frame: Vec<u8>) -> Result<(), Vec<u8>> {
         match self.linked(peer, link) {
             Some(linked) => linked.sender.send(frame),
-            // Its end is on its way to the shard.
+            // The link is closed, and the shard is about to be notified.
             None => Ok(()),
         }
     }
@@ -214,13 +219,13 @@ impl ShardWire for WorkerChannels {
     }
 }
 
-/// The shard of one worker, and its ends.
+/// A worker's replication shard and its channels.
 pub(super) struct SessionSync {
     shard: Shard,
     channels: WorkerChannels,
 }
 
-/// A worker's part, and the way to it.
+/// Creates a worker's replication state and the inbox that feeds it.
 pub(super) fn session_sync(
     worker: u16,
     workers: &NodeWorkers,
@@ -252,7 +257,7 @@ impl EngineExchange for SessionSync {
         self.channels.acknowledge(now);
         let waits = self.shard.waits_for_acks(book) || book.awaits_sessions();
         if self.channels.waits.load(Ordering::Relaxed) != waits {
-            // What came before this is mail, and is seen before the worker sleeps.
+            // Messages queued before this store are seen by `has_mail` before the worker sleeps.
             self.channels.waits.store(waits, Ordering::SeqCst);
         }
         let is_soon = self.channels.owes || book.looks_for_replies();
@@ -276,7 +281,7 @@ mod tests {
 
     #[test]
     fn a_batch_is_acknowledged_when_the_last_worker_has_applied_it() {
-        // Acknowledge with the first, and what the others have not applied yet counts as held.
+        // Fails if the first worker acknowledges a batch that other workers have not applied yet.
         let applied = StreamProgress::new(2, 3);
         applied.note(1, 0, 5);
         applied.note(1, 2, 4);
@@ -292,7 +297,7 @@ mod tests {
         assert!(applied.is_awaited(1) && !applied.is_awaited(0));
         applied.acknowledged(1, 9);
         assert!(!applied.is_awaited(1));
-        // A stream that the peer does not have.
+        // A nonexistent stream is ignored.
         applied.note(2, 0, 1);
         assert_eq!(applied.due(2), None);
     }

@@ -1,10 +1,10 @@
-//! How full the session tables of the others are, as they tell it.
+//! Session table occupancy as reported by the peers.
 
 use super::Replication;
 use tidegate_sync::ageing::occupancy::TableUse;
 
 impl Replication {
-    /// The tables of all living peers that this node hears itself.
+    /// Returns the table usage of every live peer whose heartbeats this node receives directly.
     pub(crate) fn peer_tables(&self) -> Vec<TableUse> {
         let status = self.status.load_full();
         let peers = status.iter().flat_map(|s| &s.peers).filter(|p| p.alive);

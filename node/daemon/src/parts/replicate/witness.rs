@@ -1,5 +1,5 @@
-//! The heart of a witness: it hears the nodes and says whom it hears, so that a cut between two of them is told from the
-//! death of one.
+//! The heartbeat thread of a witness. It reports which nodes it can reach, so that nodes can distinguish a
+//! partition from the failure of a peer.
 
 use super::Replication;
 use super::lock;
@@ -23,16 +23,16 @@ use tidegate_sync_net::replicate::{
     ExchangeConfig, HeartbeatHandler, Intakes, LinkObserver, PeerLink, Wiring,
 };
 
-/// Between two tries to start.
+/// Delay before retrying a failed start.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// What the thread of the heartbeats is told.
+/// Settings shared with the heartbeat thread.
 #[derive(Default)]
 struct HeartbeatOrders {
     members: Mutex<Vec<u16>>,
     interval_ms: AtomicU32,
     misses: AtomicU32,
-    /// Newest revision of the policy.
+    /// The latest policy revision.
     policy: AtomicU32,
 }
 
@@ -48,7 +48,7 @@ impl HeartbeatOrders {
     }
 }
 
-/// One membership, until it ends.
+/// Exchanges heartbeats until this cluster membership ends.
 pub(super) async fn member(replication: &Replication, cluster: Cluster) {
     let Ok(number) = u16::try_from(cluster.id().0) else {
         tracing::error!("this witness cannot exchange heartbeats: its node ID exceeds the limit of 65535");
@@ -105,7 +105,7 @@ pub(super) async fn member(replication: &Replication, cluster: Cluster) {
     }
 }
 
-/// When silence is death, by the cluster's policy.
+/// Returns the failure detection settings from the policy text, or `None` if it does not compile.
 fn detect(policy: &str) -> Option<DetectConfig> {
     let file = check_agreed("policy", policy).1?;
     let policy = compiles(&file).ok()?;
@@ -139,7 +139,7 @@ fn group_roles<'a>(
     GroupRoles { group: newest.group, active, standby: ranks.min().map(|(.., node)| node) }
 }
 
-/// Whom it hears.
+/// The heartbeat handler of a witness, which tracks the reachable nodes.
 struct Witness {
     detector: Detector,
     orders: Arc<HeartbeatOrders>,
@@ -166,7 +166,8 @@ impl HeartbeatHandler for Witness {
         if detect != self.detector.config() {
             self.detector.configure(detect);
         }
-        // What came during a pause lies in queues: nobody is silent for that.
+        // Heartbeats that arrived while this thread was stalled are still queued, so do not count the stall
+        // as silence.
         if now.since(self.last) >= u64::from(self.detector.pace().detection_ms) {
             self.detector.forgive(now);
         }
@@ -196,7 +197,7 @@ impl HeartbeatHandler for Witness {
     }
 }
 
-/// A witness has no sessions to exchange.
+/// Rejects all replication links, because a witness has no sessions.
 struct NoLinks;
 
 impl LinkObserver for NoLinks {

@@ -1,5 +1,5 @@
-//! Who is connected to programs of the node itself. A policy that would refuse the like of them wants a second word: it may be
-//! the operator's own way in.
+//! Lists connections to the node's own programs. A policy that would refuse such a connection needs extra
+//! confirmation, because it could lock the operator out.
 
 use crate::parts::core::NodeCore;
 use std::collections::BTreeSet;
@@ -8,10 +8,10 @@ use tidegate_dataplane::addr::proto;
 use tidegate_dataplane::route::{Resolution, RouteKey};
 use tidegate_rules::{OwnConnection, PolicyFile};
 
-/// Connections that are told of one node.
+/// Maximum number of connections reported per node.
 const TOLD_MAX: usize = 1_000;
 
-/// TCP connections to the node's own programs, by whichever interface.
+/// Returns the established TCP connections to the node's listening ports, on any interface.
 pub(crate) fn served() -> Vec<Socket> {
     let mut sockets = sockets(proto::TCP);
     let served: BTreeSet<u16> =
@@ -20,7 +20,7 @@ pub(crate) fn served() -> Vec<Socket> {
     sockets
 }
 
-/// Those from behind its ports.
+/// Returns the connections to the node whose clients are routed through a firewall interface.
 pub(crate) fn own(core: &NodeCore) -> Vec<OwnConnection> {
     let sockets = served();
     let snapshot = core.mirror.updates().borrow().snapshot.clone();
@@ -37,7 +37,7 @@ pub(crate) fn own(core: &NodeCore) -> Vec<OwnConnection> {
     connections.take(TOLD_MAX).collect()
 }
 
-/// Those that could be made under the policy in force, and not under the next.
+/// Returns the connections that `before` permits and `next` would refuse.
 pub(crate) fn locked_out<'a>(
     connections: &'a [OwnConnection],
     before: Option<&PolicyFile>,
@@ -47,7 +47,7 @@ pub(crate) fn locked_out<'a>(
     connections.iter().filter(|connection| could(connection) && !next.lets_in(connection)).collect()
 }
 
-/// What an operator is to read of them.
+/// Formats up to five of the connections for the operator.
 pub(crate) fn described(node: &str, connections: &[&OwnConnection]) -> String {
     let one = |c: &&OwnConnection| format!("{} to port {} of {node} (zone {})", c.source, c.port, c.zone);
     let shown: BTreeSet<String> = connections.iter().map(one).collect();

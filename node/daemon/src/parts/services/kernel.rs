@@ -1,4 +1,4 @@
-//! Asks `nft` what the kernel has.
+//! Runs `nft` and queries the kernel's ruleset.
 
 use super::table;
 use serde_json::Value;
@@ -7,26 +7,26 @@ use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
-/// How long `nft` may take, with the largest address sets.
+/// Timeout for `nft`, long enough for the largest address sets.
 pub(super) const NFT_MAX: Duration = Duration::from_secs(20);
 
-/// What the kernel has of our tables, and of others.
+/// The state of Tidegate's tables and of other firewalls in the kernel.
 #[derive(Default, PartialEq, Eq, Debug)]
 pub(super) struct Found {
     pub(super) is_lasting_there: bool,
     pub(super) is_owned_there: bool,
-    /// Packets that they have refused.
+    /// Packets dropped by Tidegate's tables.
     pub(super) refused: u64,
-    /// Other tables that refuse whatever they do not permit.
+    /// Other tables that drop input by default.
     pub(super) firewalls: Vec<String>,
 }
 
-/// Looks for the tables in the kernel.
+/// Queries the kernel for Tidegate's tables and for other firewalls.
 pub(super) async fn find() -> Result<Found, String> {
     Ok(read(&nft(&["-j", "list chains; list counters"], "").await?))
 }
 
-/// Reads one document for each of the two questions.
+/// Parses the output of `nft -j`, which has one JSON document for each of the two commands.
 fn read(answer: &str) -> Found {
     let mut found = Found::default();
     for document in serde_json::Deserializer::from_str(answer).into_iter::<Value>().flatten() {
@@ -38,7 +38,7 @@ fn read(answer: &str) -> Found {
             if is_in(counter, table::LASTING) || is_in(counter, table::OWNED) {
                 found.refused += counter["packets"].as_u64().unwrap_or(0);
             }
-            // firewalld refuses by its last rule.
+            // firewalld rejects with its last rule instead of the chain policy.
             let refuses = chain["policy"] == "drop" || chain["name"] == "filter_INPUT";
             if let (true, Some(family), Some(table)) =
                 (chain["hook"] == "input" && refuses, chain["family"].as_str(), chain["table"].as_str())
@@ -51,14 +51,14 @@ fn read(answer: &str) -> Found {
     found
 }
 
-/// What one of our tables holds, without its name, flags and counts; `None`: it is not there.
+/// Returns the lines of a table without its name, flags and counter values, or `None` if it cannot be listed.
 pub(super) async fn contents(table: &str) -> Option<Vec<String>> {
     let listed = nft(&["--stateless", "list", "table", "inet", table], "").await.ok()?;
     let lines = listed.lines().skip(1).map(str::trim);
     Some(lines.filter(|line| !line.is_empty() && *line != "flags owner").map(str::to_owned).collect())
 }
 
-/// Runs `nft` with that input, and returns what it prints.
+/// Runs `nft` with `input` on stdin, and returns its stdout.
 pub(super) async fn nft(arguments: &[&str], input: &str) -> Result<String, String> {
     let run = async {
         let mut child = Command::new("nft")
@@ -70,7 +70,7 @@ pub(super) async fn nft(arguments: &[&str], input: &str) -> Result<String, Strin
             .spawn()
             .map_err(|error| format!("cannot run `nft`: {error}; install the nftables package"))?;
         if let Some(mut stdin) = child.stdin.take() {
-            // One that does not read to the end says why.
+            // If `nft` exits before reading all input, it reports the reason on stderr.
             let _ = stdin.write_all(input.as_bytes()).await;
         }
         let output = child.wait_with_output().await.map_err(|error| format!("`nft` failed: {error}"))?;
@@ -88,7 +88,7 @@ pub(super) async fn nft(arguments: &[&str], input: &str) -> Result<String, Strin
 mod tests {
     use super::*;
 
-    /// Red when another firewall goes unnamed, or Debian's empty table is taken for one.
+    /// Fails if another firewall is not reported, or if Debian's empty default table is mistaken for one.
     #[test]
     fn other_firewalls_are_told_from_tables_that_refuse_nothing() {
         let chain = |family: &str, table: &str, name: &str, hook: &str, policy: &str| serde_json::json!({"chain": {"family": family, "table": table, "name": name, "hook": hook, "policy": policy}});

@@ -1,14 +1,16 @@
-//! What of the node itself the zones may reach: `services` of the policy, kept by two tables of the kernel's packet filter.
+//! Enforces the policy's `services`, which restrict access from each zone to the node itself, with two
+//! nftables tables.
 //!
-//! | file | holds |
+//! | File | Responsibility |
 //! |---|---|
-//! | here | follows policy, ports and members, and counts what is refused |
-//! | `table` | the tables as `nft` reads them |
-//! | `owned` | the table that nobody else can change while the daemon runs |
-//! | `kernel` | what the kernel has of them, and of other firewalls |
-//! | `connections` | who is connected to the node itself, so that nobody locks themselves out |
+//! | this file | Tracks the policy, interfaces and members, and counts dropped packets |
+//! | `table` | Generates the tables in `nft` syntax |
+//! | `owned` | The table that no other program can change while the daemon runs |
+//! | `kernel` | Queries the kernel for these tables and for other firewalls |
+//! | `connections` | Lists connections to the node, to prevent an operator lockout |
 //!
-//! Only the kernel sees all of this traffic: the XDP program hands it over before a worker could judge it.
+//! Only the kernel sees all of this traffic, because the XDP program passes it on before a worker could
+//! evaluate it.
 
 pub(crate) mod connections;
 mod kernel;
@@ -30,20 +32,22 @@ use tidegate_config::Select;
 use tidegate_netlink::FilterChanges;
 use tokio::time::Instant;
 
-/// How often members are looked at: policy and ports tell of their changes.
+/// Polling interval for membership changes. Policy and interface changes are notified.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
-/// How often the tables' counts are read.
+/// Interval for reading the tables' counters.
 const COUNT_INTERVAL: Duration = Duration::from_secs(5);
-/// Between a change by somebody else and the look at it: two programs that both want their way must not take a processor.
+/// Delay before checking a change made by another program, so that two programs fighting over the table do
+/// not saturate a CPU.
 const CHANGE_PAUSE: Duration = Duration::from_millis(100);
-/// More than a socket holds.
+/// Maximum number of change notifications drained at once. This exceeds what the socket can buffer.
 const CHANGES_AT_ONCE: usize = 4_096;
-/// A member has its policy a moment after its start. Until then the table of the run before counts.
+/// Maximum wait for a policy after startup, since a member gets its policy slightly later. The table from the
+/// previous run applies meanwhile.
 const POLICY_MAX: Duration = Duration::from_secs(20);
-/// Where other members reach a node if nothing else is written; heartbeats use the port after it.
+/// The default cluster port. Heartbeats use the next port.
 const CLUSTER_PORT: u16 = 7400;
 
-/// How the table does, for those who show it.
+/// Enforcement state of `services`, for status reporting.
 #[derive(Debug, Default)]
 pub(crate) struct Services {
     refused: AtomicU64,
@@ -53,12 +57,12 @@ pub(crate) struct Services {
 }
 
 impl Services {
-    /// Why the services of the policy are not in force.
+    /// Returns the reason that the policy's `services` are not enforced.
     pub(crate) fn trouble(&self) -> Option<String> {
         lock(&self.trouble).clone()
     }
 
-    /// Who else has a say on what reaches the node.
+    /// Returns a warning if another firewall also filters traffic to the node.
     pub(crate) fn other_firewalls(&self) -> Option<String> {
         let tables = lock(&self.firewalls).join("`, `");
         (!tables.is_empty()).then(|| {
@@ -80,7 +84,7 @@ impl Services {
         }
     }
 
-    /// How `drops` and the metrics call it, the packets, and a sentence.
+    /// Returns the drop reason's name for `drops` and the metrics, the packet count and a description.
     pub(crate) fn refused(&self) -> (&'static str, u64, &'static str) {
         let packets = self.refused.load(Ordering::Relaxed);
         (
@@ -93,13 +97,13 @@ impl Services {
     }
 }
 
-/// What the kernel's tables were made from.
+/// The inputs from which the kernel's tables were last generated.
 struct Loaded {
     policy: Option<Arc<PolicyInForce>>,
     guarded: Guarded,
-    /// Whether there are any.
+    /// False if no tables were needed.
     is_there: bool,
-    /// What the lasting one must hold, as `nft` lists it.
+    /// The expected contents of the persistent table, as `nft` lists them.
     contents: Option<Vec<String>>,
 }
 
@@ -108,13 +112,13 @@ struct Keeper {
     services: Arc<Services>,
     loaded: Option<Loaded>,
     owned: Option<OwnedTable>,
-    /// Packets that tables before have refused.
+    /// Packets dropped by tables that have since been replaced.
     before: u64,
     retry_at: Option<Instant>,
     counted_at: Option<Instant>,
 }
 
-/// Keeps the kernel's table as policy, ports and members want it.
+/// Keeps the kernel's tables consistent with the policy, the interfaces and the members.
 pub(crate) async fn follow(core: Arc<NodeCore>, services: Arc<Services>) {
     let (mut policies, mut updates) = (core.delivery.policies(), core.mirror.updates());
     let mut lists = core.lists.addresses();
@@ -122,7 +126,7 @@ pub(crate) async fn follow(core: Arc<NodeCore>, services: Arc<Services>) {
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut keeper =
         Keeper { core, services, loaded: None, owned: None, before: 0, retry_at: None, counted_at: None };
-    // Without it a table that is gone is still missed when the counts are read.
+    // Without notifications, a deleted table is still detected when the counters are read.
     let changes = FilterChanges::listen().ok();
     let changed = async || match &changes {
         Some(changes) => changes.of_table(table::LASTING).await,
@@ -135,7 +139,7 @@ pub(crate) async fn follow(core: Arc<NodeCore>, services: Arc<Services>) {
         tokio::select! {
             () = changed() => {
                 tokio::time::sleep(CHANGE_PAUSE).await;
-                // One look is enough for all that is told until now.
+                // Drain the pending notifications, since one comparison covers them all.
                 (0..CHANGES_AT_ONCE).find(|_| tokio::task::unconstrained(changed()).now_or_never().is_none());
                 keeper.compare().await;
             }
@@ -148,7 +152,7 @@ pub(crate) async fn follow(core: Arc<NodeCore>, services: Arc<Services>) {
 }
 
 impl Keeper {
-    /// Looks whether the lasting table is still the one that was loaded, in each rule.
+    /// Schedules a reload if the persistent table differs in any rule from what was loaded.
     async fn compare(&mut self) {
         let Some(wanted) = self.loaded.as_ref().map(|loaded| &loaded.contents) else { return };
         if contents(table::LASTING).await != *wanted {
@@ -187,12 +191,12 @@ impl Keeper {
         }
         let rules = policy.as_ref().and_then(|policy| table::rules(&policy.file, &guarded));
         if is_there && self.loaded.is_some() {
-            // They are replaced with their counts.
+            // Read the counters first, because replacing the tables resets them.
             self.count().await;
         }
         match nft(&["-f", "-"], &table::lasting(rules.as_deref())).await {
             Ok(_) => self.services.note(None),
-            // Without `nft` there never was a table.
+            // No table is needed, and without `nft` there cannot be one to remove.
             Err(_) if rules.is_none() && !is_there => {}
             Err(why) => {
                 let why = format!(
@@ -208,7 +212,7 @@ impl Keeper {
         self.own(rules.as_deref()).await;
         let (is_there, mut contents) = (rules.is_some(), None);
         if is_there {
-            // The lasting one may be somebody else's again by now.
+            // Prefer the owned table, because another program may already have changed the persistent one.
             contents =
                 kernel::contents(if self.owned.is_some() { table::OWNED } else { table::LASTING }).await;
             let refused = find().await.unwrap_or_default().refused;
@@ -219,12 +223,12 @@ impl Keeper {
         self.loaded = Some(Loaded { policy, guarded, is_there, contents });
     }
 
-    /// Puts these rules into the table that the daemon owns, unless it has them.
+    /// Replaces the owned table if its rules differ. `None` removes it.
     async fn own(&mut self, rules: Option<&str>) {
         if self.owned.as_ref().is_some_and(|owned| owned.has(rules)) {
             return;
         }
-        // Meanwhile the lasting one holds.
+        // The persistent table enforces the rules during the gap.
         if let Some(before) = self.owned.take() {
             before.remove().await;
         }
@@ -239,7 +243,8 @@ impl Keeper {
         }
     }
 
-    /// Reads what the tables have refused; `false`: one is gone.
+    /// Updates the drop count and the list of other firewalls. Returns false if a table is missing or the
+    /// query fails.
     async fn count(&mut self) -> bool {
         self.counted_at = Some(Instant::now());
         let Ok(found) = find().await else { return false };
@@ -253,7 +258,8 @@ impl Keeper {
     }
 }
 
-/// Which interfaces belong to which zone, and who may reach the cluster's ports.
+/// Collects the node-specific inputs of the tables, such as the zone of each interface and the members'
+/// addresses.
 fn guarded(core: &NodeCore) -> Guarded {
     let config = &core.config;
     let update = core.mirror.updates().borrow().clone();
@@ -261,7 +267,7 @@ fn guarded(core: &NodeCore) -> Guarded {
         let link = update.derived.ports.get(i).and_then(|state| state.link.as_ref());
         let interface = match (link, &port.select) {
             (Some(link), _) => link.name.clone(),
-            // It may come any moment.
+            // Cover the interface already, because it can appear at any moment.
             (None, Select::Interface(name)) => name.clone(),
             (None, _) => return None,
         };

@@ -1,4 +1,4 @@
-//! The kernel's tables that keep the services of zones, as `nft` reads them.
+//! Generates the nftables tables that enforce the zones' `services`.
 
 use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,13 +7,13 @@ use std::net::IpAddr;
 use tidegate_rules::addr::{ICMP_ECHO_PORT, proto};
 use tidegate_rules::{Place, PolicyFile, PortRange, Service, Term};
 
-/// The table that stays while the daemon is stopped.
+/// The persistent table, which remains while the daemon is stopped.
 pub(super) const LASTING: &str = "tidegate";
-/// The one of the daemon that runs.
+/// The owned table, which exists only while the daemon runs.
 pub(super) const OWNED: &str = "tidegate_running";
 
-/// What is let in from every zone: answers to the node's own connections, and what its addresses need. A connection that
-/// was there before the table is known by its socket.
+/// Rules that apply in every zone. They accept replies to the node's own connections, and IGMP, MLD,
+/// neighbour discovery and DHCP replies. A connection that predates the table is recognised by its socket.
 const ALWAYS: &str = "  ct state established,related accept
   tcp flags & syn == 0 socket wildcard 0 accept
   ip protocol igmp accept
@@ -23,38 +23,38 @@ const ALWAYS: &str = "  ct state established,related accept
   udp sport 547 udp dport 546 accept
 ";
 
-/// What the table is about on this node.
+/// The node-specific inputs of the tables.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Guarded {
-    /// Interfaces of ports, each with its zone.
+    /// Zone names by interface name.
     pub(super) ports: BTreeMap<String, String>,
     /// Addresses of the other members.
     pub(super) members: BTreeSet<IpAddr>,
-    /// UDP ports where the node listens for them.
+    /// The UDP ports on which the node listens for other members.
     pub(super) cluster: BTreeSet<u16>,
-    /// TCP port where it serves metrics.
+    /// The TCP port of the metrics endpoint.
     pub(super) metrics: Option<u16>,
-    /// What nothing may come from or go to, by any interface.
+    /// Prefixes that are blocked in both directions on all interfaces.
     pub(super) blocked: Vec<IpNet>,
 }
 
-/// Puts these rules in place of what [`LASTING`] holds. Without any there is no such table.
+/// Returns a script that replaces [`LASTING`] with these rules, or deletes the table if `rules` is `None`.
 pub(super) fn lasting(rules: Option<&str>) -> String {
     let table = rules.map(|rules| format!("table inet {LASTING} {{\n{rules}}}\n"));
     removed(LASTING) + &table.unwrap_or_default()
 }
 
-/// The same of [`OWNED`], for the process that is to own it.
+/// Returns a script that replaces [`OWNED`]. The process that runs the script owns the table.
 pub(super) fn owned(rules: &str) -> String {
     removed(OWNED) + &format!("table inet {OWNED} {{\n flags owner\n{rules}}}\n")
 }
 
-/// Removes a table, whether it is there or not.
+/// Returns a script that deletes the table and succeeds even if it does not exist.
 fn removed(name: &str) -> String {
     format!("table inet {name}\ndelete table inet {name}\n")
 }
 
-/// What both tables hold; `None`: no zone of this node's ports has `services`, and nothing is blocked.
+/// Returns the body of both tables, or `None` if no zone on this node has `services` and nothing is blocked.
 pub(super) fn rules(file: &PolicyFile, guarded: &Guarded) -> Option<String> {
     let zones = file.zones.iter().enumerate().filter_map(|(i, zone)| {
         let has_port = guarded.ports.values().any(|name| **name == *zone.name);
@@ -108,7 +108,8 @@ pub(super) fn rules(file: &PolicyFile, guarded: &Guarded) -> Option<String> {
     Some(text)
 }
 
-/// Drops what has a blocked address in that field. The node's own packets pass, and those of a member that has joined since.
+/// Returns rules that drop packets with a blocked address in `field`. Loopback traffic is exempt, as are
+/// members, which may have joined after the block was added.
 fn blocks(guarded: &Guarded, interface: &str, field: &str) -> String {
     let rule = |(family, prefixes): (&str, Vec<IpNet>)| {
         let members: Vec<_> =
@@ -123,7 +124,8 @@ fn blocks(guarded: &Guarded, interface: &str, field: &str) -> String {
     by_family(&guarded.blocked).map(rule).collect()
 }
 
-/// Prefixes for a set of each family that has some. A set takes no prefix that another one holds.
+/// Splits the prefixes by address family, omitting empty families. Aggregates them, because an nftables set
+/// rejects overlapping prefixes.
 fn by_family(prefixes: &[IpNet]) -> impl Iterator<Item = (&'static str, Vec<IpNet>)> {
     let (v4, v6): (Vec<IpNet>, Vec<IpNet>) =
         IpNet::aggregate(&prefixes.to_vec()).into_iter().partition(|prefix| prefix.addr().is_ipv4());
@@ -135,12 +137,12 @@ fn set<T: Display>(items: impl IntoIterator<Item = T>) -> String {
     format!("{{ {} }}", items.join(", "))
 }
 
-/// What matches packets from these prefixes, for each family.
+/// Returns one source address match per address family.
 fn sources(prefixes: Vec<IpNet>) -> Vec<String> {
     by_family(&prefixes).map(|(family, prefixes)| format!("{family} saddr {}", set(prefixes))).collect()
 }
 
-/// What matches packets to a service; an empty text matches all.
+/// Returns the matches for packets to a service. An empty string matches all packets.
 fn places(file: &PolicyFile, guarded: &Guarded, service: &Service) -> Vec<String> {
     match file.service_place(service.what) {
         None => vec![String::new()],
@@ -150,7 +152,7 @@ fn places(file: &PolicyFile, guarded: &Guarded, service: &Service) -> Vec<String
     }
 }
 
-/// A term as `nft` has it.
+/// Converts an application term to an `nft` match.
 fn matching(term: &Term) -> String {
     let Term { protocol, source, destination } = term;
     let ports = |word: &str, what: &str, range: &PortRange| match *range {
@@ -160,7 +162,7 @@ fn matching(term: &Term) -> String {
     let query = |word: &str, echo: u16| match *destination {
         PortRange::ALL => String::new(),
         PortRange { first: ICMP_ECHO_PORT, .. } => format!("{word} type {echo} "),
-        // The low byte of the port that stands for a query is its type.
+        // The pseudo-port of an ICMP query has the ICMP type in its low byte.
         PortRange { first, .. } => format!("{word} type {} ", first & 0xff),
     };
     let of_ports = |word: &str| ports(word, "sport", source) + &ports(word, "dport", destination);
@@ -199,7 +201,7 @@ mod tests {
         rules(&file, &guarded)
     }
 
-    /// Red when a service lets in more or less than it names.
+    /// Fails if a service permits more or less than it specifies.
     #[test]
     fn a_service_is_what_it_names_from_where_it_says() {
         for (services, rules) in [
