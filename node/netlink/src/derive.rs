@@ -1,4 +1,4 @@
-//! From the kernel's tables to what the engines forward by. Pure: the same tables give the same answer.
+//! Derives the forwarding state from the kernel's tables. These functions are pure.
 
 use super::kernel::{Kernel, KernelLink, LinkAddress, RouteKind};
 use super::routes::{KernelRoutes, LOCAL, routes};
@@ -13,48 +13,46 @@ use tidegate_dataplane::addr::{Addr, Mac};
 use tidegate_dataplane::names::ZoneId;
 use tidegate_dataplane::route::{MulticastWays, PortId, PortInfo, Snapshot, SnapshotBuilder, TableId};
 
-/// A configured port and the zone number of its name.
+/// A configured port with its zone resolved to an id.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PortBinding {
-    /// Its number: the place in the configuration.
+    /// The port's index in the configuration.
     pub id: PortId,
-    /// Its configuration.
     pub config: PortConfig,
-    /// Its zone; `None` while no policy knows the zone's name.
+    /// `None` while no policy defines the zone.
     pub zone: Option<ZoneId>,
 }
 
-/// A configured port as the kernel has it now.
+/// A configured port, matched against the kernel's current interfaces.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PortState {
-    /// Its number.
     pub id: PortId,
-    /// The interface that it selects, if there is exactly one to take.
+    /// The selected interface, or `None` unless exactly one is available.
     pub link: Option<KernelLink>,
-    /// Why there is none.
+    /// The reason that `link` is `None`.
     pub problem: Option<String>,
-    /// Whether frames may hold partial checksums, `auto` resolved.
+    /// True if frames may carry partial checksums, with `auto` resolved.
     pub partial_checksums: bool,
-    /// Addresses of the interface.
+    /// The interface's addresses.
     pub addresses: Vec<IpNet>,
 }
 
-/// Everything that forwarding depends on. A change of it, and nothing else, makes a new snapshot.
+/// All state that forwarding depends on. A new snapshot is built only when this changes.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Derived {
-    /// Configured ports, in their order.
+    /// The configured ports, in configuration order.
     pub ports: Vec<PortState>,
-    /// What the snapshot says about each port that has an interface.
+    /// The snapshot entry of each port that has an interface.
     pub infos: Vec<PortInfo>,
-    /// Where packets lead.
+    /// Routing tables and rules.
     pub routes: KernelRoutes,
-    /// The node's own addresses, broadcast and anycast ones included.
+    /// The node's own addresses, including broadcast and anycast addresses.
     pub local: BTreeSet<Addr>,
-    /// MACs of the neighbours behind ports.
+    /// MAC addresses of the neighbours on each port.
     pub neighbours: BTreeMap<(PortId, Addr), Mac>,
-    /// Where packets to groups lead; the mirror fills it in, for it has the configured ways.
+    /// Multicast routes. The mirror fills this in, because it has the configured routes.
     pub multicast: MulticastWays,
-    /// Where clients of the tunnel gateway are; the mirror fills it in, for it is told.
+    /// Routes to VPN clients. The mirror fills this in from its inputs.
     pub tunnels: TunnelRoutes,
     /// Ports that the dataplane has found not to forward; the mirror fills this in. They stay up in the snapshot, because a
     /// node that has no standby should still forward what it can.
@@ -65,13 +63,13 @@ pub struct Derived {
     pub unreachable: UnreachableRoutes,
 }
 
-/// Which port an interface of the kernel is.
+/// Returns the port ids by ifindex.
 pub(super) fn by_link(ports: &[PortState]) -> BTreeMap<u32, PortId> {
     ports.iter().filter_map(|port| Some((port.link.as_ref()?.index, port.id))).collect()
 }
 
-/// Derives it. `open` says whether the dataplane has a port's interface open: one that is not
-/// carries no traffic, whatever the kernel says about its link.
+/// Derives the forwarding state. `open` reports whether the dataplane has opened a port on the given ifindex.
+/// A port that is not open counts as down, whatever its link state.
 pub fn derive(kernel: &Kernel, bindings: &[PortBinding], open: &dyn Fn(PortId, u32) -> bool) -> Derived {
     let ports = select_all(kernel, bindings, open);
     let by_link = by_link(&ports);
@@ -104,7 +102,7 @@ pub fn derive(kernel: &Kernel, bindings: &[PortBinding], open: &dyn Fn(PortId, u
     }
 }
 
-/// The snapshot of what was derived.
+/// Builds the snapshot that the engines forward with.
 pub fn snapshot(derived: &Derived, generation: u32) -> Snapshot {
     let mut b = SnapshotBuilder::new(generation);
     for info in &derived.infos {
@@ -150,7 +148,7 @@ fn select_all(
                 Ok(link) => (Some(link.clone()), None),
                 Err(problem) => (None, Some(problem)),
             };
-            // Such a frame is known by its checksum, whatever the kind of the interface.
+            // Such frames are recognised by their checksum, so `auto` does not depend on the interface type.
             let partial_checksums = binding.config.partial_checksums != PartialChecksumsConfig::Off;
             let index = link.as_ref().map(|l| l.index);
             let addresses =
@@ -160,8 +158,8 @@ fn select_all(
         .collect()
 }
 
-/// The one Ethernet interface that a port means, or why there is none. One that is open as this port stays it as long as it
-/// fits, whatever else comes to fit.
+/// Returns the single Ethernet interface that the selector matches, or an error message. An interface that is
+/// already open as this port stays selected while it matches, even if others start to match.
 fn select<'a>(
     kernel: &'a Kernel,
     select: &Select,
@@ -181,7 +179,8 @@ fn select<'a>(
     if let Some(link) = all.iter().find(|link| open(link.index)) {
         return Ok(link);
     }
-    // The loopback interface and tunnels can never be a port. If there is nothing else, the first says why.
+    // Loopback and tunnel interfaces cannot be ports. If nothing else matches, keep the first for the error
+    // message.
     let ethernet: Vec<&KernelLink> = all.iter().copied().filter(|link| link.mac.is_some()).collect();
     let links = if ethernet.is_empty() { all.get(..1).unwrap_or_default() } else { &ethernet };
     match links {
@@ -217,8 +216,8 @@ fn info(kernel: &Kernel, state: &PortState, link: &KernelLink, binding: &PortBin
     }
 }
 
-/// The address that ICMP errors about packets of a port are sent from: one of the port, or, as the kernel chooses, of the first
-/// interface that has one. Global before link-local, primary before secondary.
+/// Selects the source address for ICMP errors on an interface. Like the kernel, falls back to the first other
+/// interface that has an address. Prefers global to link-local addresses, and primary to secondary.
 fn source(kernel: &Kernel, port: u32, v6: bool) -> Option<Addr> {
     let own = |a: &LinkAddress| a.link == port;
     kernel

@@ -1,4 +1,4 @@
-//! The mirror's connections to the kernel, and how long it waits for a burst of events to end.
+//! The mirror's netlink connections and event debouncing.
 
 use super::kernel::KernelRule;
 use super::nexthop::{Changes, NexthopQuery};
@@ -13,16 +13,16 @@ use rtnetlink::{Handle, IpVersion, MulticastGroup};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long a burst of events may go on before the tables are read.
+/// Maximum delay between the first event of a burst and rereading the tables.
 const DEBOUNCE_MAX: Duration = Duration::from_millis(10);
-/// Quiet time after which they are read.
+/// The tables are reread once no event has arrived for this long.
 const DEBOUNCE_QUIET: Duration = Duration::from_millis(2);
-/// Kernel-side buffer for events, in bytes; when it overflows, everything is read again.
+/// Receive buffer of the event socket. An overflow triggers a full reread.
 const EVENT_BUFFER_BYTES: usize = 4 << 20;
 
 const EAFNOSUPPORT: i32 = 97;
 
-/// What waits to be read or published.
+/// Pending rereads and publications.
 #[derive(Default)]
 pub(super) struct Pending {
     pub(super) first: Option<Instant>,
@@ -39,7 +39,8 @@ impl Pending {
         self.tables |= tables;
     }
 
-    /// A neighbour is told at once: packets wait for it. Tables are read when the burst is over.
+    /// Returns when the pending work is due. Neighbour changes are published immediately, because packets are
+    /// waiting for them. Table rereads wait for the burst to end.
     pub(super) fn due(&self) -> Option<Instant> {
         if !self.tables {
             return self.first;
@@ -60,20 +61,20 @@ pub(super) type NetlinkEvents = futures::channel::mpsc::UnboundedReceiver<(
     rtnetlink::sys::SocketAddr,
 )>;
 
-/// What the mirror hears and reads by.
+/// The mirror's netlink connections.
 pub(super) struct Connections {
-    /// Links, addresses, routes, rules and neighbours, as they change.
+    /// Change notifications for links, addresses, routes, rules and neighbours.
     pub(super) events: NetlinkEvents,
-    /// The same for nexthop objects and settings of interfaces.
+    /// Change notifications for nexthop objects and interface settings.
     pub(super) changes: Changes,
     pub(super) reader: Handle,
     pub(super) objects: NexthopQuery,
     _tasks: tokio::task::JoinSet<()>,
 }
 
-/// One connection for events, one to read with: a dump never waits behind events, and no event is taken for an answer. The events wait
-/// in memory while tables are read, which takes milliseconds; before that the kernel's own buffer
-/// bounds them.
+/// Opens separate connections for events and for dumps, so that a dump never waits behind events and no event
+/// is mistaken for a reply. Events queue in memory during the few milliseconds of a dump, and are otherwise
+/// bounded by the socket buffer.
 pub(super) fn connect() -> Result<Connections, MirrorError> {
     const GROUPS: [MulticastGroup; 10] = [
         MulticastGroup::Link,
@@ -97,7 +98,7 @@ pub(super) fn connect() -> Result<Connections, MirrorError> {
     Ok(Connections { events, changes, reader, objects, _tasks: tasks })
 }
 
-/// All rules in their order, those of IPv4 first.
+/// Reads all routing rules in order, IPv4 first.
 pub(super) async fn read_rules(reader: &Handle) -> Result<Vec<KernelRule>, MirrorError> {
     let mut all = Vec::new();
     for version in [IpVersion::V4, IpVersion::V6] {
@@ -105,7 +106,7 @@ pub(super) async fn read_rules(reader: &Handle) -> Result<Vec<KernelRule>, Mirro
         let read: Result<Vec<RuleMessage>, _> = asked.execute().try_collect().await;
         match read {
             Ok(messages) => all.extend(messages.iter().filter_map(rules::rule)),
-            // A kernel without rules for this family has one table.
+            // A kernel without policy routing for this family has a single table.
             Err(rtnetlink::Error::NetlinkError(error)) if error.raw_code() == -EAFNOSUPPORT => {
                 all.push(rules::main_only(&version));
             }

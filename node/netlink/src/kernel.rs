@@ -1,191 +1,180 @@
-//! The kernel's tables as plain values: what the mirror keeps between events.
+//! Plain data types for the kernel's network tables, as cached by the mirror.
 
 use ipnet::{IpNet, Ipv6Net};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use tidegate_dataplane::addr::Mac;
 
-/// Links, addresses, routes and neighbours of one network namespace at one moment.
+/// A snapshot of the links, addresses, routes and neighbours of one network namespace.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Kernel {
-    /// Links by index.
+    /// Links by ifindex.
     pub links: BTreeMap<u32, KernelLink>,
-    /// Addresses of all links.
     pub addresses: Vec<LinkAddress>,
-    /// Routes of the local table, the main one, and all that rules ask.
+    /// Routes from the local and main tables, and from every table that a rule refers to.
     pub routes: Vec<KernelRoute>,
-    /// Nexthop objects by number, as far as routes do not say themselves where they lead.
+    /// Nexthop objects by id. Read only if some route does not list its own next hops.
     pub next_hops: BTreeMap<u32, NextHopObject>,
-    /// Rules in their order, those of IPv4 first.
+    /// Routing rules in order, IPv4 first.
     pub rules: Vec<KernelRule>,
-    /// Multicast routes, as a multicast routing daemon wrote them.
+    /// Multicast routes installed by a multicast routing daemon.
     pub multicast: Vec<KernelMulticast>,
-    /// Neighbours with a usable MAC, by link and address.
+    /// Neighbours with a usable MAC address, by ifindex and IP address.
     pub neighbours: BTreeMap<(u32, IpAddr), Neighbour>,
 }
 
-/// One network interface.
+/// A network interface.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct KernelLink {
-    /// Its index; a re-created interface has another.
+    /// The ifindex, which changes when the interface is recreated.
     pub index: u32,
-    /// Its name.
     pub name: String,
-    /// Its MAC, if it is an Ethernet interface.
+    /// `None` unless this is an Ethernet interface.
     pub mac: Option<Mac>,
-    /// Its MTU in bytes.
     pub mtu: u32,
-    /// Whether it is set up.
+    /// True if the interface is administratively up.
     pub admin_up: bool,
-    /// Whether it is set up and has a carrier.
+    /// True if the interface is administratively up and has carrier.
     pub up: bool,
-    /// Whether it is a VLAN's.
     pub is_vlan: bool,
-    /// It belongs to a VRF.
     pub in_vrf: bool,
 }
 
-/// One address of an interface.
+/// An IP address on an interface.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LinkAddress {
-    /// Index of the link.
+    /// The interface's ifindex.
     pub link: u32,
-    /// Address with its prefix length.
+    /// The address and its prefix length.
     pub net: IpNet,
-    /// Whether it may be used as a source: not tentative, not a failed duplicate.
+    /// True if the address can be a source: it is optimistic, or is neither tentative nor a detected
+    /// duplicate.
     pub usable: bool,
-    /// Whether a newer one is preferred (secondary or deprecated).
+    /// True if the address is secondary or deprecated, so that others are preferred.
     pub secondary: bool,
 }
 
-/// What a route does.
+/// The route's type.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RouteKind {
-    /// Leads to next hops.
+    /// Forwards to next hops.
     Unicast,
-    /// The node's own addresses (or broadcast or anycast): delivered here.
+    /// Delivers locally: a local, broadcast or anycast address.
     Local,
-    /// Dropped in silence.
+    /// Drops silently.
     Blackhole,
-    /// Dropped; host unreachable.
+    /// Drops with ICMP host unreachable.
     Unreachable,
-    /// Dropped; administratively prohibited.
+    /// Drops with ICMP administratively prohibited.
     Prohibit,
-    /// The table says nothing about it; the next rule counts.
+    /// Ends the lookup in this table and continues with the next rule.
     Throw,
-    /// Nothing that the dataplane can follow; why, in words.
+    /// A route that the dataplane does not support, with the reason.
     NotFollowed(&'static str),
 }
 
-/// One route.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct KernelRoute {
-    /// Number of its table.
+    /// The routing table id.
     pub table: u32,
-    /// Destination.
+    /// The destination prefix.
     pub prefix: IpNet,
-    /// Sources that it is for, if not for all.
+    /// The source prefix of a source-specific route.
     pub source: Option<Ipv6Net>,
-    /// Preference among routes of one prefix: the lowest wins.
+    /// Among routes for the same prefix, the lowest metric wins.
     pub metric: u32,
-    /// What it does.
     pub kind: RouteKind,
-    /// Where it leads; empty unless unicast.
+    /// Next hops. Empty unless the route is unicast.
     pub hops: Vec<Hop>,
-    /// The nexthop object that says so instead.
+    /// The id of the route's nexthop object, used if `hops` is empty.
     pub next_hop: Option<u32>,
-    /// Its MTU, if it sets one.
     pub mtu: Option<u32>,
-    /// The kernel made it for an address of an interface.
+    /// True if the kernel created the route for an interface address.
     pub connected: bool,
 }
 
-/// One multicast route.
+/// A multicast route.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct KernelMulticast {
-    /// Source of its packets; `None` for any.
+    /// `None` matches any source.
     pub source: Option<IpAddr>,
-    /// The group.
     pub group: IpAddr,
-    /// Link that they come in by.
+    /// The ifindex of the incoming interface.
     pub input: u32,
-    /// Links that they leave by.
+    /// The ifindexes of the outgoing interfaces.
     pub outputs: Vec<u32>,
 }
 
 /// One next hop of a route.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Hop {
-    /// Link that it leaves by.
+    /// The ifindex of the outgoing interface.
     pub link: u32,
-    /// Gateway, if any.
     pub gateway: Option<IpAddr>,
-    /// Share of the flows, at least 1.
+    /// The ECMP weight, at least 1.
     pub weight: u16,
-    /// The kernel itself does not use it. One whose cable is pulled is dead only where `ignore_routes_with_linkdown` says so.
+    /// True if the kernel does not use this hop. Loss of carrier sets this only with
+    /// `ignore_routes_with_linkdown`.
     pub dead: bool,
-    /// It encapsulates (tunnel, MPLS): nothing that the dataplane could do.
+    /// True if the hop encapsulates (tunnel, MPLS), which the dataplane does not support.
     pub encapsulated: bool,
 }
 
 /// A nexthop object.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum NextHopObject {
-    /// One way.
+    /// A single next hop.
     Way(Hop),
-    /// Several, by number, with the share of each.
+    /// The member ids and their weights.
     Group(Vec<(u32, u16)>),
-    /// Nothing that the dataplane can follow.
+    /// An object that the dataplane does not support.
     NotFollowed,
 }
 
-/// A rule that says which table is asked.
+/// A policy routing rule (`ip rule`).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct KernelRule {
-    /// Its place among the others.
     pub priority: u32,
-    /// Sources that it is for; the family too.
+    /// The source prefix, which also determines the address family.
     pub from: IpNet,
-    /// Destinations that it is for.
+    /// The destination prefix.
     pub to: IpNet,
-    /// The interface that its packets come in by.
+    /// The name of the incoming interface to match.
     pub input: Option<String>,
-    /// It is for all other packets instead.
+    /// True if the match is inverted.
     pub not: bool,
-    /// It is never for packets that are forwarded.
+    /// True if the selector never matches a forwarded packet.
     pub never: bool,
-    /// It sends the packets of a VRF's interfaces to the VRF's table.
+    /// True for the l3mdev rule, which directs packets on a VRF's interfaces to the VRF's table.
     pub vrf: bool,
-    /// What else it looks at, as `ip rule` writes it; the dataplane does not know that of a packet.
+    /// Selectors that the dataplane cannot evaluate, in `ip rule` syntax. Empty if there are none.
     pub unknown: String,
-    /// Ways by prefixes of at most this length do not count (`suppress_prefixlength`).
+    /// Ignores routes with a prefix of at most this length (`suppress_prefixlength`).
     pub longer_than: Option<u8>,
-    /// What it does.
     pub action: RuleAction,
 }
 
-/// What a rule does.
+/// The action of a routing rule.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RuleAction {
-    /// Asks the table of that number.
+    /// Looks up the table with this id.
     Ask(u32),
-    /// Nothing.
+    /// Continues with the next rule.
     Nothing,
-    /// Drops in silence.
+    /// Drops silently.
     Blackhole,
-    /// Drops; net unreachable.
+    /// Drops with ICMP network unreachable.
     Unreachable,
-    /// Drops; administratively prohibited.
+    /// Drops with ICMP administratively prohibited.
     Prohibit,
-    /// Nothing that the dataplane can follow.
+    /// An action that the dataplane does not support.
     NotFollowed,
 }
 
-/// A neighbour whose MAC may be used.
+/// A neighbour entry with a usable MAC address.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Neighbour {
-    /// Its MAC.
     pub mac: Mac,
-    /// The kernel would confirm it before the next use; we ask it to.
+    /// True if the entry is stale. The resolver must ask the kernel to confirm it when it is used.
     pub stale: bool,
 }

@@ -1,14 +1,16 @@
-//! The kernel beside us: its links, addresses, routes and neighbours, mirrored as snapshots.
+//! Mirrors the kernel's links, addresses, routes and neighbours as snapshots for the dataplane.
 //!
-//! The kernel stays the one place where routes and neighbours are configured and resolved; the
-//! engines forward by a copy. [`KernelMirror`] reads the tables, follows every change, and hands out a new
-//! [`tidegate_dataplane::route::Snapshot`] whenever something changes that forwarding depends on;
-//! [`Resolver`] asks the kernel to resolve next hops whose MAC is missing, and keeps used ones fresh.
+//! Routes are configured and neighbours are resolved only in the kernel, and the engines forward using a
+//! mirror of that state. Create a [`KernelMirror`], spawn its `run` task, and subscribe through
+//! [`MirrorHandle::updates`]. The mirror publishes a new [`tidegate_dataplane::route::Snapshot`] after each
+//! change that affects forwarding. Pass the same subscription to a [`Resolver`], which asks the kernel to
+//! resolve missing next hops and to confirm those in use.
 //!
-//! Packets go where the kernel would send them, by all of its rules and tables. What cannot be followed (a VRF, a route
-//! that encapsulates) is refused for its packets, and the mirror names it.
+//! Packets take the route that the kernel would choose, across all rules and tables. Packets that depend on
+//! an unsupported feature, such as a VRF or an encapsulating route, are dropped, and the mirror reports the
+//! cause.
 #![forbid(unsafe_code)]
-// This is the shell that reads the clock.
+// This crate is part of the I/O layer, so it may read the clock.
 #![allow(clippy::disallowed_methods)]
 
 mod derive;

@@ -1,10 +1,9 @@
-//! The mirror task: subscribe, read everything, follow, and read again when in doubt.
+//! The mirror task, which subscribes to netlink events, dumps the kernel's tables and keeps them current.
 //!
-//! Events about links, addresses, routes and rules are taken as hints only: the tables are read again,
-//! a few milliseconds after the first of a burst. The kernel does not announce every change (an IPv4
-//! route that goes with its link is silent) and describes some in part (one way of an IPv6 multipath
-//! route); a read is always right. Neighbours, which change often, are followed event by event. When
-//! the kernel says that events were lost, and once a minute anyway, all is read again.
+//! Link, address, route and rule events only trigger a new dump, a few milliseconds after a burst begins.
+//! Events alone are not reliable: the kernel silently removes IPv4 routes with their link, and reports only
+//! one hop of an IPv6 multipath route. Neighbours change often and are updated incrementally. Everything is
+//! dumped again after lost events, and once a minute.
 
 use super::derive::{Derived, PortBinding, by_link, derive, snapshot};
 use super::follow::{Connections, Pending, connect, read_rules, sleep_until};
@@ -29,47 +28,47 @@ use tidegate_dataplane::route::{PortId, Snapshot};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-/// Reading takes at most one part in so many of the time: big tables are read less often.
+/// After a reread, the mirror pauses for this multiple of the time that it took, so large tables are read
+/// less often.
 const READ_SHARE: u32 = 5;
-/// How often everything is read again although nothing seems lost.
+/// Interval between unconditional full dumps.
 const AUDIT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// One state of the mirror.
+/// The state that the mirror publishes.
 #[derive(Clone, Debug)]
 pub struct Update {
-    /// What forwarding depends on.
     pub derived: Arc<Derived>,
-    /// The snapshot of it.
+    /// The forwarding snapshot built from `derived`.
     pub snapshot: Arc<Snapshot>,
-    /// Neighbours behind ports that the kernel holds as stale: to be confirmed if they are used.
+    /// Stale neighbours on the ports, which must be confirmed if they are used.
     pub stale: Arc<Vec<(PortId, Addr)>>,
 }
 
-/// How the mirror fares.
+/// The mirror's health and counters.
 #[derive(Clone, Debug, Default)]
 pub struct MirrorStatus {
-    /// Whether the tables were read since the mirror last (re)connected.
+    /// True if the tables have been read since the mirror last connected.
     pub in_sync: bool,
-    /// Why it does not follow, when it does not.
+    /// The reason that the mirror is not tracking the kernel.
     pub error: Option<String>,
-    /// Times that everything was read again because events were lost or the connection broke.
+    /// Number of full rereads after lost events or a broken connection.
     pub resyncs: u64,
-    /// Times that the periodic audit found something that no event had told.
+    /// Number of times that the periodic audit found a change for which there was no event.
     pub audit_finds: u64,
 }
 
-/// What the rest of the daemon tells the mirror.
+/// Inputs from the rest of the daemon.
 #[derive(Debug, Default)]
 struct Inputs {
     bindings: Vec<PortBinding>,
     open: BTreeMap<PortId, u32>,
     not_forwarding: BTreeSet<PortId>,
     tunnels: TunnelRoutes,
-    /// Where other nodes answer for virtual addresses. The kernel does not hear of it.
+    /// MAC addresses at which other nodes answer for virtual addresses. The kernel does not learn these.
     holders: BTreeMap<(PortId, Addr), Mac>,
 }
 
-/// The daemon's end of the mirror.
+/// A handle for setting the mirror's inputs and subscribing to its updates.
 #[derive(Clone)]
 pub struct MirrorHandle {
     inputs: Arc<Mutex<Inputs>>,
@@ -89,7 +88,7 @@ impl MirrorHandle {
         }
     }
 
-    /// Says which interface a port has open; `None`: it is closed.
+    /// Records the ifindex on which a port is open, or `None` if it is closed.
     pub fn set_open(&self, port: PortId, link: Option<u32>) {
         let mut inputs = lock(&self.inputs);
         let before = match link {
@@ -102,7 +101,7 @@ impl MirrorHandle {
         }
     }
 
-    /// Says which interfaces ports have open from the same moment on.
+    /// Marks several ports as open in a single update.
     pub fn set_opened(&self, ports: &[(PortId, u32)]) {
         if !ports.is_empty() {
             lock(&self.inputs).open.extend(ports.iter().copied());
@@ -121,7 +120,7 @@ impl MirrorHandle {
         }
     }
 
-    /// Another node answers for a virtual address.
+    /// Records the MAC address at which another node answers for a virtual address.
     pub fn set_holder(&self, port: PortId, address: Addr, mac: Mac) {
         let before = lock(&self.inputs).holders.insert((port, address), mac);
         if before != Some(mac) {
@@ -129,7 +128,7 @@ impl MirrorHandle {
         }
     }
 
-    /// Says where clients of the tunnel gateway are.
+    /// Replaces the routes to VPN clients.
     pub fn set_tunnels(&self, tunnels: TunnelRoutes) {
         let mut inputs = lock(&self.inputs);
         if inputs.tunnels != tunnels {
@@ -139,21 +138,20 @@ impl MirrorHandle {
         }
     }
 
-    /// The newest state, and a way to wait for the next.
+    /// Returns a receiver for the latest state and later updates.
     pub fn updates(&self) -> watch::Receiver<Update> {
         self.updates.clone()
     }
 
-    /// How the mirror fares.
     pub fn status(&self) -> MirrorStatus {
         lock(&self.status).clone()
     }
 }
 
-/// The mirror of the network namespace that its task runs in.
+/// Mirrors the network namespace in which its task runs.
 pub struct KernelMirror {
     kernel: Kernel,
-    /// Configured ways of groups.
+    /// Statically configured multicast routes.
     multicast: Vec<MulticastConfig>,
     generation: u32,
     inputs: Arc<Mutex<Inputs>>,
@@ -163,7 +161,7 @@ pub struct KernelMirror {
 }
 
 impl KernelMirror {
-    /// A mirror for these ports, and its handle.
+    /// Creates a mirror for these ports, and its handle.
     pub fn new(bindings: Vec<PortBinding>) -> (KernelMirror, MirrorHandle) {
         let inputs = Arc::new(Mutex::new(Inputs { bindings, ..Inputs::default() }));
         let status = Arc::new(Mutex::new(MirrorStatus::default()));
@@ -181,13 +179,13 @@ impl KernelMirror {
         (KernelMirror { kernel, multicast, generation: 0, inputs, status, changed, updates: sender }, handle)
     }
 
-    /// The same with these ways of multicast groups, which count before the kernel's.
+    /// Adds static multicast routes, which take precedence over the kernel's.
     pub fn with_multicast(self, multicast: Vec<MulticastConfig>) -> KernelMirror {
         KernelMirror { multicast, ..self }
     }
 
-    /// Follows the kernel until the task is dropped; connects again when the connection breaks. While
-    /// it is broken the last snapshot stays in force, and the status says so.
+    /// Tracks the kernel until the task is dropped, reconnecting with backoff on errors. While disconnected,
+    /// the last snapshot stays in use and the status reports the error.
     pub async fn run(mut self) {
         let mut pause = Duration::from_millis(50);
         loop {
@@ -280,7 +278,7 @@ impl KernelMirror {
         }
     }
 
-    /// Links, addresses, routes and rules.
+    /// Dumps all tables except the neighbours.
     async fn read_tables(&mut self, from: &Connections) -> Result<(), MirrorError> {
         let reader = &from.reader;
         let mut links = reader.link().get().execute();
@@ -328,8 +326,8 @@ impl KernelMirror {
         Ok(())
     }
 
-    /// Hands out what changed. A change that forwarding does not depend on (a neighbour that was
-    /// reachable and is stale) keeps snapshot and generation.
+    /// Publishes the current state. A change that does not affect forwarding, such as a neighbour becoming
+    /// stale, keeps the snapshot and its generation.
     fn publish(&mut self) {
         let mut derived = {
             let inputs = lock(&self.inputs);

@@ -1,4 +1,5 @@
-//! Ways of multicast groups (J13): what the configuration says, then what a multicast routing daemon wrote into the kernel.
+//! Multicast routes (J13), from the configuration and from a multicast routing daemon's entries in the
+//! kernel.
 
 use super::derive::by_link;
 use super::kernel::KernelMulticast;
@@ -16,8 +17,8 @@ use tidegate_dataplane::addr::Addr;
 use tidegate_dataplane::packet::is_routed_group;
 use tidegate_dataplane::route::{MulticastWay, MulticastWays, PortSet};
 
-/// RTNL_FAMILY_IPMR, RTNL_FAMILY_IP6MR: the kernel's multicast routes, each with the file by which a kernel shows that it has
-/// any. One that has none would answer with all its unicast routes.
+/// RTNL_FAMILY_IPMR and RTNL_FAMILY_IP6MR, each with the file that exists if the kernel supports the family.
+/// Without that support, a dump would return all unicast routes.
 const FAMILIES: [(u8, &str); 2] = [(128, "/proc/net/ip_mr_cache"), (129, "/proc/net/ip6_mr_cache")];
 
 /// Reads the kernel's multicast routes.
@@ -34,7 +35,8 @@ pub(super) async fn routes(reader: &Handle) -> Result<Vec<KernelMulticast>, rtne
     Ok(all)
 }
 
-/// A multicast route that leads somewhere. One that the kernel still waits for a daemon to complete does not.
+/// Parses a multicast route. Returns `None` for other messages and for entries that a daemon has not resolved
+/// yet.
 fn route(message: &RouteMessage) -> Option<KernelMulticast> {
     let v4 = match u8::from(message.header.address_family) {
         128 => true,
@@ -58,7 +60,7 @@ fn route(message: &RouteMessage) -> Option<KernelMulticast> {
     Some(KernelMulticast { source, group, input: input?, outputs })
 }
 
-/// An address of these families, which the parser leaves as bytes.
+/// Converts an address of the multicast routing families, which the parser leaves as raw bytes.
 fn ip(address: &RouteAddress, v4: bool) -> Option<IpAddr> {
     match address {
         RouteAddress::Other(bytes) if v4 => <[u8; 4]>::try_from(bytes.as_slice()).ok().map(IpAddr::from),
@@ -67,7 +69,8 @@ fn ip(address: &RouteAddress, v4: bool) -> Option<IpAddr> {
     }
 }
 
-/// All ways: configured ones count before the kernel's, and one for a source before one for any.
+/// Merges the multicast routes. Configured routes precede the kernel's, and within each part source-specific
+/// routes come first.
 pub(super) fn ways(
     configured: &[MulticastConfig],
     kernel: &[KernelMulticast],
@@ -77,7 +80,7 @@ pub(super) fn ways(
     let from_kernel = kernel.iter().filter_map(|route| {
         let input = *by_link.get(&route.input)?;
         let outputs: PortSet = route.outputs.iter().filter_map(|link| by_link.get(link)).copied().collect();
-        // A route that leads to no port is the kernel's own business, such as a tunnel to a rendezvous point.
+        // Leave routes without an outgoing port to the kernel, such as a tunnel to a rendezvous point.
         (!outputs.is_empty()).then_some((route.source, route.group, MulticastWay { input, outputs }))
     });
     let configured: Vec<_> = configured.iter().map(|entry| (entry.source, entry.group, entry.way)).collect();
@@ -100,7 +103,7 @@ mod tests {
     use rtnetlink::packet_route::RouteNetlinkMessage;
     use tidegate_dataplane::route::PortId;
 
-    /// RTM_NEWROUTE of a multicast route, as `ipmr_fill_mroute` of the kernel writes it.
+    /// Builds RTM_NEWROUTE for a multicast route, as the kernel's `ipmr_fill_mroute` does.
     fn message(family: u8, source: &[u8], group: &[u8], flags: u32, links: [u32; 3]) -> Vec<u8> {
         let bits = (source.len() * 8) as u8;
         // Table default, protocol mrouted, scope universe, type multicast.
@@ -129,7 +132,7 @@ mod tests {
 
     #[test]
     fn the_kernels_routes_are_read_from_its_messages() {
-        // Red when a family's addresses stay bytes, or a route that no daemon has completed counts.
+        // Fails if either family's addresses are left unparsed, or if an unresolved route is used.
         let v4 = read(&message(128, &[10, 0, 0, 9], &[239, 1, 1, 1], 0, [1, 2, 3])).unwrap();
         let group = "239.1.1.1".parse().unwrap();
         assert_eq!((v4.source, v4.group), ("10.0.0.9".parse().ok(), group));
@@ -144,7 +147,8 @@ mod tests {
 
     #[test]
     fn configured_ways_count_before_the_kernels_and_lead_to_ports_only() {
-        // Red when the kernel's come first, an entry for any source hides one for a source, or a foreign link is a port.
+        // Fails if kernel routes take precedence, a wildcard entry shadows a source-specific one, or an
+        // unrelated interface counts as a port.
         let port = |n: u8| PortState {
             id: PortId(n),
             link: Some(KernelLink {

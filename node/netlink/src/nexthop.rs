@@ -1,9 +1,9 @@
-//! Nexthop objects (`ip nexthop`): ways that routes refer to by number.
+//! Reads nexthop objects (`ip nexthop`), which routes refer to by id.
 //!
-//! The kernel writes the ways of such a route into its answer too, unless `net.ipv4.nexthop_compat_mode` is 0. Then only
-//! the number is there, and a changed object is announced by itself. `rtnetlink` knows no messages about these objects, so
-//! they have connections of their own. One asks; the other hears of changes, also of interface settings (`netconf`), which
-//! decide whether a way counts whose cable is pulled.
+//! A route dump normally includes the next hops of such routes. With `net.ipv4.nexthop_compat_mode` set to 0,
+//! it has only the id, and changes to the object are announced separately. `rtnetlink` does not support these
+//! messages, so this module opens two connections of its own. One is for dumps. The other receives changes to
+//! objects and to interface settings (`netconf`), which decide whether a hop without carrier is used.
 
 use super::kernel::{Hop, NextHopObject};
 use futures::StreamExt;
@@ -27,14 +27,14 @@ const HEADER_BYTES: usize = 8;
 /// NLA_F_NESTED and NLA_F_NET_BYTEORDER.
 const KIND_FLAGS: u16 = 0xc000;
 
-/// A message of this connection.
+/// A message on the nexthop connections.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum NexthopMessage {
-    /// Asks for all objects.
+    /// A request to dump all objects.
     Get,
-    /// An object and its number.
+    /// An object and its id.
     New(u32, NextHopObject),
-    /// Anything else: something has changed.
+    /// Any other message, which only signals a change.
     Other,
 }
 
@@ -63,7 +63,7 @@ impl NetlinkDeserializable for NexthopMessage {
     }
 }
 
-/// An object as `nh_fill_node` of the kernel writes it.
+/// Parses an object in the format of the kernel's `nh_fill_node`.
 fn object(payload: &[u8]) -> Option<(u32, NextHopObject)> {
     let (mut id, mut group, mut followed) = (None, None, true);
     let mut hop = Hop { link: 0, gateway: None, weight: 1, dead: false, encapsulated: false };
@@ -76,7 +76,7 @@ fn object(payload: &[u8]) -> Option<(u32, NextHopObject)> {
             5 => hop.link = number(value)?,
             6 => hop.gateway = address(value),
             7 | 8 => hop.encapsulated = true,
-            // Blackhole, and objects of a bridge's forwarding table.
+            // NHA_BLACKHOLE, and NHA_FDB for objects in a bridge's forwarding database.
             4 | 11 => followed = false,
             _ => {}
         }
@@ -89,7 +89,7 @@ fn object(payload: &[u8]) -> Option<(u32, NextHopObject)> {
     Some((id?, object))
 }
 
-/// `struct nexthop_grp`: number, weight less one, and since Linux 6.12 the weight's high byte.
+/// Parses `struct nexthop_grp`: the id, the weight minus one and, since Linux 6.12, the weight's high byte.
 fn member(bytes: &[u8]) -> (u32, u16) {
     let id = number(&bytes[..4]).unwrap_or(0);
     (id, u16::from_le_bytes([bytes[4], bytes[5]]).saturating_add(1))
@@ -104,14 +104,14 @@ fn address(value: &[u8]) -> Option<IpAddr> {
     v4.or_else(|_| <[u8; 16]>::try_from(value).map(IpAddr::from)).ok()
 }
 
-/// What the kernel tells unasked.
+/// Change notifications from the kernel.
 pub(super) type Changes = UnboundedReceiver<(NetlinkMessage<NexthopMessage>, SocketAddr)>;
 
-/// Asks for the objects.
+/// A connection for dumping nexthop objects.
 pub(super) struct NexthopQuery(ConnectionHandle<NexthopMessage>);
 
 impl NexthopQuery {
-    /// Itself and what changes; both live as long as these tasks.
+    /// Opens the dump and notification connections, which live as long as `tasks`.
     pub(super) fn connect(tasks: &mut JoinSet<()>) -> Result<(NexthopQuery, Changes), MirrorError> {
         const GROUPS: [MulticastGroup; 3] =
             [MulticastGroup::Nexthop, MulticastGroup::Ipv4Netconf, MulticastGroup::Ipv6Netconf];
@@ -124,7 +124,7 @@ impl NexthopQuery {
         Ok((NexthopQuery(handle), changes))
     }
 
-    /// All objects by number. A kernel without them (before Linux 5.3) has none.
+    /// Returns all objects by id. The result is empty before Linux 5.3, which introduced them.
     pub(super) async fn read(&self) -> Result<BTreeMap<u32, NextHopObject>, MirrorError> {
         let mut request =
             NetlinkMessage::new(NetlinkHeader::default(), NetlinkPayload::InnerMessage(NexthopMessage::Get));
@@ -144,7 +144,7 @@ impl NexthopQuery {
 pub(super) mod tests {
     use super::*;
 
-    /// An attribute as it is on the socket.
+    /// Encodes a netlink attribute.
     pub(crate) fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
         let mut bytes = [(4 + value.len() as u16).to_ne_bytes(), kind.to_ne_bytes()].concat();
         bytes.extend(value);
@@ -158,7 +158,8 @@ pub(super) mod tests {
 
     #[test]
     fn objects_are_read_from_the_kernels_messages() {
-        // Red when a gateway's family is taken from the message's, a weight is one too low, or a blackhole is a way.
+        // Fails if the gateway's family is taken from the header, a weight is off by one, or a blackhole is
+        // parsed as a next hop.
         let id = attribute(1, &7u32.to_ne_bytes());
         let oif = attribute(5, &3u32.to_ne_bytes());
         let way = |gateway: &str| Hop {
@@ -181,7 +182,7 @@ pub(super) mod tests {
     }
 }
 
-/// Why the mirror lost the kernel.
+/// An error that interrupts the mirror.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum MirrorError {
     #[error("cannot open a netlink socket: {0}")]

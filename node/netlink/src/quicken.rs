@@ -1,28 +1,28 @@
-//! How soon the kernel notices, on a port, that a neighbour has silently changed its MAC.
+//! Tunes neighbour timers so that the kernel quickly detects a neighbour's unannounced change of MAC address.
 //!
-//! A router of the kernel's own confirms a neighbour by its upper layers; ours never will, because the
-//! kernel does not see what is forwarded. With its defaults a silent change would black-hole a
-//! neighbour for up to 54 s (45 s reachable, 5 s delay, three probes). On ports the first two are
-//! shortened; a value that somebody has set lower stays. And only the first probe goes to the old MAC: the
-//! others ask everybody.
+//! The kernel does not see forwarded traffic, so it gets no upper-layer reachability confirmation. With the
+//! defaults, an unannounced change would black-hole a neighbour for up to 54 s (45 s reachable, 5 s delay,
+//! three probes). This module shortens the first two timers, but keeps values that are already lower. Only
+//! the first probe is unicast to the old MAC address, and the rest are broadcast or multicast.
 
 use std::path::Path;
 
-/// Mean time that a confirmed neighbour counts as reachable (the kernel draws 0.5 to 1.5 times this).
+/// Base reachable time. The kernel randomises it between 0.5 and 1.5 times this value.
 const REACHABLE_MS: u64 = 10_000;
-/// Seconds between the first use of a stale neighbour and its first probe.
+/// Delay between the first use of a stale neighbour and the first probe.
 const DELAY_S: u64 = 1;
-/// Probes that go to the MAC that is known, and those that everybody gets after them; by default 3 and 0.
+/// Number of unicast probes, and of the multicast probes that follow. The kernel's defaults are 3 and 0.
 const PROBES: [u64; 2] = [1, 2];
 
-/// Shortens the neighbour timers of an interface; `root` is `/proc/sys/net`. What cannot be set stays
-/// as it is: only the time to notice suffers.
+/// Shortens an interface's neighbour timers. `root` is `/proc/sys/net`. Failures are ignored, because they
+/// only slow detection.
 pub fn quicken(root: &Path, interface: &str) {
     for family in ["ipv4", "ipv6"] {
         let dir = root.join(family).join("neigh").join(interface);
         lower(&dir.join("base_reachable_time_ms"), REACHABLE_MS);
         lower(&dir.join("delay_first_probe_time"), DELAY_S);
-        // In this order: a neighbour is never without probes.
+        // Enable multicast probes before reducing unicast probes, so that a neighbour is never left without
+        // probes.
         change(&dir.join("mcast_resolicit"), PROBES[1], |now| now == 0);
         lower(&dir.join("ucast_solicit"), PROBES[0]);
     }
@@ -48,8 +48,8 @@ mod tests {
 
     #[test]
     fn what_an_operator_has_set_lower_stays() {
-        // Write without looking and an operator's 5 s would become 10 s. Without a probe for everybody, a neighbour with a new
-        // MAC is lost until the old one has failed.
+        // Fails if an operator's lower value is raised, such as 5 s to 10 s. Also checks the multicast
+        // probes, without which a neighbour with a new MAC address is unreachable until the old entry fails.
         let root = std::env::temp_dir().join(format!("tidegate-neigh-{}", std::process::id()));
         let dir = root.join("ipv4/neigh/eth0.7");
         std::fs::create_dir_all(&dir).unwrap();

@@ -1,4 +1,4 @@
-//! Netlink messages as plain values. What a message lacks or what is of no use here is `None`.
+//! Parses netlink messages into plain values. Incomplete or irrelevant messages yield `None`.
 
 use super::kernel::{
     Hop, KernelLink, KernelRoute, KernelRule, LinkAddress, Neighbour, RouteKind, RuleAction,
@@ -22,7 +22,6 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use tidegate_dataplane::addr::Mac;
 
-/// A link.
 pub(super) fn link(message: &LinkMessage) -> KernelLink {
     let mut link = KernelLink {
         index: message.header.index,
@@ -51,7 +50,6 @@ pub(super) fn link(message: &LinkMessage) -> KernelLink {
     link
 }
 
-/// An address of a link.
 pub(super) fn address(message: &AddressMessage) -> Option<LinkAddress> {
     let mut local = None;
     let mut peer = None;
@@ -64,7 +62,7 @@ pub(super) fn address(message: &AddressMessage) -> Option<LinkAddress> {
             _ => {}
         }
     }
-    // On a point-to-point link `Address` is the other end.
+    // On a point-to-point link, `Address` is the peer's address.
     let ip = local.or(peer)?;
     Some(LinkAddress {
         link: message.header.index,
@@ -75,7 +73,7 @@ pub(super) fn address(message: &AddressMessage) -> Option<LinkAddress> {
     })
 }
 
-/// The number of a route's table.
+/// Returns the route's table id.
 pub(super) fn table(message: &RouteMessage) -> u32 {
     let long = message.attributes.iter().find_map(|a| match a {
         RouteAttribute::Table(t) => Some(*t),
@@ -84,7 +82,7 @@ pub(super) fn table(message: &RouteMessage) -> u32 {
     long.unwrap_or(u32::from(message.header.table))
 }
 
-/// A route of one of these tables.
+/// Parses a route, or returns `None` if it is not in one of `tables`.
 pub(super) fn route(message: &RouteMessage, tables: &BTreeSet<u32>) -> Option<KernelRoute> {
     let (header, table) = (&message.header, table(message));
     if header.flags.contains(RouteFlags::Cloned) || !tables.contains(&table) {
@@ -142,7 +140,7 @@ fn number(attribute: &impl Nla) -> Option<u32> {
     Some(u32::from_ne_bytes(bytes))
 }
 
-/// What a route does; `None`: nothing to packets that are forwarded.
+/// Returns the route's type, or `None` if it does not affect unicast forwarding.
 fn kind(header: &RouteHeader) -> Option<RouteKind> {
     if header.tos != 0 {
         return Some(RouteKind::NotFollowed("the route matches on TOS"));
@@ -159,7 +157,7 @@ fn kind(header: &RouteHeader) -> Option<RouteKind> {
     })
 }
 
-/// The tables that these rules ask, and those that the mirror always reads.
+/// Returns the ids of the tables that the rules refer to, plus those that the mirror always reads.
 pub(super) fn tables(rules: &[KernelRule]) -> BTreeSet<u32> {
     let asked = rules.iter().filter_map(|rule| match rule.action {
         RuleAction::Ask(table) => Some(table),
@@ -168,7 +166,7 @@ pub(super) fn tables(rules: &[KernelRule]) -> BTreeSet<u32> {
     asked.chain([MAIN, LOCAL, UNREACHABLE]).collect()
 }
 
-/// The default prefix of the family: what a route without a destination attribute means.
+/// Returns the family's default prefix, which a route without a destination attribute implies.
 fn unspecified(header: &RouteHeader) -> Option<IpNet> {
     let ip: IpAddr = match header.address_family {
         AddressFamily::Inet => Ipv4Addr::UNSPECIFIED.into(),
@@ -189,7 +187,7 @@ fn hop(message: &RouteNextHop) -> Hop {
         link: message.interface_index,
         gateway,
         weight: u16::from(message.hops) + 1,
-        // The kernel says "dead" of a pulled cable only where its settings make it so.
+        // The kernel marks a hop without carrier as dead only with `ignore_routes_with_linkdown`.
         dead: message.flags.contains(RouteNextHopFlags::Dead),
         encapsulated: message.attributes.iter().any(|a| matches!(a, RouteAttribute::EncapType(_))),
     }
@@ -203,7 +201,8 @@ pub(super) fn ip(address: &RouteAddress) -> Option<IpAddr> {
     }
 }
 
-/// A neighbour: its key, and its MAC if that may be used. `None` for what is no IP neighbour.
+/// Parses a neighbour into its key and, if its MAC address is usable, its entry. Returns `None` for anything
+/// but a unicast IP neighbour.
 pub(super) fn neighbour(message: &NeighbourMessage) -> Option<((u32, IpAddr), Option<Neighbour>)> {
     if message.header.flags.contains(NeighbourFlags::Proxy) {
         return None;

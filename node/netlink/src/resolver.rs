@@ -1,11 +1,13 @@
-//! Asks the kernel to resolve and confirm neighbours, so that ARP and ND stay its business.
+//! Asks the kernel to resolve and confirm neighbours, so that ARP and neighbour discovery stay in the kernel.
 //!
-//! The kernel does not see what the dataplane forwards: without us it would neither look for a
-//! missing neighbour nor notice that a used one has changed its MAC. An `NTF_USE` request stands for
-//! "a packet is about to go there": a missing neighbour is resolved. A stale one is probed as soon as packets go to it: a node
-//! that has just taken addresses over may remember a MAC of long ago. Stale ones that no packet goes to
-//! are left alone, so that the kernel can forget them. One that a redundancy group depends on is probed however
-//! lately it answered. What another node knows of neighbours is entered, unless this node's kernel knows better.
+//! The kernel does not see forwarded packets, so on its own it would neither resolve a missing next hop nor
+//! notice a changed MAC address. The resolver handles these cases:
+//!
+//! - A missing neighbour is resolved with `NTF_USE`, which signals that a packet is about to be sent.
+//! - A stale neighbour is probed as soon as packets go to it, because a node that has just taken over may
+//!   have a very old entry. Unused stale entries are left to expire.
+//! - A neighbour that a redundancy group depends on is probed even if it answered recently.
+//! - A neighbour learned from another node is installed, unless the local kernel has better information.
 
 use super::mirror::Update;
 use dashmap::DashMap;
@@ -26,42 +28,39 @@ use tidegate_dataplane::route::PortId;
 use tokio::sync::{mpsc, watch};
 use tokio::time::MissedTickBehavior;
 
-/// A neighbour is asked for at most once in this time.
+/// Minimum interval between resolution requests for one neighbour.
 const REPEAT: Duration = Duration::from_millis(250);
-/// Neighbours whose last request is remembered; beyond it requests are left out until some are old.
+/// Maximum number of recent requests tracked. Requests for other neighbours are dropped until entries expire.
 const REMEMBERED_MAX: usize = 8_192;
-/// Requests that wait for the kernel; beyond it they are left out, and the next packet asks again.
+/// Capacity of the request queue. Excess requests are dropped, and the next packet triggers a new one.
 const QUEUE: usize = 1_024;
-/// Stale neighbours that are confirmed in one second, and after a quiet one also at once.
+/// Rate and burst size for confirming stale neighbours.
 const CONFIRM_PER_S: usize = 256;
-/// How often neighbours in use are looked for, in one second.
+/// Scans per second for stale neighbours that are in use.
 const LOOKS_PER_S: usize = 10;
 
-/// Counters of the resolver.
 #[derive(Debug, Default)]
 pub struct ResolverStats {
     /// Requests sent to the kernel for missing neighbours.
     pub requested: AtomicU64,
     /// Requests sent to confirm stale neighbours.
     pub confirmed: AtomicU64,
-    /// Requests left out: asked a moment ago, or too many at once.
+    /// Requests dropped as duplicates or because of a limit.
     pub left_out: AtomicU64,
     /// Requests that the kernel refused.
     pub refused: AtomicU64,
 }
 
-/// What the kernel is to do about a neighbour.
+/// The operation requested for a neighbour.
 #[derive(Clone, Copy)]
 enum Wish {
-    /// Resolve it.
     Resolve,
-    /// Probe it even if it has just answered.
+    /// Probes the neighbour even if it has just answered.
     Probe,
-    /// Take it to be there.
+    /// Installs the neighbour with this MAC address.
     Enter(Mac),
 }
 
-/// A neighbour, and what is wanted.
 #[derive(Clone, Copy)]
 struct NeighbourRequest {
     link: u32,
@@ -69,7 +68,7 @@ struct NeighbourRequest {
     wish: Wish,
 }
 
-/// The side that workers' events reach; cheap to clone, never blocks.
+/// A handle for queueing neighbour requests. It is cheap to clone and never blocks.
 #[derive(Clone)]
 pub struct Resolver {
     asked: Arc<DashMap<(PortId, Addr), Instant>>,
@@ -79,7 +78,7 @@ pub struct Resolver {
 }
 
 impl Resolver {
-    /// A resolver; its task, which needs a tokio runtime, comes beside it.
+    /// Returns the resolver and its task, which the caller must run on a tokio runtime.
     pub fn new(updates: watch::Receiver<Update>) -> (Resolver, impl Future<Output = ()>) {
         let (sender, receiver) = mpsc::channel(QUEUE);
         let stats = Arc::new(ResolverStats::default());
@@ -89,7 +88,8 @@ impl Resolver {
         (resolver, task)
     }
 
-    /// A next hop's MAC is missing.
+    /// Requests resolution of a next hop whose MAC address is unknown. Requests are rate-limited per
+    /// neighbour.
     pub fn missing(&self, port: PortId, next_hop: Addr) {
         let now = Instant::now();
         let fresh = match self.asked.get(&(port, next_hop)) {
@@ -105,15 +105,15 @@ impl Resolver {
         }
     }
 
-    /// Whether a neighbour is there must be known: it is probed now, and is none any more if it does not answer.
+    /// Probes a neighbour now. If it does not answer, its entry becomes unusable.
     pub fn confirm(&self, port: PortId, address: Addr) {
         if !self.request(port, address, Wish::Probe) {
             self.stats.left_out.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    /// Another node has that MAC for a neighbour. It counts here unless the kernel has confirmed its own, has just asked in
-    /// vain, or was told by an operator.
+    /// Installs a MAC address learned from another node, unless the local entry is reachable, incomplete,
+    /// failed or permanent.
     pub fn enter(&self, port: PortId, address: Addr, mac: Mac) {
         if !self.request(port, address, Wish::Enter(mac)) {
             self.stats.left_out.fetch_add(1, Ordering::Relaxed);
@@ -125,7 +125,6 @@ impl Resolver {
         request.is_some_and(|request| self.queue.try_send(request).is_ok())
     }
 
-    /// Counters.
     pub fn stats(&self) -> &ResolverStats {
         &self.stats
     }
@@ -174,7 +173,8 @@ async fn run(
     }
 }
 
-/// Stale neighbours that packets go to. Each look begins elsewhere, so that with more than there is room for each has its chance.
+/// Returns probe requests for up to `room` stale neighbours that are in use. `turn` rotates the starting
+/// point, so that no neighbour starves.
 fn used_and_stale(update: &Update, turn: usize, room: usize) -> Vec<NeighbourRequest> {
     let stale = &update.stale;
     let in_turn = stale.iter().cycle().skip(turn % stale.len().max(1)).take(stale.len());
@@ -185,7 +185,7 @@ fn used_and_stale(update: &Update, turn: usize, room: usize) -> Vec<NeighbourReq
         .collect()
 }
 
-/// The request for a neighbour behind a port, if that has an interface.
+/// Builds the request for a neighbour, or returns `None` if the port has no interface.
 fn request_for(update: &Update, port: PortId, address: Addr, wish: Wish) -> Option<NeighbourRequest> {
     let port = update.derived.tunnels.device_port(port);
     let link = update.derived.ports.get(usize::from(port.0))?.link.as_ref()?.index;
@@ -212,8 +212,8 @@ enum AskError {
     Broken,
 }
 
-/// Has the kernel do it, unless an operator has entered the neighbour for good: `NTF_USE` would make it an ordinary one (since
-/// Linux 5.16), and the mirror, which may be a moment behind, knows of it soon.
+/// Sends the request to the kernel, unless the entry is permanent. Since Linux 5.16, `NTF_USE` would turn a
+/// permanent entry into a dynamic one. The mirror may lag slightly, but soon learns of such an entry.
 async fn ask(handle: &mut Handle, link: u32, address: IpAddr, wish: Wish) -> Result<(), AskError> {
     use NeighbourState::{Delay, Noarp, Permanent, Probe, Reachable, Stale};
     let mut message = NeighbourMessage::default();
@@ -228,7 +228,7 @@ async fn ask(handle: &mut Handle, link: u32, address: IpAddr, wish: Wish) -> Res
     let get = RouteNetlinkMessage::GetNeighbour(message.clone());
     let known = match request(handle, get, NLM_F_REQUEST).await {
         Ok(known) => known,
-        // There is none.
+        // The entry does not exist.
         Err(AskError::Refused(_)) => None,
         Err(broken) => return Err(broken),
     };
@@ -239,12 +239,12 @@ async fn ask(handle: &mut Handle, link: u32, address: IpAddr, wish: Wish) -> Res
     match (wish, state) {
         (_, Some(Permanent | Noarp)) => return Ok(()),
         (Wish::Enter(mac), None | Some(Stale | Delay | Probe)) => {
-            // One that was known at another MAC is asked which of them is right.
+            // If an entry exists, possibly with another MAC address, probe to find out which is correct.
             message.header.state = if state.is_some() { Probe } else { Stale };
             message.attributes.push(NeighbourAttribute::LinkLocalAddress(mac.0.to_vec()));
         }
         (Wish::Enter(_), _) => return Ok(()),
-        // The MAC stays in use meanwhile.
+        // The MAC address stays in use during the probe.
         (Wish::Probe, Some(Reachable | Stale)) => message.header.state = Probe,
         _ => message.header.flags = NeighbourFlags::Use,
     }
@@ -252,7 +252,7 @@ async fn ask(handle: &mut Handle, link: u32, address: IpAddr, wish: Wish) -> Res
     request(handle, wish, NLM_F_REQUEST | NLM_F_CREATE | NLM_F_REPLACE | NLM_F_ACK).await.map(drop)
 }
 
-/// Sends a request, and waits for what the kernel says.
+/// Sends a request and returns the kernel's reply, or `None` for a plain acknowledgement.
 async fn request(
     handle: &mut Handle,
     message: RouteNetlinkMessage,

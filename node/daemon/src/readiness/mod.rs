@@ -1,14 +1,14 @@
-//! What this node would lack if it had to do the work of another one now.
+//! Determines whether this node is ready to take over another node's traffic.
 //!
-//! Members tell each other what they have, each second, by one question. Each compares, and says of itself what it lacks
-//! ([`Lack`](tidegate_api::Lack)): `status`, `/readyz`, `cluster impact`, planned moves and drills go by these facts, and
-//! heartbeats carry them as a number.
+//! Members query each other's interfaces and routes about once a second. Each node compares itself with the
+//! others and reports its own readiness issues ([`Lack`](tidegate_api::Lack)). `status`, `/readyz`, `cluster
+//! impact`, switchovers and drills use these issues, and heartbeats carry them as a number.
 //!
-//! | file | holds |
+//! | File | Responsibility |
 //! |---|---|
-//! | `compare` | this node beside others |
-//! | `fitness` | whether routers should send traffic here |
-//! | `quiet` | ports behind a switch that passes nothing yet |
+//! | `compare` | Compares this node with its peers |
+//! | `fitness` | Decides whether routers should send traffic to this node |
+//! | `quiet` | Detects interfaces behind a switch that is not forwarding yet |
 
 mod compare;
 mod fitness;
@@ -36,15 +36,16 @@ use tidegate_sync_net::cluster::MembershipState;
 use tidegate_workers::dataplane::DataplaneNumbers;
 use tokio::time::sleep;
 
-/// How often others are asked, and how long they may take to answer.
+/// Polling interval and timeout for querying the other members.
 const LOOK: Duration = Duration::from_secs(1);
-/// How many a node asks in a second: in a large cluster each is asked less often.
+/// Target number of queries per second. In a larger cluster, each member is queried less often.
 const ASKED_MAX: usize = 8;
-/// Slots of each worker's table that are looked through at a time, so that no packet waits long; and how often in a second.
+/// Slots that a worker scans per call, to bound packet latency. `SLICES` is the number of calls per worker
+/// and check.
 const SLOTS: u32 = 1_024;
 const SLICES: usize = 4;
 
-/// Keeps true to the facts what this node lacks. Never ends.
+/// Keeps this node's readiness issues up to date. Never returns.
 pub(crate) async fn follow(node: Arc<Node>) {
     let mut memberships = node.core.membership.watch();
     loop {
@@ -61,7 +62,7 @@ pub(crate) async fn follow(node: Arc<Node>) {
     }
 }
 
-/// What the node remembers from one look to the next.
+/// State that is kept between readiness checks.
 #[derive(Default)]
 struct Looked {
     others: BTreeMap<u16, NodeReadiness>,
@@ -71,7 +72,8 @@ struct Looked {
 }
 
 impl Looked {
-    /// Returns when the next look is due.
+    /// Queries the other members and publishes this node's readiness issues. Returns the delay until the next
+    /// check.
     async fn look(&mut self, node: &Arc<Node>) -> Duration {
         let others = node.others();
         self.others.retain(|id, _| others.iter().any(|other| other.id == *id));
@@ -84,7 +86,7 @@ impl Looked {
                     told_revision = told_revision.max(told.policy_revision);
                     self.others.insert(other.id, told);
                 }
-                // A member of an older release: what it has is not known, which is no reason to complain.
+                // An older release does not have this endpoint. Its state is unknown, which is not an issue.
                 Err(NoMemberAnswer::NotFound) => {}
                 Err(NoMemberAnswer::Silent(_)) => has_all = false,
             }
@@ -105,7 +107,8 @@ impl Looked {
         if has_all { LOOK * others.len().div_ceil(ASKED_MAX).max(1) as u32 } else { LOOK / 2 }
     }
 
-    /// Ports of a standby that have heard nothing since they have their carrier.
+    /// Returns an issue for each interface that has received nothing since its carrier came up. Applies only
+    /// to a standby.
     async fn unheard_ports(&mut self, node: &Node, own: &NodeReadiness) -> Vec<Lack> {
         let numbers = node.core.workers.numbers().await;
         let counted = node.core.ports.numbers(&numbers.workers);
@@ -128,13 +131,13 @@ async fn ask(node: &Arc<Node>, other: &OtherMember) -> Result<NodeReadiness, NoM
     other.ask(&node.core, question::Readiness, &Nothing {}, LOOK).await
 }
 
-/// What is accepted at one node is accepted.
+/// Returns the names of the accepted issues. An issue accepted on any node is accepted on all.
 fn accepted_names(node: &Node, others: &BTreeMap<u16, NodeReadiness>) -> Vec<String> {
     let theirs = others.values().flat_map(|other| other.accepted.iter().cloned());
     node.accepted.names().into_iter().chain(theirs).collect()
 }
 
-/// What this node has, and what it lacks.
+/// Returns this node's interfaces, routes and readiness issues, as reported to other members.
 pub(crate) fn own(node: &Node) -> NodeReadiness {
     let ports = node.port_list(&DataplaneNumbers::default()).ports.into_iter();
     let update = node.core.mirror.updates().borrow().clone();
@@ -161,7 +164,7 @@ pub(crate) fn own(node: &Node) -> NodeReadiness {
     }
 }
 
-/// What this node lacks whatever the group, now.
+/// Returns this node's current readiness issues that are not specific to a redundancy group.
 pub(crate) fn lacks(node: &Node) -> Vec<Lack> {
     let mut lacks = node.redundancy.compared().lacks.clone();
     for lack in at_once(node) {
@@ -172,7 +175,7 @@ pub(crate) fn lacks(node: &Node) -> Vec<Lack> {
     lacks
 }
 
-/// What needs no other node's word.
+/// Returns the readiness issues that need no comparison with another node.
 fn at_once(node: &Node) -> Vec<Lack> {
     let mut lacks = Vec::new();
     let Some(cluster) = node.core.membership.cluster() else { return lacks };
@@ -194,7 +197,8 @@ fn at_once(node: &Node) -> Vec<Lack> {
     lacks
 }
 
-/// Whether another node that is there could do the work better: a lone survivor is as ready as it can be.
+/// Returns true if a reachable node is in better condition, or if an unreachable node is still answering for
+/// virtual addresses. A lone survivor is otherwise as ready as it can be.
 pub(crate) fn is_outdone(node: &Node) -> bool {
     let compared = node.redundancy.compared();
     let own = lacks(node).len();
@@ -211,15 +215,15 @@ pub(crate) fn is_outdone(node: &Node) -> bool {
     told.any(|theirs| compare::is_better(theirs, own))
 }
 
-/// Whether others are there, and this node has not been compared with them since it came.
+/// Returns true if other members are reachable but the first comparison with them has not finished.
 pub(crate) fn is_early(node: &Node) -> bool {
     !node.redundancy.compared().is_done && node.others().iter().any(OtherMember::is_there)
 }
 
-/// Why routers should send no traffic to this node now.
+/// Returns the reason that routers should not send traffic to this node, if any.
 pub(crate) fn objection(node: &Node) -> Option<String> {
     if node.core.membership.cluster().is_none() {
-        // It knows of no other node, so its own word counts.
+        // A standalone node has no peer to compare with, so its own state decides.
         let drained = node.redundancy.is_drained().then(|| Lack::Drained.to_string());
         return node.readyz().problems.into_iter().next().or(drained);
     }
@@ -230,7 +234,7 @@ pub(crate) fn objection(node: &Node) -> Option<String> {
     }
     let (compared, others) = (node.redundancy.compared(), node.others());
     let there = others.iter().filter(|other| other.is_there());
-    // One that has told nothing has just come, and is no better yet.
+    // A peer that has not reported yet has only just appeared, and does not count as healthier.
     let told = |other: &OtherMember| compared.others.get(&other.id).map_or(Fitness::Unable, |it| it.fitness);
     self_check(node).objection(there.map(told).min())
 }
@@ -259,19 +263,19 @@ fn default_routes(node: &Node) -> Vec<ZoneRoute> {
     routes
 }
 
-/// Where routes do not lead that sessions of other nodes take: a slice of each worker's table at a time.
+/// Finds replicas for which this node has no route, by scanning the workers' tables incrementally.
 #[derive(Default)]
 struct Ways {
     walks: Vec<Walk>,
-    /// Routes that were looked at.
+    /// Generation of the route snapshot to which the results apply.
     generation: u32,
 }
 
-/// One worker's table.
+/// The scan of one worker's table.
 #[derive(Clone, Default)]
 struct Walk {
     cursor: u32,
-    /// Found since the walk began, and in the whole walk before.
+    /// Results of the current pass. `before` holds those of the previous complete pass.
     found: Vec<LostWay>,
     before: Vec<LostWay>,
 }
@@ -297,7 +301,7 @@ impl Ways {
             sessions: lost.sessions,
             host: lost.host.to_string(),
         };
-        // Who is in a tunnel is reached by whichever node serves it.
+        // VPN clients are reached through whichever node serves their tunnel.
         all.iter().filter(|lost| names.zone_name(lost.zone) != TUNNEL_ZONE).map(lack).collect()
     }
 }

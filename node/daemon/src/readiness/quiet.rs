@@ -1,27 +1,28 @@
-//! Ports that have heard nothing since they have their carrier. A switch with spanning tree passes nothing for 30 to 50 s
-//! then: a node behind it cannot serve anybody yet.
+//! Detects interfaces that have received nothing since their carrier came up. A switch that runs spanning
+//! tree blocks a new link for 30 to 50 s, and a node behind it cannot carry traffic until then.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// A port that hears nothing for longer counts as quiet, not as cut off.
+/// After this long without a packet, the link is assumed to be idle instead of blocked.
 const QUIET_MAX: Duration = Duration::from_secs(60);
 
-/// What is known of one port.
+/// The link state of one interface.
 #[derive(Clone, Copy)]
 enum Carrier {
     Down,
-    /// Since when, and the packets counted until then.
+    /// The time at which the carrier came up, and the receive count at that time.
     New(Instant, u64),
     Heard,
 }
 
-/// All ports, by name.
+/// Link states by port name.
 #[derive(Default)]
 pub(super) struct QuietPorts(BTreeMap<String, Carrier>);
 
 impl QuietPorts {
-    /// Whether a port has heard nothing yet. `packets`: those that it has received since the daemon's start.
+    /// Updates the port's state, and returns true if it is still waiting for its first packet. `packets` is
+    /// the receive count since the daemon started.
     pub(super) fn is_quiet(&mut self, port: &str, is_up: bool, packets: u64, now: Instant) -> bool {
         let next = match (is_up, self.0.get(port)) {
             (false, _) => Carrier::Down,

@@ -1,19 +1,16 @@
-//! Every metric of the node, declared in one place: name, kind, meaning.
+//! Declares the name, kind and help text of every metric.
 
-/// Kind of a metric.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum MetricKind {
-    /// Only grows.
     Counter,
-    /// Goes up and down.
     Gauge,
 }
 use MetricKind::{Counter, Gauge};
 
-/// A metric's name (without the prefix `tidegate_`), kind and meaning.
+/// A metric's name (without the `tidegate_` prefix), kind and help text.
 pub(crate) type Declared = (&'static str, MetricKind, &'static str);
 
-/// All of them. Setting one that is not declared here is a bug that a test finds.
+/// All metrics. Setting an undeclared metric fails a debug assertion.
 pub(crate) const DECLARED: &[Declared] = &[
     ("info", Gauge, "Always 1; the labels give the version and node name"),
     ("uptime_seconds", Gauge, "Time since the daemon started"),
@@ -353,7 +350,7 @@ mod tests {
     use super::DECLARED;
     use std::collections::BTreeSet;
 
-    /// The names behind each `tidegate_` of a text.
+    /// Returns the metric names that follow each `tidegate_` in `text`.
     fn named(text: &str) -> BTreeSet<&str> {
         let of_a_name = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_';
         text.split("tidegate_")
@@ -362,7 +359,7 @@ mod tests {
             .collect()
     }
 
-    // Red when a metric is renamed or mistyped: an alert without its metric never comes, and a panel stays empty.
+    // Fails if a metric is renamed or mistyped, which would silence an alert or leave a panel empty.
     #[test]
     fn alerts_and_dashboard_name_metrics_that_exist() {
         let declared: BTreeSet<&str> = DECLARED.iter().map(|(name, ..)| *name).collect();
@@ -378,7 +375,7 @@ mod tests {
         }
     }
 
-    // Red when a metric is missing in the manual, or described there and gone.
+    // Fails if the manual omits a metric or describes one that no longer exists.
     #[test]
     fn the_manual_names_every_metric() {
         let manual = include_str!("../../../../docs/reference/metrics.md");

@@ -1,4 +1,5 @@
-//! `policy show --effective`: every flow setting in force, and whether the file or a default set it.
+//! Implements `policy show --effective`: every effective setting, and whether it comes from the file or a
+//! default.
 
 use crate::parts::view::protocol_name;
 use tidegate_api::Setting;
@@ -8,7 +9,7 @@ use tidegate_rules::{
     SessionTtl, TcpSettings, TimeWaitSetting, Timeouts, WireGuardSettings, Zone,
 };
 
-/// All of them, in the order of the file format.
+/// Returns all effective settings, in the order of the file format.
 pub(crate) fn settings(file: &PolicyFile) -> Vec<Setting> {
     let written: toml::Table = toml::from_str(file.text()).unwrap_or_default();
     let mut all = Vec::new();
@@ -17,7 +18,7 @@ pub(crate) fn settings(file: &PolicyFile) -> Vec<Setting> {
         let from = if in_file { "file" } else { "default" };
         all.push(Setting { key: format!("{section}.{key}"), value, from: from.to_owned() });
     };
-    // Destructured in full, so that a new setting cannot be forgotten.
+    // Destructure exhaustively, so that a new setting cannot be forgotten.
     let Timeouts { tcp_s, udp_s, icmp_s, icmp_reply_s, sctp_s, other_s } = file.timeouts;
     for (key, value) in [
         ("tcp", tcp_s),
@@ -111,7 +112,7 @@ fn services(file: &PolicyFile, zone: &Zone) -> String {
     }
 }
 
-/// `[gateway]` and its auth groups. Of users only how many there are.
+/// Returns the settings of `[gateway]` and its auth groups. Users are only counted.
 fn gateway(settings: &GatewaySettings, written: &toml::Table) -> Vec<Setting> {
     let GatewaySettings { group, port, inside, certificate: _, auth_groups, users, radius } = settings;
     let mut all = Vec::new();
@@ -258,7 +259,7 @@ fn replication(settings: &ReplicationSettings) -> [(&'static str, String); 8] {
     ]
 }
 
-/// The protocols of a set, or those that it lacks, whichever is shorter.
+/// Lists the protocols in the set, or those excluded from it, whichever list is shorter.
 fn names(set: &Protocols) -> String {
     let list = |numbers: Vec<u8>| numbers.into_iter().map(protocol_name).collect::<Vec<_>>().join(", ");
     let missing: Vec<u8> = (0..=u8::MAX).filter(|p| !set.holds(*p)).collect();
@@ -273,7 +274,7 @@ fn names(set: &Protocols) -> String {
 mod tests {
     #[test]
     fn j11_settings_say_where_they_come_from() {
-        // Look at the value instead of the file, and a default that is written out says "default".
+        // Fails if a default value that is written in the file is reported as coming from "default".
         let text = "[tcp]\ninitial_timeout = 20\n[mss]\nall_tcp = 1400\n[timeouts]\nudp = 30\n\
                     [replication]\nsetup_ack = \"one\"\npark_ms = 40\n";
         let report = tidegate_policy::check(text, "p");

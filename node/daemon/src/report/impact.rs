@@ -1,4 +1,4 @@
-//! What the loss of a member would do, by what this node knows: nobody is asked.
+//! Predicts the impact of losing a member. Uses only local knowledge, without querying other members.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -10,23 +10,23 @@ use tidegate_api::{
 };
 use tidegate_dataplane::session::owner::ClusterView;
 
-/// What is known of the nodes.
+/// The sync state and readiness of the nodes.
 pub(crate) struct NodeFacts {
-    /// Numbers of those that have all sessions.
+    /// Ids of the nodes that are in sync.
     pub(crate) in_sync: Vec<u64>,
-    /// What each lacks whatever the group.
+    /// Readiness issues that are not specific to a redundancy group, by node id.
     pub(crate) lacks: BTreeMap<u64, Vec<Lack>>,
 }
 
 impl NodeFacts {
-    /// What a node lacks that another one has.
+    /// Returns the readiness issues of the failover target `heir` that the node `lost` does not have.
     fn lacks_beside(&self, heir: u64, lost: u64) -> Vec<Lack> {
         let of = |node| self.lacks.get(&node).map_or(&[][..], Vec::as_slice);
         lacks_beside(of(heir), of(lost))
     }
 }
 
-/// For each member that is there.
+/// Returns the impact of losing each connected member.
 pub(crate) fn of_each(cluster: &ClusterStatus, groups: &GroupList, nodes: &NodeFacts) -> Vec<MemberImpact> {
     let there = |member: &&MemberStatus| member.connected;
     cluster.members.iter().filter(there).map(|member| of(member, cluster, groups, nodes)).collect()
@@ -45,7 +45,7 @@ fn of(lost: &MemberStatus, cluster: &ClusterStatus, groups: &GroupList, nodes: &
     } else if lost.role == MemberRole::Node && heirs_in_sync().next().is_none() {
         problems.push("connections could be lost because no other node is in sync".to_owned());
     } else if lost.role == MemberRole::Node && groups.groups.is_empty() {
-        // Without groups, others lead traffic to whoever is left: one of them must be able to forward it.
+        // Without groups, routers send traffic to the surviving nodes, so at least one of them must be ready.
         let lacks = heirs_in_sync().map(|it| (it, nodes.lacks_beside(it.node_id, lost.node_id)));
         if let Some((heir, lacks)) = lacks.min_by_key(|(_, lacks)| lacks.len()) {
             let problem = |lack: &Lack| {
@@ -106,7 +106,8 @@ fn heir(group: &GroupShow) -> Option<&GroupNode> {
     able.min_by_key(|it| (!it.in_sync, graves(it), !it.lacks.is_empty(), Reverse(it.priority)))
 }
 
-/// What it lacks that the holder has. What was failing a moment ago is well now.
+/// Returns the readiness issues of the failover target that the active node does not have. Ignores a monitor
+/// that failed recently but has recovered.
 fn beside_holder(group: &GroupShow, heir: &GroupNode) -> Vec<Lack> {
     let holder = group.nodes.iter().find(|it| Some(&it.node) == group.holder.as_ref());
     let mut lacks = lacks_beside(&heir.lacks, holder.map_or(&[], |it| &it.lacks));
@@ -114,12 +115,12 @@ fn beside_holder(group: &GroupShow, heir: &GroupNode) -> Vec<Lack> {
     lacks
 }
 
-/// Numbers of the nodes that have all sessions.
+/// Returns the ids of the nodes that are in sync.
 pub(crate) fn in_sync(view: Option<&ClusterView>) -> Vec<u64> {
     view.map_or(Vec::new(), |view| view.in_sync().iter().map(|boot| boot.node.into()).collect())
 }
 
-/// Whether any one of them may fail.
+/// Reports whether the cluster survives the loss of any one member.
 pub(crate) fn failover(members: &[MemberImpact]) -> Failover {
     let problems: Vec<String> = members
         .iter()
@@ -209,7 +210,7 @@ mod tests {
 
     #[test]
     fn a_pair_with_a_witness_may_lose_any_and_says_why_not() {
-        // Count a vote twice, or an heir that cannot take over, and a line fails.
+        // Fails if a vote is counted twice, or if an ineligible node counts as a failover target.
         let whole = || {
             vec![member(1, "a", "node", true), member(2, "b", "node", true), member(3, "w", "witness", true)]
         };
@@ -253,7 +254,7 @@ mod tests {
 
     #[test]
     fn a_heir_must_have_what_its_holder_has() {
-        // Look only at who is there and in sync, and everybody is moved to a node without a cable.
+        // Checking only liveness and sync state would move all traffic to a node with an unplugged cable.
         let pair = cluster(vec![member(1, "a", "node", true), member(2, "b", "node", true)]);
         let no = |port: &str| Lack::NoCarrier { port: port.to_owned(), cause: PortDownCause::NoCarrier };
         let mut of_b = groups("standby", true);
@@ -266,13 +267,13 @@ mod tests {
                 "if a failed, node b would take over group 1 but is not ready: port guest has no carrier"
             ]
         );
-        // What both lack is no loss, nor what has passed.
+        // Issues that both nodes share, and past failures, do not count.
         of_b.groups[0].nodes[0].lacks = vec![no("inside"), no("guest")];
         assert_eq!(says(&of_b), [""; 0]);
         of_b.groups[0].nodes[0].lacks.clear();
         of_b.groups[0].nodes[1].lacks = vec![Lack::FailedLately];
         assert_eq!(says(&of_b), [""; 0]);
-        // Without groups it is as true.
+        // The same applies without redundancy groups.
         let mut without = nodes(&[1, 2]);
         without.lacks.insert(2, vec![no("inside")]);
         let says = failover(&of_each(&pair, &GroupList::default(), &without)).problems;

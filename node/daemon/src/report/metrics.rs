@@ -1,8 +1,8 @@
-//! The node's metrics for Prometheus; [`crate::report::declared`] names them.
+//! Renders the node's Prometheus metrics, which [`crate::report::declared`] defines.
 //!
-//! Nothing is counted here, and nothing remembered: a scrape takes what the workers publish anyway and what the rest of
-//! the node knows of itself, writes it down, and renders. So a peer that is no more has no series, and a counter that
-//! began anew is shown as it is. Scrapes that come together share one answer.
+//! This module keeps no counters. Each scrape reads the workers' published numbers and the node's status into
+//! a fresh recorder. A removed peer therefore has no series, and a counter reset is visible. Scrapes that
+//! arrive close together share one response.
 
 use crate::node::Node;
 use crate::report::declared::DECLARED;
@@ -22,17 +22,17 @@ use tidegate_workers::numbers::Numbers;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-/// Scrapes within this time share one answer.
+/// Lifetime of the cached response.
 pub(crate) const SHARED_FOR: Duration = Duration::from_millis(100);
 
-/// Renders the node's numbers.
+/// Renders the metrics and caches the last response.
 #[derive(Default)]
 pub(crate) struct MetricsRenderer {
     last: Mutex<Option<(Instant, String)>>,
 }
 
 impl MetricsRenderer {
-    /// The numbers in Prometheus text form.
+    /// Returns the metrics in the Prometheus text format.
     pub(crate) async fn render(&self, node: &Node) -> String {
         let mut last = self.last.lock().await;
         if let Some((at, text)) = &*last
@@ -106,7 +106,7 @@ fn whole(node: &Node, status: &tidegate_api::Status) {
     }
     set("log_lines_left_out_total", &[], node.events.lines_left_out() as f64);
     set("log_lines_lost_total", &[], crate::parts::log_queue::lines_lost() as f64);
-    // A witness has neither walls nor routes: zeros would look like a hole.
+    // A witness has no fail-closed protections or routes, and zeros would look like a fault.
     if node.is_witness() {
         return;
     }
@@ -173,7 +173,7 @@ fn cluster(node: &Node, status: &tidegate_api::Status) {
     set("certificate_expiry_timestamp_seconds", &[], health.certificate_not_after_unix_s as f64);
 }
 
-/// A witness has no table.
+/// Sets the cluster occupancy and ageing metrics, except on a witness, which has no session table.
 fn occupancy(node: &Node) {
     if !node.is_witness() {
         let all = Occupancy::of(&node.ageing.tables());
@@ -194,7 +194,7 @@ fn groups(node: &Node) {
     }
 }
 
-/// Only where the policy has a gateway.
+/// Sets the VPN metrics if the policy has a gateway.
 fn gateway(node: &Node) {
     let Some(show) = node.gateway.report(&node.core, &node.redundancy) else { return };
     set("gateway_serves", &[], f64::from(u8::from(show.serves)));

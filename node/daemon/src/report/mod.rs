@@ -1,4 +1,4 @@
-//! What a node says of itself, made from the numbers of its parts.
+//! Builds the node's status, metrics and other reports from its components.
 
 pub(crate) mod declared;
 pub(crate) mod effective;

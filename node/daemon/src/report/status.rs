@@ -1,4 +1,4 @@
-//! `status`, `/livez` and `/readyz`: what runs, what forwards, what is wrong.
+//! Builds the responses for `status`, `/livez` and `/readyz`.
 
 use crate::node::Node;
 use crate::parts::cluster::report;
@@ -21,7 +21,7 @@ use tidegate_xdp::XdpMode;
 use tidegate_xdp::socket::SocketMode;
 
 impl Node {
-    /// The ports as they are now, with those numbers.
+    /// Returns the current state of the ports, with counters from `numbers`.
     pub(crate) fn port_list(&self, numbers: &DataplaneNumbers) -> api::PortList {
         let update = self.core.mirror.updates().borrow().clone();
         let ports = self.core.config.ports.iter().enumerate().map(|(i, config)| {
@@ -84,7 +84,7 @@ impl Node {
         api::PortList { ports: ports.collect() }
     }
 
-    /// What runs, what forwards, what is wrong.
+    /// Returns the node's full status, which queries the workers and the other members.
     pub(crate) async fn status(&self) -> api::Status {
         let cluster = match self.core.membership.cluster() {
             Some(cluster) => Some(report::status(&cluster, &self.core.membership).await),
@@ -93,7 +93,7 @@ impl Node {
         self.status_with(&self.core.workers.numbers().await, cluster)
     }
 
-    /// The same without asking anybody, other members least of all.
+    /// Returns the status from `numbers` and local state, without querying workers or other members.
     pub(crate) fn quick_status(&self, numbers: &Numbers) -> api::Status {
         let cluster = self.core.membership.cluster();
         self.status_with(
@@ -159,7 +159,7 @@ impl Node {
             .iter()
             .filter_map(|port| Some(format!("port {}: {}", port.name, port.note.as_ref()?)));
         let of_zones = policy.iter().filter_map(|p| p.zones_without_port(&self.core.config.ports));
-        // A cluster has trials of its own.
+        // A cluster reports its own commit-confirm state.
         let trial = self.trial.note().filter(|_| cluster.is_none());
         let of_services = policy.iter().filter_map(|p| p.open_zones(&self.core.config.ports));
         let of_forwards =
@@ -220,13 +220,14 @@ impl Node {
         }
     }
 
-    /// Whether process and workers live.
+    /// The liveness probe, which passes if all workers respond.
     pub(crate) fn livez(&self) -> api::HealthProbe {
         let problems = self.dead_workers();
         api::HealthProbe { ok: problems.is_empty(), problems }
     }
 
-    /// What a node that should be in a cluster lacks while it is in none.
+    /// Returns a problem message if this non-member cannot work without a cluster: it is a witness, or has no
+    /// policy.
     fn no_cluster(&self) -> Option<String> {
         if self.is_witness() {
             Some("this witness is not in a cluster; run `tidegate cluster join TOKEN`".to_owned())
@@ -242,8 +243,8 @@ impl Node {
         }
     }
 
-    /// Whether the node does its work: policy in force (a member: the agreed one), ports up, workers alive,
-    /// routes in sync. A witness: it is no member in bad standing.
+    /// The readiness probe. A node needs an active policy (for a member, the committed one), ports that are
+    /// up, live workers and current routes. A witness fails only on a problem with its membership.
     pub(crate) fn readyz(&self) -> api::HealthProbe {
         let mut problems = self.dead_workers();
         match self.core.membership.cluster() {
@@ -253,7 +254,7 @@ impl Node {
                 problems.extend(report::not_enforced(&status));
                 problems.extend(self.replication.quick_status(&self.core.node_names()));
             }
-            // A witness that waits for its cluster is as ready as it can be: `status` says what it lacks.
+            // A witness that is waiting to join counts as ready. `status` reports the missing cluster.
             None if self.is_witness() => {}
             None => problems.extend(self.no_cluster()),
         }
@@ -282,7 +283,8 @@ impl Node {
         api::HealthProbe { ok: problems.is_empty(), problems }
     }
 
-    /// A port is open a moment before the workers forward to it.
+    /// Reports the workers that cannot send on every port yet. A port opens slightly before the workers start
+    /// using it.
     fn late_workers(&self) -> Vec<String> {
         let ports = (0..self.core.config.ports.len()).map(|i| PortId(i as u8));
         let late = self.core.delivery.workers_without(ports);
@@ -291,7 +293,7 @@ impl Node {
             .collect()
     }
 
-    /// What is known here of what nodes lack.
+    /// Returns the nodes' sync state and readiness issues, as known locally.
     pub(crate) fn node_facts(&self) -> NodeFacts {
         let compared = self.redundancy.compared();
         let others = compared.others.iter().map(|(id, told)| (u64::from(*id), told.lacks.clone()));
@@ -301,7 +303,8 @@ impl Node {
         }
     }
 
-    /// What this node lacks and others have, without what is said of its ports and its store anyway.
+    /// Describes this node's readiness issues, except those already reported for its ports and its Raft
+    /// store.
     fn lacks_in_words(&self) -> Vec<String> {
         let mut lacks = readiness::lacks(self);
         lacks.retain(|it| {
@@ -385,7 +388,7 @@ impl Node {
     }
 }
 
-/// Whether new sessions are refused now for want of room.
+/// Returns a message if a full session table is causing new sessions to be refused.
 fn no_room(numbers: &Numbers) -> Option<String> {
     let any = |is: fn(&Summary) -> bool| numbers.engines().any(|(_, engine)| is(&engine.summary));
     let whose = match (any(|summary| summary.is_full), any(|summary| summary.is_crowded)) {

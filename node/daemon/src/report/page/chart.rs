@@ -1,53 +1,53 @@
-//! Curves over time, as SVG that stretches to any width. Its words are HTML, so they keep their size.
+//! Draws time series as SVG that stretches to any width. Labels are HTML, so they keep their size.
 
 use std::fmt::Write;
 use tidegate_api::markup::escaped;
 use tidegate_api::{LoadSpan, LoadStep};
 
-/// Size of the drawing in its own units: each step of both spans has a whole number.
+/// Size in SVG units. The width is a multiple of the number of steps in both the hour and the day span.
 const WIDTH: u64 = 1_440;
 const HEIGHT: f64 = 400.0;
-/// Colours that the style sheet has. Further curves have them again, dashed.
+/// Number of colours in the style sheet. Further curves reuse them with dashed lines.
 const COLOURS: usize = 8;
 
-/// The time that is shown.
+/// The time range that is shown.
 pub(super) struct Window {
     pub(super) span: LoadSpan,
     pub(super) now_unix_s: u64,
-    /// When virtual addresses moved.
+    /// The times at which a redundancy group changed its active node.
     pub(super) moves_unix_s: Vec<u64>,
 }
 
 impl Window {
     fn x(&self, unix_s: u64) -> Option<u64> {
         let (length_s, step_s) = (self.span.length_s(), self.span.step_s());
-        // Another node's clock may be a little ahead.
+        // Another node's clock may be slightly ahead.
         let ago_s = self.now_unix_s.saturating_sub(unix_s);
         (ago_s <= length_s && unix_s <= self.now_unix_s + step_s).then(|| WIDTH - ago_s * WIDTH / length_s)
     }
 
-    /// Those of a node's steps that are shown.
+    /// Returns the non-empty steps that fall within the window.
     pub(super) fn steps<'a>(&self, steps: &'a [LoadStep]) -> impl Iterator<Item = &'a LoadStep> {
         steps.iter().filter(|step| step.ms > 0 && self.x(step.unix_s).is_some())
     }
 }
 
-/// One line, and its entry in the legend.
+/// One line and its legend entry.
 pub(super) struct Curve<'a> {
     pub(super) name: &'a str,
     pub(super) colour: usize,
-    /// Beginning of each step, and its value.
+    /// Each step's start, in Unix seconds, and its value.
     pub(super) points: Vec<(u64, f64)>,
-    /// What the legend says of it.
+    /// The text after the name in the legend.
     pub(super) says: String,
 }
 
-/// The classes that give something the colour of that number.
+/// Returns the CSS classes for a colour index.
 fn colour(number: usize) -> String {
     format!("c{}{}", number % COLOURS, if number < COLOURS { "" } else { " again" })
 }
 
-/// A figure. The scale reaches `least_top` at least, so that next to nothing looks like it.
+/// Renders one chart. The y axis reaches at least `least_top`, so that negligible values look small.
 pub(super) fn chart(
     title: &str,
     unit: &str,
@@ -83,7 +83,8 @@ pub(super) fn chart(
     )
 }
 
-/// The line breaks where steps are missing: the daemon did not run. A step alone is a dot.
+/// Returns the SVG path of a curve. Missing steps, when the daemon was not running, leave a gap. An isolated
+/// step is a dot.
 fn path(points: &[(u64, f64)], top: f64, window: &Window) -> String {
     let (mut path, mut next_s) = (String::new(), None);
     for (unix_s, value) in points {
@@ -96,14 +97,14 @@ fn path(points: &[(u64, f64)], top: f64, window: &Window) -> String {
     path
 }
 
-/// The next number whose half is round too.
+/// Rounds up to a round number whose half is also round.
 fn round_up(value: f64) -> f64 {
     let magnitude = 10f64.powf(value.log10().floor());
     let mut round = [1.0, 2.0, 3.0, 4.0, 6.0, 8.0].into_iter().map(|it| it * magnitude);
     round.find(|it| *it >= value).unwrap_or(10.0 * magnitude)
 }
 
-/// Three digits at most, with a prefix of the SI.
+/// Formats a value with at most three digits and an SI prefix.
 pub(super) fn short(value: f64) -> String {
     let (mut value, mut prefixes) = (value, ["", " k", " M", " G", " T", " P"].as_slice());
     while value >= 999.5 && prefixes.len() > 1 {
@@ -119,7 +120,7 @@ mod tests {
 
     #[test]
     fn a_curve_has_a_gap_where_the_daemon_did_not_run() {
-        // Join all points, and a node that was dead for half an hour seems to have forwarded.
+        // Joining all points would suggest that a node forwarded during the half hour in which it was down.
         let window = Window { span: LoadSpan::Hour, now_unix_s: 10_000, moves_unix_s: Vec::new() };
         let points = [(10, 9.0), (6_400, 0.0), (6_410, 1.0), (8_200, 2.0), (u64::MAX, 1.0)];
         assert_eq!(path(&points, 2.0, &window), "M0 400h0L4 200M720 0h0");

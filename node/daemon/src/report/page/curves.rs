@@ -1,4 +1,4 @@
-//! Which curves the page has: what all nodes do, side by side, and what each of them drops.
+//! Defines the status page's charts: the load of all nodes side by side, and each node's drops.
 
 use super::chart::{Curve, Window, chart, short};
 use std::cmp::Reverse;
@@ -7,21 +7,21 @@ use tidegate_api::markup::escaped;
 use tidegate_api::{LoadSpan, LoadStep};
 use tidegate_dataplane::drops::DropReason;
 
-/// Reasons for drops that have a curve of their own; the rest share one.
+/// Number of drop reasons that get their own curve. The others share one.
 const REASONS: usize = 5;
-/// The colour of that one.
+/// Colour index of the shared curve.
 const GREY: usize = 7;
 
-/// What one node has done.
+/// One node's load history.
 pub(crate) struct NodeLoad {
     pub(crate) id: u16,
     pub(crate) name: String,
     pub(crate) steps: Vec<LoadStep>,
-    /// It does not answer now: the steps are those that it told last.
+    /// True if the node did not respond, so `steps` is its last known history.
     pub(crate) is_silent: bool,
 }
 
-/// One figure with a curve for each node.
+/// A chart with one curve per node.
 struct Measure {
     title: &'static str,
     unit: &'static str,
@@ -52,7 +52,7 @@ fn per_s(count: u64, step: &LoadStep) -> f64 {
     count as f64 * 1_000.0 / step.ms as f64
 }
 
-/// All figures. A node's colour is its place among `nodes`.
+/// Renders all charts. A node's colour is its index in `nodes`.
 pub(super) fn curves(nodes: &[NodeLoad], window: &Window) -> String {
     if nodes.is_empty() {
         return "<h2>Load</h2>\n<p class=\"muted\">A witness has no charts and shows only its own events. \
@@ -108,7 +108,7 @@ fn charted_drops(step: &LoadStep) -> impl Iterator<Item = (&String, &u64)> {
     step.drops.iter().filter(|(reason, _)| *reason != DropReason::VirtualAddress.name())
 }
 
-/// A figure for each node. A reason has the same colour in all of them.
+/// Renders one drop chart per node. A reason has the same colour in every chart.
 fn drops(nodes: &[NodeLoad], window: &Window) -> String {
     let mut sums: BTreeMap<&str, u64> = BTreeMap::new();
     for (reason, packets) in nodes.iter().flat_map(|node| window.steps(&node.steps)).flat_map(charted_drops) {
@@ -128,7 +128,7 @@ fn drops(nodes: &[NodeLoad], window: &Window) -> String {
             let points = window.steps(&node.steps).map(|it| (it.unix_s, per_s(packets(it), it))).collect();
             (sum > 0.0).then(|| Curve { name, colour, points, says: format!("{} total", short(sum)) })
         };
-        // From the far end of the colours: the first ones stand for nodes.
+        // Count colours down from the end, because the first ones identify nodes.
         let own = most.iter().enumerate().map(|(at, name)| curve(*name, GREY - 1 - at, &|it| it == *name));
         let rest = curve("other reasons", GREY, &|it| !most.contains(&it));
         let mut curves: Vec<_> = own.chain([rest]).flatten().collect();

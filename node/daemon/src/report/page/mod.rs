@@ -1,11 +1,11 @@
-//! The page that a browser gets from the metrics listener: may a node fail, who holds which address, and what has happened?
-//! It has no script, and loads nothing.
+//! The HTML status page on the metrics listener. It shows redundancy, the active nodes, load and recent
+//! events. The page has no scripts and loads no external resources.
 //!
-//! | file | holds |
+//! | File | Responsibility |
 //! |---|---|
-//! | `picture` | groups, members, and lines between them |
-//! | `curves`, `chart` | which curves there are, and how one is drawn |
-//! | `privacy` | what is left out for those who read metrics |
+//! | `picture` | The diagram of redundancy groups and members |
+//! | `curves`, `chart` | Chart selection and drawing |
+//! | `privacy` | Redaction of names and addresses |
 
 mod chart;
 mod curves;
@@ -25,24 +25,24 @@ use tidegate_api::moment::{rfc3339_s, unix_ms};
 use tidegate_api::{ClusterOccupancy, EventKind, EventList, EventShow, GroupList, LoadSpan, Status};
 
 const STYLE: &str = include_str!("page.css");
-/// Events of each member among which moves of addresses are looked for.
+/// Number of events per member that are searched for changes of active node.
 pub(crate) const EVENTS: usize = 100;
-/// Events that are shown.
+/// Number of events listed on the page.
 const EVENTS_SHOWN: usize = 15;
 
-/// What the page is made of.
+/// The data shown on the page.
 struct Facts<'a> {
     status: Status,
     groups: GroupList,
     occupancy: ClusterOccupancy,
-    /// The last drill that passed here.
+    /// The last successful drill on this node.
     proven: Option<PassedDrill>,
     nodes: &'a [NodeLoad],
     events: EventList,
     window: Window,
 }
 
-/// The page, with what the members have told.
+/// Renders the page, given the load and events collected from the members.
 pub(crate) async fn page(node: &Node, span: LoadSpan, nodes: &[NodeLoad], events: EventList) -> String {
     let mut facts = look(node, span, nodes, events).await;
     if !node.core.config.show_names {
@@ -173,7 +173,7 @@ fn events(list: &EventList) -> String {
     format!("<h2>Recent events</h2>\n{}<ol class=\"events\">\n{rows}</ol>\n", missing.collect::<String>())
 }
 
-/// What happened, how long it took, and why.
+/// Formats an event's text, duration and cause as HTML.
 fn told(event: &EventShow) -> String {
     let took = event.took_ms.map_or(String::new(), |ms| format!(", {ms}&nbsp;ms"));
     // Only a role change has a machine-readable cause. Other causes are free text.
@@ -182,7 +182,7 @@ fn told(event: &EventShow) -> String {
     format!("{}{took}{}", escaped(&event.text), why.unwrap_or_default())
 }
 
-/// An RFC 3339 time for people.
+/// Formats an RFC 3339 timestamp as a readable `<time>` element.
 fn when(time: &str) -> String {
     let part = |range| time.get(range).map(escaped).unwrap_or_default();
     format!("<time>{} {} UTC</time>", part(0..10), part(11..19))
@@ -214,7 +214,7 @@ mod tests {
 
     #[tokio::test]
     async fn names_and_troubles_stay_text() {
-        // Write one of them as it is, and whoever names a node writes the page.
+        // Any unescaped field would allow HTML injection, for example through a node's name.
         let (node, _tasks) = fake::node(&fake::folder("page"), 1, 1_000, &[]);
         let bad = || "<script>\"'&</script>".to_owned();
         let drops = [(bad(), u64::MAX), (String::new(), u64::MAX)].into();

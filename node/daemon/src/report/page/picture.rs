@@ -1,17 +1,18 @@
-//! Who holds which address: groups on the left, members on the right, and lines between them.
+//! Draws the redundancy groups on the left and the members on the right, joined by lines that show their
+//! roles.
 //!
-//! The boxes of each side are equally high, so the lines find them whatever the browser makes of the text.
+//! The boxes on each side have equal heights, so the lines meet them however the browser lays out the text.
 
 use std::fmt::Write;
 use tidegate_api::markup::escaped;
 use tidegate_api::{ClusterOccupancy, GroupRole, GroupShow, MemberRole, Status};
 
-/// Addresses that a group's box lists.
+/// Maximum number of addresses listed in a group's box.
 const ADDRESSES: usize = 6;
-/// With more pairs of a group and a node than these, only holders have lines.
+/// Above this number of group and member pairs, lines are drawn only to active nodes.
 const PAIRS_MAX: usize = 24;
 
-/// One box on the right.
+/// The data for one member's box.
 struct Member<'a> {
     name: &'a str,
     version: Option<&'a str>,

@@ -1,11 +1,11 @@
-//! Whoever reads metrics is promised to see no person's name and no host's address, unless `metrics.show_names` permits it.
+//! Redacts user names and host addresses from the status page, unless `metrics.show_names` is set.
 //!
-//! Only what is known to hold neither is shown as it is: events of newer releases may hold anything.
+//! Redaction uses an allowlist, because events from newer releases could contain anything.
 
 use std::net::{IpAddr, SocketAddr};
 use tidegate_api::{EventKind, EventShow};
 
-/// An event without names and hosts.
+/// Removes user names and host addresses from an event.
 pub(super) fn nameless(event: EventShow) -> EventShow {
     use EventKind::{Ageing, Drill, Gateway, Group, Journal, Member, Node, Policy, Session};
     let (text, cause) = match (&event.kind, event.what.as_str()) {
@@ -28,11 +28,11 @@ pub(super) fn nameless(event: EventShow) -> EventShow {
     EventShow { text, cause, ..event }
 }
 
-/// A sentence of `status` without the addresses of hosts. Prefixes of routes stay, and so do the `public` ones.
+/// Redacts host addresses in a `status` message. Keeps route prefixes and the addresses in `public`.
 pub(super) fn hostless(sentence: &str, public: &[&str]) -> String {
     let word = |word: &str| {
         let whole = word.trim_matches([',', ';', '.', '(', ')', '`', '"']);
-        // A colon may end a clause, or an address of IPv6.
+        // A trailing colon can be punctuation or part of an IPv6 address.
         let is_host = |it: &&str| it.parse::<IpAddr>().is_ok() || it.parse::<SocketAddr>().is_ok();
         match [whole, whole.strip_suffix(':').unwrap_or(whole)].into_iter().find(is_host) {
             Some(host) if !public.contains(&host) => word.replace(host, "(address)"),
@@ -48,7 +48,7 @@ mod tests {
 
     #[test]
     fn neither_people_nor_hosts_are_named() {
-        // Show what is not known to be harmless, and the next kind of event breaks the promise.
+        // Fails if an unknown event type is shown verbatim, which could leak names or addresses.
         let shown = |kind: &str, what: &str, text: &str| {
             let (what, text, cause) = (what.to_owned(), text.to_owned(), Some("ann".to_owned()));
             let event = nameless(EventShow { kind: kind.into(), what, text, cause, ..EventShow::default() });
