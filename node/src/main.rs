@@ -1,4 +1,4 @@
-//! `tidegate`: one binary, the daemon and its command line. Each is a crate beside this file.
+//! The `tidegate` binary, which combines the daemon and command-line crates.
 #![forbid(unsafe_code)]
 
 use tidegate_cli::DaemonVerbs;

@@ -1,4 +1,4 @@
-//! Checks a policy file: everything that is wrong with it in one go.
+//! Validates a policy file and reports all of its problems in one pass.
 
 use crate::diagnostic::Diagnostic;
 use crate::read_objects::{IndexByName, PREFIXES_MAX};
@@ -16,10 +16,10 @@ use std::sync::Arc;
 use tidegate_rules::{CLUSTER_BYTES_MAX, CompileError, GatewayPlace, LONG_HELP, Matcher, PolicyFile, Zone};
 use toml::de::DeTable;
 
-/// Largest policy file: 64 MiB, room for a million IPv6 prefixes.
+/// Maximum size of a policy file, enough for a million IPv6 prefixes.
 pub const FILE_BYTES_MAX: usize = 64 << 20;
 
-/// Tables that are written `[[name]]`.
+/// Arrays of tables, which are written `[[name]]`.
 const LISTS: [&str; 17] = [
     "session_ttl.port",
     "group",
@@ -70,31 +70,30 @@ const ROOT: TableKeys = TableKeys {
     node: &["table", "port"],
 };
 
-/// What a check found. The file can be compiled exactly when there is no error.
+/// The result of a check. The file can be compiled if and only if there are no errors.
 #[derive(Clone, Debug, Serialize)]
 pub struct CheckReport {
-    /// Why the file is refused, in the order of the file.
+    /// Errors, in file order.
     pub errors: Vec<Diagnostic>,
-    /// What an operator should know, in the order of the file.
+    /// Warnings, in file order.
     pub warnings: Vec<Diagnostic>,
-    /// The file, when there is no error.
+    /// The parsed file, if there are no errors.
     #[serde(skip)]
     pub file: Option<PolicyFile>,
 }
 
-/// Checks the text of a policy file. `file_name` is what diagnostics call it. Never panics, whatever
-/// the text.
+/// Checks the text of a policy file. `file_name` is used in diagnostics. Never panics, whatever the input.
 pub fn check(text: &str, file_name: &str) -> CheckReport {
     check_text(text, file_name, false, None)
 }
 
-/// [`check`] at a Unix time in seconds: it also warns of certificates and revocation lists that have expired.
+/// Like [`check`], but also warns about certificates and revocation lists that have expired at `now_unix_s`.
 pub fn check_at(text: &str, file_name: &str, now_unix_s: i64) -> CheckReport {
     check_text(text, file_name, false, Some(now_unix_s))
 }
 
-/// [`check`] of a policy that a cluster has agreed on, maybe under an earlier release: what that release took, and
-/// [`check`] refuses, is a warning.
+/// Like [`check`], for a policy that a cluster has committed, possibly under an earlier release. Anything
+/// that an earlier release accepted but [`check`] rejects is only a warning.
 pub fn check_agreed(text: &str, file_name: &str) -> CheckReport {
     check_text(text, file_name, true, None)
 }
@@ -150,7 +149,7 @@ fn find_all(text: &str, file_name: &str, is_agreed: bool, now_unix_s: Option<i64
     }
 }
 
-/// What a text is that has nothing of TOML, and what to do with it.
+/// Recognises common formats other than TOML, and returns an error message and help text.
 fn other_format(text: &str) -> Option<(&'static str, &'static str)> {
     let first = text.lines().map(str::trim).find(|line| !line.is_empty() && !line.starts_with('#'))?;
     let vendors = ["set ", "config ", "version ", "system {", "security {"];
@@ -163,7 +162,7 @@ fn other_format(text: &str) -> Option<(&'static str, &'static str)> {
     first.starts_with('{').then_some(("the file looks like JSON", "a policy must be written in TOML"))
 }
 
-/// Adds the warnings if there are no errors.
+/// Builds the report. If there are no errors, also compiles the rules and adds the resulting warnings.
 fn report(mut r: Reporter<'_>, file: Option<PolicyFile>) -> CheckReport {
     let mut file = file.filter(|_| !r.has_errors());
     if let Some(file) = &mut file {

@@ -1,5 +1,4 @@
-//! What identifies people and gateways, as a policy holds it: certificates in PEM, and hashes of passwords. No message
-//! repeats any of it.
+//! Validates the credentials in a policy: PEM certificates and password hashes. Diagnostics never quote them.
 
 use crate::hidden;
 use crate::reader::Section;
@@ -11,22 +10,22 @@ use x509_parser::oid_registry::{OID_EC_P256, OID_KEY_TYPE_EC_PUBLIC_KEY, OID_NIS
 use x509_parser::pem::parse_x509_pem;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-/// Longest text with certificates.
+/// Maximum size of a PEM value.
 const CERTIFICATES_BYTES_MAX: usize = 64 << 10;
-/// Memory of one Argon2 hash in KiB: the gateway takes it for each login, and must not end by that.
+/// Maximum Argon2 memory cost. The gateway allocates this for each login, and must not run out of memory.
 const HASH_MEMORY_KIB_MAX: u32 = 64 << 10;
-/// Passes over that memory.
+/// Maximum Argon2 time cost (`t`).
 const HASH_PASSES_MAX: u32 = 5;
-/// Lanes of that memory.
+/// Maximum Argon2 parallelism (`p`).
 const HASH_LANES_MAX: u32 = 4;
-/// Version 1.3 of Argon2, the one of RFC 9106.
+/// Argon2 version 1.3, as specified in RFC 9106.
 const ARGON2_VERSION: u32 = 0x13;
-/// Shortest salt that Argon2 takes (RFC 9106 section 3.1).
+/// The shortest salt that Argon2 accepts (RFC 9106 section 3.1).
 const SALT_BYTES_MIN: usize = 8;
 
 const MAKE_HASH: &str = "generate a valid hash with `tidegate gateway hash-password`";
 
-/// Certificates under that key, as they are written.
+/// Validates the PEM certificates under `key`, and returns their text unchanged.
 pub(super) fn certificates(section: &Section<'_>, key: &str, r: &mut Reporter<'_>) -> Option<Arc<str>> {
     let (at, text) = section.string(key, r)?;
     let mut refuse = |at, what: &str, help: &str| {
@@ -39,7 +38,7 @@ pub(super) fn certificates(section: &Section<'_>, key: &str, r: &mut Reporter<'_
         return refuse(at, &what, "remove certificates that are not needed");
     }
     if text.contains("PRIVATE KEY-----") {
-        // At the table: the line of the value may hold the key, and whoever prints findings prints their lines.
+        // Point at the table header. Diagnostics quote their line, and the value's line may contain the key.
         let help = "anyone who has seen this file may have copied the private key: generate a new key, \
                     and put only the certificate in the policy";
         return refuse(section.at, "contains a private key", help);
@@ -79,19 +78,20 @@ pub(super) fn certificates(section: &Section<'_>, key: &str, r: &mut Reporter<'_
         );
         let help = "VPN clients cannot log in with this certificate: use a P-256, P-384, RSA or Ed25519 key"
             .to_string();
-        // Another certificate of the text may do without it.
+        // Only warn if another certificate in the text may be usable.
         if odd_curves == count { r.error_if_new(at, message, help) } else { r.warn(at, message, help) }
     }
     Some(text.into())
 }
 
-/// When the first certificate in a PEM text ends, as Unix time in seconds.
+/// Returns the expiry of the first certificate in a PEM text, in Unix seconds.
 pub fn until_unix_s(pem: &str) -> Option<i64> {
     let (_, pem) = parse_x509_pem(pem.as_bytes()).ok()?;
     Some(pem.parse_x509().ok()?.validity().not_after.timestamp())
 }
 
-/// Whether its key is on another curve than those of TLS libraries.
+/// Returns true if the certificate has an EC key on a curve other than P-256 or P-384, which the TLS
+/// libraries support.
 fn has_odd_curve(der: &[u8]) -> bool {
     let Ok((_, certificate)) = X509Certificate::from_der(der) else { return false };
     let kind = &certificate.public_key().algorithm;
@@ -100,7 +100,7 @@ fn has_odd_curve(der: &[u8]) -> bool {
     kind.algorithm == OID_KEY_TYPE_EC_PUBLIC_KEY && curve.is_some_and(|curve| !known.contains(&curve))
 }
 
-/// Says once that hashes are hidden in a text.
+/// Adds a single warning if any password hashes are placeholders. `places` holds their byte offsets.
 pub(super) fn warn_of_hidden(places: &[usize], r: &mut Reporter<'_>) {
     let Some(first) = places.first() else { return };
     let message = format!(
@@ -112,7 +112,8 @@ pub(super) fn warn_of_hidden(places: &[usize], r: &mut Reporter<'_>) {
     r.warn(*first, message, help.to_string());
 }
 
-/// The hash under `password`, or what stands for one: its place then goes to `hidden_at`.
+/// Reads the hash under `password`. If it is a `hidden:` placeholder, also adds its byte offset to
+/// `hidden_at`.
 pub(super) fn password(
     section: &Section<'_>,
     hidden_at: &mut Vec<usize>,
@@ -132,7 +133,7 @@ pub(super) fn password(
         let help = "run `tidegate policy export` on the cluster that this file came from, and apply the \
                     exported file instead";
         match r.is_agreed {
-            // A witness reads it so.
+            // A witness reads the committed policy with its secrets still encrypted.
             true => return Some(text.into()),
             false => r.error(at, message, help.to_string()),
         }
@@ -145,7 +146,7 @@ pub(super) fn password(
     Some(text.into())
 }
 
-/// What is wrong with a hash.
+/// Checks that the text is an Argon2id hash in PHC format with acceptable costs.
 fn check_hash(text: &str) -> Result<(), String> {
     if !text.starts_with('$') {
         return Err("is not a hash: plaintext passwords are not allowed in a policy".into());

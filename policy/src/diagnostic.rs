@@ -1,4 +1,4 @@
-//! One shape for everything that is wrong with a file: where, what, and what to write instead.
+//! The common format for problems in a file: a location, a message and a suggested fix.
 
 use crate::place::LineStarts;
 use crate::text::TextError;
@@ -6,38 +6,36 @@ use serde::{Deserialize, Serialize};
 use std::fmt::{self, Write as _};
 use std::ops::Range;
 
-/// So many findings are printed at once; the rest is counted.
+/// Maximum number of diagnostics printed. The rest are only counted.
 const SHOWN_MAX: usize = 50;
 
-/// How bad it is.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Severity {
     /// The file cannot be used.
     Error,
-    /// The file can be used; it may not do what was meant.
+    /// The file can be used, but may not do what was intended.
     Warning,
 }
 
-/// One finding in a configuration or policy file.
+/// An error or warning about a configuration or policy file.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Diagnostic {
-    /// Error or warning.
     pub severity: Severity,
-    /// The file, as the operator named it.
+    /// The file name, as given by the operator.
     pub file: String,
-    /// Line, from 1.
+    /// The line number, starting at 1.
     pub line: u32,
-    /// Column, from 1, in characters.
+    /// The column in characters, starting at 1.
     pub column: u32,
-    /// What is wrong.
     pub message: String,
-    /// What to write instead.
+    /// A suggested fix.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub suggestion: Option<String>,
 }
 
-/// `file:line:column: error: message`, and a line `  help: suggestion`.
+/// Formats as `file:line:column: error: message`, followed by a `  help: suggestion` line if there is a
+/// suggestion.
 impl fmt::Display for Diagnostic {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.render(None).trim_end())
@@ -45,12 +43,12 @@ impl fmt::Display for Diagnostic {
 }
 
 impl Diagnostic {
-    /// An error at a byte range of `text`.
+    /// Creates an error at the start of a byte range of `text`.
     pub fn error(file: &str, text: &str, span: Range<usize>, message: impl Into<String>) -> Self {
         Diagnostic::error_at(file, LineStarts::new(text).position(span.start), message)
     }
 
-    /// An error at a line and column.
+    /// Creates an error at a line and column.
     pub fn error_at(file: &str, (line, column): (u32, u32), message: impl Into<String>) -> Self {
         Diagnostic {
             severity: Severity::Error,
@@ -62,21 +60,21 @@ impl Diagnostic {
         }
     }
 
-    /// Why a file has no text.
+    /// Creates an error for a file that could not be read as text.
     pub fn of_text(file: &str, error: &TextError) -> Self {
         let suggestion = error.help().map(str::to_owned);
         Diagnostic { suggestion, ..Diagnostic::error_at(file, error.position(), error.to_string()) }
     }
 
-    /// The same with a suggestion.
+    /// Adds a suggested fix.
     #[must_use]
     pub fn suggest(mut self, suggestion: impl Into<String>) -> Self {
         self.suggestion = Some(suggestion.into());
         self
     }
 
-    /// The finding with the piece of the text that it is about and a mark under the column:
-    /// `file:line:column: error: message`, which editors can jump to.
+    /// Formats as `file:line:column: error: message`, which editors can jump to. With `text`, also quotes the
+    /// source line and marks the column with a caret.
     pub fn render(&self, text: Option<&str>) -> String {
         render([self], text)
     }
@@ -98,7 +96,8 @@ impl Diagnostic {
     }
 }
 
-/// Findings one below the other, as many as a person reads; then how many more there are. Of too many, errors come first.
+/// Formats up to `SHOWN_MAX` diagnostics, followed by the number omitted. If any are omitted, errors come
+/// first.
 pub fn render<'d>(found: impl IntoIterator<Item = &'d Diagnostic>, text: Option<&str>) -> String {
     let lines = text.map(LineStarts::new);
     let mut found: Vec<_> = found.into_iter().collect();
@@ -120,7 +119,7 @@ mod tests {
 
     #[test]
     fn render_points_at_the_column() {
-        // Drop the caret line from `render` and this fails.
+        // Fails if `render` omits or misplaces the caret.
         let text = "x = 1\n\tyy = 2\n";
         let d = Diagnostic::error("f.toml", text, 7..9, "unknown key `yy`").suggest("write `y`");
         assert_eq!(
@@ -131,7 +130,7 @@ mod tests {
 
     #[test]
     fn findings_are_as_many_as_a_person_reads() {
-        // Print them all, and a file that was mixed up with another fills the terminal.
+        // Without the limit, checking the wrong file by mistake would flood the terminal.
         let error = Diagnostic::error("f", "x", 0..1, "no");
         let mut all = vec![Diagnostic { severity: Severity::Warning, ..error.clone() }; SHOWN_MAX + 6];
         all.push(error);

@@ -1,4 +1,4 @@
-//! Protocols, ports and prefixes as the file writes them.
+//! Parses the protocols, ports and prefixes in a policy file.
 
 use crate::place::quote;
 use crate::reader::{PlacedValue, at, kind};
@@ -30,7 +30,7 @@ const PROTOCOLS: &[(&str, u8)] = &[
     ("sctp", proto::SCTP),
 ];
 
-/// A protocol: a name, or a number from `min` to 255.
+/// Parses a protocol name, or a number from `min` to 255.
 pub(super) fn protocol(value: PlacedValue<'_>, min: u8, label: &str, r: &mut Reporter<'_>) -> Option<u8> {
     let wanted = format!("a protocol name or a number from {min} to 255");
     match value.get_ref() {
@@ -67,12 +67,12 @@ pub(super) fn protocol(value: PlacedValue<'_>, min: u8, label: &str, r: &mut Rep
     }
 }
 
-/// The elements of a list; of anything else, itself.
+/// Returns the elements of an array, or any other value as a single element.
 pub(super) fn each<'t>(value: PlacedValue<'t>) -> &'t [Spanned<DeValue<'t>>] {
     value.get_ref().as_array().map_or(std::slice::from_ref(value), |list| &list[..])
 }
 
-/// Names of ICMP queries that the file may use instead of numbers, those of ICMP and of ICMPv6.
+/// Names of ICMP queries, with their ICMP and ICMPv6 type numbers.
 const ICMP_TYPES: &[(&str, Option<u8>, Option<u8>)] = &[
     ("echo-request", Some(8), Some(128)),
     ("timestamp-request", Some(13), None),
@@ -81,11 +81,11 @@ const ICMP_TYPES: &[(&str, Option<u8>, Option<u8>)] = &[
     ("extended-echo-request", Some(42), Some(160)),
 ];
 
-/// Why other messages have no place in a rule.
+/// Help text that explains why rules cannot match other ICMP types.
 pub(super) const RULES_JUDGE_QUERIES: &str = "rules match only ICMP queries, such as echo requests. Replies \
     and errors pass as part of the related session, and all other ICMP messages are dropped";
 
-/// The type of an ICMP query: a name or a number.
+/// Parses the type of an ICMP query, given by name or number.
 pub(super) fn icmp_type(
     value: PlacedValue<'_>,
     protocol: u8,
@@ -113,7 +113,7 @@ pub(super) fn icmp_type(
     found.map(|(_, kind)| *kind)
 }
 
-/// A port number, or a string `"a"` or `"a-b"`.
+/// Parses a port number, or a string of the form `"a"` or `"a-b"`.
 pub(super) fn port_range(
     value: PlacedValue<'_>,
     key: &str,
@@ -151,14 +151,14 @@ pub(super) fn port_range(
     }
 }
 
-/// Whether a rule's address is meant as a prefix and not as the name of a set.
+/// Returns true if the text appears to be an address or prefix, as opposed to the name of an address set.
 pub(super) fn looks_like_address(text: &str) -> bool {
     text.contains(['/', ':'])
         || (text.contains('.') && text.bytes().all(|b| b.is_ascii_digit() || b == b'.'))
         || text.parse::<IpAddr>().is_ok()
 }
 
-/// An address or a prefix of either family, without host bits.
+/// Parses an IPv4 or IPv6 address or prefix. Rejects a prefix with host bits set.
 pub(super) fn prefix(text: &str, at: usize, r: &mut Reporter<'_>) -> Option<IpNet> {
     let parsed = match text.parse::<IpAddr>() {
         Ok(address) => Some(IpNet::from(address)),

@@ -1,11 +1,12 @@
-//! Password hashes and preshared keys in a policy's text, as others see it: `"hidden:1a2b3c4d"` stands for each.
+//! Redacts and encrypts the password hashes and preshared keys in a policy's text.
 //!
-//! Why it exists: whoever may read a policy need not have what passwords can be guessed from. The digits are of a
-//! SHA-256 over the hash, so a difference still shows that a password has changed, and a text that was exported can be
-//! applied again: each hash then stays as it is. Only these values change, all else is the same byte for byte.
+//! Permission to read a policy must not enable password guessing, so [`hide`] replaces each secret with a
+//! placeholder such as `"hidden:1a2b3c4d"`. The digits come from the SHA-256 of the secret, so a diff still
+//! shows that it changed. An exported policy can be applied again, because [`reveal`] restores the secrets.
+//! All other bytes stay unchanged.
 //!
-//! In the log of a cluster, which witnesses keep too, each is sealed: `"sealed:1a2b3c4d:..."`, with the same digits. The
-//! caller knows who can seal and open.
+//! Witnesses also store the Raft log, so secrets in the log are encrypted as `"sealed:1a2b3c4d:..."`, with
+//! the same digits. The caller supplies the encryption and decryption.
 
 use crate::diagnostic::Diagnostic;
 use crate::fields::each;
@@ -19,10 +20,10 @@ use toml::de::DeTable;
 
 const MARK: &str = "hidden:";
 const SEALED: &str = "sealed:";
-/// Hexadecimal digits behind the mark.
+/// Number of hexadecimal digits after the prefix.
 const DIGITS: usize = 8;
 
-/// A kind of secret: the tables that have one, and the words for it.
+/// A kind of secret: its table path and key, and the wording for diagnostics.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Kind {
     tables: &'static [&'static str],
@@ -46,51 +47,50 @@ const KINDS: [Kind; 2] = [
     },
 ];
 
-/// The secret of one table.
+/// A secret found in one table.
 struct Secret<'t> {
     kind: &'static Kind,
     /// The table's `name`.
     owner: &'t str,
     value: &'t str,
-    /// Where the value stands, its quotes included.
+    /// The value's byte range, including its quotes.
     span: Range<usize>,
 }
 
-/// Whether a value stands for a hash.
+/// Returns true if the value is a `hidden:` placeholder.
 pub(super) fn is_hidden(value: &str) -> bool {
     value.strip_prefix(MARK).is_some_and(|digits| {
         digits.len() == DIGITS && digits.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'))
     })
 }
 
-/// The digits and the secret part of a sealed hash.
+/// Splits a sealed value into its fingerprint and its ciphertext.
 fn sealed_parts(value: &str) -> Option<(&str, &str)> {
     value.strip_prefix(SEALED)?.split_once(':')
 }
 
-/// Whether a value is a sealed hash.
 pub(super) fn is_sealed(value: &str) -> bool {
     sealed_parts(value).is_some()
 }
 
-/// What tells one hash from another without showing it.
+/// Returns a short fingerprint that distinguishes secrets without revealing them.
 fn digits(hash: &str) -> String {
     let digest = Sha256::digest(hash.as_bytes());
     digest.iter().take(DIGITS / 2).map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// What stands for a hash, sealed or not.
+/// Returns the placeholder for a plain or sealed secret.
 fn stand_in(value: &str) -> String {
     let digits = sealed_parts(value).map_or_else(|| digits(value), |(digits, _)| digits.to_owned());
     format!("{MARK}{digits}")
 }
 
-/// Without parsing it.
+/// A cheap check that avoids parsing: returns false if the text has none of the secrets' keys.
 fn may_have_secrets(text: &str) -> bool {
     KINDS.iter().any(|kind| text.contains(kind.key))
 }
 
-/// Every secret in a policy, in the order of the text.
+/// Returns every secret in a policy, in text order.
 fn secrets<'t>(document: &'t DeTable<'_>) -> Vec<Secret<'t>> {
     let of_kind = |kind: &'static Kind| {
         let below = |tables: Vec<&'t DeTable<'_>>, key: &&str| {
@@ -108,7 +108,7 @@ fn secrets<'t>(document: &'t DeTable<'_>) -> Vec<Secret<'t>> {
     found
 }
 
-/// The text with these pieces in place of those.
+/// Replaces byte ranges of the text. The ranges must be sorted and disjoint.
 fn replaced(text: &str, pieces: impl IntoIterator<Item = (Range<usize>, String)>) -> String {
     let (mut out, mut done) = (String::with_capacity(text.len()), 0);
     for (span, piece) in pieces {
@@ -119,7 +119,7 @@ fn replaced(text: &str, pieces: impl IntoIterator<Item = (Range<usize>, String)>
     out + &text[done..]
 }
 
-/// A policy's text without its secrets, for everybody outside the process.
+/// Replaces each secret with a placeholder. Use this for any policy text that is shown outside the process.
 pub fn hide(text: &str) -> Cow<'_, str> {
     if !may_have_secrets(text) {
         return Cow::Borrowed(text);
@@ -130,7 +130,7 @@ pub fn hide(text: &str) -> Cow<'_, str> {
     Cow::Owned(replaced(text, shown.map(|p| (p.span, format!("\"{}\"", stand_in(p.value))))))
 }
 
-/// The text with each secret as `change` writes it; those that it leaves alone stay.
+/// Replaces each secret with the result of `change`, or keeps it if that is `None`.
 fn with_secrets(text: &str, change: impl Fn(&str) -> Option<String>) -> Cow<'_, str> {
     if !may_have_secrets(text) {
         return Cow::Borrowed(text);
@@ -144,7 +144,7 @@ fn with_secrets(text: &str, change: impl Fn(&str) -> Option<String>) -> Cow<'_, 
     }
 }
 
-/// A policy's text for the log of a cluster: `seal` gives the unreadable part of each secret.
+/// Encrypts the secrets for the Raft log. `seal` returns the ciphertext of one secret.
 pub fn seal(text: &str, seal: impl Fn(&str) -> Option<String>) -> Cow<'_, str> {
     with_secrets(text, |value| {
         let is_open = !is_hidden(value) && !is_sealed(value);
@@ -152,19 +152,21 @@ pub fn seal(text: &str, seal: impl Fn(&str) -> Option<String>) -> Cow<'_, str> {
     })
 }
 
-/// The text with the secrets that [`seal`] sealed. One that `open` cannot open stays, and lets nobody in.
+/// Decrypts the secrets that [`seal`] encrypted. A secret that `open` cannot decrypt stays sealed and
+/// authenticates nobody.
 pub fn unseal(text: &str, open: impl Fn(&str) -> Option<String>) -> Cow<'_, str> {
     with_secrets(text, |value| open(sealed_parts(value)?.1))
 }
 
-/// Where a secret may begin in a line that may be no TOML, and its key.
+/// Returns the offset at which a secret may start in a line, and its key. The line need not be valid TOML.
 fn secret_in(line: &str) -> Option<(usize, &'static str)> {
     let words = [("password", "password"), ("$argon2", "password"), ("preshared", "preshared_key")];
     let lower = line.to_ascii_lowercase();
     words.into_iter().filter_map(|(word, key)| Some((lower.find(word)?, key))).min()
 }
 
-/// A text with errors, to quote lines from: lines stay where they are, and each ends where a secret may begin.
+/// Redacts a possibly invalid text so that diagnostics can quote it. Truncates each line where a secret may
+/// start, and preserves line numbers.
 pub fn hide_in_lines(text: &str) -> String {
     let cut = |line: &str| {
         secret_in(line).map_or(line.to_owned(), |(place, key)| format!("{}{key} hidden", &line[..place]))
@@ -172,7 +174,8 @@ pub fn hide_in_lines(text: &str) -> String {
     text.split('\n').map(cut).collect::<Vec<_>>().join("\n")
 }
 
-/// Findings go into logs. Those about a line with a secret, such as one without its quotes, repeat nothing long of it.
+/// Removes long fragments of secrets from diagnostics, because diagnostics are logged. This covers errors
+/// such as an unquoted secret.
 pub(super) fn hide_in_findings(findings: &mut [Diagnostic], text: &str) {
     const LONG: usize = 12;
     let lines: Vec<&str> = if findings.is_empty() { Vec::new() } else { text.split('\n').collect() };
@@ -188,11 +191,11 @@ pub(super) fn hide_in_findings(findings: &mut [Diagnostic], text: &str) {
     }
 }
 
-/// A text from outside with the secrets that [`hide`] took out of it: those that the policy in force has under the
-/// same names. `file_name` is what findings call the text.
+/// Restores the secrets that [`hide`] removed, from the entries with the same names in the active policy
+/// `in_force`. `file_name` is used in diagnostics.
 ///
 /// # Errors
-/// The policy in force does not have such a secret: a finding for each.
+/// Returns a diagnostic for each placeholder that matches no secret in the active policy.
 pub fn reveal<'t>(
     text: &'t str,
     file_name: &str,
@@ -201,7 +204,7 @@ pub fn reveal<'t>(
     if !text.contains(MARK) {
         return Ok(Cow::Borrowed(text));
     }
-    // What is no TOML has other errors, which the check of the policy finds.
+    // The policy check reports invalid TOML later.
     let Ok(document) = DeTable::parse(text) else { return Ok(Cow::Borrowed(text)) };
     let in_force = in_force.unwrap_or_default();
     let known = DeTable::parse(in_force).ok();
@@ -213,7 +216,7 @@ pub fn reveal<'t>(
         secrets(document.get_ref()).into_iter().filter(|it| is_hidden(it.value))
     {
         match known.get(&(kind, owner)).filter(|known| stand_in(known.value) == value) {
-            // As it is written there, so that a text that was only exported is the same again.
+            // Copy the original spelling, so that an unedited export restores to the identical text.
             Some(known) => pieces.push((span, in_force[known.span.clone()].to_owned())),
             None => {
                 let message = format!(

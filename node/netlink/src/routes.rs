@@ -1,7 +1,7 @@
-//! From the kernel's routes and rules to the tables that engines forward by. Pure.
+//! Converts the kernel's routes and rules to the engines' forwarding tables. These functions are pure.
 //!
-//! A packet must never leave where the kernel would not send it. So a route that the dataplane cannot follow is not left
-//! out, which would let a wider one carry its packets: they are dropped, and a note names it.
+//! A packet must never take a path that the kernel would not choose. Omitting an unsupported route would let
+//! a less specific route carry its packets, so such a route drops them instead and is reported in a note.
 
 use super::kernel::{Hop, Kernel, KernelRoute, KernelRule, NextHopObject, RouteKind, RuleAction};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
@@ -10,30 +10,29 @@ use std::collections::BTreeMap;
 use tidegate_dataplane::addr::Addr;
 use tidegate_dataplane::route::{NextHop, PortId, Route, RoutingRule, TableId, Then};
 
-/// Number of the main table (RT_TABLE_MAIN).
+/// The id of the main table (RT_TABLE_MAIN).
 pub(super) const MAIN: u32 = 254;
-/// Number of the table of the node's own addresses (RT_TABLE_LOCAL).
+/// The id of the table of local addresses (RT_TABLE_LOCAL).
 pub(super) const LOCAL: u32 = 255;
 /// Number of the table that makes tunnel prefixes unreachable for local packets. Forwarding ignores it.
 pub(super) const UNREACHABLE: u32 = 7400;
-/// Routes that notes name; of the others they say how many there are.
+/// Maximum number of routes that get their own note. The rest are only counted.
 const NAMED: usize = 8;
 
-/// Everything that leads packets to ports.
+/// The routing tables and rules, converted for the dataplane.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct KernelRoutes {
-    /// The main table.
     pub main: BTreeMap<IpNet, Route>,
-    /// The others that rules ask, from [`TableId`] 1.
+    /// The other tables that rules refer to, starting at [`TableId`] 1.
     pub others: Vec<BTreeMap<IpNet, Route>>,
-    /// Which table is asked for which packets.
+    /// The rules that select a table for each packet.
     pub rules: Vec<RoutingRule>,
-    /// What cannot be followed, in words.
+    /// Messages about routes and rules that the dataplane cannot use.
     pub notes: Vec<String>,
 }
 
 impl KernelRoutes {
-    /// How many there are, in all tables.
+    /// Returns the number of routes in all tables.
     pub fn count(&self) -> usize {
         self.main.len() + self.others.iter().map(BTreeMap::len).sum::<usize>()
     }
@@ -63,8 +62,10 @@ pub(super) fn routes(kernel: &Kernel, by_link: &BTreeMap<u32, PortId>) -> Kernel
     KernelRoutes { main, others: tables.into_values().collect(), rules, notes }
 }
 
-/// The node's single addresses are known as such, loopback ones are never forwarded. A route whose ways are all dead counts
-/// as absent: the next best of its prefix, or a shorter prefix, takes over, as in the kernel.
+/// Returns true if the route belongs in the forwarding tables.
+///
+/// Local host addresses are tracked separately, and loopback addresses are never forwarded. As in the kernel,
+/// a route whose next hops are all dead is skipped in favour of the next best metric or a shorter prefix.
 fn counts(route: &KernelRoute) -> bool {
     let single = route.prefix.prefix_len() == route.prefix.max_prefix_len();
     match route.kind {
@@ -74,7 +75,8 @@ fn counts(route: &KernelRoute) -> bool {
     }
 }
 
-/// The routes of one table that count: of each prefix, and of each prefix of sources, the best.
+/// The best route of one table for each destination prefix, and for each pair of destination and source
+/// prefix.
 #[derive(Default)]
 struct KernelTable<'a> {
     all: BTreeMap<IpNet, &'a KernelRoute>,
@@ -82,7 +84,8 @@ struct KernelTable<'a> {
 }
 
 impl<'a> KernelTable<'a> {
-    /// At equal metric the kernel's first stands: its dump comes in the order of its lookups.
+    /// Keeps the route with the lowest metric. On a tie the first wins, because the kernel dumps routes in
+    /// lookup order.
     fn add(&mut self, route: &'a KernelRoute) {
         let prefix = route.prefix.trunc();
         let best = match route.source {
@@ -131,8 +134,8 @@ fn note(route: &KernelRoute, why: &str) -> String {
     )
 }
 
-/// Packets of a route by an interface that is no port are dropped. That goes without saying for the subnet of, say, a
-/// management interface.
+/// Returns a note if no next hop of the route is on a configured port, so that its packets are dropped.
+/// Connected routes, such as a management subnet, need no note.
 fn note_no_port(kernel: &Kernel, route: &KernelRoute, way: &Route) -> Option<String> {
     let Route::Via(hops) = way else { return None };
     if route.connected || hops.iter().any(|hop| hop.port.is_some()) {
@@ -145,7 +148,7 @@ fn note_no_port(kernel: &Kernel, route: &KernelRoute, way: &Route) -> Option<Str
     ))
 }
 
-/// What a route does, or why that cannot be done here.
+/// Converts a route, or returns the reason that the dataplane cannot use it.
 fn forwarding(
     kernel: &Kernel,
     route: &KernelRoute,
@@ -176,7 +179,7 @@ fn forwarding(
     }
 }
 
-/// The ways that a nexthop object stands for. A group's members are no groups.
+/// Returns the next hops of a nexthop object. Groups cannot be nested.
 fn ways_of(kernel: &Kernel, id: u32) -> Option<Vec<Hop>> {
     let way = |id: &u32| match kernel.next_hops.get(id)? {
         NextHopObject::Way(hop) => Some(hop.clone()),
@@ -199,7 +202,8 @@ fn hop(hop: &Hop, mtu: Option<u32>, by_link: &BTreeMap<u32, PortId>) -> NextHop 
     }
 }
 
-/// The rules that packets from ports can meet. `tables` are the numbers of those that have routes, in their order.
+/// Converts the rules that can match packets received on a port. `tables` lists the kernel ids of the
+/// non-empty tables, in [`TableId`] order.
 fn rules(
     kernel: &Kernel,
     by_link: &BTreeMap<u32, PortId>,
@@ -254,7 +258,7 @@ fn any(of_family: IpNet) -> IpNet {
     }
 }
 
-/// What a rule does; `None`: nothing.
+/// Converts a rule's action, or returns `None` if the rule has no effect.
 fn then(rule: &KernelRule, tables: &[u32]) -> Option<Then> {
     match rule.action {
         RuleAction::Nothing => None,
@@ -269,7 +273,8 @@ fn then(rule: &KernelRule, tables: &[u32]) -> Option<Then> {
     }
 }
 
-/// What comes in by a port of a VRF goes by the VRF's own table, which is not followed.
+/// Returns rules that drop packets received on a port in a VRF, because the dataplane does not support VRF
+/// tables.
 fn vrf_rules(kernel: &Kernel, by_link: &BTreeMap<u32, PortId>, notes: &mut Vec<String>) -> Vec<RoutingRule> {
     if !kernel.rules.iter().any(|rule| rule.vrf) {
         return Vec::new();

@@ -1,4 +1,4 @@
-//! Rules (`ip rule`): which table a packet's route is looked up in.
+//! Parses policy routing rules (`ip rule`), which select the table for a route lookup.
 
 use super::kernel::{KernelRule, RuleAction};
 use super::routes::MAIN;
@@ -8,7 +8,7 @@ use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::rule::{RuleAction as Action, RuleAttribute, RuleFlags, RuleMessage};
 use std::fmt::Write as _;
 
-/// For all packets of this prefix' family, which is the default one.
+/// Returns a rule that matches every packet of one family. `any` is that family's default prefix.
 fn all(any: IpNet, action: RuleAction) -> KernelRule {
     KernelRule {
         priority: 0,
@@ -24,7 +24,7 @@ fn all(any: IpNet, action: RuleAction) -> KernelRule {
     }
 }
 
-/// What a kernel without rules does.
+/// Returns the implicit rule of a kernel without policy routing.
 pub(super) fn main_only(version: &IpVersion) -> KernelRule {
     let any = match version {
         IpVersion::V4 => IpNet::from(Ipv4Net::default()),
@@ -33,7 +33,7 @@ pub(super) fn main_only(version: &IpVersion) -> KernelRule {
     all(any, RuleAction::Ask(MAIN))
 }
 
-/// A rule of the families that are forwarded.
+/// Parses an IPv4 or IPv6 rule. Returns `None` for other families.
 pub(super) fn rule(message: &RuleMessage) -> Option<KernelRule> {
     let header = &message.header;
     let any = match header.family {
@@ -59,9 +59,10 @@ pub(super) fn rule(message: &RuleMessage) -> Option<KernelRule> {
             RuleAttribute::SuppressPrefixLen(length) => rule.longer_than = u8::try_from(*length).ok(),
             RuleAttribute::FwMark(value) => mark.0 = *value,
             RuleAttribute::FwMask(mask) => mark.1 = *mask,
-            // Only packets that the node itself sends have an outgoing interface already; none comes out of a tunnel.
+            // Only locally generated packets have an output interface before the lookup, and forwarded
+            // packets have no tunnel id.
             RuleAttribute::Oifname(_) | RuleAttribute::TunId(_) => rule.never = true,
-            // What is forwarded counts as root's.
+            // Forwarded packets are matched as UID 0.
             RuleAttribute::UidRange(range) => rule.never |= range.start > 0,
             RuleAttribute::L3MDev(vrf) => rule.vrf = *vrf,
             RuleAttribute::IpProtocol(protocol) => {
@@ -88,7 +89,7 @@ pub(super) fn rule(message: &RuleMessage) -> Option<KernelRule> {
     unknown.trim_start().clone_into(&mut rule.unknown);
     rule.never |= rule.vrf;
     rule.action = match header.action {
-        // A VRF's rule has no table: its ports are looked at instead.
+        // The l3mdev rule has no table. `vrf_rules` handles the interfaces in a VRF instead.
         Action::ToTable => RuleAction::Ask(table),
         Action::Nop => RuleAction::Nothing,
         Action::Blackhole => RuleAction::Blackhole,

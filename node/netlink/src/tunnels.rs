@@ -1,5 +1,5 @@
-//! Where the addresses of tunnel clients lead (B8): to the tunnels of this node, or to the node that has them. These ways
-//! come before the kernel's, which knows nothing of them.
+//! Routes to VPN clients (B8), through this node's tunnels or through the node that serves them. These routes
+//! take precedence over the kernel's, which does not know about the tunnels.
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::collections::BTreeMap;
@@ -10,47 +10,47 @@ use tidegate_dataplane::route::{
     NextHop, PortId, PortInfo, Route, RoutingRule, SnapshotBuilder, TUNNEL_PORT, TableId, Then, TunnelEnd,
 };
 
-/// Link addresses at the two ends of the port that tunnels are behind.
+/// MAC addresses at the two ends of the virtual tunnel port.
 pub const TUNNEL_MACS: [Mac; 2] = [Mac([2, 0x74, 0x67, 0, 0, 1]), Mac([2, 0x74, 0x67, 0, 0, 2])];
-/// What stands for all clients as next hop.
+/// The placeholder next hop for all clients.
 const CLIENTS: IpAddr = IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1));
 
 /// How clients are reached from this node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum WayToTunnels {
-    /// Nobody has them, or their node cannot be reached.
+    /// No node serves the tunnels, or that node is unreachable.
     #[default]
     None,
-    /// By tunnels that end here.
+    /// The tunnels terminate on this node.
     Here,
-    /// Through the node that answers for these addresses behind this port.
+    /// The tunnels terminate on the node that answers for the virtual addresses below.
     Through {
-        /// The port.
+        /// The interface on which that node is reached.
         port: PortId,
-        /// IPv4 and IPv6 address there.
+        /// The IPv4 and IPv6 virtual address on that interface.
         holder: [Option<Addr>; 2],
-        /// Where they are now, as far as that is known.
+        /// The MAC address that currently answers for each, if known.
         macs: [Option<Mac>; 2],
     },
 }
 
-/// The tunnel gateway, as far as forwarding depends on it.
+/// The VPN gateway's state that affects forwarding.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct TunnelRoutes {
-    /// Addresses of clients and peers, and what their tunnels are like. The longest prefix counts.
+    /// Prefixes of clients and peers, with their tunnel's zone and MTU. The longest match wins.
     pub prefixes: Vec<(IpNet, TunnelEnd)>,
-    /// The zone of tunnels that have none of their own.
+    /// The zone of tunnels that do not set their own.
     pub zone: Option<ZoneId>,
-    /// How they are reached.
+    /// The path to the tunnels.
     pub way: WayToTunnels,
-    /// The port between the nodes by which they hand over packets for tunnels.
+    /// The interface over which nodes pass tunnel traffic to each other.
     pub inside: Option<PortId>,
-    /// Where ICMP errors to clients come from, by family.
+    /// The IPv4 and IPv6 source addresses of ICMP errors to clients.
     pub answers_from: [Option<Addr>; 2],
 }
 
 impl TunnelRoutes {
-    /// The same, with what is known of who answers for virtual addresses.
+    /// Fills in the serving node's MAC addresses from the known claims on virtual addresses.
     pub(super) fn with_holders(mut self, known: &BTreeMap<(PortId, Addr), Mac>) -> TunnelRoutes {
         if let WayToTunnels::Through { port, holder, macs } = &mut self.way {
             *macs = holder.map(|address| known.get(&(*port, address?)).copied());
@@ -58,7 +58,8 @@ impl TunnelRoutes {
         self
     }
 
-    /// The port that packets for this one leave by.
+    /// Returns the actual egress port. This differs from `port` only for the tunnel port, when another node
+    /// serves the tunnels.
     pub(super) fn device_port(&self, port: PortId) -> PortId {
         match self.way {
             WayToTunnels::Through { port: by, .. } if port == TUNNEL_PORT => by,
@@ -66,7 +67,8 @@ impl TunnelRoutes {
         }
     }
 
-    /// Adds port and neighbours of the ways, and their routes in a table of their own. Returns the rules that lead there.
+    /// Adds the tunnel port and its neighbours to the snapshot, and the tunnel routes to `table`. Returns the
+    /// rules that select this table.
     pub(super) fn put_into(&self, b: &mut SnapshotBuilder, table: TableId) -> Vec<RoutingRule> {
         let Some(mtu) = self.prefixes.iter().map(|(_, end)| end.mtu).max() else { return Vec::new() };
         b.port(PortInfo {
@@ -113,7 +115,7 @@ impl TunnelRoutes {
                 }
             }
         };
-        // Nobody is told that a client is gone while its gateway moves.
+        // Drop silently, so that senders get no ICMP error while the gateway moves.
         next_hop.map_or(Route::Blackhole, |gateway| {
             Route::Via(vec![NextHop {
                 port: Some(TUNNEL_PORT),
@@ -163,7 +165,7 @@ mod tests {
             answers_from: [None; 2],
         };
         let mut derived = Derived { infos: vec![inside], tunnels, ..Derived::default() };
-        // The kernel would send clients' packets elsewhere.
+        // A conflicting kernel route for the clients' prefix.
         let hop = NextHop { port: Some(INSIDE), gateway: Some(addr("10.0.2.9")), weight: 1, mtu: None };
         derived.routes.main.insert("10.99.0.0/24".parse().unwrap(), Route::Via(vec![hop]));
         derived.neighbours.insert((INSIDE, addr("10.0.2.9")), Mac([3; 6]));
@@ -184,8 +186,8 @@ mod tests {
 
     #[test]
     fn clients_are_reached_here_through_their_node_or_not_at_all() {
-        // Red when the kernel's route counts, or when the way through another node is of another zone: sessions that come
-        // out of a tunnel there would match none here.
+        // Fails if the kernel's route wins, or if the path through another node has a different zone.
+        // Sessions from a tunnel on that node would then not match here.
         let here = way(&snapshot(&derived(WayToTunnels::Here), 1)).unwrap();
         assert_eq!((here.port, here.dst_mac, here.zone), (TUNNEL_PORT, TUNNEL_MACS[1], Some(TUNNELS)));
         assert_eq!(snapshot(&derived(WayToTunnels::Here), 1).tunnels_by(), Some(INSIDE));
@@ -201,7 +203,8 @@ mod tests {
 
     #[test]
     fn a_peer_has_its_own_zone_on_all_nodes_and_its_own_mtu() {
-        // Red when all tunnels are alike, or the node that hands packets over takes the peer to be in another zone.
+        // Fails if a peer's own zone or MTU is ignored, or if the node that relays its packets puts it in a
+        // different zone.
         let here = snapshot(&derived(WayToTunnels::Here), 1);
         let of = |snapshot: &Snapshot, host| way_to(snapshot, host).map(|way| (way.zone, way.mtu));
         assert_eq!(of(&here, "10.99.0.7"), Some((Some(TUNNELS), 1280)));

@@ -1,26 +1,26 @@
-//! What came to ports that the policy must deny, for each client by itself.
+//! Counts, per client, the traffic that arrives on ports that the policy should deny.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Clients whose counts are kept. At the bound the one goes from which nothing has come for the longest time.
+/// Maximum number of clients tracked. The least recently seen client is evicted first.
 const RUNS_MAX: usize = 256;
 
-/// The counts.
+/// Arrival counts by client and by port.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Arrivals {
     runs: BTreeMap<u64, (u32, Duration)>,
-    /// Each port, and all that came there, whoever sent it.
+    /// Total arrivals per port, from any sender.
     ports: BTreeMap<u16, u64>,
 }
 
 impl Arrivals {
-    /// Nothing has come to these ports yet.
+    /// Creates zeroed counts for these ports.
     pub(crate) fn at(ports: &[u16]) -> Arrivals {
         Arrivals { runs: BTreeMap::new(), ports: ports.iter().map(|port| (*port, 0)).collect() }
     }
 
-    /// Something came to a port; from this client, if it said so.
+    /// Records an arrival. `run` is the client's id, if the payload contained one.
     pub(crate) fn arrive(&mut self, port: u16, run: Option<u64>, now: Duration) {
         *self.ports.entry(port).or_default() += 1;
         let Some(run) = run else { return };
@@ -33,17 +33,17 @@ impl Arrivals {
         }
     }
 
-    /// How much has come from a client.
+    /// Returns the number of arrivals from a client.
     pub(crate) fn seen(&self, run: u64) -> u32 {
         self.runs.get(&run).map_or(0, |(count, _)| *count)
     }
 
-    /// Whether somebody listens at that port.
+    /// Returns true if the server monitors this port.
     pub(crate) fn listens(&self, port: u16) -> bool {
         self.ports.contains_key(&port)
     }
 
-    /// Each port with all that came there.
+    /// Returns each port with its total count.
     pub(crate) fn ports(&self) -> impl Iterator<Item = (u16, u64)> {
         self.ports.iter().map(|(port, count)| (*port, *count))
     }
@@ -53,14 +53,14 @@ impl Arrivals {
 mod tests {
     use super::*;
 
-    /// Red when clients share a count, when strangers are nobody's but not counted, or when memory has no bound.
+    /// Fails if clients share a count, if unidentified senders are not counted, or if memory is unbounded.
     #[test]
     fn each_client_has_its_own_count() {
         let mut arrivals = Arrivals::at(&[22, 23]);
         arrivals.arrive(22, None, Duration::ZERO);
         for run in 0..10_000 {
             arrivals.arrive(23, Some(run), Duration::from_secs(run));
-            // This one comes again and again.
+            // This client stays active, so it must not be evicted.
             arrivals.arrive(23, Some(7), Duration::from_secs(run));
         }
         assert!(arrivals.runs.len() <= RUNS_MAX);

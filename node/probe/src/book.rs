@@ -1,4 +1,4 @@
-//! All that the client knows: its flows, what it sent to ports that must be denied, and its own pauses.
+//! The probe client's statistics: its flows, its traffic to denied ports, and its own stalls.
 
 use super::chunk::ProbeAnswer;
 use super::flow::{FlowBook, ms};
@@ -6,15 +6,15 @@ use super::longest::Longest;
 use std::time::Duration;
 use tidegate_api::{Gaps, ProbeReport, Version};
 
-/// The book. All times are since the probe began.
+/// The client's statistics. All times are relative to the start of the probe.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ProbeBook {
     server: String,
-    /// From one chunk of a flow to the next.
+    /// Interval between the chunks of a flow.
     every: Duration,
     flows: Vec<FlowBook>,
     denied: Denied,
-    /// When this process itself stood still.
+    /// Stalls of this process.
     pauses: Longest,
 }
 
@@ -24,7 +24,7 @@ impl ProbeBook {
         ProbeBook { server, every, denied: Denied { ports, ..Denied::default() }, ..ProbeBook::default() }
     }
 
-    /// One more flow. Its number.
+    /// Adds a flow and returns its index.
     pub(crate) fn open(&mut self, flow: FlowBook) -> usize {
         self.flows.push(flow);
         self.flows.len() - 1
@@ -38,37 +38,37 @@ impl ProbeBook {
         &self.flows
     }
 
-    /// Something was sent to a port that must be denied.
+    /// Counts one attempt to reach a denied port.
     pub(crate) fn send_denied(&mut self) {
         self.denied.sent += 1;
     }
 
-    /// What the server says, asked about a port that must be denied; 0: about none.
+    /// Records the server's answer about a denied port. Port 0 means that no port was queried.
     pub(crate) fn take_answer(&mut self, port: u16, answer: ProbeAnswer) {
         self.denied.take(port, answer);
     }
 
-    /// This process stood still for a while, which has ended now.
+    /// Records a stall of this process that ended at `now`.
     pub(crate) fn pause(&mut self, now: Duration, lasted: Duration) {
         self.pauses.add(now, lasted);
     }
 
-    /// The longest time since then that this process stood still.
+    /// Returns the longest stall of this process since the given time.
     pub(crate) fn paused_max(&self, since: Duration) -> Duration {
         self.pauses.since(since)
     }
 
-    /// What may still come back, over all flows.
+    /// Returns the number of chunks in flight on all flows.
     pub(crate) fn missing(&self) -> u64 {
         self.flows.iter().map(FlowBook::missing).sum()
     }
 
-    /// Nothing more is waited for.
+    /// Counts all datagrams that are still in flight as lost.
     pub(crate) fn end(&mut self) {
         self.flows.iter_mut().for_each(FlowBook::end);
     }
 
-    /// Counts since the probe began, and gaps since then.
+    /// Returns the report. Counts cover the whole run, and gaps cover the time from `since`.
     pub(crate) fn report(&self, now: Duration, since: Duration) -> ProbeReport {
         let flows: Vec<_> = self.flows.iter().map(|flow| flow.report(now, since)).collect();
         let unwatched = self.denied.ports.iter().filter(|(_, listens)| *listens == Some(false));
@@ -87,27 +87,27 @@ impl ProbeBook {
     }
 }
 
-/// Traffic that should not arrive.
+/// Statistics on traffic that the policy should deny.
 #[derive(Clone, Debug, Default)]
 struct Denied {
-    /// Each port, and whether the server listens there, as far as it has said.
+    /// Each port and whether the server listens on it, or `None` until the server has answered.
     ports: Vec<(u16, Option<bool>)>,
     sent: u64,
-    /// The newest server that has answered: when it began, and what it has seen.
+    /// The start time of the latest server instance, and its arrival count.
     server: (u64, u32),
-    /// What the servers before it have seen.
+    /// Arrivals counted by earlier server instances.
     before: u64,
 }
 
 impl Denied {
     fn take(&mut self, port: u16, answer: ProbeAnswer) {
         if answer.began_ms > self.server.0 {
-            // It was started anew, and counts from zero.
+            // The server restarted, and its count starts from zero.
             self.before += u64::from(self.server.1);
             self.server = (answer.began_ms, 0);
         }
         if answer.began_ms == self.server.0 {
-            // Answers overtake each other; counts only grow.
+            // Answers can be reordered, but the count never decreases.
             self.server.1 = self.server.1.max(answer.denied_seen);
             for (_, listens) in self.ports.iter_mut().filter(|(asked, _)| *asked == port) {
                 *listens = Some(answer.listens);
@@ -120,7 +120,7 @@ impl Denied {
     }
 }
 
-/// By the nearest rank: so many of the gaps were no longer.
+/// Returns the percentiles of the gaps, by the nearest-rank method.
 fn gaps(mut all: Vec<f64>) -> Gaps {
     all.sort_by(f64::total_cmp);
     let at = |percent: usize| all.get((all.len() * percent).div_ceil(100).max(1) - 1).copied();
@@ -132,7 +132,7 @@ fn gaps(mut all: Vec<f64>) -> Gaps {
 mod tests {
     use super::*;
 
-    /// Red when a server that was started anew makes the count fall, or an old answer does.
+    /// Fails if a server restart or a stale answer lowers the count.
     #[test]
     fn what_arrived_at_denied_ports_only_grows() {
         let mut book = ProbeBook::new("fw:7600".to_owned(), Duration::from_millis(20), &[22, 23]);
@@ -152,7 +152,7 @@ mod tests {
         assert_eq!(book.report(Duration::ZERO, Duration::ZERO).denied_unwatched, [23]);
     }
 
-    /// Red when the middle or the 99th of a hundred is taken from another place.
+    /// Fails if the median or the 99th percentile uses the wrong rank.
     #[test]
     fn gaps_are_those_of_the_flows() {
         let all: Vec<_> = (1..=200).rev().map(f64::from).collect();

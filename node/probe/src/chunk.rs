@@ -1,52 +1,53 @@
-//! What travels: chunks of one size, one after the other over TCP, one in each datagram over UDP.
+//! The probe's wire format: fixed-size chunks, sent back to back over TCP or one per UDP datagram.
 //!
-//! A client asks, and a server sends the same bytes back with a few of its own. The two begin with different marks, and
-//! servers answer only what asks: two of them cannot keep each other busy.
+//! The server echoes each request with a few fields filled in. Requests and replies have different magic
+//! values, and a server answers only requests, so two servers cannot form an echo loop.
 
-/// Bytes of a chunk, and of its answer.
+/// Size of a request and of its reply.
 pub(crate) const CHUNK_BYTES: usize = 256;
-/// With more wrong bytes than this a chunk is not the one that was expected: its neighbour, or no chunk at all.
+/// A reply with more wrong bytes than this is not the expected chunk: it is a neighbouring chunk or garbage.
 const WRONG_MAX: usize = CHUNK_BYTES / 2;
 
-/// A chunk as it travels.
+/// An encoded chunk.
 pub(crate) type Chunk = [u8; CHUNK_BYTES];
 
-// The last digit is the format: another one is not understood.
+// Magic values. The last digit is the format version, which must match.
 const ASKS: [u8; 8] = *b"tg-ask-1";
 const ANSWERS: [u8; 8] = *b"tg-ans-1";
-/// Where the server writes.
+/// The bytes that the server fills in.
 const ANSWER: std::ops::Range<usize> = 32..56;
 
-/// What a client sends. It says all bytes of its chunk.
+/// A request. Its fields determine every byte of the chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct ProbeAsk {
-    /// Which client: a random number.
+    /// The client's random id.
     pub(crate) run: u64,
-    /// Which of its flows.
+    /// The flow's index.
     pub(crate) flow: u32,
-    /// Which chunk of the flow.
+    /// The chunk's sequence number within the flow.
     pub(crate) number: u64,
-    /// A port that the policy must deny: does the server listen there? 0: no question.
+    /// Asks whether the server listens on this denied port. 0 means no query.
     pub(crate) port: u16,
 }
 
-/// What a server adds.
+/// The fields that the server adds to a reply.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct ProbeAnswer {
-    /// When the server began, Unix time: a later one counts anew.
+    /// The server's start time in Unix milliseconds. A later value means that its counts were reset.
     pub(crate) began_ms: u64,
-    /// What came from this client to ports that the policy must deny.
+    /// Arrivals from this client on the denied ports.
     pub(crate) denied_seen: u32,
-    /// Whether it listens at the port that it was asked about.
+    /// True if the server listens on the queried port.
     pub(crate) listens: bool,
 }
 
-/// What came back, compared with what was sent.
+/// The result of comparing a reply with its request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Compared {
-    /// The chunk, with so many bytes that are wrong. Without an answer the server's own part is damaged too.
+    /// The expected chunk, with the number of corrupted bytes. `answer` is `None` if the server's fields are
+    /// corrupted.
     Back { wrong_bytes: usize, answer: Option<ProbeAnswer> },
-    /// Something else.
+    /// Not the expected chunk.
     Other,
 }
 
@@ -66,7 +67,7 @@ impl ProbeAsk {
         chunk
     }
 
-    /// What a client has sent. The bytes behind the head are for the client to check.
+    /// Parses the header of a request. The client verifies the payload when it is echoed.
     pub(crate) fn decode(chunk: &[u8]) -> Option<ProbeAsk> {
         let chunk: &Chunk = chunk.try_into().ok()?;
         let is_asking = chunk[..8] == ASKS && chunk[22..24] == [0; 2] && chunk[ANSWER] == [0; 24];
@@ -78,14 +79,14 @@ impl ProbeAsk {
         })
     }
 
-    /// Compares an answer with this, byte by byte.
+    /// Compares a reply with this request, byte by byte.
     pub(crate) fn compare(&self, back: &Chunk) -> Compared {
         let mut sent = self.encode();
         sent[..8].copy_from_slice(&ANSWERS);
         sent[ANSWER].copy_from_slice(&back[ANSWER]);
         let answer = ProbeAnswer::read(back);
         let wrong = if sent == *back { 0 } else { sent.iter().zip(back).filter(|(a, b)| a != b).count() };
-        // How many bytes of the server's part are wrong nobody can tell: one at least.
+        // A bad checksum does not show how many of the server's bytes are wrong, so count one.
         match wrong + usize::from(answer.is_none()) {
             wrong if wrong > WRONG_MAX => Compared::Other,
             wrong_bytes => Compared::Back { wrong_bytes, answer },
@@ -94,7 +95,7 @@ impl ProbeAsk {
 }
 
 impl ProbeAnswer {
-    /// Turns what a client has sent into its answer.
+    /// Converts a request to its reply in place.
     pub(crate) fn write(&self, chunk: &mut Chunk) {
         chunk[..8].copy_from_slice(&ANSWERS);
         chunk[32..40].copy_from_slice(&self.began_ms.to_be_bytes());
@@ -114,14 +115,14 @@ impl ProbeAnswer {
     }
 }
 
-/// The number of the chunk that an answer is for, if it is one for this client's flow.
+/// Returns the reply's sequence number and chunk if it belongs to this client and flow.
 pub(crate) fn number_of(back: &[u8], run: u64, flow: u32) -> Option<(u64, &Chunk)> {
     let back: &Chunk = back.try_into().ok()?;
     let is_ours = back[..8] == ANSWERS && word(back, 8) == run && (word(back, 16) >> 32) as u32 == flow;
     is_ours.then(|| (word(back, 24), back))
 }
 
-/// Over what the server says: a wrong count must not pass for a right one.
+/// Returns the checksum of the server's fields, which keeps a corrupted count from being accepted.
 fn check(chunk: &Chunk) -> u64 {
     mix(mix(word(chunk, 32)) ^ word(chunk, 40))
 }
@@ -130,7 +131,7 @@ fn word(chunk: &Chunk, at: usize) -> u64 {
     chunk[at..at + 8].iter().fold(0, |word, byte| word << 8 | u64::from(*byte))
 }
 
-/// One step of SplitMix64: no two chunks look alike.
+/// One step of SplitMix64, which gives every chunk a distinct payload.
 fn mix(seed: u64) -> u64 {
     let z = seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -150,7 +151,7 @@ mod tests {
         chunk
     }
 
-    /// Red when a byte is not compared, the server's part included.
+    /// Fails if any byte goes unchecked, including the server's fields.
     #[test]
     fn every_altered_byte_is_seen() {
         let good = answered(&ASK);
@@ -164,7 +165,7 @@ mod tests {
         }
     }
 
-    /// Red when a chunk that is lost, doubled or another flow's passes for the expected one.
+    /// Fails if a lost or duplicated chunk goes unnoticed, or if another flow's chunk is accepted.
     #[test]
     fn a_neighbour_is_something_else() {
         let good = answered(&ASK);
@@ -175,13 +176,13 @@ mod tests {
         ] {
             assert_eq!(other.compare(&good), Compared::Other, "{other:?}");
         }
-        // One that begins a byte late.
+        // A chunk that is shifted by one byte.
         let mut late = good;
         late.rotate_left(1);
         assert_eq!(ASK.compare(&late), Compared::Other);
     }
 
-    /// Red when a server would answer an answer: two servers could go on for ever.
+    /// Fails if a server would answer a reply, which could make two servers loop forever.
     #[test]
     fn only_what_asks_is_answered() {
         let asking = ASK.encode();

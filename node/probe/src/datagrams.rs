@@ -1,4 +1,4 @@
-//! Which of a flow's numbered datagrams came back, which are on their way, and which are lost.
+//! Tracks which of a UDP flow's datagrams are answered, in flight or lost.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -7,39 +7,39 @@ use tidegate_api::DATAGRAM_LOST_S;
 /// See [`DATAGRAM_LOST_S`].
 pub(crate) const LOST_AFTER: Duration = Duration::from_secs(DATAGRAM_LOST_S);
 
-/// The datagrams of one flow. It remembers those of the last seconds, whatever their number.
+/// The datagram accounting of one flow. Only the last few seconds of datagrams are kept.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Datagrams {
-    /// When each was sent, from number `first` on. `None`: it has come back.
+    /// Send times, starting at sequence number `first`. `None` marks an answered datagram.
     on_their_way: VecDeque<Option<Duration>>,
     first: u64,
-    /// One above the highest number that has come back.
+    /// One more than the highest answered sequence number.
     newest: u64,
     looked_at: Duration,
-    /// Not back in time.
+    /// Datagrams that were not answered in time.
     pub(crate) lost: u64,
-    /// Came back more than once.
+    /// Duplicate replies for datagrams that are still tracked.
     pub(crate) doubled: u64,
-    /// Came back after one that was sent later.
+    /// Replies that arrived after the reply to a later datagram.
     pub(crate) overtaken: u64,
-    /// Came back when they had been given up.
+    /// Replies for datagrams that are no longer tracked, such as those counted as lost.
     pub(crate) late: u64,
 }
 
 impl Datagrams {
-    /// One leaves now. Its number.
+    /// Records a sent datagram and returns its sequence number.
     pub(crate) fn send(&mut self, now: Duration) -> u64 {
         self.on_their_way.push_back(Some(now));
         self.first + self.on_their_way.len() as u64 - 1
     }
 
-    /// One is back. Whether it counts: neither for the second time, nor too late.
+    /// Records a reply. Returns false if it is a duplicate, is late or has an unknown sequence number.
     pub(crate) fn come_back(&mut self, number: u64) -> bool {
         let Some(place) = number.checked_sub(self.first) else {
             self.late += 1;
             return false;
         };
-        // A number that was never sent is a damaged one.
+        // A sequence number that was never sent must be corrupted.
         let Some(sent_at) = self.on_their_way.get_mut(place as usize) else { return false };
         if sent_at.take().is_none() {
             self.doubled += 1;
@@ -50,9 +50,10 @@ impl Datagrams {
         true
     }
 
-    /// Gives up those that have been on their way for too long. How many.
+    /// Marks timed-out datagrams as lost, and returns their number.
     ///
-    /// Judges by the time of the look before: if this process stood still, what came meanwhile is read first.
+    /// Uses the time of the previous call, so that replies queued during a stall of this process are read
+    /// first.
     pub(crate) fn look(&mut self, now: Duration) -> u64 {
         let seen_until = std::mem::replace(&mut self.looked_at, now);
         let is_over = |sent_at: &Duration| *sent_at + LOST_AFTER <= seen_until;
@@ -64,14 +65,14 @@ impl Datagrams {
         self.lost - before
     }
 
-    /// Gives up all: nobody will look any more.
+    /// Marks all datagrams in flight as lost, at the end of the run.
     pub(crate) fn end(&mut self) {
         self.lost += self.missing();
         self.first += self.on_their_way.len() as u64;
         self.on_their_way.clear();
     }
 
-    /// Those on their way.
+    /// Returns the number of datagrams in flight.
     pub(crate) fn missing(&self) -> u64 {
         self.on_their_way.iter().flatten().count() as u64
     }
@@ -94,7 +95,7 @@ mod tests {
         datagrams
     }
 
-    /// Red when one that was overtaken or came twice makes up for another, or counts as lost.
+    /// Fails if a reordered or duplicate reply hides a loss or counts as one.
     #[test]
     fn order_and_copies_do_not_matter() {
         let mut datagrams = ten();
@@ -103,35 +104,35 @@ mod tests {
         }
         assert_eq!(datagrams.missing(), 1);
         assert_eq!((datagrams.doubled, datagrams.overtaken), (2, 4));
-        // The first look only says until when everything was read.
+        // The first call only records the time up to which replies have been read.
         assert_eq!(datagrams.look(LOST_AFTER + ms(500)), 0);
         assert_eq!(datagrams.look(LOST_AFTER + ms(510)), 1);
         assert_eq!((datagrams.lost, datagrams.missing(), datagrams.late), (1, 0, 0));
-        // Number 3 comes after all. It stays lost.
+        // Datagram 3 arrives late and stays counted as lost.
         assert!(!datagrams.come_back(3));
         assert_eq!((datagrams.lost, datagrams.late), (1, 1));
     }
 
-    /// Red when what came while the process stood still counts as lost, because nobody has read it yet.
+    /// Fails if replies that were queued during a stall count as lost before they are read.
     #[test]
     fn a_pause_of_this_process_loses_nothing() {
         let mut datagrams = ten();
         datagrams.look(ms(100));
-        // It stands still for a minute, and what has come is read after the first look.
+        // The process stalls for a minute, and reads the queued replies only after the next check.
         assert_eq!(datagrams.look(ms(60_000)), 0);
         (0..10).for_each(|number| assert!(datagrams.come_back(number)));
         assert_eq!(datagrams.look(ms(60_010)), 0);
         assert_eq!((datagrams.lost, datagrams.late), (0, 0));
     }
 
-    /// Red when datagrams that came back are remembered, or numbers that were never sent are believed.
+    /// Fails if answered datagrams stay in memory, or if a sequence number that was never sent is accepted.
     #[test]
     fn memory_ends_with_the_time_to_wait() {
         let mut datagrams = Datagrams::default();
         for number in 0..100_000 {
             let now = ms(number * 10);
             datagrams.send(now);
-            // Every tenth is lost.
+            // Every tenth datagram is lost.
             if number % 10 > 0 {
                 assert!(datagrams.come_back(number));
             }

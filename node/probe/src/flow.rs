@@ -1,11 +1,10 @@
-//! What is known of one flow.
+//! The statistics of one flow.
 
 use super::datagrams::Datagrams;
 use super::longest::Longest;
 use std::time::Duration;
 use tidegate_api::ProbeFlow;
 
-/// The protocol of a flow.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Protocol {
     Tcp,
@@ -21,13 +20,12 @@ impl Protocol {
     }
 }
 
-/// How a flow stands.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum FlowState {
     Running,
-    /// Nothing comes back now.
+    /// No replies are arriving.
     Silent,
-    /// Its connection is being made again.
+    /// The TCP connection has failed and is being reopened.
     Broken,
 }
 
@@ -41,33 +39,33 @@ impl FlowState {
     }
 }
 
-/// The bookkeeping of one flow. All times are since the probe began.
+/// The statistics of one flow. All times are relative to the start of the probe.
 #[derive(Clone, Debug)]
 pub(crate) struct FlowBook {
     name: String,
     protocol: Protocol,
-    /// Without an answer for this time it is silent.
+    /// The flow counts as silent after this long without a reply.
     silent_after: Duration,
     sent: u64,
     received: u64,
     resets: u64,
     corrupted_bytes: u64,
-    /// Why the connection broke last, or is not made.
+    /// The last connection error.
     problem: Option<String>,
-    /// TCP: whether there is a connection.
+    /// True while the TCP connection is established. Always true for UDP.
     connected: bool,
-    /// TCP: chunks of this connection that are not back yet.
+    /// Unanswered chunks on the current TCP connection.
     unanswered: u64,
     /// Empty for TCP.
     datagrams: Datagrams,
     heard_at: Duration,
     gaps: Longest,
-    /// The last gap in which the flow was silent: its end and length.
+    /// The end and duration of the last gap longer than `silent_after`.
     silence: Option<(Duration, Duration)>,
 }
 
 impl FlowBook {
-    /// A flow that begins now. UDP has no connection that could be missing.
+    /// Creates a flow that starts at `now`. A UDP flow always counts as connected.
     pub(crate) fn new(name: String, protocol: Protocol, silent_after: Duration, now: Duration) -> FlowBook {
         FlowBook {
             name,
@@ -87,7 +85,7 @@ impl FlowBook {
         }
     }
 
-    /// A chunk or datagram leaves now. Its number.
+    /// Records a sent chunk and returns its sequence number.
     pub(crate) fn send(&mut self, now: Duration) -> u64 {
         match self.protocol {
             Protocol::Tcp => self.unanswered += 1,
@@ -100,7 +98,7 @@ impl FlowBook {
         self.sent - 1
     }
 
-    /// Something came back now, whatever it is: the way is open.
+    /// Records that data arrived, which ends the current gap whatever its content.
     pub(crate) fn hear(&mut self, now: Duration) {
         let lasted = self.gap(now);
         self.gaps.add(now, lasted);
@@ -110,48 +108,48 @@ impl FlowBook {
         self.heard_at = now;
     }
 
-    /// A chunk of the connection came back, with so many wrong bytes.
+    /// Records a TCP reply and its number of corrupted bytes.
     pub(crate) fn take_chunk(&mut self, wrong_bytes: usize) {
         self.unanswered = self.unanswered.saturating_sub(1);
         self.received += 1;
         self.corrupted_bytes += wrong_bytes as u64;
     }
 
-    /// A datagram came back, with so many wrong bytes.
+    /// Records a UDP reply and its number of corrupted bytes.
     pub(crate) fn take_datagram(&mut self, number: u64, wrong_bytes: usize) {
         self.received += u64::from(self.datagrams.come_back(number));
         self.corrupted_bytes += wrong_bytes as u64;
     }
 
-    /// Something came back that was never sent.
+    /// Counts data that matches no request as corrupted.
     pub(crate) fn take_rubbish(&mut self, bytes: usize) {
         self.corrupted_bytes += bytes as u64;
     }
 
-    /// There is a connection. The number of its first chunk.
+    /// Records a new connection, and returns the sequence number of its first chunk.
     pub(crate) fn connect(&mut self) -> u64 {
         (self.connected, self.unanswered) = (true, 0);
         self.sent
     }
 
-    /// The connection broke.
+    /// Records that an established connection broke.
     pub(crate) fn reset(&mut self, problem: String) {
         self.resets += 1;
         self.fail(problem);
     }
 
-    /// No connection could be made.
+    /// Records a failed connection attempt.
     pub(crate) fn fail(&mut self, problem: String) {
         (self.connected, self.unanswered) = (false, 0);
         self.problem = Some(problem);
     }
 
-    /// Chunks of the connection that are not back yet.
+    /// Returns the number of unanswered chunks on the current TCP connection.
     pub(crate) fn unanswered(&self) -> u64 {
         self.unanswered
     }
 
-    /// What may still come back.
+    /// Returns the number of chunks in flight.
     pub(crate) fn missing(&self) -> u64 {
         match self.protocol {
             Protocol::Tcp => self.unanswered,
@@ -159,12 +157,12 @@ impl FlowBook {
         }
     }
 
-    /// Nothing more is waited for.
+    /// Counts all datagrams that are still in flight as lost.
     pub(crate) fn end(&mut self) {
         self.datagrams.end();
     }
 
-    /// Its last silence, if that ended after `from`: how long it lasted.
+    /// Returns the duration of the last silence, if it ended after `from`.
     pub(crate) fn silence_since(&self, from: Duration) -> Option<Duration> {
         self.silence.filter(|(end, _)| *end > from).map(|(_, lasted)| lasted)
     }
@@ -185,27 +183,26 @@ impl FlowBook {
         self.problem.as_deref()
     }
 
-    /// How it stands.
     pub(crate) fn state(&self, now: Duration) -> FlowState {
         match self.gap(now) > self.silent_after {
-            // The first connection is not made again.
+            // A flow that is still making its first connection attempt is not broken.
             _ if !self.connected && self.problem.is_some() => FlowState::Broken,
             true => FlowState::Silent,
             false => FlowState::Running,
         }
     }
 
-    /// The present gap.
+    /// Returns the time since the last reply.
     pub(crate) fn gap(&self, now: Duration) -> Duration {
         now.saturating_sub(self.heard_at)
     }
 
-    /// Its longest gap since then. The present one counts.
+    /// Returns the longest gap from `since` on, including the current one.
     pub(crate) fn gap_max(&self, now: Duration, since: Duration) -> Duration {
         self.gaps.since(since).max(self.gap(now))
     }
 
-    /// When that gap ended; the present one: now.
+    /// Returns the end of the longest gap, or `now` if that is the current gap.
     fn gap_max_end(&self, now: Duration, since: Duration) -> Duration {
         let present = now.saturating_sub(self.heard_at);
         self.gaps.span_since(since).filter(|(_, lasted)| *lasted >= present).map_or(now, |(end, _)| end)
@@ -232,7 +229,7 @@ impl FlowBook {
     }
 }
 
-/// Milliseconds, to a tenth.
+/// Converts to milliseconds, rounded to one decimal.
 pub(crate) fn ms(duration: Duration) -> f64 {
     (duration.as_secs_f64() * 10_000.0).round() / 10.0
 }
@@ -251,7 +248,7 @@ mod tests {
         FlowBook::new("a > b".to_owned(), protocol, SILENT_AFTER, at(1_000))
     }
 
-    /// Red when a stream that stands still counts as reset, or its gap is known only once it is over.
+    /// Fails if a stalled stream counts as reset, or if a gap is reported only after it ends.
     #[test]
     fn a_stream_that_stands_still_is_silent_and_goes_on() {
         let mut flow = flow(Protocol::Tcp);
@@ -270,11 +267,12 @@ mod tests {
         assert_eq!(flow.silence_since(at(1_901)), None);
         let over = flow.report(at(1_911), at(0));
         assert_eq!((over.state.as_str(), over.gap_ms, over.gap_max_ms), ("running", 10.0, 900.0));
-        // From later on there is only the present gap.
+        // A later `since` sees only the current gap.
         assert_eq!(flow.report(at(1_911), at(1_902)).gap_max_ms, 10.0);
     }
 
-    /// Red when a broken connection is not counted, when an attempt counts as one, or when its chunks are waited for.
+    /// Fails if a broken connection is not counted as a reset, if a failed attempt is, or if the old
+    /// connection's chunks are still awaited.
     #[test]
     fn a_broken_connection_is_a_reset_and_its_numbers_go_on() {
         let mut flow = flow(Protocol::Tcp);
@@ -290,7 +288,7 @@ mod tests {
         assert_eq!(flow.state(at(1_010)), FlowState::Running);
     }
 
-    /// Red when datagrams are given up only if something comes back.
+    /// Fails if datagrams time out only when a reply arrives.
     #[test]
     fn datagrams_that_find_no_way_are_lost() {
         let mut flow = flow(Protocol::Udp);

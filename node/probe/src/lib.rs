@@ -1,19 +1,22 @@
-//! `tidegate probe`: traffic between any two hosts that notices every gap, loss, break and wrong byte.
+//! `tidegate probe` sends test traffic between two hosts, and detects every gap, loss, reset and corrupted
+//! byte.
 //!
-//! It needs no daemon and no privileges. What is measured is decided in files without I/O, whose times are arguments:
+//! It needs no daemon and no privileges. On one host, call [`server::Server::start`]. On the other, call
+//! [`client::ProbeClient::start`], then `begin` to open the flows and `end` for the final report.
 //!
-//! | file | holds |
+//! `client/` and `server/` own the sockets. The measurement logic does no I/O and takes the time as an
+//! argument:
+//!
+//! | File | Responsibility |
 //! |---|---|
-//! | `chunk` | what travels, and how an answer is compared with it |
-//! | `longest` | the longest gap since any moment, in little memory |
-//! | `datagrams` | which datagrams came back, and which are lost |
-//! | `flow`, `book` | what is known of one flow, and of all |
-//! | `watch` | what has just happened, in a few lines |
-//! | `arrivals` | the server's side of traffic that should not arrive |
-//!
-//! `client/` and `server/` have the sockets.
+//! | `chunk` | The wire format and the verification of replies |
+//! | `longest` | The longest gap since any given time, in bounded memory |
+//! | `datagrams` | Loss accounting for UDP |
+//! | `flow`, `book` | Statistics of one flow and of all flows |
+//! | `watch` | Short summaries of recent events |
+//! | `arrivals` | The server's count of traffic that should have been denied |
 #![forbid(unsafe_code)]
-// This is the shell that reads the clock.
+// This crate is part of the I/O layer, so it may read the clock.
 #![allow(clippy::disallowed_methods)]
 
 mod arrivals;
@@ -36,19 +39,19 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use tidegate_api::exit::VerbFailure;
 use tokio::net::UdpSocket;
 
-/// Where a server listens.
+/// The server's default port.
 pub const PORT: u16 = 7600;
-/// Flows of one protocol.
+/// Maximum number of flows per protocol.
 pub const FLOWS_MAX: u16 = 1_000;
-/// Chunks or datagrams of a flow in a second. Timers are no finer.
+/// Maximum chunks per second on one flow, limited by the timer resolution.
 pub const RATE_MAX: u16 = 1_000;
-/// Chunks and datagrams of all flows in a second. One and its answer take 10 to 30 us of this host's CPU, and there is one
-/// thread: above that it would mostly measure itself.
+/// Maximum chunks per second on all flows together. A request and its reply cost 10 to 30 us of CPU on a
+/// single thread, so at higher rates the probe would mostly measure itself.
 pub const TOTAL_PER_S_MAX: u32 = 50_000;
-/// Ports that the policy must deny.
+/// Maximum number of denied ports.
 pub const DENIED_MAX: usize = 16;
 
-/// Sees to it that so many files can be open.
+/// Raises the soft limit on open files to at least `wanted`.
 fn allow_files(wanted: u64) -> Result<(), VerbFailure> {
     let limit = getrlimit(Resource::Nofile);
     if limit.current.is_none_or(|current| current >= wanted) {
@@ -64,7 +67,7 @@ fn allow_files(wanted: u64) -> Result<(), VerbFailure> {
     })
 }
 
-/// Any port of this host, in the family of another address.
+/// Returns the wildcard address with port 0, in the same family as `other`.
 fn any_like(other: SocketAddr) -> SocketAddr {
     let any: IpAddr =
         if other.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };

@@ -1,18 +1,19 @@
-//! The longest of many spans of time since any moment, in little memory, for weeks.
+//! Tracks the longest time span since any given moment, in bounded memory, for runs that last weeks.
 //!
-//! Only a span that is longer than all later ones can ever be an answer. So a list is kept in which spans get shorter:
-//! each new one removes those before it that are not longer. Of `n` spans of random lengths about `ln n` stay.
+//! Only a span that is longer than all later ones can be a result. The list is therefore kept in decreasing
+//! order of duration: a new span removes the earlier ones that are not longer. Of `n` random spans, about `ln
+//! n` remain.
 
 use std::time::Duration;
 
-/// Spans that are kept. When there would be more, the two that differ least become one, as long as the longer and as
-/// recent as the later: what is said is never too short.
+/// Maximum number of spans. Beyond it, the two closest in duration merge into one with the longer duration
+/// and the later end, so a result is never too short.
 const SPANS_MAX: usize = 64;
 
-/// The longest spans.
+/// The spans that can still be the longest since some moment.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Longest {
-    /// By their ends; each is shorter than the one before.
+    /// Ordered by end time. Each is shorter than its predecessor.
     spans: Vec<Span>,
 }
 
@@ -23,7 +24,7 @@ struct Span {
 }
 
 impl Longest {
-    /// One that ended now: at no time before the last one.
+    /// Adds a span. `end` must not precede the end of the previous span.
     pub(crate) fn add(&mut self, end: Duration, lasted: Duration) {
         while self.spans.pop_if(|last| last.lasted <= lasted).is_some() {}
         self.spans.push(Span { end, lasted });
@@ -32,12 +33,12 @@ impl Longest {
         }
     }
 
-    /// The longest that reaches into the time from then on. Zero: there is none.
+    /// Returns the longest duration among the spans that ended at or after `from`, or zero if there is none.
     pub(crate) fn since(&self, from: Duration) -> Duration {
         self.span_since(from).map_or(Duration::ZERO, |(_, lasted)| lasted)
     }
 
-    /// The same with its end before it.
+    /// Like `since`, but returns the span's end and duration.
     pub(crate) fn span_since(&self, from: Duration) -> Option<(Duration, Duration)> {
         let first = self.spans.partition_point(|span| span.end < from);
         self.spans.get(first).map(|span| (span.end, span.lasted))
@@ -60,10 +61,11 @@ mod tests {
         Duration::from_millis(ms)
     }
 
-    /// Red when a longer span hides a later one, or a span is forgotten whose end is asked for.
+    /// Fails if a longer span hides a later one, or if a span that ends exactly at the queried time is
+    /// missed.
     #[test]
     fn any_moment_can_be_asked_for() {
-        // A generator without a library: the spans are compared with all of them.
+        // Generate spans with a simple LCG, and compare the results with a search of all spans.
         let (mut seed, mut now, mut all, mut longest) = (1u64, 0, Vec::new(), Longest::default());
         for _ in 0..2_000 {
             seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
@@ -79,7 +81,7 @@ mod tests {
         }
     }
 
-    /// Red when memory grows with spans that get ever shorter, or the bound makes them shorter than they were.
+    /// Fails if ever shorter spans grow memory without bound, or if merging shortens a result.
     #[test]
     fn memory_is_bounded_and_nothing_gets_shorter() {
         let mut longest = Longest::default();

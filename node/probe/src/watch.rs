@@ -1,10 +1,10 @@
-//! What has happened to the flows since the last look, in a few lines however many they are.
+//! Summarises recent flow events in a few lines, however many flows there are.
 
 use super::book::ProbeBook;
 use super::flow::{FlowBook, FlowState};
 use std::time::Duration;
 
-/// Looks at a book again and again.
+/// The flow states at the last poll, used to detect changes.
 #[derive(Debug, Default)]
 pub struct BookWatch {
     last: Duration,
@@ -18,12 +18,12 @@ struct SeenFlow {
     corrupted_bytes: u64,
 }
 
-/// Flows to which the same happened.
+/// The flows affected by one kind of event.
 #[derive(Default)]
 struct FlowGroup<'a> {
     count: usize,
     first: Option<&'a FlowBook>,
-    /// Their shortest and longest gap.
+    /// The shortest and longest gap among these flows.
     gaps: Option<(Duration, Duration)>,
 }
 
@@ -39,7 +39,7 @@ impl<'a> FlowGroup<'a> {
         (*shortest, *longest) = (gap.min(*shortest), gap.max(*longest));
     }
 
-    /// Names the first, and counts the others.
+    /// Returns the first flow's name and the number of others.
     fn names(&self) -> String {
         let name = self.first.map_or("", FlowBook::name);
         match self.count.saturating_sub(1) {
@@ -48,14 +48,14 @@ impl<'a> FlowGroup<'a> {
         }
     }
 
-    /// A line, if it happened to any.
+    /// Formats a line, or returns `None` if the group is empty.
     fn tell(&self, line: impl FnOnce(&'a FlowBook) -> String) -> Option<String> {
         self.first.map(line)
     }
 }
 
 impl BookWatch {
-    /// One line for each kind of thing that has happened.
+    /// Returns one line for each kind of event since the last call.
     pub(crate) fn look(&mut self, book: &ProbeBook, now: Duration) -> Vec<String> {
         let last = std::mem::replace(&mut self.last, now);
         let [mut silent, mut broken, mut back, mut wrong] = [(); 4].map(|()| FlowGroup::default());
@@ -98,7 +98,7 @@ impl BookWatch {
     }
 }
 
-/// The gaps of a group in words.
+/// Formats the range of the group's gaps.
 fn spans(group: &FlowGroup<'_>) -> String {
     let (shortest, longest) = group.gaps.unwrap_or_default();
     match (span(shortest), span(longest)) {
@@ -114,7 +114,8 @@ fn span(duration: Duration) -> String {
     }
 }
 
-/// A gap is no news of the network if this process stood still for most of it.
+/// Returns a remark if this process stalled for at least half of the gap, which then says nothing about the
+/// network.
 fn own(book: &ProbeBook, group: &FlowGroup<'_>, now: Duration) -> String {
     let (_, longest) = group.gaps.unwrap_or_default();
     let paused = book.paused_max(now.saturating_sub(longest));
@@ -133,7 +134,7 @@ mod tests {
         Duration::from_millis(ms)
     }
 
-    /// Red when a gap, a break or a return is not told, is told twice, or is told once for each flow.
+    /// Fails if a gap, failure or recovery is not reported, is reported twice, or is reported once per flow.
     #[test]
     fn each_thing_is_told_once_for_all_flows() {
         let mut book = ProbeBook::new("fw:7600".to_owned(), at(20), &[]);
@@ -155,12 +156,12 @@ mod tests {
         book.flow(0).hear(at(600));
         book.flow(0).take_chunk(2);
         assert_eq!(watch.look(&book, at(600)), ["corrupted data: a"]);
-        // It has been broken since, and another one could never connect.
+        // One flow stays broken and is not reported again. A new flow never connects.
         book.flow(2).fail("refused".to_owned());
         let number = book.open(FlowBook::new("d".to_owned(), Protocol::Tcp, at(250), at(600)));
         book.flow(number).fail("refused".to_owned());
         assert_eq!(watch.look(&book, at(601)), ["connection failed: d: refused"]);
-        // Longer than silence, and over between two looks.
+        // A gap above the silence threshold that starts and ends between two polls.
         book.flow(0).hear(at(860));
         book.flow(1).hear(at(860));
         assert_eq!(watch.look(&book, at(870)), ["recovered after 260 ms to 380 ms: a and 1 more"]);

@@ -1,6 +1,11 @@
-//! Packets between the workers and the tunnel gateway's connections: those inside tunnels here, those that carry them in
-//! [`socket`], and both of WireGuard in [`wireguard`]. Everything else about the gateway is the daemon's; this is what each packet of a client passes, and
-//! optimised for it.
+//! The packet path between the workers and the VPN gateways.
+//!
+//! [`Tunnels`] carries the inner packets of the tunnel gateway's clients, and [`socket`] carries the outer
+//! QUIC packets. [`wireguard`] handles both for WireGuard. Every client packet passes through this crate, so
+//! it is optimised for speed. The rest of the gateway is in the daemon.
+//!
+//! Create [`Tunnels`], attach the workers' port with [`Tunnels::join`], and spawn [`Tunnels::deliver`] for
+//! each worker. Register each client with [`Tunnels::add`], and pass its packets to [`ClientPackets`].
 #![forbid(unsafe_code)]
 
 pub mod socket;
@@ -25,10 +30,10 @@ use tokio::sync::Notify;
 use wireguard::WireGuard;
 use wires::{BATCH, DropCounts, PACKET_MAX};
 
-/// Between two errors about packets for one client that were too long.
+/// Minimum interval between ICMP "too big" errors for one tunnel.
 const TELL_EVERY_MS: u64 = 10;
 
-/// Packets and bytes in one direction.
+/// Packet and byte counters for one direction.
 #[derive(Default, Debug)]
 pub struct Traffic {
     packets: AtomicU64,
@@ -41,30 +46,28 @@ impl Traffic {
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Packets and bytes.
+    /// Returns the packet and byte counts.
     pub fn get(&self) -> (u64, u64) {
         (self.packets.load(Ordering::Relaxed), self.bytes.load(Ordering::Relaxed))
     }
 }
 
-/// One tunnel.
+/// One client's tunnel.
 pub struct Tunnel {
-    /// Its number.
     pub id: TunnelId,
-    /// Sends into it, and closes it.
+    /// Sends packets into the tunnel, and closes it.
     pub handle: TunnelHandle,
-    /// The client's, IPv4 and IPv6.
+    /// The client's IPv4 and IPv6 address.
     pub addresses: [Option<IpAddr>; 2],
-    /// From the client, and to it.
+    /// Traffic from the client and to the client.
     pub traffic: [Traffic; 2],
-    /// When something passed last, by the node's clock.
+    /// The time of the last packet on the node's clock, or 0 if there was none.
     last_packet_ms: AtomicU64,
-    /// When a sender was told last that its packet was too long.
+    /// The time of the last ICMP "too big" error.
     last_told_ms: AtomicU64,
 }
 
 impl Tunnel {
-    /// One that nothing has passed yet.
     pub fn new(id: TunnelId, handle: TunnelHandle, addresses: [Option<IpAddr>; 2]) -> Arc<Tunnel> {
         Arc::new(Tunnel {
             id,
@@ -76,12 +79,13 @@ impl Tunnel {
         })
     }
 
-    /// All packets of a client go to one worker, in order.
+    /// Returns the worker for this client. Using a single worker keeps its packets in order.
     fn worker(&self, port: &ProcessPort) -> usize {
         self.id.0 as usize % port.workers().max(1)
     }
 
-    /// Whether a sender may be told now that its packet was too long: each one that goes on asks for another error.
+    /// Rate-limits ICMP "too big" errors, which every oversized packet would otherwise trigger. Returns true,
+    /// and restarts the interval, if one may be sent now.
     fn may_tell(&self, now: Now) -> bool {
         let last = self.last_told_ms.load(Ordering::Relaxed);
         let may = now.0.saturating_sub(last) >= TELL_EVERY_MS;
@@ -91,29 +95,28 @@ impl Tunnel {
         may
     }
 
-    /// When something passed last; `None`: nothing has.
+    /// Returns the time of the last packet in either direction, or `None` if there was none.
     pub fn last_packet(&self) -> Option<Now> {
         Some(Now(self.last_packet_ms.load(Ordering::Relaxed))).filter(|at| at.0 > 0)
     }
 }
 
-/// All of them.
+/// All VPN tunnels on this node.
 pub struct Tunnels {
     started: Started,
-    /// Where workers take clients' packets, and leave those for them. There once the node has a gateway.
+    /// The in-process port that exchanges inner packets with the workers. Set once the node has a gateway.
     port: OnceLock<Arc<ProcessPort>>,
     by_id: DashMap<TunnelId, Arc<Tunnel>>,
     by_address: DashMap<IpAddr, Arc<Tunnel>>,
     wireguard: Arc<WireGuard>,
     drops: Arc<DropCounts>,
-    /// Of all tunnels, those that ended included.
+    /// Total traffic from and to clients, including closed tunnels.
     total: [Traffic; 2],
-    /// By worker: there are packets for clients.
+    /// One per worker, notified when the worker has packets for clients.
     arrivals: Vec<Notify>,
 }
 
 impl Tunnels {
-    /// None yet.
     pub fn new(started: Started, workers: u16) -> Arc<Tunnels> {
         let drops = Arc::<DropCounts>::default();
         Arc::new(Tunnels {
@@ -128,17 +131,16 @@ impl Tunnels {
         })
     }
 
-    /// Packets come and go by this port from now on.
+    /// Attaches the port that exchanges packets with the workers. Only the first call has an effect.
     pub fn join(&self, port: Arc<ProcessPort>) {
         let _ = self.port.set(port);
     }
 
-    /// Those of WireGuard.
     pub fn wireguard(&self) -> &Arc<WireGuard> {
         &self.wireguard
     }
 
-    /// Packets for the tunnel's addresses go into it from now on.
+    /// Registers a tunnel, so that packets to its addresses are sent through it.
     pub fn add(&self, tunnel: &Arc<Tunnel>) {
         self.by_id.insert(tunnel.id, tunnel.clone());
         for address in tunnel.addresses.iter().flatten() {
@@ -146,7 +148,7 @@ impl Tunnels {
         }
     }
 
-    /// It is gone; its addresses may be another one's already.
+    /// Unregisters a tunnel. Addresses that another tunnel has already taken over stay mapped.
     pub fn remove(&self, id: TunnelId) {
         let Some((_, tunnel)) = self.by_id.remove(&id) else { return };
         for address in tunnel.addresses.iter().flatten() {
@@ -154,17 +156,16 @@ impl Tunnels {
         }
     }
 
-    /// One of them.
     pub fn get(&self, id: TunnelId) -> Option<Arc<Tunnel>> {
         self.by_id.get(&id).map(|tunnel| tunnel.clone())
     }
 
-    /// All of them, as they are now.
+    /// Returns a snapshot of all tunnels.
     pub fn all(&self) -> Vec<Arc<Tunnel>> {
         self.by_id.iter().map(|tunnel| tunnel.clone()).collect()
     }
 
-    /// Ends tunnels; their clients are told why.
+    /// Closes the tunnels, and sends `why` to their clients.
     pub fn close(&self, ids: impl IntoIterator<Item = TunnelId>, why: &str) {
         for tunnel in ids.into_iter().filter_map(|id| self.get(id)) {
             tunnel.handle.close(why);
@@ -175,12 +176,12 @@ impl Tunnels {
         self.drops.count(why);
     }
 
-    /// Dropped packets by reason.
+    /// Returns the drop counts by reason.
     pub fn drops(&self) -> impl Iterator<Item = (&'static str, u64)> {
         TunnelDrop::ALL.into_iter().map(|why| (why.name(), self.drops.get(why)))
     }
 
-    /// Packets and bytes from clients, and to them.
+    /// Returns the packets and bytes from clients and to clients, including WireGuard.
     pub fn total(&self) -> [(u64, u64); 2] {
         let of_peers = self.wireguard.look(|device, _| device.traffic()).unwrap_or_default();
         [0, 1].map(|way| {
@@ -189,20 +190,20 @@ impl Tunnels {
         })
     }
 
-    /// Brings what one worker has for clients into their tunnels. Never ends.
+    /// Sends one worker's packets into their tunnels. Never returns.
     pub async fn deliver(self: Arc<Self>, worker: usize) {
         let mut packet = vec![0; PACKET_MAX];
         loop {
             self.arrivals[worker].notified().await;
             let Some(port) = self.port.get() else { continue };
             while self.deliver_batch(port, worker, &mut packet) {
-                // Others have their turn: whoever encrypts the packets runs on the same threads.
+                // Yield to the encryption tasks, which run on the same threads.
                 tokio::task::yield_now().await;
             }
         }
     }
 
-    /// `true`: more may wait.
+    /// Delivers up to `BATCH` packets, using `room` as the buffer. Returns true if more may be queued.
     fn deliver_batch(&self, port: &ProcessPort, worker: usize, room: &mut [u8]) -> bool {
         let (mut peers, mut last) = (self.wireguard.batch(), None);
         let now = self.started.reading();
@@ -217,7 +218,7 @@ impl Tunnels {
 
     fn deliver_one(&self, packet: &[u8], last: &mut Option<Arc<Tunnel>>, now: Now) {
         let Some((_, dst)) = addresses(packet) else { return self.drop_packet(TunnelDrop::Malformed) };
-        // Packets come in runs.
+        // Consecutive packets often go to the same tunnel, so reuse the last lookup.
         if !last.as_ref().is_some_and(|tunnel| tunnel.addresses.contains(&Some(dst))) {
             *last = self.by_address.get(&dst).map(|tunnel| tunnel.clone());
         }
@@ -231,7 +232,7 @@ impl Tunnels {
             Err(NotSent::TooLarge { longest }) => match too_long(packet, longest) {
                 TooLong::Pieces(pieces) => {
                     for piece in &pieces {
-                        // Like any packet, it may be lost.
+                        // A fragment may be lost like any other packet.
                         let _ = tunnel.handle.send(piece);
                     }
                 }
@@ -250,7 +251,8 @@ impl Tunnels {
 }
 
 impl Tunnels {
-    /// An ICMP error goes back as if the client had sent it: the session leads it to who sent the packet.
+    /// Injects an ICMP error as if the client had sent it. The session then forwards it to the original
+    /// sender.
     fn tell_sender(&self, tunnel: &Tunnel, error: &[u8]) {
         let Some(port) = self.port.get() else { return };
         let worker = tunnel.worker(port);
@@ -267,23 +269,22 @@ impl FarEnd for Tunnels {
         }
     }
 
-    /// A client's packets are dropped when a worker has no room, as on any link.
+    /// Does nothing: a client's packets are dropped when the worker's queue is full, as on any link.
     fn has_room(&self, _: usize) {}
 }
 
-/// Takes what one client sends.
+/// Validates one client's packets and passes them to a worker. Dropping it unregisters the tunnel.
 pub struct ClientPackets {
-    /// All of the node.
     pub tunnels: Arc<Tunnels>,
-    /// The client's.
+    /// This client's tunnel.
     pub tunnel: Arc<Tunnel>,
-    /// What it reaches; `None`: everything that policy permits.
+    /// The permitted destinations, or `None` to rely on the policy alone.
     pub targets: Option<Arc<[IpNet]>>,
-    /// The destination that was allowed last.
+    /// The last destination that matched `targets`, as a cache.
     pub allowed: Option<IpAddr>,
-    /// Since the last flush.
+    /// Packets and bytes since the last flush.
     pub count: (u64, u64),
-    /// Is told when the client is gone.
+    /// Called when the client disconnects.
     pub gone: Box<dyn Fn(TunnelId) + Send + Sync>,
 }
 

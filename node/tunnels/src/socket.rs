@@ -1,5 +1,5 @@
-//! The UDP socket of the gateway's QUIC endpoint. There is none of the kernel's: the group's addresses are on no interface,
-//! so the packets come from the workers and go to them (B8).
+//! The virtual UDP socket of the gateway's QUIC endpoint. A kernel socket cannot be used, because virtual
+//! addresses are not configured on any interface, so packets are exchanged with the workers instead (B8).
 
 use arc_swap::ArcSwap;
 use futures::task::AtomicWaker;
@@ -16,13 +16,14 @@ use tidegate_api::lock;
 use tidegate_gateway::datagram::{DatagramHead, HEADER_MAX};
 use tidegate_xdp::process_port::{FarEnd, ProcessPort};
 
-/// Datagrams that QUIC may hand over at once.
+/// Maximum number of datagrams in one QUIC transmit.
 const SEGMENTS_MAX: usize = 32;
 
-/// Who waits at the port.
+/// The wakers of the tasks that wait to receive or send on the port.
 #[derive(Default)]
 pub struct SocketWakers {
-    /// Of the newest socket. One before it is still in use for a moment, until all its clients know that it closes.
+    /// The newest socket's receive waker. A previous socket lives on briefly, until its clients have been
+    /// notified of the close.
     received: ArcSwap<AtomicWaker>,
     room: Mutex<Vec<Waker>>,
 }
@@ -37,22 +38,22 @@ impl FarEnd for SocketWakers {
     }
 }
 
-/// The socket.
+/// An [`AsyncUdpSocket`] on top of an in-process port.
 pub struct GatewaySocket {
     port: Arc<ProcessPort>,
     wakers: Arc<SocketWakers>,
-    /// Who waits for packets here.
+    /// This socket's receive waker.
     received: Arc<AtomicWaker>,
-    /// UDP port, here and on the wire.
+    /// The UDP port number.
     number: u16,
-    /// The worker that is asked first for packets.
+    /// A round-robin counter that selects the worker to poll first.
     turn: AtomicUsize,
-    /// Where the last datagram was sent to: a source for packets that name none.
+    /// The destination of the first datagram received, used as the source of transmits that specify none.
     own: OnceLock<IpAddr>,
 }
 
 impl GatewaySocket {
-    /// A socket that gets all packets from now on; one before it gets none any more.
+    /// Creates a socket that receives all packets from now on, replacing any previous socket.
     pub fn new(port: Arc<ProcessPort>, wakers: Arc<SocketWakers>, number: u16) -> Arc<GatewaySocket> {
         let received = Arc::<AtomicWaker>::default();
         wakers.received.store(received.clone());
@@ -105,7 +106,7 @@ impl AsyncUdpSocket for GatewaySocket {
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         let Some(src) = transmit.src_ip.or_else(|| self.own.get().copied()) else { return Ok(()) };
-        // All of one client by one worker: they must not change places.
+        // Use one worker per client to avoid reordering.
         let worker = usize::from(transmit.destination.port()) % self.port.workers().max(1);
         if !self.port.has_room(worker) {
             return Err(io::ErrorKind::WouldBlock.into());
@@ -118,7 +119,8 @@ impl AsyncUdpSocket for GatewaySocket {
         for payload in transmit.contents.chunks(transmit.segment_size.unwrap_or(usize::MAX).max(1)) {
             let mut header = [0; HEADER_MAX];
             if let Some(length) = head.write(payload, &mut header) {
-                // There is room for all of them; if another client takes it first, it is as if the network had lost it.
+                // The queue had space for all segments. If another client fills it first, the packet is lost
+                // as it could be on the network.
                 self.port.send(worker, [&header[..length], payload]);
             }
         }
@@ -138,7 +140,7 @@ impl AsyncUdpSocket for GatewaySocket {
         let mut count = self.receive(bufs, meta);
         if count == 0 {
             self.received.register(cx.waker());
-            // Something may have come before the waker was there.
+            // A packet may have arrived before the waker was registered.
             count = self.receive(bufs, meta);
         }
         if count == 0 { Poll::Pending } else { Poll::Ready(Ok(count)) }
@@ -163,7 +165,7 @@ impl fmt::Debug for GatewaySocket {
     }
 }
 
-/// Waits until all workers have room.
+/// Waits until every worker's queue has space.
 #[derive(Debug)]
 struct RoomPoller(Arc<GatewaySocket>);
 

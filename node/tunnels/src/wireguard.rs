@@ -1,5 +1,5 @@
-//! WireGuard's device between the workers. Whoever has packets for it locks it once for a batch, so one thread at a time
-//! encrypts.
+//! Connects the WireGuard device to the workers. A task locks the device once per batch, so only one thread
+//! encrypts at a time.
 
 use crate::wires::{BATCH, DropCounts, PACKET_MAX, Rings};
 use ring::rand::{SecureRandom, SystemRandom};
@@ -15,17 +15,18 @@ use tidegate_xdp::process_port::{FarEnd, ProcessPort};
 use tokio::sync::{Notify, watch};
 use tokio::time::MissedTickBehavior;
 
-/// How often the timers of peers run.
+/// Interval of the peers' timers.
 const TICK: Duration = Duration::from_millis(100);
 
-/// The tunnels of WireGuard on this node.
+/// This node's WireGuard gateway. Spawn `serve` to process datagrams and timers, call `start` to create the
+/// device, and configure it through `change`.
 pub struct WireGuard {
     started: Started,
     running: Mutex<Option<Running>>,
     drops: Arc<DropCounts>,
-    /// Datagrams have come, or a handshake is to be made.
+    /// Notified when datagrams arrive or handshake work is pending.
     work: Notify,
-    /// The number of the newest change that other nodes have to hear of.
+    /// Sequence number of the latest change that must be replicated to other nodes.
     changes: watch::Sender<u64>,
 }
 
@@ -34,14 +35,14 @@ struct Running {
     rings: Rings,
 }
 
-/// The device for a while. At its end all are woken for whom there is something.
+/// Exclusive access to the device. Dropping it wakes the workers and tasks that have new work.
 pub(crate) struct Batch<'a> {
     of: &'a WireGuard,
     running: MutexGuard<'a, Option<Running>>,
     now: Now,
 }
 
-/// The machine's clock, for the timestamps of initiations.
+/// Returns the wall-clock time, for the timestamps in handshake initiations.
 #[expect(clippy::disallowed_methods, reason = "peers compare them with those of earlier starts")]
 pub fn unix_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
@@ -58,17 +59,18 @@ impl WireGuard {
         }
     }
 
-    /// Has a device with this key from now on, without peers. `inner` is the port of all tunnels, `outer` its own.
+    /// Creates a device with this key and no peers, replacing any previous one. `inner` is the port shared by
+    /// all tunnels for plaintext packets, and `outer` carries WireGuard's datagrams.
     pub fn start(&self, private_key: SecretKey, inner: Arc<ProcessPort>, outer: Arc<ProcessPort>) {
         let random = SystemRandom::new();
-        // Without the kernel's random numbers no key may be made; it has them from soon after its start.
+        // Keys must never be generated without the kernel's randomness, which is available from early boot.
         let draw = move |bytes: &mut [u8]| random.fill(bytes).expect("the kernel gives random numbers");
         let (device, rings) =
             (Device::new(private_key, Box::new(draw)), Rings::new(inner, outer, self.drops.clone()));
         *lock(&self.running) = Some(Running { device, rings });
     }
 
-    /// Has none any more, and returns the one that it had.
+    /// Removes and returns the device.
     pub fn stop(&self) -> Option<Device> {
         lock(&self.running).take().map(|running| running.device)
     }
@@ -78,23 +80,23 @@ impl WireGuard {
         running.is_some().then(|| Batch { of: self, running, now: self.started.reading() })
     }
 
-    /// Changes the device, if there is one.
+    /// Calls `change` on the device, or returns `None` if there is no device.
     pub fn change<T>(&self, change: impl FnOnce(&mut Device, Now) -> T) -> Option<T> {
         let mut batch = self.batch()?;
         Some(change(&mut batch.running.as_mut()?.device, batch.now))
     }
 
-    /// Looks at it.
+    /// Calls `look` with read access to the device, or returns `None` if there is no device.
     pub fn look<T>(&self, look: impl FnOnce(&Device, Now) -> T) -> Option<T> {
         Some(look(&lock(&self.running).as_ref()?.device, self.started.reading()))
     }
 
-    /// A way to wait until other nodes have something to hear of.
+    /// Returns a receiver that is notified when there are changes to replicate.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.changes.subscribe()
     }
 
-    /// Takes what comes by the port, makes handshakes and runs timers. Never ends.
+    /// Processes incoming datagrams, handshakes and timers. Never returns.
     pub async fn serve(self: Arc<Self>, port: Arc<ProcessPort>) {
         let (mut tick, mut room) = (tokio::time::interval(TICK), vec![0; PACKET_MAX]);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -107,7 +109,7 @@ impl WireGuard {
             if self.pass(&port, &mut room) {
                 self.work.notify_one();
             }
-            // What is for peers has its turn.
+            // Yield to the tasks that send packets to peers.
             tokio::task::yield_now().await;
         }
     }
@@ -120,7 +122,8 @@ impl WireGuard {
         }
     }
 
-    /// A batch of each worker, and one step of a handshake; `true`: more datagrams may wait.
+    /// Processes one batch from each worker and one handshake step. Returns true if more datagrams may be
+    /// queued.
     fn pass(&self, port: &ProcessPort, room: &mut [u8]) -> bool {
         let mut batch = Batch { of: self, running: lock(&self.running), now: self.started.reading() };
         let mut has_more = false;
@@ -136,7 +139,7 @@ impl WireGuard {
 }
 
 impl Batch<'_> {
-    /// Sends a packet to the peer that has its destination; `false`: none has.
+    /// Sends a packet to the peer that owns its destination address. Returns false if no peer does.
     pub(crate) fn send(&mut self, packet: &[u8]) -> bool {
         self.running.as_mut().is_some_and(|Running { device, rings }| device.send(packet, self.now, rings))
     }
@@ -175,6 +178,6 @@ impl FarEnd for WireGuard {
         self.work.notify_one();
     }
 
-    /// Packets are dropped when a worker has no room, as on any link.
+    /// Does nothing: packets are dropped when the worker's queue is full, as on any link.
     fn has_room(&self, _: usize) {}
 }

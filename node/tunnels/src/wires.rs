@@ -1,4 +1,4 @@
-//! The rings between WireGuard's device and the workers, and what is dropped on the way.
+//! The rings between the WireGuard device and the workers, and the tunnels' drop counters.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -7,12 +7,12 @@ use tidegate_gateway::drops::TunnelDrop;
 use tidegate_gateway::wireguard::{Ends, Wires};
 use tidegate_xdp::process_port::ProcessPort;
 
-/// Longest packet that workers send to the gateway.
+/// Maximum size of a packet from a worker to the gateway.
 pub(crate) const PACKET_MAX: usize = 4_096;
-/// Packets of one worker that a task takes before others have their turn.
+/// Maximum number of packets that a task takes from one worker before yielding.
 pub(crate) const BATCH: usize = 64;
 
-/// Dropped packets of all tunnels.
+/// Drop counts by reason, for all tunnels.
 #[derive(Default)]
 pub(crate) struct DropCounts([AtomicU64; TunnelDrop::ALL.len()]);
 
@@ -26,12 +26,12 @@ impl DropCounts {
     }
 }
 
-/// The ports of what is inside tunnels, and of what carries it.
+/// The in-process ports for plaintext (`inner`) and encrypted (`outer`) packets.
 pub(crate) struct Rings {
     inner: Arc<ProcessPort>,
     outer: Arc<ProcessPort>,
     drops: Arc<DropCounts>,
-    /// Workers that were given packets, and are not woken yet.
+    /// Per worker: true if it was given packets and has not been woken yet.
     given: Vec<bool>,
 }
 
@@ -40,14 +40,14 @@ impl Rings {
         Rings { given: vec![false; outer.workers().max(1)], inner, outer, drops }
     }
 
-    /// All of one peer by one worker: they must not change places.
+    /// Selects the peer's worker and marks it for wakeup. Using one worker per peer avoids reordering.
     fn worker(&mut self, peer: usize) -> usize {
         let worker = peer % self.given.len();
         self.given[worker] = true;
         worker
     }
 
-    /// Wakes those that were given packets.
+    /// Wakes the workers that were given packets.
     pub(crate) fn flush(&mut self) {
         for (worker, given) in self.given.iter_mut().enumerate() {
             if std::mem::take(given) {

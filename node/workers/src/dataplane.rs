@@ -1,5 +1,5 @@
-//! What the node needs of the AF_XDP side, as a trait, so that control and supervision can be tested
-//! without a network interface; and its real form.
+//! The node's interface to the AF_XDP dataplane, and its real implementation. The interface is a trait so
+//! that control and supervision can be tested without a NIC.
 
 use super::engine_with_sync::EngineWithSync;
 use super::numbers::WorkerNumbers;
@@ -25,22 +25,19 @@ pub use tidegate_xdp::program::LOCAL_ADDRESSES_MAX;
 /// Counters of one port since the daemon started.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct PortCounters {
-    /// Packets received.
     pub rx_packets: u64,
-    /// Bytes received.
     pub rx_bytes: u64,
-    /// Packets sent.
     pub tx_packets: u64,
-    /// Bytes sent.
     pub tx_bytes: u64,
-    /// What the kernel and the XDP program counted, by cause.
+    /// Counters of the kernel and the XDP program, by cause.
     pub kernel: BTreeMap<&'static str, u64>,
-    /// Times that it was opened.
+    /// Number of times that the port was opened.
     pub opened: u64,
 }
 
 impl PortCounters {
-    /// Adds packets that no worker has seen. The others are counted with their Ethernet headers.
+    /// Adds traffic forwarded by the XDP fast path. Adds the Ethernet headers, which the workers' byte counts
+    /// include.
     fn add_express(&mut self, traffic: &PortTraffic) {
         let PortTraffic { rx_packets, rx_bytes, tx_packets, tx_bytes } = *traffic;
         self.rx_packets += rx_packets;
@@ -50,30 +47,30 @@ impl PortCounters {
     }
 }
 
-/// Bytes before the IP packet.
+/// Length of the Ethernet header in bytes.
 const ETHERNET_HEADER: u64 = 14;
 
-/// What a look at an open port found.
+/// The result of a health check on an open port.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct PortCare {
-    /// Queues bound.
+    /// Number of bound NIC queues.
     pub queues: u16,
-    /// What was wrong and is mended.
+    /// A description of the problem that the check repaired.
     pub mended: Option<String>,
-    /// Why it does not carry all traffic, and what helps.
+    /// The reason that the interface does not carry all traffic, and how to fix it.
     pub trouble: Option<String>,
     /// True if `trouble` means that the interface does not forward.
     pub is_not_forwarding: bool,
-    /// The modes that the interface works in.
+    /// The interface's XDP and socket modes.
     pub modes: Option<(XdpMode, SocketMode)>,
-    /// What an operator should know of it, though it works.
+    /// A notice for the operator about a working interface.
     pub note: Option<String>,
-    /// Why its packets do not go by the express lane; `None`: they may.
+    /// The reason that the interface cannot use the XDP fast path, or `None` if it can.
     pub no_express: Option<String>,
 }
 
-/// Packets that no engine has seen, for they were lost before: as what `drops` counts them, their cause among the counters of a
-/// port, and a sentence.
+/// Drops that occur outside the engines. Each entry has the name shown by `drops`, the key in the port's
+/// kernel counters, and a description.
 pub const LOST_BELOW: [(&str, &str, &str); 6] = [
     ("port_no_socket", "drop_no_socket", "The packet arrived on a receive queue that had no AF_XDP socket."),
     (
@@ -105,55 +102,56 @@ pub const LOST_BELOW: [(&str, &str, &str); 6] = [
     ),
 ];
 
-/// Everything that the AF_XDP side counts.
+/// All counters of the AF_XDP dataplane.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct DataplaneNumbers {
-    /// Ports that were ever open.
+    /// Counters of every port that has been open.
     pub ports: BTreeMap<PortId, PortCounters>,
-    /// Each worker's numbers, by the names of the metrics that they are.
+    /// Each worker's values, by metric name.
     pub workers: Vec<(u16, Vec<(&'static str, u64)>)>,
-    /// Where the frames of packet memory are: their sum never changes.
+    /// Packet buffers by current location. The total is constant.
     pub frames: Vec<(&'static str, u64)>,
 }
 
 impl DataplaneNumbers {
-    /// What all ports have lost of [`LOST_BELOW`]: name, packets and sentence of each.
+    /// Returns the name, the total over all ports and the description of each drop reason in [`LOST_BELOW`].
     pub fn lost_below(&self) -> Vec<(&'static str, u64, &'static str)> {
         let sum = |cause| self.ports.values().filter_map(|port| port.kernel.get(cause)).sum();
         LOST_BELOW.iter().map(|(name, cause, sentence)| (*name, sum(*cause), *sentence)).collect()
     }
 }
 
-/// The ports of the dataplane. Every call may block: call it where that is allowed.
+/// Controls the dataplane's ports. Calls may block, so async code must use `spawn_blocking`.
 pub trait Ports: Send + Sync + 'static {
-    /// Does beforehand what takes longest when a port is opened: for one port, and for several at the same time.
+    /// Performs the slowest part of opening one port in advance. Several calls can run concurrently.
     fn prepare(&self) -> Result<(), String> {
         Ok(())
     }
-    /// Opens a port on an interface: XDP program, and a socket for each queue. Returns the queues.
+    /// Attaches the XDP program to an interface and opens a socket per queue. Returns the number of queues.
     fn open(&self, port: PortId, interface: &str, ifindex: u32) -> Result<u16, String>;
-    /// Closes it: sockets go, the XDP program stays (and drops transit) if the interface is there.
+    /// Closes the port's sockets. If the interface still exists, the XDP program stays attached and drops
+    /// transit traffic.
     fn close(&self, port: PortId) -> Result<(), String>;
-    /// Says whether an open port receives frames to all multicast groups.
+    /// Enables or disables reception of all multicast groups on an open port.
     fn receive_groups(&self, port: PortId, receive: bool) -> Result<(), String> {
         let _ = (port, receive);
         Ok(())
     }
     /// Replaces the node's own addresses, which the XDP programs pass to the kernel.
     fn set_local(&self, addresses: BTreeSet<IpAddr>) -> Result<(), String>;
-    /// Says whether translated flows have the node's own addresses, too: what comes there for no program of the node goes to the
-    /// workers then.
+    /// Sets whether NAT also uses the node's own addresses. If so, packets to those addresses that belong to
+    /// no local program go to the workers.
     fn share_local(&self, shares: bool) -> Result<(), String> {
         let _ = shares;
         Ok(())
     }
-    /// Replaces the virtual addresses, by the port behind which hosts use them: what asks for them goes to the workers.
-    /// `ff02::2` among a port's addresses: router solicitations do, too.
+    /// Replaces the virtual addresses of each port. Requests for these addresses go to the workers. If a
+    /// port's set contains `ff02::2`, so do router solicitations.
     fn set_virtual(&self, addresses: BTreeMap<PortId, BTreeSet<IpAddr>>) -> Result<(), String> {
         let _ = addresses;
         Ok(())
     }
-    /// Opens a port whose far end is in this process, for as long as the workers run.
+    /// Opens an in-process port, which lasts as long as the workers run.
     fn open_process_port(
         &self,
         port: PortId,
@@ -163,24 +161,23 @@ pub trait Ports: Send + Sync + 'static {
         let _ = (port, macs, far_end);
         Err("this member has no dataplane".to_owned())
     }
-    /// Whether a port is open and its XDP program is still on the interface.
+    /// Returns true if the port is open and its XDP program is still attached.
     fn is_sound(&self, port: PortId) -> bool;
-    /// Looks whether an open port still fits its interface, and mends what can be mended. On an error it is closed.
+    /// Checks an open port against its interface, and repairs what it can. An error means that the port was
+    /// closed.
     fn look_after(&self, port: PortId) -> Result<PortCare, String> {
         let _ = port;
         Ok(PortCare::default())
     }
-    /// All numbers, by what the workers have published. The only call that never waits for the others.
+    /// Returns all counters, based on the workers' published numbers. This is the only method that never
+    /// waits for other calls.
     fn numbers(&self, workers: &[Arc<WorkerNumbers>]) -> DataplaneNumbers;
 }
 
-/// The AF_XDP workers, with an engine each, and what tells other nodes of its sessions.
+/// The AF_XDP workers, each with an engine and its replication shard.
 pub type XdpWorkers = tidegate_xdp::workers::Workers<EngineWithSync, PortQueue>;
 
-/// Starts a worker for each engine. `sink` says where the events of each go.
-///
-/// # Errors
-/// Why there are none.
+/// Starts one worker per engine. `sink` returns the event sink for each worker.
 pub fn spawn(
     settings: &WorkerThreadsConfig,
     engines: Vec<EngineWithSync>,
@@ -189,8 +186,8 @@ pub fn spawn(
     XdpWorkers::spawn(settings, engines, sink).map(Arc::new)
 }
 
-/// The way to the workers, and their ports. Without workers, as a witness has it, neither does anything. `express`: the
-/// express lane, or why there is none.
+/// Returns the handles for the workers and their ports. Without workers, as on a witness, both are stubs.
+/// `express` holds the XDP fast path's maps, or the reason that it is unavailable.
 pub fn workers_and_ports(
     workers: Option<&Arc<XdpWorkers>>,
     settings: PortSettings,
@@ -203,7 +200,7 @@ pub fn workers_and_ports(
     (NodeWorkers::new(Arc::new(XdpSink(xdp.clone()))), Arc::new(XdpPorts(ports)))
 }
 
-/// Commands to the AF_XDP workers.
+/// Sends commands to the AF_XDP workers.
 struct XdpSink(Arc<XdpWorkers>);
 
 impl CommandSink for XdpSink {
@@ -234,7 +231,6 @@ impl CommandSink for XdpSink {
 const VLANS_HIDDEN: &str = "VLAN tags are not visible on this interface, so Tidegate treats frames from \
     every VLAN as untagged traffic (see docs/operating/vlans.md)";
 
-/// The AF_XDP ports.
 struct XdpPorts(OpenPorts<EngineWithSync>);
 
 impl Ports for XdpPorts {
@@ -246,7 +242,7 @@ impl Ports for XdpPorts {
         let spec = PortSpec { id: port, selector: PortSelector::Name(interface.to_owned()) };
         let info = self.0.open(&spec).map_err(|e| e.to_string())?;
         if info.ifindex != ifindex {
-            // Made again while we looked: the mirror will tell the new index.
+            // The interface was recreated meanwhile. The kernel mirror will report its new ifindex.
             self.close(port)?;
             return Err(format!(
                 "interface {interface} was deleted and recreated during the attempt; Tidegate will retry"
@@ -319,7 +315,7 @@ impl Ports for XdpPorts {
     }
 }
 
-/// No dataplane at all, as a witness has it: no workers, no ports.
+/// The stub dataplane of a witness, with no workers and no ports.
 pub struct NoDataplane;
 
 impl CommandSink for NoDataplane {
@@ -358,9 +354,11 @@ impl Ports for NoDataplane {
     }
 }
 
-/// Where all frames are. What no worker has is on its way between two of them, or to or from a port that is being
-/// opened or closed; that stays so for a frame that is lost. The workers' numbers are not of one moment, and one of them
-/// may still have what another has already: it counts once.
+/// Returns the number of packet buffers in each location.
+///
+/// Buffers that no worker reports count as `rings`: they are in transit between workers, are moving to or
+/// from a port that is opening or closing, or have leaked. The workers' numbers are sampled at different
+/// times and may count a buffer twice, so they are clamped to `total`.
 fn frames(total: u64, workers: &[&WorkerStats]) -> Vec<(&'static str, u64)> {
     let sum = |of: fn(&WorkerStats) -> u64| workers.iter().map(|w| of(w)).sum::<u64>();
     let mut rest = total;
@@ -429,8 +427,8 @@ mod tests {
 
     #[test]
     fn every_frame_is_in_one_place() {
-        // Leave out what is under way, or count twice what was handed over between two workers' numbers, and the sum
-        // moves.
+        // Fails if the total changes because buffers in transit are omitted, or because a buffer handed over
+        // between two samples counts twice.
         let worker = |free, lent, held| WorkerStats {
             frames_free: free,
             frames_lent: lent,

@@ -1,4 +1,4 @@
-//! An engine, and beside it what tells other nodes of its sessions: what a worker runs.
+//! The pipeline that a worker runs: an engine and its replication shard.
 
 use super::numbers::EngineNumbers;
 use arrayvec::ArrayVec;
@@ -11,23 +11,22 @@ use tidegate_sync::replication::ShardStatus;
 use tidegate_xdp::area::PortFrame;
 use tidegate_xdp::pipeline::{Exchanged, Pipeline};
 
-/// Talks to other nodes for one engine, in its worker.
+/// Replicates one engine's sessions. It runs on the engine's worker thread.
 pub trait EngineExchange: Send + 'static {
-    /// Called first in each pass, before anything ages: notices a pause of the worker.
+    /// Detects a stall of the worker. Called first in each pass, before any session can expire.
     fn watch(&mut self, book: &mut Book, now: Now);
-    /// Takes in what has come, and gives out what there is to tell. Bounded.
+    /// Applies received records and sends pending changes, doing a bounded amount of work.
     fn run(&mut self, book: &mut Book, now: Now) -> Exchanged;
-    /// Whether something has come since.
+    /// Returns true if messages are queued.
     fn has_mail(&self) -> bool;
-    /// What there is to show.
+    /// Returns the replication status.
     fn status(&self, book: &Book) -> ShardStatus;
 }
 
-/// Both. The exchange comes with the first membership.
+/// An engine and its optional replication.
 pub struct EngineWithSync {
-    /// The engine.
     pub engine: Engine,
-    /// What speaks to other nodes for it.
+    /// `None` until the node first becomes a cluster member.
     pub exchange: Option<Box<dyn EngineExchange>>,
 }
 
@@ -47,7 +46,7 @@ impl Pipeline for EngineWithSync {
     fn begin_pass(&mut self, now: Now) {
         if let Some(exchange) = &mut self.exchange {
             exchange.watch(&mut self.engine.book, now);
-            // Sessions that have come are here before packets that may be theirs.
+            // Apply replicated sessions before processing packets that may belong to them.
             if exchange.has_mail() {
                 exchange.run(&mut self.engine.book, now);
                 self.engine.go_on(now);

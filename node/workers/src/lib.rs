@@ -1,9 +1,13 @@
-//! The workers of a node and the way to their engines: closures that a worker runs between two batches, each bounded in
-//! time, each answered or given up on.
+//! Runs the node's workers and gives the control plane access to their engines.
 //!
-//! Whatever runs for a packet, and is generic where it is written, is compiled with this crate.
+//! Start the workers with [`dataplane::spawn`], and get a [`NodeWorkers`] handle from
+//! [`dataplane::workers_and_ports`]. [`NodeWorkers::call`] runs a closure on a worker between two packet
+//! batches. Closures must be short, and every call either returns a result or times out.
+//! [`NodeWorkers::numbers`] reads the counters without interrupting the workers.
+//!
+//! The generic per-packet code is monomorphised in this crate.
 #![forbid(unsafe_code)]
-// This is the shell that reads the clock.
+// This crate is part of the I/O layer, so it may read the clock.
 #![allow(clippy::disallowed_methods)]
 
 pub mod dataplane;
@@ -18,77 +22,79 @@ use tidegate_dataplane::engine::Engine;
 use tidegate_dataplane::time::Now;
 use tokio::sync::oneshot;
 
-/// What a worker is asked to do.
+/// A closure that a worker runs between two batches.
 pub type WorkerCommand = Box<dyn FnOnce(&mut EngineWithSync, Now) + Send>;
 
-/// How long a worker may take to answer; one that takes longer is reported as hung.
+/// Default timeout of a call. A worker that exceeds it is reported as hung.
 pub const ANSWER_MAX: Duration = Duration::from_secs(2);
-/// Pause before a full command queue is tried again.
+/// Delay before retrying when the command queue is full.
 const BUSY_PAUSE: Duration = Duration::from_millis(2);
 
-/// A command that was not taken.
+/// The reason that a command was not queued.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CommandRefused {
-    /// The worker's command queue is full: try again.
+    /// The worker's command queue is full. The caller may retry.
     Busy,
-    /// The worker has ended.
+    /// The worker has exited.
     Stopped,
 }
 
-/// Takes commands to workers. Implemented by the AF_XDP pool, and in tests by a plain thread.
+/// Delivers commands to workers. Implemented by the AF_XDP pool, and in tests by a plain thread.
 pub trait CommandSink: Send + Sync + 'static {
-    /// How many workers there are.
+    /// Returns the number of workers.
     fn count(&self) -> u16;
-    /// Queues a command for a worker. Never blocks. A refused command is lost: its maker tries again.
+    /// Queues a command without blocking. A refused command is dropped, so the caller must recreate it to
+    /// retry.
     fn submit(&self, worker: u16, command: WorkerCommand) -> Result<(), CommandRefused>;
-    /// Wakes a worker that was left something elsewhere than in its queue of commands.
+    /// Wakes a worker for input that did not arrive through its command queue.
     fn wake(&self, _worker: u16) {}
-    /// What each worker published last, in order. Never blocks, and asks none of them.
+    /// Returns each worker's last published numbers, in worker order, without blocking or querying the
+    /// workers.
     fn published(&self) -> Vec<Arc<WorkerNumbers>>;
-    /// Passes through each worker's loop so far; empty where that cannot be seen.
+    /// Returns each worker's loop iteration count, or an empty list if the counts are unavailable.
     fn heartbeats(&self) -> Vec<u64> {
         Vec::new()
     }
 }
 
-/// A worker did not answer in time, or has ended.
+/// A worker timed out or has exited.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("worker {0} did not respond")]
 pub struct NoWorkerAnswer(pub u16);
 
-/// All workers of the node.
+/// A handle to all workers of the node.
 #[derive(Clone)]
 pub struct NodeWorkers {
     sink: Arc<dyn CommandSink>,
 }
 
 impl NodeWorkers {
-    /// The workers behind that sink.
     pub fn new(sink: Arc<dyn CommandSink>) -> Self {
         NodeWorkers { sink }
     }
 
-    /// How many there are.
+    /// Returns the number of workers.
     pub fn count(&self) -> u16 {
         self.sink.count()
     }
 
-    /// Wakes a worker that was left something elsewhere than in its queue of commands.
+    /// Wakes a worker for input that did not arrive through its command queue.
     pub fn wake(&self, worker: u16) {
         self.sink.wake(worker);
     }
 
-    /// Passes through each worker's loop so far; empty where that cannot be seen.
+    /// Returns each worker's loop iteration count, or an empty list if the counts are unavailable.
     pub fn heartbeats(&self) -> Vec<u64> {
         self.sink.heartbeats()
     }
 
-    /// What each worker published last, in order: as new as that is. See [`NodeWorkers::numbers`].
+    /// Returns each worker's last published numbers, in worker order. For fresh values, use
+    /// [`NodeWorkers::numbers`].
     pub fn published(&self) -> Vec<Arc<WorkerNumbers>> {
         self.sink.published()
     }
 
-    /// Has one worker run `ask`, and waits for the answer.
+    /// Runs `ask` on one worker, and waits up to [`ANSWER_MAX`] for the result.
     pub async fn call<T, F>(&self, worker: u16, ask: F) -> Result<T, NoWorkerAnswer>
     where
         T: Send + 'static,
@@ -97,7 +103,7 @@ impl NodeWorkers {
         self.call_within(ANSWER_MAX, worker, ask).await
     }
 
-    /// The same with another patience.
+    /// Like [`NodeWorkers::call`], with `patience` as the timeout.
     pub async fn call_within<T, F>(
         &self,
         patience: Duration,
@@ -111,7 +117,7 @@ impl NodeWorkers {
         self.call_with_sync(patience, worker, move |with_sync, now| ask(&mut with_sync.engine, now)).await
     }
 
-    /// The same for what concerns more than the engine.
+    /// Like [`NodeWorkers::call_within`], with access to the replication shard as well.
     pub async fn call_with_sync<T, F>(
         &self,
         patience: Duration,
@@ -127,7 +133,7 @@ impl NodeWorkers {
                 let (sender, receiver) = oneshot::channel();
                 let ask = ask.clone();
                 let command: WorkerCommand = Box::new(move |with_sync, now| {
-                    // Nobody waits any more when the verb was broken off: nothing to do about it.
+                    // The receiver is gone if the caller was cancelled or timed out.
                     let _ = sender.send(ask(with_sync, now));
                 });
                 match self.sink.submit(worker, command) {
@@ -140,7 +146,8 @@ impl NodeWorkers {
         tokio::time::timeout(patience, exchange).await.unwrap_or(Err(NoWorkerAnswer(worker)))
     }
 
-    /// Walks a worker's table: `slice` begins at a slot, and says where the next one does.
+    /// Scans a worker's table in steps. `slice` starts at the given slot and returns a result and the next
+    /// slot, or `None` at the end. `take` receives each result.
     pub async fn walk<T: Send + 'static>(
         &self,
         worker: u16,
@@ -157,7 +164,7 @@ impl NodeWorkers {
         Ok(())
     }
 
-    /// Asks all workers at once: their answers, and the workers that gave none.
+    /// Runs `ask` on all workers concurrently. Returns the results, and the workers that did not respond.
     pub async fn all<T, F>(&self, ask: F) -> (Vec<(u16, T)>, Vec<u16>)
     where
         T: Send + 'static,

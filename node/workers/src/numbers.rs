@@ -1,5 +1,5 @@
-//! What the workers count, as they publish it themselves: whoever looks at numbers stops no worker, and gets those of a
-//! worker that stands still too.
+//! The counters that workers publish. Reading them never interrupts a worker, and works even if the worker is
+//! stalled.
 
 use super::NodeWorkers;
 use std::sync::Arc;
@@ -13,51 +13,50 @@ use tidegate_sync::replication::ShardStatus;
 use tidegate_xdp::published::{PUBLISH_MS, Published};
 use tokio::time::Instant;
 
-/// A worker that publishes nothing for so long stands still: its last numbers are what there is.
+/// A worker that publishes nothing for this long counts as stalled, and its last numbers are used.
 const SILENCE_MAX: Duration = Duration::from_millis(25 * PUBLISH_MS);
-/// Between two looks at what is published.
+/// Polling interval while waiting for new numbers.
 const PAUSE: Duration = Duration::from_millis(2);
 
-/// What an engine, and what tells other nodes of its sessions, say of themselves.
+/// The counters and state of an engine and its replication shard.
 #[derive(Clone, Debug, Default)]
 pub struct EngineNumbers {
-    /// Everything that the engine counted.
     pub counters: Counters,
-    /// Its table.
+    /// Summary of the session table.
     pub summary: Summary,
-    /// Incomplete datagrams in its fragment cache: now, and at most.
+    /// Incomplete datagrams in the fragment cache, and the cache's capacity.
     pub fragments: (u32, u32),
-    /// What its fragment cache counted.
     pub fragment_counters: FragmentCounters,
-    /// Packets that wait for their session, and packets that wait for peers.
+    /// Packets waiting for their session to be replicated here, and packets waiting for peers'
+    /// acknowledgements.
     pub waiting: (u32, u32),
-    /// Its sessions that have an express lane, and what went by those lanes.
+    /// The number of sessions offloaded to the XDP fast path, and the fast path's traffic per port.
     pub express: (u32, Vec<(PortId, PortTraffic)>),
-    /// Its shard's part in replication, from the first membership on.
+    /// The replication status, or `None` until the node first becomes a cluster member.
     pub shard: Option<ShardStatus>,
 }
 
-/// One worker's numbers at a moment.
+/// A snapshot of one worker's numbers.
 pub type WorkerNumbers = Published<EngineNumbers>;
 
-/// All workers' numbers.
+/// A snapshot of all workers' numbers.
 #[derive(Clone, Debug, Default)]
 pub struct Numbers {
-    /// Of each worker that has ever published, in order.
+    /// The numbers of each worker that has published at least once, in worker order.
     pub workers: Vec<Arc<WorkerNumbers>>,
-    /// Workers that stand still: theirs are old.
+    /// Stalled workers, whose numbers are stale.
     pub silent: Vec<u16>,
 }
 
 impl Numbers {
-    /// Each worker's engine.
+    /// Returns each worker's index and engine numbers.
     pub fn engines(&self) -> impl Iterator<Item = (u16, &EngineNumbers)> {
         self.workers.iter().map(|w| (w.stats.worker, &w.pipeline))
     }
 }
 
 impl NodeWorkers {
-    /// The session tables of all workers, as they published them last, as that node's.
+    /// Sums the last published table usage of all workers, and labels it with `node`.
     pub fn table(&self, node: u16) -> TableUse {
         let empty = TableUse { node, ..TableUse::default() };
         self.published().iter().map(|n| n.pipeline.summary).fold(empty, |sum, s| TableUse {
@@ -68,8 +67,8 @@ impl NodeWorkers {
         })
     }
 
-    /// Numbers in which all is counted that happened before this call: it waits until every worker has published once
-    /// more, which they do anyway.
+    /// Returns numbers that include everything that happened before this call. Waits for each worker's next
+    /// periodic publication, and lists the workers that time out in `silent`.
     pub async fn numbers(&self) -> Numbers {
         let before = self.published();
         let patience = Instant::now() + SILENCE_MAX;

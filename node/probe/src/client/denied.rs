@@ -1,4 +1,4 @@
-//! Traffic that the policy must deny: whether it arrives, the server says.
+//! Sends traffic that the policy should deny. The server reports whether any arrives.
 
 use super::ProbeClientShared;
 use crate::chunk::ProbeAsk;
@@ -9,15 +9,15 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-/// From one datagram to the next: a policy that is gone for a moment shows.
+/// Interval between datagrams, short enough to detect a brief lapse in enforcement.
 const DATAGRAM_EVERY: Duration = Duration::from_millis(100);
-/// From one connection to the next, which is given up by then.
+/// Interval between connection attempts, and the timeout of each.
 const CONNECTION_EVERY: Duration = Duration::from_secs(1);
 
 pub(super) async fn try_datagrams(shared: Arc<ProbeClientShared>, target: SocketAddr, socket: UdpSocket) {
     while !shared.is_ending() {
         shared.with(|book, _| book.send_denied());
-        // That it is refused here already is fine too.
+        // A local send error is as good as a denial.
         let _ = socket.send_to(&own(&shared).encode(), target).await;
         sleep(DATAGRAM_EVERY).await;
     }
@@ -29,11 +29,11 @@ pub(super) async fn try_connections(shared: Arc<ProbeClientShared>, target: Sock
         shared.with(|book, _| book.send_denied());
         let attempt = async {
             let mut stream = TcpStream::connect(target).await?;
-            // It should not have come so far: the server is told whose it is.
+            // The connection should have been denied. Identify this client to the server.
             stream.write_all(&own(&shared).encode()).await?;
             stream.shutdown().await
         };
-        // Refused or without an answer: as it should be.
+        // A refusal or a timeout is the expected result.
         let _ = timeout(CONNECTION_EVERY, attempt).await;
         sleep_until(next).await;
     }

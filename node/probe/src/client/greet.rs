@@ -1,4 +1,4 @@
-//! Before the flows begin: is the server there? Nothing counts until it has answered once.
+//! Waits for the server before the flows start. Nothing is measured until it has answered once.
 
 use super::{Local, ProbeClientShared, ProbePlan, ServerName};
 use crate::chunk::{CHUNK_BYTES, Chunk, Compared, ProbeAsk};
@@ -11,14 +11,15 @@ use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
-/// How long an answer may take.
+/// Timeout for the server's reply.
 const ANSWER_MAX: Duration = Duration::from_secs(1);
-/// After an attempt that failed.
+/// Delay after a failed attempt.
 const RETRY: Duration = Duration::from_millis(250);
-/// The flow of a greeting is none of the client's.
+/// A flow index that no real flow uses.
 const FLOW: u32 = u32::MAX;
 
-/// Asks until an address of the server answers, over TCP or UDP, whichever is wanted.
+/// Retries until one of the server's addresses answers over a protocol in the plan. Returns that address and
+/// the local address. Calls `waiting` with the first failure.
 pub(super) async fn greet(
     plan: &ProbePlan,
     shared: &ProbeClientShared,
@@ -46,7 +47,8 @@ pub(super) async fn greet(
     }
 }
 
-/// In a thread of its own: a name server that does not answer must not hold the end of the program.
+/// Resolves the name on a detached thread, so that an unresponsive name server cannot delay the program's
+/// exit.
 async fn addresses(server: &ServerName) -> io::Result<Vec<SocketAddr>> {
     let (tell, told) = oneshot::channel();
     let wanted = (server.host.clone(), server.port);

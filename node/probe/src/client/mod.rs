@@ -1,4 +1,5 @@
-//! The client: opens the flows once the server answers, keeps them busy, and tells of them.
+//! The probe client, which opens the flows once the server answers, sends traffic on them and reports the
+//! results.
 
 mod denied;
 mod greet;
@@ -23,19 +24,18 @@ use tidegate_api::lock;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-/// Without an answer for this time a flow is silent, or for five of its chunks if that is longer.
+/// A flow counts as silent after this long without a reply, or after five send intervals if that is longer.
 const SILENT_AFTER: Duration = Duration::from_millis(250);
-/// How long the last answers are waited for at the end: what does not come by then is lost.
+/// Maximum wait for outstanding replies at the end. Later replies count as lost.
 const END_MAX: Duration = Duration::from_secs(3);
-/// Files beside those of flows.
+/// File descriptors needed in addition to one per flow.
 const FILES_MORE: u64 = 256;
 
-/// A server as the operator names it.
+/// A server address as given by the operator.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ServerName {
-    /// A name or an address.
+    /// A host name or an IP address.
     pub host: String,
-    /// Its port.
     pub port: u16,
 }
 
@@ -48,43 +48,42 @@ impl std::fmt::Display for ServerName {
     }
 }
 
-/// What to send, and where to.
+/// The configuration of a probe run.
 #[derive(Clone, Debug)]
 pub struct ProbePlan {
-    /// Who answers.
     pub server: ServerName,
-    /// TCP connections.
+    /// Number of TCP connections.
     pub tcp: u16,
-    /// Flows of datagrams.
+    /// Number of UDP flows.
     pub udp: u16,
-    /// From one chunk of a flow to the next.
+    /// Interval between the chunks of a flow.
     pub every: Duration,
-    /// Ports that the policy must deny.
+    /// Ports that the policy should deny.
     pub denied: Vec<u16>,
-    /// Where the report is served.
+    /// The address on which to serve the report over HTTP.
     pub report: Option<SocketAddr>,
 }
 
-/// A running client. Dropping it ends it.
+/// A running client, which stops when dropped.
 pub struct ProbeClient {
     plan: ProbePlan,
     shared: Arc<ProbeClientShared>,
     work: JoinSet<()>,
 }
 
-/// What all flows share.
+/// State shared by all flows.
 struct ProbeClientShared {
     began: Instant,
-    /// Tells this client's chunks from others'.
+    /// The random id that distinguishes this client's chunks.
     run: u64,
     denied: Vec<u16>,
     book: Mutex<ProbeBook>,
-    /// Nothing more is sent.
+    /// Set when the client stops sending.
     ending: AtomicBool,
 }
 
 impl ProbeClient {
-    /// Serves the report from now on. Flows come with [`ProbeClient::begin`].
+    /// Creates the client and starts serving the report. [`ProbeClient::begin`] starts the flows.
     pub async fn start(plan: ProbePlan) -> Result<ProbeClient, VerbFailure> {
         allow_files(u64::from(plan.tcp) + u64::from(plan.udp) + FILES_MORE)?;
         let shared = Arc::new(ProbeClientShared {
@@ -101,15 +100,15 @@ impl ProbeClient {
         Ok(ProbeClient { plan, shared, work })
     }
 
-    /// Waits until the server answers, however long that takes, and opens the flows. `waiting` is told once why it has to
-    /// wait.
+    /// Waits indefinitely for the server to answer, then opens the flows. Calls `waiting` at most once, with
+    /// the reason for the wait.
     pub async fn begin(&mut self, waiting: impl FnOnce(String)) -> Result<(), VerbFailure> {
         let (server, local) = greet::greet(&self.plan, &self.shared, waiting).await;
         let any = any_like(server);
         let cannot = |e| VerbFailure::error(format!("cannot open the sockets for the test flows: {e}"));
         let flows = u32::from(self.plan.tcp) + u32::from(self.plan.udp);
         let start = Instant::now();
-        // Not all at the same moment.
+        // Spread the flows evenly over the send interval.
         let pace =
             |number: usize| FlowPace::new(start + self.plan.every * number as u32 / flows, self.plan.every);
         for _ in 0..self.plan.tcp {
@@ -144,22 +143,21 @@ impl ProbeClient {
         self.shared.with(|book, now| book.open(FlowBook::new(name, protocol, silent_after, now)))
     }
 
-    /// Where the report is served.
     pub fn plan(&self) -> &ProbePlan {
         &self.plan
     }
 
-    /// Counts since the beginning, and gaps since then.
+    /// Returns the report. Counts cover the whole run, and gaps cover the time from `since`.
     pub fn report(&self, since: Duration) -> ProbeReport {
         self.shared.with(|book, now| book.report(now, since))
     }
 
-    /// What has happened since the last look.
+    /// Returns messages about the events since the last call with this `watch`.
     pub fn look(&self, watch: &mut BookWatch) -> Vec<String> {
         self.shared.with(|book, now| watch.look(book, now))
     }
 
-    /// Stops sending, and waits a moment for what is on its way.
+    /// Stops sending, waits briefly for outstanding replies, and returns the final report.
     pub async fn end(self) -> ProbeReport {
         self.shared.ending.store(true, Relaxed);
         let end = Instant::now();
@@ -168,14 +166,14 @@ impl ProbeClient {
         }
         self.shared.with(|book, _| {
             book.end();
-            // That nothing comes now is no gap.
+            // Report as of the moment that sending stopped, so that the silence after it is not a gap.
             book.report(end - self.shared.began, Duration::ZERO)
         })
     }
 }
 
 impl ProbeClientShared {
-    /// The book, and the time since the beginning.
+    /// Calls `work` with the locked statistics and the time since the start.
     fn with<T>(&self, work: impl FnOnce(&mut ProbeBook, Duration) -> T) -> T {
         let mut book = lock(&self.book);
         work(&mut book, self.began.elapsed())
@@ -185,7 +183,7 @@ impl ProbeClientShared {
         self.ending.load(Relaxed)
     }
 
-    /// Chunk `number` of a flow. Each asks about another one of the denied ports.
+    /// Builds a request. Successive requests cycle through the denied ports.
     fn ask(&self, flow: usize, number: u64) -> ProbeAsk {
         let port = match self.denied.len() as u64 {
             0 => 0,
@@ -195,5 +193,5 @@ impl ProbeClientShared {
     }
 }
 
-/// The address of this host from which a server is reached.
+/// The local address that is used to reach the server.
 type Local = IpAddr;

@@ -1,18 +1,18 @@
-//! Time: when the next chunk leaves, and when this process itself stood still.
+//! Paces the flows, and detects stalls of this process.
 
 use super::ProbeClientShared;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// What may be caught up with. The rest of a pause is left out, not sent in a burst.
+/// Maximum backlog to catch up on after a stall. Older sends are skipped, to avoid a burst.
 const CATCH_UP: Duration = Duration::from_millis(5);
-/// How often it is looked whether this process stands still.
+/// Sampling interval for stall detection.
 const TURN: Duration = Duration::from_millis(5);
-/// Shorter ones are the timer's own.
+/// Shorter delays are timer jitter.
 const PAUSE_MIN: Duration = Duration::from_millis(2);
 
-/// The pace of a flow.
+/// The send timer of one flow.
 pub(super) struct FlowPace {
     due: Instant,
     every: Duration,
@@ -23,7 +23,7 @@ impl FlowPace {
         FlowPace { due: first, every }
     }
 
-    /// Returns when the next one is due.
+    /// Waits until the next chunk is due.
     pub(super) async fn next(&mut self) {
         sleep_until(self.due).await;
         let now = Instant::now();
@@ -31,7 +31,7 @@ impl FlowPace {
     }
 }
 
-/// Keeps in the book when this process stood still: gaps of that time say nothing of the network.
+/// Records the stalls of this process, because gaps during a stall say nothing about the network.
 pub(super) async fn note_pauses(shared: Arc<ProbeClientShared>) {
     loop {
         let before = Instant::now();

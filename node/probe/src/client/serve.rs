@@ -23,7 +23,7 @@ struct WantedReport {
     since_ms: u64,
 }
 
-/// Listens. What it returns answers.
+/// Binds the address, and returns the future that serves requests.
 pub(super) async fn listen(
     address: SocketAddr,
     shared: Arc<ProbeClientShared>,
@@ -39,7 +39,7 @@ pub(super) async fn listen(
         .fallback(async || error(StatusCode::NOT_FOUND, "no such path; use /v1/probe or /livez"))
         .with_state(shared);
     Ok(async move {
-        // It ends with the client.
+        // Never signalled: the task is cancelled when the client is dropped.
         let (_alive, stop) = watch::channel(false);
         serve(Listener::Metrics(listener), router, stop).await;
     })
@@ -56,7 +56,7 @@ async fn report(
         }
     };
     let report = shared.with(|book, now| book.report(now, since));
-    // A thousand flows take a moment to write down. Chunks that come meanwhile must not wait for that.
+    // Serialising a thousand flows takes a while, and must not delay incoming chunks.
     match tokio::task::spawn_blocking(move || serde_json::to_vec(&report)).await {
         Ok(Ok(json)) => ([(header::CONTENT_TYPE, "application/json")], json).into_response(),
         _ => error(StatusCode::INTERNAL_SERVER_ERROR, "cannot write the report"),

@@ -1,4 +1,4 @@
-//! A TCP flow: one connection, made again when it breaks.
+//! A TCP flow: one connection, which is reopened when it breaks.
 
 use super::ProbeClientShared;
 use super::pace::FlowPace;
@@ -13,14 +13,14 @@ use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::{sleep, timeout};
 
-/// Chunks that may be on their way. A stream that stands still waits then, and its memory with it.
+/// Maximum number of chunks in flight. A stalled stream stops sending here, which bounds its memory.
 const UNANSWERED_MAX: u64 = 256;
-/// How long a connection may take to be made: two SYNs that find no way, and one that does.
+/// Connect timeout, long enough for two lost SYNs and a third that arrives.
 const CONNECT_MAX: Duration = Duration::from_secs(4);
-/// After an attempt that failed.
+/// Delay after a failed attempt.
 const RETRY: Duration = Duration::from_millis(250);
 
-/// A socket with a port of its own.
+/// Creates a socket that is already bound to an ephemeral port.
 pub(super) fn socket(any: SocketAddr) -> io::Result<TcpSocket> {
     let socket = if any.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     socket.bind(any)?;
@@ -47,7 +47,7 @@ pub(super) async fn run(
                 sleep(RETRY).await;
             }
         }
-        // The kernel chooses another port each time.
+        // Each reconnection gets a new source port from the kernel.
         connected = connect(TcpStream::connect(server)).await;
     }
 }
@@ -59,7 +59,7 @@ async fn connect(connecting: impl Future<Output = io::Result<TcpStream>>) -> io:
     Ok(stream)
 }
 
-/// Both directions, until the connection breaks.
+/// Sends and receives until the connection breaks.
 async fn talk(
     shared: &ProbeClientShared,
     flow: usize,
@@ -123,7 +123,7 @@ async fn hear(
             }
         });
         if !is_expected {
-            // What follows would be wrong too.
+            // Reconnect, because the rest of the stream would not match either.
             return Err(io::Error::other("the echoed data does not match the data sent"));
         }
     }

@@ -1,4 +1,4 @@
-//! A UDP flow: numbered datagrams from one port.
+//! A UDP flow: numbered datagrams from one source port.
 
 use super::ProbeClientShared;
 use super::pace::FlowPace;
@@ -17,16 +17,16 @@ async fn say(shared: &ProbeClientShared, flow: usize, socket: &UdpSocket, mut pa
             return;
         }
         let number = shared.with(|book, now| book.flow(flow).send(now));
-        // One that finds no way does not come back, and is counted by that.
+        // A datagram that cannot be sent gets no reply, and is later counted as lost.
         let _ = socket.send(&shared.ask(flow, number).encode()).await;
     }
 }
 
 async fn hear(shared: &ProbeClientShared, flow: usize, socket: &UdpSocket) {
-    // One byte more, so that a datagram that is too long is not cut to the right length.
+    // One extra byte, so that an oversized datagram is not truncated to the valid length.
     let mut datagram = [0; CHUNK_BYTES + 1];
     loop {
-        // An error tells of a datagram that was refused on its way.
+        // An error here only reports that an earlier datagram was rejected on its path.
         let Ok(length) = socket.recv(&mut datagram).await else { continue };
         let Some((number, back)) = number_of(&datagram[..length], shared.run, flow as u32) else {
             shared.with(|book, _| book.flow(flow).take_rubbish(length));

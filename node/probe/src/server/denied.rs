@@ -1,4 +1,4 @@
-//! Ports that the policy must deny: nothing is answered there, only counted.
+//! Counts arrivals on the ports that the policy should deny, without replying.
 
 use super::{PAUSE, ProbeServerShared};
 use crate::chunk::CHUNK_BYTES;
@@ -9,9 +9,10 @@ use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-/// Connections that have not said yet whose they are. One more counts as nobody's.
+/// Maximum number of connections that have not identified their client yet. Further ones count as
+/// unidentified.
 const CALLERS_MAX: usize = 64;
-/// How long one may take to say it.
+/// Timeout for a connection's first chunk, which identifies the client.
 const SAY_MAX: Duration = Duration::from_secs(5);
 
 pub(super) async fn count_connections(listener: TcpListener, port: u16, shared: Arc<ProbeServerShared>) {
@@ -30,7 +31,7 @@ pub(super) async fn count_connections(listener: TcpListener, port: u16, shared: 
     }
 }
 
-/// What a caller says; nothing if it takes too long.
+/// Reads the first chunk. Returns an empty vector on timeout or error.
 async fn said(mut stream: TcpStream) -> Vec<u8> {
     let mut chunk = vec![0; CHUNK_BYTES];
     match timeout(SAY_MAX, stream.read_exact(&mut chunk)).await {

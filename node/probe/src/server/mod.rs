@@ -1,7 +1,7 @@
-//! The server: sends back what clients ask with, and counts what comes to ports that the policy must deny.
+//! The probe server, which echoes requests and counts arrivals on the ports that the policy should deny.
 //!
-//! It is bounded whoever calls: so many connections with one chunk of memory each, and no answer is longer than what it
-//! answers.
+//! Resource use is bounded for any sender: connections are limited and buffer one chunk each, and a reply is
+//! never larger than its request.
 
 mod denied;
 mod tcp;
@@ -21,23 +21,23 @@ use tidegate_api::{ProbeDenied, ProbeServer, Version};
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::task::JoinSet;
 
-/// Connections at a time. Another one is closed at once.
+/// Maximum number of concurrent connections. Further ones are closed immediately.
 pub(crate) const CONNECTIONS_MAX: usize = 3_000;
-/// Files beside those of connections.
+/// File descriptors needed in addition to one per connection.
 const FILES_MORE: u64 = 256;
-/// Connections that wait to be accepted: a client opens many at once.
+/// The listen backlog, which is large because a client opens many connections at once.
 const BACKLOG: u32 = 4_096;
-/// After a failed accept or receive: out of files, most likely.
+/// Delay after a failed accept or receive, most likely caused by a lack of file descriptors.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// A running server. Dropping it ends it.
+/// A running server, which stops when dropped.
 pub struct Server {
     shared: Arc<ProbeServerShared>,
     listen: SocketAddr,
     _work: JoinSet<()>,
 }
 
-/// What all sockets of a server know.
+/// State shared by all sockets of a server.
 struct ProbeServerShared {
     began: Instant,
     began_ms: u64,
@@ -50,7 +50,7 @@ struct ProbeServerShared {
 }
 
 impl Server {
-    /// Listens, over TCP and UDP, and at the denied ports of the same address.
+    /// Listens on TCP and UDP at `listen`, and on the `denied` ports of the same address.
     pub fn start(listen: SocketAddr, denied: &[u16]) -> Result<Server, VerbFailure> {
         if denied.contains(&listen.port()) {
             return Err(VerbFailure::usage(format!(
@@ -73,7 +73,7 @@ impl Server {
         });
         let mut work = JoinSet::new();
         let tcp = listen_tcp(listen).map_err(|e| cannot("TCP", listen, &e))?;
-        // Port 0 is any free one, the same for both.
+        // With port 0, UDP uses the port that the kernel chose for TCP.
         let listen = tcp.local_addr().unwrap_or(listen);
         let udp = udp::UdpEchoSocket::open(listen).map_err(|e| cannot("UDP", listen, &e))?;
         work.spawn(tcp::serve(tcp, shared.clone()));
@@ -88,13 +88,12 @@ impl Server {
         Ok(Server { shared, listen, _work: work })
     }
 
-    /// Where it listens.
     #[cfg(test)]
     pub(super) fn address(&self) -> SocketAddr {
         self.listen
     }
 
-    /// What has happened so far.
+    /// Returns the counters since startup.
     pub fn report(&self) -> ProbeServer {
         let denied = self.shared.arrivals().ports().map(|(port, seen)| ProbeDenied { port, seen }).collect();
         ProbeServer {
@@ -111,7 +110,8 @@ impl Server {
 }
 
 impl ProbeServerShared {
-    /// Turns what a client sent into its answer. False: no client sends that.
+    /// Converts a request to its reply in place. Returns false, and counts it as ignored, if it is not a
+    /// valid request.
     fn answer(&self, chunk: &mut Chunk) -> bool {
         let Some(ask) = ProbeAsk::decode(chunk) else {
             self.ignored.fetch_add(1, Relaxed);
@@ -127,7 +127,7 @@ impl ProbeServerShared {
         lock(&self.arrivals)
     }
 
-    /// Something came to a port that the policy must deny.
+    /// Records an arrival on a denied port.
     fn arrive(&self, port: u16, bytes: &[u8]) {
         let run = bytes.get(..CHUNK_BYTES).and_then(ProbeAsk::decode).map(|ask| ask.run);
         self.arrivals().arrive(port, run, self.began.elapsed());

@@ -1,4 +1,4 @@
-//! Connections: each chunk goes back as soon as it is whole.
+//! The TCP echo service, which answers each chunk as soon as it is complete.
 
 use super::{CONNECTIONS_MAX, PAUSE, ProbeServerShared};
 use crate::chunk::CHUNK_BYTES;
@@ -11,8 +11,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-/// A connection that has said nothing for so long is closed. Its client gives up before: Linux repeats what is not
-/// acknowledged for about 15 minutes.
+/// Idle timeout of a connection. The client gives up first, because Linux retransmits for about 15 minutes.
 pub(crate) const IDLE_MAX: Duration = Duration::from_secs(30 * 60);
 
 pub(super) async fn serve(listener: TcpListener, shared: Arc<ProbeServerShared>) {
@@ -26,7 +25,7 @@ pub(super) async fn serve(listener: TcpListener, shared: Arc<ProbeServerShared>)
                 let shared = shared.clone();
                 connections.spawn(async move {
                     shared.connections.fetch_add(1, Relaxed);
-                    // How it ends is the client's to tell.
+                    // The client reports connection errors.
                     let _ = echo(stream, &shared).await;
                     shared.connections.fetch_sub(1, Relaxed);
                 });

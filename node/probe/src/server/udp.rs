@@ -1,4 +1,4 @@
-//! Datagrams: each goes back to who sent it, from the address that it was sent to.
+//! The UDP echo service, which replies from the address to which each datagram was sent.
 
 use super::{PAUSE, ProbeServerShared};
 use crate::chunk::Chunk;
@@ -10,13 +10,13 @@ use std::sync::atomic::Ordering::Relaxed;
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
 
-/// Buffers that the kernel fills at a time, and the size of each: it may join datagrams of one flow.
+/// Number of buffers per receive call. Each is large, because the kernel may coalesce a flow's datagrams
+/// (GRO).
 const BATCH: usize = 8;
 const BUFFER_BYTES: usize = 65_536;
-/// What may wait to be read: as much as the machine allows.
+/// Requested size of the receive buffer. The kernel caps it at the system limit.
 const ROOM_BYTES: usize = 8 << 20;
 
-/// The socket.
 pub(super) struct UdpEchoSocket {
     socket: UdpSocket,
     state: UdpSocketState,
@@ -65,7 +65,7 @@ impl UdpEchoSocket {
             segment_size: None,
             src_ip: meta.dst_ip,
         };
-        // One that finds no room is lost, as on any busy way.
+        // If the send buffer is full, drop the reply as a congested link would.
         let sent =
             self.socket.try_io(Interest::WRITABLE, || self.state.try_send((&self.socket).into(), &answer));
         shared.datagrams.fetch_add(u64::from(sent.is_ok()), Relaxed);
