@@ -1,6 +1,7 @@
-//! The address lists and blocks that are in force on this node: what the cluster has agreed on, and what the node keeps itself.
+//! This node's active address lists and blocks: the cluster's committed state merged with local state.
 //!
-//! A node in no cluster keeps everything itself. A member keeps only what waits for a quorum.
+//! A standalone node stores everything locally. A cluster member stores only the changes that are waiting for
+//! a quorum.
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -13,12 +14,12 @@ use tidegate_sync::cluster::lists::{AddressLists, ListChange, ListEdit, ListsFul
 use tidegate_sync_net::cluster::Cluster;
 use tokio::sync::watch;
 
-/// In the cluster's directory.
+/// File name in the cluster directory.
 const FILE: &str = "lists.json";
-/// The founder's lists become the cluster's, as its policy does.
+/// The node that created the cluster. Its lists become the cluster's, as its policy does.
 const FOUNDER: NodeId = NodeId(1);
 
-/// Why a change was not made.
+/// An error from changing an address list or block.
 #[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum ListError {
     #[error(transparent)]
@@ -32,12 +33,12 @@ pub(crate) enum ListError {
 #[derive(Default)]
 struct Known {
     own: AddressLists,
-    /// `None`: the node is in no cluster.
+    /// The cluster's committed state, or `None` on a standalone node.
     agreed: Option<AddressLists>,
     in_force: AddressLists,
 }
 
-/// Them.
+/// Stores the address lists and blocks, and publishes the active addresses.
 pub(crate) struct ListStore {
     file: PathBuf,
     known: Mutex<Known>,
@@ -45,10 +46,11 @@ pub(crate) struct ListStore {
 }
 
 impl ListStore {
-    /// With what the node has kept.
+    /// Loads the locally stored lists and blocks.
     ///
     /// # Errors
-    /// That cannot be read: without it rules would let pass what they are to deny.
+    /// Fails if the file exists but cannot be read or parsed. Without it, rules would permit traffic that
+    /// they should deny.
     pub(crate) fn open(directory: &Path) -> Result<ListStore, String> {
         let file = directory.join(FILE);
         let own = match std::fs::read(&file) {
@@ -68,22 +70,22 @@ impl ListStore {
         Ok(store)
     }
 
-    /// What is in force.
+    /// Returns the active lists and blocks.
     pub(crate) fn in_force(&self) -> AddressLists {
         lock(&self.known).in_force.clone()
     }
 
-    /// The same as rules ask for it, and a way to wait for a change.
+    /// Subscribes to the active addresses, in the form that rules match against.
     pub(crate) fn addresses(&self) -> watch::Receiver<Arc<ListedAddresses>> {
         self.addresses.subscribe()
     }
 
-    /// Whether a block needs nobody's agreement any more.
+    /// Returns true if the block is committed or the node is standalone.
     pub(crate) fn is_agreed(&self, number: u64) -> bool {
         lock(&self.known).agreed.as_ref().is_none_or(|agreed| agreed.blocks.contains_key(&number))
     }
 
-    /// Goes by what the cluster has agreed on by now, and by the clock.
+    /// Applies the cluster's committed state, discards the local changes that it covers, and expires blocks.
     pub(crate) fn follow(&self, cluster: Option<&Cluster>) {
         let mut known = lock(&self.known);
         if let Some(cluster) = cluster {
@@ -100,13 +102,10 @@ impl ListStore {
         self.put_in_force(&mut known);
     }
 
-    /// Makes changes at this node, and keeps them over a restart.
-    ///
-    /// # Errors
-    /// Nothing has changed then.
+    /// Applies changes locally and saves them to disk. On error, nothing changes.
     pub(crate) fn keep(&self, changes: &[ListChange]) -> Result<(), ListError> {
         let (mut known, now) = (lock(&self.known), unix_ms());
-        // There must be room beside what is agreed.
+        // Check that the changes also fit together with the committed entries.
         changes.iter().try_fold(known.in_force.clone(), |lists, it| lists.after(it, now))?;
         let next = changes.iter().try_fold(known.own.clone(), |lists, it| lists.after(it, now))?;
         if next != known.own {
@@ -117,7 +116,7 @@ impl ListStore {
         Ok(())
     }
 
-    /// What a member has still to propose.
+    /// Returns the local changes that a member still has to propose.
     pub(crate) fn pending(&self) -> Vec<ListChange> {
         let own = lock(&self.known).own.clone();
         let lists = own.lists.iter().map(|(name, entries)| ListChange::Edit {
@@ -133,7 +132,8 @@ impl ListStore {
     fn put_in_force(&self, known: &mut Known) {
         let next = together(&known.own, known.agreed.as_ref().unwrap_or(&AddressLists::default()), unix_ms());
         let (before, addresses) = (&known.in_force, self.addresses.borrow().clone());
-        // What has not changed is not sorted again, and workers know it by its place.
+        // Reuse the `Arc` of an unchanged list. This avoids sorting it again, and workers detect changes by
+        // pointer identity.
         let lists = next.lists.iter().map(|(name, entries)| {
             let is_same = before.lists.get(name).is_some_and(|it| Arc::ptr_eq(it, entries));
             let same = addresses.lists.get(name).filter(|_| is_same).cloned();
@@ -176,7 +176,7 @@ impl ListStore {
     }
 }
 
-/// What of a member's own the cluster does not have yet.
+/// Returns the part of a member's local state that the cluster does not have yet.
 fn not_agreed(own: &AddressLists, agreed: &AddressLists, is_founder: bool) -> AddressLists {
     let (mut rest, now) = (own.clone(), unix_ms());
     rest.lists.retain(|name, _| is_founder && !agreed.lists.contains_key(name));
@@ -187,7 +187,7 @@ fn not_agreed(own: &AddressLists, agreed: &AddressLists, is_founder: bool) -> Ad
     rest
 }
 
-/// Both, without blocks that are over.
+/// Merges the local and committed state, without expired or removed blocks.
 fn together(own: &AddressLists, agreed: &AddressLists, unix_ms: u64) -> AddressLists {
     let blocks = agreed.blocks.iter().filter(|(number, _)| !own.ended.contains(number));
     let blocks = blocks.chain(own.blocks.iter()).filter(|(_, block)| block.holds_at(unix_ms));
@@ -212,7 +212,7 @@ mod tests {
         changes.iter().try_fold(AddressLists::default(), |all, it| all.after(it, 0)).unwrap()
     }
 
-    /// Red when a block is forgotten by a restart, or a damaged file counts as an empty one.
+    /// Fails if a restart loses a block, or if a corrupt file is treated as empty.
     #[test]
     fn what_a_node_keeps_is_in_force_after_its_restart() {
         let directory = crate::fake::folder("lists").join("new");
@@ -223,7 +223,8 @@ mod tests {
         assert!(ListStore::open(&directory).is_err_and(|why| why.contains("help:")));
     }
 
-    /// Red when a block waits for a quorum, or its end does; when one outlives its time; or when a node proposes for ever.
+    /// Fails if blocking or unblocking waits for a quorum, if a block outlives its expiry, or if a node keeps
+    /// proposing a committed change.
     #[test]
     fn what_waits_for_a_quorum_counts_beside_what_is_agreed() {
         let agreed = lists(&[block(1, None), block(2, None), block(3, Some(5)), ListChange::Unblock(6)]);

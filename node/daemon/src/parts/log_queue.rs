@@ -1,5 +1,5 @@
-//! The daemon's log leaves by a thread of its own: whoever has something to say never waits for who reads it, and goes on
-//! when nobody does. Lines for systemd's journal begin with their level, as sd-daemon(3) says.
+//! Writes the daemon's log on a dedicated thread, so that logging never blocks on a slow or absent reader.
+//! Lines for the systemd journal are prefixed with their level, as described in sd-daemon(3).
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -13,45 +13,45 @@ use std::time::{Duration, Instant};
 use tracing::{Level, Metadata};
 use tracing_subscriber::fmt::MakeWriter;
 
-/// Lines that wait at most. What comes beyond is counted and left out.
+/// Queue capacity in lines. Further lines are dropped and counted.
 const LINES_MAX: usize = 4_096;
-/// How soon a line is tried again that could not be written.
+/// Retry delay after a failed write.
 const AGAIN: Duration = Duration::from_millis(250);
-/// How long the end of the process waits for the lines that are left.
+/// Maximum wait at exit for the remaining lines to be written.
 const FINISH_MAX: Duration = Duration::from_millis(500);
-/// How often it looks whether they are written.
+/// Polling interval during that wait.
 const FINISH_LOOK: Duration = Duration::from_millis(5);
 
 static LOG: OnceLock<LogQueue> = OnceLock::new();
 
-/// What the log's thread and everybody else know of it.
+/// State shared between the log thread and the threads that log.
 #[derive(Debug, Default)]
 struct LogState {
     waiting: AtomicUsize,
-    /// A line could not be written, or found no room, and none was written since.
+    /// True if a write failed or the queue was full, and no line has been written since.
     fails: AtomicBool,
-    /// Lines left out: all, and those of which the log itself does not say so yet.
+    /// Total number of dropped lines. `unsaid` counts those not yet reported in the log.
     lost: AtomicU64,
     unsaid: AtomicU64,
 }
 
-/// The way to the log.
+/// A handle for queueing log lines.
 #[derive(Clone, Debug)]
 pub(crate) struct LogQueue {
     lines: SyncSender<Vec<u8>>,
     state: Arc<LogState>,
-    /// Whether the journal reads it.
+    /// True if the output goes to the systemd journal.
     in_journal: bool,
 }
 
-/// One line on its way, behind its level where the journal reads that.
+/// A writer for one log line, which adds the level prefix for the journal.
 pub(crate) struct LogLine<'a> {
     queue: &'a LogQueue,
     level: &'static str,
 }
 
 impl LogQueue {
-    /// The process's log, to stderr.
+    /// Returns the process-wide queue, which writes to stderr.
     pub(crate) fn to_stderr() -> LogQueue {
         let begin = || {
             let journal = std::env::var_os("JOURNAL_STREAM");
@@ -66,7 +66,7 @@ impl LogQueue {
         let of_thread = state.clone();
         let thread = std::thread::Builder::new().name("log".to_owned());
         if thread.spawn(move || write_all(&queue, &of_thread, out)).is_err() {
-            // Without its thread nothing is written; whoever logs goes on.
+            // Nothing can be written without the thread, but callers continue.
             state.fails.store(true, Ordering::Relaxed);
         }
         LogQueue { lines, state, in_journal }
@@ -82,7 +82,7 @@ impl LogQueue {
         }
     }
 
-    /// Waits a moment for what is not written yet.
+    /// Waits up to `FINISH_MAX` for the queue to drain.
     fn finish(&self) {
         let begun = Instant::now();
         while self.state.waiting.load(Ordering::SeqCst) > 0 && begun.elapsed() < FINISH_MAX {
@@ -91,13 +91,14 @@ impl LogQueue {
     }
 }
 
-/// Whether that is the stream that systemd has named (systemd.exec(5)): it may have been led elsewhere since.
+/// Returns true if `out` is the stream named by `JOURNAL_STREAM` (systemd.exec(5)). The output may have been
+/// redirected since systemd set the variable.
 fn is_journal(named: &OsStr, out: impl AsFd) -> bool {
     let file = out.as_fd().try_clone_to_owned().map(File::from);
     file.and_then(|file| file.metadata()).is_ok_and(|it| *named == *format!("{}:{}", it.dev(), it.ino()))
 }
 
-/// A level as the journal and syslog count, before a line.
+/// Returns the syslog priority prefix for a level.
 fn prefix(level: Level) -> &'static str {
     match level {
         Level::ERROR => "<3>",
@@ -107,19 +108,19 @@ fn prefix(level: Level) -> &'static str {
     }
 }
 
-/// Waits a moment for the lines that are not written yet, at the end of the process.
+/// Waits briefly at process exit for the queued lines to be written.
 pub(crate) fn finish() {
     if let Some(log) = LOG.get() {
         log.finish();
     }
 }
 
-/// Lines that were left out so far.
+/// Returns the total number of dropped lines.
 pub(crate) fn lines_lost() -> u64 {
     LOG.get().map_or(0, |log| log.state.lost.load(Ordering::Relaxed))
 }
 
-/// What is wrong with the log now.
+/// Returns an error message if the log currently cannot be written.
 pub(crate) fn trouble() -> Option<String> {
     LOG.get().filter(|log| log.state.fails.load(Ordering::Relaxed)).map(|_| {
         format!(
@@ -174,7 +175,7 @@ mod tests {
     use std::sync::Mutex;
     use tracing_subscriber::layer::SubscriberExt;
 
-    /// What was written; nothing can be while it is closed.
+    /// A fake disk with a "full" flag and the bytes written. Writes fail while the flag is set.
     #[derive(Clone, Default)]
     struct Disk(Arc<Mutex<(bool, Vec<u8>)>>);
 
@@ -203,7 +204,7 @@ mod tests {
         }
     }
 
-    /// Red when `journalctl -p warning` finds no warnings, or other readers find levels that they do not know.
+    /// Fails if `journalctl -p warning` would find no warnings, or if other readers get level prefixes.
     #[test]
     fn the_journal_is_told_levels_and_nobody_else() {
         for (in_journal, begins) in [(true, ["<3>", "<4>", "<6>"]), (false, [""; 3])] {
@@ -227,8 +228,8 @@ mod tests {
         assert!(!is_journal(OsStr::new("8:1"), &file));
     }
 
-    /// Red when a full disk stops who logs or ends the log, when lines are lost for which there is room, or when it is not
-    /// counted what has none.
+    /// Fails if a full disk blocks callers or ends the log, if lines that fit in the queue are lost, or if
+    /// dropped lines are not counted.
     #[test]
     fn a_full_disk_costs_lines_and_nothing_else() {
         let disk = Disk::default();
@@ -241,7 +242,7 @@ mod tests {
         (0..sent).for_each(|n| log.make_writer().write_all(format!("{n}\n").as_bytes()).unwrap());
         assert!(log.state.fails.load(Ordering::Relaxed));
         let lost = log.state.lost.load(Ordering::Relaxed) as usize;
-        // One is in the hands of the thread, perhaps.
+        // The log thread may already have dequeued one line.
         assert!((99..=100).contains(&lost), "{lost}");
         disk.0.lock().unwrap().0 = false;
         wait_until_written();

@@ -1,6 +1,7 @@
-//! From daemon to daemon: asking other members.
+//! Sends requests to the daemons of other members.
 //!
-//! What a member gets is about the sessions that the asked node owns, so the answers of all members add up.
+//! Each member answers only for the sessions that it owns, so the responses of all members add up without
+//! duplicates.
 
 use crate::parts::core::NodeCore;
 use crate::parts::replicate::Replication;
@@ -15,18 +16,18 @@ use tidegate_sync::cluster::{NodeId, Role};
 use tidegate_sync_net::cluster::{NodeReply, NodeRequest};
 use tokio::sync::mpsc;
 
-/// How long a member may take to begin its answer to a question that costs it nothing.
+/// Timeout for a member to start responding to a cheap request.
 pub(crate) const SOON: Duration = Duration::from_secs(3);
-/// How long it may take for one that makes it walk its table.
+/// Timeout for a request that makes the member scan its session table.
 pub(crate) const WALK_MAX: Duration = Duration::from_secs(20);
-/// The same for a node that is not there, as far as this one knows.
+/// Timeout for a member that is believed to be down.
 const GONE: Duration = Duration::from_millis(200);
-/// Longest answer that is read whole.
+/// Maximum size in bytes of a response that is not streamed.
 const ANSWER_MAX: usize = 64 << 20;
-/// Longest line of a streamed answer.
+/// Maximum size in bytes of one line of a streamed response.
 const LINE_MAX: usize = 1 << 20;
 
-/// Another full member.
+/// Another cluster member to which requests can be sent.
 #[derive(Clone, Debug)]
 pub(crate) struct OtherMember {
     pub(crate) id: u16,
@@ -34,16 +35,16 @@ pub(crate) struct OtherMember {
     is_there: bool,
 }
 
-/// Why a member has no answer.
+/// The reason why a request to a member failed.
 pub(crate) enum NoMemberAnswer {
-    /// It says that there is no such thing.
+    /// The member returned status 404.
     NotFound,
-    /// It did not answer, or not with anything of use.
+    /// The member did not respond, or returned an error or an invalid response.
     Silent(String),
 }
 
 impl NoMemberAnswer {
-    /// Why, where every member should know the question.
+    /// Returns the error message, for a request that every member is expected to support.
     pub(crate) fn why(self) -> String {
         match self {
             NoMemberAnswer::Silent(why) => why,
@@ -59,17 +60,17 @@ impl OtherMember {
         UnansweredNode { node: self.name.clone(), node_id: self.id, why: why.into() }
     }
 
-    /// Whether it is there, as far as heartbeats tell.
+    /// Returns true if the member is believed to be alive.
     pub(crate) fn is_there(&self) -> bool {
         self.is_there
     }
 
-    /// To be asked with patience, also if heartbeats do not tell of it yet.
+    /// Treats the member as alive, so that it gets the full timeout even before its heartbeats arrive.
     pub(crate) fn patiently(self) -> OtherMember {
         OtherMember { is_there: true, ..self }
     }
 
-    /// Its answer to a question.
+    /// Sends a request and returns the parsed response.
     pub(crate) async fn ask<Q>(
         &self,
         core: &NodeCore,
@@ -90,7 +91,7 @@ impl OtherMember {
         tokio::time::timeout(within, read).await.unwrap_or_else(|_| Err(late()))
     }
 
-    /// Its answer to a question line by line, as it comes. It must begin soon.
+    /// Sends a request and returns the response as a stream of lines. The response must start within `SOON`.
     pub(crate) async fn follow<Q, T>(
         &self,
         core: &NodeCore,
@@ -134,13 +135,13 @@ impl OtherMember {
     }
 }
 
-/// What members have answered to one question.
+/// The members' responses to one request.
 pub(crate) struct MemberAnswers<'a, T> {
     pub(crate) given: Vec<(&'a OtherMember, T)>,
     pub(crate) silent: Vec<UnansweredNode>,
 }
 
-/// Asks all of them at once.
+/// Sends a request to all `members` concurrently.
 pub(crate) async fn ask_each<'a, Q>(
     core: &NodeCore,
     members: &'a [OtherMember],
@@ -162,17 +163,17 @@ where
     answers
 }
 
-/// Whether there are others whose sessions count too.
+/// Returns true if this node is a current member of a cluster, so that other nodes' sessions count too.
 pub(crate) fn is_clustered(core: &NodeCore) -> bool {
     core.membership.cluster().is_some_and(|c| c.state().borrow().members.contains_key(&c.id()))
 }
 
-/// All other full members.
+/// Returns all other forwarding nodes.
 pub(crate) fn others(core: &NodeCore, replication: &Replication) -> Vec<OtherMember> {
     others_that(core, replication, |role| role == Role::Node)
 }
 
-/// All other members, witnesses too.
+/// Returns all other members, including witnesses.
 pub(crate) fn all_others(core: &NodeCore, replication: &Replication) -> Vec<OtherMember> {
     others_that(core, replication, |_| true)
 }
@@ -187,7 +188,8 @@ fn others_that(core: &NodeCore, replication: &Replication, are: impl Fn(Role) ->
             let number = u16::try_from(id.0).ok()?;
             let is_there = match &view {
                 Some(view) if m.role == Role::Node => view.alive().iter().any(|b| b.node == number),
-                // Heartbeats do not tell.
+                // Heartbeats give no information here. Assume that a forwarding node is alive, and check a
+                // witness's connection.
                 _ => m.role == Role::Node || peers.iter().any(|peer| peer.id == *id && peer.connected),
             };
             Some(OtherMember { id: number, name: m.name.clone(), is_there })
@@ -195,7 +197,7 @@ fn others_that(core: &NodeCore, replication: &Replication, are: impl Fn(Role) ->
         .collect()
 }
 
-/// A streamed answer's lines, from here or from another node.
+/// The lines of a streamed response from this node or another.
 pub(crate) struct AnswerLines {
     from: AnswerFrom,
     buffer: BytesMut,
@@ -215,7 +217,7 @@ impl AnswerLines {
         AnswerLines { from: AnswerFrom::There(reply), buffer: BytesMut::new() }
     }
 
-    /// The next line with its newline; `None` at the end.
+    /// Returns the next line, including its newline, or `None` at the end of the stream.
     pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, String> {
         loop {
             if let Some(end) = self.buffer.iter().position(|b| *b == b'\n') {

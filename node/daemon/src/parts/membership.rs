@@ -1,4 +1,4 @@
-//! Whether this node is a member, of what, and what it enforces.
+//! This node's cluster membership and policy enforcement state.
 
 use tidegate_sync_net::cluster::Cluster;
 use tokio::sync::watch;
@@ -6,28 +6,30 @@ use tokio::sync::watch;
 /// A policy revision and the SHA-256 of its text.
 pub(crate) type RevisionKey = (u32, [u8; 32]);
 
-/// What the member enforces, as the follower sees it.
+/// The committed and enforced policies of this member, as tracked by the policy activation task.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub(crate) struct EnforcedView {
-    /// What it is to enforce; `None`: nothing, everything is denied.
+    /// The policy that this member should enforce. `None` means that there is none and all traffic is denied.
     pub agreed: Option<RevisionKey>,
-    /// What all of its engines enforce.
+    /// The policy that all engines have acknowledged.
     pub enforced: Option<RevisionKey>,
-    /// Why the agreed one cannot come in force here.
+    /// The reason why the committed policy cannot be activated on this node.
     pub error: Option<String>,
-    /// The newest that another member says is in force there: a store that has failed hears of none.
+    /// The newest revision that another member reports as active. A member whose store has failed learns of
+    /// new revisions only this way.
     pub told_revision: Option<u32>,
 }
 
 impl EnforcedView {
-    /// Whether there is a policy to enforce, and another one or none is in force.
+    /// Returns true if there is a committed policy and this node does not enforce it, or if a peer enforces a
+    /// newer one.
     pub(crate) fn is_behind(&self) -> bool {
         let enforced = self.enforced.map(|(revision, _)| revision);
         self.agreed.is_some() && (self.enforced != self.agreed || self.told_revision > enforced)
     }
 }
 
-/// The node's place in a cluster, if it has one.
+/// This node's cluster handle, if any, and its policy enforcement state.
 #[derive(Default)]
 pub(crate) struct ClusterMembership {
     cluster: watch::Sender<Option<Cluster>>,
@@ -35,27 +37,27 @@ pub(crate) struct ClusterMembership {
 }
 
 impl ClusterMembership {
-    /// The cluster, if the node is a member.
+    /// Returns the cluster handle, or `None` on a standalone node.
     pub(crate) fn cluster(&self) -> Option<Cluster> {
         self.cluster.borrow().clone()
     }
 
-    /// The cluster as it changes.
+    /// Subscribes to changes of the cluster handle.
     pub(crate) fn watch(&self) -> watch::Receiver<Option<Cluster>> {
         self.cluster.subscribe()
     }
 
-    /// Takes the seat, or leaves it.
+    /// Sets or clears the cluster handle.
     pub(crate) fn take(&self, cluster: Option<Cluster>) {
         self.cluster.send_replace(cluster);
     }
 
-    /// What the member enforces.
+    /// Returns the current policy enforcement state.
     pub(crate) fn view(&self) -> EnforcedView {
         self.view.borrow().clone()
     }
 
-    /// The same as it changes.
+    /// Subscribes to the policy enforcement state.
     pub(crate) fn views(&self) -> watch::Receiver<EnforcedView> {
         self.view.subscribe()
     }

@@ -1,5 +1,5 @@
-//! What runs in a node beside its workers. Each part uses the node's core and the parts that it needs, and follows them in a
-//! task of its own.
+//! The components that run in a node besides its workers. Each uses the node's core and the other components
+//! that it needs, and reacts to their changes in its own task.
 
 pub(crate) mod accepted;
 pub(crate) mod ageing;

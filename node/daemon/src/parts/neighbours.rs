@@ -1,8 +1,9 @@
-//! What nodes tell each other of the hosts behind the ports of redundancy groups: their MAC addresses.
+//! Shares the MAC addresses of neighbours on redundancy group interfaces between nodes.
 //!
-//! A standby's kernel hears little of those hosts: what they ask is about virtual addresses, and the workers take that. So it
-//! may remember a MAC of long ago. Every node asks the holders for theirs, again and again: then it has them before it takes
-//! over, also when the holder dies, and no move has to wait for an answer.
+//! A standby's kernel sees little traffic from those hosts, because their requests are for virtual addresses
+//! and go to the workers. Its neighbour entries can therefore be long out of date. Every node polls the
+//! active nodes for their entries, so that it has them before a takeover, even if the active node fails, and
+//! never has to wait for a reply.
 
 use crate::parts::core::NodeCore;
 use crate::parts::groups::Redundancy;
@@ -20,15 +21,15 @@ use tidegate_dataplane::route::PortId;
 use tidegate_netlink::Update;
 use tidegate_rules::{Group, Monitor, Policy};
 
-/// How often holders are asked. Whoever has just given addresses to this node is asked at once.
+/// Interval for polling the active nodes. A node that has just handed over to this one is polled at once.
 const ASK_INTERVAL: Duration = Duration::from_secs(2);
-/// How long an answer may take. Nobody waits for it.
+/// Timeout for a response. No takeover waits for it.
 const ANSWER_MAX: Duration = Duration::from_secs(1);
-/// Neighbours in one answer: as many as a kernel keeps of one family by default (`gc_thresh3`). Beyond it those are left out
-/// that nobody has talked to lately; the kernel asks for them when they are needed.
+/// Maximum number of neighbours per response, equal to the kernel's default limit per address family
+/// (`gc_thresh3`). Stale entries are omitted first, and the kernel resolves them on demand.
 const TOLD_MAX: usize = 1_024;
 
-/// Asks the holders of groups. Never ends.
+/// Polls the active nodes for their neighbour entries. Never returns.
 pub(crate) async fn follow(core: Arc<NodeCore>, redundancy: Arc<Redundancy>, replication: Arc<Replication>) {
     let mut shown = redundancy.shown();
     let mut before = BTreeSet::new();
@@ -50,7 +51,8 @@ pub(crate) async fn follow(core: Arc<NodeCore>, redundancy: Arc<Redundancy>, rep
     }
 }
 
-/// A member that does not know the question has nothing to say.
+/// Fetches a member's neighbour entries and installs the new ones. Ignores a member that does not support the
+/// request.
 async fn learn_from(core: &NodeCore, member: &OtherMember, is_holder: bool) {
     let answer = member.ask(core, question::Neighbours, &Nothing {}, ANSWER_MAX);
     let (Ok(told), Some(in_force)) = (answer.await, core.policy.current()) else { return };
@@ -62,7 +64,7 @@ async fn learn_from(core: &NodeCore, member: &OtherMember, is_holder: bool) {
     }
 }
 
-/// What this node tells another one.
+/// Returns the neighbour entries that this node shares with its peers.
 pub(crate) fn own(core: &NodeCore) -> Vec<ToldNeighbour> {
     let update = core.mirror.updates().borrow().clone();
     let policy = core.policy.current();
@@ -70,10 +72,11 @@ pub(crate) fn own(core: &NodeCore) -> Vec<ToldNeighbour> {
     told.unwrap_or_default()
 }
 
-/// Ports with virtual addresses: behind them all nodes have the same hosts.
+/// The interfaces with virtual addresses, on which all nodes see the same hosts.
 struct SharedPorts<'a> {
     ports: BTreeMap<&'a str, PortId>,
-    /// Virtual addresses, which move, and hosts that each node must reach by itself, since a monitor asks for them.
+    /// Addresses that are not shared: virtual addresses, which move, and monitored neighbours, which each
+    /// node must reach itself.
     left_out: BTreeSet<Addr>,
 }
 
@@ -98,7 +101,7 @@ impl<'a> SharedPorts<'a> {
         }
     }
 
-    /// What this node knows, first of hosts that have answered lately.
+    /// Returns this node's entries on the shared interfaces, with the fresh ones first.
     fn told(&self, update: &Update) -> Vec<ToldNeighbour> {
         let names: BTreeMap<PortId, &str> = self.ports.iter().map(|(name, id)| (*id, *name)).collect();
         let stale: BTreeSet<&(PortId, Addr)> = update.stale.iter().collect();
@@ -113,13 +116,14 @@ impl<'a> SharedPorts<'a> {
         told
     }
 
-    /// What differs from what this node knows, and is newer. `is_holder`: traffic passes here as well, so what is old there is no
-    /// better than what is old here.
+    /// Returns the received entries that differ from this node's and are newer. If `is_holder` is set, this
+    /// node carries traffic too, so a peer's stale entry is no better than a local stale one.
     fn news(&self, told: &[ToldNeighbour], update: &Update, is_holder: bool) -> Vec<(PortId, Addr, Mac)> {
         let differs = |it: &ToldNeighbour| {
             let (port, address, mac) = (*self.ports.get(&*it.port)?, Addr::from(it.address), Mac(it.mac));
             let is_own = update.derived.local.contains(&address) || self.left_out.contains(&address);
-            // Nodes would keep a host that is gone for each other for ever.
+            // Add an unknown host only if its entry is fresh. Otherwise nodes would keep restoring a vanished
+            // host for each other.
             let is_new = match update.derived.neighbours.get(&(port, address)) {
                 None => it.is_fresh,
                 Some(known) => {
@@ -152,7 +156,7 @@ monitors = [{ neighbour = "10.1.0.9" }]
         text.parse::<IpAddr>().unwrap().into()
     }
 
-    /// A kernel that knows these hosts, of which the last is stale.
+    /// Builds a kernel state with these neighbours, of which the last is stale.
     fn knows(hosts: &[(u8, &str, u8)], own: &str) -> Update {
         let at = |(port, address, _): &(u8, &str, u8)| (PortId(*port), ip(address));
         let neighbours = hosts.iter().map(|host| (at(host), Mac([2, 0, 0, 0, 0, host.2]))).collect();
@@ -161,8 +165,8 @@ monitors = [{ neighbour = "10.1.0.9" }]
         Update { derived: Arc::new(derived), snapshot: Arc::new(Snapshot::empty()), stale }
     }
 
-    /// Red when a standby keeps an old MAC, is told of a virtual address or of itself, believes that a monitored host
-    /// answers because another node says so, or learns of a host that may be gone.
+    /// Fails if a standby keeps an outdated MAC address, or if it learns a virtual address, its own address,
+    /// a monitored neighbour, or a host that may be gone.
     #[test]
     fn a_standby_learns_what_it_does_not_know_of_hosts_on_shared_networks() {
         let policy = format!("{}{GROUP}", crate::fake::POLICY);
@@ -174,7 +178,7 @@ monitors = [{ neighbour = "10.1.0.9" }]
             };
             format!("policy = \"policy.toml\"\n[node]\nname = \"n\"\n{}", ports.map(port).concat())
         };
-        // Their ports are in another order.
+        // The two nodes list their interfaces in different orders.
         let configs = [["outside", "inside"], ["inside", "outside"]]
             .map(|ports| tidegate_config::parse("node.toml".as_ref(), text(ports)).unwrap());
         let [holder, standby] = configs.each_ref().map(|config| SharedPorts::of(&policy, &config.ports));
@@ -199,9 +203,9 @@ monitors = [{ neighbour = "10.1.0.9" }]
         let last = (PortId(0), ip("10.1.0.6"), mac(6));
         let known = [(0, "10.1.0.7", 107), (0, "10.1.0.8", 8), (0, "10.1.0.6", 7)];
         assert_eq!(news(&known), [last]);
-        // Two holders would change what neither has heard of lately to and fro.
+        // Two active nodes must not keep overwriting each other's stale entries.
         assert_eq!(standby.news(&told, &knows(&known, "10.1.0.2"), true), []);
-        // What has just answered here is right.
+        // A fresh local entry takes precedence.
         assert_eq!(news(&[(0, "10.1.0.8", 9), (0, "10.1.0.7", 107), (0, "10.1.0.6", 6)]), []);
     }
 }

@@ -1,4 +1,4 @@
-//! The policy in force: read, checked, compiled, swapped as a whole.
+//! Reads, validates and compiles policies, and replaces the active policy atomically.
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use sha2::{Digest, Sha256};
@@ -18,15 +18,11 @@ use tidegate_rules::used_numbers::UsedNumbers;
 use tidegate_rules::{CompileError, Policy, PolicyFile, TUNNEL_ZONE};
 use tidegate_sync::replication::{LEARNED_MAX, NameTable};
 
-/// Whether a checked policy can be compiled in a process that has seen no other.
-///
-/// # Errors
-/// Why not.
+/// Compiles a validated policy against an empty name table, as a newly started process would.
 pub(crate) fn compiles(file: &PolicyFile) -> Result<Policy, tidegate_rules::CompileError> {
     tidegate_rules::compile(file, 0, &mut Names::default())
 }
 
-/// SHA-256 of a policy's text.
 pub(crate) fn sha256(text: &str) -> [u8; 32] {
     Sha256::digest(text.as_bytes()).into()
 }
@@ -36,27 +32,27 @@ fn zone_list(names: &[&str]) -> String {
     format!("{} {}", if names.len() == 1 { "zone" } else { "zones" }, names.join(", "))
 }
 
-/// One policy that is or was in force.
+/// A policy that is or was active.
 #[derive(Debug)]
 pub(crate) struct PolicyInForce {
-    /// Compiled.
+    /// The compiled policy.
     pub policy: Arc<Policy>,
-    /// As checked: for `policy show --effective`.
+    /// The validated policy file, for `policy show --effective`.
     pub file: PolicyFile,
-    /// SHA-256 of its text.
+    /// SHA-256 of the policy text.
     pub sha256: [u8; 32],
-    /// Where it came from: a file, or the cluster.
+    /// The policy's origin: a file path or the cluster.
     pub source: String,
-    /// When it came in force.
+    /// The time of activation.
     pub loaded_at: SystemTime,
-    /// Warnings about it.
     pub warnings: Vec<Diagnostic>,
 }
 
 impl PolicyInForce {
-    /// Says which zones none of a node's ports is in. A witness has no ports, and nothing to say.
+    /// Returns a message that names the zones in which this node has no interface. Returns `None` if there
+    /// are none, or on a witness, which has no interfaces.
     pub(crate) fn zones_without_port(&self, ports: &[PortConfig]) -> Option<String> {
-        // Tunnels have no port of a device.
+        // Tunnel zones need no network interface.
         let peers = self.policy.wireguard().into_iter().flat_map(|it| &it.peers);
         let of_tunnels: BTreeSet<&str> =
             peers.map(|peer| &*peer.zone).chain(self.policy.gateway_place().map(|_| TUNNEL_ZONE)).collect();
@@ -72,7 +68,8 @@ impl PolicyInForce {
         (!empty.is_empty() && !ports.is_empty()).then(says)
     }
 
-    /// Says which zones of a node's ports reach all that listens on it.
+    /// Returns a message that names the zones from which all of this node's services are reachable, if there
+    /// are any.
     pub(crate) fn open_zones(&self, ports: &[PortConfig]) -> Option<String> {
         let has_port = |name: &str| ports.iter().any(|port| port.zone == *name);
         let zones = self.file.zones.iter().filter(|zone| zone.services.is_none() && has_port(&zone.name));
@@ -88,67 +85,62 @@ impl PolicyInForce {
     }
 }
 
-/// Why a policy did not come in force. The one before stays.
+/// The reason why a policy was not activated. The previous policy stays active.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LoadError {
-    /// The configuration names no file.
+    /// The configuration names no policy file.
     #[error(
         "node.toml specifies no policy file\n  help: set `policy` in node.toml, or make \
          this node a cluster member with `tidegate cluster init` or `tidegate cluster join`"
     )]
     NoFile,
-    /// The node is a member of a cluster, whose policy counts.
+    /// The node is a member of the named cluster, which supplies its policy.
     #[error(
         "this node is a member of cluster {0}, so its policy comes from the cluster and not from a \
          file\n  help: change the cluster's policy with `tidegate policy apply FILE`"
     )]
     Agreed(String),
-    /// Who is connected to the node itself could not come again.
+    /// The policy would prevent clients that are connected to the node itself from reconnecting.
     #[error(
         "the new policy would lock out clients that are connected now: {0}. The active policy is \
          unchanged\n  help: allow each listed port in its zone's `services`, or pass `--yes` if the lockout \
          is intended"
     )]
     LocksOut(String),
-    /// The file cannot be read.
     #[error("cannot read the policy {}: {source}", file.display())]
     Read {
-        /// The file.
         file: PathBuf,
-        /// What the system said.
         source: std::io::Error,
     },
-    /// The file has errors.
+    /// The policy failed validation.
     #[error("the new policy ({from}) has errors; the active policy is unchanged")]
     Invalid {
-        /// The file, or which revision.
+        /// The file name or revision.
         from: String,
-        /// Its text.
+        /// The policy text.
         text: String,
         /// All findings, warnings included.
         findings: Vec<Diagnostic>,
     },
-    /// It could not be compiled.
     #[error("the policy {from} cannot be compiled: {source}")]
     Compile {
-        /// The file, or which revision.
+        /// The file name or revision.
         from: String,
-        /// Why.
         source: tidegate_rules::CompileError,
     },
 }
 
-/// The policy in force on this node, and the file that it comes from while the node is in no cluster.
+/// This node's active policy and name table, and the path of the policy file that a standalone node uses.
 pub(crate) struct PolicyStore {
     path: Option<PathBuf>,
     current: ArcSwapOption<PolicyInForce>,
     names: ArcSwap<Names>,
-    /// One load at a time; revisions of the file count up.
+    /// Serializes loads, and holds the last revision number assigned to a locally loaded policy.
     loading: Mutex<u32>,
 }
 
 impl PolicyStore {
-    /// A store for that file; nothing is in force yet.
+    /// Creates a store with no active policy.
     pub(crate) fn new(path: Option<PathBuf>) -> Self {
         PolicyStore {
             path,
@@ -158,23 +150,22 @@ impl PolicyStore {
         }
     }
 
-    /// The policy file.
     pub(crate) fn path(&self) -> Option<&PathBuf> {
         self.path.as_ref()
     }
 
-    /// The policy in force.
+    /// Returns the active policy.
     pub(crate) fn current(&self) -> Option<Arc<PolicyInForce>> {
         self.current.load_full()
     }
 
-    /// Names of all zones, rules and applications so far.
+    /// Returns the table of all known zone, rule and application names.
     pub(crate) fn names(&self) -> Arc<Names> {
         self.names.load_full()
     }
 
-    /// Reads, checks and compiles the file, and makes it the one in force here, under the next number.
-    /// Handing it to the workers is the caller's part, and it may refuse what would follow the one in force.
+    /// Reads, validates and compiles the policy file, and makes it the active policy with the next revision
+    /// number. `may_follow` can veto the change. The caller must send the policy to the workers.
     pub(crate) fn load(
         &self,
         may_follow: impl FnOnce(Option<&PolicyFile>, &PolicyFile) -> Result<(), LoadError>,
@@ -191,7 +182,8 @@ impl PolicyStore {
         let mut count = lock(&self.loading);
         let mut checked = if *count == 0 { check_agreed(&from, &text) } else { check(&from, &text) };
         let mut whole = Cow::Borrowed(text.as_str());
-        // With nothing in force a hidden hash is only warned about: all else is better in force than nothing.
+        // With no active policy, a `hidden:` placeholder is only a warning, because enforcing the rest is
+        // better than having no policy.
         if let Some(before) = self.current().filter(|_| checked.1.is_some()) {
             whole = reveal(&from, &text, Some(before.policy.source_text())).map_err(|findings| {
                 LoadError::Invalid { from: from.clone(), text: text.clone(), findings }
@@ -208,8 +200,8 @@ impl PolicyStore {
         Ok(in_force)
     }
 
-    /// Checks and compiles a policy that was agreed on elsewhere, and makes it the one in force here,
-    /// under that revision. `sha256` is of the text as it was agreed on, `source` is shown as where it comes from.
+    /// Validates and compiles a policy that the cluster committed, and makes it the active policy as
+    /// `revision`. `sha256` is the hash of the committed text, and `source` is displayed as its origin.
     pub(crate) fn put(
         &self,
         revision: u32,
@@ -222,7 +214,7 @@ impl PolicyStore {
         self.make((&name, source), (text, sha256), check_agreed(&name, text), revision)
     }
 
-    /// Puts an earlier policy in force again, under the next number.
+    /// Reactivates an earlier policy with the next revision number.
     pub(crate) fn restore(&self, before: &PolicyInForce) -> Result<Arc<PolicyInForce>, LoadError> {
         let mut count = lock(&self.loading);
         let (name, text) = ("rollback target", before.policy.source_text());
@@ -232,7 +224,7 @@ impl PolicyStore {
         Ok(in_force)
     }
 
-    /// Frees the numbers of names and timeouts that neither the policy in force nor a session uses.
+    /// Frees the IDs of names and timeouts that neither the active policy nor any session uses.
     pub(crate) fn make_room(&self, sessions: &UsedNumbers) -> Result<(), CompileError> {
         let _one_at_a_time = lock(&self.loading);
         let mut in_force = Names::default();
@@ -245,7 +237,7 @@ impl PolicyStore {
         Ok(())
     }
 
-    /// Nothing is in force any more.
+    /// Removes the active policy.
     pub(crate) fn withdraw(&self) {
         let _one_at_a_time = lock(&self.loading);
         self.current.store(None);
@@ -279,10 +271,10 @@ impl PolicyStore {
     }
 }
 
-/// Gives numbers to names that come from elsewhere, a batch at a time. While it has new ones no policy is
-/// compiled, and no other batch read: numbers are handed out once.
+/// Assigns IDs to the names received from a peer, one batch at a time. From the first new name on, it holds
+/// the store's lock, so that no policy compilation or other batch can assign the same ID.
 ///
-/// What one peer can make this process remember is bounded.
+/// The number of names that one peer can add is limited to `LEARNED_MAX`.
 pub(crate) struct Learner<'a> {
     store: &'a PolicyStore,
     known: Arc<Names>,
@@ -291,12 +283,12 @@ pub(crate) struct Learner<'a> {
 }
 
 impl<'a> Learner<'a> {
-    /// For names of a peer from which so many were learned before.
+    /// Starts a batch for a peer that has already added `learned` names.
     pub(crate) fn new(store: &'a PolicyStore, learned: u32) -> Self {
         Learner { store, known: store.names(), learned, new: None }
     }
 
-    /// Makes the new ones known to everybody. Returns how many were learned from the peer so far.
+    /// Publishes the new names. Returns the total number of names learned from the peer.
     pub(crate) fn keep(self) -> u32 {
         if let Some((_guard, names)) = self.new {
             self.store.names.store(Arc::new(names));
@@ -304,7 +296,8 @@ impl<'a> Learner<'a> {
         self.learned
     }
 
-    /// The name's number as this process knows it, or a new one; and whether it is new.
+    /// Returns the name's ID, allocating one if needed, and whether the ID is new. Returns `None` if a limit
+    /// is reached.
     fn number<T>(
         &mut self,
         find: impl Fn(&Names) -> Option<T>,
@@ -354,7 +347,8 @@ mod tests {
 
     #[test]
     fn zones_without_a_port_are_named() {
-        // Say nothing, and a zone that was renamed in one of two files is looked for in the rules.
+        // Without this message, an operator who renamed a zone in only one of the two files would look for
+        // the fault in the rules.
         let ports = |zones: &[&str]| {
             let port = |z: &&str| format!("[[port]]\nname = \"{z}\"\nzone = \"{z}\"\ninterface = \"{z}\"\n");
             let text = format!("policy = \"p\"\n{}", zones.iter().map(port).collect::<String>());
@@ -369,15 +363,16 @@ mod tests {
 
     #[test]
     fn a_policy_that_was_agreed_on_before_stays_in_force() {
-        // Check it like a new one, and a node that was upgraded denies everything.
+        // Fails if a committed policy is validated as strictly as a new one, which would make an upgraded
+        // node deny all traffic.
         assert!(check("p", "").1.is_none());
         assert!(PolicyStore::new(None).put(1, [0; 32], "", "test").is_ok());
     }
 
     #[test]
     fn a_node_starts_with_a_file_that_an_earlier_release_took() {
-        // Check it like a new one, and a node does not come back from its upgrade. Check no file like a new one, and a
-        // reload of an emptied one denies everything.
+        // Strict validation at startup would keep a node from starting after an upgrade. Lenient validation
+        // on reload would let an emptied file deny all traffic.
         let file = std::env::temp_dir().join(format!("tidegate-policy-{}", std::process::id()));
         std::fs::write(&file, "").unwrap();
         let store = PolicyStore::new(Some(file.clone()));

@@ -1,5 +1,5 @@
-//! What the gateways of one cluster have in common: a node that takes over ends the connections of the one before by it
-//! (B8). And the files that secrets are read from.
+//! Derives the secret that all gateways of a cluster share, and reads secret files. After a takeover, the new
+//! active node uses the secret to terminate its predecessor's connections (B8).
 
 use rustls::pki_types::PrivateKeyDer;
 use sha2::{Digest, Sha256};
@@ -9,13 +9,14 @@ use tidegate_dataplane::group::GroupId;
 use tidegate_sync::cluster::{ClusterId, ClusterState};
 use tidegate_sync::format::Format;
 
-/// Members that speak this format make another secret in each cluster; older ones make it of key and group alone.
+/// From this cluster format on, the secret includes the cluster ID. Older formats derive it from the key and
+/// group only.
 const OWN_SECRET: Format = Format(2);
 
-/// Longest file with a key.
+/// Maximum size of a key file.
 pub(super) const KEY_BYTES_MAX: u64 = 1 << 20;
 
-/// Reads a file that only this daemon may read, or says why not.
+/// Reads a secret file. Fails if other users have access to it, or if it is larger than `bytes_max`.
 pub(super) fn read_private(file: &Path, bytes_max: u64) -> Result<Vec<u8>, String> {
     let metadata = std::fs::metadata(file).map_err(|e| e.to_string())?;
     let mode = metadata.permissions().mode();
@@ -31,12 +32,12 @@ pub(super) fn read_private(file: &Path, bytes_max: u64) -> Result<Vec<u8>, Strin
     std::fs::read(file).map_err(|e| e.to_string())
 }
 
-/// The cluster whose secret is its own; none while a member could not make it.
+/// Returns the cluster ID to include in the secret, or `None` while the cluster format is too old for that.
 pub(super) fn named_in_secret(state: &ClusterState) -> Option<ClusterId> {
     (state.format >= OWN_SECRET).then_some(state.cluster)
 }
 
-/// What all nodes know that have the certificate's key, for each group another.
+/// Derives a per-group secret that is identical on all nodes with the certificate's private key.
 pub(super) fn secret(key: &PrivateKeyDer<'_>, group: GroupId, cluster: Option<ClusterId>) -> [u8; 32] {
     let mut secret = Sha256::new_with_prefix(b"tidegate tunnel gateway");
     secret.update([group.0]);
@@ -55,7 +56,8 @@ mod tests {
 
     #[test]
     fn a_pair_of_two_releases_has_one_secret_and_keeps_it_until_both_can_make_another() {
-        // Red when the cluster is named too early: each node then leaves the other's tunnels to their time-outs.
+        // Fails if the cluster ID is included too early. The nodes would then have different secrets, and
+        // each other's tunnels could end only by timeout.
         let mut state = ClusterState::founded(Founding {
             cluster: ClusterId([7; 16]),
             name: "edge".to_owned(),
@@ -75,7 +77,7 @@ mod tests {
         };
         let digest = |parts: &[&[u8]]| -> [u8; 32] { Sha256::digest(parts.concat()).into() };
         let head = b"tidegate tunnel gateway\x04";
-        // What release 0.2.0 makes, and what 0.3.0 does.
+        // The secrets that releases 0.2.0 and 0.3.0 derive.
         for older in [Format::FIRST, Format(1)] {
             assert_eq!(made_in(older), digest(&[head, &[1, 2, 3]]));
         }

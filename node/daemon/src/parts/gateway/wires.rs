@@ -1,4 +1,5 @@
-//! The ports between gateway and workers. Each is opened with the first policy that needs it, and stays.
+//! The in-process packet ports between the gateway and the workers. Each is opened when a policy first needs
+//! it, and stays open.
 
 use super::Gateway;
 use crate::parts::core::NodeCore;
@@ -17,7 +18,7 @@ pub(super) struct Wires {
 }
 
 impl Wires {
-    /// The port of what is inside tunnels.
+    /// Returns the port for the packets inside tunnels, opening it if needed.
     async fn inner(&mut self, core: &NodeCore, gateway: &Gateway) -> Result<Arc<ProcessPort>, String> {
         if let Some(port) = &self.inner {
             return Ok(port.clone());
@@ -30,7 +31,7 @@ impl Wires {
         Ok(self.inner.insert(port).clone())
     }
 
-    /// That of QUIC, and who waits at it.
+    /// Returns the port for QUIC packets and the wakers of its socket.
     pub(super) async fn quic(
         &mut self,
         core: &NodeCore,
@@ -44,7 +45,7 @@ impl Wires {
         Ok((self.quic.insert(port).clone(), self.wakers.clone()))
     }
 
-    /// That of tunnels, and WireGuard's own.
+    /// Returns the port for the packets inside tunnels, and the port for encrypted WireGuard packets.
     pub(super) async fn wireguard(
         &mut self,
         core: &NodeCore,

@@ -1,25 +1,25 @@
-//! Whether an operator took this node out: it gives its groups away and takes none.
+//! Tracks the drain state. A drained node hands over its redundancy groups and accepts no new ones.
 
 use std::path::{Path, PathBuf};
 use tokio::sync::watch;
 
-/// The mark in the cluster's directory: a node that was taken out stays out when it starts again.
+/// Marker file in the cluster directory, which keeps a node drained across restarts.
 const FILE: &str = "drained";
 
-/// Whether it is out.
+/// The node's drain state.
 pub(super) struct Drained {
     mark: PathBuf,
     is_out: watch::Sender<DrainedWhy>,
 }
 
-/// Why a node holds nothing that another one could hold.
+/// The reasons why a node yields its groups to any other node that can take them.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(super) struct DrainedWhy {
-    /// An operator said so.
+    /// An operator has drained the node.
     pub(super) drained: bool,
-    /// The daemon ends.
+    /// The daemon is shutting down.
     pub(super) ends: bool,
-    /// The policy in force is not the one that was agreed on.
+    /// The active policy is not the one that the cluster committed.
     pub(super) is_behind: bool,
 }
 
@@ -34,10 +34,8 @@ impl Drained {
         self.is_out.subscribe()
     }
 
-    /// Takes the node out, or in again.
-    ///
-    /// # Errors
-    /// The mark cannot be written or removed; nothing has changed then.
+    /// Drains or undrains the node. Fails without changing anything if the marker file cannot be written or
+    /// removed.
     pub(super) fn set(&self, drained: bool) -> std::io::Result<()> {
         if drained {
             if let Some(directory) = self.mark.parent() {
@@ -53,12 +51,12 @@ impl Drained {
         Ok(())
     }
 
-    /// The daemon ends: others take over while this node still answers.
+    /// Marks the daemon as shutting down, so that other nodes take over while this one still answers.
     pub(super) fn end(&self) {
         self.is_out.send_modify(|out| out.ends = true);
     }
 
-    /// The policy in force is not the one that was agreed on, or is again.
+    /// Sets whether the active policy differs from the one that the cluster committed.
     pub(super) fn set_behind(&self, is_behind: bool) {
         self.is_out.send_modify(|out| out.is_behind = is_behind);
     }

@@ -1,4 +1,5 @@
-//! Keeps true to the facts what this node is to each group, and tells engines and ports of virtual addresses.
+//! Keeps this node's priority and health for each redundancy group up to date, and sends the virtual
+//! addresses to the engines and interfaces.
 
 use super::drain::DrainedWhy;
 use super::rivals::Rival;
@@ -19,24 +20,26 @@ use tidegate_netlink::Update;
 use tidegate_rules::{Group, Monitor, Policy};
 use tokio::time::MissedTickBehavior;
 
-/// How often neighbours are asked for, and what failed a while ago is looked at again.
+/// Interval for probing monitored neighbours and re-evaluating recent failures.
 const LOOK: Duration = Duration::from_secs(1);
-/// How long ports may take to open at the start.
+/// Maximum wait for the interfaces to come up at startup.
 const PORTS_MAX: Duration = Duration::from_secs(2);
-/// How long a node that ends waits for others to take its groups.
+/// Maximum wait at shutdown for other nodes to take over the groups.
 const HAND_OVER_MAX: Duration = Duration::from_millis(500);
-/// How long it forwards on after that, until hosts have heard of the new holder: two of its announcements.
+/// Time to keep forwarding after a handover, so that hosts can learn the new active node. It covers two
+/// announcements.
 const LINGER: Duration = Duration::from_millis(250);
-/// How often a node in no cluster looks whether somebody answers for groups that it would hold.
+/// Interval at which a standalone node checks whether another node answers for a group that it is waiting to
+/// activate.
 const LOOK_ALONE: Duration = Duration::from_millis(50);
 
-/// Follows policy, ports and neighbours. Never ends.
+/// Tracks the policy, interfaces and neighbours, and runs the `group.notify` command. Never returns.
 pub(crate) async fn follow(core: Arc<NodeCore>, groups: Arc<Redundancy>, runtimes: PortRuntimes) {
     let about = |group| (core.name(), addresses(&groups.own(), &core.config.ports, group));
     tokio::join!(groups.notifier.run(about), keep(&core, &groups, &runtimes));
 }
 
-/// A node that has just started has no ports yet: that is no failure, unless it lasts.
+/// Waits for the interfaces to come up, so that their brief absence at startup does not count as a failure.
 async fn wait_for_ports(core: &NodeCore) {
     let mut updates = core.mirror.updates();
     let count = core.config.ports.len();
@@ -101,7 +104,8 @@ async fn keep(core: &NodeCore, it: &Arc<Redundancy>, runtimes: &PortRuntimes) {
     }
 }
 
-/// Ports first: hosts that ask before the engines know get no answer, and ask again.
+/// Sends the virtual addresses to the interfaces and then to the engines. Returns true if the interfaces
+/// accepted them. A host whose request arrives in between gets no reply and retries.
 async fn tell(core: &NodeCore, addresses: &Arc<VirtualAddresses>) -> bool {
     let (ports, by_port) = (core.ports.clone(), addresses.by_port());
     let set = tokio::task::spawn_blocking(move || ports.set_virtual(by_port)).await;
@@ -117,7 +121,7 @@ async fn tell(core: &NodeCore, addresses: &Arc<VirtualAddresses>) -> bool {
     set.is_ok()
 }
 
-/// A neighbour that nobody sends to is not known to be there: it is asked for.
+/// Probes the monitored neighbours, because their reachability is unknown without traffic.
 fn ask_neighbours(core: &NodeCore, groups: &[Group], facts: &TermFacts<'_>) {
     let monitors = groups.iter().flat_map(|group| &group.monitors);
     for monitor in monitors {
@@ -129,7 +133,7 @@ fn ask_neighbours(core: &NodeCore, groups: &[Group], facts: &TermFacts<'_>) {
     }
 }
 
-/// Who would serve a group worse than this node, by what it tells of itself.
+/// Returns the (group, node) pairs for which that node's reported readiness is worse than this node's.
 fn worse(own: &Own, compared: &Compared) -> Vec<(GroupId, u16)> {
     let mut worse = Vec::new();
     for terms in &own.terms {
@@ -185,7 +189,7 @@ fn addresses(own: &Own, ports: &[PortConfig], group: GroupId) -> String {
 }
 
 impl Redundancy {
-    /// Before the daemon ends: others take what this node holds while it still answers.
+    /// Hands the groups over to other nodes before shutdown, while this node still answers.
     pub(crate) async fn hand_over(&self) {
         let has_others = !self.shown.borrow().adverts.is_empty();
         if has_others && self.holds_any() {
@@ -198,7 +202,7 @@ impl Redundancy {
         }
     }
 
-    /// Somebody else answers for an address that this node holds.
+    /// Records that another machine claimed a virtual address for which this node is active.
     pub(crate) fn held_elsewhere(&self, port: PortId, address: Addr, mac: Mac) {
         let own = self.own();
         let its = own.addresses.addresses.iter().find(|it| it.port == port && it.address == address);

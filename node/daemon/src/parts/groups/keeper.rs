@@ -1,5 +1,5 @@
-//! Who holds what, on the thread of the heartbeats: engines answer for an address by what is written here, many times a
-//! second.
+//! Runs the active node election on the heartbeat thread. It publishes the result many times per second, and
+//! the engines answer for virtual addresses accordingly.
 
 use super::terms::Own;
 use super::{DecidedGroups, Redundancy};
@@ -18,21 +18,22 @@ use tidegate_sync::replication::coordinator::Coordinator;
 use tidegate_sync::replication::heartbeat::Heartbeat;
 use tidegate_workers::NodeWorkers;
 
-/// For how long an answered question shows that questions and answers pass, in ms: a standby asks once a minute.
+/// Time for which an answered probe proves that probes and replies get through. A standby probes once per
+/// minute.
 const PROVEN_MS: u64 = 300_000;
 
-/// For how long an answer on the segments shows that another node has a group's addresses, in ms: who hears nobody asks
-/// every second.
+/// Time for which a probe reply shows that another node is using a group's addresses. A node that receives no
+/// heartbeats probes every second.
 const CLAIM_MS: u64 = 3_000;
 
-/// The groups of a member.
+/// The redundancy group state machine of a cluster member.
 pub(crate) struct GroupKeeper {
     redundancy: Arc<Redundancy>,
     journal: Arc<Journal>,
     workers: NodeWorkers,
     me: Boot,
     groups: Groups,
-    /// What the command of `group.notify` was told last.
+    /// The last activation number (`turn`) of each group that was passed to `group.notify`.
     turns: BTreeMap<GroupId, u32>,
 }
 
@@ -46,7 +47,8 @@ impl GroupKeeper {
         GroupKeeper { redundancy, journal, workers, me, groups: Groups::new(me), turns: BTreeMap::new() }
     }
 
-    /// Draws all conclusions from what is known now. `show`: others look at it anew, also if nothing changed.
+    /// Advances the election with the current cluster state. If `show` is set, publishes the status even if
+    /// no group changed.
     pub(crate) fn look(&mut self, coordinator: &Coordinator, show: bool, now: Now) {
         let news = coordinator.sight(|sight| self.judge(sight, show, now));
         news.into_iter().for_each(|news| self.tell(&news, coordinator));
@@ -61,7 +63,8 @@ impl GroupKeeper {
         self.groups.look(&own.terms, &GroupSight { segments: &segments, worse: &own.worse, ..*sight }, now);
         holding.be_sure(self.groups.right() == Right::Yes);
         let news = self.groups.take_news();
-        // Before the turns: a lease that ran out belongs to the turns of then.
+        // Renew the lease before updating the groups, so that an expired lease affects only earlier
+        // activations.
         holding.renew(Now(now.0 + sight.detection_ms));
         for group in self.groups.status() {
             if holding.ask(group.group, group.question) {
@@ -74,14 +77,14 @@ impl GroupKeeper {
                 (0, _) => holding.let_go(group.group),
                 (turn, _) => holding.hold(group.group, turn),
             }
-            // Also when it is only announced again: another node may have had it for a moment.
+            // Notify on a re-announcement too, because another node may have been active briefly.
             if self.turns.insert(group.group, group.turn).unwrap_or_default() != group.turn {
                 self.redundancy.notifier.tell(group.group, group.turn != 0, group.claim.why);
             }
         }
         news.iter().filter(|news| !news.holds).for_each(|news| holding.let_go(news.group));
         if !news.is_empty() {
-            // The first worker announces what was taken.
+            // Worker 0 sends the announcements for newly activated groups.
             self.workers.wake(0);
         }
         if show || !news.is_empty() {
@@ -136,7 +139,7 @@ impl GroupKeeper {
         self.journal.note(match holds {
             true => {
                 let from = node(before).filter(|node| Some(*node) != me && own.is_none());
-                // In a planned move they stay with their owner.
+                // In a switchover, sessions keep their owner.
                 let dead = from.filter(|_| claim.why == HolderChange::HolderDown);
                 let sessions = dead.and_then(|node| coordinator.last_owned(node)).map(u64::from);
                 Happening::GroupTaken { group, from, to: me, cause, took_ms, sessions }
@@ -149,20 +152,21 @@ impl GroupKeeper {
         self.groups.wish(wish, sight, now);
     }
 
-    /// What this node says of groups.
+    /// Adds this node's group advertisements and latest event time to an outgoing heartbeat.
     pub(crate) fn say(&self, into: &mut Heartbeat) {
         into.groups = self.groups.say(&self.redundancy.own().terms);
         into.latest_ms = self.journal.latest_ms();
     }
 
-    /// Another node's events are no later than those that are noted here from now on.
+    /// Advances the journal clock from a peer's heartbeat, so that later local events sort after the peer's.
     pub(crate) fn heard(&self, it: &Heartbeat) {
         self.journal.heard_ms(it.latest_ms);
     }
 }
 
 impl Own {
-    /// The same, but a segment is not proven while a port has heard nothing: questions go on there.
+    /// Like the free function `segment`, but does not count the segment as proven while an interface has
+    /// received no packets, so that probing continues.
     fn segment(&self, holding: &Holding, group: GroupId, now: Now) -> SegmentSight {
         let lacks = self.all_lacks.get(&group).into_iter().flatten();
         let is_quiet = lacks.into_iter().any(|lack| matches!(lack, Lack::NothingHeard { .. }));
@@ -171,14 +175,14 @@ impl Own {
     }
 }
 
-/// What is heard on a group's segments.
+/// Returns the probe replies and announcements seen on a group's network segments.
 pub(super) fn segment(holding: &Holding, group: GroupId, now: Now) -> SegmentSight {
     let SegmentSigns { claimed, announced, answered } = holding.signs(group);
     let is_proven = answered.is_some_and(|at| now.since(at) < PROVEN_MS);
     SegmentSight { group, is_proven, claimed, announced }
 }
 
-/// No member any more, or the daemon ends: others hold the groups.
+/// Releases all groups when the node leaves the cluster or the daemon stops.
 impl Drop for GroupKeeper {
     fn drop(&mut self) {
         self.groups.status().for_each(|group| self.redundancy.holding.let_go(group.group));

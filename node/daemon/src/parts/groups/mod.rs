@@ -1,17 +1,18 @@
-//! Redundancy groups on this node: what it goes by, which of them it holds, and who hears of that.
+//! Redundancy groups on this node: the election's inputs, its results, and the notifications that follow.
 //!
-//! | file | holds |
+//! | Module | Contents |
 //! |---|---|
-//! | `terms` | what this node is to each group: from policy, ports and neighbours |
-//! | `follow` | keeps that true to the facts, and tells engines and ports of virtual addresses |
-//! | `standalone` | who holds what, for a node in no cluster |
-//! | `keeper` | who holds what, on the thread of the heartbeats |
-//! | `notify` | the command that is run when a group comes or goes |
-//! | `rivals` | others that answer for an address that this node holds |
-//! | `drain` | whether an operator took this node out, kept over restarts |
-//! | `report` | what is shown |
+//! | `terms` | Computes this node's priority and health for each group from the policy, interfaces and neighbours |
+//! | `follow` | Keeps those inputs current, and sends the virtual addresses to the engines and interfaces |
+//! | `standalone` | Activates groups on a standalone node |
+//! | `keeper` | Runs the election on the heartbeat thread |
+//! | `notify` | Runs a command when this node becomes active or standby |
+//! | `rivals` | Detects address conflicts on the active virtual addresses |
+//! | `drain` | The drain state, which persists across restarts |
+//! | `report` | Status output |
 //!
-//! Who holds a group is decided by `tidegate_sync::groups`. A node in no cluster has nobody to ask, and holds all.
+//! The election logic is in `tidegate_sync::groups`. A standalone node has no peers, so it activates every
+//! group that it can.
 
 mod drain;
 mod follow;
@@ -37,30 +38,29 @@ use tidegate_dataplane::group::{GroupId, Holding};
 use tidegate_sync::groups::{GroupAdvert, GroupStatus, Right, Terms};
 use tokio::sync::watch;
 
-/// What the keeper decided, as it was a moment ago.
+/// A recent snapshot of the election results.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DecidedGroups {
-    /// Whether this node may answer for groups.
+    /// Whether this node may be active for groups.
     pub(crate) right: Right,
-    /// Nodes that were together with this one, and are not heard.
+    /// Nodes of the last quorum that are now unreachable.
     pub(crate) missing: Vec<u16>,
-    /// Every group.
     pub(crate) groups: Vec<GroupStatus>,
-    /// What the others say of them.
+    /// The group advertisements of the other nodes, by node number.
     pub(crate) adverts: Vec<(u16, Vec<GroupAdvert>)>,
-    /// Who is heard, also through others.
+    /// Nodes that are reachable, directly or through other members.
     heard: Vec<u16>,
-    /// Groups whose addresses another node has answered for on their segments lately.
+    /// Groups whose addresses another node has recently claimed on the network.
     answered_elsewhere: Vec<GroupId>,
 }
 
 impl DecidedGroups {
-    /// A group, if there is one of that number.
     pub(crate) fn group(&self, id: GroupId) -> Option<&GroupStatus> {
         self.groups.iter().find(|group| group.group == id)
     }
 
-    /// Who answers for a group's addresses, as far as node `me` can tell: not merely who was to do so.
+    /// Returns the group's active node as seen from node `me`. An elected peer counts only if it is reachable
+    /// or has been seen answering for the addresses.
     pub(crate) fn holder(&self, id: GroupId, me: u16) -> Option<u16> {
         let group = self.group(id)?;
         if group.turn != 0 {
@@ -70,12 +70,13 @@ impl DecidedGroups {
         (self.heard.contains(&holder) || self.answered_elsewhere.contains(&id)).then_some(holder)
     }
 
-    /// Whether any node answers for them, also one that this node does not know.
+    /// Returns true if any node answers for the group's addresses, even an unknown one.
     pub(crate) fn is_answered(&self, id: GroupId, me: u16) -> bool {
         self.holder(id, me).is_some() || self.answered_elsewhere.contains(&id)
     }
 
-    /// Whether a node that is not heard answers for addresses that this one does not have: it has sessions, too.
+    /// Returns true if an unreachable node answers for a group for which this node is not active. That node
+    /// then has sessions too.
     pub(crate) fn is_served_unheard(&self) -> bool {
         let is_heard = |node: u16| self.heard.contains(&node);
         let is_elsewhere = |group: &GroupId| {
@@ -86,36 +87,36 @@ impl DecidedGroups {
         asks && self.answered_elsewhere.iter().any(is_elsewhere)
     }
 
-    /// Whether this node answers for addresses though it hears too few others who could say that it should.
+    /// Returns true if this node is active for a group although it has no quorum.
     pub(crate) fn holds_unheard(&self) -> bool {
         self.right == Right::No && self.groups.iter().any(|group| group.turn != 0)
     }
 
-    /// What a node says of a group.
+    /// Returns a node's advertisement for a group.
     pub(crate) fn advert(&self, node: u16, id: GroupId) -> Option<&GroupAdvert> {
         let (_, adverts) = self.adverts.iter().find(|(from, _)| *from == node)?;
         adverts.iter().find(|advert| advert.group == id)
     }
 }
 
-/// This node beside the others, as [`crate::readiness`] has found it.
+/// The result of comparing this node with its peers in [`crate::readiness`].
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub(crate) struct Compared {
-    /// What it lacks whatever the group.
+    /// This node's readiness issues that are not specific to a group.
     pub(crate) lacks: Vec<Lack>,
     /// Differences that an operator has accepted.
     pub(crate) accepted: Vec<Lack>,
-    /// What other nodes tell of themselves, also those that have died since.
+    /// The readiness that other nodes last reported, including nodes that have since failed.
     pub(crate) others: BTreeMap<u16, NodeReadiness>,
-    /// It was compared with all that are there.
+    /// True once the first comparison with the reachable peers has finished.
     pub(crate) is_done: bool,
 }
 
-/// Redundancy groups on this node, shared by the tasks, the thread of the heartbeats, and the engines.
+/// This node's redundancy group state, shared by the async tasks, the heartbeat thread and the engines.
 pub(crate) struct Redundancy {
-    /// Read by the engines.
+    /// The active groups and their lease, which the engines read.
     holding: Arc<Holding>,
-    /// What this node is to each group.
+    /// This node's priority and health for each group.
     own: watch::Sender<Arc<Own>>,
     compared: watch::Sender<Arc<Compared>>,
     shown: watch::Sender<Arc<DecidedGroups>>,
@@ -125,7 +126,7 @@ pub(crate) struct Redundancy {
 }
 
 impl Redundancy {
-    /// Holds nothing.
+    /// Creates the state with no active groups.
     pub(crate) fn new(config: &Config) -> Arc<Redundancy> {
         Arc::new(Redundancy {
             holding: Arc::default(),
@@ -138,12 +139,12 @@ impl Redundancy {
         })
     }
 
-    /// What engines answer by.
+    /// Returns the shared state that tells the engines which groups are active.
     pub(crate) fn holding(&self) -> Arc<Holding> {
         self.holding.clone()
     }
 
-    /// Who holds what, and a way to wait for a change.
+    /// Subscribes to the election results.
     pub(crate) fn shown(&self) -> watch::Receiver<Arc<DecidedGroups>> {
         self.shown.subscribe()
     }
@@ -152,12 +153,12 @@ impl Redundancy {
         self.own.borrow().clone()
     }
 
-    /// This node beside the others.
+    /// Returns the latest readiness comparison with the peers.
     pub(crate) fn compared(&self) -> Arc<Compared> {
         self.compared.borrow().clone()
     }
 
-    /// It was compared anew.
+    /// Publishes a new readiness comparison if it differs from the last one.
     pub(crate) fn compare(&self, now: Compared) {
         self.compared.send_if_modified(|before| {
             let changed = **before != now;
@@ -168,35 +169,32 @@ impl Redundancy {
         });
     }
 
-    /// All that this node lacks for each group.
+    /// Returns all of this node's readiness issues, by group.
     pub(crate) fn lacks(&self) -> BTreeMap<GroupId, Vec<Lack>> {
         self.own.borrow().all_lacks.clone()
     }
 
-    /// What this node is to a group.
+    /// Returns this node's priority and health for a group.
     pub(crate) fn terms(&self, id: GroupId) -> Option<Terms> {
         self.own.borrow().terms.iter().find(|terms| terms.group == id).copied()
     }
 
-    /// Takes this node out, or in again.
-    ///
-    /// # Errors
-    /// That cannot be kept over a restart; nothing has changed then.
+    /// Drains or undrains this node. Fails without changing anything if the state cannot be saved.
     pub(crate) fn drain(&self, drained: bool) -> std::io::Result<()> {
         self.drained.set(drained)
     }
 
-    /// Whether an operator has taken it out.
+    /// Returns true if an operator has drained this node.
     pub(crate) fn is_drained(&self) -> bool {
         self.drained.watch().borrow().drained
     }
 
-    /// Whether the policy in force is another one than was agreed on: members that enforce it are to hold the groups.
+    /// Sets whether the active policy differs from the committed one. If so, members that enforce the
+    /// committed policy should take over the groups.
     pub(crate) fn set_behind(&self, is_behind: bool) {
         self.drained.set_behind(is_behind);
     }
 
-    /// Whether it is so.
     #[cfg(test)]
     pub(crate) fn is_behind(&self) -> bool {
         self.drained.watch().borrow().is_behind
@@ -212,7 +210,7 @@ impl Redundancy {
         });
     }
 
-    /// Whether this node answers for any group.
+    /// Returns true if this node is active for any group.
     pub(crate) fn holds_any(&self) -> bool {
         self.shown.borrow().groups.iter().any(|group| group.turn != 0)
     }

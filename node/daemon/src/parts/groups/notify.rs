@@ -1,7 +1,8 @@
-//! The command that is run when a group comes to this node or leaves it: for clouds and routers, where an address does
-//! not move by ARP. There it is the takeover, so it is run until it succeeds, or until something else has become true.
+//! Runs the `group.notify` command when this node becomes active or standby for a group.
 //!
-//! One at a time, each with a time limit; nothing waits for it.
+//! The command is for clouds and routed networks, where ARP cannot move an address. There it performs the
+//! takeover, so it is retried until it succeeds or a newer change supersedes it. Commands run one at a time
+//! with a timeout, and never block the election.
 
 use std::collections::BTreeMap;
 use std::process::Stdio;
@@ -16,35 +17,35 @@ use tokio::process::{ChildStderr, Command};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// First and longest pause before a command that failed is run again.
+/// Initial and maximum backoff before a failed command is retried.
 const AGAIN: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
-/// How much of what a command says on stderr goes into the log.
+/// Maximum number of bytes of the command's stderr to log.
 const SAID_MAX: usize = 1_000;
-/// How long more of that is waited for once it has ended: what it left running may hold stderr open.
+/// Maximum wait for stderr after the command exits, because a background child may keep it open.
 const SAID_WAIT: Duration = Duration::from_millis(100);
 
-/// What a group is to this node now.
+/// A change of this node's role in a group.
 #[derive(Clone, Copy, Debug)]
 struct GroupChange {
-    /// Grows with each change.
+    /// Sequence number, which increases with each change.
     number: u64,
     group: GroupId,
     holds: bool,
     why: HolderChange,
 }
 
-/// Takes changes from the thread of the heartbeats: of each group the newest.
+/// Receives changes from the heartbeat thread and keeps only the latest for each group.
 pub(super) struct Notifier {
     newest: watch::Sender<BTreeMap<GroupId, GroupChange>>,
     command: Option<NotifyConfig>,
 }
 
-/// How far the command is with a group.
+/// The state of the command for one group.
 #[derive(Clone, Copy)]
 struct NotifyProgress {
-    /// The change that it was run for.
+    /// Sequence number of the change for which the command last ran.
     number: u64,
-    /// It failed: when it is run again, and the pause after that.
+    /// After a failure, the time of the next retry and the backoff to use after it.
     again: Option<(Instant, Duration)>,
 }
 
@@ -53,7 +54,7 @@ impl Notifier {
         Notifier { newest: watch::Sender::default(), command: config.notify.clone() }
     }
 
-    /// The node holds a group from now on, or does so no more, or has announced it again. Never waits.
+    /// Records that this node has activated, released or re-announced a group. Never waits for the command.
     pub(super) fn tell(&self, group: GroupId, holds: bool, why: HolderChange) {
         if self.command.is_some() {
             self.newest.send_modify(|newest| {
@@ -63,7 +64,8 @@ impl Notifier {
         }
     }
 
-    /// Runs the commands. `about` says this node's name and a group's addresses. Never ends.
+    /// Runs the command for each pending change. `about` returns this node's name and a group's addresses.
+    /// Never returns.
     pub(super) async fn run(&self, about: impl Fn(GroupId) -> (String, String)) {
         let Some(command) = &self.command else { return std::future::pending().await };
         let mut newest = self.newest.subscribe();
@@ -74,7 +76,7 @@ impl Notifier {
                 Some(progress) if progress.number == change.number => progress.again.map(|(at, _)| at),
                 _ => Some(now),
             };
-            // The one that has waited longest, of equal ones the earliest change.
+            // Pick the change that has been due the longest. On a tie, pick the earliest change.
             let next = changes.values().filter_map(|change| Some((due(change)?, change.number, *change)));
             let Some((at, _, change)) = next.min_by_key(|(at, number, _)| (*at, *number)) else {
                 if newest.changed().await.is_err() {
@@ -146,7 +148,8 @@ async fn run(notify: &NotifyConfig, change: GroupChange, node: &str, addresses: 
     }
 }
 
-/// Keeps the first of what a command says, and reads the rest, so that it does not wait for a reader.
+/// Stores the start of the command's stderr and discards the rest, so that the command never blocks on a full
+/// pipe.
 async fn listen(stderr: Option<ChildStderr>, said: Arc<Mutex<Vec<u8>>>) {
     let Some(mut stderr) = stderr else { return };
     let mut part = [0; 512];
@@ -179,7 +182,7 @@ mod tests {
         assert!(run(&missing, change, "", "").await.unwrap_err().starts_with("/no/such/program"));
     }
 
-    /// Runs a notifier until it has written so many lines, and returns them.
+    /// Runs a notifier until its command has written `count` lines, and returns them.
     async fn lines(script: &str, count: usize, changes: &[(u8, bool)]) -> Vec<String> {
         let out = crate::fake::folder(&format!("notify-{}", changes.len())).join("out");
         std::fs::write(&out, "").unwrap();
@@ -205,13 +208,14 @@ mod tests {
 
     #[tokio::test]
     async fn it_runs_until_it_succeeds_and_not_for_what_is_over() {
-        // Run it once, and a cloud's address stays with a dead node; run it for each change, and it moves to and fro.
+        // Without retries, a cloud address would stay with a dead node. Running the command for superseded
+        // changes would make the address flap.
         let fails_once = "echo $TIDEGATE_GROUP $TIDEGATE_ROLE >>OUT; test $(wc -l <OUT) -gt 1";
         assert_eq!(lines(fails_once, 2, &[(1, true)]).await, ["1 holder", "1 holder"]);
         let says = "echo $TIDEGATE_GROUP $TIDEGATE_ROLE >>OUT";
         let changes = [(1, true), (2, true), (1, false), (1, true), (1, false)];
         assert_eq!(lines(says, 2, &changes).await, ["2 holder", "1 standby"]);
-        // One that leaves something running holds nothing up.
+        // A command that leaves a background process must not delay the next one.
         let leaves = "echo $TIDEGATE_GROUP >>OUT; sleep 3 &";
         assert_eq!(lines(leaves, 2, &[(1, true), (2, true)]).await, ["1", "2"]);
     }

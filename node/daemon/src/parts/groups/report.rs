@@ -1,4 +1,4 @@
-//! What is shown of groups.
+//! Builds the status output for redundancy groups.
 
 use super::terms::Own;
 use super::{Compared, DecidedGroups, Redundancy};
@@ -10,7 +10,8 @@ use tidegate_dataplane::session::owner::ClusterView;
 use tidegate_rules::Group;
 use tidegate_sync::groups::{Right, trouble};
 
-/// `group list`, by what this node knows. `view`: who is there; `None` while the node is in no cluster.
+/// Returns this node's data for `group list`. `view` lists the live nodes, and is `None` on a standalone
+/// node.
 pub(crate) fn list(core: &NodeCore, it: &Redundancy, view: Option<&ClusterView>) -> api::GroupList {
     let (own, shown, compared) = (it.own(), it.shown.borrow().clone(), it.compared());
     let policy = core.policy.current();
@@ -78,7 +79,8 @@ fn nodes(
     core.nodes_with_sessions().into_iter().map(one).collect()
 }
 
-/// What another node lacks: by its heartbeats, which are newer, and by what it has told, which says more.
+/// Returns a peer's readiness issues. Combines the health penalty from its heartbeats, which is more recent,
+/// with its last report, which has more detail.
 fn lacks_of(trouble: u8, told: &[Lack]) -> Vec<Lack> {
     let graves = told.iter().filter(|lack| lack.is_grave()).count();
     match trouble {
@@ -93,7 +95,8 @@ fn lacks_of(trouble: u8, told: &[Lack]) -> Vec<Lack> {
     }
 }
 
-/// Where one failed switch keeps this node and the others from hearing each other.
+/// Returns a warning if this node has only one cluster address, so that a single switch failure could isolate
+/// it.
 pub(crate) fn single_way(core: &NodeCore, it: &Redundancy) -> Option<String> {
     let cluster = core.membership.cluster()?;
     let state = cluster.state().borrow().clone();
@@ -105,7 +108,7 @@ pub(crate) fn single_way(core: &NodeCore, it: &Redundancy) -> Option<String> {
     })
 }
 
-/// What should not be so.
+/// Returns a message for each redundancy group problem that degrades this node's status.
 pub(crate) fn degraded(core: &NodeCore, it: &Redundancy) -> Vec<String> {
     let (own, shown) = (it.own(), it.shown.borrow().clone());
     if own.terms.is_empty() {

@@ -1,4 +1,5 @@
-//! Others that answer for an address that this node holds: a second holder, or a host with a stolen address.
+//! Detects address conflicts on active virtual addresses, caused by a second active node or by a host with
+//! the same address.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -6,15 +7,15 @@ use tidegate_dataplane::addr::{Addr, Mac};
 use tidegate_dataplane::group::GroupId;
 use tidegate_dataplane::route::PortId;
 
-/// A node that gives a group away hears its successor for a moment, and one that has just joined may have held it alone: a
-/// rival is who still claims an address after so long, while this node holds it without a break.
+/// Time for which another machine must keep claiming an address, while this node stays active, to count as a
+/// conflict. Shorter claims are normal during a handover, or from a node that was standalone until it joined.
 const MOMENT: Duration = Duration::from_secs(2);
-/// How long after its last claim a rival is shown.
+/// Time for which a conflict is reported after its last claim.
 const SHOWN: Duration = Duration::from_secs(120);
-/// Most that are remembered.
+/// Maximum number of tracked conflicts.
 const MOST: usize = 64;
 
-/// Somebody with an address of ours.
+/// Another machine that claims one of this node's virtual addresses.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Rival {
     pub(super) group: GroupId,
@@ -26,14 +27,14 @@ pub(super) struct Rival {
 #[derive(Clone, Copy)]
 struct SeenRival {
     it: Rival,
-    /// This node's turn then.
+    /// This node's activation number for the group when the claim was seen.
     turn: u32,
     first: Instant,
     last: Instant,
     is_told: bool,
 }
 
-/// Who was seen.
+/// The conflicting claims seen recently.
 #[derive(Default)]
 pub(super) struct Rivals(Mutex<Vec<SeenRival>>);
 
@@ -42,7 +43,7 @@ impl Rivals {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Somebody claimed an address that this node held in that turn.
+    /// Records a claim on an address while this node was active with activation number `turn`.
     pub(super) fn note(&self, it: Rival, turn: u32, now: Instant) {
         let mut all = self.seen();
         if let Some(seen) = all.iter_mut().find(|seen| seen.it == it && seen.turn == turn) {
@@ -52,7 +53,8 @@ impl Rivals {
         }
     }
 
-    /// Those that were not told yet. `turn` is this node's present one of a group.
+    /// Returns the newly confirmed conflicts, marks them as reported, and discards stale entries. `turn`
+    /// returns a group's current activation number.
     pub(super) fn new_ones(&self, turn: impl Fn(GroupId) -> u32, now: Instant) -> Vec<Rival> {
         let mut all = self.seen();
         all.retain(|seen| seen.turn == turn(seen.it.group) && now.duration_since(seen.last) < SHOWN);
@@ -64,7 +66,7 @@ impl Rivals {
         all.iter_mut().filter(is_new).map(tell).collect()
     }
 
-    /// Those that were told.
+    /// Returns the current conflicts that have been reported.
     pub(super) fn now(&self) -> Vec<Rival> {
         self.seen().iter().filter(|seen| seen.is_told).map(|seen| seen.it).collect()
     }
@@ -77,7 +79,7 @@ mod tests {
 
     #[test]
     fn a_successor_is_no_rival_and_a_second_holder_is() {
-        // Take every claim for a rival, and each planned move ends with a false alarm.
+        // Fails if every claim counts as a conflict, which would raise a false alarm after each switchover.
         let (rivals, start) = (Rivals::default(), Instant::now());
         let after = |ms| start + Duration::from_millis(ms);
         let address = Addr::from("10.0.0.1".parse::<IpAddr>().unwrap());

@@ -1,5 +1,6 @@
-//! Groups of a node in no cluster: it holds what it can, unless another node answers for the addresses. A node that is about to
-//! join may still go by a policy whose addresses its cluster has.
+//! Redundancy groups on a standalone node. The node activates every group that it can, unless another node
+//! answers for the addresses. That can happen if a node is about to join a cluster and its own policy has the
+//! same addresses.
 
 use super::keeper::segment;
 use super::{DecidedGroups, Redundancy};
@@ -11,15 +12,15 @@ use tidegate_dataplane::session::owner::Boot;
 use tidegate_dataplane::time::Now;
 use tidegate_sync::groups::{GroupNews, GroupSight, Groups, Right, SegmentSight, Terms, trouble};
 
-/// How long it would wait for others, in ms.
+/// Failure detection time and timeout for the election, which has no peers here.
 const PATIENCE_MS: u64 = 100;
 
-/// Decides for the groups until the node is in a cluster; then it lets go of all.
+/// Runs the election while the node is standalone. Releases all groups when dropped.
 pub(super) struct LoneHolder {
     redundancy: Arc<Redundancy>,
     me: Boot,
     groups: Groups,
-    /// A group is not held that could be.
+    /// True if this node could serve a group but is not active for it.
     is_waiting: bool,
 }
 
@@ -32,7 +33,7 @@ impl LoneHolder {
     pub(super) fn look(&mut self, core: &NodeCore) {
         let (own, now) = (self.redundancy.own(), core.started.reading());
         let holding = &self.redundancy.holding;
-        // There is nobody with less trouble.
+        // There is no healthier node, so ignore every penalty except `UNABLE`.
         let terms: Vec<Terms> = own
             .terms
             .iter()
@@ -60,7 +61,7 @@ impl LoneHolder {
         };
         self.groups.look(&terms, &sight, now);
         holding.be_sure(true);
-        // Nobody else could have taken over during a pause.
+        // The lease never expires, because no other node can take over during a stall.
         holding.renew(Now(u64::MAX));
         self.is_waiting = false;
         for group in self.groups.status() {
@@ -89,7 +90,8 @@ impl LoneHolder {
         self.redundancy.show(DecidedGroups { right: Right::Yes, groups, ..DecidedGroups::default() });
     }
 
-    /// Whether a group is not held that could be: nobody has answered for it yet, or another node does.
+    /// Returns true if this node could serve a group but is not active for it, because it is still probing or
+    /// another node answers.
     pub(super) fn is_waiting(&self) -> bool {
         self.is_waiting
     }

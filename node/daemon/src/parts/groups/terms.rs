@@ -1,4 +1,5 @@
-//! What this node is to each group: from the policy, its ports, neighbours and routes.
+//! Computes this node's priority and health for each redundancy group from the policy, interfaces, neighbours
+//! and routes.
 
 use super::drain::DrainedWhy;
 use crate::parts::ports::{PortRuntimes, down_cause};
@@ -17,35 +18,35 @@ use tidegate_netlink::Derived;
 use tidegate_rules::{Group, Monitor};
 use tidegate_sync::groups::{Terms, trouble};
 
-/// Length of the prefixes that hosts make addresses of (RFC 4862 section 5.5.3).
+/// Prefix length for stateless address autoconfiguration (RFC 4862 section 5.5.3).
 const PREFIX_LEN: u8 = 64;
 
-/// How long a neighbour that nobody has sent to yet may take for its first answer, in ms.
+/// Grace period for the first reply from a newly monitored neighbour.
 const FIRST_ANSWER_MS: u64 = 3_000;
 
-/// What this node is to all groups.
+/// This node's priority, health and virtual addresses for all groups.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub(super) struct Own {
     pub(super) terms: Vec<Terms>,
-    /// What it lacks for each by its monitors, or because it was taken out.
+    /// Readiness issues by group that come from monitors or from the drain state.
     pub(super) lacks: BTreeMap<GroupId, Vec<Lack>>,
-    /// All that it lacks for each: what other nodes have, too.
+    /// All readiness issues by group, including those found by comparison with other nodes.
     pub(super) all_lacks: BTreeMap<GroupId, Vec<Lack>>,
-    /// Nodes that would serve a group worse than this one.
+    /// The (group, node) pairs for which that node is less ready than this one.
     pub(super) worse: Vec<(GroupId, u16)>,
-    /// Those behind ports of this node.
+    /// The virtual addresses on interfaces that this node has.
     pub(super) addresses: Arc<VirtualAddresses>,
 }
 
-/// What it is drawn from.
+/// The inputs from which `Own` is computed.
 pub(super) struct TermFacts<'a> {
     pub(super) node: &'a str,
     pub(super) ports: &'a [PortConfig],
     pub(super) derived: &'a Derived,
     pub(super) runtimes: &'a PortRuntimes,
-    /// Why it holds nothing that another node could hold.
+    /// The reasons why this node yields its groups to other nodes.
     pub(super) out: DrainedWhy,
-    /// What it lacks whatever the group.
+    /// Readiness issues that are not specific to a group.
     pub(super) common: &'a [Lack],
     pub(super) now: Now,
 }
@@ -63,7 +64,7 @@ impl TermFacts<'_> {
         self.has_carrier(id) && !self.derived.not_forwarding.contains(&id)
     }
 
-    /// The port behind which an address is.
+    /// Returns the interface whose connected subnet contains `address`.
     pub(super) fn port_to(&self, address: IpAddr) -> Option<PortId> {
         let leads = |net: &IpNet| net.prefix_len() < net.max_prefix_len() && net.contains(&address);
         self.derived.ports.iter().find(|port| port.addresses.iter().any(leads)).map(|port| port.id)
@@ -74,7 +75,7 @@ impl TermFacts<'_> {
         self.port_to(neighbour).is_some_and(known)
     }
 
-    /// What is wrong with it, if anything is.
+    /// Evaluates a monitor. Returns the readiness issue if the monitor fails.
     fn look(&self, monitor: &Monitor) -> Option<Lack> {
         match monitor {
             Monitor::Port(name) => match self.port(name) {
@@ -102,19 +103,21 @@ impl TermFacts<'_> {
     }
 }
 
-/// What monitors did before.
+/// Monitor and prefix history that is kept between evaluations.
 #[derive(Default)]
 pub(super) struct Failures {
-    /// When one of each group failed last.
+    /// The time of each group's last monitor failure.
     last: BTreeMap<GroupId, Now>,
-    /// Monitored neighbours, and since when they are asked for in vain; `None`: they have answered.
+    /// For each monitored neighbour, the time since which its first reply has been awaited, or `None` once it
+    /// has answered.
     awaited: BTreeMap<IpAddr, Option<Now>>,
-    /// Prefixes that hosts behind a port have heard of, and when the port has lost them.
+    /// Prefixes advertised on each interface, with the time at which the interface lost the prefix, if it
+    /// has.
     heard_of: BTreeMap<(PortId, Ipv6Net), Option<Now>>,
 }
 
 impl Failures {
-    /// What this node is to each of the groups now.
+    /// Computes this node's current priority, health and virtual addresses for each group.
     pub(super) fn judge(&mut self, groups: &[Group], facts: &TermFacts<'_>) -> Own {
         self.last.retain(|id, _| groups.iter().any(|group| group.id == *id));
         self.await_neighbours(groups, facts);
@@ -167,7 +170,8 @@ impl Failures {
         own
     }
 
-    /// Where hosts hear of the group's link-local addresses: with the prefixes that the port itself has.
+    /// Returns the router advertisements for a group: one per interface with a link-local virtual address,
+    /// carrying that interface's own prefixes.
     fn advertised(&mut self, group: &Group, facts: &TermFacts<'_>) -> Vec<Advertised> {
         let mut all: Vec<Advertised> = Vec::new();
         for (name, address) in &group.addresses {
@@ -196,7 +200,7 @@ impl Failures {
         all
     }
 
-    /// Prefixes that a port had until lately, as after a change of the provider.
+    /// Returns the prefixes that an interface has recently lost, for example after a change of provider.
     fn lost_prefixes(&mut self, port: PortId, prefixes: &[Ipv6Net], now: Now) -> Vec<Ipv6Net> {
         for ((_, prefix), lost) in self.heard_of.iter_mut().filter(|((at, _), _)| *at == port) {
             *lost = if prefixes.contains(prefix) { None } else { lost.or(Some(now)) };
@@ -219,14 +223,14 @@ impl Failures {
         }
     }
 
-    /// Whether it is too early to say that a monitor fails.
+    /// Returns true if a neighbour monitor is still in its initial grace period.
     fn is_early(&self, monitor: &Monitor, now: Now) -> bool {
         let Monitor::Neighbour(address) = monitor else { return false };
         let since = self.awaited.get(address).copied().flatten();
         since.is_some_and(|since| now.since(since) < FIRST_ANSWER_MS)
     }
 
-    /// What is missing for a group now.
+    /// Returns the group's current readiness issues, and records the time if a monitor fails.
     fn lacks(&mut self, group: &Group, facts: &TermFacts<'_>) -> Vec<Lack> {
         let own = ports_of(group).into_iter().cloned().map(Monitor::Port);
         let others = group.monitors.iter().filter(|monitor| !is_of_its_own(group, monitor)).cloned();
@@ -241,7 +245,8 @@ impl Failures {
         lacks
     }
 
-    /// The same in a number. A group's other addresses are served where one of its ports is missing.
+    /// Converts the readiness issues to a health penalty. A node that is missing one of the group's
+    /// interfaces can still serve its other addresses.
     fn trouble(&self, group: &Group, facts: &TermFacts<'_>, lacks: &[Lack], common: &[Lack]) -> u8 {
         let is_servable = |(port, address): &(Arc<str>, IpAddr)| {
             facts.port(port).is_some() && !facts.derived.local.contains(&Addr::from(*address))
@@ -260,7 +265,7 @@ impl Failures {
     }
 }
 
-/// Each port with addresses of the group.
+/// Returns the names of the interfaces that have addresses of the group, without duplicates.
 fn ports_of(group: &Group) -> Vec<&Arc<str>> {
     let mut ports: Vec<&Arc<str>> = Vec::new();
     for (port, _) in &group.addresses {
@@ -271,7 +276,8 @@ fn ports_of(group: &Group) -> Vec<&Arc<str>> {
     ports
 }
 
-/// Whether a group suffers from it: the zone of a port that it does not have is another group's matter.
+/// Returns true if the issue affects the group. An interface issue affects only groups with an address on
+/// that interface.
 fn concerns(group: &Group, lack: &Lack) -> bool {
     match lack {
         Lack::OtherZone { port, .. } | Lack::ShorterPackets { port, .. } | Lack::NothingHeard { port } => {
@@ -281,7 +287,8 @@ fn concerns(group: &Group, lack: &Lack) -> bool {
     }
 }
 
-/// Ports of a group's addresses are monitored without being named.
+/// Returns true if the monitor names an interface with an address of the group. Such interfaces are monitored
+/// implicitly.
 fn is_of_its_own(group: &Group, monitor: &Monitor) -> bool {
     matches!(monitor, Monitor::Port(name) if group.addresses.iter().any(|(port, _)| port == name))
 }

@@ -1,24 +1,24 @@
-//! When an event was: by this node's clock, but after every event that the node knew of. So a cause comes before its
-//! effect at another node whose clock is behind.
+//! Timestamps events with the local clock, but always later than every known event. A cause therefore sorts
+//! before its effect, even on a node whose clock is behind.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// How far ahead of this node's clock another time may be. Beyond it a clock is wrong, and is not followed: neither a
-/// peer's, nor this node's own before it was set right.
+/// Maximum time by which a timestamp may be ahead of the local clock. Later timestamps are ignored as wrong,
+/// whether they come from a peer or from the local clock before it was corrected.
 const AHEAD_MS_MAX: u64 = 60_000;
 
-/// The time of the newest event that is known, in Unix milliseconds.
+/// The time of the newest known event, in Unix milliseconds.
 #[derive(Default)]
 pub(super) struct EventClock(AtomicU64);
 
 impl EventClock {
-    /// The time of an event that happens now.
+    /// Returns the timestamp for a new event and advances the clock.
     pub(super) fn stamp(&self, now_ms: u64) -> u64 {
         let next = |known| now_ms.max(credible(known, now_ms) + 1);
         self.update(next)
     }
 
-    /// Another event is known.
+    /// Advances the clock to the timestamp of another event, if that timestamp is plausible.
     pub(super) fn hear(&self, ms: u64, now_ms: u64) {
         self.update(|known| credible(known, now_ms).max(credible(ms, now_ms)));
     }
@@ -27,7 +27,7 @@ impl EventClock {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// The new value.
+    /// Atomically applies `next` and returns the new value.
     fn update(&self, next: impl Fn(u64) -> u64) -> u64 {
         let mut known = self.latest_ms();
         loop {
@@ -40,7 +40,7 @@ impl EventClock {
     }
 }
 
-/// That time, or none if it cannot be.
+/// Returns `ms`, or 0 if it is too far in the future.
 fn credible(ms: u64, now_ms: u64) -> u64 {
     if ms > now_ms.saturating_add(AHEAD_MS_MAX) { 0 } else { ms }
 }
@@ -51,7 +51,7 @@ mod tests {
 
     #[test]
     fn an_event_comes_after_all_that_were_known() {
-        // Take the wall clock alone, and the second and third line are in the wrong order.
+        // Fails if only the wall clock is used, which would order the second and third events too early.
         let clock = EventClock::default();
         assert_eq!(clock.stamp(1_000_000), 1_000_000);
         assert_eq!(clock.stamp(999_000), 1_000_001);
@@ -62,14 +62,15 @@ mod tests {
 
     #[test]
     fn a_clock_that_is_wrong_is_not_followed() {
-        // Follow every time that is heard, and a node whose clock says 2099 moves all events of the cluster there, for good.
+        // Fails if every received timestamp is accepted. One node with its clock set to 2099 would then move
+        // all events of the cluster there permanently.
         let clock = EventClock::default();
         clock.stamp(1_000_000);
         clock.hear(1_000_000 + AHEAD_MS_MAX + 1, 1_000_000);
         assert_eq!(clock.stamp(1_000_010), 1_000_010);
         clock.hear(u64::MAX, 1_000_000);
         assert_eq!(clock.stamp(1_000_020), 1_000_020);
-        // This node's own was wrong, and was set right.
+        // The local clock was wrong and has been corrected.
         assert_eq!((clock.stamp(9_000_000), clock.stamp(1_000_030)), (9_000_000, 1_000_030));
     }
 }

@@ -1,8 +1,8 @@
-//! The events on disk: one JSON object a line, in two files of which the older one is replaced when the newer one is
-//! full.
+//! Stores events on disk as JSON lines in two files. When the newer file is full, it replaces the older one.
 //!
-//! A file is opened for each event: events are rare, and nothing is remembered that a full disk or an operator could
-//! make wrong. Nothing is forced to the disk: what counts survives the end of the process, not of the machine.
+//! The file is reopened for each event. Events are rare, and this leaves no cached state for a full disk or
+//! an operator to invalidate. There is no fsync, so events survive a process crash but not necessarily a
+//! machine crash.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind, Read, Write};
@@ -10,12 +10,12 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use tidegate_api::EventShow;
 
-/// Most bytes of a file.
+/// Maximum size of each file.
 pub(super) const BYTES_MAX: u64 = 1 << 20;
-/// Numbers and times above it are no node's: a damaged line.
+/// A line with an event number or timestamp of at least this value is treated as corrupt.
 const NUMBER_MAX: u64 = 1 << 53;
 
-/// The two files.
+/// Paths of the two journal files.
 pub(super) struct Files {
     newer: PathBuf,
     older: PathBuf,
@@ -26,7 +26,7 @@ impl Files {
         Files { newer: directory.join("events.jsonl"), older: directory.join("events.1.jsonl") }
     }
 
-    /// All events that can be read, oldest first, and how many lines cannot.
+    /// Returns all readable events, oldest first, and the number of corrupt lines.
     pub(super) fn read(&self) -> io::Result<(Vec<EventShow>, usize)> {
         let (mut events, mut damaged) = (Vec::new(), 0);
         for path in [&self.older, &self.newer] {
@@ -46,7 +46,7 @@ impl Files {
         Ok((events, damaged))
     }
 
-    /// Adds an event.
+    /// Appends an event, rotating the files if needed.
     pub(super) fn append(&self, event: &EventShow) -> io::Result<()> {
         let mut line = serde_json::to_vec(event)?;
         line.push(b'\n');
@@ -56,7 +56,8 @@ impl Files {
             (file, length) = self.open()?;
         }
         if length > 0 && !ends_a_line(&file, length)? {
-            // The last one was cut, by kill -9 or a full disk: this one must not go with it.
+            // The last line was truncated by SIGKILL or a full disk. Start a new line to keep this event
+            // readable.
             line.insert(0, b'\n');
         }
         file.write_all(&line)

@@ -1,139 +1,137 @@
-//! What can happen to a node.
+//! The kinds of events that the journal records.
 
 use tidegate_api::{AgeingTurnShow, NodeFault};
 use tidegate_sync::replication::coordinator::CoordinatorEvent as Heard;
 
-/// Something that happened, before it has a time. Nodes are numbers; what a `cause` says is for people.
+/// An event without a timestamp. Nodes are identified by number, and each `cause` is intended for operators.
 #[derive(Clone, Debug)]
 pub(crate) enum Happening {
-    /// This node holds a redundancy group from now on.
+    /// This node became active for a redundancy group.
     GroupTaken {
         group: u8,
-        /// Who held it before.
+        /// The previous active node.
         from: Option<u16>,
         /// This node.
         to: Option<u16>,
         cause: String,
-        /// How long nobody held it.
+        /// Time for which the group had no active node.
         took_ms: Option<u64>,
-        /// Sessions that this node took over with it.
+        /// Number of sessions taken over with the group.
         sessions: Option<u64>,
     },
-    /// This node has let a redundancy group go.
+    /// This node released a redundancy group.
     GroupLetGo {
         group: u8,
         /// This node.
         from: Option<u16>,
-        /// For whom, if that is known.
+        /// The new active node, if known.
         to: Option<u16>,
         cause: String,
         took_ms: Option<u64>,
     },
-    /// An operator wants groups to move.
+    /// An operator requested a failover or switchover.
     MoveAsked {
-        /// Without one: all.
+        /// `None` means all groups.
         group: Option<u8>,
         from: Option<u16>,
         to: Option<u16>,
-        /// A failover, which waits for nothing, and no switchover.
+        /// True for a failover, which does not wait, and false for a switchover.
         is_forced: bool,
-        /// Who asked.
+        /// The requester.
         cause: String,
     },
-    /// What a group needs of this node is not there.
+    /// This node is not ready to be active for a group.
     MonitorFailed { group: u8, cause: String },
-    /// It is there again.
+    /// This node is ready for the group again.
     MonitorWell { group: u8 },
-    /// Another node is alive.
+    /// A peer came up.
     NodeAlive { node: u16 },
-    /// Another node is alive no more.
+    /// A peer was declared down.
     NodeDown { node: u16 },
     /// This node is in sync.
     InSync,
-    /// This node is not in sync any more.
+    /// This node is no longer in sync.
     CutOff,
-    /// This process stood still.
+    /// The daemon stalled.
     Paused { took_ms: u64 },
-    /// The daemon runs.
+    /// The daemon started.
     Started { cause: String },
-    /// The daemon ends in order.
+    /// The daemon is shutting down cleanly.
     Ending { cause: String },
-    /// Sessions age aggressively from now on, or normally again.
+    /// Aggressive ageing started or stopped.
     Ageing {
         epoch: u64,
         is_aggressive: bool,
-        /// The cluster decided, and not this node alone.
+        /// True if the cluster made the decision, and false if this node made it alone.
         is_agreed: bool,
         cause: Option<String>,
-        /// How long they aged aggressively.
+        /// Duration of the aggressive ageing that has just stopped.
         took_ms: Option<u64>,
     },
-    /// The cluster has other members, or knows something else about them.
+    /// The cluster's membership or a member's details changed.
     Members {
-        /// In one word.
+        /// The kind of change as one word, such as `joined`.
         what: &'static str,
         text: String,
         cause: String,
-        /// Log index of the change.
+        /// Raft log index of the change.
         index: u64,
     },
-    /// Another policy is in force here, or cannot be.
+    /// The active policy changed, or a new policy could not be activated.
     Policy {
         turn: PolicyTurn,
         revision: Option<u32>,
         sha256: Option<[u8; 32]>,
         cause: Option<String>,
-        /// From the agreement until all workers had it.
+        /// Time from the commit until all workers had the policy.
         took_ms: Option<u64>,
     },
-    /// A drill does something to this node.
+    /// A drill injected a fault into this node.
     Fault {
         fault: NodeFault,
-        /// For how long.
         lasts_ms: u64,
-        /// Which drill, and who asked.
+        /// The drill and its requester.
         cause: String,
     },
-    /// The tunnel gateway serves clients on this node from now on.
+    /// The VPN gateway became active on this node.
     GatewayServes {
-        /// Clients' sessions that it knows already.
+        /// Number of client logins that the gateway already knows.
         federations: u64,
     },
-    /// It cannot run here.
+    /// The VPN gateway cannot run on this node.
     GatewayFailed { cause: String },
-    /// An operator has blocked addresses here, or ended a block.
+    /// An operator blocked or unblocked a prefix on this node.
     Blocked {
-        /// They.
         prefix: ipnet::IpNet,
-        /// `false`: the block was ended.
+        /// False if the block was removed.
         is_blocked: bool,
-        /// Who asked, and why.
+        /// The requester and the reason.
         cause: String,
     },
-    /// An operator has ended sessions of its clients.
+    /// An operator logged out VPN clients.
     GatewayCleared {
         federations: u64,
-        /// Who asked.
+        /// The requester.
         cause: String,
     },
-    /// An operator has ended sessions, here and at other nodes.
+    /// An operator cleared sessions on this node and others.
     SessionsCleared {
         sessions: u64,
-        /// Who asked.
+        /// The requester.
         cause: String,
     },
-    /// An operator has taken this node out, or in again.
+    /// An operator drained or undrained this node.
     Drained {
         is_out: bool,
-        /// Who asked.
+        /// The requester.
         cause: String,
     },
-    /// So many happenings were not noted.
+    /// `count` events were dropped without being recorded.
     LeftOut { count: u64 },
 }
 
 impl Happening {
-    /// Sessions age in another way from now on; `lasted_ms`: how long they aged as before.
+    /// Builds the event for a change of ageing mode. `lasted_ms` is the duration of the previous mode.
     pub(crate) fn ageing(turn: &AgeingTurnShow, lasted_ms: Option<u64>) -> Happening {
         let now = &turn.ageing;
         Happening::Ageing {
@@ -158,22 +156,22 @@ impl From<&Heard> for Happening {
     }
 }
 
-/// What became of a policy.
+/// The kind of policy change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum PolicyTurn {
-    /// In force on this node, which the others did not wait for: it has started or joined, or is in no cluster.
+    /// Activated on this node alone, because it started, joined a cluster, or is standalone.
     Own,
-    /// The cluster has agreed on it, and all nodes say so.
+    /// Committed by the cluster. Every node records this event.
     Agreed,
-    /// The same with the text of an earlier one.
+    /// Like `Agreed`, but the revision repeats the text of an earlier one.
     RolledBack,
-    /// In force again, because a newer one was not confirmed in time.
+    /// Reactivated because a newer revision was not confirmed in time.
     FellBack {
-        /// The newer one.
+        /// The unconfirmed revision.
         from: u32,
     },
-    /// None is in force.
+    /// There is no active policy.
     Withdrawn,
-    /// It cannot be enforced on this node.
+    /// The policy cannot be enforced on this node.
     Refused,
 }

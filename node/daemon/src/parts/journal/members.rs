@@ -1,4 +1,4 @@
-//! Changes of the membership, from the history that all members agree on.
+//! Records membership changes from the cluster's replicated audit log.
 
 use super::Happening;
 use super::Journal;
@@ -10,10 +10,11 @@ use tidegate_api::moment::unix_ms;
 use tidegate_sync::cluster::{AuditEntry, ClusterState, display_text};
 use tidegate_sync_net::cluster::Cluster;
 
-/// What a node learns later than this is no news: it was away. The others noted it.
+/// Changes older than this are not recorded. This node was absent when they happened, and other nodes
+/// recorded them.
 const LATE_MS: u64 = 60_000;
 
-/// Words with which an entry about members begins, and what the event is called.
+/// Maps the prefix of an audit entry about members to its event name.
 const MEMBERSHIP: [(&str, &str); 6] = [
     ("found cluster ", "founded"),
     ("admit ", "joined"),
@@ -23,7 +24,7 @@ const MEMBERSHIP: [(&str, &str); 6] = [
     ("recover as generation ", "recovered"),
 ];
 
-/// Notes the changes of whatever cluster the node is in. Never ends.
+/// Records the membership changes of whichever cluster the node belongs to. Never returns.
 pub(crate) async fn follow(membership: Arc<ClusterMembership>, journal: Arc<Journal>) {
     let mut memberships = membership.watch();
     loop {
@@ -41,20 +42,20 @@ pub(crate) async fn follow(membership: Arc<ClusterMembership>, journal: Arc<Jour
     }
 }
 
-/// Until the member has stopped.
+/// Records the changes of one cluster until the member stops.
 async fn note_all(journal: &Journal, cluster: &Cluster) {
     let mut states = cluster.state();
     let mut seen = None;
     loop {
         let state = states.borrow_and_update().clone();
-        // What was before this node joined is no news to it. A node that is no member learns nothing.
+        // Skip changes from before this node joined. A node that is no longer a member skips all changes.
         let joined_ms = state.members.get(&cluster.id()).map_or(u64::MAX, |member| member.joined_unix_ms);
         let since_ms = joined_ms.max(unix_ms().saturating_sub(LATE_MS));
         let is_new = |entry: &&AuditEntry| seen.is_none_or(|seen| entry.index > seen);
         let new: Vec<_> = state.audit.iter().rev().take_while(is_new).collect();
         for entry in new.into_iter().rev() {
             let Some(what) = change(entry, since_ms) else { continue };
-            // A node that has just started reads again what it noted before.
+            // After a restart, the audit log includes entries that the journal already has.
             if seen.is_some() || !journal.has_noted(&members_name(what, entry.index)) {
                 journal.note(happening(&state, entry, what));
             }
@@ -66,7 +67,7 @@ async fn note_all(journal: &Journal, cluster: &Cluster) {
     }
 }
 
-/// What an entry changed about the members, if anything, and if it is news: not from before that time.
+/// Returns the event name if the entry is an accepted membership change that is not older than `since_ms`.
 fn change(entry: &AuditEntry, since_ms: u64) -> Option<&'static str> {
     if entry.at_unix_ms < since_ms || entry.outcome.starts_with("refused") {
         return None;

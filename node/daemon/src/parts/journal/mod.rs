@@ -1,16 +1,17 @@
-//! What happened to this node, kept over restarts: `events` shows that of all nodes in one order.
+//! This node's event journal, which persists across restarts. `tidegate events` merges the journals of all
+//! nodes in one order.
 //!
-//! | file | holds |
+//! | Module | Contents |
 //! |---|---|
-//! | `clock` | when an event was: never before one that this node knew of |
-//! | `file` | the events on disk, in bounded space |
-//! | `happening` | what can happen |
-//! | `members` | changes of the membership, from what the cluster agreed on |
-//! | `policy` | policies as they come in force |
-//! | `words` | what happened, in words |
-//! | `writer` | the one thread that keeps events |
+//! | `clock` | Timestamps that never precede a known event |
+//! | `file` | Size-limited storage on disk |
+//! | `happening` | The kinds of events |
+//! | `members` | Membership changes from the cluster's audit log |
+//! | `policy` | Policy activation events |
+//! | `words` | Event names and message texts |
+//! | `writer` | The thread that stores events |
 //!
-//! Noting something costs its caller no wait, whatever the disk does: the thread of the heartbeats notes too.
+//! Recording an event never waits for the disk, because the heartbeat thread records events too.
 
 mod clock;
 mod file;
@@ -39,24 +40,24 @@ use tidegate_api::{EventShow, OwnEventQuery, OwnEvents};
 use tidegate_sync::replication::coordinator::CoordinatorEvent as Heard;
 use writer::{JournalOrder, JournalWriter};
 
-/// Events that wait for the writer. What does not fit is counted, and the journal says so.
+/// Capacity of the writer's queue. Further events are dropped, and their number is recorded in the journal.
 const WAITING_MAX: usize = 256;
-/// Events in memory, about as many as the files hold. The oldest goes.
+/// Maximum number of events in memory, about as many as the files hold. The oldest are discarded first.
 const KEPT_MAX: usize = 8_192;
-/// Shorter stops of the process are no events: on a busy machine there are many in a minute. The log has them.
+/// Shorter stalls are only logged, because a busy machine can have many per minute.
 const PAUSE_MS_MIN: u64 = 1_000;
-/// How long the last events may take to the disk as the node ends.
+/// Maximum wait at shutdown for the last events to be written.
 const FINISH_MAX: Duration = Duration::from_secs(1);
 
-/// What a node knows of its past. Shared by all threads.
+/// The node's event journal, shared by all threads.
 pub(crate) struct Journal {
     shared: Arc<JournalShared>,
     to_writer: SyncSender<JournalOrder>,
-    /// Whether the last that was noted about it is that this node is in sync.
+    /// True if the last recorded sync state is "in sync".
     in_sync: AtomicBool,
 }
 
-/// What the writer has too.
+/// State shared with the writer thread.
 #[derive(Default)]
 struct JournalShared {
     clock: EventClock,
@@ -71,8 +72,8 @@ impl JournalShared {
 }
 
 impl Journal {
-    /// Goes on with the events in that directory, which is made if there is none. If it cannot be used, the node runs
-    /// all the same: events are kept in memory, and the log says so.
+    /// Opens the journal in `directory`, creating the directory if needed. If it is unusable, logs a warning
+    /// and keeps events in memory only.
     pub(crate) fn open(directory: &Path) -> Arc<Journal> {
         let (to_writer, orders) = sync_channel(WAITING_MAX);
         let shared = Arc::new(JournalShared::default());
@@ -86,7 +87,7 @@ impl Journal {
         Arc::new(Journal { shared, to_writer, in_sync: AtomicBool::default() })
     }
 
-    /// Notes that the daemon runs, and how its last run ended.
+    /// Records the daemon's start, and how its previous run ended.
     pub(crate) fn begin(&self) {
         let is_about_runs = |event: &&EventShow| {
             event.kind == EventKind::Node && matches!(&*event.what, "started" | "ending")
@@ -100,7 +101,7 @@ impl Journal {
         self.note(Happening::Started { cause: cause.to_owned() });
     }
 
-    /// Notes that something happened now. Never waits.
+    /// Records an event with the current time. Never blocks.
     pub(crate) fn note(&self, what: Happening) {
         let event = EventShow { at_unix_ms: self.shared.clock.stamp(unix_ms()), ..what.into() };
         if self.to_writer.try_send(JournalOrder::Keep(Box::new(event))).is_err() {
@@ -108,7 +109,7 @@ impl Journal {
         }
     }
 
-    /// Notes what heartbeats have told, if it is an event.
+    /// Records an event from the replication coordinator. Ignores short stalls and repeated "in sync" events.
     pub(crate) fn note_heard(&self, heard: &Heard) {
         let is_event = match heard {
             Heard::Paused { ms } => *ms >= PAUSE_MS_MIN,
@@ -126,23 +127,23 @@ impl Journal {
         self.note(heard.into());
     }
 
-    /// The time of the newest event that this node knows of, its own or another's: for the other nodes, so that what
-    /// they note from now on comes after it.
+    /// Returns the timestamp of the newest known event, local or remote. Peers receive it so that their later
+    /// events sort after it.
     pub(crate) fn latest_ms(&self) -> u64 {
         self.shared.clock.latest_ms()
     }
 
-    /// Another node knows of an event at that time.
+    /// Advances the clock to the timestamp of a peer's newest known event.
     pub(crate) fn heard_ms(&self, ms: u64) {
         self.shared.clock.hear(ms, unix_ms());
     }
 
-    /// Whether this node has noted what all nodes call so.
+    /// Returns true if the journal has an event with this cluster-wide key.
     fn has_noted(&self, shared: &str) -> bool {
         self.shared.kept().iter().any(|event| event.shared.as_deref() == Some(shared))
     }
 
-    /// This node's events, as far as they are asked for.
+    /// Returns this node's events that match the query, oldest first.
     pub(crate) fn events(&self, asked: &OwnEventQuery) -> OwnEvents {
         let kept = self.shared.kept();
         let is_asked = |event: &&EventShow| {
@@ -156,11 +157,11 @@ impl Journal {
         OwnEvents { events, newest, latest_unix_ms: self.latest_ms() }
     }
 
-    /// Waits, for a moment, until all that was noted is kept: the node ends.
+    /// Waits briefly at shutdown until all queued events are stored.
     pub(crate) fn finish(&self) {
         let (done, finished) = sync_channel(1);
         if self.to_writer.try_send(JournalOrder::Say(done)).is_ok() {
-            // A disk that hangs must not keep the node from ending.
+            // A hung disk must not block shutdown.
             let _ = finished.recv_timeout(FINISH_MAX);
         }
     }

@@ -1,4 +1,4 @@
-//! A policy as it comes in force here: from where, and how long after the cluster had agreed on it.
+//! Builds the journal events for policy activations, with their origin and the delay since the commit.
 
 use super::Happening;
 use super::happening::PolicyTurn;
@@ -8,7 +8,7 @@ use tidegate_sync::cluster::{ClusterState, RevisionSource, RevisionState as OfRe
 use tidegate_sync_net::cluster::EnforcedPolicy;
 use tidegate_sync_net::cluster::{Cluster, MembershipState};
 
-/// A policy that the workers do not all have yet.
+/// A policy change that the workers have not all acknowledged yet.
 pub(crate) struct Coming {
     turn: PolicyTurn,
     revision: Option<u32>,
@@ -18,7 +18,8 @@ pub(crate) struct Coming {
 }
 
 impl Coming {
-    /// What was agreed on; `is_first`: the node has had nothing of this cluster before.
+    /// Starts timing the activation of a committed policy. `is_first` means that it is this node's first
+    /// policy from this cluster.
     pub(crate) fn new(policy: Option<&EnforcedPolicy>, cluster: &Cluster, is_first: bool) -> Coming {
         let (turn, cause) = match policy {
             Some(policy) => turn(policy, &cluster.state().borrow(), is_first),
@@ -36,14 +37,14 @@ impl Coming {
         }
     }
 
-    /// All workers have it.
+    /// Returns the event to record once all workers have the policy.
     pub(crate) fn has_come(self) -> Happening {
         let Coming { turn, revision, sha256, cause, since } = self;
         let ms = since.elapsed().as_millis();
         Happening::Policy { turn, revision, sha256, cause, took_ms: Some(ms as u64) }
     }
 
-    /// This node cannot enforce it.
+    /// Returns the event to record if this node cannot enforce the policy.
     pub(crate) fn refused(self, error: &str) -> Happening {
         let Coming { revision, sha256, .. } = self;
         Happening::Policy {
@@ -57,7 +58,7 @@ impl Coming {
 }
 
 impl Happening {
-    /// A node in no cluster has read its file.
+    /// Builds the event for a standalone node that has loaded its policy file.
     pub(crate) fn policy_read(revision: u32, file: &str) -> Happening {
         let cause = Some(format!("read from {file}"));
         Happening::Policy {
@@ -70,9 +71,9 @@ impl Happening {
     }
 }
 
-/// What it is to the cluster, and why it comes.
+/// Returns the kind of policy change and its cause.
 fn turn(policy: &EnforcedPolicy, state: &ClusterState, is_first: bool) -> (PolicyTurn, Option<String>) {
-    // By this node's clock, or the cluster has said so first.
+    // The revision may have expired by this node's clock, or the cluster may have marked it as expired first.
     let newest = state.policy.all().next_back();
     let expired = newest.filter(|r| r.number > policy.revision && r.standing == OfRevision::Expired);
     if let Some(from) = policy.fell_back_from.or(expired.map(|r| r.number)) {

@@ -1,7 +1,7 @@
-//! Events in words, for people and for scripts.
+//! Converts events to human-readable text and to stable names for scripts.
 //!
-//! A journal knows nodes by their numbers. `{peer}`, `{from}` and `{to}` in a text stand for the names, which whoever
-//! shows the event puts in.
+//! The journal identifies nodes by number. `{peer}`, `{from}` and `{to}` in a text are placeholders that are
+//! replaced with node names for display.
 
 use super::Happening;
 use super::happening::PolicyTurn;
@@ -10,15 +10,15 @@ use tidegate_api::EventKind;
 use tidegate_api::counted;
 use tidegate_api::{EventShow, NodeFault};
 
-/// Longest cause that is kept, in characters: an error may quote a whole policy.
+/// Maximum length of a stored cause in characters, because an error may quote an entire policy.
 const CAUSE_MAX: usize = 300;
 
-/// An event without a time.
+/// Builds an event without a timestamp.
 fn event(kind: EventKind, what: &str, text: impl Into<String>) -> EventShow {
     EventShow { kind, what: what.to_owned(), text: text.into(), ..EventShow::default() }
 }
 
-/// On one line, and not too long.
+/// Joins a cause into one line and truncates it. Returns `None` if it is empty.
 fn cause(text: impl Into<String>) -> Option<String> {
     let text: String = text.into();
     let mut line = text.replace("\n  help:", "; help:").split_whitespace().collect::<Vec<_>>().join(" ");
@@ -29,7 +29,7 @@ fn cause(text: impl Into<String>) -> Option<String> {
     Some(line).filter(|line| !line.is_empty())
 }
 
-/// The same event, with its cause.
+/// Returns `event` with its cause set.
 fn because(why: impl Into<String>, event: EventShow) -> EventShow {
     EventShow { cause: cause(why), ..event }
 }
@@ -84,7 +84,7 @@ impl From<Happening> for EventShow {
             Happening::Started { cause: why } => because(why, event(EventKind::Node, "started", "started")),
             Happening::Ending { cause: why } => because(why, event(EventKind::Node, "ending", "is stopping")),
             Happening::Ageing { epoch, is_aggressive, is_agreed, cause: why, took_ms } => {
-                // A node that decides alone does so at its own time.
+                // A local decision has its own timing, so it gets no cluster-wide key.
                 let shared = is_agreed.then(|| format!("ageing {epoch}"));
                 let cause = why.and_then(cause);
                 EventShow { epoch: Some(epoch), cause, took_ms, shared, ..ageing(is_aggressive) }
@@ -163,7 +163,7 @@ fn ageing(is_aggressive: bool) -> EventShow {
     }
 }
 
-/// A drill's fault.
+/// Builds the event for an injected fault.
 fn begun(fault: &NodeFault, lasts_ms: u64) -> EventShow {
     let lasts = match lasts_ms {
         0 => String::new(),
@@ -180,7 +180,7 @@ fn begun(fault: &NodeFault, lasts_ms: u64) -> EventShow {
     )
 }
 
-/// What all nodes call a change of the members.
+/// Returns the cluster-wide key of a membership change.
 pub(super) fn members_name(what: &str, index: u64) -> String {
     format!("{what} {index}")
 }
@@ -212,7 +212,7 @@ fn of_policy(turn: PolicyTurn, revision: u32) -> EventShow {
     }
 }
 
-/// Puts the names of the nodes into an event that was kept.
+/// Fills in a stored event's node names and replaces the placeholders in its text.
 pub(crate) fn name_nodes(event: &mut EventShow, name: impl Fn(u16) -> String) {
     let EventShow { text, peer, peer_id, from, from_id, to, to_id, .. } = event;
     for (place, id, known) in [("{peer}", peer_id, peer), ("{from}", from_id, from), ("{to}", to_id, to)] {
@@ -229,7 +229,7 @@ mod tests {
 
     #[test]
     fn an_event_says_who_and_why_in_one_line() {
-        // Forget a place in a text, or let an error's many lines through, and a line of the list is broken.
+        // Fails if a placeholder is left in the text, or if a multi-line error breaks the one-line format.
         let taken = Happening::GroupTaken {
             group: 3,
             from: Some(1),

@@ -1,4 +1,4 @@
-//! The one thread that keeps events: in memory, and on disk as long as that works.
+//! The thread that stores events in memory and, if possible, on disk.
 
 use super::file::Files;
 use super::{Happening, JournalShared, KEPT_MAX};
@@ -11,11 +11,11 @@ use tidegate_api::EventShow;
 use tidegate_api::moment::{rfc3339_ms, unix_ms};
 use tidegate_sync_net::identity::Directory;
 
-/// What the thread is to do.
+/// A command for the writer thread.
 pub(super) enum JournalOrder {
-    /// Keeps an event.
+    /// Stores an event.
     Keep(Box<EventShow>),
-    /// Says that all before it is done.
+    /// Replies when all earlier commands have been processed.
     Say(SyncSender<()>),
 }
 
@@ -28,10 +28,10 @@ pub(super) struct JournalWriter {
 }
 
 impl JournalWriter {
-    /// Takes over what the files hold.
+    /// Loads the events from the journal files.
     pub(super) fn open(directory: &Path, shared: Arc<JournalShared>) -> JournalWriter {
         let files = Files::in_directory(directory);
-        // What is wrong with the directory, reading or writing says.
+        // Ignore errors here, because the next read or write reports them.
         drop(Directory::create(directory));
         let found = files.read();
         let mut writer =
@@ -48,7 +48,8 @@ impl JournalWriter {
         }
         let now_ms = unix_ms();
         events.iter().for_each(|event| writer.shared.clock.hear(event.at_unix_ms, now_ms));
-        // Above the numbers of files that were lost: others ask for what comes after the last one that they have seen.
+        // Start no lower than the current time, so that numbers increase even if the files were lost. Clients
+        // request the events after the last number that they saw.
         let newest = events.iter().map(|event| event.number).max();
         writer.next = newest.map_or(0, |newest| newest + 1).max(now_ms);
         let surplus = events.len().saturating_sub(KEPT_MAX);
@@ -56,12 +57,12 @@ impl JournalWriter {
         writer
     }
 
-    /// Until nobody can note anything any more.
+    /// Processes commands until the journal is dropped.
     pub(super) fn run(mut self, orders: &Receiver<JournalOrder>) {
         while let Ok(order) = orders.recv() {
             match order {
                 JournalOrder::Keep(event) => self.keep(*event),
-                // Who asked may have gone.
+                // The requester may have timed out.
                 JournalOrder::Say(done) => drop(done.try_send(())),
             }
             let left_out = self.shared.left_out.swap(0, Ordering::Relaxed);
@@ -85,7 +86,7 @@ impl JournalWriter {
         self.judge(&written);
     }
 
-    /// Says that events are not written any more, or again; not each time.
+    /// Logs only the transitions between failing and successful writes.
     fn judge(&mut self, written: &io::Result<()>) {
         let directory = self.directory.display();
         match written {

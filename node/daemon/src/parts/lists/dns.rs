@@ -1,4 +1,4 @@
-//! Asks a resolver for the addresses of a name. The C library would not say for how long they are good.
+//! A minimal DNS client for address lookups. The C library's resolver does not return TTLs.
 
 use simple_dns::rdata::RData;
 use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE};
@@ -8,21 +8,22 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 
-/// How long one server may take.
+/// Timeout per server.
 const ANSWER_MAX: Duration = Duration::from_secs(3);
-/// Seconds for which it counts that a name has no address.
+/// TTL for the result that a name has no address.
 const NOTHING_TTL_S: u32 = 30;
 const PORT: u16 = 53;
 
-/// What a name has.
+/// The result of a lookup.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) struct Found {
     pub(super) addresses: Vec<IpAddr>,
-    /// The shortest of the records that lead to them.
+    /// The smallest TTL of the records in the answers.
     pub(super) ttl_s: u32,
 }
 
-/// Asks one server after the other; without any, those of `/etc/resolv.conf`.
+/// Looks up the A and AAAA records of `host`, trying each server in turn. If `servers` is empty, uses those
+/// in `/etc/resolv.conf`.
 pub(super) async fn look_up(host: &str, servers: &[SocketAddr]) -> io::Result<Found> {
     let servers = if servers.is_empty() { of_machine() } else { servers.to_vec() };
     let mut why = io::Error::other(
@@ -53,14 +54,14 @@ fn of_machine() -> Vec<SocketAddr> {
     text.lines().filter_map(server).map(|ip| (ip, PORT).into()).collect()
 }
 
-/// The records of an answer: the address of each that has one, and its TTL.
+/// Sends one query. Returns the TTL of each answer record, with its address if it has one.
 async fn ask(server: SocketAddr, host: &str, kind: TYPE) -> io::Result<Vec<(Option<IpAddr>, u32)>> {
     let mut query = Packet::new_query(rand::random());
     query.set_flags(PacketFlag::RECURSION_DESIRED);
     query.questions.push(Question::new(Name::new_unchecked(host), kind.into(), CLASS::IN.into(), false));
     let asked = query.build_bytes_vec().map_err(io::Error::other)?;
     let mut bytes = by_udp(server, &asked).await?;
-    // The flag TC. What follows it may be cut anywhere.
+    // The TC flag is set, so the reply may be truncated anywhere. Retry over TCP before parsing.
     if bytes[2] & 0x02 != 0 {
         bytes = by_tcp(server, &asked).await?;
     }
@@ -76,7 +77,7 @@ async fn ask(server: SocketAddr, host: &str, kind: TYPE) -> io::Result<Vec<(Opti
     Ok(answer.answers.iter().map(|record| (address(&record.rdata), record.ttl)).collect())
 }
 
-/// The first datagram that answers a question: it repeats its number, and all behind the header.
+/// Sends the query and returns the first datagram with the same ID and question section.
 async fn by_udp(server: SocketAddr, asked: &[u8]) -> io::Result<Vec<u8>> {
     const HEADER: usize = 12;
     let own: IpAddr =

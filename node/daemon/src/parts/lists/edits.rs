@@ -1,4 +1,5 @@
-//! Changes of entries. Those that come within 100 ms are one entry of the log, and so one walk over the sessions.
+//! Batches changes to list entries. Changes within 100 ms share one Raft log entry, and therefore one session
+//! scan.
 
 use crate::parts::beside::beside;
 use crate::parts::core::NodeCore;
@@ -10,33 +11,33 @@ use tidegate_sync::cluster::{Command, Outcome};
 use tidegate_sync_net::cluster::{Cluster, ProposeError};
 use tokio::sync::{mpsc, oneshot};
 
-/// From one entry of the log to the next, at least.
+/// Minimum interval between two log entries.
 const GATHER: Duration = Duration::from_millis(100);
-/// Changes that wait; a further one is refused.
+/// Maximum number of queued changes. Further changes are refused.
 const WAITING_MAX: usize = 1_024;
-/// An entry of the log takes no further change beyond so many bytes, roughly: a whole list must still fit behind them.
+/// Approximate size at which a batch is closed. The log entry must still have space for an entire list as its
+/// last change.
 const BATCH_BYTES: usize = 1 << 20;
-/// How long a quorum may take.
+/// Timeout for an operation that needs quorum.
 const AGREE_MAX: Duration = Duration::from_secs(10);
 
-/// How many entries the list has after a change, and whether it was one.
+/// The number of list entries after a change, and whether anything changed.
 type Edited = Result<(usize, bool), ListError>;
 
-/// Where changes are handed in.
+/// A handle for submitting changes.
 #[derive(Clone)]
 pub(crate) struct ListEditor(mpsc::Sender<(ListChange, oneshot::Sender<Edited>)>);
 
-/// Where they wait.
+/// The queue of submitted changes.
 pub(crate) struct EditQueue(mpsc::Receiver<(ListChange, oneshot::Sender<Edited>)>);
 
 impl ListEditor {
-    /// Both ends.
     pub(crate) fn new() -> (ListEditor, EditQueue) {
         let (sender, receiver) = mpsc::channel(WAITING_MAX);
         (ListEditor(sender), EditQueue(receiver))
     }
 
-    /// Makes a change, for all nodes.
+    /// Applies a change on all nodes and waits for the result.
     pub(crate) async fn change(&self, change: ListChange) -> Edited {
         let (answer, answered) = oneshot::channel();
         let busy = |_| {
@@ -63,7 +64,7 @@ impl EditQueue {
             let (changes, answers): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
             let pause = tokio::time::sleep(GATHER);
             let results = make(core, changes).await.unwrap_or_else(|why| vec![Err(why); answers.len()]);
-            // Who has asked may be gone.
+            // The requester may have disconnected.
             answers.into_iter().zip(results).for_each(|(answer, result)| drop(answer.send(result)));
             pause.await;
         }
@@ -83,8 +84,8 @@ fn entries_of(lists: &AddressLists, change: &ListChange) -> usize {
     lists.lists.get(list).map_or(0, |entries| entries.count())
 }
 
-/// Tries each change on what is agreed by now: one that does not fit must not take the others along, and one that changes nothing
-/// makes no entry.
+/// Validates each change against the current state and commits the rest as one batch. A change that does not
+/// fit fails on its own, and a change with no effect is left out.
 async fn make(core: &NodeCore, mut changes: Vec<ListChange>) -> Result<Vec<Edited>, ListError> {
     let cluster = core.membership.cluster();
     let mut lists = match &cluster {
@@ -113,7 +114,7 @@ async fn make(core: &NodeCore, mut changes: Vec<ListChange>) -> Result<Vec<Edite
     Ok(results)
 }
 
-/// Has the cluster agree on changes, and puts them in force here.
+/// Commits changes through Raft and activates them on this node.
 pub(super) async fn propose(
     core: &NodeCore,
     cluster: &Cluster,

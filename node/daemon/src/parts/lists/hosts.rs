@@ -1,4 +1,5 @@
-//! Keeps the addresses of the host names in lists fresh. One node does it for all: each would get other answers.
+//! Refreshes the addresses of the host names in address lists. One node resolves them for the cluster,
+//! because each node could get different answers.
 
 use super::dns::{self, Found};
 use super::edits::ListEditor;
@@ -14,22 +15,24 @@ use tidegate_api::moment::unix_ms;
 use tidegate_sync::cluster::lists::{HOST_ADDRESSES_MAX, HostAddresses, ListChange};
 use tokio::time::Instant;
 
-/// How often it is looked which names are due.
+/// Interval for checking which names are due.
 const LOOK: Duration = Duration::from_millis(250);
-/// Names rotate, and clients keep what they were told: an address stays so long after DNS has ceased to name it.
+/// Time for which an address stays in the list after DNS stops returning it. Answers rotate, and clients
+/// cache old ones.
 const OLD_STAYS_MS: u64 = 600_000;
-/// A name is asked for again after its TTL, within these seconds: so an old address does not stay much longer than it should.
+/// Bounds on the TTL after which a name is resolved again. The upper bound keeps an old address from staying
+/// much longer than intended.
 const TTL_S: (u32, u32) = (2, 300);
-/// And so soon when nobody has answered.
+/// Retry delay after a failed lookup or update.
 const RETRY: Duration = Duration::from_secs(10);
-/// Names that are asked for at the same time.
+/// Maximum number of concurrent lookups.
 const AT_ONCE: usize = 64;
 
-/// A list, and a name in it.
+/// A list name and a host name in that list.
 type Listed = (String, String);
 
 pub(super) async fn follow(core: &NodeCore, replication: &Replication, editor: &ListEditor) {
-    // `None`: it is being asked for.
+    // The next lookup time for each name, or `None` while a lookup is in progress.
     let mut due: BTreeMap<Listed, Option<Instant>> = BTreeMap::new();
     let (mut asked, mut look) = (FuturesUnordered::new(), tokio::time::interval(LOOK));
     look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -50,7 +53,8 @@ pub(super) async fn follow(core: &NodeCore, replication: &Replication, editor: &
     }
 }
 
-/// The names that this node asks for, each with its servers: all of the policy's lists, if no living node has a lower number.
+/// Returns the names to resolve, each with its DNS servers. The result is empty unless this is the live node
+/// with the lowest number.
 fn wanted(core: &NodeCore, replication: &Replication) -> BTreeMap<Listed, Vec<SocketAddr>> {
     let is_first = || !others(core, replication).iter().any(|other| other.id < core.id() && other.is_there());
     let policy = core.policy.current().filter(|it| !it.file.address_lists.is_empty() && is_first());
@@ -62,7 +66,8 @@ fn wanted(core: &NodeCore, replication: &Replication) -> BTreeMap<Listed, Vec<So
     wanted
 }
 
-/// Asks for a name, and tells all nodes if its addresses have changed. Returns when to do so again.
+/// Resolves a name and, if its addresses have changed, updates all nodes. Returns the delay until the next
+/// lookup.
 async fn refresh(
     core: &NodeCore,
     editor: &ListEditor,
@@ -95,7 +100,7 @@ async fn refresh(
     Duration::from_secs(ttl_s.clamp(TTL_S.0, TTL_S.1).into())
 }
 
-/// The addresses of a name after an answer. If there are too many, the oldest go early.
+/// Merges a DNS answer into a name's known addresses. If there are too many, the oldest are removed early.
 fn renewed(known: &HostAddresses, named: &[IpAddr], unix_ms: u64) -> HostAddresses {
     let old =
         known.iter().filter(|(ip, _)| !named.contains(ip)).map(|(ip, gone)| (gone.unwrap_or(unix_ms), *ip));
@@ -109,7 +114,8 @@ fn renewed(known: &HostAddresses, named: &[IpAddr], unix_ms: u64) -> HostAddress
 mod tests {
     use super::*;
 
-    /// Red when a client loses an address that it was told a moment ago, keeps one for ever, or the same answer is a change.
+    /// Fails if a recently returned address is removed, if an old address never expires, or if an identical
+    /// answer counts as a change.
     #[test]
     fn old_addresses_stay_for_ten_minutes() {
         let [a, b] = [1, 2].map(|n| IpAddr::from([192, 0, 2, n]));

@@ -1,11 +1,11 @@
-//! Changes of address lists and blocks, on their way to all nodes.
+//! Distributes changes to address lists and blocks to all nodes.
 //!
-//! | file | holds |
+//! | Module | Contents |
 //! |---|---|
-//! | here | follows the cluster; blocks, which do not wait for a quorum |
-//! | `edits` | changes of entries, many in one entry of the log |
-//! | `hosts` | keeps the addresses of host names fresh |
-//! | `dns` | asks for them |
+//! | (this file) | Tracks the cluster state, and distributes blocks without waiting for a quorum |
+//! | `edits` | Batches changes to list entries into Raft log entries |
+//! | `hosts` | Refreshes the addresses of host names |
+//! | `dns` | The DNS client |
 
 mod dns;
 mod edits;
@@ -24,12 +24,12 @@ use tidegate_api::{UnansweredNode, question};
 use tidegate_sync::cluster::lists::ListChange;
 use tidegate_sync_net::cluster::Cluster;
 
-/// How often blocks are held against the clock.
+/// Interval for checking whether blocks have expired.
 const LOOK: Duration = Duration::from_millis(250);
-/// How long a block waits for members and for the quorum before its operator hears how it stands; and the pause until the next try.
+/// Maximum wait for members and quorum before the operator gets a block's status. Also the retry interval.
 const SPREAD_MAX: Duration = Duration::from_secs(2);
 
-/// Keeps lists and blocks as they are to be. Never ends.
+/// Runs the background tasks that keep lists and blocks up to date. Never returns.
 pub(crate) async fn follow(
     core: Arc<NodeCore>,
     replication: Arc<Replication>,
@@ -57,7 +57,7 @@ async fn follow_cluster(core: &NodeCore) {
     }
 }
 
-/// Proposes what a member has kept for itself, until the cluster has it.
+/// Proposes a member's local changes repeatedly until the cluster has committed them.
 async fn hand_in(core: &NodeCore, replication: &Replication) {
     let mut membership = core.membership.watch();
     loop {
@@ -65,7 +65,7 @@ async fn hand_in(core: &NodeCore, replication: &Replication) {
             core.lists.follow(Some(&cluster));
             let pending = core.lists.pending();
             if !pending.is_empty() {
-                // `tidegate block` shows what is not agreed.
+                // Ignore failures, because `tidegate block` shows the uncommitted blocks.
                 let _ = spread(core, replication, &cluster, pending, "the cluster").await;
             }
         }
@@ -73,10 +73,12 @@ async fn hand_in(core: &NodeCore, replication: &Replication) {
     }
 }
 
-/// Proposes changes, and tells the members that it reaches of the blocks among them, in case there is no quorum.
+/// Proposes changes. Also sends the blocks among them directly to the reachable members, in case there is no
+/// quorum.
 ///
 /// # Errors
-/// Why they are not agreed on, and who has not heard of them either.
+/// Returns the reason why the changes were not committed, and the members that did not receive the blocks
+/// directly either.
 pub(crate) async fn spread(
     core: &NodeCore,
     replication: &Replication,
@@ -91,7 +93,7 @@ pub(crate) async fn spread(
     agreed.map_err(|why| (why, told.silent))
 }
 
-/// Whether it begins or ends a block.
+/// Returns true if the change adds or removes a block.
 pub(crate) fn is_of_block(change: &ListChange) -> bool {
     matches!(change, ListChange::Block(..) | ListChange::Unblock(_))
 }

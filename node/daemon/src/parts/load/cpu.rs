@@ -1,14 +1,15 @@
-//! CPU time of the daemon, and of the machine: what the XDP program forwards by itself counts only there.
+//! Measures the CPU time of the daemon and of the whole machine. Forwarding on the XDP fast path counts only
+//! towards the latter.
 
 use rustix::time::{ClockId, clock_gettime};
 use std::fs::File;
 use std::io::{BufRead, BufReader};
 
-/// Times so far.
+/// Cumulative CPU times.
 #[derive(Clone, Copy)]
 pub(super) struct CpuTimes {
     daemon_ms: u64,
-    /// Ticks of all CPUs: busy ones, and all.
+    /// Busy and total ticks, summed over all CPUs.
     machine: (u64, u64),
 }
 
@@ -26,14 +27,15 @@ impl CpuTimes {
         self.daemon_ms.saturating_sub(before.daemon_ms)
     }
 
-    /// From 0 to 1.
+    /// Returns the machine's CPU utilization since `before`, from 0 to 1.
     pub(super) fn busy_share_since(&self, before: &CpuTimes) -> f64 {
         let busy = self.machine.0.saturating_sub(before.machine.0);
         (busy as f64 / self.machine.1.saturating_sub(before.machine.1).max(1) as f64).min(1.0)
     }
 }
 
-/// The first line of proc_stat(5). Its fourth and fifth number are idle and iowait; those behind the eighth are in the first two.
+/// Parses the first line of proc_stat(5) into busy and total ticks. The fourth and fifth fields are idle and
+/// iowait. Fields after the eighth are already included in the first two.
 fn ticks(line: &str) -> (u64, u64) {
     let ticks: Vec<u64> = line.split_whitespace().skip(1).take(8).filter_map(|it| it.parse().ok()).collect();
     let all: u64 = ticks.iter().sum();
@@ -44,7 +46,8 @@ fn ticks(line: &str) -> (u64, u64) {
 mod tests {
     #[test]
     fn interrupts_are_work_and_waiting_is_none() {
-        // Count user and system alone, and a node whose express lane is full looks idle.
+        // Fails if only user and system time count, which would make a node with a saturated XDP fast path
+        // look idle.
         assert_eq!(super::ticks("cpu  1 2 4 100 200 8 16 32 1 1"), (63, 363));
         assert_eq!(super::ticks(""), (0, 0));
     }

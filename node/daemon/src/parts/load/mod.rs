@@ -1,4 +1,4 @@
-//! What this node has done in the last hour and day, over all runs of its daemon: the curves of the status page.
+//! This node's load history for the last hour and day, kept across restarts. The status page charts it.
 
 mod cpu;
 mod steps;
@@ -17,25 +17,25 @@ use tidegate_api::{LoadSpan, LoadStep, lock};
 use tidegate_dataplane::drops::DropCounters;
 
 const STEP_MS: u64 = LoadSpan::Hour.step_s() * 1_000;
-/// Steps between two writes of the file: a crash forgets no more.
+/// Number of samples between two writes of the file, and so the most that a crash can lose.
 const WRITE_EVERY: u32 = 6;
-/// Longest file that is read: all steps, each with every reason for drops, are less.
+/// Maximum file size to read. A full history with every drop reason is smaller.
 const FILE_BYTES_MAX: usize = 4 << 20;
-/// How long a disk may keep the node from ending.
+/// Maximum wait for the disk at shutdown.
 const FINISH_MAX: Duration = Duration::from_secs(1);
 
-/// The steps, and the file that says them to the next run.
+/// The load history and the file that persists it.
 pub(crate) struct LoadBook {
-    /// Locked while it is written.
+    /// The lock serializes writes to the file.
     file: Mutex<PathBuf>,
     steps: Mutex<Steps>,
 }
 
 impl LoadBook {
-    /// Kept beside the node's identity.
+    /// Loads the history from the cluster directory.
     pub(crate) fn open(directory: &Path) -> Arc<LoadBook> {
         let file = directory.join("load.json");
-        // At the first start there is none.
+        // The file does not exist at the first start.
         let steps = read_utf8(&file, FILE_BYTES_MAX).ok().map(|text| {
             serde_json::from_str(&text).unwrap_or_else(|error| {
                 tracing::warn!(
@@ -48,12 +48,12 @@ impl LoadBook {
         Arc::new(LoadBook { file: Mutex::new(file), steps: Mutex::new(steps.unwrap_or_default()) })
     }
 
-    /// Oldest first.
+    /// Returns the samples for `span`, oldest first.
     pub(crate) fn steps(&self, span: LoadSpan) -> Vec<LoadStep> {
         lock(&self.steps).of(span)
     }
 
-    /// Writes down what the last minute has added: the node ends.
+    /// Saves the history at shutdown.
     pub(crate) async fn finish(self: &Arc<Self>) {
         drop(tokio::time::timeout(FINISH_MAX, self.write()).await);
     }
@@ -74,11 +74,11 @@ impl LoadBook {
     }
 }
 
-/// Counts step by step, for ever.
+/// Records one sample per interval and saves the history periodically. Never returns.
 pub(crate) async fn keep(core: Arc<NodeCore>, services: Arc<Services>, book: Arc<LoadBook>) {
     let (mut before, mut was_written) = (Totals::now(&core, &services).await, true);
     for count in (0..WRITE_EVERY).cycle() {
-        // By the time of day, so that all nodes have the same steps.
+        // Align to the wall clock, so that all nodes use the same intervals.
         tokio::time::sleep(Duration::from_millis(STEP_MS - unix_ms() % STEP_MS)).await;
         let now = Totals::now(&core, &services).await;
         let step = now.since(&std::mem::replace(&mut before, now.clone()));
@@ -96,7 +96,7 @@ pub(crate) async fn keep(core: Arc<NodeCore>, services: Arc<Services>, book: Arc
     }
 }
 
-/// Counters since the daemon's start.
+/// Cumulative counters since the daemon started.
 #[derive(Clone)]
 struct Totals {
     counted: LoadStep,
@@ -149,7 +149,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_later_run_goes_on_and_a_damaged_file_stops_nothing() {
-        // Red when the file is not written at the end, or not read at the start.
+        // Fails if the history is not saved, or is not loaded at startup.
         let directory = crate::fake::folder("load");
         let book = LoadBook::open(&directory);
         lock(&book.steps).add(&LoadStep { unix_s: 600, ms: 10_000, bytes: 7, ..LoadStep::default() });

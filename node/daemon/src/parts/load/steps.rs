@@ -1,10 +1,10 @@
-//! The steps of the last hour and of the last day. Older ones go.
+//! Load samples for the last hour and the last day. Older samples are discarded.
 
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use tidegate_api::{LoadSpan, LoadStep};
 
-/// Both, oldest first.
+/// Both time series, oldest first.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct Steps {
     hour: VecDeque<LoadStep>,
@@ -21,11 +21,11 @@ impl Steps {
         steps.iter().cloned().collect()
     }
 
-    /// Adds what was counted to the steps that its time lies in.
+    /// Adds a sample to the interval that contains its timestamp, in each series.
     pub(super) fn add(&mut self, counted: &LoadStep) {
         for (span, steps) in [(LoadSpan::Hour, &mut self.hour), (LoadSpan::Day, &mut self.day)] {
             let unix_s = counted.unix_s - counted.unix_s % span.step_s();
-            // Later ones are from before the clock was set back.
+            // Also remove future intervals, which remain after the clock is set back.
             steps.retain(|step| step.unix_s <= unix_s && unix_s - step.unix_s < span.length_s());
             match steps.back_mut().filter(|last| last.unix_s == unix_s) {
                 Some(last) => join(last, counted),
@@ -54,7 +54,8 @@ mod tests {
 
     #[test]
     fn the_day_sums_up_and_nothing_grows_for_ever() {
-        // Red when old steps stay, when sessions are added up, or when a clock that was set back leaves steps in the future.
+        // Fails if old samples are kept, if session counts are summed, or if setting the clock back leaves
+        // samples in the future.
         let mut steps = Steps::default();
         let drops = [("policy_deny".to_owned(), 2)].into();
         let counted = LoadStep { ms: 10_000, bytes: 5, sessions: 9, drops, ..LoadStep::default() };
