@@ -1,23 +1,23 @@
-//! The policy language: the text of a policy file, everything that is wrong with it, and what other firewalls say for it.
+//! Parses and validates policy files, and imports the configurations of other firewalls.
 //!
-//! Why it exists: an operator writes one TOML file, often by hand and in a hurry. [`check()`] turns the text into a
-//! [`PolicyFile`](tidegate_rules::PolicyFile) and says everything that is wrong with it in one go, so nothing behind it checks
-//! again. [`import`] makes such a text of another firewall's configuration.
+//! A policy is a single TOML file, often edited by hand. Call [`check()`] to turn the text into a
+//! [`PolicyFile`](tidegate_rules::PolicyFile). It reports all errors in one pass, and later stages do not
+//! validate the policy again. Use [`import`] to convert another firewall's configuration to policy text.
 //!
-//! `docs/reference/policy.md` describes every key of the file; `deploy/examples/policy.toml` is one to start from.
+//! `docs/reference/policy.md` describes every key, and `deploy/examples/policy.toml` is a starting point.
 //!
-//! | room | holds |
+//! | Module | Purpose |
 //! |---|---|
-//! | [`text`], [`place`], [`toml_repair`] | files that people save: their text, places in it, mistakes in TOML |
-//! | `reader`, `fields`, `report`, `suggest` | tables and their keys, values, findings, likely names |
-//! | `read_*` | a table of the policy each |
-//! | `shadow`, `warnings` | rules that never match, overlaps, names that nothing uses |
-//! | [`hidden`] | passwords and keys that are not shown |
-//! | `port_uses` | ports that groups name, and prefixes of peers: whether they fit is known on the nodes |
-//! | [`origin`] | which revision an exported file comes from |
-//! | [`import`] | Junos, FortiOS, nftables and iptables |
+//! | [`text`], [`place`], [`toml_repair`] | Text decoding, source positions, TOML syntax errors |
+//! | `reader`, `fields`, `report`, `suggest` | Tables and keys, values, diagnostics, spelling suggestions |
+//! | `read_*` | One module for each policy table |
+//! | `shadow`, `warnings` | Rules that never match, overlaps, unused names |
+//! | [`hidden`] | Redaction of passwords and keys |
+//! | `port_uses` | Group interfaces and peer prefixes, which only the nodes can validate |
+//! | [`origin`] | The revision that a file was exported from |
+//! | [`import`] | Import from Junos, FortiOS, nftables and iptables |
 //!
-//! It must not do I/O.
+//! This crate must not perform I/O.
 #![forbid(unsafe_code)]
 
 mod check;

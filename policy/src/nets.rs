@@ -1,9 +1,9 @@
-//! Many IPv4 prefixes, asked about one more without a look at each.
+//! Indexes of IPv4 prefixes that answer overlap and containment queries without a linear scan.
 
 use ipnet::Ipv4Net;
 use std::collections::BTreeMap;
 
-/// How many prefixes and addresses were looked at, for tests that compare small and large policies.
+/// Counts the prefixes and addresses examined, for tests that compare the cost of small and large policies.
 #[cfg(test)]
 pub(super) mod looks {
     use std::cell::Cell;
@@ -14,13 +14,13 @@ pub(super) mod looks {
         LOOKS.set(LOOKS.get() + more);
     }
 
-    /// Since the last call on this thread.
+    /// Returns this thread's count and resets it.
     pub(crate) fn take() -> usize {
         LOOKS.take()
     }
 }
 
-/// Prefixes that do not overlap, each with what belongs to it.
+/// A map from non-overlapping prefixes to values.
 #[derive(Debug)]
 pub(super) struct DisjointNets<T>(BTreeMap<u32, (Ipv4Net, T)>);
 
@@ -31,16 +31,17 @@ impl<T> Default for DisjointNets<T> {
 }
 
 impl<T> DisjointNets<T> {
-    /// One of them that overlaps with this one.
+    /// Returns an entry that overlaps `net`, if there is one.
     pub(super) fn overlapping(&self, net: Ipv4Net) -> Option<&(Ipv4Net, T)> {
         #[cfg(test)]
         looks::count(1);
-        // Of two prefixes that overlap one holds the other, so the last one that begins in or before it decides.
+        // If two prefixes overlap, one contains the other. It is therefore enough to check the last entry
+        // that starts within or before `net`.
         let (_, last) = self.0.range(..=u32::from(net.broadcast())).next_back()?;
         (last.0.contains(&net) || net.contains(&last.0)).then_some(last)
     }
 
-    /// Adds one that overlaps with none.
+    /// Inserts a prefix, which must not overlap any existing entry.
     pub(super) fn insert(&mut self, net: Ipv4Net, value: T) {
         debug_assert!(self.overlapping(net).is_none());
         self.0.insert(u32::from(net.network()), (net.trunc(), value));
@@ -48,7 +49,7 @@ impl<T> DisjointNets<T> {
 }
 
 impl DisjointNets<()> {
-    /// The same addresses as these, which may overlap.
+    /// Builds a set that covers the same addresses as `nets`, which may overlap.
     pub(super) fn of(nets: impl IntoIterator<Item = Ipv4Net>) -> Self {
         let mut nets: Vec<Ipv4Net> = nets.into_iter().map(|net| net.trunc()).collect();
         nets.sort_unstable_by_key(Ipv4Net::prefix_len);
@@ -61,17 +62,17 @@ impl DisjointNets<()> {
         all
     }
 
-    /// Whether one of them holds all of that one.
+    /// Returns true if a single prefix in the set contains all of `net`.
     pub(super) fn hold(&self, net: Ipv4Net) -> bool {
         self.overlapping(net).is_some_and(|(other, ())| other.contains(&net))
     }
 }
 
-/// Prefixes that may hold one another, each with what belongs to it. Of equal ones the first counts.
+/// A map from possibly nested prefixes to values. Among duplicate prefixes, the first one wins.
 #[derive(Debug)]
 pub(super) struct NestedNets<T> {
     nets: BTreeMap<Ipv4Net, (usize, T)>,
-    /// Lengths that there are, as bits.
+    /// Bitmask of the prefix lengths that occur in `nets`.
     lengths: u64,
 }
 
@@ -85,7 +86,7 @@ impl<T> NestedNets<T> {
         all
     }
 
-    /// What belongs to the first one that holds this one.
+    /// Returns the value of the first prefix, in insertion order, that contains `net`.
     pub(super) fn holder(&self, net: Ipv4Net) -> Option<&T> {
         #[cfg(test)]
         looks::count(1);
@@ -96,7 +97,7 @@ impl<T> NestedNets<T> {
     }
 }
 
-/// Places of the addresses that a prefix holds, in a sorted list.
+/// Returns the index range of the addresses in `sorted` that lie within `net`.
 pub(super) fn held(sorted: &[u32], net: Ipv4Net) -> std::ops::Range<usize> {
     let (first, last) = (u32::from(net.network()), u32::from(net.broadcast()));
     let held = sorted.partition_point(|address| *address < first)
@@ -114,7 +115,7 @@ mod tests {
         text.parse().unwrap()
     }
 
-    /// Deterministic prefixes, many of which overlap.
+    /// Generates deterministic prefixes, many of which overlap.
     fn some_nets(count: u32) -> Vec<Ipv4Net> {
         let mut state = 7_u32;
         let mut draw = || {
@@ -124,7 +125,7 @@ mod tests {
         (0..count).map(|_| Ipv4Net::new((draw() << 20).into(), 6 + (draw() % 9) as u8).unwrap()).collect()
     }
 
-    /// Red when an index answers otherwise than a look at each prefix.
+    /// Fails if an index gives a different answer than a linear scan.
     #[test]
     fn the_answers_are_those_of_a_look_at_each() {
         let overlap = |a: &Ipv4Net, b: &Ipv4Net| a.contains(b) || b.contains(a);

@@ -1,19 +1,20 @@
-//! Which revision an exported policy comes from: a comment in the first line of the file.
+//! The header comment that records which revision a policy file was exported from.
 //!
-//! Why it exists: whoever edits such a file may be slower than a colleague. `policy apply` then knows that the file lacks
-//! what came in force meanwhile. The line is no part of the policy that the cluster agrees on.
+//! Someone else may apply a change while an exported file is being edited. The header lets `policy apply`
+//! detect that the file is based on an older revision. The header is not part of the policy that the cluster
+//! commits.
 
 use std::fmt;
 
 const LEAD: &str = "# tidegate policy, revision ";
 const OF: &str = " of cluster ";
 
-/// Where an exported policy comes from. Displays as the file's first line, without its end.
+/// The revision and cluster that a policy was exported from. Displays as the header line, without a line
+/// ending.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Origin<'t> {
-    /// The revision.
     pub revision: u32,
-    /// The cluster that counts it.
+    /// The name of the cluster that the revision number belongs to.
     pub cluster: &'t str,
 }
 
@@ -23,7 +24,8 @@ impl fmt::Display for Origin<'_> {
     }
 }
 
-/// What the first line says of the text's origin, and the text without that line.
+/// Splits the origin header from the rest of the text. If the first line is not such a header, returns `None`
+/// and the unchanged text.
 pub fn split(text: &str) -> (Option<Origin<'_>>, &str) {
     let (first, rest) = text.split_once('\n').unwrap_or((text, ""));
     let named = first.strip_prefix(LEAD).and_then(|named| named.trim_end().split_once(OF));
@@ -38,7 +40,7 @@ mod tests {
 
     #[test]
     fn a_text_says_its_origin_and_is_itself_without_it() {
-        // Red when the line is read otherwise than it is written, or takes more of the text with it.
+        // Fails if the header does not round-trip, or if `split` removes more than the header line.
         let origin = Origin { revision: 41, cluster: "edge" };
         for end in ["\n", "\r\n"] {
             assert_eq!(split(&format!("{origin}{end}# mine\n")), (Some(origin), "# mine\n"));

@@ -1,16 +1,16 @@
-//! Places in a text, and pieces of it for messages: of a length that a person reads, whatever the text.
+//! Source positions and excerpts for diagnostics. Excerpts have a bounded length for any input.
 
-/// Columns are counted in characters up to here, in bytes behind it: a line of megabytes must not be walked for each
-/// finding.
+/// Columns are counted in characters up to this offset in a line, and in bytes beyond it. This avoids
+/// scanning a line of several megabytes for every diagnostic.
 const COLUMN_WALK_BYTES: usize = 64 * 1024;
-/// Most characters of a line that a message shows.
+/// Maximum number of characters in an excerpt of a line.
 const EXCERPT_CHARACTERS: usize = 100;
-/// So many of them stand before the place that it is about, in a longer line.
+/// Number of characters shown before the reported column when a long line is truncated.
 const EXCERPT_BEFORE: usize = 40;
-/// Most characters of a quoted piece.
+/// Maximum number of input characters quoted in a message.
 const QUOTE_CHARACTERS: usize = 60;
 
-/// Where the lines of a text start.
+/// An index of the byte offsets at which the lines of a text start.
 #[derive(Debug)]
 pub struct LineStarts<'a> {
     text: &'a str,
@@ -18,13 +18,12 @@ pub struct LineStarts<'a> {
 }
 
 impl<'a> LineStarts<'a> {
-    /// Finds the lines.
     pub fn new(text: &'a str) -> Self {
         let breaks = text.bytes().enumerate().filter(|(_, b)| *b == b'\n').map(|(i, _)| i + 1);
         LineStarts { text, starts: std::iter::once(0).chain(breaks).collect() }
     }
 
-    /// Line and column of a byte offset, both from 1, the column in characters.
+    /// Converts a byte offset to a 1-based line and column. The column counts characters.
     pub fn position(&self, at: usize) -> (u32, u32) {
         let at = at.min(self.text.len());
         let line = self.starts.partition_point(|start| *start <= at).max(1);
@@ -33,14 +32,14 @@ impl<'a> LineStarts<'a> {
         let column = if before.len() > COLUMN_WALK_BYTES {
             before.len()
         } else {
-            // A byte that does not continue a character starts one.
+            // Count characters by skipping UTF-8 continuation bytes.
             before.iter().filter(|b| **b & 0xc0 != 0x80).count()
         };
         (line as u32, column as u32 + 1)
     }
 
-    /// The piece of a line around a column, and the blanks that bring a mark under that column. `None` for a line that
-    /// the text does not have.
+    /// Returns an excerpt of the line around the column, and the padding that aligns a marker under that
+    /// column. Returns `None` if the line does not exist.
     pub fn excerpt(&self, (line, column): (u32, u32)) -> Option<(String, String)> {
         let start = *self.starts.get((line as usize).checked_sub(1)?)?;
         let line = self.text[start..].lines().next()?;
@@ -64,17 +63,17 @@ impl<'a> LineStarts<'a> {
     }
 }
 
-/// What a terminal would act on is shown as a sign.
+/// Replaces control characters other than tab with U+FFFD, so that a terminal does not interpret them.
 fn printable(c: char) -> char {
     if c.is_control() && c != '\t' { char::REPLACEMENT_CHARACTER } else { c }
 }
 
-/// A piece of a text inside a message: in backticks, clipped, control characters escaped.
+/// Formats input text for a message: truncated, escaped and enclosed in backticks.
 pub fn quote(text: &str) -> String {
     format!("`{}`", clip(text))
 }
 
-/// A piece of a text inside a message, without marks around it.
+/// Truncates input text and escapes its control characters, like [`quote`] but without backticks.
 pub fn clip(text: &str) -> String {
     let clipped: String = text.chars().take(QUOTE_CHARACTERS).flat_map(escape).collect();
     let more = if text.chars().nth(QUOTE_CHARACTERS).is_some() { "..." } else { "" };
@@ -90,7 +89,7 @@ fn escape(c: char) -> impl Iterator<Item = char> {
 mod tests {
     use super::*;
 
-    /// Goes red when columns count bytes, or a line break belongs to the next line.
+    /// Fails if columns count bytes, or if a newline is assigned to the following line.
     #[test]
     fn positions_are_lines_and_characters_from_one() {
         let lines = LineStarts::new("ab\nä=1\n");
@@ -102,7 +101,7 @@ mod tests {
         assert_eq!(LineStarts::new("").position(0), (1, 1));
     }
 
-    /// Goes red when a long line is shown whole, or the mark stands elsewhere than under its column.
+    /// Fails if a long line is not truncated, or if the marker is not under the reported column.
     #[test]
     fn excerpts_show_the_place_in_any_line() {
         let show = |text: &str, at: usize| {

@@ -1,7 +1,8 @@
-//! The ports that `[[group]]` names and the prefixes of `[wireguard]`, each with its place in the text.
+//! Extracts the interfaces that `[[group]]` refers to and the prefixes of `[wireguard]`, with their source
+//! positions.
 //!
-//! Why it exists: which ports there are is known on the nodes and not in the policy. Whoever has asked them says of each name
-//! whether it is right, and where it stands.
+//! Interfaces are defined on the nodes, not in the policy. The caller queries the nodes, and uses these
+//! positions to report invalid references.
 
 use crate::fields::each;
 use crate::place::LineStarts;
@@ -10,18 +11,19 @@ use std::net::IpAddr;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-/// A port that a group names.
+/// A reference to an interface in a redundancy group.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PortUse {
-    /// Its name.
+    /// The interface name.
     pub port: String,
-    /// The group's address behind it; `None`: a monitor names it.
+    /// The virtual address on the interface, or `None` if the reference comes from a monitor.
     pub address: Option<IpAddr>,
-    /// Line and column, both from 1, the column in characters.
+    /// The 1-based line and column. The column counts characters.
     pub place: (u32, u32),
 }
 
-/// All that the groups of a policy name, in the order of the text. Of a text with errors some may be missing.
+/// Returns all interface references of the policy's redundancy groups, in source order. The result may be
+/// incomplete if the text has errors.
 pub fn port_uses(text: &str) -> Vec<PortUse> {
     let Ok(document) = DeTable::parse(text) else { return Vec::new() };
     let groups = document.get_ref().get("group").and_then(|groups| groups.get_ref().as_array());
@@ -45,7 +47,8 @@ pub fn port_uses(text: &str) -> Vec<PortUse> {
     found.into_iter().map(used).collect()
 }
 
-/// All that `[wireguard]` routes to tunnels, each with its line and column: none may be behind a port.
+/// Returns every prefix that `[wireguard]` routes into tunnels, with its line and column. These prefixes must
+/// not overlap a directly connected subnet.
 pub fn peer_prefixes(text: &str) -> Vec<(IpNet, (u32, u32))> {
     let document = text.contains("wireguard").then(|| DeTable::parse(text).ok()).flatten();
     let section = document.as_ref().and_then(|it| it.get_ref().get("wireguard")?.get_ref().as_table());
@@ -59,7 +62,7 @@ pub fn peer_prefixes(text: &str) -> Vec<(IpNet, (u32, u32))> {
     section.get("pool").into_iter().chain(allowed).flat_map(strings).filter_map(read).collect()
 }
 
-/// A string, or those of a list, with their places.
+/// Iterates over a single string or a list of strings, with the byte offset of each.
 fn strings<'t>(value: &'t Spanned<DeValue<'t>>) -> impl Iterator<Item = (usize, &'t str)> {
     each(value).iter().filter_map(|it| Some((it.span().start, it.get_ref().as_str()?)))
 }
@@ -70,7 +73,8 @@ mod tests {
 
     #[test]
     fn each_port_that_a_group_names_is_found_at_its_place() {
-        // Red when one is left out, so that nobody asks whether it exists, or the finding stands at another line.
+        // Fails if an interface reference is missed, and so never validated, or is reported at the wrong
+        // position.
         let text = "[[group]]\nid = 1\naddresses = { outside = [\"10.0.1.1\", \"fe80::1\"], inside = \"10.0.2.1\" }\n\
                     monitors = [{ route = \"0.0.0.0/0\" }, { port = \"uplink\" }]\n[[group]]\nid = 2\n\
                     [group.addresses]\ndmz = \"10.0.3.1\"\n";

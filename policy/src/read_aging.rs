@@ -1,4 +1,4 @@
-//! Reads `[aging]` (J20 to J22), `[limits]`, and `critical` of a rule.
+//! Parses `[aging]` (J20 to J22), `[limits]`, and the `critical` key of a rule.
 
 use crate::fields;
 use crate::place::quote;
@@ -25,12 +25,12 @@ const LIMITS: TableKeys = TableKeys {
     node: &[],
 };
 
-/// Longest `early_ageout` and cutoff, in seconds (J20).
+/// Maximum `early_ageout` and `cutoff`, in seconds (J20).
 const EARLY_AGEOUT_S_MAX: u32 = 65_535;
-/// Most sessions that `sessions_per_source` can name: the largest table.
+/// Maximum `sessions_per_source`, which is the size of the largest session table.
 const SESSIONS_MAX: u32 = 50_000_000;
 
-/// J20 to J22.
+/// Parses `[aging]` (J20 to J22).
 pub(super) fn aging(root: &Section<'_>, applications: &IndexByName, r: &mut Reporter<'_>) -> AgingSettings {
     let mut s = AgingSettings::default();
     root.came_with(1, "aging", r);
@@ -73,7 +73,7 @@ pub(super) fn aging(root: &Section<'_>, applications: &IndexByName, r: &mut Repo
     s
 }
 
-/// J20: ageing that could never end, or never begin.
+/// Reports watermarks with which aggressive ageing could never start or never stop (J20).
 fn watermarks(section: &Section<'_>, s: &AgingSettings, r: &mut Reporter<'_>) {
     let (high, low) = (s.high_watermark, s.low_watermark);
     let place = |key| section.get(key).or_else(|| section.get("high_watermark")).map_or(section.at, at);
@@ -105,7 +105,7 @@ fn watermarks(section: &Section<'_>, s: &AgingSettings, r: &mut Reporter<'_>) {
     }
 }
 
-/// J22.
+/// Parses one entry of the `early` list (J22).
 fn early(start: usize, table: &DeTable<'_>, own: &IndexByName, r: &mut Reporter<'_>) -> Option<EarlyAgeout> {
     let section = Section::open(table, start, "`early` of [aging]".into(), EARLY, r);
     let scopes = ["application", "protocol", "defaults"];
@@ -176,7 +176,7 @@ fn cutoff(section: &Section<'_>, r: &mut Reporter<'_>) -> Option<Cutoff> {
     cutoff
 }
 
-/// What keeps room in the table.
+/// Parses `[limits]`, the settings that preserve capacity in the session table.
 pub(super) fn limits(root: &Section<'_>, r: &mut Reporter<'_>) -> LimitSettings {
     root.came_with(1, "limits", r);
     let Some((at, table)) = root.table("limits", r) else { return LimitSettings::default() };
@@ -188,7 +188,7 @@ pub(super) fn limits(root: &Section<'_>, r: &mut Reporter<'_>) -> LimitSettings 
     }
 }
 
-/// `critical` of a rule.
+/// Parses the `critical` key of a rule, which is valid only in permit rules.
 pub(super) fn critical(section: &Section<'_>, action: Option<Action>, r: &mut Reporter<'_>) -> bool {
     section.came_with(1, "critical", r);
     let critical = section.boolean("critical", r).unwrap_or(false);
@@ -207,7 +207,7 @@ pub(super) fn critical(section: &Section<'_>, action: Option<Action>, r: &mut Re
     critical
 }
 
-/// What the settings and the rest of the file say together.
+/// Checks the ageing settings against the rest of the policy.
 pub(super) fn check(root: &Section<'_>, file: &PolicyFile, r: &mut Reporter<'_>) {
     let Some(table) = root.get("aging") else { return };
     let place = |key: &str| {
@@ -254,7 +254,8 @@ pub(super) fn check(root: &Section<'_>, file: &PolicyFile, r: &mut Reporter<'_>)
     }
 }
 
-/// The shortest idle timeout of a service, and what sets it. Handshakes and answered queries are meant to go first.
+/// Returns the shortest idle timeout in seconds, and the name of the setting that defines it. Timeouts for
+/// handshakes and answered queries are ignored, because those sessions are meant to expire first.
 fn shortest(file: &PolicyFile) -> Option<(u32, String)> {
     let t = &file.timeouts;
     let protocols = [

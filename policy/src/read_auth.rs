@@ -1,4 +1,5 @@
-//! Reads `[[auth_group]]` and `[[user]]`: who may have tunnels, and what they reach (B1 to B7).
+//! Parses `[[auth_group]]` and `[[user]]`, which define the VPN users and the networks that they can reach
+//! (B1 to B7).
 
 use crate::credentials;
 use crate::fields::prefix;
@@ -15,20 +16,21 @@ use std::sync::Arc;
 use tidegate_rules::{AddressRef, AddressSet};
 use tidegate_rules::{AuthGroup, GatewayUser, RadiusServer};
 
-/// Auth groups in a policy.
+/// Maximum number of auth groups in a policy.
 const AUTH_GROUPS_MAX: usize = 256;
-/// Users in a policy.
+/// Maximum number of users in a policy.
 const USERS_MAX: usize = 16_384;
-/// Pools of one auth group.
+/// Maximum number of address pools in one auth group.
 const POOLS_MAX: usize = 8;
-/// DNS servers of one auth group, and domains: what resolvers take.
+/// Maximum numbers of DNS servers and search domains in one auth group. These match the limits of resolvers.
 const DNS_MAX: usize = 3;
 const SEARCH_MAX: usize = 6;
-/// Prefixes that an app tunnel reaches, those of address sets included: its client gets a route for each.
+/// Maximum number of prefixes that an app tunnel can reach, after expanding address sets. The client gets a
+/// route for each.
 const TARGETS_MAX: usize = 1024;
-/// Longest time that a dormant federation is kept, in seconds (B6).
+/// Maximum time for which a dormant federation (a client's login state) is kept, in seconds (B6).
 const DORMANT_S_MAX: u32 = 604_800;
-/// Longest time between two full authentications, in minutes: 30 days.
+/// Maximum time between two full authentications, in minutes (30 days).
 const DURATION_MIN_MAX: u32 = 43_200;
 
 const AUTH_GROUP: TableKeys = TableKeys {
@@ -52,7 +54,7 @@ const AUTH_GROUP: TableKeys = TableKeys {
 };
 const USER: TableKeys = TableKeys { known: &["name", "password", "group", "address"], later: &[], node: &[] };
 
-/// Prefixes that no host has an address of (RFC 6890), as the packet path refuses them.
+/// Reserved prefixes that contain no valid host addresses (RFC 6890). The dataplane rejects the same ranges.
 pub(super) const NO_HOSTS: [IpNet; 7] = [
     IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::UNSPECIFIED, 8)),
     IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8)),
@@ -63,19 +65,21 @@ pub(super) const NO_HOSTS: [IpNet; 7] = [
     IpNet::V6(Ipv6Net::new_assert(Ipv6Addr::new(0xff00, 0, 0, 0, 0, 0, 0, 0), 8)),
 ];
 
-/// Everything that auth groups refer to, and what they have taken already.
+/// Context for parsing auth groups: the objects that they can refer to, and the pools and address sets used
+/// so far.
 pub(super) struct AuthReader<'a, 'o> {
     pub(super) objects: &'a mut PolicyObjects<'o>,
     pub(super) address_sets: &'a [AddressSet],
-    /// Of redundancy groups.
+    /// The virtual addresses of all redundancy groups.
     pub(super) virtual_addresses: Vec<IpAddr>,
-    /// Every pool so far, with its place.
+    /// The pools parsed so far, each with its byte offset.
     pub(super) pools: Vec<(usize, IpNet)>,
-    /// Address sets that `targets` name.
+    /// Indexes of the address sets that any `targets` list refers to.
     pub(super) target_sets: BTreeSet<u32>,
 }
 
-/// `[[auth_group]]`, `[[user]]` and `[[radius]]`, in file order.
+/// Parses `[[auth_group]]`, `[[user]]` and `[[radius]]`. Auth groups and RADIUS servers keep their file
+/// order, and users are sorted by name.
 pub(super) fn members(
     root: &Section<'_>,
     reader: &mut AuthReader<'_, '_>,
@@ -85,7 +89,7 @@ pub(super) fn members(
     let sections = named(root, ("auth_group", AUTH_GROUP, AUTH_GROUPS_MAX), &mut index, r);
     let (users, mut inhabited) = users(root, &index, r);
     let radius = read_radius::servers(root, &index, r);
-    // Its answers may name any of them.
+    // A RADIUS response can assign a user to any auth group.
     if root.get("radius").is_some() {
         inhabited.extend(0..sections.len() as u32);
     }
@@ -114,7 +118,7 @@ pub(super) fn members(
     (groups, users, radius)
 }
 
-/// A user's own addresses are in the pools of her group.
+/// Checks that a user's fixed addresses lie within the pools of the user's auth group.
 fn check_addresses(
     user: &GatewayUser,
     places: &[(usize, IpAddr)],
@@ -131,7 +135,7 @@ fn check_addresses(
     }
 }
 
-/// Servers that clients ask for names.
+/// Parses the `dns` key, which lists the DNS servers for VPN clients.
 pub(super) fn dns(section: &Section<'_>, r: &mut Reporter<'_>) -> Vec<IpAddr> {
     let texts = section.strings("dns", r).unwrap_or_default();
     too_many(section, "dns", texts.get(DNS_MAX), DNS_MAX, r);
@@ -265,7 +269,7 @@ impl AuthReader<'_, '_> {
         pools
     }
 
-    /// Why a prefix cannot be a pool, and what to do.
+    /// Returns an error message and a help text if the prefix cannot be used as a pool.
     fn refused(&self, pool: IpNet, r: &Reporter<'_>) -> Option<(String, String)> {
         let (family, lengths) = match pool {
             IpNet::V4(_) => ("IPv4", 8..=30),
@@ -292,7 +296,7 @@ impl AuthReader<'_, '_> {
         Some((message, "each client needs a unique address: use pools that do not overlap".into()))
     }
 
-    /// What app tunnels reach: address sets are replaced by their prefixes.
+    /// Parses `targets`, the networks that app tunnels can reach, and expands address sets to their prefixes.
     fn targets(&mut self, section: &Section<'_>, r: &mut Reporter<'_>) -> Vec<IpNet> {
         let Some(value) = section.get("targets") else { return Vec::new() };
         let mut targets = BTreeSet::new();
@@ -330,10 +334,11 @@ pub(super) fn overlap(a: IpNet, b: IpNet) -> bool {
     a.contains(&b) || b.contains(&a)
 }
 
-/// A user, and the places of the addresses that are hers.
+/// A user and the user's fixed addresses, each with its byte offset.
 type PlacedUser = (GatewayUser, Vec<(usize, IpAddr)>);
 
-/// `[[user]]`, and the auth groups that any of them names.
+/// Parses `[[user]]`. Returns the users sorted by name, and the indexes of the auth groups that have at least
+/// one user.
 fn users(root: &Section<'_>, groups: &IndexByName, r: &mut Reporter<'_>) -> (Vec<PlacedUser>, BTreeSet<u32>) {
     let tables = root.tables("user", "user", r);
     if let Some((at, _)) = tables.get(USERS_MAX) {
@@ -360,7 +365,8 @@ fn users(root: &Section<'_>, groups: &IndexByName, r: &mut Reporter<'_>) -> (Vec
     (users, inhabited)
 }
 
-/// The addresses that a user always gets, one of each family.
+/// Parses a user's fixed addresses, at most one per address family. `taken` tracks the addresses assigned so
+/// far.
 fn own_addresses(
     section: &Section<'_>,
     taken: &mut BTreeMap<IpAddr, usize>,
@@ -383,7 +389,8 @@ fn own_addresses(
     own
 }
 
-/// As people log in: a mail address is a name too. A colon would end it (RFC 7617 section 2).
+/// Parses a login name, which may be an email address. A colon is not allowed, because it ends the name in
+/// HTTP Basic authentication (RFC 7617 section 2).
 fn user_name<'t>(
     section: &Section<'t>,
     places: &mut BTreeMap<&'t str, usize>,

@@ -1,4 +1,5 @@
-//! Reads `[[destination_nat]]` and `[[static_nat]]`: flows that lead to a server inside.
+//! Parses `[[destination_nat]]` and `[[static_nat]]`, which make internal servers reachable at public
+//! addresses.
 
 use crate::fields::{each, port_range, prefix, protocol};
 use crate::nets::DisjointNets;
@@ -29,10 +30,11 @@ const DESTINATION_NAT: TableKeys = TableKeys::new(&[
     "port",
 ]);
 const STATIC_NAT: TableKeys = TableKeys::new(&["name", "description", "zone", "outside", "inside"]);
-/// Most ranges of ports in one table.
+/// Maximum number of entries in the `destination_port` or `protocol` list of one table.
 const PORTS_MAX: usize = 64;
 
-/// `[[static_nat]]`: hosts with outside addresses of their own, of IPv4 and of IPv6.
+/// Parses `[[static_nat]]`, which gives hosts their own public addresses. Returns the IPv4 and the IPv6
+/// mappings.
 pub(super) fn static_nat(
     root: &Section<'_>,
     objects: &PolicyObjects<'_>,
@@ -73,7 +75,7 @@ pub(super) fn static_nat(
     (statics.v4, statics.v6)
 }
 
-/// The tables that were read so far, and what is left for the next.
+/// The static NAT entries parsed so far. `left` is the number of IPv4 addresses that can still be mapped.
 struct Statics<'a> {
     pools: &'a [NatPool],
     groups: &'a [Group],
@@ -129,7 +131,8 @@ impl Statics<'_> {
         self.v4.push(StaticNat { name, zone, outside, inside, at: section.at });
     }
 
-    /// Hosts may have a prefix of each provider, in a zone for each.
+    /// Adds an IPv6 prefix mapping. An inside prefix may be mapped once per zone, so that hosts can have a
+    /// prefix from each provider.
     fn add_prefix(
         &mut self,
         section: &Section<'_>,
@@ -176,7 +179,7 @@ impl Statics<'_> {
     }
 }
 
-/// `[[destination_nat]]`: port forwards.
+/// Parses `[[destination_nat]]` (port forwarding).
 pub(super) fn destination_nat(
     root: &Section<'_>,
     objects: &mut PolicyObjects<'_>,
@@ -221,7 +224,8 @@ pub(super) fn destination_nat(
             port,
             at: section.at,
         };
-        // Whole networks are not named to be answered for, but to lead flows elsewhere on their way.
+        // Only host addresses need ARP replies. A shorter prefix redirects traffic that is already routed
+        // through the firewall.
         let hosts: Vec<_> =
             nat.destination.iter().copied().filter(|prefix| prefix.prefix_len() == 32).collect();
         if nat.address.is_some() {
@@ -246,7 +250,8 @@ pub(super) fn destination_nat(
     found.into_iter().map(|(nat, _)| nat).collect()
 }
 
-/// What clients name; `true`: addresses of the node's interfaces, too.
+/// Parses `destination`, the addresses that clients connect to. The flag is true if the node's interface
+/// addresses are included.
 fn destinations(section: &Section<'_>, r: &mut Reporter<'_>) -> (Vec<Ipv4Net>, bool) {
     section.require("destination", "add destination = \"192.0.2.1\", the address that clients connect to", r);
     let texts = section.strings("destination", r).unwrap_or_default();
@@ -258,7 +263,8 @@ fn destinations(section: &Section<'_>, r: &mut Reporter<'_>) -> (Vec<Ipv4Net>, b
     (named.collect(), !own.is_empty())
 }
 
-/// The server. `Some(None)`: flows go where they say.
+/// Parses the server address. Returns `Some(None)` for `"keep"`, which leaves the destination unchanged, and
+/// `None` on error.
 fn server(section: &Section<'_>, r: &mut Reporter<'_>) -> Option<Option<Ipv4Addr>> {
     let said = section.get("address").and_then(|value| value.get_ref().as_str());
     if said == Some(KEEP) {
@@ -279,7 +285,7 @@ fn server(section: &Section<'_>, r: &mut Reporter<'_>) -> Option<Option<Ipv4Addr
     Some(Some(server.addr()))
 }
 
-/// Protocols, the ports that clients name, and the first port of the server.
+/// Returns the protocols, the public port ranges, and the first server port to translate to.
 fn ports(section: &Section<'_>, r: &mut Reporter<'_>) -> (Vec<u8>, Vec<PortRange>, Option<u16>) {
     let mut list = |key: &str| {
         let Some(value) = section.get(key) else { return &[][..] };
@@ -355,7 +361,8 @@ fn ports(section: &Section<'_>, r: &mut Reporter<'_>) -> (Vec<u8>, Vec<PortRange
     (protocols, ports, port)
 }
 
-/// Clients of the tunnel gateway come to a port of its group's addresses.
+/// Warns if the entry matches a UDP port on which the VPN gateway listens, at a virtual address of the
+/// gateway's redundancy group.
 fn check_gateway(
     section: &Section<'_>,
     nat: &DestinationNat,
@@ -389,7 +396,8 @@ fn check_gateway(
     }
 }
 
-/// Whether an earlier table, with all addresses that it names, takes all flows of a later one.
+/// Returns true if `earlier` matches every flow that `later` matches. `named` holds the destination prefixes
+/// of `earlier`.
 fn covers(earlier: &DestinationNat, named: &DisjointNets<()>, later: &DestinationNat) -> bool {
     let has_ports = |wanted: &PortRange| {
         earlier.ports.iter().any(|ports| ports.first <= wanted.first && wanted.last <= ports.last)
@@ -405,7 +413,7 @@ fn covers(earlier: &DestinationNat, named: &DisjointNets<()>, later: &Destinatio
         && later.destination.iter().all(|prefix| named.hold(*prefix))
 }
 
-/// An address or prefix that a table must have, with its place.
+/// Parses a required address or prefix, and returns it with its byte offset.
 fn required(section: &Section<'_>, key: &str, what: &str, r: &mut Reporter<'_>) -> Option<(usize, IpNet)> {
     section.require(key, &format!("add {key} = \"...\", {what}"), r)?;
     let (place, text) = section.string(key, r)?;

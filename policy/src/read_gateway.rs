@@ -1,4 +1,4 @@
-//! Reads `[gateway]` (B8), and checks that the rest of the policy has what it needs.
+//! Parses `[gateway]` (B8), and checks that the policy defines the objects that the gateway needs.
 
 use crate::credentials;
 use crate::place::quote;
@@ -16,10 +16,11 @@ use tidegate_rules::{AuthGroup, GatewaySettings, TUNNEL_ZONE};
 const GATEWAY: TableKeys =
     TableKeys { known: &["group", "port", "inside", "certificate"], later: &[], node: &[] };
 
-/// The port of HTTPS.
+/// The HTTPS port.
 const PORT_DEFAULT: u16 = 443;
 
-/// `[gateway]` with its auth groups and users, and the address sets that these name.
+/// Parses `[gateway]` with its auth groups and users. Also returns the indexes of the address sets that the
+/// auth groups refer to.
 pub(super) fn gateway(
     root: &Section<'_>,
     objects: &mut PolicyObjects<'_>,
@@ -83,7 +84,7 @@ pub(super) fn gateway(
     (settings, target_sets)
 }
 
-/// The zone that tunnels are in is declared.
+/// Reports an error if the policy does not define the default zone for tunnels.
 pub(super) fn require_zone(section: &Section<'_>, objects: &PolicyObjects<'_>, r: &mut Reporter<'_>) {
     if !objects.zones.contains_key(TUNNEL_ZONE) {
         let message = format!(
@@ -99,7 +100,7 @@ pub(super) fn require_zone(section: &Section<'_>, objects: &PolicyObjects<'_>, r
     }
 }
 
-/// The redundancy group whose holder is the gateway.
+/// Resolves the `group` key to the redundancy group whose active node runs the gateway.
 pub(super) fn group<'g>(
     section: &Section<'_>,
     groups: &'g [Group],
@@ -124,7 +125,8 @@ pub(super) fn group<'g>(
     found
 }
 
-/// The port behind which the group's addresses are that pools are routed to (B8).
+/// Returns the inside interface, whose virtual addresses are the next hops for the client pools (B8). The
+/// `inside` key is optional if the group has only one interface.
 pub(super) fn inside(section: &Section<'_>, group: &Group, r: &mut Reporter<'_>) -> Option<Arc<str>> {
     let ports: BTreeSet<&Arc<str>> = group.addresses.iter().map(|(port, _)| port).collect();
     let names = || ports.iter().map(|port| format!("\"{port}\"")).collect::<Vec<_>>().join(", ");
@@ -155,8 +157,12 @@ pub(super) fn inside(section: &Section<'_>, group: &Group, r: &mut Reporter<'_>)
     found
 }
 
-/// Other nodes route each pool to an address of its family (B8). A link-local one says nothing without a port. `owner` says who
-/// has `what` of IPv4, or with `true` of IPv6.
+/// Checks that the inside interface has a virtual address in each address family that the VPN uses. Other
+/// nodes route each pool to such an address (B8). Link-local addresses do not count, because they are
+/// ambiguous without an interface.
+///
+/// `owner(is_v6)` names a policy object that uses the family, if there is one. `what` is the kind of entry,
+/// for the help text.
 pub(super) fn check_families(
     section: &Section<'_>,
     (group, inside): (&Group, &Arc<str>),

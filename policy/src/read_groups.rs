@@ -1,4 +1,4 @@
-//! Reads `[[group]]`: virtual addresses, who holds them, and what of.
+//! Parses `[[group]]`: the virtual addresses, node priorities and monitors of redundancy groups.
 
 use crate::fields;
 use crate::place::quote;
@@ -18,15 +18,15 @@ const GROUP: TableKeys = TableKeys {
 };
 const MONITOR: TableKeys = TableKeys { known: &["port", "neighbour", "route"], later: &[], node: &[] };
 
-/// Monitors of one group.
+/// Maximum number of monitors in one redundancy group.
 const MONITORS_MAX: usize = 16;
 const HOLD_S_DEFAULT: u32 = 10;
 
-/// What groups have taken already, with the place.
+/// The group IDs and virtual addresses seen so far, each with its byte offset.
 #[derive(Default)]
 struct Taken {
     ids: BTreeMap<u32, usize>,
-    /// A link-local address is another one behind each port.
+    /// Link-local addresses are also keyed by interface, because the same address can be used on each link.
     addresses: BTreeMap<(Option<Arc<str>>, IpAddr), usize>,
 }
 
@@ -92,7 +92,7 @@ fn identity(section: &Section<'_>, taken: &mut Taken, r: &mut Reporter<'_>) -> O
     u8::try_from(id).ok().map(GroupId)
 }
 
-/// A table of a group that says something for each port or node.
+/// Opens a subtable of a group whose keys are interface or node names.
 fn by_name<'t>(section: &Section<'t>, key: &str, example: &str, r: &mut Reporter<'_>) -> Option<Section<'t>> {
     let value = section.get(key)?;
     let label = format!("`{key}` of {}", section.label);
@@ -144,7 +144,8 @@ fn addresses(section: &Section<'_>, taken: &mut Taken, r: &mut Reporter<'_>) -> 
     found
 }
 
-/// By node name. Whether there is such a node is for the cluster to know.
+/// Parses the priorities by node name. The names are not checked against the cluster membership, which is
+/// unknown here.
 fn priority(section: &Section<'_>, r: &mut Reporter<'_>) -> Vec<(Arc<str>, u8)> {
     let example =
         format!("write priority = {{ edge-1 = 200 }}; unlisted nodes have priority {PRIORITY_DEFAULT}");
@@ -190,7 +191,8 @@ fn monitors(section: &Section<'_>, own: &[(Arc<str>, IpAddr)], r: &mut Reporter<
     found
 }
 
-/// A neighbour that can be asked for: behind which port is told by the address.
+/// Parses the address of a neighbour monitor. The address must identify the interface to probe, so it cannot
+/// be link-local.
 fn neighbour(text: &str, place: usize, own: &[(Arc<str>, IpAddr)], r: &mut Reporter<'_>) -> Option<IpAddr> {
     let address = host(text, place, r)?;
     let help = "set `neighbour` to a fixed address of the device to monitor; do not use a link-local address";
@@ -210,8 +212,9 @@ fn neighbour(text: &str, place: usize, own: &[(Arc<str>, IpAddr)], r: &mut Repor
     Some(address)
 }
 
-/// Hosts take the sender of a router advertisement as their gateway, and it must be a link-local address (RFC 4861
-/// section 4.2): one that moves with the group.
+/// Checks that a group with `advertise` has a link-local virtual address on each IPv6 interface. Hosts use
+/// the source of a router advertisement as their gateway, so the source must move with the group. It must
+/// also be link-local (RFC 4861 section 4.2).
 fn check_gateways(section: &Section<'_>, group: &Group, r: &mut Reporter<'_>) {
     let place = section.get("advertise").map_or(section.at, at);
     let of_v6 = |(_, address): &&(Arc<str>, IpAddr)| address.is_ipv6();
@@ -237,7 +240,8 @@ fn check_gateways(section: &Section<'_>, group: &Group, r: &mut Reporter<'_>) {
     }
 }
 
-/// Names of ports and nodes, as their configuration takes them.
+/// Returns true if `name` is a valid interface or node name in the node configuration. Otherwise reports an
+/// error.
 fn is_name(name: &str, place: usize, what: &str, r: &mut Reporter<'_>) -> bool {
     let ok = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_');
     let is_name = (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(ok);
@@ -251,7 +255,7 @@ fn is_name(name: &str, place: usize, what: &str, r: &mut Reporter<'_>) -> bool {
     is_name
 }
 
-/// An address that a host can have.
+/// Parses a unicast host address, and reports an error for anything else.
 fn host(text: &str, place: usize, r: &mut Reporter<'_>) -> Option<IpAddr> {
     let Ok(address) = text.parse::<IpAddr>() else {
         let (message, help) = match text.parse::<ipnet::IpNet>() {
@@ -275,7 +279,7 @@ fn host(text: &str, place: usize, r: &mut Reporter<'_>) -> Option<IpAddr> {
         _ if address.is_unspecified() => "the unspecified address",
         _ if address.is_loopback() => "a loopback address",
         _ if address.is_multicast() => "a multicast address",
-        // What the packet path refuses as well (RFC 6890).
+        // The dataplane also rejects these addresses (RFC 6890).
         IpAddr::V4(v4) if v4.is_link_local() => "a link-local IPv4 address",
         IpAddr::V4(v4) if matches!(v4.octets(), [0 | 240.., ..]) => "a reserved address",
         IpAddr::V6(v6) if v6.octets()[..12] == [0; 12] => "a reserved address",

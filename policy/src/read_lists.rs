@@ -1,4 +1,5 @@
-//! Reads `[[address_list]]`: lists that rules name, and whose entries change without a new policy.
+//! Parses `[[address_list]]`: named lists for use in rules, whose entries can change without a new policy
+//! revision.
 
 use crate::fields::looks_like_address;
 use crate::place::quote;
@@ -9,7 +10,7 @@ use std::net::{IpAddr, SocketAddr};
 use tidegate_rules::AddressList;
 
 const LISTS_MAX: usize = 256;
-/// As many as `resolv.conf` takes.
+/// Maximum number of DNS servers per list, the same limit as in `resolv.conf`.
 const SERVERS_MAX: usize = 3;
 const DNS_PORT: u16 = 53;
 

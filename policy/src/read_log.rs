@@ -1,4 +1,4 @@
-//! Reads `[log]`: what is logged beyond the rules that ask for it.
+//! Parses `[log]`, which controls logging beyond the `log` key of individual rules.
 
 use crate::reader::{Section, TableKeys};
 use crate::report::Reporter;

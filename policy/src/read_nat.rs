@@ -1,4 +1,4 @@
-//! Reads `[[nat_pool]]` and `[[source_nat]]`: which flows leave with another source address.
+//! Parses `[[nat_pool]]` and `[[source_nat]]`, which configure source NAT.
 
 use crate::fields::prefix;
 use crate::nets::DisjointNets;
@@ -22,12 +22,12 @@ const SOURCE_NAT: TableKeys = TableKeys {
     node: &[],
 };
 
-/// What `address` may say beside the name of a pool.
+/// Keywords that `address` accepts in addition to pool names.
 pub(super) const KEEP: &str = "keep";
 const GROUP: &str = "group";
 pub(super) const INTERFACE: &str = "interface";
 
-/// Pools, the tables that use them, and the place of each table.
+/// Returns the NAT pools, the source NAT entries, and the byte offset of each source NAT entry.
 pub(super) fn nat(
     root: &Section<'_>,
     objects: &mut PolicyObjects<'_>,
@@ -65,7 +65,8 @@ pub(super) fn nat(
     (pools.into_iter().map(|(_, pool)| pool).collect(), sources, places)
 }
 
-/// Warns of tables that cannot do what they say. The file has no errors.
+/// Warns about source NAT entries that never match or have no public address to use. `file` must be free of
+/// errors.
 pub(super) fn check_sources(file: &PolicyFile, places: &[usize], r: &mut Reporter<'_>) {
     let is_v6 = |address: &AddressRef| {
         file.prefixes(address).is_some_and(|all| all.iter().all(|prefix| matches!(prefix, IpNet::V6(_))))
@@ -174,7 +175,7 @@ fn pools(
     found
 }
 
-/// A zone; left out, it is any.
+/// Parses an optional zone, which defaults to `any`.
 pub(super) fn zone(
     section: &Section<'_>,
     key: &str,
@@ -187,7 +188,7 @@ pub(super) fn zone(
     }
 }
 
-/// Addresses; left out, they are any.
+/// Parses an optional list of addresses, which defaults to `any`.
 pub(super) fn addresses(
     section: &Section<'_>,
     key: &str,
@@ -200,7 +201,7 @@ pub(super) fn addresses(
     }
 }
 
-/// What flows leave with.
+/// Parses `address`, which selects the translated source address.
 fn address(
     section: &Section<'_>,
     pools: &IndexByName,
@@ -248,7 +249,8 @@ fn address(
     None
 }
 
-/// Hosts outside find an address only if a group answers for it, or a route leads here.
+/// Warns about public addresses that are not virtual addresses. No node answers ARP for such an address, so
+/// it is reachable only if it is routed to the firewall.
 pub(super) fn check_answered(
     (place, what): (usize, &str),
     addresses: &[Ipv4Net],

@@ -1,4 +1,4 @@
-//! Reads `[[zone]]`, `[[address_set]]` and `[[application]]`, and registers their names.
+//! Parses `[[zone]]`, `[[address_set]]` and `[[application]]`, and registers their names.
 
 use crate::fields::{self, looks_like_address, port_range, prefix, protocol};
 use crate::place::quote;
@@ -13,15 +13,15 @@ use tidegate_rules::predefined;
 use tidegate_rules::{AddressSet, Alg, Application, PortRange, Term, Zone};
 use toml::de::DeTable;
 
-/// Zones in a policy.
+/// Maximum number of zones in a policy.
 pub(super) const ZONES_MAX: usize = 1024;
-/// Address sets in a policy.
+/// Maximum number of address sets in a policy.
 pub(super) const ADDRESS_SETS_MAX: usize = 65_535;
-/// Prefixes in a policy, those that rules write themselves included.
+/// Maximum number of prefixes in a policy, including those written directly in rules.
 pub(super) const PREFIXES_MAX: usize = 1_000_000;
-/// Applications in a policy.
+/// Maximum number of applications in a policy.
 pub(super) const APPLICATIONS_MAX: usize = 16_384;
-/// Terms of one application.
+/// Maximum number of terms in one application.
 const TERMS_MAX: usize = 1024;
 
 const ZONE: TableKeys = TableKeys { known: &["name", "description", "services"], later: &[], node: &[] };
@@ -49,10 +49,10 @@ const TERM: TableKeys = TableKeys {
     node: &[],
 };
 
-/// Names of one kind and the index that each stands for.
+/// Maps the names of one kind of object to their indexes.
 pub(super) type IndexByName = BTreeMap<Arc<str>, u32>;
 
-/// How to do with fewer tables of that kind.
+/// Returns advice on reducing the number of `[[key]]` tables.
 fn fewer(key: &str) -> &'static str {
     match key {
         "zone" => "merge zones that have the same rules",
@@ -66,8 +66,8 @@ fn fewer(key: &str) -> &'static str {
     }
 }
 
-/// Opens each `[[key]]` with its name: at most `max`, each name once. Without a name (or with one
-/// used before) a table is still checked, but nothing can refer to it.
+/// Opens up to `max` `[[key]]` tables and adds their names to `index`. A table with a missing or duplicate
+/// name is still returned for validation, with `None` as its name, but nothing can refer to it.
 pub(super) fn named<'t>(
     root: &Section<'t>,
     (key, keys, max): (&str, TableKeys, usize),
@@ -101,7 +101,8 @@ pub(super) fn named<'t>(
     sections
 }
 
-/// How messages call a table: by its name when it has a short one.
+/// Returns the label for a table in diagnostics. The label includes the table's name unless the name is
+/// missing or too long.
 pub(super) fn label(key: &str, table: &DeTable<'_>) -> String {
     match table.get("name").and_then(|v| v.get_ref().as_str()) {
         Some(name) if name.len() <= super::reader::NAME_BYTES_MAX => {
@@ -111,12 +112,13 @@ pub(super) fn label(key: &str, table: &DeTable<'_>) -> String {
     }
 }
 
-/// Stands in for a name that was refused; the file is then refused too.
+/// Substitutes a placeholder for an invalid name. The policy is rejected in that case anyway.
 pub(super) fn or_unnamed(name: Option<Arc<str>>) -> Arc<str> {
     name.unwrap_or_else(|| "?".into())
 }
 
-/// `[[zone]]`, each with its table: its services name what is read later.
+/// Parses `[[zone]]`. Each zone is returned with its section, because `services` refers to objects that are
+/// parsed later.
 pub(super) fn zones<'t>(
     root: &Section<'t>,
     index: &mut IndexByName,
@@ -131,7 +133,7 @@ pub(super) fn zones<'t>(
         .collect()
 }
 
-/// `[[address_set]]`. `prefixes_left` is how many more prefixes the policy may have.
+/// Parses `[[address_set]]`, and deducts its prefixes from the policy's budget in `prefixes_left`.
 pub(super) fn address_sets(
     root: &Section<'_>,
     index: &mut IndexByName,
@@ -162,7 +164,8 @@ pub(super) fn address_sets(
     sets
 }
 
-/// Takes one from the policy's prefixes; the first that is too many is reported.
+/// Deducts one prefix from the policy's budget. Returns false if the limit is exceeded, and reports an error
+/// the first time.
 pub(super) fn take_prefix(left: &mut usize, at: usize, r: &mut Reporter<'_>) -> bool {
     match *left {
         0 => false,
@@ -179,7 +182,7 @@ pub(super) fn take_prefix(left: &mut usize, at: usize, r: &mut Reporter<'_>) -> 
     }
 }
 
-/// `[[application]]` (J3).
+/// Parses `[[application]]` (J3).
 pub(super) fn applications(
     root: &Section<'_>,
     index: &mut IndexByName,
@@ -201,7 +204,7 @@ pub(super) fn applications(
     applications
 }
 
-/// Which helper reads the flows of an application (J12).
+/// Parses `alg`, which selects the application-layer gateway for an application's flows (J12).
 fn alg(section: &Section<'_>, terms: &[Term], r: &mut Reporter<'_>) -> Alg {
     section.came_with(1, "alg", r);
     let Some((at, text)) = section.string("alg", r) else { return Alg::default() };
@@ -223,7 +226,8 @@ fn alg(section: &Section<'_>, terms: &[Term], r: &mut Reporter<'_>) -> Alg {
     }
 }
 
-/// An application is one protocol and its ports, or a list of `[[application.term]]`.
+/// Parses an application's terms: either one inline protocol with its ports, or a list of
+/// `[[application.term]]`.
 fn terms(section: &Section<'_>, r: &mut Reporter<'_>) -> Vec<Term> {
     let tables = section.tables("term", "application.term", r);
     let inline = TERM.known.iter().find(|key| section.get(key).is_some());
@@ -275,7 +279,7 @@ fn term(section: &Section<'_>, r: &mut Reporter<'_>) -> Option<Term> {
     Some(Term { protocol: protocol?, source: source?, destination: query.or(destination)? })
 }
 
-/// `icmp_type` and `icmp_code`, as the port that stands for them in a flow.
+/// Parses `icmp_type` and `icmp_code`, and returns the pseudo-port that represents this ICMP query in a flow.
 fn icmp_query(section: &Section<'_>, protocol: Option<u8>, r: &mut Reporter<'_>) -> Option<PortRange> {
     let mut has_one = false;
     for key in ["icmp_type", "icmp_code"] {
@@ -313,7 +317,7 @@ fn icmp_query(section: &Section<'_>, protocol: Option<u8>, r: &mut Reporter<'_>)
     Some(PortRange { first: port, last: port })
 }
 
-/// The `[[auth_group]]` that a table's `group` names.
+/// Resolves a table's `group` key to the index of an `[[auth_group]]`.
 pub(super) fn auth_group_of(
     section: &Section<'_>,
     groups: &IndexByName,

@@ -1,4 +1,4 @@
-//! Reads `[[radius]]`: servers that know users who are not in the policy (B2).
+//! Parses `[[radius]]`: servers that authenticate users who are not defined in the policy (B2).
 
 use crate::place::quote;
 use crate::read_objects::{IndexByName, auth_group_of};
@@ -7,15 +7,15 @@ use crate::report::Reporter;
 use std::net::{IpAddr, SocketAddr};
 use tidegate_rules::RadiusServer;
 
-/// One for each day of a week would be too many already.
+/// Maximum number of RADIUS servers in a policy.
 const SERVERS_MAX: usize = 4;
-/// RFC 2865 section 3.
+/// The default RADIUS authentication port (RFC 2865 section 3).
 const PORT: u16 = 1812;
 
 const RADIUS: TableKeys =
     TableKeys { known: &["server", "group", "timeout", "tries"], later: &[], node: &[] };
 
-/// `[[radius]]`, in file order.
+/// Parses the `[[radius]]` tables in file order.
 pub(super) fn servers(root: &Section<'_>, groups: &IndexByName, r: &mut Reporter<'_>) -> Vec<RadiusServer> {
     root.came_with(5, "radius", r);
     let tables = root.tables("radius", "radius", r);

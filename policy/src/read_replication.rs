@@ -1,5 +1,5 @@
-//! Reads `[replication]`, and what of it a rule says for itself. Checks the inequalities of
-//! `docs/internals/replication.md#inequalities-to-keep` as far as a file can know them.
+//! Parses `[replication]` and the per-rule replication settings. Checks the constraints in
+//! `docs/internals/replication.md#inequalities-to-keep` that can be verified from the policy alone.
 
 use crate::fields;
 use crate::place::quote;
@@ -26,7 +26,7 @@ const REPLICATION: TableKeys = TableKeys {
     node: &[],
 };
 
-/// TCP's first retransmission timeout (RFC 6298 section 2).
+/// TCP's initial retransmission timeout (RFC 6298 section 2).
 const TCP_FIRST_RTO_MS: u32 = 1000;
 
 pub(super) fn replication(root: &Section<'_>, r: &mut Reporter<'_>) -> ReplicationSettings {
@@ -56,7 +56,7 @@ pub(super) fn replication(root: &Section<'_>, r: &mut Reporter<'_>) -> Replicati
     s
 }
 
-/// `setup_ack`, of the section or of a rule.
+/// Parses `setup_ack` in `[replication]` or in a rule.
 fn setup_ack(section: &Section<'_>, r: &mut Reporter<'_>) -> Option<SetupAck> {
     let choices = [("none", SetupAck::None), ("one", SetupAck::One), ("all", SetupAck::All)];
     one_of(section, "setup_ack", &choices, r)
@@ -82,7 +82,7 @@ fn one_of<T: Copy>(
     None
 }
 
-/// Names and numbers, or `"any"`.
+/// Parses `protocols`: a list of protocol names and numbers, or `"any"`.
 fn protocols(value: PlacedValue<'_>, r: &mut Reporter<'_>) -> Option<Protocols> {
     let items = match value.get_ref() {
         DeValue::String(text) if text == "any" => return Some(Protocols::ALL),
@@ -116,7 +116,8 @@ fn protocols(value: PlacedValue<'_>, r: &mut Reporter<'_>) -> Option<Protocols> 
     Some(found)
 }
 
-/// What of the settings must be longer than what. Round trips are unknown here: they count as nothing.
+/// Checks the timing constraints among the replication settings. Round-trip times are unknown here and are
+/// assumed to be zero.
 fn inequalities(section: &Section<'_>, s: &ReplicationSettings, r: &mut Reporter<'_>) {
     let detection_ms = s.detection_ms();
     if detection_ms > DETECTION_MS_MAX {
@@ -154,12 +155,12 @@ fn inequalities(section: &Section<'_>, s: &ReplicationSettings, r: &mut Reporter
 
 const HEARTBEAT: &[&str] = &["heartbeat_misses", "heartbeat_interval_ms"];
 
-/// Where the first of the keys stands that is written, or the section.
+/// Returns the byte offset of the first of `keys` that is present, or the offset of the section if none is.
 fn place(section: &Section<'_>, keys: &[&str]) -> usize {
     keys.iter().find_map(|key| section.get(key)).map_or(section.at, at)
 }
 
-/// What the settings and the rest of the file say together.
+/// Checks the replication settings against the rest of the policy.
 pub(super) fn check(root: &Section<'_>, file: &PolicyFile, r: &mut Reporter<'_>) {
     let Some(table) = root.get("replication") else { return };
     let written = |key: &str| table.get_ref().as_table().and_then(|t| t.get(key)).map(at);
@@ -196,7 +197,8 @@ pub(super) fn check(root: &Section<'_>, file: &PolicyFile, r: &mut Reporter<'_>)
     }
 }
 
-/// First packets wait: for how long, beside what else takes time.
+/// Checks how long `setup_ack` may hold a first packet, against TCP's retransmission timeout and the failure
+/// detection time.
 fn held(written: &dyn Fn(&str) -> Option<usize>, s: &ReplicationSettings, r: &mut Reporter<'_>) {
     let (timeout_ms, detection_ms) = (s.setup_ack_timeout_ms, s.detection_ms());
     let place = ["setup_ack_timeout_ms", "setup_ack_on_timeout", "setup_ack"].iter().find_map(|k| written(k));
@@ -226,8 +228,8 @@ fn held(written: &dyn Fn(&str) -> Option<usize>, s: &ReplicationSettings, r: &mu
     }
 }
 
-/// The shortest idle timeout that the file gives to replicated sessions, and what sets it. ICMP does not count: nobody
-/// misses a query that is over too soon, for the next one makes a new session.
+/// Returns the shortest idle timeout of replicated sessions in seconds, and the name of the setting that
+/// defines it. ICMP is ignored: if a query's session expires early, the next query creates a new one.
 fn shortest(file: &PolicyFile) -> Option<(u32, String)> {
     let seconds = |ttl: Option<Ttl>| match ttl {
         Some(Ttl::Seconds(s)) => Some(s),
@@ -254,7 +256,7 @@ fn shortest(file: &PolicyFile) -> Option<(u32, String)> {
     by_protocol.chain(ports).chain(applications).chain(rules).min_by_key(|(s, _)| *s)
 }
 
-/// `sync` and `setup_ack` of a rule.
+/// Parses the `sync` and `setup_ack` keys of a rule.
 pub(super) fn of_rule(
     section: &Section<'_>,
     action: Option<Action>,

@@ -1,4 +1,4 @@
-//! Reads `[[rule]]` (J1) and resolves what it refers to.
+//! Parses `[[rule]]` (J1) and resolves its references to zones, addresses and applications.
 
 use crate::fields::{looks_like_address, prefix};
 use crate::place::quote;
@@ -15,13 +15,14 @@ use tidegate_rules::{Action, ListedSide, PREDEFINED, predefined};
 use tidegate_rules::{AddressRef, ApplicationRef, Rule, ZoneRef};
 use toml::de::DeTable;
 
-/// Rules in a policy.
+/// Maximum number of rules in a policy.
 pub(super) const RULES_MAX: usize = 65_535;
-/// Applications in one rule: they are tried one after the other.
+/// Maximum number of applications in one rule. They are matched sequentially.
 const RULE_APPLICATIONS_MAX: usize = 1024;
-/// Terms of all applications of all rules together.
+/// Maximum number of application terms, summed over all rules.
 const RULE_TERMS_MAX: usize = 2_000_000;
-/// Different timeouts of all rules: see [`tidegate_rules::names::Names::have_room`].
+/// Maximum number of distinct `session_ttl` values in all rules. See
+/// [`tidegate_rules::names::Names::have_room`].
 const RULE_TIMEOUTS_MAX: usize = 8_000;
 
 const RULE: TableKeys = TableKeys {
@@ -47,19 +48,19 @@ const RULE: TableKeys = TableKeys {
     node: &[],
 };
 
-/// What rules refer to, and what is left of the policy's bounds.
+/// The named objects that rules can refer to, and the policy's remaining prefix budget.
 #[derive(Debug)]
 pub(super) struct PolicyObjects<'a> {
     pub(super) zones: &'a IndexByName,
     pub(super) address_sets: &'a IndexByName,
     pub(super) address_lists: &'a IndexByName,
     pub(super) applications: &'a IndexByName,
-    /// Terms of each application, by index.
+    /// The number of terms in each application, by application index.
     pub(super) terms: &'a [usize],
     pub(super) prefixes_left: usize,
 }
 
-/// `[[rule]]`, in file order.
+/// Parses the `[[rule]]` tables in file order.
 pub(super) fn rules(root: &Section<'_>, objects: &mut PolicyObjects<'_>, r: &mut Reporter<'_>) -> Vec<Rule> {
     let tables = root.tables("rule", "rule", r);
     if let Some((at, _)) = tables.get(RULES_MAX) {
@@ -157,7 +158,8 @@ fn rule<'t>(
     })
 }
 
-/// J7: only what a rule would permit is answered; `reject` answers by itself, and `deny` is silent.
+/// Parses `tcp_rst` (J7), which is valid only in permit rules: `reject` already sends a reply, and `deny` is
+/// silent.
 fn tcp_rst(section: &Section<'_>, action: Option<Action>, r: &mut Reporter<'_>) -> bool {
     let wanted = section.boolean("tcp_rst", r).unwrap_or(false);
     if let (true, Some(Action::Deny | Action::Reject), Some(value)) = (wanted, action, section.get("tcp_rst"))
@@ -207,7 +209,7 @@ fn address_texts<'t>(
 }
 
 impl PolicyObjects<'_> {
-    /// Terms that an application adds to a rule.
+    /// Returns the number of terms that an application adds to a rule.
     fn term_count(&self, application: ApplicationRef) -> usize {
         match application {
             ApplicationRef::Any => 1,
@@ -242,7 +244,9 @@ impl PolicyObjects<'_> {
         }
     }
 
-    /// A rule's source or destination: what the search goes by, and what is asked afterwards if it names lists.
+    /// Parses a rule's `source` or `destination`, and returns the addresses for the rule lookup. If the key
+    /// refers to address lists, the lookup uses `any`, and the returned `ListedSide` is checked after the
+    /// lookup.
     fn side(
         &mut self,
         section: &Section<'_>,

@@ -1,4 +1,5 @@
-//! Reads `services` of `[[zone]]`: what of the nodes themselves a zone may reach.
+//! Parses the `services` key of `[[zone]]`, which lists the node's own services that hosts in the zone may
+//! reach.
 
 use crate::read_rules::PolicyObjects;
 use crate::reader::{Section, TableKeys, at, kind};
@@ -8,13 +9,14 @@ use toml::de::DeValue;
 
 const SERVICE: TableKeys = TableKeys { known: &["service", "source"], later: &[], node: &[] };
 
-/// Services of one zone.
+/// Maximum number of services in one zone.
 const SERVICES_MAX: usize = 256;
-/// Prefixes that all services name together: the kernel searches them anew for each.
+/// Maximum number of source prefixes, summed over all services. The kernel searches the prefixes of each
+/// service separately.
 const PREFIXES_MAX: usize = 100_000;
 const EXAMPLE: &str = "write services = [\"ssh\", \"ping\"], or [] for none";
 
-/// `services` of a zone; `None`: it has none written, and everything answers.
+/// Parses a zone's `services`. Returns `None` if the key is absent, in which case all services are reachable.
 pub(super) fn services(
     zone: &Section<'_>,
     objects: &mut PolicyObjects<'_>,
@@ -72,7 +74,8 @@ pub(super) fn services(
     Some(found)
 }
 
-/// An application of the policy counts before what only nodes answer: it may have had the name for long.
+/// Resolves a service name. An application defined in the policy takes precedence over a built-in node
+/// service, because the policy may have used the name first.
 fn service(name: &str, at: usize, objects: &PolicyObjects<'_>, r: &mut Reporter<'_>) -> Option<ServiceRef> {
     let of_node = NODE_SERVICES.iter().position(|service| service.name == name);
     if let Some(i) = of_node.filter(|_| !objects.applications.contains_key(name)) {
@@ -81,7 +84,7 @@ fn service(name: &str, at: usize, objects: &PolicyObjects<'_>, r: &mut Reporter<
     objects.application(name, at, r).map(ServiceRef::Application)
 }
 
-/// What only the whole file tells.
+/// Checks the limit on source prefixes across the services of all zones.
 pub(super) fn check(file: &PolicyFile, r: &mut Reporter<'_>) {
     let mut left = PREFIXES_MAX;
     for zone in &file.zones {

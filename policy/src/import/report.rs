@@ -1,4 +1,4 @@
-//! What an import has to say: differences that decide about traffic first, each once.
+//! Collects and formats the import report. Differences that affect traffic come first, and each appears once.
 
 use super::draft::Draft;
 use super::{Imported, LineNote, clip};
@@ -6,58 +6,59 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// What a [`ImportFinding`] does to the traffic.
+/// The effect of an [`ImportFinding`] on traffic.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Effect {
-    /// Rules deny more than in the source.
+    /// The imported rules deny more traffic than the source rules.
     DeniesMore,
-    /// Rules permit in the source and deny here, so that no later rule lets their traffic pass.
+    /// Permit rules were imported as deny rules, so that no later rule can permit their traffic.
     DeniesInstead,
-    /// Rules permit less than in the source.
+    /// The imported rules permit less traffic than the source rules.
     PermitsLess,
-    /// Rules are left out: they permit in the source.
+    /// Permit rules were skipped.
     LeftOut,
-    /// Something else decides about traffic in the source, and is not here.
+    /// Another feature of the source that affects traffic was not imported.
     Missing,
 }
 
-/// A difference from the source that decides about traffic.
+/// A difference between the source and the imported policy that affects traffic.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct ImportFinding {
-    /// Line in the source, from 1.
+    /// Line number in the source, starting at 1.
     pub line: u32,
-    /// Where it is, if the line does not tell: table, chain and handle, or which file.
+    /// The location, if the line number is not enough: the table, chain and handle, or the file.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub place: Option<String>,
-    /// What it does.
     pub effect: Effect,
-    /// What cannot be taken over.
+    /// A description of the construct that could not be imported.
     pub reason: String,
-    /// The rules that it changes.
+    /// Names of the affected rules.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub rules: Vec<String>,
 }
 
-/// Findings of each kind in a summary, beside those of lost rules: these are all named.
+/// Maximum number of findings in each section of a summary. Findings about lost rules are always shown and do
+/// not count.
 const SHOWN_MAX: usize = 5;
-/// Rules named for one finding in a summary, unless they are lost.
+/// Maximum number of rules listed for one finding in a summary. Lost rules are always listed in full.
 const RULES_SHOWN_MAX: usize = 3;
 
 impl ImportFinding {
-    /// Whether it names rules whose work is not done here.
+    /// Returns true if the finding lists lost rules: source rules whose function the imported policy does not
+    /// provide.
     fn loses_rules(&self) -> bool {
         matches!(self.effect, Effect::LeftOut | Effect::DeniesInstead | Effect::Missing)
             && !self.rules.is_empty()
     }
 }
 
-/// Collects what an import has to say.
+/// Accumulates findings, notes and remarks during an import.
 #[derive(Debug, Default)]
 pub(super) struct ImportReport {
-    /// What holds for the whole import.
+    /// Remarks about the import in general.
     pub(super) remarks: Vec<String>,
-    /// By reason, with the first line of each.
+    /// Maps each reason and effect to its first line number and the affected rules.
     findings: BTreeMap<(String, Effect), (u32, Vec<String>)>,
     pub(super) lines_taken: u32,
     pub(super) not_taken: Vec<(u32, String)>,
@@ -65,7 +66,8 @@ pub(super) struct ImportReport {
 }
 
 impl ImportReport {
-    /// Something that decides about traffic is different, in that rule if there is one.
+    /// Records a difference that affects traffic, with the affected rule if there is one. Findings with the
+    /// same reason and effect are merged.
     pub(super) fn finding(&mut self, line: u32, reason: &str, effect: Effect, rule: Option<&str>) {
         let (first, rules) = self.findings.entry((clip(reason), effect)).or_insert((line, Vec::new()));
         *first = line.min(*first);
@@ -74,7 +76,7 @@ impl ImportReport {
         }
     }
 
-    /// Everything, with the lines of the source that it is about.
+    /// Renders the policy and builds the import result. Notes quote their lines from the source `text`.
     pub(super) fn finish(mut self, text: &str, draft: &Draft) -> Imported {
         let findings = self.findings.into_iter();
         let findings = findings.map(|((reason, effect), (line, rules))| ImportFinding {
@@ -108,7 +110,7 @@ impl ImportReport {
     }
 }
 
-/// Rules that permit, and that one before them which denies more than in the source covers.
+/// Returns the permit rules that are shadowed by an earlier deny rule that the import broadened.
 fn without_effect(policy: &str, draft: &Draft) -> Vec<String> {
     let denies_more = |by: u32| draft.rule.get(by as usize).is_some_and(|rule| rule.widened);
     if !draft.rule.iter().any(|rule| rule.widened) {
@@ -123,7 +125,7 @@ fn without_effect(policy: &str, draft: &Draft) -> Vec<String> {
         .collect()
 }
 
-/// Adds to each note what its line says, in the order of the source.
+/// Sorts the notes by line number and attaches the text of the source line to each.
 fn quote(notes: &mut [(u32, String)], text: &str) -> Vec<LineNote> {
     notes.sort_by_key(|(line, _)| *line);
     let mut lines = (1..).zip(text.lines()).peekable();
@@ -136,18 +138,19 @@ fn quote(notes: &mut [(u32, String)], text: &str) -> Vec<LineNote> {
 }
 
 impl Imported {
-    /// Whether everything that decides about traffic in the source does so here.
+    /// Returns true if the import found no differences that affect traffic.
     pub fn is_complete(&self) -> bool {
         self.findings.is_empty()
     }
 
-    /// What to tell a person: every rule that is lost and the first of the other differences, or everything.
+    /// Returns a summary for the user. It lists every lost rule and the first few other differences, or all
+    /// differences if `everything` is set.
     pub fn summary(&self, everything: bool) -> ImportSummary<'_> {
         ImportSummary { imported: self, everything }
     }
 }
 
-/// Displays as lines.
+/// A multi-line summary of an import, formatted through `Display`.
 #[derive(Clone, Copy, Debug)]
 pub struct ImportSummary<'i> {
     imported: &'i Imported,

@@ -1,30 +1,31 @@
-//! Words of a vendor's text: quotes, escapes and comments, and what a terminal leaves between lines.
+//! A tokenizer for vendor configurations. It handles quotes, escapes and comments, and removes terminal
+//! artefacts from captured output.
 
 use super::ImportRefusal;
 use std::borrow::Cow;
 
-/// Comments that a device writes in place of a part that it does not show.
+/// Comment markers that a device prints in place of hidden parts of its configuration.
 const LEFT_OUT: [&str; 2] = ["OMITTED", "ACCESS-DENIED"];
 
-/// A piece of the text.
+/// A token.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum TextPiece<'t> {
-    /// A word, with its quotes taken off.
+    /// A bare or quoted string, without the quotes.
     Word(Cow<'t, str>),
-    /// `{`, `}`, `;`, `[` or `]`.
+    /// A punctuation character: `{`, `}`, `;`, `[` or `]`.
     Sign(char),
 }
 
-/// Reads a text piece by piece.
+/// Splits configuration text into tokens.
 #[derive(Debug)]
 pub(super) struct Words<'t> {
     text: &'t str,
     at: usize,
-    /// Where the line of `at` ends.
+    /// Byte offset of the end of the line that contains `at`.
     line_end: usize,
-    /// The line of `at`, from 1.
+    /// The current line number, starting at 1.
     pub(super) line: u32,
-    /// Characters that stand for themselves, beside blanks.
+    /// Punctuation characters. Each is a token of its own and, like whitespace, ends the preceding token.
     signs: &'static [char],
 }
 
@@ -37,12 +38,11 @@ impl<'t> Words<'t> {
         self.text[..self.at].ends_with('\n') || self.at == 0
     }
 
-    /// What is left of the line.
     pub(super) fn rest_of_line(&self) -> &'t str {
         &self.text[self.at..self.line_end]
     }
 
-    /// Goes on at the begin of the next line. `false`: there is none.
+    /// Advances to the start of the next line. Returns false if there is no next line.
     pub(super) fn next_line(&mut self) -> bool {
         self.skip(self.rest_of_line().len());
         let more = self.at < self.text.len();
@@ -50,7 +50,7 @@ impl<'t> Words<'t> {
         more
     }
 
-    /// Goes on so many bytes further.
+    /// Advances by `bytes` bytes and updates the line number.
     pub(super) fn skip(&mut self, bytes: usize) {
         self.line += self.text[self.at..self.at + bytes].matches('\n').count() as u32;
         self.at += bytes;
@@ -59,8 +59,11 @@ impl<'t> Words<'t> {
         }
     }
 
-    /// Passes blanks and comments over. Comments begin a word: `#` to the end of the line, `/* ... */`. One that stands for a
-    /// part of the configuration is refused: what it hides may deny.
+    /// Skips whitespace and comments. A comment must start at a token boundary, and is either `#` to the end
+    /// of the line or `/* ... */`.
+    ///
+    /// Returns an error for a comment that replaces hidden configuration, because the hidden part may deny
+    /// traffic.
     fn skip_silence(&mut self, across_lines: bool) -> Result<(), ImportRefusal> {
         loop {
             let rest = &self.text[self.at..];
@@ -90,13 +93,13 @@ impl<'t> Words<'t> {
         }
     }
 
-    /// The next piece of the whole text.
+    /// Returns the next token, crossing line boundaries, or `None` at the end of the text.
     pub(super) fn next(&mut self) -> Result<Option<TextPiece<'t>>, ImportRefusal> {
         self.skip_silence(true)?;
         self.piece()
     }
 
-    /// The next piece of the line.
+    /// Returns the next token on the current line, or `None` at the end of the line.
     pub(super) fn next_of_line(&mut self) -> Result<Option<TextPiece<'t>>, ImportRefusal> {
         self.skip_silence(false)?;
         if self.rest_of_line().is_empty() { Ok(None) } else { self.piece() }
@@ -113,7 +116,7 @@ impl<'t> Words<'t> {
             return self.quoted().map(|word| Some(TextPiece::Word(word)));
         }
         let ends = |c: char| c.is_whitespace() || self.signs.contains(&c);
-        // `${node}` and the pattern `<[ab]*>` hold signs of their own.
+        // Punctuation inside `${node}` or a pattern such as `<[ab]*>` is part of the token.
         let own = match first {
             '$' if rest.starts_with("${") => rest.find('}'),
             '<' => rest.find('>').filter(|end| !rest[..*end].contains(char::is_whitespace)),
@@ -125,8 +128,11 @@ impl<'t> Words<'t> {
         Ok(Some(TextPiece::Word(rest[..length].into())))
     }
 
-    /// A word in quotes; it may hold line breaks. Behind it must be a blank or a sign: where a quote is missing, the
-    /// next one closes the word too late, and a letter stands there.
+    /// Reads and unescapes a quoted string, which may span lines.
+    ///
+    /// The closing quote must be followed by whitespace, punctuation or the end of the text. This detects a
+    /// missing quote: the opening quote of the next string would then close this one, and be followed by a
+    /// letter.
     fn quoted(&mut self) -> Result<Cow<'t, str>, ImportRefusal> {
         let (rest, line) = (&self.text[self.at + 1..], self.line);
         let mut escaped = false;
@@ -168,8 +174,8 @@ fn end_of_line(text: &str, at: usize) -> usize {
     text[at..].find('\n').map_or(text.len(), |length| at + length)
 }
 
-/// The text as a terminal shows it in the end: without escape sequences, erased characters, and the pager's question.
-/// Lines keep their numbers.
+/// Returns the text as a terminal would finally display it, without escape sequences, erased characters or
+/// pager prompts. Line numbers are preserved.
 pub(super) fn as_shown(text: &str) -> Cow<'_, str> {
     let touched = |line: &str| {
         let line = line.strip_suffix('\r').unwrap_or(line);
@@ -190,7 +196,7 @@ fn shown(line: &str) -> String {
             '\r' => shown.clear(),
             '\u{8}' => drop(shown.pop()),
             '\u{1b}' => {
-                // ESC [ parameters, then a letter.
+                // A CSI sequence: ESC, `[`, parameters and a final letter.
                 if characters.next_if_eq(&'[').is_some() {
                     while characters.next_if(|c| !c.is_ascii_alphabetic()).is_some() {}
                 }

@@ -1,4 +1,4 @@
-//! A netfilter ruleset, whichever program printed it.
+//! A model of a netfilter ruleset, shared by the nftables and iptables parsers.
 
 use super::super::ImportRefusal;
 use super::super::draft::NameBook;
@@ -7,44 +7,45 @@ use super::ranges::Ranges;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-/// Priorities of base chains at which the kernel tracks connections, and translates destinations and sources.
+/// Netfilter hook priorities of connection tracking, destination NAT and source NAT.
 pub(super) const CONNTRACK: i64 = -200;
 pub(super) const DSTNAT: i64 = -100;
 pub(super) const SRCNAT: i64 = 100;
 
-/// Everything that the files say.
+/// The combined contents of all input files.
 #[derive(Debug, Default)]
 pub(super) struct Ruleset {
     pub(super) tables: Vec<Table>,
-    /// Rules and chains, numbered from 1 in the order in which they were read.
+    /// Source locations of all rules and chains, numbered from 1 in the order in which they were read.
     places: Vec<Place>,
-    /// Makes the names of `places` unique, so that the summary and the policy mean the same rule by a name.
+    /// Makes the names in `places` unique, so that a name refers to the same rule in the summary and in the
+    /// policy.
     name_allocator: NameBook,
-    /// The names of all `places`.
+    /// The names of all entries in `places`.
     reserved_names: BTreeSet<String>,
-    /// Sets of addresses that have a name in the source.
+    /// Names of the address sets that are named in the source, keyed by their contents.
     pub(super) set_names: BTreeMap<Ranges, String>,
 }
 
-/// Where a rule or a chain stands, and what people know it by.
+/// The source location of a rule or chain, with the details that identify it to the user.
 #[derive(Debug, Default)]
 pub(super) struct Place {
-    /// Index of the file.
+    /// Index of the input file.
     pub(super) file: usize,
-    /// 0 in JSON, which is one line.
+    /// Line number, or 0 for JSON input, which is a single line.
     pub(super) line: u32,
-    /// Such as `inet filter forward, handle 12`.
+    /// The location as shown in messages, such as `inet filter forward, handle 12`.
     pub(super) label: String,
-    /// For the rules that are made of it.
+    /// Base name for the policy rules generated from this rule or chain.
     pub(super) name: String,
     pub(super) text: String,
     pub(super) comment: Option<String>,
-    /// What its counter says, if it has one.
+    /// The value of the rule's packet counter, if it has one.
     pub(super) packets: Option<u64>,
 }
 
 impl Ruleset {
-    /// Returns the number of the place.
+    /// Records a source location, makes its name unique, and returns its 1-based number.
     pub(super) fn add_place(&mut self, mut place: Place) -> u32 {
         place.name = self.name_allocator.name(&place.name, |_| true);
         self.reserved_names.insert(place.name.clone());
@@ -56,12 +57,12 @@ impl Ruleset {
         &self.places
     }
 
-    /// `None` for 0, which stands for no rule.
+    /// Returns the source location with this number, or `None` for 0, which means "no rule".
     pub(super) fn place(&self, number: u32) -> Option<&Place> {
         self.places.get((number as usize).checked_sub(1)?)
     }
 
-    /// The name of the rule or chain at a place.
+    /// Returns the name of the rule or chain with this location number, or "default" if there is none.
     pub(super) fn name(&self, number: u32) -> &str {
         self.place(number).map_or("default", |place| &place.name)
     }
@@ -83,14 +84,14 @@ impl Ruleset {
         }
     }
 
-    /// The base chains at a hook, in the order in which packets pass them.
+    /// Returns the NAT or filter base chains at a hook, in the order in which packets traverse them.
     pub(super) fn base_chains(&self, hook: Hook, is_nat: bool) -> Vec<(&Table, &Chain, &Base)> {
         let chains = self.tables.iter().flat_map(|table| {
             table.chains.values().filter_map(move |chain| Some((table, chain, chain.base.as_ref()?)))
         });
         let mut chains: Vec<_> =
             chains.filter(|(.., base)| base.hook == hook && base.is_nat == is_nat).collect();
-        // Of equal priority, the chain that was made last is the first.
+        // Among chains of equal priority, the most recently created one runs first.
         chains.sort_by_key(|(_, chain, base)| (base.priority, std::cmp::Reverse(chain.place)));
         chains
     }
@@ -99,12 +100,13 @@ impl Ruleset {
 #[derive(Debug, Default)]
 pub(super) struct Table {
     pub(super) name: String,
-    /// `None`: both.
+    /// `None` if the table applies to both IPv4 and IPv6.
     pub(super) family: Option<IpFamily>,
     pub(super) chains: BTreeMap<String, Chain>,
-    /// It is from `iptables-save`, and not from JSON.
+    /// True if the table was read from `iptables-save` output rather than from nftables JSON.
     pub(super) is_saved: bool,
-    /// The header of its file says `(nf_tables)`: it is a view of an nftables table, and not of iptables-legacy.
+    /// True if the file header contains `(nf_tables)`, so the table is a view of an nftables table rather
+    /// than an iptables-legacy table.
     pub(super) is_nft_view: bool,
 }
 
@@ -115,15 +117,15 @@ pub(super) struct Chain {
     pub(super) rules: Vec<Rule>,
 }
 
-/// What makes a chain one that packets come to by themselves.
+/// The properties of a base chain: a chain that is attached to a hook rather than reached by a jump.
 #[derive(Debug)]
 pub(super) struct Base {
     pub(super) hook: Hook,
     pub(super) priority: i64,
     pub(super) is_nat: bool,
-    /// Its policy is `drop`.
+    /// True if the chain policy is `drop`.
     pub(super) drops: bool,
-    /// It sees only the packets that match: those of its devices.
+    /// Restricts the chain to packets on the devices that it is bound to.
     pub(super) only: Option<Test>,
 }
 
@@ -152,25 +154,25 @@ impl Hook {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Rule {
     pub(super) place: u32,
-    /// A packet must match all of them.
+    /// Match conditions. A packet must satisfy all of them.
     pub(super) tests: Vec<Test>,
     pub(super) target: Target,
     pub(super) log: bool,
-    /// What it does beside its tests, and is not taken over: rate limits, sets that change.
+    /// Descriptions of the rule's features that are not imported, such as rate limits and dynamic sets.
     pub(super) missing: Vec<String>,
 }
 
-/// The sender or the receiver of a packet; for interfaces: where it comes in, or leaves.
+/// Selects the source or destination of a packet. For interfaces, this means ingress or egress.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum End {
     Source,
     Destination,
 }
 
-/// The flags of the TCP segments that a connection needs: SYN, SYN and ACK, ACK, ACK and PSH.
+/// TCP flag combinations that every connection needs: SYN, SYN+ACK, ACK and PSH+ACK.
 pub(super) const SEGMENTS: [u128; 4] = [0x02, 0x12, 0x10, 0x18];
 
-/// A condition on a packet.
+/// A match condition on a packet.
 #[derive(Clone, Debug)]
 pub(super) enum Test {
     Is(bool),
@@ -178,31 +180,31 @@ pub(super) enum Test {
     All(Vec<Test>),
     Any(Rc<[Test]>),
     Family(IpFamily),
-    /// A name, or the begin of names if it ends with `*`.
+    /// An interface name, or a name prefix if it ends with `*`.
     Interface(End, String),
     Address(End, Ranges),
     Protocol(Ranges),
     Port(End, Ranges),
-    /// The protocol, and its types.
+    /// The protocol number (ICMP or ICMPv6) and the matching ICMP types.
     IcmpType(u128, Ranges),
-    /// Whether it holds for each of [`SEGMENTS`].
+    /// The match result for each flag combination in [`SEGMENTS`].
     TcpFlags([bool; 4]),
-    /// Whether it holds for the first packet of a flow, and for later ones.
+    /// A conntrack state match: the result for the first packet of a flow and for later packets.
     State {
         new: bool,
         established: bool,
     },
-    /// The packet is an answer.
+    /// The packet travels in the reply direction.
     Reply,
-    /// The destination of its flow was translated.
+    /// Destination NAT was applied to the packet's flow.
     Dnat,
-    /// The address that the client of its flow named.
+    /// The flow's destination address before NAT.
     OriginalAddress(Ranges),
-    /// The port that the client of its flow named.
+    /// The flow's destination port before NAT.
     OriginalPort(Ranges),
-    /// Its destination is an address of the router.
+    /// The destination is one of the router's own addresses.
     Local,
-    /// It may hold or not, for this reason.
+    /// A condition that the import cannot evaluate, with the reason.
     Unknown(Rc<str>),
 }
 
@@ -211,7 +213,7 @@ impl Test {
         Test::Any(tests.into_iter().collect())
     }
 
-    /// A condition of the source that a policy cannot state.
+    /// Creates the placeholder for a source condition that a policy cannot express.
     pub(super) fn unknown(what: &str) -> Test {
         Test::Unknown(format!("Tidegate rules cannot match on `{what}`").into())
     }
@@ -224,7 +226,7 @@ impl Test {
         Test::Protocol(Ranges::of([protocol]))
     }
 
-    /// The type of an address, as the kernel's routes have it.
+    /// Converts a match on the kernel's route type for an address, such as `local` or `unicast`.
     pub(super) fn address_type(end: End, name: &str) -> Test {
         match (name.to_ascii_lowercase().as_str(), end) {
             ("local", End::Destination) => Test::Local,
@@ -235,7 +237,7 @@ impl Test {
         }
     }
 
-    /// Visits the names of interfaces in it.
+    /// Calls `visit` for every interface name in this condition, including nested conditions.
     pub(super) fn interfaces<'t>(&'t self, visit: &mut impl FnMut(&'t str)) {
         match self {
             Test::Interface(_, name) => visit(name),
@@ -247,7 +249,7 @@ impl Test {
     }
 }
 
-/// What a rule does with the packets that match.
+/// The action that a rule applies to matching packets.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) enum Target {
     #[default]
@@ -261,11 +263,12 @@ pub(super) enum Target {
     Dnat(NatTarget),
     Snat(NatTarget),
     Masquerade,
-    /// It lowers the MSS to this value; `None`: to what the route carries.
+    /// Clamps the MSS to this value, or to the path MTU if `None`.
     Mss(Option<u32>),
-    /// Something that a policy cannot do, for this reason. Its flows are denied.
+    /// An action that a policy cannot express, with the reason. Matching flows are denied.
     Unknown(Rc<str>),
-    /// iptables made the rule, and JSON hides a part of it. Holds the verdict, if JSON shows one.
+    /// A rule created by iptables, which the nftables JSON shows only in part. Holds the verdict, if the JSON
+    /// shows one.
     Hidden(Option<Box<Target>>),
 }
 
@@ -281,16 +284,16 @@ impl Target {
     }
 }
 
-/// What addresses and ports become: the first and the last of each.
+/// The addresses and ports to translate to, each as an inclusive range.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct NatTarget {
     pub(super) addresses: (u128, u128),
     pub(super) ports: Option<(u128, u128)>,
 }
 
-/// Said of a rule with a limit, which is read as for traffic below that limit.
+/// The finding for a rule with a rate or connection limit.
 pub(super) const LIMIT: &str = "the rate or connection limit is not enforced; the rule is imported as if all \
     traffic were below the limit";
-/// Said of a rule that asks whether the source has a route back.
+/// The finding for a rule with a reverse-path check.
 pub(super) const REVERSE_PATH: &str =
     "the reverse-path check is not enforced; no source address is treated as spoofed";

@@ -1,14 +1,16 @@
-//! Which chains packets can come to, and what there is to say about the rest.
+//! Determines which chains are reachable, validates their jumps, and reports the chains that are not
+//! imported.
 
 use super::super::ImportRefusal;
 use super::super::report::{Effect, ImportReport};
 use super::ruleset::{Chain, Hook, Ruleset, Table, Target};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Most chains that jump one to the next. The kernel takes 16; `iptables-legacy` has no bound.
+/// Maximum nesting depth of chain jumps. nftables allows 16, but `iptables-legacy` has no limit.
 const DEPTH_MAX: usize = 64;
 
-/// Refuses what cannot be followed, and names the chains that are left out.
+/// Checks that the jumps from every base chain can be followed, and adds the chains that are not imported to
+/// `report`.
 pub(super) fn survey(ruleset: &Ruleset, report: &mut ImportReport) -> Result<(), ImportRefusal> {
     let mut dead = Vec::new();
     for table in &ruleset.tables {
@@ -60,7 +62,8 @@ pub(super) fn survey(ruleset: &Ruleset, report: &mut ImportReport) -> Result<(),
     Ok(())
 }
 
-/// Returns how many chains deep jumps lead from this one. `depths` has that of each chain that was followed before.
+/// Follows the jumps from a chain and returns their maximum nesting depth, counting the chain itself. `above`
+/// is the number of calling chains, and `depths` caches the result for each chain already visited.
 fn follow<'t>(
     ruleset: &Ruleset,
     table: &'t Table,

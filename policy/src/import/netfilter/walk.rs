@@ -1,7 +1,8 @@
-//! Follows the jumps of base chains, and writes down what they decide.
+//! Evaluates base chains, following their jumps, and produces an ordered list of decisions.
 //!
-//! Where a test may hold or not, the stricter reading counts: a drop is taken, and an accept is passed over. Behind a
-//! `return` that may have been taken, the rest of the chain is read that way.
+//! If a condition cannot be evaluated, the stricter interpretation applies: a drop is assumed to match, and
+//! an accept is skipped. After a `return` that may have matched, the rest of the chain is treated the same
+//! way.
 
 use super::super::report::{Effect, ImportReport};
 use super::decisions::{Decision, Fate, Weight, are_alike, both, push, then, tidy};
@@ -12,42 +13,42 @@ use super::ruleset::{Base, Chain, DSTNAT, End, Hook, Rule, Ruleset, SRCNAT, Tabl
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-/// Rules that only log are remembered for so many sets of flows; then the oldest is forgotten.
+/// Maximum number of flow sets remembered for log-only rules. Beyond this, the oldest set is discarded.
 const LOGS_MAX: usize = 16;
-/// The MSS for "what the route carries": that of PPPoE, the usual reason for such a rule.
+/// The MSS that replaces clamping to the path MTU. The value suits PPPoE, the usual reason for such a rule.
 const MSS_OF_PPPOE: u32 = 1452;
-/// What the visit of a rule counts as, in steps.
+/// The cost of visiting one rule, in steps of the work budget.
 const STEPS_OF_A_RULE: usize = 20;
 
-/// What is found on the way, beside decisions.
+/// Evaluates the chains of a ruleset, and collects findings and the MSS clamp along the way.
 pub(super) struct Walker<'w> {
     pub(super) ruleset: &'w Ruleset,
     pub(super) report: &'w mut ImportReport,
-    /// The lowest MSS that a rule for forwarded packets sets.
+    /// The lowest MSS that any rule sets for forwarded packets.
     pub(super) mss: Option<u32>,
 }
 
-/// The walk of one base chain.
+/// State for the evaluation of one base chain.
 struct Walk<'w> {
     table: &'w Table,
     view: View<'w>,
     is_nat: bool,
     decisions: Vec<Decision>,
-    /// Flows that a rule without a verdict has logged.
+    /// Flows that matched a logging rule without a verdict.
     logged: VecDeque<Flows>,
 }
 
 impl Walker<'_> {
-    /// What all base chains of one type at the view's hook decide together.
+    /// Returns the combined decisions of all NAT or all filter base chains at the view's hook.
     pub(super) fn hook(&mut self, view: View<'_>, is_nat: bool) -> Result<Vec<Decision>, TooLarge> {
         let chains = self.ruleset.base_chains(view.hook, is_nat);
         let pass = |flows: &Flows| vec![Decision::implied(flows.clone(), Fate::Pass)];
         let combine = if is_nat { then } else { both };
-        // Chains of one family say nothing about the other: side by side they do not multiply.
+        // IPv4 and IPv6 chains are independent. Concatenating their results avoids a cross product.
         let mut together = |flows: &Flows, is_meant: &dyn Fn(Option<IpFamily>) -> bool| {
             let mut list = pass(flows);
             for (table, chain, base) in chains.iter().filter(|(table, ..)| is_meant(table.family)) {
-                // NAT chains see addresses as they are before this hook translates them.
+                // NAT chains see the addresses before this hook translates them.
                 let nat = if view.hook == Hook::Postrouting { SRCNAT - 1 } else { DSTNAT };
                 let view = View { priority: if is_nat { nat } else { base.priority }, ..view };
                 let mut its = self.base_chain(table, (chain, base), view, flows)?;
@@ -57,7 +58,7 @@ impl Walker<'_> {
                         (Hook::Prerouting, DSTNAT) | (Hook::Postrouting, SRCNAT)
                     )
                 {
-                    // Whether it comes before NAT or behind it depends on which was loaded first.
+                    // At equal priority, the load order decides whether this chain runs before or after NAT.
                     let inside =
                         self.base_chain(table, (chain, base), View { priority: 0, ..view }, flows)?;
                     if !are_alike(&its, &inside) {
@@ -81,7 +82,8 @@ impl Walker<'_> {
         let mut both_end_in_pass: bool = true;
         for family in [IpFamily::V4, IpFamily::V6] {
             let Some(flows) = view.all.with(Axis::Source, &family.addresses()) else { continue };
-            // The order of NAT chains counts, so those of both families stand among the others.
+            // The order of NAT chains matters, so dual-stack NAT chains are evaluated in sequence with those
+            // of each family.
             by_family.extend(together(&flows, &|of| of == Some(family) || is_nat && of.is_none())?);
             both_end_in_pass &= by_family.last().is_some_and(|last| last.fate == Fate::Pass);
         }
@@ -120,12 +122,12 @@ impl Walker<'_> {
         Ok(tidy(walk.decisions))
     }
 
-    /// `here`: the flows that come to the chain.
+    /// Evaluates a chain and the chains that it jumps to. `here` holds the flows that enter the chain.
     fn chain(&mut self, walk: &mut Walk<'_>, chain: &Chain, mut here: Vec<Match>) -> Result<(), TooLarge> {
         let (view, table) = (walk.view, walk.table);
         let mut returned = Vec::new();
         for rule in &chain.rules {
-            // A run of returns is taken out at once: one by one, a long one takes quadratic time.
+            // Subtract consecutive returns in one batch. One at a time, a long run would take quadratic time.
             if rule.target != Target::Return && !returned.is_empty() {
                 here = leave(here, std::mem::take(&mut returned), view)?;
             }
@@ -145,7 +147,8 @@ impl Walker<'_> {
             }
             match &rule.target {
                 Target::Continue => {}
-                // In a base chain that is its policy, which needs no complement for the rules that follow.
+                // In a base chain, `return` applies the chain policy. Treating it as a verdict avoids
+                // computing the complement for the following rules.
                 Target::Return
                     if chain.base.is_some() && matches.iter().all(|(_, doubt)| doubt.is_none()) =>
                 {
@@ -166,7 +169,7 @@ impl Walker<'_> {
                 Target::Mss(mss) => self.lower_mss(rule, *mss, view),
                 _ => {
                     for (flows, doubt) in matches {
-                        // An unsupported target becomes a widened deny, and the rules behind that are kept.
+                        // An unsupported target becomes a broadened deny, and the rules after it are kept.
                         if doubt.is_none() && (walk.is_nat || !matches!(rule.target, Target::Unknown(_))) {
                             here.retain(|(rest, _)| !flows.covers(rest));
                         }
@@ -191,7 +194,7 @@ impl Walker<'_> {
         };
         if let Some(why) = &doubt {
             let effect = match fate {
-                // Nobody knows whether its flows are translated.
+                // It is unknown whether the rule translates these flows.
                 _ if walk.is_nat => Effect::DeniesInstead,
                 Fate::Pass => Effect::LeftOut,
                 _ => Effect::DeniesMore,
@@ -271,7 +274,7 @@ impl Walk<'_> {
     }
 }
 
-/// What a target does to a flow, if it ends the chain for it.
+/// Returns the verdict of a target, or `None` if the target has no verdict of its own.
 fn fate(target: &Target) -> Option<Fate> {
     Some(match target {
         Target::Accept => Fate::Pass,
@@ -299,7 +302,8 @@ fn is_for_multicast(test: &Test) -> bool {
     }
 }
 
-/// The flows that are still in a chain after some have left it. Those that may have left are in doubt from now on.
+/// Returns the flows of `here` that remain in a chain after the flows in `left` have returned from it. Flows
+/// that only may have returned remain, marked as uncertain.
 fn leave(here: Vec<Match>, left: Vec<Match>, view: View<'_>) -> Result<Vec<Match>, TooLarge> {
     let (doubtful, gone): (Vec<_>, Vec<_>) = left.into_iter().partition(|(_, doubt)| doubt.is_some());
     let gone = joined(gone.into_iter().map(|(flows, _)| flows).collect(), view.work)?;

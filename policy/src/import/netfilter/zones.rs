@@ -1,4 +1,4 @@
-//! The interfaces that a ruleset tells apart, and the zones that they are in.
+//! Assigns the interfaces that a ruleset distinguishes to zones.
 
 use super::super::ImportRefusal;
 use super::super::draft::NameBook;
@@ -9,33 +9,34 @@ use crate::read_objects::ZONES_MAX;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-/// The interface of the router itself: no port has it.
+/// The loopback interface, which is never part of a zone.
 const LOOPBACK: &str = "lo";
 const NAME_EACH: &str = "list each forwarding interface once, by its full name: --zone lan=eth1,eth2";
 
-/// A zone with its interfaces.
 #[derive(Debug)]
 pub(super) struct ImportedZone {
     pub(super) name: String,
-    /// Indexes of its interfaces.
+    /// Indexes into `Zones::interfaces`.
     pub(super) members: Ranges,
 }
 
-/// Interfaces, each in one zone.
+/// The imported interfaces and zones. Each interface belongs to exactly one zone.
 #[derive(Debug, Default)]
 pub(super) struct Zones {
-    /// A name that ends with `*` stands for all that begin so, and have no entry of their own.
+    /// Interface names. A name that ends with `*` covers all interfaces with that prefix that have no entry
+    /// of their own.
     interfaces: Vec<String>,
     pub(super) zones: Vec<ImportedZone>,
-    /// The addresses of each interface, as far as they were told.
+    /// The addresses that the user supplied for each interface, by interface index.
     pub(super) addresses: Vec<Vec<u128>>,
-    /// Wildcards of the ruleset, with the place of the first rule that has each.
+    /// The interface wildcards in the ruleset, each with the location number of the first rule that uses it.
     pub(super) wildcards: Vec<(String, u32)>,
 }
 
 impl Zones {
-    /// The zones that were asked for, then one for each other interface that the ruleset names. If none were asked
-    /// for, wildcards get zones too, and so do all interfaces that it does not name.
+    /// Creates the zones requested in `asked`, then one zone for each other interface that the ruleset names.
+    /// If `asked` is empty, each wildcard also gets a zone, and one more zone covers all interfaces that the
+    /// ruleset does not name.
     pub(super) fn new(
         ruleset: &Ruleset,
         asked: &[(String, Vec<String>)],
@@ -119,14 +120,14 @@ impl Zones {
         self.interfaces.len()
     }
 
-    /// The interfaces that a name or a wildcard fits.
+    /// Returns the indexes of the interfaces that match a name or wildcard.
     pub(super) fn matching(&self, pattern: &str) -> Ranges {
         let fits =
             |name: &str| pattern.strip_suffix('*').map_or(name == pattern, |start| name.starts_with(start));
         Ranges::of((0..).zip(&self.interfaces).filter(|(_, name)| fits(name)).map(|(i, _)| i))
     }
 
-    /// All interfaces of the zones that have one of these.
+    /// Expands a set of interfaces to all interfaces of the zones that they belong to.
     pub(super) fn whole(&self, interfaces: &Ranges) -> Ranges {
         if self.zones.len() == self.interfaces.len() {
             return interfaces.clone();
@@ -134,18 +135,18 @@ impl Zones {
         self.of(interfaces).flat_map(|zone| zone.members.iter()).collect()
     }
 
-    /// The zones of these interfaces, as a policy writes them.
+    /// Returns the zone names for these interfaces, or `any` if they span all zones.
     pub(super) fn names(&self, interfaces: &Ranges) -> Vec<String> {
         let names: Vec<_> = self.of(interfaces).map(|zone| zone.name.clone()).collect();
         if names.len() == self.zones.len() { vec!["any".to_owned()] } else { names }
     }
 
-    /// The addresses of the router, if they were told.
+    /// Returns the router's own addresses, or `None` if the user supplied none.
     pub(super) fn own(&self) -> Option<Ranges> {
         Some(Ranges::of(self.addresses.iter().flatten().copied())).filter(|own| !own.is_empty())
     }
 
-    /// The interfaces of a zone, for people.
+    /// Formats a zone's interfaces as a comma-separated list for display.
     pub(super) fn describe(&self, zone: &ImportedZone) -> String {
         let names = zone.members.numbers().filter_map(|i| self.interfaces.get(i as usize));
         names.map(|name| if name == "*" { "all others" } else { name }).collect::<Vec<_>>().join(", ")
