@@ -1,4 +1,4 @@
-//! Reads `[tcp]` (J4 to J7) and `[mss]` (J8).
+//! Parses `[tcp]` (J4 to J7) and `[mss]` (J8).
 
 use crate::reader::{Section, TableKeys, at, kind};
 use crate::report::Reporter;
@@ -24,7 +24,7 @@ const TCP: TableKeys = TableKeys {
 
 const MSS: TableKeys = TableKeys { known: &["all_tcp", "tunnel"], later: &["gre_in", "gre_out"], node: &[] };
 
-/// J4 to J7.
+/// Parses `[tcp]` (J4 to J7).
 pub(super) fn tcp(root: &Section<'_>, r: &mut Reporter<'_>) -> TcpSettings {
     let mut t = TcpSettings::default();
     let Some((at, table)) = root.table("tcp", r) else { return t };
@@ -52,7 +52,7 @@ pub(super) fn tcp(root: &Section<'_>, r: &mut Reporter<'_>) -> TcpSettings {
     t
 }
 
-/// J6: `time_wait`, and switches that leave nothing of each other.
+/// Parses `time_wait`, and warns about connection-close settings that cancel each other (J6).
 fn close(section: &Section<'_>, t: &mut TcpSettings, r: &mut Reporter<'_>) {
     let place = |key| section.get(key).map_or(section.at, at);
     if let Some(setting) = time_wait(section, r) {
@@ -69,7 +69,7 @@ fn close(section: &Section<'_>, t: &mut TcpSettings, r: &mut Reporter<'_>) {
     }
 }
 
-/// J7: a check that stands on another which is off.
+/// Reports an error if a TCP check is enabled but the check that it depends on is not (J7).
 fn checks(section: &Section<'_>, t: &TcpSettings, r: &mut Reporter<'_>) {
     for (key, on, needs, needed) in [
         ("strict_syn_check", t.strict_syn_check, "syn_check", t.syn_check),
@@ -100,7 +100,7 @@ fn time_wait(section: &Section<'_>, r: &mut Reporter<'_>) -> Option<TimeWaitSett
     }
 }
 
-/// J8.
+/// Parses `[mss]` (J8).
 pub(super) fn mss(root: &Section<'_>, r: &mut Reporter<'_>) -> MssSettings {
     let Some((at, table)) = root.table("mss", r) else { return MssSettings::default() };
     let section = Section::open(table, at, "[mss]".into(), MSS, r);

@@ -1,4 +1,4 @@
-//! Reads `[timeouts]` (J2) and `[session_ttl]` (F1, F2).
+//! Parses `[timeouts]` (J2) and `[session_ttl]` (F1, F2).
 
 use crate::fields::protocol;
 use crate::reader::{Section, TableKeys, at};
@@ -9,7 +9,7 @@ use tidegate_rules::timeouts::TIMEOUT_S_MAX;
 use tidegate_rules::{PortRange, PortTtl, SessionTtl, Timeouts, Ttl};
 use toml::de::DeTable;
 
-/// Port entries in a policy.
+/// Maximum number of `[[session_ttl.port]]` entries in a policy.
 pub(super) const PORT_ENTRIES_MAX: usize = 4096;
 
 const TIMEOUTS: TableKeys =
@@ -23,10 +23,10 @@ const PORT_ENTRY: TableKeys = TableKeys {
     node: &[],
 };
 
-/// F2: what an entry gets that names no timeout, in seconds.
+/// Default timeout of a `[[session_ttl.port]]` entry, in seconds (F2).
 const PORT_ENTRY_TIMEOUT_S: u32 = 300;
 
-/// J2.
+/// Parses `[timeouts]` (J2).
 pub(super) fn timeouts(root: &Section<'_>, r: &mut Reporter<'_>) -> Timeouts {
     let mut t = Timeouts::default();
     let Some((at, table)) = root.table("timeouts", r) else { return t };
@@ -46,7 +46,7 @@ pub(super) fn timeouts(root: &Section<'_>, r: &mut Reporter<'_>) -> Timeouts {
     t
 }
 
-/// F1, F2.
+/// Parses `[session_ttl]` (F1, F2).
 pub(super) fn session_ttl(root: &Section<'_>, r: &mut Reporter<'_>) -> SessionTtl {
     let mut ttl = SessionTtl::default();
     let Some((at, table)) = root.table("session_ttl", r) else { return ttl };
@@ -70,7 +70,7 @@ pub(super) fn session_ttl(root: &Section<'_>, r: &mut Reporter<'_>) -> SessionTt
     ttl
 }
 
-/// F2. `ids` maps the ids so far to their place.
+/// Parses one `[[session_ttl.port]]` entry (F2). `ids` maps the IDs seen so far to their byte offsets.
 fn port_entry(
     start: usize,
     table: &DeTable<'_>,
@@ -101,7 +101,8 @@ fn port_entry(
     Some(PortTtl { id: id?, protocol: protocol?, ports: ports?, timeout: timeout?, at: start })
 }
 
-/// F2: both ports or neither, in order, and only for a protocol that has ports (or for any).
+/// Parses `start_port` and `end_port` (F2). They must appear together and in ascending order, and the
+/// protocol must have ports or be 0 (any). Returns `Some(None)` if both keys are absent.
 fn ports(section: &Section<'_>, protocol: Option<u8>, r: &mut Reporter<'_>) -> Option<Option<PortRange>> {
     let (start, end) = (section.get("start_port"), section.get("end_port"));
     let first = section.integer("start_port", 0..=65_535, r);

@@ -1,4 +1,4 @@
-//! Reads `[wireguard]` and `[[wireguard.peer]]`.
+//! Parses `[wireguard]` and `[[wireguard.peer]]`.
 
 use crate::fields::prefix;
 use crate::hidden;
@@ -42,16 +42,16 @@ const PEER: TableKeys = TableKeys::new(&[
     "mtu",
 ]);
 
-/// The port that WireGuard is known by.
+/// The conventional WireGuard port.
 const PORT_DEFAULT: u16 = 51_820;
 const PEERS_MAX: usize = 16_384;
 const POOLS_MAX: usize = 8;
-/// Prefixes in `routes`: a client's file must fit a QR code.
+/// Maximum number of prefixes in `routes`, so that a client configuration fits in a QR code.
 const ROUTES_MAX: usize = 64;
-/// Prefixes of all peers: each node has a route for each.
+/// Maximum number of `allowed` prefixes over all peers. Every node has a route for each prefix.
 const ALLOWED_MAX: usize = 65_536;
 
-/// `[wireguard]` with its peers.
+/// Parses `[wireguard]` and its peers.
 pub(super) fn wireguard(
     root: &Section<'_>,
     objects: &PolicyObjects<'_>,
@@ -106,7 +106,8 @@ pub(super) fn wireguard(
     Some(settings)
 }
 
-/// One node has all tunnels.
+/// Checks that `[wireguard]` is compatible with `[gateway]`. One node terminates all tunnels, so both must
+/// use the same group and inside interface, but different UDP ports.
 fn check_beside(
     section: &Section<'_>,
     own: &WireGuardSettings,
@@ -142,7 +143,7 @@ fn mtu(section: &Section<'_>, default: u16, r: &mut Reporter<'_>) -> u16 {
     section.integer("mtu", TUNNEL_MTU.into()..=PEER_MTU_MAX.into(), r).map_or(default, |mtu| mtu as u16)
 }
 
-/// No message repeats the value: it may be a private key by mistake.
+/// Parses `public_key`. Diagnostics never include the value, which may be a private key entered by mistake.
 fn public_key(section: &Section<'_>, source: &str, r: &mut Reporter<'_>) -> Option<PublicKey> {
     section.require("public_key", &format!("add public_key = \"...\": {source}"), r)?;
     let (at, text) = section.string("public_key", r)?;
@@ -156,7 +157,8 @@ fn public_key(section: &Section<'_>, source: &str, r: &mut Reporter<'_>) -> Opti
     text.parse().map_err(refuse).ok()
 }
 
-/// A host or an address, with a port unless it is that one.
+/// Parses `endpoint`: a host name or address with an optional port, which defaults to `port`. Also returns
+/// the byte offset.
 fn endpoint(section: &Section<'_>, port: u16, r: &mut Reporter<'_>) -> Option<(usize, Endpoint)> {
     let (at, text) = section.string("endpoint", r)?;
     let address = text.parse().ok().or_else(|| Some(SocketAddr::new(text.parse().ok()?, port)));
@@ -184,15 +186,16 @@ fn endpoint(section: &Section<'_>, port: u16, r: &mut Reporter<'_>) -> Option<(u
     Some((at, found?))
 }
 
-/// What peers refer to, and what they have taken already, each with its place.
+/// Context for parsing peers: the objects that they can refer to, and the keys, prefixes and endpoints seen
+/// so far, with their byte offsets.
 struct PeerReader<'a, 'o> {
     objects: &'a PolicyObjects<'o>,
     mtu: u16,
     virtual_addresses: Vec<IpAddr>,
-    /// Pools of `[[auth_group]]`.
+    /// The client pools of all `[[auth_group]]` tables.
     clients: Vec<IpNet>,
     keys: BTreeMap<PublicKey, usize>,
-    /// By first address.
+    /// The `allowed` prefixes of all peers, keyed by network address.
     allowed: BTreeMap<IpAddr, (IpNet, usize)>,
     endpoints: Vec<(IpAddr, usize)>,
     hidden_at: Vec<usize>,
@@ -257,7 +260,7 @@ impl PeerReader<'_, '_> {
         TUNNEL_ZONE.into()
     }
 
-    /// No message repeats the value.
+    /// Parses `preshared_key`. Diagnostics never include the value.
     fn preshared_key(&mut self, section: &Section<'_>, r: &mut Reporter<'_>) -> PresharedKey {
         let Some(value) = section.get("preshared_key") else { return PresharedKey::None };
         let (text, is_agreed) = (value.get_ref().as_str().unwrap_or_default(), r.is_agreed);
@@ -281,7 +284,7 @@ impl PeerReader<'_, '_> {
         PresharedKey::Hidden
     }
 
-    /// A prefix that can be routed to tunnels.
+    /// Parses a prefix and checks that it can be routed into tunnels.
     fn routed(&self, (at, text): (usize, &str), r: &mut Reporter<'_>) -> Option<IpNet> {
         let it = prefix(text, at, r)?;
         let (message, help) = if it.prefix_len() == 0 {
@@ -307,7 +310,7 @@ impl PeerReader<'_, '_> {
         None
     }
 
-    /// One that no other peer has.
+    /// Parses and records one of a peer's `allowed` prefixes, which must not overlap any earlier one.
     fn own_prefix(&mut self, (at, text): (usize, &str), r: &mut Reporter<'_>) -> Option<IpNet> {
         let it = self.routed((at, text), r)?;
         if let Some((other, first)) = self.overlapping(it) {
@@ -331,13 +334,15 @@ impl PeerReader<'_, '_> {
         Some(it)
     }
 
-    /// Of two prefixes that overlap one holds the other, so the last one that begins in or before it decides.
+    /// Returns a recorded prefix that overlaps `prefix`, with its byte offset. If two prefixes overlap, one
+    /// contains the other, so it is enough to check the last entry that starts within or before `prefix`.
     fn overlapping(&self, prefix: IpNet) -> Option<(IpNet, usize)> {
         let (_, last) = self.allowed.range(..=prefix.broadcast()).next_back()?;
         overlap(prefix, last.0).then_some(*last)
     }
 
-    /// What can be said when all peers are read.
+    /// Runs the checks that need all peers: validates their endpoints, and warns about redacted preshared
+    /// keys.
     fn finish(&self, pool: &[IpNet], group: Option<&Group>, r: &mut Reporter<'_>) {
         for (address, at) in &self.endpoints {
             let of_peer = self.overlapping((*address).into()).map(|(prefix, _)| prefix);

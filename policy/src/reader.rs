@@ -1,8 +1,8 @@
-//! Typed access to one table of the file that reports what is wrong and goes on.
+//! Typed access to a TOML table that reports errors and continues parsing.
 //!
-//! Why it exists: serde's `deny_unknown_fields` has the right rules, but stops at the first error; an
-//! operator wants all of them. So the spanned document is walked by hand, with the same rules: an
-//! unknown key, a wrong type or a value out of range is an error, never ignored.
+//! Serde's `deny_unknown_fields` has the right semantics but stops at the first error, and operators want to
+//! see all errors at once. This module therefore walks the spanned document itself, with the same rules: an
+//! unknown key, a wrong type or an out-of-range value is always an error.
 
 use crate::place::quote;
 use crate::report::Reporter;
@@ -16,51 +16,52 @@ use tidegate_rules::timeouts::TIMEOUT_S_MAX;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-/// Longest name.
 pub const NAME_BYTES_MAX: usize = 63;
-/// Longest description.
 const DESCRIPTION_BYTES_MAX: usize = 255;
 
-/// The keys of a table: those that exist, and those that Tidegate knows of but does not have yet.
+/// The keys that a table accepts, and the invalid keys that get a specific error message.
 #[derive(Clone, Copy, Debug)]
 pub struct TableKeys {
-    /// Those that exist.
+    /// The valid keys.
     pub known: &'static [&'static str],
-    /// Those of a later version.
+    /// Keys that are recognized, but not supported by this version.
     pub later: &'static [&'static str],
     /// Keys that belong in a node's configuration file.
     pub node: &'static [&'static str],
 }
 
-/// One table of the file.
+/// One TOML table of the file, with typed accessors.
+///
+/// Create it with [`Section::open`], which checks for unknown keys. The accessors return `None` if a key is
+/// absent or its value is invalid, and report invalid values to the [`Reporter`]. Call [`Section::require`]
+/// to report a missing key as well.
 #[derive(Clone, Debug)]
 pub struct Section<'t> {
     table: &'t DeTable<'t>,
-    /// Byte offset of its header.
+    /// Byte offset of the table header.
     pub at: usize,
-    /// How messages call it.
+    /// The name of the table in diagnostics.
     pub label: String,
-    /// Keys that were meant by unknown ones: they are not missing.
+    /// Valid keys that were suggested for misspelt ones. They are not also reported as missing.
     misspelt: Vec<&'static str>,
 }
 
-/// A value and its place.
+/// A TOML value with its source span.
 pub type PlacedValue<'t> = &'t Spanned<DeValue<'t>>;
 
-/// Byte offset of a value.
+/// Returns the byte offset at which a value starts.
 pub fn at<T>(value: &Spanned<T>) -> usize {
     value.span().start
 }
 
 impl TableKeys {
-    /// Of a table that has these keys.
     pub const fn new(known: &'static [&'static str]) -> TableKeys {
         TableKeys { known, later: &[], node: &[] }
     }
 }
 
 impl<'t> Section<'t> {
-    /// Opens a table: every key that it must not have is an error.
+    /// Opens a table, and reports an error for every key that is not in `keys.known`.
     pub fn open(
         table: &'t DeTable<'t>,
         at: usize,
@@ -102,22 +103,21 @@ impl<'t> Section<'t> {
         Section { table, at, label, misspelt }
     }
 
-    /// Opens a table whose keys are names of things.
+    /// Opens a table whose keys are user-defined names, without checking the keys.
     pub fn by_name(table: &'t DeTable<'t>, at: usize, label: String) -> Self {
         Section { table, at, label, misspelt: Vec::new() }
     }
 
-    /// Its keys, each with its place.
+    /// Iterates over the table's keys, each with its byte offset.
     pub fn keys(&self) -> impl Iterator<Item = (usize, &'t str)> + use<'t> {
         self.table.keys().map(|key| (at(key), key.get_ref().as_ref()))
     }
 
-    /// The value of a key, if it is there.
     pub fn get(&self, key: &str) -> Option<PlacedValue<'t>> {
         self.table.get(key)
     }
 
-    /// Says that a key, if it is there, came with this format of the cluster.
+    /// Records that the file needs at least this cluster format if `key` is present.
     pub fn came_with(&self, format: u16, key: &str, r: &mut Reporter<'_>) {
         let Some(value) = self.get(key) else { return };
         if r.newest_key.as_ref().is_none_or(|newest| newest.format < format) {
@@ -126,7 +126,7 @@ impl<'t> Section<'t> {
         }
     }
 
-    /// The value of a key that must be there.
+    /// Returns the value of a required key, and reports an error if the key is missing.
     pub fn require(&self, key: &str, help: &str, r: &mut Reporter<'_>) -> Option<PlacedValue<'t>> {
         let value = self.get(key);
         if value.is_none() && !self.was_meant(key, r) {
@@ -135,17 +135,17 @@ impl<'t> Section<'t> {
         value
     }
 
-    /// Whether a key is not there because it is misspelt, or stands in another table.
+    /// Returns true if an error already explains the absence of `key`: it is misspelt or in the wrong table.
     pub fn was_meant(&self, key: &str, r: &Reporter<'_>) -> bool {
         self.misspelt.contains(&key) || r.misplaced.iter().any(|misplaced| misplaced == key)
     }
 
-    /// An integer in a range.
+    /// Reads an integer that must lie within `range`.
     pub fn integer(&self, key: &str, range: RangeInclusive<u32>, r: &mut Reporter<'_>) -> Option<u32> {
         self.integer_value(self.get(key)?, key, range, "", r)
     }
 
-    /// A timeout: seconds from `min` to 2764800, or `never` (F6), which is warned about.
+    /// Reads a timeout: `min` to 2764800 seconds, or `never` (F6), which produces a warning.
     pub fn ttl(&self, key: &str, min: u32, r: &mut Reporter<'_>) -> Option<Ttl> {
         let value = self.get(key)?;
         if let DeValue::String(text) = value.get_ref() {
@@ -196,7 +196,6 @@ impl<'t> Section<'t> {
         }
     }
 
-    /// `true` or `false`.
     pub fn boolean(&self, key: &str, r: &mut Reporter<'_>) -> Option<bool> {
         let value = self.get(key)?;
         if let DeValue::Boolean(b) = value.get_ref() {
@@ -207,7 +206,7 @@ impl<'t> Section<'t> {
         None
     }
 
-    /// A string and its place.
+    /// Reads a string, and returns it with its byte offset.
     pub fn string(&self, key: &str, r: &mut Reporter<'_>) -> Option<(usize, &'t str)> {
         let value = self.get(key)?;
         if let DeValue::String(text) = value.get_ref() {
@@ -218,7 +217,7 @@ impl<'t> Section<'t> {
         None
     }
 
-    /// A free text for people.
+    /// Reads the optional `description`, a single line of free text.
     pub fn description(&self, r: &mut Reporter<'_>) -> Option<Arc<str>> {
         let (at, text) = self.string("description", r)?;
         if text.len() > DESCRIPTION_BYTES_MAX || text.chars().any(char::is_control) {
@@ -230,7 +229,7 @@ impl<'t> Section<'t> {
         Some(text.into())
     }
 
-    /// The `name` of a table that must have one.
+    /// Reads and validates the required `name`, and returns it with its byte offset.
     pub fn name(&self, r: &mut Reporter<'_>) -> Option<(usize, Arc<str>)> {
         self.require("name", "add name = \"...\"", r)?;
         let (at, name) = self.string("name", r)?;
@@ -251,7 +250,8 @@ impl<'t> Section<'t> {
         Some((at, name.into()))
     }
 
-    /// A string, or an array of strings that is not empty. Elements that are wrong are left out.
+    /// Reads a string or a non-empty array of strings, with the byte offset of each. Elements of another type
+    /// are reported and skipped.
     pub fn strings(&self, key: &str, r: &mut Reporter<'_>) -> Option<Vec<(usize, &'t str)>> {
         let value = self.get(key)?;
         if value.get_ref().as_array().is_some_and(|items| items.is_empty()) {
@@ -262,7 +262,7 @@ impl<'t> Section<'t> {
         self.list(key, r).map(|(_, strings)| strings)
     }
 
-    /// The same, or an empty array; with its place.
+    /// Like [`Self::strings`], but accepts an empty array and also returns the byte offset of the value.
     pub fn list(&self, key: &str, r: &mut Reporter<'_>) -> Option<(usize, Vec<(usize, &'t str)>)> {
         let value = self.get(key)?;
         let items = match value.get_ref() {
@@ -288,13 +288,13 @@ impl<'t> Section<'t> {
         Some((at(value), strings))
     }
 
-    /// One of some words.
+    /// Reads a string that must be one of the keywords in `known`, and returns the associated value.
     pub fn word<T: Copy>(&self, key: &str, known: &[(&str, T)], r: &mut Reporter<'_>) -> Option<T> {
         let (at, text) = self.string(key, r)?;
         self.known_word((at, text), key, known, r)
     }
 
-    /// The same of an element of a list.
+    /// Like [`Self::word`], but for a string that was already read, such as a list element.
     pub fn known_word<T: Copy>(
         &self,
         (at, text): (usize, &str),
@@ -314,7 +314,7 @@ impl<'t> Section<'t> {
         found
     }
 
-    /// A table under that key.
+    /// Returns the subtable at `key` with its byte offset.
     pub fn table(&self, key: &str, r: &mut Reporter<'_>) -> Option<(usize, &'t DeTable<'t>)> {
         let value = self.get(key)?;
         if let DeValue::Table(table) = value.get_ref() {
@@ -324,7 +324,7 @@ impl<'t> Section<'t> {
         None
     }
 
-    /// The section under that key, which messages call `[path]`.
+    /// Opens the subtable at `key` as a section, labelled `[path]` in diagnostics.
     pub fn section(
         &self,
         key: &str,
@@ -336,7 +336,8 @@ impl<'t> Section<'t> {
         Some(Section::open(table, at, format!("[{path}]"), keys, r))
     }
 
-    /// The tables of a `[[path]]`, whose last part is `key`.
+    /// Returns the tables of the array `[[path]]` with their byte offsets. `key` is the last component of
+    /// `path`.
     pub fn tables(&self, key: &str, path: &str, r: &mut Reporter<'_>) -> Vec<(usize, &'t DeTable<'t>)> {
         let Some(value) = self.get(key) else { return Vec::new() };
         let help = format!("write each entry as [[{path}]]");
@@ -361,7 +362,7 @@ impl<'t> Section<'t> {
     }
 }
 
-/// What a value is, for messages.
+/// Describes the type of a value for use in diagnostics.
 pub fn kind(value: PlacedValue<'_>) -> String {
     match value.get_ref() {
         DeValue::String(text) => format!("the string {}", quote(text)),
@@ -374,7 +375,7 @@ pub fn kind(value: PlacedValue<'_>) -> String {
     }
 }
 
-/// For a string where an integer belongs: often the number is in it.
+/// Suggests a fix for a value that should be an integer. A string often contains the intended number.
 fn integer_help(key: &str, value: PlacedValue<'_>) -> Option<String> {
     let text = match value.get_ref() {
         DeValue::String(text) => text,

@@ -1,4 +1,4 @@
-//! What a check found: plain data, for people and for JSON.
+//! Collects the errors and warnings of a check as plain data, for display and for JSON output.
 
 use crate::diagnostic::{Diagnostic, Severity};
 use crate::place::LineStarts;
@@ -6,7 +6,8 @@ use crate::toml_repair::{Mended, Mistake};
 use tidegate_rules::NewerKey;
 use toml::de::DeValue;
 
-/// So many errors, and as many warnings, are kept; one more line then says how many were not.
+/// Maximum number of errors kept, and separately of warnings. One further diagnostic states how many were
+/// omitted.
 pub const DIAGNOSTICS_MAX: usize = 1000;
 
 #[derive(Debug)]
@@ -16,38 +17,37 @@ struct Finding {
     suggestion: Option<String>,
 }
 
-/// Findings of one severity, up to the bound.
+/// The diagnostics of one severity, and the number dropped beyond [`DIAGNOSTICS_MAX`].
 #[derive(Debug, Default)]
 struct Findings {
     kept: Vec<Finding>,
     dropped: usize,
 }
 
-/// Collects findings by byte offset while a file is read.
+/// Collects diagnostics, located by byte offset, while a file is parsed.
 #[derive(Debug)]
 pub struct Reporter<'a> {
     pub(super) lines: LineStarts<'a>,
     file: String,
     errors: Findings,
     warnings: Findings,
-    /// How many more names may be compared for suggestions; see [`super::suggest`].
+    /// The remaining budget of name comparisons for suggestions. See [`super::suggest`].
     pub(super) comparisons_left: u32,
-    /// The key that came last of all that the file has, if any came after format 0.
+    /// The key that requires the newest cluster format, or `None` if format 0 is enough.
     pub(super) newest_key: Option<NewerKey>,
-    /// Whether all of the file is looked at: only then can something be called missing.
+    /// False if part of the file was skipped because of syntax errors. Nothing is then reported as missing.
     pub(super) is_whole: bool,
-    /// Whether a cluster has agreed on this text already.
+    /// True if the cluster has already committed this policy text.
     pub(super) is_agreed: bool,
-    /// The time, where the caller knows it: only then can something be called expired.
+    /// The current time, if the caller supplied it. Expiry checks are skipped without it.
     pub(super) now_unix_s: Option<i64>,
-    /// Keys of the file that stand in one of its tables.
+    /// Top-level keys that were found inside a table.
     pub(super) misplaced: Vec<String>,
-    /// Whether that key and value would be right above the first table.
+    /// Returns true if the key and value would be valid at the top level, above the first table.
     pub is_of_root: fn(&str, &DeValue<'_>) -> bool,
 }
 
 impl<'a> Reporter<'a> {
-    /// Nothing is found in that text yet.
     pub fn new(text: &'a str, file: &str) -> Self {
         Reporter {
             lines: LineStarts::new(text),
@@ -64,7 +64,7 @@ impl<'a> Reporter<'a> {
         }
     }
 
-    /// For a file that was no TOML: its mistakes, and then what is found in the rest.
+    /// Creates a reporter for a repaired file, preloaded with the file's TOML syntax errors.
     pub fn of_mended(mended: &'a Mended, file: &str) -> Self {
         let mut r = Reporter::new(&mended.text, file);
         for Mistake { position, message, help } in &mended.mistakes {
@@ -75,20 +75,20 @@ impl<'a> Reporter<'a> {
         r
     }
 
-    /// The file is refused for this.
+    /// Reports an error at byte offset `at`. Any error causes the file to be rejected.
     pub fn error(&mut self, at: usize, message: impl Into<String>, help: impl Into<Option<String>>) {
         self.errors.push(|| self.lines.position(at), message.into(), help.into());
     }
 
-    /// The file is refused because this is not in it.
+    /// Reports an error about something missing from the file, unless part of the file was skipped.
     pub fn missing(&mut self, at: usize, message: impl Into<String>, help: impl Into<Option<String>>) {
         if self.is_whole {
             self.error(at, message, help);
         }
     }
 
-    /// The file is refused for this, which earlier releases took. Of a text that is in force already it is a warning: a
-    /// node that refuses it would deny everything.
+    /// Reports an error for something that earlier releases accepted. For an already committed policy, this
+    /// is only a warning, because a node that rejected the policy would deny all traffic.
     pub(super) fn error_if_new(
         &mut self,
         at: usize,
@@ -98,12 +98,13 @@ impl<'a> Reporter<'a> {
         if self.is_agreed { self.warn(at, message, help) } else { self.error(at, message, help) }
     }
 
-    /// The operator should know this.
+    /// Reports a warning at byte offset `at`.
     pub(super) fn warn(&mut self, at: usize, message: impl Into<String>, help: impl Into<Option<String>>) {
         self.warnings.push(|| self.lines.position(at), message.into(), help.into());
     }
 
-    /// Counts a warning that need not be worded, when as many as are kept are there. Says whether.
+    /// If the warning limit has been reached, counts one more dropped warning and returns true. The caller
+    /// can then skip formatting the message.
     pub(super) fn warn_unworded(&mut self) -> bool {
         let full = self.warnings.kept.len() >= DIAGNOSTICS_MAX;
         self.warnings.dropped += usize::from(full);
@@ -114,7 +115,7 @@ impl<'a> Reporter<'a> {
         !self.errors.kept.is_empty()
     }
 
-    /// Errors and warnings, each in the order of the file.
+    /// Returns the errors and the warnings, each sorted by source position.
     pub fn finish(self) -> (Vec<Diagnostic>, Vec<Diagnostic>) {
         let Reporter { file, errors, warnings, .. } = self;
         (errors.list(&file, Severity::Error), warnings.list(&file, Severity::Warning))
@@ -157,7 +158,7 @@ impl Findings {
 mod tests {
     use super::*;
 
-    /// Goes red when findings are kept without a bound, or vanish without a word.
+    /// Fails if diagnostics accumulate without limit, or if the excess is dropped silently.
     #[test]
     fn findings_beyond_the_bound_are_counted() {
         let mut r = Reporter::new("x", "f");

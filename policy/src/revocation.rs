@@ -1,6 +1,8 @@
-//! Reads `crl` of an `[[auth_group]]`: which certificates are revoked (RFC 5280 section 5), and which lists are missing or old.
+//! Parses the `crl` of an `[[auth_group]]` to find the revoked certificates (RFC 5280 section 5), and detects
+//! missing or expired CRLs.
 //!
-//! A missing or expired list locks nobody out, and an expired one still revokes: so both are named, here and by the daemon.
+//! A missing or expired CRL does not lock any client out, and an expired CRL still revokes its entries. Both
+//! the policy check and the daemon therefore warn about these cases.
 
 use crate::place::quote;
 use crate::reader::{Section, at};
@@ -16,17 +18,20 @@ use x509_parser::prelude::{
     X509Certificate, X509Name,
 };
 
-/// The extension by which an entry names another CA than the list's: 2.5.29.29 (section 5.3.3).
+/// OID 2.5.29.29, the Certificate Issuer extension. It attributes a CRL entry to a CA other than the CRL's
+/// issuer (RFC 5280 section 5.3.3).
 const CERTIFICATE_ISSUER: [u8; 3] = [85, 29, 29];
 
-/// A certificate among all that any CA has issued, by its issuer's name and its serial number, both as they stand in it.
+/// Derives an ID that identifies a certificate across all CAs. `issuer` and `serial` are the raw bytes from
+/// the certificate. Leading zeros of the serial number are ignored.
 pub fn certificate_id(issuer: &[u8], serial: &[u8]) -> CertificateId {
     let zeros = serial.iter().take_while(|byte| **byte == 0).count();
     let digest = Sha256::new().chain_update(issuer).chain_update(serial.get(zeros..).unwrap_or_default());
     CertificateId(digest.finalize().first_chunk().copied().unwrap_or_default())
 }
 
-/// What an operator should know of a CA's list, and what to do. Without the time no list has expired.
+/// Returns a warning and a help text if a CA's CRL is missing or expired, or if the CA is not in `ca`. Expiry
+/// is not checked if `now_unix_s` is `None`.
 pub fn list_warning(issuer: &Issuer, now_unix_s: Option<i64>) -> Option<(String, &'static str)> {
     let name = quote(&issuer.name);
     let Some(until) = issuer.list_until_unix_s else {
@@ -54,15 +59,15 @@ pub fn list_warning(issuer: &Issuer, now_unix_s: Option<i64>) -> Option<(String,
     (!issuer.is_in_ca).then_some((what, help))
 }
 
-/// What the lists of a group say.
+/// The combined contents of an auth group's CRLs.
 #[derive(Default)]
 struct Lists {
     revoked: BTreeSet<CertificateId>,
-    /// By their names, as these stand in certificates.
+    /// The CAs, keyed by their DER-encoded names.
     issuers: BTreeMap<Vec<u8>, Issuer>,
 }
 
-/// What `crl` revokes, and the CAs of it and of `ca`.
+/// Returns the certificates that `crl` revokes, and all CAs that appear in `crl` or `ca`.
 pub(super) fn read(
     section: &Section<'_>,
     ca: Option<&str>,
@@ -107,7 +112,7 @@ impl Lists {
         self.issuers.entry(name.as_raw().to_vec()).or_insert_with(new)
     }
 
-    /// Takes in the lists of a text; `true`: one is a delta list.
+    /// Adds every CRL in the PEM text. Returns true if any of them is a delta CRL.
     fn add_all(&mut self, text: &str) -> Result<bool, &'static str> {
         let mut has_delta = None;
         for part in <(SectionKind, Vec<u8>)>::pem_slice_iter(text.as_bytes()) {
@@ -128,7 +133,7 @@ impl Lists {
         let mut issuer = list.issuer().clone();
         let mut names = vec![issuer.clone()];
         for entry in list.iter_revoked_certificates() {
-            // In an indirect list an entry names the CA of itself and of those behind it.
+            // In an indirect CRL, the issuer named by an entry applies to that entry and the following ones.
             if let Some(other) = named_issuer(entry) {
                 names.push(other.clone());
                 issuer = other;
@@ -137,7 +142,7 @@ impl Lists {
                 self.revoked.insert(certificate_id(issuer.as_raw(), entry.raw_serial()));
             }
         }
-        // Who only signs for others is no CA of clients.
+        // An issuer that only signs CRLs for other CAs is not itself a client CA.
         let is_known = self.issuers.contains_key(list.issuer().as_raw());
         let signs_for_others = names.len() > 1 && !is_known;
         for name in names.iter().skip(signs_for_others.into()) {
@@ -149,7 +154,7 @@ impl Lists {
 
 fn named_issuer<'a>(entry: &'a RevokedCertificate<'_>) -> Option<X509Name<'a>> {
     let extension = entry.extensions().iter().find(|it| it.oid.as_bytes() == CERTIFICATE_ISSUER)?;
-    // The same form: a sequence of names.
+    // This extension has the same encoding as a subject alternative name: a sequence of general names.
     let (_, names) = SubjectAlternativeName::from_der(extension.value).ok()?;
     names.general_names.into_iter().find_map(|name| match name {
         GeneralName::DirectoryName(name) => Some(name),

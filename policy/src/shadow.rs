@@ -1,8 +1,8 @@
-//! Finds rules that can never match because one earlier rule takes every flow that they would.
+//! Finds shadowed rules: rules that can never match, because a single earlier rule matches all their flows.
 //!
-//! A rule that covers another covers each of its flows. So the matcher, asked for one flow of the
-//! rule in question, names the few earlier rules that could cover it; only those are compared in
-//! full, over zones, prefixes of each family, protocols and ports.
+//! A covering rule must match every flow of the shadowed rule. Looking up one sample flow in the matcher
+//! therefore yields a few candidates. Only these candidates are compared in full: zones, prefixes of each
+//! address family, protocols and ports.
 
 use crate::report::Reporter;
 use std::borrow::Cow;
@@ -13,16 +13,17 @@ use tidegate_rules::{AddressRef, PolicyFile, PortRange, Rule, Term, ZoneRef};
 use tidegate_rules::{Flow, Matcher};
 use tidegate_rules::{PrefixesByFamily, families};
 
-/// How many ranges and terms one check compares before it gives up with a warning.
+/// Maximum number of range and term comparisons in one check. Beyond this, the search stops with a warning.
 const WORK_MAX: u64 = 20_000_000;
 
-/// One side of a rule for one family: `None` is every address.
+/// The address ranges of a rule's source or destination in one address family. `None` means any address.
 type ShadowSide<'a> = Option<Vec<Cow<'a, [(u128, u128)]>>>;
 
-/// Every IPv4 and every IPv6 address, in the space of [`Addr`].
+/// The full IPv4 and IPv6 address ranges, in the representation of [`Addr`].
 const WHOLE: [(u128, u128); 2] = [(0xffff << 32, 0xffff_ffff_ffff), (0, u128::MAX)];
 
-/// Adds a warning for each rule that never matches, and returns them with the rules that cover them.
+/// Warns about each rule that never matches. Returns a map from the index of each such rule to the index of
+/// the rule that shadows it, or to `None` if the rule's source and destination share no address family.
 pub(super) fn find(file: &PolicyFile, matcher: &Matcher, r: &mut Reporter<'_>) -> BTreeMap<u32, Option<u32>> {
     let mut found = BTreeMap::new();
     let sets: Vec<PrefixesByFamily> = file.address_sets.iter().map(|s| families(&s.prefixes)).collect();
@@ -71,7 +72,7 @@ struct Finder<'a> {
 }
 
 impl Finder<'_> {
-    /// The first earlier enabled rule that covers rule `index`.
+    /// Returns the first earlier enabled rule that covers rule `index`.
     fn shadowed_by(&self, index: u32, matcher: &Matcher) -> Option<u32> {
         let rule = &self.file.rules[index as usize];
         let (tuple, from, to) = self.sample(rule)?;
@@ -82,7 +83,8 @@ impl Finder<'_> {
         covering.map(|(rule, ())| rule)
     }
 
-    /// One flow that the rule matches, from its narrowest addresses: few other rules match that one.
+    /// Builds a sample flow that the rule matches, as a tuple with source and destination zones. It uses a
+    /// narrow address range, so that few other rules match the flow.
     fn sample(&self, rule: &Rule) -> Option<(Tuple, u16, u16)> {
         let family = self.family(rule)?;
         let zone = |z| match z {
@@ -103,13 +105,14 @@ impl Finder<'_> {
             dst: Addr(address(&rule.destination)?),
             src_port: term.map_or(0, |t| t.source.first),
             dst_port: term.map_or(0, |t| t.destination.first),
-            // 0 is no protocol of any term: only a rule for `any` application matches it.
+            // No term uses protocol 0, so only a rule with application `any` matches it.
             protocol: term.map_or(0, |t| t.protocol),
         };
         Some((tuple, zone(rule.from)?, zone(rule.to)?))
     }
 
-    /// A family that both sides of the rule have.
+    /// Returns an address family (0 for IPv4, 1 for IPv6) that occurs in both the rule's source and its
+    /// destination.
     fn family(&self, rule: &Rule) -> Option<usize> {
         (0..2).find(|f| self.has(&rule.source, *f) && self.has(&rule.destination, *f))
     }
@@ -118,10 +121,10 @@ impl Finder<'_> {
         self.side(side, family).is_none_or(|lists| lists.iter().any(|l| !l.is_empty()))
     }
 
-    /// Whether rule `a` matches every flow that rule `b` matches.
+    /// Returns true if rule `a` matches every flow that rule `b` matches.
     fn covers(&self, a: &Rule, b: &Rule) -> bool {
         self.spend(1);
-        // A list may be empty at any time.
+        // An address list can become empty at any time, so a rule that uses one never covers another rule.
         !a.has_lists()
             && (b.translated || !a.translated)
             && self.zone_within(b.from, a.from)
@@ -148,7 +151,8 @@ impl Finder<'_> {
         inner_lists.iter().flat_map(|l| l.iter()).all(|range| self.range_within(*range, &outer_lists))
     }
 
-    /// Walks from the start of a range to its end along the lists.
+    /// Returns true if the union of `lists` covers the entire range. Also returns false if the work budget
+    /// runs out.
     fn range_within(&self, (first, last): (u128, u128), lists: &[Cow<'_, [(u128, u128)]>]) -> bool {
         let mut at = first;
         loop {
@@ -183,7 +187,7 @@ impl Finder<'_> {
         })
     }
 
-    /// The ranges of one side of a rule in one family, a list for each of its addresses.
+    /// Returns the ranges of a rule's source or destination in one address family, as one list per entry.
     fn side(&self, side: &[AddressRef], family: usize) -> ShadowSide<'_> {
         side.iter()
             .map(|address| match address {
@@ -206,14 +210,14 @@ impl Finder<'_> {
     }
 }
 
-/// Whether some flow is of both terms.
+/// Returns true if some flow matches both terms.
 fn meet(a: &Term, b: &Term) -> bool {
     let apart = |p: PortRange, q: PortRange| p.last < q.first || q.last < p.first;
     a.protocol == b.protocol && !apart(a.source, b.source) && !apart(a.destination, b.destination)
 }
 
-/// Whether the terms together (each of which meets `inner`) hold every flow of `inner`: for each
-/// stretch of destination ports between two of their borders, their source ports are added up.
+/// Returns true if `terms`, each of which overlaps `inner`, together cover every flow of `inner`. Splits the
+/// destination ports at the terms' boundaries, and checks the union of the source ports in each interval.
 fn term_within(inner: &Term, terms: &[&Term]) -> bool {
     let last = u32::from(inner.destination.last);
     let mut at = u32::from(inner.destination.first);
@@ -230,7 +234,7 @@ fn term_within(inner: &Term, terms: &[&Term]) -> bool {
         if need <= u32::from(inner.source.last) {
             return false;
         }
-        // The picture stays the same up to the next border.
+        // The set of matching terms does not change until the next boundary.
         let ends = here.iter().map(|t| u32::from(t.destination.last) + 1);
         let starts = terms.iter().map(|t| u32::from(t.destination.first)).filter(|s| *s > at);
         at = ends.chain(starts).min().unwrap_or(last + 1);

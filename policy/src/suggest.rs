@@ -1,18 +1,19 @@
-//! "Did you mean ...?": the known word that is nearest to an unknown one.
+//! Finds the closest known name for "did you mean ...?" suggestions.
 
-/// How many pairs of words one check compares, so that a file with thousands of wrong names is still
-/// checked at once; names found wrong after that get no suggestion.
+/// Maximum number of name comparisons in one check. This keeps the check fast for a file with thousands of
+/// unknown names. Names beyond the limit get no suggestion.
 pub(super) const COMPARISONS_MAX: u32 = 200_000;
 
-/// Words longer than this are not compared.
+/// Longer names are not compared.
 const WORD_BYTES_MAX: usize = 64;
 
-/// The nearest of `known`, if it is near enough to be a slip.
+/// Returns the closest name in `known`, if it is close enough for `word` to be a typo.
 pub fn nearest<'k>(word: &str, known: impl IntoIterator<Item = &'k str>) -> Option<&'k str> {
     nearest_within(word, known, &mut COMPARISONS_MAX.clone())
 }
 
-/// The same in a check of many words; `left` is how many more may be compared.
+/// Like [`nearest`], but draws on a shared budget. Decrements `left` for each comparison, and returns `None`
+/// if it runs out.
 pub(super) fn nearest_within<'k>(
     word: &str,
     known: impl IntoIterator<Item = &'k str>,
@@ -22,9 +23,9 @@ pub(super) fn nearest_within<'k>(
         return None;
     }
     let plain = plain(word);
-    // Two letters of which one is wrong are no slip.
+    // In a name of one or two characters, a wrong character is not a plausible typo.
     let allowed = if plain.len() < 3 { 0 } else { plain.len() / 3 };
-    // A slip seldom hits the first letter, so among equals the one that shares it is nearer.
+    // Typos rarely affect the first letter, so break ties in favour of a candidate that shares it.
     let mut best: Option<((usize, bool), &str)> = None;
     for candidate in known {
         *left = left.checked_sub(1)?;
@@ -44,12 +45,13 @@ pub(super) fn nearest_within<'k>(
     best.map(|(_, candidate)| candidate)
 }
 
-/// Case and the kind of dash are the commonest slips.
+/// Normalizes case and replaces `-` with `_`, because these are the most common mistakes.
 fn plain(word: &str) -> Vec<u8> {
     word.bytes().map(|b| if b == b'-' { b'_' } else { b.to_ascii_lowercase() }).collect()
 }
 
-/// Edits (insert, delete, replace, swap of neighbours) between two words, up to `allowed`.
+/// Returns the edit distance (insertions, deletions, substitutions and adjacent transpositions), or `None` if
+/// it exceeds `allowed`.
 fn distance(a: &[u8], b: &[u8], allowed: usize) -> Option<usize> {
     if a.len().abs_diff(b.len()) > allowed || b.len() > WORD_BYTES_MAX {
         return None;
@@ -79,7 +81,8 @@ fn distance(a: &[u8], b: &[u8], allowed: usize) -> Option<usize> {
 mod tests {
     use super::*;
 
-    /// Goes red when swaps cost two, the threshold is off, or the first candidate wins over the best.
+    /// Fails if a transposition counts as two edits, the threshold is wrong, or the first candidate is chosen
+    /// instead of the best.
     #[test]
     fn slips_are_recognised_and_strangers_are_not() {
         let known = ["source", "session_ttl", "destination", "log", "rst_invalidate"];
@@ -96,7 +99,7 @@ mod tests {
         assert_eq!(near(&"x".repeat(100)), None);
     }
 
-    /// Goes red when the bound on work is not kept.
+    /// Fails if the comparison budget is not enforced.
     #[test]
     fn comparisons_end_at_their_bound() {
         let mut left = 2;

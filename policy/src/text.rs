@@ -1,47 +1,46 @@
-//! The bytes of a file that a person saved, as text.
+//! Decodes user-supplied files to text.
 //!
-//! Why it exists: editors and exports write byte-order marks, UTF-16, code pages and old line ends. Every reader of such
-//! a file (policy, configuration, import) takes its text from here, so that each is read or refused in the same words.
+//! Editors and export tools produce byte-order marks, UTF-16, legacy code pages and old line endings. The
+//! policy, configuration and import parsers all use this module, so they handle these cases consistently and
+//! report the same errors.
 //!
-//! [`read`] bounds what is read, [`utf8`] is for files whose format is UTF-8, [`any`] for exports of other products.
-//! Whoever calls opens the file.
+//! The caller opens the file and reads it with [`read`], which enforces a size limit. It then decodes the
+//! bytes with [`utf8`] for formats that must be UTF-8, or with [`any`] for exports from other products.
 
 use std::fmt;
 use std::io::{self, Read};
 
-/// Why a file is not read.
+/// An error from reading or decoding a file.
 #[derive(Debug, thiserror::Error)]
 pub enum TextError {
-    /// The system does not give it.
     #[error(transparent)]
     Read(#[from] io::Error),
-    /// It is too large; the rest was not read.
+    /// The file exceeds this size limit, in bytes. The rest was not read.
     #[error("the file is larger than {}", Size(*.0))]
     TooLarge(usize),
-    /// UTF-16, where UTF-8 is wanted.
+    /// The file is UTF-16, but UTF-8 is required.
     #[error("the file is UTF-16")]
     Utf16,
-    /// A compressed file or an archive.
+    /// The file is compressed or an archive. Holds the name of the format.
     #[error("the file is compressed ({0})")]
     Packed(&'static str),
-    /// A byte that is no UTF-8.
     #[error(
         "byte 0x{byte:02x} is not valid UTF-8; the file may be in Windows-1252, where this byte means `{}`",
         windows_1252(*byte).escape_debug()
     )]
     NotUtf8 {
-        /// The byte.
+        /// The first invalid byte.
         byte: u8,
-        /// Its line and column.
+        /// The line and column of the byte.
         at: (u32, u32),
     },
-    /// A NUL, which no text has, and its line and column.
+    /// The file contains a NUL byte at this line and column.
     #[error("the file contains a NUL byte, so it is not a text file")]
     Nul((u32, u32)),
 }
 
 impl TextError {
-    /// Line and column in the file, both from 1, the column in characters.
+    /// Returns the 1-based line and column of the error. The column counts characters.
     pub fn position(&self) -> (u32, u32) {
         match self {
             TextError::NotUtf8 { at, .. } | TextError::Nul(at) => *at,
@@ -49,7 +48,7 @@ impl TextError {
         }
     }
 
-    /// What to do about it.
+    /// Returns a suggested fix, if there is one.
     pub fn help(&self) -> Option<&'static str> {
         match self {
             TextError::Read(_) | TextError::TooLarge(_) => None,
@@ -60,7 +59,7 @@ impl TextError {
     }
 }
 
-/// A size for people.
+/// Formats a size in bytes for display.
 struct Size(usize);
 
 impl fmt::Display for Size {
@@ -72,12 +71,12 @@ impl fmt::Display for Size {
     }
 }
 
-/// How a text was read that is no UTF-8. Displays as a note for the operator.
+/// The encoding that was assumed for a file that is not UTF-8. Displays as a note for the operator.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Recoded {
-    /// From UTF-16.
     Utf16,
-    /// Bytes that are no UTF-8 were taken as Windows-1252; line and column of the first.
+    /// Bytes that are invalid in UTF-8 were decoded as Windows-1252. Holds the line and column of the first
+    /// one.
     Windows1252((u32, u32)),
 }
 
@@ -94,15 +93,15 @@ impl fmt::Display for Recoded {
     }
 }
 
-/// Reads all bytes, and ends with [`TextError::TooLarge`] once there are more than `bytes_max`: also of a pipe or a
-/// device without end.
+/// Reads `source` to the end. Stops with [`TextError::TooLarge`] as soon as `bytes_max` is exceeded, so an
+/// endless pipe or device is safe to read.
 pub fn read(source: impl Read, bytes_max: usize) -> Result<Vec<u8>, TextError> {
     let mut bytes = Vec::new();
     source.take(bytes_max as u64 + 1).read_to_end(&mut bytes)?;
     if bytes.len() > bytes_max { Err(TextError::TooLarge(bytes_max)) } else { Ok(bytes) }
 }
 
-/// The text of a file that must be UTF-8. A byte-order mark is left out.
+/// Decodes a file that must be UTF-8, and strips any byte-order mark.
 pub fn utf8(bytes: Vec<u8>) -> Result<String, TextError> {
     refuse_packed(&bytes)?;
     if utf16(&bytes).is_some() {
@@ -117,7 +116,7 @@ pub fn utf8(bytes: Vec<u8>) -> Result<String, TextError> {
     }
 }
 
-/// The text of a file in UTF-8, UTF-16 or Windows-1252, and a note where it is not the first.
+/// Decodes a file in UTF-8, UTF-16 or Windows-1252. Also returns a note if the encoding was not UTF-8.
 pub fn any(bytes: Vec<u8>) -> Result<(String, Option<Recoded>), TextError> {
     refuse_packed(&bytes)?;
     if let Some(unit) = utf16(&bytes) {
@@ -142,7 +141,7 @@ pub fn any(bytes: Vec<u8>) -> Result<(String, Option<Recoded>), TextError> {
     Ok((finish(text)?, Some(Recoded::Windows1252(at))))
 }
 
-/// Drops the byte-order mark, makes line ends of old Macs ordinary ones, and refuses NUL.
+/// Strips the byte-order mark, rejects NUL bytes, and converts classic Mac OS line endings (CR only) to LF.
 fn finish(mut text: String) -> Result<String, TextError> {
     if text.starts_with('\u{feff}') {
         text.drain(..'\u{feff}'.len_utf8());
@@ -165,8 +164,8 @@ fn refuse_packed(bytes: &[u8]) -> Result<(), TextError> {
     }
 }
 
-/// How two bytes make a unit, if this is UTF-16: by its byte-order mark, or because every other byte of the beginning is
-/// NUL, as in Latin text.
+/// Detects UTF-16, and returns the function that decodes a code unit in the file's byte order. Without a
+/// byte-order mark, it checks whether alternate bytes at the start are NUL, as they are in Latin text.
 fn utf16(bytes: &[u8]) -> Option<fn([u8; 2]) -> u16> {
     const LOOK_AT_PAIRS: usize = 64;
     match bytes {
@@ -176,7 +175,7 @@ fn utf16(bytes: &[u8]) -> Option<fn([u8; 2]) -> u16> {
     }
     let pairs = || bytes.chunks_exact(2).take(LOOK_AT_PAIRS);
     let nuls = |i: usize| pairs().filter(|pair| pair[i] == 0).count();
-    // A sign such as the euro has none.
+    // Allow for some characters without a NUL byte, such as the euro sign.
     let most = (pairs().len() * 3 / 4).max(1);
     match (nuls(0), nuls(1)) {
         (0, high) if high > most => Some(u16::from_le_bytes),
@@ -185,17 +184,17 @@ fn utf16(bytes: &[u8]) -> Option<fn([u8; 2]) -> u16> {
     }
 }
 
-/// Line and column of a byte. What stands before it is UTF-8.
+/// Returns the line and column of a byte offset. The preceding bytes must be valid UTF-8.
 fn position(bytes: &[u8], at: usize) -> (u32, u32) {
     let before = bytes[..at].strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes[..at]);
     let line = before.split(|b| *b == b'\n').count();
     let start = before.iter().rposition(|b| *b == b'\n').map_or(0, |i| i + 1);
-    // A byte that does not continue a character starts one.
+    // Count characters by skipping UTF-8 continuation bytes.
     let column = before[start..].iter().filter(|b| **b & 0xc0 != 0x80).count() + 1;
     (line as u32, column as u32)
 }
 
-/// The character of a byte in Windows-1252 (as browsers read it: <https://encoding.spec.whatwg.org/#windows-1252>).
+/// Decodes a Windows-1252 byte as browsers do: <https://encoding.spec.whatwg.org/#windows-1252>.
 fn windows_1252(byte: u8) -> char {
     const FROM_0X80: [char; 32] = [
         '€', '\u{81}', '‚', 'ƒ', '„', '…', '†', '‡', 'ˆ', '‰', 'Š', '‹', 'Œ', '\u{8d}', 'Ž', '\u{8f}',
@@ -220,7 +219,7 @@ mod tests {
         format!("{line}:{column} {error} | {}", error.help().unwrap_or("-"))
     }
 
-    /// Goes red when a mark stays in the text, or old line ends make one line of a file.
+    /// Fails if the byte-order mark is kept, or if a file with CR line endings is read as a single line.
     #[test]
     fn marks_and_line_ends_are_no_part_of_the_text() {
         let text = |bytes: &[u8]| utf8(bytes.to_vec()).unwrap();
@@ -230,7 +229,7 @@ mod tests {
         assert_eq!(text(b""), "");
     }
 
-    /// Goes red when the cause is not named, or its place counts bytes.
+    /// Fails if the error does not state the cause, or if its column counts bytes.
     #[test]
     fn what_is_no_utf8_is_refused_with_cause_and_place() {
         let refused = |bytes: &[u8]| said(&utf8(bytes.to_vec()).unwrap_err());
@@ -250,7 +249,7 @@ mod tests {
         assert_eq!(refused(b"\x1f\x8b\x08\0"), "1:1 the file is compressed (gzip) | decompress it first");
     }
 
-    /// Goes red when letters of an export are lost, or read in another way without a word.
+    /// Fails if decoding loses characters, or if a file is recoded without a note.
     #[test]
     fn exports_are_read_in_what_they_were_saved_in() {
         let read = |bytes: Vec<u8>| any(bytes).unwrap();
@@ -262,13 +261,13 @@ mod tests {
         assert_eq!(read(text.into()), (text.into(), None));
         let note = Recoded::Windows1252((2, 2));
         assert_eq!(read(b"set port 443\nB\xfcro \x80".to_vec()), (text.into(), Some(note)));
-        // Only the letters that need it: the rest of the file is UTF-8.
+        // Only the invalid bytes are recoded. The rest of the file is still read as UTF-8.
         let mixed = [b"\xe4 ".as_slice(), "ö".as_bytes()].concat();
         assert_eq!(read(mixed).0, "ä ö");
         assert!(matches!(any(b"a\0".to_vec()), Err(TextError::Nul(_))));
     }
 
-    /// Goes red when a source without end is read to its end.
+    /// Fails if reading does not stop at the size limit, even for an endless source.
     #[test]
     fn no_more_is_read_than_may_be() {
         assert_eq!(read(b"abc".as_slice(), 3).unwrap(), b"abc");

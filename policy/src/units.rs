@@ -1,7 +1,8 @@
-//! Numbers with units, as people write times and shares.
+//! Parses durations and percentages that are written with units.
 
-/// A number with a unit (`30m`, `1h 30m`, `80%`), in the unit that the key has, and what to say about it. `None` if it is
-/// something else, or no whole number.
+/// Converts a value such as `30m`, `1h 30m` or `80%` to the unit of `key`. Also returns a prefix for the help
+/// text that names the unit. Returns `None` if the text has another form, or if a duration is zero or not an
+/// integer in that unit.
 pub fn to_key_unit(key: &str, text: &str) -> Option<(u64, &'static str)> {
     let (unit_us, says) = match key {
         _ if key.ends_with("_us") => (1, "the value is in microseconds: "),

@@ -1,5 +1,4 @@
-//! What a file that is right may still get wrong: overlaps (F4), rules that never match, names that
-//! nothing uses.
+//! Warnings for a valid policy: overlapping timeout entries (F4), rules that never match, and unused objects.
 
 use crate::nets::{NestedNets, held};
 use crate::report::Reporter;
@@ -13,7 +12,8 @@ use tidegate_rules::{
     Action, AddressRef, ApplicationRef, DestinationNat, PolicyFile, PortRange, PortTtl, ServiceRef, ZoneRef,
 };
 
-/// Adds every warning about a file without errors. Returns the rules that never match.
+/// Adds the warnings for a policy without errors. Returns the rules that never match, each with the rule that
+/// shadows it, if any.
 pub(super) fn find(file: &PolicyFile, matcher: &Matcher, r: &mut Reporter<'_>) -> BTreeMap<u32, Option<u32>> {
     port_overlaps(&file.session_ttl.ports, r);
     let shadowed = shadow::find(file, matcher, r);
@@ -22,7 +22,7 @@ pub(super) fn find(file: &PolicyFile, matcher: &Matcher, r: &mut Reporter<'_>) -
     shadowed
 }
 
-/// F4.
+/// Warns about overlapping `[[session_ttl.port]]` entries (F4).
 fn port_overlaps(entries: &[PortTtl], r: &mut Reporter<'_>) {
     for (i, later) in entries.iter().enumerate() {
         for earlier in &entries[..i] {
@@ -51,14 +51,15 @@ fn port_overlaps(entries: &[PortTtl], r: &mut Reporter<'_>) {
 fn overlap(a: &PortTtl, b: &PortTtl) -> bool {
     let protocols = a.protocol == b.protocol || a.protocol == 0 || b.protocol == 0;
     let (p, q) = (a.ports.unwrap_or(PortRange::ALL), b.ports.unwrap_or(PortRange::ALL));
-    // An entry with ports never covers a protocol without them.
+    // An entry with a port range never matches a protocol that has no ports.
     let portless = |e: &PortTtl| e.protocol != 0 && !tidegate_rules::PORT_PROTOCOLS.contains(&e.protocol);
     let kinds = !(a.ports.is_some() && portless(b) || b.ports.is_some() && portless(a));
     protocols && kinds && p.first <= q.last && q.first <= p.last
 }
 
-/// Rules see servers by their own addresses: one that names an outside address matches nothing, and a forward without a rule
-/// leads nowhere.
+/// Warns about mismatches between rules and NAT. Rules match a server's real address, so a rule that names
+/// the public address does not match the translated traffic. A port forward also has no effect unless a rule
+/// permits it.
 fn forwards(file: &PolicyFile, r: &mut Reporter<'_>) {
     for (nat, server) in unpermitted(file) {
         let message =
@@ -98,7 +99,8 @@ fn forwards(file: &PolicyFile, r: &mut Reporter<'_>) {
     }
 }
 
-/// Port forwards whose server no rule permits. Each prefix is looked at once, however many rules and tables name its set.
+/// Returns the port forwards whose server no rule permits. Each prefix of an address set is examined only
+/// once, regardless of how many rules use the set or how many forwards exist.
 fn unpermitted(file: &PolicyFile) -> impl Iterator<Item = (&DestinationNat, Ipv4Addr)> {
     let mut servers: Vec<u32> =
         file.destination_nat.iter().filter_map(|nat| nat.address).map(Into::into).collect();
@@ -112,7 +114,7 @@ fn unpermitted(file: &PolicyFile) -> impl Iterator<Item = (&DestinationNat, Ipv4
         v4.flat_map(|prefix| held(&servers, prefix)).collect()
     };
     let of_sets: Vec<BTreeSet<usize>> = file.address_sets.iter().map(|set| leads_to(&set.prefixes)).collect();
-    // By the zone that rules name: the servers that they lead to.
+    // For each source zone of a rule, one flag per server: true if a rule permits traffic to that server.
     let mut permitted: BTreeMap<ZoneRef, Vec<bool>> = BTreeMap::new();
     for rule in file.rules.iter().filter(|rule| rule.enabled && rule.action == Action::Permit) {
         let of_zone = permitted.entry(rule.from).or_insert_with(|| vec![false; servers.len()]);
@@ -138,7 +140,7 @@ fn unpermitted(file: &PolicyFile) -> impl Iterator<Item = (&DestinationNat, Ipv4
     })
 }
 
-/// Zones, address sets and applications that no rule names.
+/// Warns about unused zones, address sets, address lists and applications.
 fn unused(file: &PolicyFile, r: &mut Reporter<'_>) {
     if file.rules.is_empty() {
         r.warn(0, "the policy has no rules: all forwarded traffic is denied", "add a [[rule]]".to_string());

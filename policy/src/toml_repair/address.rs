@@ -1,12 +1,13 @@
-//! Addresses and prefixes as other products write them, and as they are written here.
+//! Recognizes the address and prefix notations of other products, and suggests the Tidegate equivalent.
 
 use ipnet::{IpNet, IpSubnets, Ipv4Subnets, Ipv6Subnets};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-/// So many prefixes of a range are written out.
+/// Maximum number of prefixes listed in the suggestion for an address range.
 const PREFIXES_SHOWN: usize = 8;
 
-/// What to write in place of a text that is neither an address nor a prefix; `None` when it is not clear what was meant.
+/// Suggests a replacement for text that is not a valid address or prefix. Returns `None` if the intent is
+/// unclear.
 pub fn address_help(text: &str) -> Option<String> {
     let text = text.trim();
     if text.parse::<IpAddr>().is_ok() || text.parse::<IpNet>().is_ok() && !has_leading_zeros(text) {
@@ -24,7 +25,7 @@ pub fn address_help(text: &str) -> Option<String> {
     with_mask(text).or_else(|| too_long(text)).or_else(|| range(text)).or_else(|| star(text))
 }
 
-/// Whether a number of an IPv4 address has zeros before it: some read it as octal.
+/// Returns true if an octet of an IPv4 address has leading zeros, which some parsers interpret as octal.
 pub fn has_leading_zeros(text: &str) -> bool {
     let address = text.split('/').next().unwrap_or_default();
     address.parse::<IpAddr>().is_err() && without_zeros(address).parse::<Ipv4Addr>().is_ok()
@@ -39,7 +40,8 @@ fn without_zeros(text: &str) -> String {
     address.split('.').map(short).collect::<Vec<_>>().join(".") + length
 }
 
-/// `192.0.2.0/255.255.255.240`, with a blank too, and with the mask turned round.
+/// Suggests a prefix for `192.0.2.0/255.255.255.240`. Also accepts a space as the separator, and wildcard
+/// (inverted) masks.
 fn with_mask(text: &str) -> Option<String> {
     let (address, mask) = text.split_once(['/', ' '])?;
     let (address, mask): (Ipv4Addr, Ipv4Addr) = (address.trim().parse().ok()?, mask.trim().parse().ok()?);
@@ -60,7 +62,7 @@ fn too_long(text: &str) -> Option<String> {
         .then(|| format!("the prefix length can be at most /{most}"))
 }
 
-/// `192.0.2.1-192.0.2.14`, or `192.0.2.1-14`.
+/// Suggests prefixes for a range such as `192.0.2.1-192.0.2.14` or `192.0.2.1-14`.
 fn range(text: &str) -> Option<String> {
     let (first, last) = text.split_once('-')?;
     let (first, last) = (first.trim(), last.trim());
@@ -83,7 +85,7 @@ fn range(text: &str) -> Option<String> {
     Some(format!("write the range as prefixes: {shown}{more}"))
 }
 
-/// `192.0.2.*`
+/// Suggests a prefix for a wildcard such as `192.0.2.*`.
 fn star(text: &str) -> Option<String> {
     let parts: Vec<&str> = text.split('.').collect();
     let known = parts.iter().take_while(|part| **part != "*").count();
@@ -97,7 +99,7 @@ fn star(text: &str) -> Option<String> {
 mod tests {
     use super::*;
 
-    /// Goes red when a form gets no remedy, or another than it means.
+    /// Fails if a notation gets no suggestion, or one that changes its meaning.
     #[test]
     fn forms_of_other_products_get_their_remedy() {
         for (written, says) in [

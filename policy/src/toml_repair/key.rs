@@ -1,9 +1,9 @@
-//! The key of a `key = value`, and what stands between the two.
+//! Parses and repairs the key and the separator of a `key = value` statement.
 
 use super::statements::string_end;
 use crate::place::{clip, quote};
 
-/// Blanks that look like spaces, or like nothing.
+/// Returns true for non-ASCII whitespace and zero-width characters.
 pub(super) fn is_odd_blank(c: char) -> bool {
     (c.is_whitespace() && !c.is_ascii()) || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}')
 }
@@ -17,7 +17,8 @@ pub(super) fn odd_blank(at: usize) -> Slip {
     Slip { at, message, help: "replace it with an ordinary space".into() }
 }
 
-/// The key that a statement begins with, and where its value does.
+/// Returns the repaired key at the start of a statement and the offset of the value, and appends any syntax
+/// errors to `slips`. Returns `None` if the statement does not look like a key-value pair.
 pub(super) fn key(statement: &str, slips: &mut Vec<Slip>) -> Option<(String, usize)> {
     let skip = |at: usize| at + statement[at..].find(|c| !is_blank(c)).unwrap_or(statement.len() - at);
     let start = skip(0);
@@ -28,7 +29,7 @@ pub(super) fn key(statement: &str, slips: &mut Vec<Slip>) -> Option<(String, usi
     };
     let mut key = rest[..end].to_owned();
     let mut at = skip(start + end);
-    // `session ttl = 5`
+    // A key that contains spaces, such as `session ttl = 5`.
     let (words, _) = statement[at..].split_once('=').unwrap_or_default();
     let is_word = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | ' ');
     if end > 0 && !words.is_empty() && words.chars().all(is_word) {
@@ -53,7 +54,8 @@ pub(super) fn key(statement: &str, slips: &mut Vec<Slip>) -> Option<(String, usi
             slips.push(Slip { at, message, help: format!("write {} = ...", clip(&key)) });
             Some((key, at + sign.len()))
         }
-        // `tcp 1800`; with other words behind it, it may be any text.
+        // A missing `=`, as in `tcp 1800`. If anything other than a number, string or list follows, the line
+        // could be arbitrary text.
         None if statement[at..].starts_with(|c: char| c.is_ascii_digit() || "\"'[".contains(c)) => {
             slips.push(Slip {
                 at,
@@ -66,7 +68,7 @@ pub(super) fn key(statement: &str, slips: &mut Vec<Slip>) -> Option<(String, usi
     }
 }
 
-/// What is wrong at an offset of a statement, and what to do about it.
+/// A syntax error at a byte offset within a statement, with a suggested fix.
 #[derive(Debug)]
 pub(super) struct Slip {
     pub(super) at: usize,

@@ -1,8 +1,8 @@
-//! TOML as people write it by mistake, and what they meant.
+//! Error recovery for TOML: finds common syntax errors and repairs them so that checking can continue.
 //!
-//! Why it exists: a reader of TOML loses its way at a mistake, and an operator wants all mistakes at once, each with what
-//! to write instead. So a text that `toml` refuses is taken apart into statements; each that is no TOML is mended where
-//! it is clear what was meant, and else left out; and its reader goes on with the rest.
+//! A TOML parser cannot reliably continue after an error, but operators want to see all errors at once, each
+//! with a fix. Text that the `toml` crate rejects is therefore split into statements. Each invalid statement
+//! is repaired if its intent is clear, and omitted otherwise. The caller then parses the repaired text.
 
 mod address;
 mod key;
@@ -19,37 +19,38 @@ use statements::{Statement, statements};
 use std::collections::BTreeMap;
 use toml::de::DeTable;
 
-/// Behind so many mistakes no further statement is looked at.
+/// The rest of the file is not checked after this many syntax errors.
 pub const MISTAKES_MAX: usize = 200;
 
-/// A line so long is shown whole as it should be.
+/// Maximum length of a repaired line that is shown in full as the suggested fix.
 const SHORT_LINE_BYTES: usize = 80;
 
-/// One mistake in a text.
+/// A TOML syntax error.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Mistake {
-    /// Line and column, from 1.
+    /// The 1-based line and column.
     pub position: (u32, u32),
-    /// What is wrong.
     pub message: String,
-    /// What to do about it.
+    /// A suggested fix.
     pub help: Option<String>,
 }
 
-/// A text without its mistakes.
+/// A repaired text, and the syntax errors found in the original.
 #[derive(Debug)]
 pub struct Mended {
-    /// It has the lines of the original, and positions in lines without a mistake are the same.
+    /// The repaired text. Line numbers match the original, and so do columns in lines without errors.
     pub text: String,
-    /// In the order of the text.
+    /// The syntax errors, in source order.
     pub mistakes: Vec<Mistake>,
-    /// How many more there are in the last statement that was looked at.
+    /// The number of errors beyond [`MISTAKES_MAX`] in the last statement that was checked.
     pub more: usize,
-    /// Whether nothing was left out: only then can something be called missing.
+    /// False if part of the original was lost in the repair. The caller must then not report anything as
+    /// missing.
     pub is_whole: bool,
 }
 
-/// Finds the mistakes in a text that is no TOML. `lists` are the tables that are written `[[name]]`.
+/// Finds and repairs the syntax errors in invalid TOML. `lists` names the tables that must be written as
+/// `[[name]]`.
 pub fn mend(text: &str, lists: &[&str]) -> Mended {
     let mut mender = Mender {
         lists,
@@ -80,7 +81,8 @@ pub fn mend(text: &str, lists: &[&str]) -> Mended {
     }
     let mut done = mender.done;
     if let Err(error) = DeTable::parse(&done.text) {
-        // What only the whole shows, such as a key that is a value here and a table there.
+        // Some errors appear only in the complete document, such as a key used both as a value and as a
+        // table.
         let at = error.span().map_or(0, |span| span.start);
         let position = LineStarts::new(&done.text).position(at);
         done.mistakes.push(Mistake { position, message: words(&error), help: None });
@@ -89,7 +91,7 @@ pub fn mend(text: &str, lists: &[&str]) -> Mended {
     done
 }
 
-/// What `toml` says, in one line.
+/// Returns the message of a `toml` error as a single line.
 fn words(error: &toml::de::Error) -> String {
     error.message().lines().collect::<Vec<_>>().join("; ")
 }
@@ -98,11 +100,11 @@ struct Mender<'t> {
     lists: &'t [&'t str],
     lines: LineStarts<'t>,
     done: Mended,
-    /// Tables so far that may stand only once, and their lines.
+    /// The headers of the non-repeatable tables seen so far, with their line numbers.
     headers: BTreeMap<String, u32>,
-    /// Keys of the present table, and their lines.
+    /// The keys of the current table, with their line numbers.
     keys: BTreeMap<&'t str, u32>,
-    /// Whether the present table is left out.
+    /// True if the current table is being omitted from the output.
     is_skipping: bool,
 }
 
@@ -131,7 +133,8 @@ impl<'t> Mender<'t> {
         }
     }
 
-    /// Several mistakes in a short line are one, with the whole line as it should be.
+    /// Records the syntax errors of one statement. Several errors in a short line are merged into one, which
+    /// suggests the entire repaired line.
     fn slips(&mut self, at: usize, mended: &str, slips: Vec<Slip>) {
         let line = mended.trim();
         if slips.len() > 1 && line.len() <= SHORT_LINE_BYTES && !line.contains('\n') {
@@ -143,7 +146,7 @@ impl<'t> Mender<'t> {
         }
     }
 
-    /// What was meant is not clear: the statement is missing from now on.
+    /// Reports a statement that cannot be repaired, and marks the output as incomplete.
     fn unclear(&mut self, at: usize, text: &str, error: &toml::de::Error) {
         self.done.is_whole = false;
         if let Some(key) = pair::without_value(text) {
@@ -159,7 +162,7 @@ impl<'t> Mender<'t> {
         self.mistake(at + error.span().map_or(0, |span| span.start), message, help);
     }
 
-    /// Keeps the lines of a statement, and nothing in them.
+    /// Replaces a statement with empty lines, to preserve line numbers.
     fn leave_out(&mut self, text: &str) {
         self.done.text.extend(text.matches('\n'));
     }
@@ -191,12 +194,12 @@ impl<'t> Mender<'t> {
             self.done.is_whole &= is_alone;
             self.mistake(at, format!("{written} is not a valid table header"), format!("write {right}{and}"));
         } else if is_list && !content.starts_with("[[") && self.headers.insert(right.clone(), 0).is_none() {
-            // Who writes one bracket does so throughout: say it once.
+            // This mistake is usually repeated for every entry, so report it only once.
             let message = format!("{written} needs double brackets, because it is an array of tables");
             self.mistake(at, message, format!("write each entry as {right}"));
         }
         if is_list {
-            // Tables inside the entry before may come again.
+            // The subtables of the previous entry may appear again in this one.
             let inside = format!("{name}.");
             self.headers.retain(|header, _| !header.starts_with(&inside));
         } else {
@@ -246,7 +249,7 @@ impl<'t> Mender<'t> {
     }
 }
 
-/// What to do about a statement that only `toml` has words for.
+/// Suggests a fix for a statement that has only the generic error message from `toml`.
 fn help(text: &str, message: &str) -> Option<String> {
     if !text.contains('=') {
         return Some("write `key = value`; a comment begins with `#`".into());
@@ -256,7 +259,8 @@ fn help(text: &str, message: &str) -> Option<String> {
         .then(|| "write each `key = value` on a line of its own".into())
 }
 
-/// Lines that have come into the file from elsewhere.
+/// Returns a message and a fix for lines in a foreign syntax: other comment styles, Markdown fences and merge
+/// conflict markers.
 fn stray(content: &str) -> Option<(&'static str, &'static str)> {
     let starts = |signs: &[&str]| signs.iter().any(|sign| content.starts_with(sign));
     if starts(&["//", "/*", "*/", ";", "--", "!"]) {

@@ -1,4 +1,4 @@
-//! Mends a `key = value`.
+//! Repairs a `key = value` statement.
 
 use super::key::{Slip, is_blank, is_odd_blank, key, odd_blank};
 use super::scalar::{grouped, scalar, text};
@@ -6,12 +6,13 @@ use super::statements::string_end;
 use crate::place::clip;
 use toml::de::DeTable;
 
-/// The reader of TOML goes no deeper.
+/// Maximum nesting depth. The TOML parser also limits nesting.
 const DEPTH_MAX: usize = 64;
-/// In longer values nobody looks for the place of a missing quote.
+/// Longer values are not searched for a missing quote.
 const MISSING_QUOTE_BYTES_MAX: usize = 2_000;
 
-/// The statement as TOML, and what was wrong; `None` when it is not clear what was meant.
+/// Returns the statement as valid TOML, with the errors that were repaired. Returns `None` if the intent is
+/// unclear.
 pub(super) fn mend(statement: &str) -> Option<(String, Vec<Slip>)> {
     let mut slips = Vec::new();
     let (key, value_at) = key(statement, &mut slips)?;
@@ -32,13 +33,14 @@ pub(super) fn mend(statement: &str) -> Option<(String, Vec<Slip>)> {
     (!slips.is_empty() && DeTable::parse(&mended).is_ok()).then_some((mended, slips))
 }
 
-/// The key of a statement that ends behind its `=`.
+/// Returns the key if the statement has no value after its `=`.
 pub(super) fn without_value(statement: &str) -> Option<String> {
     let (key, at) = key(statement, &mut Vec::new())?;
     is_end(&statement[at..]).then_some(key)
 }
 
-/// Adds one quote where the value is TOML with it. Returns where.
+/// Tries to make the value valid TOML by inserting one quote. Returns the repaired value and the offset of
+/// the quote.
 fn with_quote(value: &str) -> Option<(String, usize)> {
     if value.len() > MISSING_QUOTE_BYTES_MAX {
         return None;
@@ -54,13 +56,14 @@ fn with_quote(value: &str) -> Option<(String, usize)> {
         .chain([value.len() - value.trim_start().len()])
         .find_map(|at| {
             let mended = format!("{}\"{}", &value[..at], &value[at..]);
-            // An empty text is no sign of a missing quote.
+            // A repair that creates an empty string is not plausible.
             let is_right = !mended.contains("\"\"") && DeTable::parse(&format!("x = {mended}")).is_ok();
             is_right.then_some((mended, at))
         })
 }
 
-/// `"say "yes" here"` as one text.
+/// Repairs a string with unescaped inner quotes, such as `"say "yes" here"`. Also returns the offset of the
+/// first inner quote.
 fn inner_quotes(value: &str) -> Option<(String, usize)> {
     let line = value.trim();
     let quote = line.chars().next().filter(|c| matches!(c, '"' | '\''))?;
@@ -75,21 +78,22 @@ fn inner_quotes(value: &str) -> Option<(String, usize)> {
     is_inside.then(|| (text(content) + end, at))
 }
 
-/// Walks along a value and writes it as TOML.
+/// Scans a value and rewrites it as valid TOML.
 #[derive(Default)]
 struct ValueWriter<'t> {
     key: String,
     text: &'t str,
-    /// Offset of the value in its statement.
+    /// Byte offset of the value within its statement.
     start: usize,
     at: usize,
     out: String,
     slips: Vec<Slip>,
-    /// Open brackets, and where they stand; those that nobody wrote stand nowhere.
+    /// The stack of open brackets with their offsets. The offset is `None` for a bracket that the repair
+    /// inserted.
     open: Vec<(char, Option<usize>)>,
-    /// Whether a value has just ended: none may follow without a comma.
+    /// True if a value has just ended, so the next value needs a comma before it.
     ended: bool,
-    /// Length of `out` behind the last thing in it that is no blank and no comment.
+    /// The length of `out`, excluding trailing whitespace and comments.
     filled: usize,
 }
 
@@ -145,7 +149,8 @@ impl ValueWriter<'_> {
         (self.ended, self.filled) = (true, self.out.len());
     }
 
-    /// A comma goes between values of a list. Elsewhere it ends a line by habit, or the list has no brackets.
+    /// Handles a comma. Outside brackets, it is either a stray comma at the end of the line, or part of a
+    /// list whose brackets are missing.
     fn comma(&mut self, behind: &str) {
         if self.open.is_empty() && is_end(behind) {
             self.slip("unexpected comma at the end of the line", "remove the comma");
@@ -192,7 +197,7 @@ impl ValueWriter<'_> {
         Some(())
     }
 
-    /// `application = ` in an inline table.
+    /// Handles a key in an inline table, such as `application = `.
     fn inner_key(&mut self, rest: &str) -> Option<()> {
         let mut slips = Vec::new();
         let (key, length) = key(rest, &mut slips)?;
@@ -225,7 +230,7 @@ impl ValueWriter<'_> {
         Some(())
     }
 
-    /// A text in quotes that a word processor has made round.
+    /// Repairs a string with typographic quotes. `quote` is the length of the opening quote in bytes.
     fn typographic(&mut self, rest: &str, quote: usize) {
         let closing = |c: char| is_typographic(c) || matches!(c, '"' | '\'');
         let end = rest.find(|c| closing(c) || c == '\n').unwrap_or(rest.len());
@@ -265,7 +270,7 @@ impl ValueWriter<'_> {
         Some(())
     }
 
-    /// Closes what is open behind the last value.
+    /// Closes all open brackets, directly after the last value.
     fn close(&mut self) {
         while let Some((bracket, at)) = self.open.pop() {
             let (closing, what) = if bracket == '[' { (']', "list") } else { ('}', "table") };
@@ -279,13 +284,13 @@ impl ValueWriter<'_> {
     }
 }
 
-/// Whether nothing but a comment follows in the line.
+/// Returns true if the rest of the line is blank or a comment.
 fn is_end(behind: &str) -> bool {
     let behind = behind.trim_start_matches([' ', '\t', '\r']);
     behind.is_empty() || behind.starts_with(['#', '\n']) || behind.starts_with("//")
 }
 
-/// Quotes of word processors and web pages, and accents taken for quotes.
+/// Returns true for typographic quotes, and for accents that are mistaken for quotes.
 fn is_typographic(c: char) -> bool {
     matches!(
         c,

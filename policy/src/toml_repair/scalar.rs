@@ -1,19 +1,19 @@
-//! Single values that people write and TOML does not know: `30m`, `yes`, `0800`, a text without quotes.
+//! Repairs scalar values that are not valid TOML, such as `30m`, `yes`, `0800` and unquoted strings.
 
 use crate::place::clip;
 use crate::units::to_key_unit;
 use toml::de::DeTable;
 
-/// Keys whose value is a text although it begins with a number.
+/// Keys that take a string even though the value starts with a number.
 const TEXTS: [&str; 1] = ["cutoff"];
 
-/// A value as TOML has it, and what was wrong with it.
+/// A valid TOML value. If it had to be repaired, `wrong` holds the error message and the help text.
 pub(super) struct Scalar {
     pub(super) value: String,
     pub(super) wrong: Option<(String, String)>,
 }
 
-/// What a word stands for as the value of that key.
+/// Interprets unquoted text as a value for `key`, and repairs it if necessary.
 pub(super) fn scalar(key: &str, word: &str) -> Scalar {
     if DeTable::parse(&format!("x = {word}")).is_ok() {
         return Scalar { value: word.to_owned(), wrong: None };
@@ -45,12 +45,13 @@ pub(super) fn scalar(key: &str, word: &str) -> Scalar {
     wrong(format!("`{is}` is an unquoted string"), text(word))
 }
 
-/// A text in quotes.
+/// Formats `content` as a quoted TOML string.
 pub(crate) fn text(content: &str) -> String {
     toml::Value::String(content.to_owned()).to_string()
 }
 
-/// The length of a number in groups, such as `262,144`, at the beginning of a text; 0 if there is none.
+/// Returns the length of a number with thousands separators, such as `262,144`, at the start of `text`.
+/// Returns 0 if there is none.
 pub(super) fn grouped(text: &str) -> usize {
     let digits = |text: &str| text.bytes().take_while(u8::is_ascii_digit).count();
     let mut length = digits(text);
@@ -64,7 +65,7 @@ pub(super) fn grouped(text: &str) -> usize {
     if length > first { length } else { 0 }
 }
 
-/// A number without the signs between its groups, and without zeros before it.
+/// Strips digit separators and leading zeros from a number. Returns `None` if `word` is not a number.
 fn joined(word: &str) -> Option<String> {
     let digits: String = word.chars().filter(|c| !matches!(c, ',' | ' ' | '\'' | '_')).collect();
     let is_number = !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());

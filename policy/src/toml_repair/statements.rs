@@ -1,6 +1,6 @@
-//! Takes a text apart into lines that belong together, also where it is no TOML.
+//! Splits text into statements of one or more lines, even if the text is not valid TOML.
 
-/// A header, a `key = value`, a comment, or something that is none of these; with its line ends.
+/// A table header, a `key = value` pair, a comment or unrecognized text, including its line endings.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Statement<'t> {
     /// Byte offset in the text.
@@ -8,7 +8,8 @@ pub(super) struct Statement<'t> {
     pub(super) text: &'t str,
 }
 
-/// All statements, which together are the text. A list that is not closed ends where another statement begins.
+/// Iterates over the statements, which concatenate to the original text. An unclosed list ends where the next
+/// statement starts.
 pub(super) fn statements(text: &str) -> impl Iterator<Item = Statement<'_>> {
     let mut at = 0;
     std::iter::from_fn(move || {
@@ -31,12 +32,12 @@ pub(super) fn statements(text: &str) -> impl Iterator<Item = Statement<'_>> {
     })
 }
 
-/// What a line leaves open for the next.
+/// Tracks the brackets and multi-line strings that are still open at the end of a line.
 #[derive(Default)]
 struct OpenStatement {
     lists: u32,
     tables: u32,
-    /// Three quotes that end a text of several lines.
+    /// The triple quotes that will close the current multi-line string.
     quotes: Option<&'static str>,
 }
 
@@ -77,7 +78,7 @@ impl OpenStatement {
         }
     }
 
-    /// Whether a line begins something else, so that what is open was never closed.
+    /// Returns true if `line` starts a new statement, which means that the current one was never closed.
     fn is_ended_by(&self, line: &str) -> bool {
         let line = line.trim_start();
         let is_name = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.');
@@ -92,7 +93,8 @@ impl OpenStatement {
     }
 }
 
-/// The length of the string that a text begins with, both quotes included. `None` when it does not end in its line.
+/// Returns the length of the quoted string at the start of `text`, including both quotes. Returns `None` if
+/// the string does not end on the same line.
 pub(super) fn string_end(text: &str) -> Option<usize> {
     let bytes = text.as_bytes();
     let quote = *bytes.first()?;
@@ -111,7 +113,7 @@ pub(super) fn string_end(text: &str) -> Option<usize> {
 mod tests {
     use super::*;
 
-    /// Goes red when a list of several lines falls apart, or an open one swallows what follows.
+    /// Fails if a multi-line list is split, or if an unclosed list swallows the following statements.
     #[test]
     fn statements_end_where_the_next_begins() {
         let text = "# [\n[a]\nb = [ # ]\n  \"]\",\n]\nc = \"\"\"\n[x\n\"\"\"\nd = [\n  \"x\",\n\n[[e]]\nf = [ \"y\"\ng = { h = 1,\ni = 2 }\nj = \"[";
