@@ -1,5 +1,5 @@
-//! The command line from outside: exit codes, what goes to stdout and what to stderr.
-// A test of processes waits for them by a clock.
+//! Black-box tests of the command line: exit codes, and the use of stdout and stderr.
+// These tests need the real clock to wait for processes.
 #![allow(clippy::disallowed_methods)]
 
 #[path = "cli/events.rs"]
@@ -32,7 +32,7 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// A file in a folder of its own.
+/// Writes a file in a per-test temporary directory and returns its path.
 fn file(test: &str, name: &str, content: &str) -> PathBuf {
     let dir = std::env::temp_dir().join(format!("tidegate-cli-{test}-{}", std::process::id()));
     std::fs::create_dir_all(&dir).unwrap();
@@ -46,7 +46,7 @@ const POLICY: &str = "[[zone]]\nname = \"a\"\n[[rule]]\nname = \"r\"\nfrom = \"a
 
 #[test]
 fn exit_codes_are_the_documented_ones() {
-    // Map any failure to another code and its line fails.
+    // Fails if any command returns a different exit code.
     let none = "/nonexistent/control.sock";
     for (arguments, code) in [
         (&["version"][..], 0),
@@ -68,11 +68,11 @@ fn exit_codes_are_the_documented_ones() {
         (&["--control", none, "events", "--follow"], 3),
         (&["events", "--since"], 2),
         (&["--control", none, "policy", "reload"], 3),
-        // A filter is missing; then: no terminal to ask at, and no --yes (J10).
+        // First, the filter is missing. Next, there is neither a terminal for the prompt nor `--yes` (J10).
         (&["--control", none, "session", "clear"], 2),
         (&["--control", none, "session", "clear", "--all"], 4),
         (&["--control", none, "session", "clear", "--all", "--yes"], 3),
-        // No gateway; nobody to log in; no password, and no terminal to ask at.
+        // In order: an invalid gateway URL, no user, and no password with no terminal to prompt for one.
         (&["tunnel", "connect", "http://a", "--app", "a", "--user", "u"], 2),
         (&["tunnel", "connect", "https://a", "--app", "a"], 2),
         (&["tunnel", "connect", "https://a", "--app", "a", "--user", "u"], 2),
@@ -98,7 +98,7 @@ fn exit_codes_are_the_documented_ones() {
         (&["--control", none, "cluster", "members"], 3),
         (&["--control", none, "cluster", "occupancy"], 3),
         (&["--control", none, "cluster", "rotate"], 3),
-        // What is for good is asked for first, and --force does not answer.
+        // Irreversible commands require confirmation, and `--force` does not provide it.
         (&["--control", none, "cluster", "remove", "fw-2"], 4),
         (&["--control", none, "cluster", "remove", "fw-2", "--yes"], 3),
         (&["--control", none, "cluster", "recover"], 2),
@@ -125,7 +125,7 @@ fn exit_codes_are_the_documented_ones() {
 
 #[test]
 fn an_unreachable_daemon_is_explained() {
-    // Print only the errno and the operator does not know which socket was tried.
+    // Fails if the message gives only the errno and not the path of the socket.
     let output = tidegate(&["--control", "/nonexistent/control.sock", "status"]);
     let message = text(&output.stderr);
     assert!(message.contains("no control socket at /nonexistent/control.sock"), "{message}");
@@ -134,7 +134,7 @@ fn an_unreachable_daemon_is_explained() {
 
 #[test]
 fn policy_check_needs_no_daemon_and_prints_every_finding() {
-    // Stop at the first error, or print to stderr, and this fails.
+    // Fails if the check stops at the first error or prints its findings to stderr.
     let good = file("check", "good.toml", POLICY);
     let output = tidegate(&["policy", "check", good.to_str().unwrap()]);
     assert_eq!(output.status.code(), Some(0), "{}", text(&output.stdout));
@@ -155,7 +155,7 @@ fn policy_check_needs_no_daemon_and_prints_every_finding() {
 
 #[test]
 fn run_reports_every_mistake_in_the_configuration() {
-    // The golden text: a change of any message, place or suggestion shows here.
+    // Golden test: fails if any message, location or suggestion changes.
     let config = file("run", "node.toml", "polcy = \"p.toml\"\n[table]\ncapacity = 10\n");
     let output = tidegate(&["run", "--config", config.to_str().unwrap()]);
     assert_eq!(output.status.code(), Some(2));
@@ -173,14 +173,15 @@ fn run_reports_every_mistake_in_the_configuration() {
 
 #[tidegate_test_macros::root_test]
 fn run_without_capabilities_says_which_are_missing() {
-    // Try first and fail with an errno, and this message is not there.
+    // Fails if the daemon reports a bare errno instead of checking its capabilities first.
     let config = file(
         "caps",
         "node.toml",
         "policy = \"p.toml\"\n[[port]]\nname = \"a\"\nzone = \"a\"\ninterface = \"x\"\n",
     );
-    // The build folder may be closed to others: run a copy that is not. Another process makes it: a child that
-    // another test forks here meanwhile would hold a copy of ours open for writing, and it could not be run.
+    // Run a copy of the binary, because other users may have no access to the build directory. Copy it with
+    // `cp`: if this process wrote the file, a child forked by another test could inherit the writable
+    // descriptor and prevent execution.
     let binary = config.with_file_name("tidegate");
     let copied = Command::new("cp").arg(env!("CARGO_BIN_EXE_tidegate")).arg(&binary).status().unwrap();
     assert!(copied.success());
@@ -193,7 +194,7 @@ fn run_without_capabilities_says_which_are_missing() {
 
 #[test]
 fn a_reader_that_goes_away_is_no_error() {
-    // Treat a broken pipe as a failure (or panic over it) and the code or stderr says so.
+    // Fails if a broken pipe causes an error or a panic.
     let mut child = Command::new(env!("CARGO_BIN_EXE_tidegate"))
         .args(["completions", "bash"])
         .stdout(Stdio::piped())
@@ -207,7 +208,7 @@ fn a_reader_that_goes_away_is_no_error() {
 
 #[test]
 fn help_names_every_verb() {
-    // A verb that is not in the help does not exist for an operator.
+    // Operators cannot discover a command that is missing from the help.
     let help = text(&tidegate(&["--help"]).stdout);
     for verb in [
         "run",
@@ -232,7 +233,7 @@ fn help_names_every_verb() {
     }
 }
 
-/// A process that is ended with the test.
+/// A child process that is killed on drop.
 struct TestProcess(std::process::Child);
 
 impl Drop for TestProcess {
@@ -242,7 +243,7 @@ impl Drop for TestProcess {
     }
 }
 
-/// A folder with the configuration of a witness: a daemon that needs no privileges.
+/// Creates a directory with the configuration of a witness, which runs without privileges.
 fn witness(test: &str) -> PathBuf {
     let config = file(test, "node.toml", "");
     let dir = config.parent().unwrap().to_owned();
@@ -256,7 +257,7 @@ fn witness(test: &str) -> PathBuf {
     dir
 }
 
-/// Starts the daemon of that folder, and waits until it answers.
+/// Starts the daemon configured in `dir` and waits until it responds.
 fn start(dir: &Path) -> TestProcess {
     let mut command = Command::new(env!("CARGO_BIN_EXE_tidegate"));
     command.arg("run").arg("--config").arg(dir.join("node.toml")).stderr(Stdio::null());
@@ -269,14 +270,15 @@ fn start(dir: &Path) -> TestProcess {
     running
 }
 
-/// Asks the daemon of that folder.
+/// Runs a command against the daemon configured in `dir`.
 fn ask(dir: &Path, verb: &[&str]) -> Output {
     tidegate(&[&["--control", dir.join("control.sock").to_str().unwrap()], verb].concat())
 }
 
 #[test]
 fn a_witness_runs_without_privileges_and_says_what_it_lacks() {
-    // Ask for capabilities, start a dataplane, or show an empty list of sessions, and a line here fails.
+    // Fails if a witness requires capabilities, starts a dataplane, or shows an empty session list instead of
+    // an error.
     let dir = witness("witness");
     let _running = start(&dir);
     let ask = |verb: &[&str]| ask(&dir, verb);

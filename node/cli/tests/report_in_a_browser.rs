@@ -1,9 +1,10 @@
-//! The page of a drill's report, in a real browser: it fits a phone, has its style, and names in it are text.
+//! Loads the HTML drill report in a real browser, and checks that it fits a phone screen, applies its style
+//! sheet and escapes names.
 
 use std::process::{Command, Output, Stdio};
 use tidegate_cli::drill::render::html;
 
-/// Names of Chromium in different distributions.
+/// The names of the Chromium executable in different distributions.
 const BROWSERS: [&str; 3] = ["chromium", "chromium-browser", "google-chrome"];
 
 const SAMPLES: [&str; 4] = [
@@ -13,7 +14,7 @@ const SAMPLES: [&str; 4] = [
     include_str!("../src/drill/render/samples/hostile.json"),
 ];
 
-/// Measures each frame, and leaves nothing but the results in the page.
+/// A script that measures each iframe and replaces the page body with the results.
 const MEASURE: &str = "<script>onload = () => {
     const results = [...document.querySelectorAll('iframe')].map(frame => {
         const page = frame.contentDocument, root = page.documentElement;
@@ -24,10 +25,11 @@ const MEASURE: &str = "<script>onload = () => {
     document.body.textContent = results.join('\\n');
 }</script>";
 
-/// `None`: there is no such program.
+/// Loads `page` in a headless browser and dumps the DOM. Returns `None` if the browser is not installed.
 fn dump(browser: &str, page: &std::path::Path) -> Option<Output> {
     let profile = page.with_extension("profile");
-    // Root has no sandbox. No name resolves, so the browser calls nobody on its own account either.
+    // Chromium's sandbox does not work as root. Name resolution is disabled so that the browser makes no
+    // background connections.
     let output = Command::new("timeout")
         .args([
             "120",
@@ -49,7 +51,7 @@ fn dump(browser: &str, page: &std::path::Path) -> Option<Output> {
 #[test]
 #[ignore = "needs Chromium: run `make test-browser`"]
 fn a_phone_shows_the_report_without_scrolling_sideways() {
-    // Red without `overflow-wrap`, with a wrong hash of the style sheet, and with a name that is not escaped.
+    // Fails if `overflow-wrap` is missing, the style sheet hash is wrong, or a name is not escaped.
     let frame = |json: &&str| {
         let page = html(&serde_json::from_str(json).expect("the sample is a report"));
         let page = page.replace('&', "&amp;").replace('"', "&quot;");

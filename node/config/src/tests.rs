@@ -32,7 +32,7 @@ cpus = [0, 1]
 
 #[test]
 fn a_small_file_gets_the_documented_defaults() {
-    // Change any default and this fails.
+    // Fails if a default value changes.
     let c = parse(Path::new("/etc/tidegate/node.toml"), GOOD.to_owned()).unwrap();
     assert_eq!(c.capacity, 262_144);
     assert_eq!((c.fragments.datagrams, c.fragments.timeout_ms), (4_096, 5_000));
@@ -66,7 +66,7 @@ fn zero_copy_implies_large_buffers() {
 
 #[test]
 fn every_mistake_is_reported_in_one_go_with_its_place() {
-    // Stop at the first finding (what serde does by itself) and all but one line go missing.
+    // Fails if parsing stops at the first error, as serde does by default.
     let text = r#"policy = "p.toml"
 spelt = 1
 [node]
@@ -121,7 +121,8 @@ listen = "9477"
 
 #[test]
 fn a_port_may_be_in_every_zone_that_a_policy_can_have() {
-    // Take fewer names than the policy does, and no port can be in such a zone.
+    // Fails if node.toml rejects zone names that the policy allows. No interface could be assigned to such a
+    // zone.
     let with = |zone: &str| GOOD.replace("\"trust\"", &format!("\"{zone}\""));
     let config = parse(Path::new("/etc/tidegate/node.toml"), with("dmz.web-1_a")).unwrap();
     assert_eq!(config.ports[1].zone, "dmz.web-1_a");
@@ -174,7 +175,7 @@ name = "c"
 
 #[test]
 fn broken_toml_is_reported_with_all_else_that_is_wrong() {
-    // Stop at a mistake in the syntax, and each start of the daemon shows one more.
+    // Fails if parsing stops at a syntax error, so that each start of the daemon reveals only one more error.
     let text = "policy = p.toml\n[port]\nname = \"a\"\nzone : \"z\"\nprefix = \"10.1.0.0/255.255.255.0\"\n[port]\n\
                 name = \"b\"\nzone = \"z\"\ninterfase = \"x\"\n[workers\ncount = \"2\"\nspin_us = 1ms\n";
     assert_eq!(
@@ -197,7 +198,7 @@ fn broken_toml_is_reported_with_all_else_that_is_wrong() {
 
 #[test]
 fn values_of_a_wrong_type_get_their_remedy() {
-    // Without the remedies an operator reads what is wrong, and not what is right.
+    // Fails if a type error does not suggest the correct form.
     let said = |more: &str| findings(&format!("{GOOD}{more}\n")).join("; ");
     assert!(said("spin_us = \"50us\"").ends_with("| the value is in microseconds: write 50"));
     assert!(said("[log]\nlevel = 3").ends_with("| write level = \"...\""));
@@ -210,7 +211,7 @@ fn values_of_a_wrong_type_get_their_remedy() {
 
 #[test]
 fn a_file_that_is_no_text_is_refused_with_its_cause() {
-    // Read it as it is, and the message speaks of an invalid stream.
+    // Fails if an encoding problem is reported as a generic invalid stream error.
     let dir = std::env::temp_dir().join(format!("tidegate-config-{}", std::process::id()));
     std::fs::create_dir_all(&dir).unwrap();
     let file = dir.join("node.toml");
@@ -228,14 +229,14 @@ fn a_file_that_is_no_text_is_refused_with_its_cause() {
 
 #[test]
 fn a_prefix_with_host_bits_is_refused_with_the_right_one() {
-    // Accept it truncated and a port could be selected that was not meant.
+    // Fails if the host bits are silently cleared, which could select an unintended interface.
     let text = GOOD.replace("10.1.0.0/24", "10.1.0.7/24");
     assert_eq!(findings(&text), ["12:10 `10.1.0.7/24` has host bits set | write \"10.1.0.0/24\""]);
 }
 
 #[test]
 fn a_key_of_the_file_that_stands_below_a_table_is_told_its_place() {
-    // Call it unknown, and an operator looks for another name of the right key.
+    // Fails if a misplaced key is reported as unknown, which suggests that its name is wrong.
     let port = "[[port]]\nname = \"a\"\nzone = \"z\"\ninterface = \"x\"\n";
     let place = "is a top-level key, but appears inside a table | move the key above the first [section]";
     for (text, key) in [
@@ -247,18 +248,18 @@ fn a_key_of_the_file_that_stands_below_a_table_is_told_its_place() {
         assert!(found.iter().any(|it| it.starts_with(&format!("{key} {place}"))), "{found:?}");
         assert_eq!(found.len(), 1 + usize::from(!text.contains("policy")), "{found:?}");
     }
-    // A name that means something else there.
+    // `port` is also a top-level key, but under `[metrics]` it means something else.
     let found = findings(&format!("policy = \"p\"\n{port}[metrics]\nport = 9477\n"));
     assert!(found.iter().any(|f| f.contains("unknown key `port`")), "{found:?}");
 }
 
 #[test]
 fn the_shipped_examples_load() {
-    // A key that is renamed without the example turns this red.
+    // Fails if a key is renamed without updating the examples.
     let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/examples");
     let node = load(&examples.join("node.toml")).unwrap();
     assert_eq!(node.role, Role::Node);
-    // Ports in zones that the policy does not declare forward nothing.
+    // An interface forwards nothing if the policy does not declare its zone.
     let policy = std::fs::read_to_string(examples.join("policy.toml")).unwrap();
     for port in &node.ports {
         assert!(policy.contains(&format!("[[zone]]\nname = \"{}\"\n", port.zone)), "{}", port.zone);
@@ -268,7 +269,7 @@ fn the_shipped_examples_load() {
 
 #[test]
 fn syslog_servers_are_read_and_their_mistakes_named() {
-    // Swap a default, lose a server, or take a name for an address, and a line fails.
+    // Fails if a default changes, a server is lost, or a host name is accepted as an address.
     let servers = "[[log.syslog]]\nserver = \"192.0.2.9:514\"\n[[log.syslog]]\nserver = \"[2001:db8::9]:601\"\n\
                    transport = \"tcp\"\nfacility = \"local7\"\nrate_per_s = 50\nenterprise_number = 9\n";
     let c = parse(Path::new("/etc/tidegate/node.toml"), format!("{GOOD}[log]\nrate_per_s = 0\n{servers}"))
@@ -299,7 +300,8 @@ fn syslog_servers_are_read_and_their_mistakes_named() {
 
 #[test]
 fn syslog_over_tls_is_read_whole_or_refused() {
-    // Pass over a key of TLS, and records leave the building unencrypted, or for whoever answers.
+    // Fails if a TLS setting is ignored. Records could then be sent unencrypted, or to an unauthenticated
+    // server.
     let text = |more: &str| format!("{GOOD}[[log.syslog]]\nserver = \"192.0.2.9:6514\"\n{more}\n");
     let read = |more: &str| {
         let more = text(&format!("transport = \"tls\"\n{more}"));
@@ -328,7 +330,8 @@ fn syslog_over_tls_is_read_whole_or_refused() {
 
 #[test]
 fn a_command_for_groups_is_a_program_with_its_whole_path() {
-    // Take anything else, and the address does not move in the night that it is needed.
+    // Fails if an invalid command is accepted. The mistake would only show during a failover, when the
+    // address does not move.
     let rest = "policy = \"p\"\n[[port]]\nname = \"a\"\nzone = \"z\"\ninterface = \"x\"\n";
     let text = |group: &str| format!("{rest}{group}\n");
     let good = text("[group.notify]\ncommand = [\"/bin/move\", \"eth0\"]");
@@ -348,7 +351,7 @@ fn a_command_for_groups_is_a_program_with_its_whole_path() {
 
 #[test]
 fn drills_may_do_what_is_written_and_nothing_else() {
-    // Take an unknown word for nothing, and a drill is refused on the day that it was planned for.
+    // Fails if an unknown value is ignored. The mistake would only show when a planned drill is refused.
     let allowed = |drill: &str| {
         let text = format!("[node]\nname = \"w\"\nrole = \"witness\"\n{drill}\n");
         parse(Path::new("/n.toml"), text).unwrap().drill_allow
@@ -362,7 +365,7 @@ fn drills_may_do_what_is_written_and_nothing_else() {
 
 #[test]
 fn a_witness_has_nothing_of_a_dataplane() {
-    // Read what it does not use and ignore it, and an operator believes that the witness forwards.
+    // Fails if a witness silently ignores dataplane settings, which would suggest that it forwards traffic.
     let c = parse(Path::new("/n.toml"), "[node]\nname = \"w\"\nrole = \"witness\"\n".to_owned()).unwrap();
     assert_eq!((c.role, c.ports.len(), c.policy), (Role::Witness, 0, None));
     let text = "policy = \"p.toml\"\n[node]\nrole = \"witness\"\n[[port]]\nname = \"a\"\nzone = \"z\"\n\
@@ -385,7 +388,7 @@ fn a_witness_has_nothing_of_a_dataplane() {
 
 #[test]
 fn a_node_that_gets_its_policy_from_a_cluster_names_none() {
-    // Ask for a file all the same, and every node of a cluster carries one that counts for nothing.
+    // Fails if cluster nodes must name a policy file that they never use.
     let port = "[[port]]\nname = \"a\"\nzone = \"z\"\ninterface = \"x\"\n";
     let c =
         parse(Path::new("/n.toml"), format!("{port}[cluster]\nlisten = [\"0.0.0.0:7441\", \"10.0.0.1\"]\n"))
@@ -400,7 +403,7 @@ fn a_node_that_gets_its_policy_from_a_cluster_names_none() {
 
 #[test]
 fn addresses_of_members_are_ones_that_others_can_reach() {
-    // Take any socket address, and a node advertises itself as 0.0.0.0.
+    // Fails if any socket address is accepted, so that a node could advertise 0.0.0.0.
     let said = |text| cluster_address(text).map(|a| a.to_string());
     assert_eq!(said("10.0.0.1").unwrap(), "10.0.0.1:7400");
     assert_eq!(said("[2001:db8::1]:9").unwrap(), "[2001:db8::1]:9");
@@ -412,7 +415,7 @@ fn addresses_of_members_are_ones_that_others_can_reach() {
 
 #[test]
 fn collectors_and_the_file_for_routers_are_checked() {
-    // Red when a default changes, or a mistake is taken in silence.
+    // Fails if a default changes or an invalid value is silently accepted.
     let more = "[ready]\nfile = \"/run/r\"\n[[log.ipfix]]\ncollector = \"192.0.2.9:4739\"\n";
     let c = parse(Path::new("node.toml"), format!("{GOOD}{more}")).unwrap();
     assert!(c.exports_all_sessions() && !c.show_names);

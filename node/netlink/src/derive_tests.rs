@@ -47,7 +47,7 @@ fn derived(k: &Kernel) -> Derived {
 
 #[test]
 fn ports_are_found_by_name_address_and_prefix_and_never_twice() {
-    // Without the `taken` map two ports would open one interface.
+    // Without the `taken` map, two `[[port]]` entries could open the same interface.
     let k = kernel();
     let d = derived(&k);
     assert_eq!(d.ports[0].link.as_ref().unwrap().index, 1);
@@ -64,8 +64,8 @@ fn ports_are_found_by_name_address_and_prefix_and_never_twice() {
 
 #[test]
 fn addresses_that_come_elsewhere_leave_a_port_its_interface() {
-    // Count interfaces that can be no port, and an address on `lo` closes a port; forget what is open, and one on another
-    // card does.
+    // Fails if an address on an unusable interface such as `lo` makes the selection ambiguous, or if an open
+    // interface is not preferred when another NIC gets a matching address.
     let mut k = kernel();
     k.links.insert(9, KernelLink { mac: None, ..link(9, "lo") });
     let add = |k: &mut Kernel, link, address| {
@@ -85,7 +85,8 @@ fn addresses_that_come_elsewhere_leave_a_port_its_interface() {
 
 #[test]
 fn partial_checksums_are_expected_everywhere_unless_configured() {
-    // Ask for the kind of the interface, and TCP of a local sender behind a macvlan or a bridge stands still.
+    // Fails if the default depends on the interface type, which stalls TCP from a local sender behind a
+    // macvlan or bridge.
     let with = |word| {
         let mut port = binding(0, Select::Interface("eth2".into()));
         port.config.partial_checksums = word;
@@ -97,7 +98,8 @@ fn partial_checksums_are_expected_everywhere_unless_configured() {
 
 #[test]
 fn errors_of_a_port_without_an_address_come_from_another_of_the_nodes() {
-    // Take the first address of a port instead, and its link-local one is chosen; look at the port alone, and path MTU discovery fails behind it: nobody is told that a packet was too large.
+    // Fails if the interface's first address, which is link-local, is chosen. Also fails without a fallback
+    // to other interfaces, which breaks path MTU discovery because no ICMP error can be sent.
     let mut k = kernel();
     k.links.insert(9, KernelLink { mac: None, ..link(9, "lo") });
     let sources = |k: &Kernel| {
@@ -108,7 +110,7 @@ fn errors_of_a_port_without_an_address_come_from_another_of_the_nodes() {
     assert_eq!(derived(&k).infos[0].ipv6, addr("2001:db8:1::1"));
     k.addresses.insert(0, LinkAddress { link: 0, net: net("127.0.0.1/8"), usable: true, secondary: false });
     assert_eq!(sources(&k), (addr("10.1.0.1"), addr("2001:db8:1::1")));
-    // Its own link-local address says less than a global one, and more than none.
+    // The interface's own link-local address is used only if the node has no global address.
     k.addresses.push(LinkAddress { link: 3, net: net("fe80::3/64"), usable: true, secondary: false });
     assert_eq!(sources(&k).1, addr("2001:db8:1::1"));
     k.addresses.retain(|a| a.net != net("2001:db8:1::1/64"));
@@ -119,14 +121,16 @@ fn errors_of_a_port_without_an_address_come_from_another_of_the_nodes() {
 
 #[test]
 fn a_port_that_is_not_open_is_down() {
-    // Take the kernel's word alone and packets would go to a port without sockets.
+    // Fails if only the kernel's link state counts, so that packets are routed to an interface without
+    // sockets.
     let d = derive(&kernel(), &[binding(0, Select::Interface("veth1".into()))], &|_, _| false);
     assert!(!d.infos[0].up);
 }
 
 #[test]
 fn local_addresses_hold_broadcasts_and_no_forwarding_route() {
-    // Forward by the local table and the node's own addresses become transit.
+    // Fails if the local table is used for forwarding, which would treat traffic to the node as transit
+    // traffic.
     let mut k = kernel();
     for prefix in ["10.1.0.255/32", "127.0.0.0/8"] {
         let (prefix, kind, hops) = (net(prefix), RouteKind::Local, vec![]);
@@ -151,7 +155,8 @@ fn local_addresses_hold_broadcasts_and_no_forwarding_route() {
 
 #[test]
 fn staleness_alone_changes_nothing_that_forwarding_depends_on() {
-    // Carry `stale` into `Derived` and every REACHABLE -> STALE would bump the generation.
+    // Fails if `Derived` includes `stale`, which would bump the generation on every transition from REACHABLE
+    // to STALE.
     let mut k = kernel();
     let key = (1, "10.1.0.9".parse().unwrap());
     k.neighbours.insert(key, Neighbour { mac: Mac([2; 6]), stale: false });

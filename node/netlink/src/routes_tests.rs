@@ -35,7 +35,8 @@ fn rule(priority: u32, from: &str, action: RuleAction) -> KernelRule {
     }
 }
 
-/// The rules that every namespace has, and a default route by link 1. Links 1 to 3 are ports 0 to 2, link 9 is none.
+/// Returns a kernel state with the default routing rules and default routes via link 1. Links 1 to 3 are
+/// `PortId` 0 to 2, and link 9 is not a configured interface.
 fn kernel() -> Kernel {
     let mut kernel = Kernel::default();
     for any in ["0.0.0.0/0", "::/0"] {
@@ -77,7 +78,7 @@ fn derived(kernel: &Kernel) -> (KernelRoutes, Snapshot) {
     (found, b.build())
 }
 
-/// The link by which a packet leaves that came in by link 3.
+/// Returns the egress link for a packet that arrived on link 3.
 fn way(kernel: &Kernel, src: &str, dst: &str) -> Result<u8, DropReason> {
     let addr = |text: &str| text.parse::<IpAddr>().unwrap().into();
     let key = RouteKey { src: addr(src), dst: addr(dst), input: Some(PortId(2)) };
@@ -95,7 +96,7 @@ const REFUSED: Result<u8, DropReason> = Err(DropReason::RouteRefused);
 
 #[test]
 fn the_lowest_metric_wins_and_dead_ways_do_not_count() {
-    // Compare metrics the other way round, or keep dead ways, and a route leads elsewhere.
+    // Fails if metrics are compared in the wrong order or dead next hops are used.
     let mut k = kernel();
     k.routes.push(KernelRoute { metric: 200, ..via("10.1.0.0/16", 2) });
     k.routes.push(KernelRoute { metric: 100, ..via("10.1.0.0/16", 3) });
@@ -106,7 +107,8 @@ fn the_lowest_metric_wins_and_dead_ways_do_not_count() {
 
 #[test]
 fn refusals_and_foreign_interfaces_are_kept_apart() {
-    // Red when a refusal becomes another, or a route by an interface that is no port is left to a wider one.
+    // Fails if reject route types are confused, or if a route via an unconfigured interface falls through to
+    // a less specific route.
     let mut k = kernel();
     k.routes.push(route("10.9.0.0/16", RouteKind::Blackhole, &[]));
     k.routes.push(route("10.8.0.0/16", RouteKind::Prohibit, &[]));
@@ -127,7 +129,7 @@ fn refusals_and_foreign_interfaces_are_kept_apart() {
 
 #[test]
 fn what_cannot_be_followed_is_refused_and_named() {
-    // Red when such a route is left out: the default route would carry its packets.
+    // Fails if an unsupported route is skipped, so that its packets take the default route.
     let mut k = kernel();
     k.routes.push(via("10.1.0.0/16", 2));
     k.routes.last_mut().unwrap().hops[0].encapsulated = true;
@@ -150,7 +152,7 @@ fn what_cannot_be_followed_is_refused_and_named() {
         notes[NAMED].starts_with("Tidegate cannot use 16 more of the kernel's routes (not listed here)."),
         "{notes:?}"
     );
-    // One way of several that encapsulates leaves the others.
+    // If one next hop of a multipath route uses encapsulation, the others remain usable.
     let mut two = route("10.1.0.0/16", RouteKind::Unicast, &[2, 3]);
     two.hops[0].encapsulated = true;
     k.routes = vec![two];
@@ -159,7 +161,7 @@ fn what_cannot_be_followed_is_refused_and_named() {
 
 #[test]
 fn nexthop_objects_say_where_their_routes_lead() {
-    // Red when the number is not looked up, or a group's weights are lost.
+    // Fails if the nexthop ID is not resolved, or a group's weights are lost.
     let mut k = kernel();
     let way = |link| Hop { link, gateway: None, weight: 1, dead: false, encapsulated: false };
     k.next_hops.insert(7, NextHopObject::Way(way(2)));
@@ -175,7 +177,7 @@ fn nexthop_objects_say_where_their_routes_lead() {
 
 #[test]
 fn a_route_for_some_sources_counts_for_them_alone() {
-    // Red when the source is not read: it would count for all, or for none.
+    // Fails if the source prefix is ignored, so that the route applies to all sources or to none.
     let mut k = kernel();
     k.routes.push(KernelRoute { source: "fd01::/64".parse().ok(), ..via("::/0", 2) });
     k.routes.push(KernelRoute { source: "fd01::/64".parse().ok(), ..via("fd07::/64", 3) });
@@ -186,7 +188,8 @@ fn a_route_for_some_sources_counts_for_them_alone() {
 
 #[test]
 fn rules_are_followed_as_far_as_they_look_at_what_is_known() {
-    // Red when a table is not read, a rule for packets of the node itself counts, or a mark is taken for none.
+    // Fails if a rule's table is not read, a rule for locally generated packets is applied, or an fwmark
+    // selector is ignored.
     let mut k = kernel();
     k.routes.push(KernelRoute { table: 100, ..via("0.0.0.0/0", 2) });
     let all = "0.0.0.0/0";
@@ -209,7 +212,7 @@ fn rules_are_followed_as_far_as_they_look_at_what_is_known() {
 
 #[test]
 fn what_comes_in_by_a_vrf_is_refused() {
-    // Red when the main table is asked for it.
+    // Fails if packets from a VRF interface are looked up in the main table.
     let mut k = kernel();
     k.rules.insert(1, KernelRule { vrf: true, never: true, ..rule(1000, "0.0.0.0/0", RuleAction::Ask(0)) });
     assert_eq!(to(&k, "10.7.0.1"), Ok(1));

@@ -1,4 +1,4 @@
-//! Server and client over loopback, with a relay between them that does harm when told to.
+//! Tests the probe server and client over loopback, through a relay that injects faults on request.
 
 use super::client::{ProbeClient, ProbePlan, ServerName};
 use super::server::Server;
@@ -13,32 +13,32 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-/// Only ends a hang.
+/// A timeout that only guards against hangs.
 const PATIENCE: Duration = Duration::from_secs(60);
 const LOOPBACK: &str = "127.0.0.1:0";
 
-/// What the relay is still to do to answers.
+/// The faults that the relay has yet to inject into replies.
 #[derive(Default)]
 struct Harm {
     alter_tcp: AtomicU32,
     alter_udp: AtomicU32,
     swallow_udp: AtomicU32,
-    /// Breaks all connections that there are.
+    /// Closes all existing connections when signalled.
     cut: watch::Sender<()>,
-    /// From where connections came.
+    /// The source addresses of accepted TCP connections.
     callers: Mutex<Vec<SocketAddr>>,
 }
 
 impl Harm {
-    /// Whether it is to be done once more.
+    /// Decrements `count` and returns true, unless it is already zero.
     fn take(count: &AtomicU32) -> bool {
         count.fetch_update(SeqCst, SeqCst, |count| count.checked_sub(1)).is_ok()
     }
 }
 
-/// Relays both protocols between one port and the server.
+/// Starts a relay that forwards TCP and UDP from one local port to `server`.
 async fn relay(server: SocketAddr) -> (SocketAddr, Arc<Harm>) {
-    // One port for both: another program may have the one of the other protocol.
+    // Retry until a port is free for both protocols. Another program may be using the UDP port.
     let (tcp, udp) = loop {
         let tcp = TcpListener::bind(LOOPBACK).await.unwrap();
         if let Ok(udp) = UdpSocket::bind(tcp.local_addr().unwrap()).await {
@@ -139,8 +139,8 @@ fn troubles(flow: &ProbeFlow) -> [u64; 3] {
     [flow.lost, flow.resets, flow.corrupted_bytes]
 }
 
-/// Red when an altered byte, a swallowed datagram or a broken connection is not seen, is seen at another flow, or ends
-/// the flow.
+/// Fails if a corrupted byte, a dropped datagram or a broken connection goes undetected, is attributed to the
+/// wrong flow, or ends the flow.
 #[tokio::test]
 async fn each_harm_is_seen_where_it_is_done() {
     let server = Server::start(LOOPBACK.parse().unwrap(), &[]).unwrap();
@@ -164,15 +164,16 @@ async fn each_harm_is_seen_where_it_is_done() {
     let ended = client.end().await;
     assert_eq!([&ended.flows[0], &ended.flows[1]].map(troubles), [[0, 1, 1], [3, 0, 2]]);
     assert_eq!(ended.flows[1].received + 3, ended.flows[1].sent);
-    // The greeting, and both connections of the flow.
+    // Expect three connections: the greeting, the flow's first connection and its reconnection.
     let callers = harm.callers.lock().unwrap().clone();
     assert!(callers.len() == 3 && callers[1] != callers[2], "{callers:?}");
 }
 
-/// Red when what comes to a denied port is not counted for its client, or a port that nobody watches passes for silent.
+/// Fails if traffic that reaches a denied port is not attributed to its client, or if an unmonitored port is
+/// reported as having received nothing.
 #[tokio::test]
 async fn the_client_hears_what_came_to_denied_ports() {
-    // Bound by this test, so that nobody else is there; and nobody listens.
+    // Reserve the port so that no other program uses it, but do not listen on it.
     let unwatched = std::net::UdpSocket::bind(LOOPBACK).unwrap();
     let held = TcpSocket::new_v4().unwrap();
     held.bind(unwatched.local_addr().unwrap()).unwrap();

@@ -1,4 +1,5 @@
-//! `events` from outside: with a daemon that is killed, and with a stand-in for one whose peer is silent.
+//! Black-box tests of `tidegate events`, with a real daemon that is killed and a fake daemon whose peer is
+//! unresponsive.
 
 use super::top::FakeDaemon;
 use super::{ask, start, text, tidegate, witness};
@@ -6,7 +7,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 
-/// What a node says whose peer does not answer.
+/// The response of a node whose peer is unresponsive.
 pub(super) const EVENTS: &str = r#"{"events":[{"time":"2026-01-31T03:00:00.000Z","at_unix_ms":1769828400000,
 "node":"fw-1","node_id":1,"number":7,"kind":"group","what":"taken","text":"took group 1 from fw-2",
 "cause":"its holder is down","took_ms":142,"sessions":100,"group":1,"noted_by":["fw-1"]}],
@@ -18,7 +19,7 @@ fn signal(process: &Child, signal: Signal) {
 
 #[test]
 fn events_are_there_after_a_restart_and_say_how_the_last_run_ended() {
-    // Keep events in memory only, or note no end, and a cause is missing.
+    // Fails if events are not persisted, or if the shutdown is not recorded.
     let dir = witness("events-restart");
     for end in [Signal::KILL, Signal::TERM] {
         let mut running = start(&dir);
@@ -41,7 +42,7 @@ fn events_are_there_after_a_restart_and_say_how_the_last_run_ended() {
 
 #[test]
 fn whoever_follows_is_told_until_ctrl_c() {
-    // Hold lines back until there are many, or take Ctrl-C for an error, and this hangs or fails.
+    // Hangs if the output is buffered, and fails if Ctrl-C is treated as an error.
     let dir = witness("events-follow");
     let _running = start(&dir);
     let mut command = Command::new(env!("CARGO_BIN_EXE_tidegate"));
@@ -57,7 +58,7 @@ fn whoever_follows_is_told_until_ctrl_c() {
 
 #[test]
 fn a_member_that_did_not_answer_is_named_and_the_exit_code_is_5() {
-    // End with 0, and a script takes a list with holes for all that happened.
+    // Fails if the exit code is 0, which would let a script mistake a partial list for a complete one.
     let daemon = FakeDaemon::start("events-silent");
     let output = tidegate(&["--control", daemon.socket.to_str().unwrap(), "events"]);
     let (shown, said) = (text(&output.stdout), text(&output.stderr));

@@ -1,4 +1,4 @@
-//! `policy import` from outside: what goes where, and with which exit code.
+//! Black-box tests of `tidegate policy import`: output streams and exit codes.
 
 use super::{file, text, tidegate};
 use std::path::Path;
@@ -15,7 +15,7 @@ fn import(path: &Path, arguments: &[&str]) -> Output {
 
 #[test]
 fn an_import_prints_a_policy_and_a_summary() {
-    // Print the summary to stdout, or every line without being asked, and a line here fails.
+    // Fails if the summary goes to stdout, or lists every skipped line without `--verbose`.
     let path = file("import", "fw.set", &format!("{WEB}set system host-name fw\n"));
     let output = import(&path, &["junos"]);
     assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
@@ -34,7 +34,8 @@ fn an_import_prints_a_policy_and_a_summary() {
 
 #[test]
 fn an_import_that_lacks_something_ends_with_5() {
-    // End with 0 when a rule had to be changed, and a script puts the policy in force unseen.
+    // Fails if the exit code is 0 although a rule had to be changed. A script could then apply the policy
+    // without review.
     let path = file("import-5", "fw.set", &WEB.replace("junos-https", "[ junos-https no-such-thing ]"));
     let output = import(&path, &["junos"]);
     assert_eq!(output.status.code(), Some(5), "{}", text(&output.stderr));
@@ -45,7 +46,7 @@ fn an_import_that_lacks_something_ends_with_5() {
 
 #[test]
 fn what_is_refused_writes_nothing_and_says_why_once() {
-    // Print a part of a policy before the end of the file is read, and stdout is not empty.
+    // Fails if part of a policy is printed before the entire input has been read.
     let path = file("import-2", "fw.conf", "security {\n    policies {\n        default-policy {\n");
     for (arguments, said) in [
         (&["junos"][..], "fw.conf:3: the file ends inside the block"),
@@ -65,7 +66,7 @@ fn what_is_refused_writes_nothing_and_says_why_once() {
 
 #[test]
 fn an_import_reads_what_other_systems_save() {
-    // Read the bytes as UTF-8 whatever they are, and the block is not found.
+    // Fails if the input is always decoded as UTF-8.
     let block = "config system session-ttl\r\n    set default 1800\r\nend\r\n";
     let path = file("import-utf16", "ttl.conf", "");
     let bytes = "\u{feff}".encode_utf16().chain(block.encode_utf16()).flat_map(u16::to_le_bytes);
@@ -82,7 +83,7 @@ const RULES: &str = "*filter\n:FORWARD DROP [0:0]\n[9:540] -A FORWARD -m state -
 
 #[test]
 fn an_import_of_iptables_takes_zones_and_a_second_file() {
-    // Drop the second file, and IPv6 is missed: the exit code is 5.
+    // Fails if the second file is ignored. The IPv6 rules would be missing, and the exit code would be 5.
     let (v4, v6) = (file("import-linux", "rules.v4", RULES), file("import-linux", "rules.v6", RULES));
     let arguments = ["iptables", "--zone", "lan=eth1", "--zone", "wan=eth0", v4.to_str().unwrap()];
     let output = import(&v6, &arguments);
@@ -100,7 +101,7 @@ fn an_import_of_iptables_takes_zones_and_a_second_file() {
 
 #[test]
 fn a_flag_for_another_source_is_refused() {
-    // Ignore it, and somebody believes that it had an effect.
+    // Fails if an inapplicable flag is silently ignored, which would suggest that it had an effect.
     let path = file("import-flags", "fw.set", WEB);
     for (arguments, said) in [
         (&["junos", "--zone", "lan=eth1"][..], "--zone applies only to"),

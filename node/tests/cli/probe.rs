@@ -1,4 +1,4 @@
-//! `probe` from outside: a server and a client as processes, over loopback.
+//! Black-box tests of `tidegate probe`, with server and client processes over loopback.
 
 use super::{TestProcess, text};
 use rustix::process::{Pid, Signal, kill_process};
@@ -20,7 +20,7 @@ fn line(from: &mut impl BufRead) -> String {
     line
 }
 
-/// Ctrl-C. The exit code, what else it said, and its errors.
+/// Sends SIGINT and returns the exit code, the remaining stdout, and stderr.
 fn interrupt(
     (mut running, mut stdout): (TestProcess, BufReader<ChildStdout>),
 ) -> (Option<i32>, String, String) {
@@ -33,8 +33,9 @@ fn interrupt(
 
 #[test]
 fn a_client_tells_of_its_flows_and_ends_in_order_with_ctrl_c() {
-    // Mix what happens with the report, or leave the last answers out, and a script cannot read it.
-    // Answer from the host's first address, whichever was asked, and 127.0.0.2 never hears a datagram.
+    // Fails if progress messages are mixed into the JSON report, or the report omits the last replies. Also
+    // fails if the server replies from the host's first address instead of the address that was contacted, so
+    // that no datagram comes back from 127.0.0.2.
     for (listen, host) in [("0.0.0.0:0", "127.0.0.2"), ("[::]:0", "::1"), ("[::]:0", "127.0.0.2")] {
         let mut server = start(&["server", "--listen", listen, "-o", "json"]);
         let told: serde_json::Value = serde_json::from_str(&line(&mut server.1)).unwrap();
@@ -43,7 +44,7 @@ fn a_client_tells_of_its_flows_and_ends_in_order_with_ctrl_c() {
         let mut client =
             start(&["client", &address, "--tcp", "2", "--udp", "2", "--report", "none", "-o", "json"]);
         let mut news = BufReader::new(client.0.0.stderr.take().unwrap());
-        // Five seconds later there is a line that says how it goes.
+        // The second line is a progress report, printed after five seconds.
         let lines = [(); 2].map(|()| line(&mut news));
         client.0.0.stderr = Some(news.into_inner());
         assert!(lines[0].contains("starting 2 TCP and 2 UDP flows"), "{lines:?}");
@@ -61,7 +62,7 @@ fn a_client_tells_of_its_flows_and_ends_in_order_with_ctrl_c() {
 
 #[test]
 fn a_server_that_never_answers_is_said_once_and_again_at_the_end() {
-    // Held by this test, and silent: nobody else is asked.
+    // Bind the port without ever replying, so that the client cannot reach another program.
     let udp = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let address = udp.local_addr().unwrap();
     let _tcp = TcpListener::bind(address).unwrap();

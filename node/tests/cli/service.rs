@@ -1,4 +1,4 @@
-//! The daemon as a service: what systemd hears of it, and what is refused while it runs.
+//! Tests the daemon as a service: its systemd notifications, and the commands that are refused while it runs.
 
 use super::{TestProcess, ask, text, witness};
 use rustix::process::{Pid, Signal, kill_process};
@@ -6,7 +6,7 @@ use std::os::unix::net::UnixDatagram;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-/// Reads until a message has that line.
+/// Reads notifications until one contains `line`.
 fn hear(socket: &UnixDatagram, line: &str) {
     let mut bytes = [0; 4096];
     loop {
@@ -17,12 +17,13 @@ fn hear(socket: &UnixDatagram, line: &str) {
     }
 }
 
-// Red when `systemctl start` would wait for ever, or when a running daemon can lose its XDP programs to a command.
+// Fails if `systemctl start` would wait forever, or if a command can detach the XDP programs of a running
+// daemon.
 #[test]
 fn systemd_hears_of_start_and_end_and_interfaces_are_kept_meanwhile() {
     let dir = witness("service");
     let socket = UnixDatagram::bind(dir.join("notify")).unwrap();
-    // It only ends a hang.
+    // The timeout only guards against hangs.
     socket.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_tidegate"));
     command.arg("run").arg("--config").arg(dir.join("node.toml")).stderr(Stdio::null());

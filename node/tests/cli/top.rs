@@ -1,4 +1,4 @@
-//! `top` from outside: in a terminal of its own, and as text. A stand-in answers for the daemon.
+//! Black-box tests of `tidegate top` against a fake daemon, in a pseudo-terminal and in batch mode.
 
 use super::{file, text, tidegate};
 use std::io::{BufRead, BufReader, Write};
@@ -8,17 +8,17 @@ use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Only ends a hang.
+/// A timeout that only guards against hangs.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// A cluster above its high watermark, one of whose nodes is down.
+/// The occupancy response of a cluster that is above its high watermark and has one node down.
 const OCCUPANCY: &str = r#"{"nodes":[{"node":"fw-1","node_id":1,"owned":900,"used":900,"capacity":1000,
 "occupancy_percent":90.0,"growth_per_s":0.0}],"cluster":{"sessions":900,"capacity":1000,"occupancy_percent":90.0,
 "growth_per_s":0.0},"high_watermark":80,"low_watermark":60,"ageing":{"epoch":0,"aggressive":false,
 "decided_by":"cluster","cause":null,"since":null},"history_percent":[90.0],"history_step_s":5,
 "unanswered_nodes":[{"node":"fw-2","node_id":2,"why":"it is down"}]}"#;
 
-/// Answers what `top` and `events` ask.
+/// A fake daemon that serves the requests of `top` and `events`.
 pub(super) struct FakeDaemon {
     pub(super) socket: PathBuf,
     alive: Arc<()>,
@@ -39,10 +39,10 @@ impl FakeDaemon {
         FakeDaemon { socket, alive }
     }
 
-    /// Nobody listens any more.
+    /// Stops listening and removes the socket.
     fn end(self) {
         drop(self.alive);
-        // The one connection after which it looks.
+        // Wake the accept loop so that it notices the shutdown.
         drop(UnixStream::connect(&self.socket));
         std::fs::remove_file(&self.socket).unwrap();
     }
@@ -60,7 +60,7 @@ fn answer(mut stream: UnixStream) {
         Some("/v1/cluster/history") => "{\"current\":true,\"entries\":[]}",
         _ => "",
     };
-    // Who goes away in the middle needs no answer.
+    // Ignore write errors, because the client may already have disconnected.
     let _ = write!(
         stream,
         "HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}",
@@ -68,7 +68,7 @@ fn answer(mut stream: UnixStream) {
     );
 }
 
-/// `top` in a terminal.
+/// A `top` process running in a pseudo-terminal.
 struct Terminal {
     dir: PathBuf,
     script: Child,
@@ -101,7 +101,7 @@ impl Terminal {
         text(&std::fs::read(self.dir.join(name)).unwrap_or_default())
     }
 
-    /// Waits until the terminal has been sent some text.
+    /// Waits until `wanted` has been written to the terminal.
     fn shows(&self, wanted: &str) {
         wait(&format!("{wanted:?} on the screen"), || self.read("screen").contains(wanted));
     }
@@ -110,7 +110,7 @@ impl Terminal {
         self.keys.write_all(key.as_bytes()).and_then(|()| self.keys.flush()).unwrap();
     }
 
-    /// Waits for its end. The exit code; and that the terminal is as it was.
+    /// Waits for `top` to exit, asserts that the terminal state was restored, and returns the exit code.
     fn end(mut self) -> i32 {
         wait("the end", || self.dir.join("ended").exists());
         drop(self.keys);
@@ -118,7 +118,7 @@ impl Terminal {
         let read = |name: &str| text(&std::fs::read(self.dir.join(name)).unwrap());
         let (before, after, screen) = (read("before"), read("after"), read("screen"));
         assert!(!before.is_empty() && before == after, "{before}{after}{}", read("said"));
-        // The other screen is left, and the cursor is there again.
+        // `top` must have left the alternate screen and made the cursor visible again.
         for (on, off) in [("\x1b[?1049l", "\x1b[?1049h"), ("\x1b[?25h", "\x1b[?25l")] {
             assert!(screen.rfind(on) > screen.rfind(off), "{on:?} comes last: {screen:?}");
         }
@@ -143,7 +143,7 @@ fn signal(pid: &str) {
 
 #[test]
 fn however_it_ends_the_terminal_is_as_it_was() {
-    // Leave out one of the ways, and the shell behind it has no echo, or no cursor.
+    // Fails if any exit path leaves the shell without echo or without a cursor.
     for how in ["q", "\x03", "\x1b", "SIGTERM"] {
         let daemon = FakeDaemon::start("top-end");
         let mut terminal = Terminal::start(&daemon, &[]);
@@ -158,10 +158,11 @@ fn however_it_ends_the_terminal_is_as_it_was() {
 
 #[test]
 fn a_daemon_that_is_gone_is_said_on_the_screen_and_ends_nothing() {
-    // End at the first error, and who watches an upgrade has to begin again for each node.
+    // Fails if `top` exits at the first error. An operator watching an upgrade would have to restart it for
+    // each node.
     let daemon = FakeDaemon::start("top-gone");
     let mut terminal = Terminal::start(&daemon, &[]);
-    // What is on the screen is not sent again: words come in pieces.
+    // Only changed cells are sent to the terminal, so longer text arrives in fragments.
     terminal.shows("fw-2");
     daemon.end();
     terminal.shows("control.sock");
@@ -171,7 +172,7 @@ fn a_daemon_that_is_gone_is_said_on_the_screen_and_ends_nothing() {
 
 #[test]
 fn no_color_means_no_color() {
-    // Ask the library alone, and it resets what is bold instead.
+    // Fails if `NO_COLOR` is left to the terminal library, which emits resets that also clear bold text.
     for (environment, colored) in
         [(&[][..], true), (&[("NO_COLOR", "1")], false), (&[("NO_COLOR", "")], true)]
     {
@@ -187,7 +188,7 @@ fn no_color_means_no_color() {
 
 #[test]
 fn a_batch_needs_no_terminal_and_says_what_is_missing_by_its_exit_code() {
-    // Count screens wrongly, write for a terminal, or end with 0, and a line fails.
+    // Fails if the number of screens is wrong, the output contains escape codes, or the exit code is 0.
     let daemon = FakeDaemon::start("top-batch");
     let socket = daemon.socket.to_str().unwrap();
     let output = tidegate(&["--control", socket, "top", "--batch", "2", "--interval", "200ms"]);
@@ -200,7 +201,7 @@ fn a_batch_needs_no_terminal_and_says_what_is_missing_by_its_exit_code() {
 
 #[test]
 fn without_a_terminal_it_says_what_to_do() {
-    // Write a screen into a pipe, and a script gets escape codes.
+    // Fails if the interactive screen, with its escape codes, is written to a pipe.
     let output = tidegate(&["top"]);
     let said = text(&output.stderr);
     assert!(

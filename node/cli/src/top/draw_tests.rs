@@ -75,7 +75,7 @@ fn lines(terminal: &Terminal<TestBackend>) -> Vec<String> {
 
 #[test]
 fn a_screen_shows_nodes_sessions_and_events() {
-    // The golden text: what is left out, or stands in another place, shows here.
+    // Golden test: fails if any element is missing or has moved.
     let shown = lines(&terminal(&full(2, 2), PLAIN, 120, 18));
     let wanted = [
         "600 sessions, 60.0 % of 1000, +24/s   watermarks: high 80 %, low 70 %   ageing: normal",
@@ -178,7 +178,7 @@ fn trend_label_matches_the_samples_shown() {
 
 #[test]
 fn keys_lead_to_the_top_hosts_and_back() {
-    // Red when a key does nothing, or the rows of one view stand under the title of another.
+    // Fails if a key has no effect, or if the rows of one view appear under the title of another.
     use crate::top::state::wish;
     use tidegate_api::{Grouping, HostFigures, HostRow, Measure, TopHosts};
     let mut state = full(2, 2);
@@ -213,7 +213,7 @@ fn keys_lead_to_the_top_hosts_and_back() {
 
 #[test]
 fn every_size_of_a_terminal_can_be_drawn() {
-    // Count lines or columns without a floor, and a small window is a panic.
+    // Fails if a row or column calculation underflows and panics in a small window.
     let mut state = full(16, 50);
     state.take(TopNews::Occupancy(Err("gone".to_owned())));
     for (width, height) in
@@ -223,14 +223,15 @@ fn every_size_of_a_terminal_can_be_drawn() {
         assert_eq!(shown.len(), if width == 0 { 0 } else { usize::from(height) }, "{width} x {height}");
     }
     text(&state, TEXT, 1);
-    // Sessions are there on the usual smallest one, and the fullest of too many nodes.
+    // An 80x24 terminal still shows sessions. If the nodes do not all fit, it shows the fullest ones.
     let shown = lines(&terminal(&state, PLAIN, 80, 24)).join("\n");
     assert!(shown.contains("198.51.100.7") && shown.contains("fw-16") && shown.contains("(+10)"), "{shown}");
 }
 
 #[test]
 fn a_text_is_as_long_as_what_it_shows() {
-    // Cut it to some terminal's height, and a script misses nodes or sessions.
+    // Fails if text output is truncated to a terminal height, which would hide nodes or sessions from
+    // scripts.
     let mut state = full(16, 50);
     let silent = UnansweredNode { node: "fw-17".to_owned(), node_id: 17, why: "it is down".to_owned() };
     let occupancy = ClusterOccupancy { unanswered_nodes: vec![silent], ..occupancy(16) };
@@ -243,7 +244,7 @@ fn a_text_is_as_long_as_what_it_shows() {
 
 #[test]
 fn without_colors_what_matters_is_bold() {
-    // Tell it by a color alone, and with NO_COLOR nobody sees that a watermark is passed.
+    // Fails if only colour marks an exceeded watermark, which would be invisible with `NO_COLOR`.
     let mut state = full(1, 1);
     state.occupancy.nodes[0].occupancy_percent = 90.0;
     for (look, color) in [(PLAIN, Color::Reset), (COLORED, Color::Red)] {
@@ -259,7 +260,7 @@ fn without_colors_what_matters_is_bold() {
 
 #[test]
 fn only_what_changed_is_sent_to_the_terminal() {
-    // Columns that move with each look would send the whole screen over a slow line.
+    // Fails if columns shift on a refresh, which would resend the entire screen over a slow link.
     let mut state = full(2, 20);
     let mut screen = terminal(&state, PLAIN, 100, 30);
     let before = screen.backend().buffer().clone();

@@ -1,7 +1,7 @@
 use super::*;
 use serde_json::json;
 
-/// A session between two hosts.
+/// Returns an established TCP session between two fixed hosts.
 pub(in crate::top) fn session(id: &str, bytes: u64, age_s: f64, remaining_s: Option<f64>) -> SessionShow {
     let wing = |source: &str, port: u16, to: &str, to_port: u16, bytes: u64| {
         json!({
@@ -44,7 +44,7 @@ impl TopState {
 
 #[test]
 fn a_rate_is_what_moved_between_two_looks() {
-    // Divide all bytes by the age, and a session that moves nothing any more is still the fastest.
+    // Fails if the rate is total bytes divided by age, which would rank an idle session as the fastest.
     let mut state = state(TopOrder::Rate);
     let look = |old, young, new: Option<u64>| {
         let both = [session("a", old, 900.0, None), session("b", young, 9.0, None)];
@@ -52,17 +52,17 @@ fn a_rate_is_what_moved_between_two_looks() {
     };
     state.take(TopNews::Sessions(seconds(10), Ok(look(9_000_000, 100, None))));
     assert_eq!((state.ids().as_str(), state.rates()), ("ab", vec![None, None]));
-    // One more has begun meanwhile: all that it moved is new.
+    // Session `c` started between the two polls, so all its bytes count towards its rate.
     state.take(TopNews::Sessions(seconds(12), Ok(look(9_000_000, 700, Some(4_000)))));
     assert_eq!((state.ids().as_str(), state.rates()), ("cba", vec![Some(2_000.0), Some(300.0), Some(0.0)]));
-    // Another node has taken over, and has counted less so far.
+    // Another node took over session `a` and reports a lower byte count.
     state.take(TopNews::Sessions(seconds(14), Ok(look(8_000_000, 900, Some(4_000)))));
     assert_eq!((state.ids().as_str(), state.rates()), ("bac", vec![Some(100.0), Some(0.0), Some(0.0)]));
 }
 
 #[test]
 fn a_look_right_after_another_changes_no_rate() {
-    // Measure over a few milliseconds, and one packet is a flood.
+    // Fails if a rate is measured over a few milliseconds, where a single packet looks like a flood.
     let mut state = state(TopOrder::Rate);
     let look = |bytes| Ok(listed(vec![session("a", bytes, 900.0, None)]));
     state.take(TopNews::Sessions(seconds(10), look(0)));
@@ -75,7 +75,8 @@ fn a_look_right_after_another_changes_no_rate() {
 
 #[test]
 fn keys_switch_the_order_of_what_is_known() {
-    // Wait for the next look, and a slow line feels dead; take `never` for 0 and it seems to end first.
+    // Fails if re-sorting waits for the next poll, which feels unresponsive on a slow link, or if a timeout
+    // of `never` sorts as 0.
     let mut state = state(TopOrder::Bytes);
     let all = vec![
         session("a", 5, 10.0, None),
@@ -94,7 +95,7 @@ fn keys_switch_the_order_of_what_is_known() {
 
 #[test]
 fn who_does_not_answer_is_named_and_the_rest_goes_on() {
-    // Drop what is known at the first error, or forget it in silence, and a line fails.
+    // Fails if an error discards the data already received, or is not reported.
     let mut state = state(TopOrder::Rate);
     assert!(state.take(TopNews::Sessions(seconds(1), Ok(listed(vec![session("a", 5, 10.0, None)])))));
     assert_eq!((state.problems(), state.exit()), (vec![], Exit::Ok));
@@ -123,7 +124,8 @@ fn who_does_not_answer_is_named_and_the_rest_goes_on() {
 
 #[test]
 fn events_are_bounded_in_order_and_draw_nothing_by_themselves() {
-    // Draw for each event, and a busy cluster floods a slow line; keep them all, and memory grows.
+    // Fails if each event triggers a redraw, which floods a slow link on a busy cluster, or if the event list
+    // is unbounded.
     let mut state = state(TopOrder::Rate);
     let event = |s: usize| TopEvent {
         time: format!("2025-03-04T10:15:{s:02}.000Z"),
@@ -142,7 +144,8 @@ fn events_are_bounded_in_order_and_draw_nothing_by_themselves() {
 
 #[test]
 fn what_happens_to_nodes_stays_among_the_last_events() {
-    // Keep one order for all, and on a busy cluster a switchover is gone before anybody has read it.
+    // Fails if session events displace cluster events. On a busy cluster, a switchover would scroll away
+    // before it could be read.
     let mut state = state(TopOrder::Bytes);
     let event = |second: u32, is_of_session| TopEvent {
         time: format!("2025-03-04T10:{:02}:{:02}.000Z", second / 60, second % 60),

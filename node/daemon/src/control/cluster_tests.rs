@@ -1,4 +1,4 @@
-//! The cluster's verbs over the control socket, on a node whose fellow members never answer.
+//! Tests the cluster commands over the control socket, on a node whose peers never respond.
 
 use super::tests::{ControlRig, list, query};
 use crate::fake;
@@ -35,7 +35,7 @@ impl ControlRig {
         self.client.ask(question::ApplyPolicy, request).await
     }
 
-    /// Metrics that are no older than this call.
+    /// Returns fresh metrics, by waiting until any cached result has expired.
     async fn scrape(&self) -> String {
         tokio::time::sleep(SHARED_FOR).await;
         self.client.text("/metrics").await.unwrap()
@@ -44,7 +44,8 @@ impl ControlRig {
 
 #[tokio::test]
 async fn a_policy_is_applied_once_and_history_says_who_asked() {
-    // Lose the peer's credentials, number an unchanged text, or answer before the engines, and a line fails.
+    // Fails if the client's credentials are lost, an unchanged text gets a new revision, or the reply is sent
+    // before the engines enforce the policy.
     let rig = founded("apply").await;
     let applied = rig.apply(&apply(DENY)).await.unwrap();
     assert_eq!((applied.revision, applied.unchanged, applied.confirm_within_s), (2, false, None));
@@ -62,10 +63,10 @@ async fn a_policy_is_applied_once_and_history_says_who_asked() {
     assert!(history.revisions[1].by.starts_with(&format!("uid {uid}")), "{}", history.revisions[1].by);
     let audit: ClusterHistory = rig.client.ask(question::ClusterHistory, &Default::default()).await.unwrap();
     assert_eq!(audit.entries.last().unwrap().outcome, "unchanged: revision 2");
-    // The one in force, by its number.
+    // Query the active revision by its number.
     let same: PolicyShow = rig.client.ask(question::Policy, &revision(2)).await.unwrap();
     assert!(same.loaded_at.is_some() && same.loaded_at == shown.loaded_at, "{same:?}");
-    // An earlier revision: its rules without hits, and its text.
+    // An earlier revision returns its text, and its rules without hit counts.
     let first: PolicyShow = rig.client.ask(question::Policy, &revision(1)).await.unwrap();
     assert_eq!((first.revision, first.rules[0].hits, first.default_deny_hits), (1, None, None));
     let text: PolicyText =
@@ -78,7 +79,8 @@ async fn a_policy_is_applied_once_and_history_says_who_asked() {
 
 #[tokio::test]
 async fn a_dry_run_and_a_policy_with_errors_change_nothing() {
-    // Propose first and check later, and the history has a revision that no node can enforce.
+    // Fails if a policy is proposed before it is validated, which would commit a revision that no node can
+    // enforce.
     let rig = founded("dry").await;
     let dry = rig.apply(&ApplyRequest { dry_run: true, ..apply(DENY) }).await.unwrap();
     assert!(dry.dry_run && !dry.unchanged && dry.revision == 1 && dry.nodes.is_empty());
@@ -93,7 +95,8 @@ async fn a_dry_run_and_a_policy_with_errors_change_nothing() {
 
 #[tokio::test]
 async fn b2_password_hashes_stay_hidden_and_in_force() {
-    // Answer with the text as it is, or propose it with what stands for a hash, and a line fails.
+    // Fails if the API returns password hashes, or if a placeholder is proposed instead of the hash that it
+    // hides.
     let rig = founded("hidden").await;
     let whole = format!("{DENY}{}", fake::USER);
     let applied = rig.apply(&apply(&whole)).await.unwrap();
@@ -102,7 +105,7 @@ async fn b2_password_hashes_stay_hidden_and_in_force() {
         rig.client.ask(question::PolicyText, &PolicyTextQuery { revision: Some(2) }).await.unwrap();
     assert!(shown.text.contains("\"hidden:") && !shown.text.contains("argon2"), "{}", shown.text);
     assert_eq!(shown.text, by_number.text);
-    // A witness keeps the log, and must not read them there.
+    // Witnesses store the Raft log, so the hashes in the log must be sealed.
     let agreed = rig.member().state().borrow().policy.in_force().and_then(|r| r.text.clone()).unwrap();
     assert!(agreed.contains("\"sealed:") && !agreed.contains("argon2"), "{agreed}");
     let enforced = rig.node.core.policy.current().unwrap().policy.source_text().clone();
@@ -119,7 +122,8 @@ async fn b2_password_hashes_stay_hidden_and_in_force() {
 
 #[tokio::test]
 async fn who_saw_another_revision_is_told_that_it_moved() {
-    // Take whichever revision is in force as the base, and the second of two operators undoes the first's work.
+    // Fails if the requested base revision is ignored, which would let one operator overwrite another's
+    // change.
     let rig = founded("moved").await;
     rig.apply(&apply(DENY)).await.unwrap();
     let late = ApplyRequest { base: Some(1), ..apply(&format!("# late\n{DENY}")) };
@@ -155,7 +159,7 @@ async fn init_refuses_unconfirmed_policy() {
 
 #[tokio::test]
 async fn a_trial_is_confirmed_and_a_rollback_is_a_new_revision() {
-    // Confirm without saying which, or roll back without a text, and nothing would be right.
+    // Checks that confirmation works without a revision number, and rollback without a policy text.
     let rig = founded("lease").await;
     let trial = ApplyRequest { confirm_within_ms: Some(60_000), ..apply(DENY) };
     let applied = rig.apply(&trial).await.unwrap();
@@ -179,7 +183,8 @@ async fn a_trial_is_confirmed_and_a_rollback_is_a_new_revision() {
 
 #[tokio::test]
 async fn without_a_quorum_changes_end_with_3_and_reads_say_how_old_they_are() {
-    // Map it to an ordinary error, and a script cannot tell a refused policy from a cluster that cannot agree.
+    // Fails if loss of quorum gets the generic exit code. Scripts must be able to distinguish it from a
+    // rejected policy.
     let rig = founded("noquorum").await;
     fake::admit(&rig.member(), "n2", Role::Node).await;
     fake::lose_quorum(&rig.member()).await;
@@ -203,8 +208,9 @@ async fn without_a_quorum_changes_end_with_3_and_reads_say_how_old_they_are() {
 
 #[tokio::test]
 async fn metrics_follow_a_removed_member_and_a_recovered_cluster() {
-    // Remember earlier scrapes, and a removed member's series stay for ever, and the counters of a recovered cluster,
-    // which begin anew, stand still until they have passed the old ones'.
+    // Fails if state is kept from earlier scrapes. A removed member's series would never disappear, and the
+    // counters of a recovered cluster, which restart at zero, would stall until they exceeded their old
+    // values.
     let rig = founded("series").await;
     let asked = |metrics: &str| -> u64 {
         let line = metrics.lines().find_map(|l| l.strip_prefix("tidegate_raft_proposals_total "));
@@ -229,7 +235,8 @@ async fn metrics_follow_a_removed_member_and_a_recovered_cluster() {
 
 #[tokio::test]
 async fn tokens_are_shown_once_and_taken_back() {
-    // Put the secret into the list, or keep a revoked token, and whoever reads the list can join.
+    // Fails if a revoked token is kept or the list exposes the secret, which would let any reader of the list
+    // join.
     let rig = founded("tokens").await;
     let request = TokenRequest { ttl_ms: 60_000, role: "witness".into() };
     let created: TokenCreated = rig.client.ask(question::CreateToken, &request).await.unwrap();
@@ -250,7 +257,8 @@ async fn tokens_are_shown_once_and_taken_back() {
 
 #[tokio::test]
 async fn a_member_is_removed_by_name_or_number_after_a_look_at_it() {
-    // Remove at the preview, or take an unknown name for somebody, and the wrong node goes for good.
+    // Fails if a preview removes the member or an unknown name matches one. Either could permanently remove
+    // the wrong node.
     let rig = founded("remove").await;
     fake::admit(&rig.member(), "n2", Role::Node).await;
     let ask = |node: &str, preview| RemoveRequest { node: node.into(), preview };
@@ -268,7 +276,8 @@ async fn a_member_is_removed_by_name_or_number_after_a_look_at_it() {
 
 #[tokio::test]
 async fn a_stolen_node_takes_the_ca_and_members_that_are_away_with_it() {
-    // Remove at the preview, or keep who cannot hear of the new CA, and a line fails.
+    // Fails if a preview removes anything, or if unreachable members, which cannot receive the new CA, stay
+    // in the cluster.
     let rig = founded("stolen").await;
     fake::admit(&rig.member(), "n2", Role::Node).await;
     fake::admit(&rig.member(), "n3", Role::Witness).await;
@@ -282,12 +291,12 @@ async fn a_stolen_node_takes_the_ca_and_members_that_are_away_with_it() {
     assert_eq!(gone, look);
     let first = ca();
     assert_ne!(first, before);
-    // It was removed long ago, and only now is it known to be stolen.
+    // A node that was removed earlier can still be reported as stolen.
     let _: StolenRemoval = rig.client.ask(question::RemoveStolen, &ask("2", false)).await.unwrap();
     assert_ne!(ca(), first);
     let members: Members = rig.client.get(question::ClusterMembers).await.unwrap();
     assert_eq!((members.members.len(), members.removed.len()), (1, 2));
-    // Its replacement has its name, and must not go in its place.
+    // The replacement node has the same name and must not be removed by mistake.
     fake::admit(&rig.member(), "n2", Role::Node).await;
     let either = rig.client.ask(question::RemoveStolen, &ask("n2", false)).await.unwrap_err();
     assert!(either.message.contains("number 4 (current member), number 2 (removed)"), "{either}");
@@ -302,7 +311,8 @@ async fn a_stolen_node_takes_the_ca_and_members_that_are_away_with_it() {
 
 #[tokio::test]
 async fn an_earlier_policy_with_users_can_be_shown() {
-    // Read it like one from outside, and the hashes that the log has sealed are errors.
+    // Fails if a stored revision is parsed like user input, where the sealed hashes from the Raft log are
+    // errors.
     let rig = founded("sealed").await;
     let users = format!(
         "{DENY}[[auth_group]]\nname = \"staff\"\npool = \"10.9.0.0/24\"\nfull_tunnel = true\n[[user]]\nname = \"ann\"\n\
@@ -316,7 +326,8 @@ async fn an_earlier_policy_with_users_can_be_shown() {
 
 #[tokio::test]
 async fn verbs_of_a_cluster_are_refused_outside_one_and_the_files_on_a_member() {
-    // Fall back to the file on a member, and two nodes of one cluster enforce different policies.
+    // Fails if a member falls back to its local policy file, so that nodes of one cluster could enforce
+    // different policies.
     let rig = ControlRig::new("single", 1, 1_000, 0, &[]).await;
     let told = |failure: tidegate_api::exit::VerbFailure| {
         assert!(failure.exit == Exit::Error && failure.message.contains("cluster init"), "{failure}");
@@ -351,7 +362,7 @@ async fn verbs_of_a_cluster_are_refused_outside_one_and_the_files_on_a_member() 
 
 #[tokio::test]
 async fn a_node_that_does_not_answer_is_named_and_the_others_answer() {
-    // Leave the silent node out, wait for it, or fail for its sake, and this does not hold.
+    // Fails if an unresponsive node goes unreported, blocks the request or makes it fail.
     let rig = founded("silent").await;
     rig.node.replication.hears_nobody();
     fake::admit(&rig.member(), "n2", Role::Node).await;

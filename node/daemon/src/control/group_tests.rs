@@ -1,4 +1,4 @@
-//! Redundancy groups over the control socket. How they move between nodes is tested in the lab.
+//! Tests redundancy groups over the control socket. The lab tests cover moves between nodes.
 
 use super::tests::ControlRig;
 use crate::fake;
@@ -30,7 +30,7 @@ async fn rig(name: &str) -> ControlRig {
 }
 
 async fn groups(rig: &ControlRig) -> GroupList {
-    // The policy comes first, and who holds its groups a moment later.
+    // The groups get their active node shortly after the policy is loaded.
     for _ in 0..1_000 {
         let list: GroupList = rig.client.get(question::Groups).await.unwrap();
         if list.groups[0].holder.is_some() {

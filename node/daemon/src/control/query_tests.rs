@@ -22,7 +22,7 @@ fn some(text: &str) -> Option<String> {
 
 #[test]
 fn j10_filters_are_read() {
-    // Each line fails if its filter is dropped or read as another.
+    // Each assertion fails if its filter is ignored or parsed as a different filter.
     assert_eq!(query(|_| {}).unwrap(), SessionFilter::default());
     assert_eq!(query(|q| q.protocol = some("TCP")).unwrap().protocol, Some(6));
     assert_eq!(query(|q| q.protocol = some("89")).unwrap().protocol, Some(89));
@@ -45,7 +45,7 @@ fn j10_filters_are_read() {
 
 #[test]
 fn j11_filters_are_read_with_their_units() {
-    // Take seconds for milliseconds, KiB for kB, or min for max, and a line fails.
+    // Fails if seconds and milliseconds, KiB and kB, or minimum and maximum are confused.
     assert_eq!(query(|q| q.state = some("time-wait")).unwrap().state, Some(State::TimeWait));
     let f = query(|q| (q.min_duration, q.max_duration) = (some("90"), some("5m"))).unwrap();
     assert_eq!(f.duration_ms, Bounds { min: Some(90_000), max: Some(300_000) });
@@ -63,7 +63,7 @@ fn j11_filters_are_read_with_their_units() {
 
 #[test]
 fn a_prefix_with_host_bits_means_its_network() {
-    // Red when it is refused, or means the host alone.
+    // Fails if the prefix is rejected or matches only the host.
     let net = |prefix: &str| query(|q| q.source_prefix = some(prefix)).unwrap().source;
     assert_eq!(net("10.81.1.10/24"), net("10.81.1.0/24"));
     assert_ne!(net("10.81.1.10/24"), net("10.81.1.10"));
@@ -107,7 +107,7 @@ fn nonsense_is_refused_not_ignored() {
 
 #[test]
 fn a_slip_is_answered_with_the_word_that_was_meant() {
-    // Lose the suggestion, or make it from another list, and the operator searches.
+    // Fails if the suggestion is missing or is drawn from the wrong list of names.
     for (change, meant) in [
         ((|q: &mut SessionQuery| q.state = some("stablished")) as fn(&mut SessionQuery), "established"),
         (|q| q.zone = some("tryst"), "trust"),

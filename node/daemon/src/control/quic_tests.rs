@@ -1,5 +1,5 @@
-//! Two nodes over the control socket with everything real but the network interfaces: QUIC on the loopback,
-//! Raft stores on disk, engines.
+//! Tests two nodes through their control sockets, with real engines, on-disk Raft stores and QUIC over
+//! loopback. Only the network interfaces are fake.
 
 use super::tests::{ControlRig, list, query};
 use crate::fake;
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use tidegate_api::*;
 
 const DENY: &str = "[[zone]]\nname = \"outside\"\n[[zone]]\nname = \"inside\"\n";
-/// Generous: it only ends a hang.
+/// A generous timeout that only guards against hangs.
 const LONG: Duration = Duration::from_secs(60);
 
 fn rig(name: &str) -> ControlRig {
@@ -22,7 +22,7 @@ fn rig_with(name: &str) -> (ControlRig, Arc<Node>) {
     (ControlRig::serving(dir, node.clone(), tasks), node)
 }
 
-/// Two members of one cluster.
+/// Creates a cluster on `a` and joins `b` to it.
 async fn pair(a: &ControlRig, b: &ControlRig) -> Joined {
     let init = InitRequest { name: "edge".into(), node: Some("fw-1".into()), addresses: here() };
     let _: Joined = a.client.ask(question::InitCluster, &init).await.unwrap();
@@ -56,8 +56,8 @@ impl ControlRig {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_nodes_form_a_cluster_and_enforce_what_either_is_told() {
-    // Answer for the asked node alone, follow only one's own changes, or lose the way between them, and the
-    // engines of the two differ.
+    // Fails if the reply covers only the queried node, if a node applies only its own changes, or if the
+    // connection between the nodes is lost.
     let (a, b) = (rig("quic-a"), rig("quic-b"));
     let joined = pair(&a, &b).await;
     assert_eq!((joined.cluster.as_str(), joined.node_id, joined.node.as_str()), ("edge", 2, "fw-2"));
@@ -101,7 +101,8 @@ async fn two_nodes_form_a_cluster_and_enforce_what_either_is_told() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn both_nodes_tell_the_same_events_in_the_same_order() {
-    // Answer for the asked node alone, or show what both noted twice, and the lists never agree.
+    // Fails if the reply covers only the queried node, or lists an event twice because both nodes recorded
+    // it.
     let (a, b) = (rig("quic-events-a"), rig("quic-events-b"));
     pair(&a, &b).await;
     let end = Instant::now() + LONG;
@@ -120,7 +121,7 @@ async fn both_nodes_tell_the_same_events_in_the_same_order() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn j10_j11_whichever_node_is_asked_all_answer_for_what_they_own() {
-    // Answer for the asked node alone, or for copies too, or lose a node's part, and a sum is wrong.
+    // Fails if the reply covers only the queried node, counts replicas, or omits a node's sessions.
     let ((a, first), (b, second)) = (rig_with("quic-all-a"), rig_with("quic-all-b"));
     pair(&a, &b).await;
     for rig in [&a, &b] {

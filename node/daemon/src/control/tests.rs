@@ -1,4 +1,4 @@
-//! The control socket with real engines behind it and the real client before it.
+//! Tests the control socket with real engines and the real client.
 
 use super::*;
 use crate::fake;
@@ -30,7 +30,7 @@ impl std::ops::Drop for ControlRig {
 }
 
 impl ControlRig {
-    /// A control socket for that node.
+    /// Serves a control socket for `node` in `dir`.
     pub(super) fn serving(dir: PathBuf, node: Arc<Node>, mut tasks: JoinSet<()>) -> ControlRig {
         let path = dir.join("control.sock");
         let mut socket = ControlSocket::bind(&path, false).unwrap();
@@ -48,7 +48,7 @@ impl ControlRig {
         }
     }
 
-    /// The member that the node is.
+    /// Returns the node's cluster handle. Panics if the node is standalone.
     pub(super) fn member(&self) -> Cluster {
         self.node.core.membership.cluster().expect("the node is in no cluster")
     }
@@ -96,7 +96,8 @@ pub(super) fn query(change: impl FnOnce(&mut SessionQuery)) -> SessionQuery {
 
 #[tokio::test]
 async fn j11_every_session_is_listed_once_across_slices_and_workers() {
-    // Lose a slice's cursor, a worker or the last chunk and ids are missing; restart one and they repeat.
+    // Fails with missing IDs if a scan cursor, a worker or the last chunk is lost, and with duplicates if a
+    // scan restarts.
     let rig = rig("list", 2, 20_000, 9_000, &[]).await;
     let (sessions, end) = list(&rig, &SessionQuery::default()).await;
     let mut ids: Vec<_> = sessions.iter().map(|s| s.id.clone()).collect();
@@ -110,7 +111,7 @@ async fn j11_every_session_is_listed_once_across_slices_and_workers() {
 
 #[tokio::test]
 async fn j11_a_session_shows_both_wings_its_timeout_and_what_set_it() {
-    // Swap the wings, drop a name, or take milliseconds for seconds and a field differs.
+    // Fails if the directions are swapped, a name is missing, or seconds and milliseconds are confused.
     let rig = rig("show", 1, 1_000, 3, &[]).await;
     let (found, _) = list(&rig, &query(|q| q.source_port = Some("1025".into()))).await;
     assert_eq!(found.len(), 1);
@@ -134,7 +135,7 @@ async fn j11_a_session_shows_both_wings_its_timeout_and_what_set_it() {
 
 #[tokio::test]
 async fn j11_a_sorted_list_is_the_first_of_all_workers_and_says_what_it_left_out() {
-    // Sort each worker's part, or each slice, by itself, and the order breaks where they meet.
+    // Fails if each worker's results or each scan slice is sorted separately instead of merged.
     let rig = rig("sorted", 2, 20_000, 9_000, &[]).await;
     let (sessions, end) =
         list(&rig, &query(|q| (q.sort, q.limit) = (Some("source-port:desc".into()), Some(2_000)))).await;
@@ -150,7 +151,7 @@ async fn j11_a_sorted_list_is_the_first_of_all_workers_and_says_what_it_left_out
 
 #[tokio::test]
 async fn j11_watch_tells_of_births_and_ends_and_the_engines_stop_when_nobody_listens() {
-    // Leave the filter out and other sessions show; never disarm and the engines tell for ever.
+    // Fails if the filter is ignored, or if the engines keep emitting events after the last watcher has left.
     let (rig, node) = rig_with("watch", 2, 1_000, 3, &[]).await;
     let tcp = query(|q| q.protocol = Some("tcp".into()));
     let mut lines = rig.client.follow(question::WatchSessions, &tcp).await.unwrap();
@@ -168,7 +169,7 @@ async fn j11_watch_tells_of_births_and_ends_and_the_engines_stop_when_nobody_lis
     let WatchLine::Created(created) = next(&mut lines).await else { panic!("not created") };
     assert_eq!((created.source_port, created.destination_port), (Some(50_000), Some(22)));
     assert_eq!((created.policy.as_str(), created.state.as_deref()), ("outside/inside/in", Some("syn_sent")));
-    // Red when an empty request, which may be a mistake, clears everything.
+    // Fails if an empty request, which may be a mistake, clears all sessions.
     let refused = rig.client.ask(question::ClearSessions, &ClearRequest::default()).await;
     assert_eq!(refused.unwrap_err().exit, Exit::Usage);
     let ask = ClearRequest { all: true, ..ClearRequest::default() };
@@ -177,7 +178,7 @@ async fn j11_watch_tells_of_births_and_ends_and_the_engines_stop_when_nobody_lis
     assert_eq!((ended.id, ended.reason.as_deref()), (created.id, Some("cleared")));
     assert_eq!((ended.packets, ended.reply_packets), (1, 0));
     drop(lines);
-    // The engines are told to stop; a session set up after that makes no event.
+    // Wait until all engines have stopped emitting session events.
     loop {
         let (telling, _) = node.core.workers.all(|engine, _| engine.book.is_watched()).await;
         if telling.iter().all(|(_, watched)| !watched) {
@@ -189,13 +190,13 @@ async fn j11_watch_tells_of_births_and_ends_and_the_engines_stop_when_nobody_lis
 
 #[tokio::test]
 async fn j10_clear_takes_what_the_filter_means_and_nothing_else() {
-    // Ignore the filter, or the preview flag, and the counts differ.
+    // Fails if the filter or the preview flag is ignored.
     let rig = rig("clear", 2, 1_000, 100, &[]).await;
     let some = query(|q| q.source_port = Some("1024-1033".into()));
     let own = Some(["10.0.1.2", "1024", "10.1.0.2", "53"].map(str::to_owned));
     let ask = ClearRequest { query: some.clone(), preview: true, own_connection: own, all: false };
     let preview: ClearReply = rig.client.ask(question::ClearSessions, &ask).await.unwrap();
-    // Not TCP, so it cannot be an SSH connection.
+    // The matching session is not TCP, so it cannot be the operator's SSH connection.
     assert_eq!((preview.cleared, preview.own_connection), (10, None));
     let ask = ClearRequest { query: some, ..ClearRequest::default() };
     let reply: ClearReply = rig.client.ask(question::ClearSessions, &ask).await.unwrap();
@@ -208,7 +209,7 @@ async fn j10_clear_takes_what_the_filter_means_and_nothing_else() {
     assert_eq!((summary.valid, summary.pending, summary.in_drop, summary.unicast), (90, 0, 0, 90));
     assert_eq!((summary.nodes.len(), summary.nodes[0].in_use, summary.nodes[0].maximum), (1, 90, 2_000));
     assert_eq!((summary.maximum, summary.by_protocol["udp"], summary.by_state["one_way"]), (2_000, 90, 90));
-    // Once, and with who asked.
+    // The clear is recorded as one event that names the requesting user.
     let list: EventList =
         rig.client.ask(question::Events, &EventQuery { since: Some("1h".to_owned()) }).await.unwrap();
     let cleared: Vec<_> = list.events.iter().filter(|event| event.kind == EventKind::Session).collect();
@@ -218,7 +219,8 @@ async fn j10_clear_takes_what_the_filter_means_and_nothing_else() {
 
 #[tokio::test]
 async fn j10_the_operators_own_connection_is_named_only_when_it_would_go() {
-    // Look for it without the filter and every clear would warn; without its tuple, none would.
+    // Fails if the lookup ignores the filter (every clear would warn) or the connection's tuple (no clear
+    // would warn).
     let (rig, node) = rig_with("own", 1, 1_000, 10, &[]).await;
     fake::ssh(&node).await;
     let own = ["10.0.1.9", "50000", "10.1.0.2", "22"].map(str::to_owned);
@@ -239,7 +241,8 @@ async fn j10_the_operators_own_connection_is_named_only_when_it_would_go() {
 
 #[tokio::test]
 async fn a_reload_with_errors_changes_nothing_and_says_what_is_wrong() {
-    // Swap before checking and the revision moves; lose the findings and the operator sees nothing.
+    // Fails if the policy is activated before it is validated, or if the diagnostics do not reach the
+    // operator.
     let rig = rig("reload", 1, 1_000, 1, &[]).await;
     let file = rig.dir.join("policy.toml");
     std::fs::write(&file, format!("{}\nnonsense = 1\n", fake::POLICY)).unwrap();
@@ -252,7 +255,8 @@ async fn a_reload_with_errors_changes_nothing_and_says_what_is_wrong() {
 
 #[tokio::test]
 async fn b2_a_reload_keeps_hashes_that_are_hidden_in_the_file() {
-    // Take the file as it is, and nobody can log in after an exported text was edited.
+    // Fails if placeholders are not replaced by their hashes. No user could log in after an exported policy
+    // was edited and reloaded.
     let rig = rig("hashes", 1, 1_000, 1, &[]).await;
     let file = rig.dir.join("policy.toml");
     let whole = format!("{}{}", fake::POLICY, fake::USER);
@@ -270,12 +274,12 @@ async fn b2_a_reload_keeps_hashes_that_are_hidden_in_the_file() {
 
 #[tokio::test]
 async fn hung_workers_are_named_and_the_rest_answers() {
-    // Wait without a bound and this never ends; leave the worker out in silence and the sums lie.
+    // Fails if the wait for a worker is unbounded, or if a hung worker is silently left out of the totals.
     let rig = rig("hung", 2, 1_000, 0, &[1]).await;
     let drops: Drops = rig.client.get(question::Drops).await.unwrap();
     assert_eq!(drops.unanswered_workers, [1]);
     let reasons = tidegate_dataplane::drops::DROP_REASONS + tidegate_workers::dataplane::LOST_BELOW.len();
-    // And what the node itself refuses.
+    // The extra reason counts refused traffic to the node itself.
     assert_eq!(drops.reasons.len(), reasons + 1);
     let status: Status = rig.client.get(question::Status).await.unwrap();
     assert_eq!((status.workers_alive, status.workers_started), (1, 2));
@@ -286,7 +290,8 @@ async fn hung_workers_are_named_and_the_rest_answers() {
 
 #[tokio::test]
 async fn numbers_are_there_while_a_worker_stands_still() {
-    // Ask the workers for them, and the sessions of this one are missing wherever they are counted.
+    // Fails if the numbers are requested from the workers, which would omit the stalled worker's sessions
+    // from every total.
     let (rig, node) = rig_with("still", 2, 1_000, 100, &[]).await;
     let gate = Arc::new(std::sync::Barrier::new(2));
     let (workers, worker) = (node.core.workers.clone(), gate.clone());
@@ -319,7 +324,8 @@ async fn numbers_are_there_while_a_worker_stands_still() {
 
 #[tokio::test]
 async fn metrics_are_rendered_with_help_and_values() {
-    // An undeclared name panics in a debug build; a metric that is not set has no line.
+    // An undeclared metric name panics in a debug build, and a metric that is never set is missing from the
+    // output.
     let rig = rig("metrics", 1, 1_000, 5, &[]).await;
     let text = rig.client.text("/metrics").await.unwrap();
     assert!(text.contains("tidegate_table_in_use_sessions{worker=\"0\"} 5"), "{text}");
@@ -327,7 +333,7 @@ async fn metrics_are_rendered_with_help_and_values() {
     assert!(text.contains("tidegate_dropped_packets_total{reason=\"table_full\"} 0"), "{text}");
 }
 
-/// [`question::ClearSessions`] with anything in it.
+/// Like [`question::ClearSessions`], but with an arbitrary JSON request body.
 #[derive(Clone, Copy)]
 struct AnyClear;
 
@@ -340,8 +346,8 @@ impl question::Question for AnyClear {
 
 #[tokio::test]
 async fn requests_are_bounded_and_unknown_ones_refused() {
-    // Without the limit a client could make the daemon hold any body; without deny_unknown_fields a
-    // misspelt filter would clear everything.
+    // Without the size limit, a client could make the daemon buffer an arbitrarily large body. Without
+    // `deny_unknown_fields`, a misspelt filter would clear all sessions.
     let rig = rig("bounds", 1, 1_000, 0, &[]).await;
     let big = serde_json::json!({ "query": { "id": "x".repeat(100_000) } });
     assert!(rig.client.ask(AnyClear, &big).await.is_err());
@@ -353,7 +359,8 @@ async fn requests_are_bounded_and_unknown_ones_refused() {
 
 #[tokio::test]
 async fn a_dry_run_in_no_cluster_heeds_what_it_is_asked_with() {
-    // Leave the revision or the trial out there, and a script learns of its mistake from the real run.
+    // Fails if a standalone dry run ignores the base revision or the commit-confirm timeout, so that only the
+    // real run reveals the mistake.
     let rig = rig("dry-alone", 1, 1_000, 0, &[]).await;
     let now = rig.node.core.policy.current().unwrap().policy.revision();
     let ask = |base, confirm_within_ms| ApplyRequest {

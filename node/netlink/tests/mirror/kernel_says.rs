@@ -1,4 +1,4 @@
-//! The mirror's answers beside those of `ip route get`, for random routes and rules.
+//! Compares the mirror's route lookups with `ip route get`, for random routes and rules.
 
 use super::{MirrorLab, addr, binding, ip};
 use std::fmt::Write as _;
@@ -7,15 +7,15 @@ use std::time::Duration;
 use tidegate_dataplane::route::{PortId, Route, RouteKey, Snapshot};
 use tidegate_netlink::MirrorHandle;
 
-/// What happens to a packet: the interface and gateway by which it leaves, or `None`.
+/// The egress interface and gateway of a packet, or `None` if the packet is dropped.
 type KernelWay = Option<(String, Option<String>)>;
 
 struct RouteRandom(u64);
 
 impl RouteRandom {
-    /// Below `end`.
+    /// Returns a pseudorandom number in `0..end`.
     fn next(&mut self, end: u64) -> u64 {
-        // PCG's multiplier and increment; the high bits are the good ones.
+        // An LCG with PCG's multiplier and increment. Only the high bits are random enough to use.
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) % end
     }
@@ -25,7 +25,7 @@ impl RouteRandom {
     }
 }
 
-/// Three ports with addresses, as a router of the kernel's own has them.
+/// Sets up the namespace as a kernel router with three interfaces and their addresses.
 fn wire(lab: &MirrorLab) {
     for n in 1..3 {
         let (a, b) = (format!("a{n}"), format!("b{n}"));
@@ -62,14 +62,14 @@ fn wire(lab: &MirrorLab) {
     inside(lab, "sysctl", &[&["-qw"][..], &set[..]].concat());
 }
 
-/// A command in our namespace: what it prints, if it succeeds.
+/// Runs a command in the mirror's namespace. Returns its stdout, or `None` if it fails.
 fn inside(lab: &MirrorLab, program: &str, arguments: &[&str]) -> Option<String> {
     let output =
         Command::new("ip").args(["netns", "exec", &lab.ours, program]).args(arguments).output().unwrap();
     output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Random routes and rules as a batch of `ip`.
+/// Generates random routes and rules as input for `ip -batch`.
 fn tables(random: &mut RouteRandom, v6: bool) -> String {
     let mut batch = String::new();
     let gateway = |n: u64| if v6 { format!("fd09:{n}::9") } else { format!("10.9.{n}.9") };
@@ -92,7 +92,7 @@ fn tables(random: &mut RouteRandom, v6: bool) -> String {
         let way = match random.next(8) {
             _ if !kind.is_empty() => String::new(),
             0 => format!("nexthop via {} nexthop via {}", gateway(0), gateway(1)),
-            // The fourth is a group.
+            // The fourth nexthop ID is a group.
             1 => format!("nhid {}", if v6 { 20 } else { 10 } + random.next(4)),
             2 if v6 => format!("from {} via {}", net(random), gateway(n)),
             2 => format!("via inet6 fd09:{n}::9 dev a{n}"),
@@ -107,7 +107,8 @@ fn tables(random: &mut RouteRandom, v6: bool) -> String {
             0 => write!(rule, "from {}", net(random)),
             1 => write!(rule, "to {}", net(random)),
             2 => write!(rule, "iif a{}", random.next(3)),
-            // Two rules that together are for every mark, one of them by `not`, are not seen as such: more is dropped.
+            // Never negate an fwmark rule. The mirror does not detect that a rule and its negation cover all
+            // marks, and drops more than the kernel does.
             _ => {
                 rule = format!("rule add priority {priority} from {} fwmark 1", net(random));
                 Ok(())
@@ -124,11 +125,12 @@ fn kernel_says(lab: &MirrorLab, src: &str, dst: &str, port: u8, mark: &str) -> K
     let text = inside(lab, "ip", &["route", "get", dst, "from", src, "iif", &port, "mark", mark])?;
     let words: Vec<&str> = text.split_whitespace().collect();
     let after = |word| words.iter().position(|w| *w == word).map(|at| words[at + 1].to_owned());
-    // `via inet6 ADDRESS` for a gateway of the other family.
+    // A gateway of the other address family is printed as `via inet6 ADDRESS`.
     Some((after("dev").unwrap(), after("inet6").or_else(|| after("via"))))
 }
 
-/// All ways that the mirror may choose, `None` for a drop; and whether it could not follow the kernel.
+/// Returns all next hops that the mirror may choose (`None` for a drop), and whether the route is
+/// unsupported.
 fn mirror_says(snapshot: &Snapshot, src: &str, dst: &str, port: u8) -> (Vec<KernelWay>, bool) {
     let key = RouteKey { src: addr(src), dst: addr(dst), input: Some(PortId(port)) };
     match snapshot.route(&key) {
@@ -142,14 +144,15 @@ fn mirror_says(snapshot: &Snapshot, src: &str, dst: &str, port: u8) -> (Vec<Kern
     }
 }
 
-/// Waits until the mirror has read the tables as they are now: it has heard of a route that was added last.
+/// Waits until the mirror is up to date, by adding a marker route and waiting for it to appear.
 async fn settled(lab: &MirrorLab, mirror: &MirrorHandle, round: u64) {
     let last = format!("10.9.200.{round}/32");
     lab.on(&["route", "add", "blackhole", &last]);
     super::until(mirror, "the last route", |d| d.routes.main.contains_key(&super::net(&last))).await;
 }
 
-/// Red when a packet would leave where the kernel does not send it, or is dropped though the kernel would forward it.
+/// Fails if the mirror picks a different next hop than the kernel, or drops a packet that the kernel would
+/// forward.
 #[root_test]
 fn packets_go_where_the_kernel_would_send_them() {
     let lab = &MirrorLab::new();
@@ -170,7 +173,7 @@ fn packets_go_where_the_kernel_would_send_them() {
             for family in ["-4", "-6"] {
                 let path = std::env::temp_dir().join(format!("{}.batch", lab.ours));
                 std::fs::write(&path, tables(&mut random, family == "-6")).unwrap();
-                // Some of them are refused: the kernel has such a route already.
+                // Some commands fail because the route already exists.
                 inside(lab, "ip", &[family, "-force", "-batch", path.to_str().unwrap()]);
                 std::fs::remove_file(path).unwrap();
             }
@@ -206,7 +209,7 @@ fn compare(lab: &MirrorLab, mirror: &MirrorHandle, random: &mut RouteRandom) {
         let (ours, not_followed) = mirror_says(&snapshot, &src, &dst, port);
         let theirs = ["0", "1"].map(|mark| kernel_says(lab, &src, &dst, port, mark));
         let same = theirs.iter().all(|way| ours.contains(way));
-        // Refused for a reason: the way hangs on a mark.
+        // The mirror may drop the packet only if the kernel's choice depends on the fwmark.
         assert!(
             same || (not_followed && theirs[0] != theirs[1]),
             "{src} -> {dst} by a{port}: {ours:?}, the kernel {theirs:?}\n{}{}",
@@ -216,8 +219,8 @@ fn compare(lab: &MirrorLab, mirror: &MirrorHandle, random: &mut RouteRandom) {
     }
 }
 
-/// Red when a pulled cable counts as a missing route though the kernel's settings do not say so, when they are not
-/// followed, or when the way does not come back with the cable.
+/// Fails if carrier loss removes a route regardless of `ignore_routes_with_linkdown`, if changes to that
+/// sysctl are missed, or if the route does not return with the carrier.
 #[root_test]
 fn a_pulled_cable_leads_elsewhere_only_where_the_kernel_says_so() {
     let lab = &MirrorLab::new();

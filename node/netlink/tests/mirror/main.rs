@@ -1,4 +1,4 @@
-//! The mirror against a real kernel, in network namespaces of its own. Needs root.
+//! Tests the mirror against a real kernel, in dedicated network namespaces. Requires root.
 
 #[macro_use]
 extern crate tidegate_test_macros;
@@ -20,7 +20,7 @@ use tidegate_netlink::{Derived, KernelMirror, MirrorHandle, PortBinding, Resolve
 
 static NUMBER: AtomicU32 = AtomicU32::new(0);
 
-/// Two namespaces joined by a veth pair: `a0` in ours, `b0` in the neighbour's.
+/// Two namespaces joined by a veth pair: `a0` is in the mirror's namespace, and `b0` in the neighbour's.
 struct MirrorLab {
     ours: String,
     theirs: String,
@@ -58,14 +58,14 @@ impl MirrorLab {
         self.on(&["address", "add", "10.9.0.1/24", "dev", "a0"]);
     }
 
-    /// `ip` in our namespace.
+    /// Runs `ip` in the mirror's namespace.
     fn on(&self, arguments: &[&str]) {
         let mut all = vec!["-n", self.ours.as_str()];
         all.extend(arguments);
         ip(&all);
     }
 
-    /// Runs a mirror in our namespace, and `test` beside it.
+    /// Runs a mirror in the `ours` namespace, concurrently with `test`.
     fn run<F: Future<Output = ()>>(&self, test: impl FnOnce(MirrorHandle) -> F + Send) {
         self.run_with(vec![binding(0)], test);
     }
@@ -107,7 +107,7 @@ fn ip(arguments: &[&str]) {
     assert!(output.status.success(), "ip {arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
-/// The port of that number, at the interface `a0`, `a1` and so on.
+/// Returns the binding of `PortId(number)` to the interface `a0`, `a1` and so on.
 fn binding(number: u8) -> PortBinding {
     let config = PortConfig {
         name: format!("port{number}"),
@@ -118,7 +118,7 @@ fn binding(number: u8) -> PortBinding {
     PortBinding { id: PortId(number), config, zone: Some(ZoneId(0)) }
 }
 
-/// Waits until the mirror's newest state is as wanted; returns its generation.
+/// Waits until the mirror's latest state satisfies `wanted`, and returns its generation.
 async fn until(mirror: &MirrorHandle, what: &str, wanted: impl Fn(&Derived) -> bool) -> u32 {
     let mut updates = mirror.updates();
     let found = tokio::time::timeout(Duration::from_secs(20), async {
@@ -145,7 +145,7 @@ fn addr(text: &str) -> Addr {
 
 #[root_test]
 fn routes_are_followed_with_metrics_ways_and_refusals() {
-    // Red when an attribute is read wrong, or a change is not followed.
+    // Fails if a route attribute is parsed incorrectly or a change is missed.
     let lab = &MirrorLab::new();
     lab.run(|mirror| async move {
         mirror.set_open(PortId(0), None);
@@ -211,13 +211,13 @@ fn routes_are_followed_with_metrics_ways_and_refusals() {
 
 #[root_test]
 fn only_what_forwarding_depends_on_makes_a_new_generation() {
-    // Red when a mere change of a neighbour's state, or of nothing, replaces the snapshot.
+    // Fails if the snapshot is replaced when nothing, or only a neighbour's state, has changed.
     let lab = &MirrorLab::new();
     lab.run(|mirror| async move {
         let at = |d: &Derived| d.neighbours.get(&(PortId(0), addr("10.9.0.7"))).copied();
         lab.on(&["neigh", "add", "10.9.0.7", "lladdr", "02:00:00:00:00:07", "dev", "a0", "nud", "permanent"]);
         let before = until(&mirror, "a static neighbour", |d| at(d) == Some(Mac([2, 0, 0, 0, 0, 7]))).await;
-        // Nobody is told of a change that matters to nobody.
+        // Poll, because changes that do not affect forwarding send no notification.
         let stale = async |count: usize| {
             while mirror.updates().borrow().stale.len() != count {
                 tokio::time::sleep(Duration::from_millis(5)).await;
@@ -228,7 +228,8 @@ fn only_what_forwarding_depends_on_makes_a_new_generation() {
             let mac = "02:00:00:00:00:07";
             lab.on(&["neigh", "replace", "10.9.0.7", "lladdr", mac, "dev", "a0", "nud", state]);
         };
-        // Addresses that become usable and the like may come between: of some attempts one is undisturbed.
+        // Unrelated events, such as an address becoming usable, can also bump the generation. One undisturbed
+        // attempt is enough.
         let mut quiet = before;
         let mut undisturbed = false;
         for _ in 0..5 {
@@ -248,7 +249,8 @@ fn only_what_forwarding_depends_on_makes_a_new_generation() {
 
 #[root_test]
 fn an_interface_that_is_made_again_is_found_under_its_new_index() {
-    // Red when the old index stays, or an IPv4 route that went without a word is kept.
+    // Fails if the old interface index is kept, or an IPv4 route that the kernel removed without a
+    // notification.
     let lab = &MirrorLab::new();
     lab.run(|mirror| async move {
         let index = |d: &Derived| d.ports.first().and_then(|p| p.link.as_ref()).map(|l| l.index);
@@ -275,7 +277,7 @@ fn an_interface_that_is_made_again_is_found_under_its_new_index() {
 
 #[root_test]
 fn a_missing_neighbour_is_resolved_by_the_kernel() {
-    // Red when the request lacks NTF_USE or the interface: the kernel would not ask for it.
+    // Fails if the request omits `NTF_USE` or the interface, so that the kernel does not start resolution.
     let lab = &MirrorLab::new();
     lab.run(|mirror| async move {
         until(&mirror, "the interface", |d| d.ports.first().is_some_and(|p| p.link.is_some())).await;
@@ -292,7 +294,8 @@ fn a_missing_neighbour_is_resolved_by_the_kernel() {
 
 #[root_test]
 fn only_neighbours_in_use_are_confirmed() {
-    // Red when the kernel is kept from forgetting hosts that nobody talks to, or when nobody asks for those that are in use.
+    // Fails if idle neighbours are refreshed, which keeps the kernel from expiring them, or if neighbours in
+    // use are not refreshed.
     let lab = &MirrorLab::new();
     lab.run(|mirror| async move {
         let link = |d: &Derived| d.ports.first().and_then(|p| p.link.as_ref()).map(|l| l.index);
@@ -321,7 +324,7 @@ fn only_neighbours_in_use_are_confirmed() {
     });
 }
 
-/// A packet goes to a neighbour.
+/// Marks the neighbour as used, as forwarding a packet to it would.
 fn use_neighbour(mirror: &MirrorHandle, address: &str) {
     let update = mirror.updates().borrow().clone();
     let key = RouteKey { src: addr("10.9.0.99"), dst: addr(address), input: None };
@@ -332,7 +335,8 @@ fn use_neighbour(mirror: &MirrorHandle, address: &str) {
 
 #[root_test]
 fn a_host_with_a_new_mac_is_found_before_the_old_one_has_failed() {
-    // Red when a stale neighbour that is used is not asked for, or only at its old MAC: then it is lost for a while.
+    // Fails if a stale neighbour in use is not probed, or is probed only at its old MAC address. It would be
+    // unreachable for a while.
     let lab = &MirrorLab::new();
     lab.run(|mirror| async move {
         tidegate_netlink::quicken(std::path::Path::new("/proc/sys/net"), "a0");
@@ -356,7 +360,7 @@ fn a_host_with_a_new_mac_is_found_before_the_old_one_has_failed() {
 
 #[root_test]
 fn what_another_node_knows_counts_unless_the_kernel_knows_better() {
-    // Red when an old MAC stays, or one is replaced that the kernel has just confirmed or an operator has entered.
+    // Fails if a stale MAC address is kept, or if a reachable or permanent entry is overwritten.
     let lab = &MirrorLab::new();
     lab.run(|mirror| async move {
         until(&mirror, "the interface", |d| d.ports.first().is_some_and(|p| p.link.is_some())).await;
@@ -370,7 +374,7 @@ fn what_another_node_knows_counts_unless_the_kernel_knows_better() {
         for host in ["10.9.0.5", "10.9.0.6", "10.9.0.7", "10.9.0.8"] {
             resolver.enter(PortId(0), addr(host), Mac([2, 0, 0, 0, 0, 2]));
         }
-        // They are entered in turn.
+        // The entries are installed in order, so it is enough to wait for the last one.
         until(&mirror, "the last one", |d| at(d, "10.9.0.8") == Some(2)).await;
         let derived = mirror.updates().borrow().derived.clone();
         let macs = ["10.9.0.5", "10.9.0.6", "10.9.0.7"].map(|host| at(&derived, host));
@@ -380,8 +384,8 @@ fn what_another_node_knows_counts_unless_the_kernel_knows_better() {
 
 #[root_test]
 fn a_neighbour_that_was_entered_for_good_stays_so() {
-    // Red when what is asked for is not looked at first: the kernel takes NUD_PERMANENT from whoever is to be used, and
-    // nobody answers for this one.
+    // Fails if the resolver does not check the existing entry first. `NTF_USE` makes the kernel clear
+    // `NUD_PERMANENT`, and no host answers for this address.
     let lab = &MirrorLab::new();
     lab.run(|mirror| async move {
         until(&mirror, "the interface", |d| d.ports.first().is_some_and(|p| p.link.is_some())).await;
@@ -399,7 +403,8 @@ fn a_neighbour_that_was_entered_for_good_stays_so() {
         ]);
         let (resolver, task) = Resolver::new(mirror.updates());
         tokio::spawn(task);
-        // As a packet that comes before the mirror has heard of it does. They are asked for in turn.
+        // Simulate packets that arrive before the mirror has seen the entry. The requests are processed in
+        // order.
         for address in [lasting, "10.9.0.2"] {
             resolver.missing(PortId(0), addr(address));
         }
@@ -412,7 +417,7 @@ fn a_neighbour_that_was_entered_for_good_stays_so() {
 
 #[root_test]
 fn lost_events_end_in_a_full_read() {
-    // Red when an overrun is ignored: the routes whose events were lost would be missing for a minute.
+    // Fails if a netlink overrun is ignored. The routes whose events were lost would be missing for a minute.
     let lab = &MirrorLab::new();
     lab.run(|mirror| async move {
         until(&mirror, "the connected route", |d| d.routes.main.contains_key(&net("10.9.0.0/24"))).await;
@@ -421,7 +426,7 @@ fn lost_events_end_in_a_full_read() {
             .map(|n| format!("route add 172.{}.{}.{}/32 dev a0\n", 16 + (n >> 16), n >> 8 & 255, n & 255))
             .collect();
         std::fs::write(&batch, lines).unwrap();
-        // Blocks this thread, and with it the mirror: its socket's buffer overflows.
+        // This blocks the thread that also runs the mirror, so the mirror's socket buffer overflows.
         lab.on(&["-batch", batch.to_str().unwrap()]);
         std::fs::remove_file(batch).unwrap();
         until(&mirror, "all routes", |d| d.routes.count() >= 60_000).await;

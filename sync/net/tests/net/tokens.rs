@@ -1,4 +1,4 @@
-//! Joining by tokens, and what can go wrong with them.
+//! Tests of joining a cluster with a token, including the failure cases.
 
 use crate::support::*;
 use std::collections::BTreeMap;
@@ -11,7 +11,7 @@ use tidegate_sync_net::cluster::{MemberOpenError, ProposeError};
 
 #[test]
 fn each_token_that_is_of_no_use_is_refused_in_its_own_words() {
-    // Each block is red without its check in the log or in the verifier.
+    // Each block fails if its check is missing from the Raft state machine or from the verifier.
     let home = tempfile::tempdir().unwrap();
     let a = TestNode::found(home.path(), "a");
     let used = a.token(Role::Node);
@@ -37,16 +37,18 @@ fn each_token_that_is_of_no_use_is_refused_in_its_own_words() {
     let revoked = a.token(Role::Node);
     a.run(a.cluster().revoke_token(revoked.token, "test", LONG)).unwrap();
     assert_eq!(refused(&revoked, "f"), ProposalRefusal::UnknownToken);
-    // Red when guesses are proposed: strangers would fill the log and the history.
+    // Fails if guessed tokens are proposed to Raft: unauthenticated clients could fill the log and the audit
+    // history.
     let state = a.cluster().state().borrow().clone();
     assert!(!state.audit.iter().any(|e| e.what.starts_with("admit e ") || e.what.starts_with("admit f ")));
-    // The token of the refused name is still good.
+    // A join that was refused for its name did not consume the token.
     let _g = TestNode::join(home.path(), "g", &fresh);
 }
 
 #[test]
 fn a_token_of_another_cluster_shows_its_secret_to_nobody() {
-    // Red when the fingerprint is not checked before the request is sent: then the refusal is the log's.
+    // Fails if the client sends its request before checking the CA fingerprint. The refusal would then come
+    // from the Raft state machine.
     let home = tempfile::tempdir().unwrap();
     let (a, other) = (TestNode::found(home.path(), "a"), TestNode::found(home.path(), "x"));
     let mut token = other.token(Role::Node);
@@ -61,7 +63,7 @@ fn a_token_of_another_cluster_shows_its_secret_to_nobody() {
 
 #[test]
 fn one_token_raced_at_two_members_admits_one() {
-    // Red when the member that is asked decides alone.
+    // Fails if the contacted member admits a node without consensus.
     let home = tempfile::tempdir().unwrap();
     let a = TestNode::found(home.path(), "a");
     let b = TestNode::join(home.path(), "b", &a.token(Role::Node));
@@ -91,7 +93,7 @@ fn one_token_raced_at_two_members_admits_one() {
 
 #[test]
 fn two_nodes_that_join_at_once_get_two_ids() {
-    // Red when an id that another node got first is not asked for anew.
+    // Fails if a joining node does not request a new ID after another node took the first one.
     let home = tempfile::tempdir().unwrap();
     let a = TestNode::found(home.path(), "a");
     let tokens: Vec<_> = (0..3).map(|_| a.token(Role::Node)).collect();
@@ -109,7 +111,8 @@ fn two_nodes_that_join_at_once_get_two_ids() {
 
 #[test]
 fn a_join_whose_answer_was_lost_gets_the_same_id_again() {
-    // Red when the key of the first attempt is not used again, or when a used token refuses its own key.
+    // Fails if the retry does not reuse the key of the first attempt, or if a used token rejects the key that
+    // redeemed it.
     let home = tempfile::tempdir().unwrap();
     let a = TestNode::found(home.path(), "a");
     let mut token = a.token(Role::Node);
@@ -125,8 +128,9 @@ fn a_join_whose_answer_was_lost_gets_the_same_id_again() {
     until("the new node to hear of the policy", || b.revision() == 1);
 }
 
-/// A relay that loses everything that the member says after the first handshake is finished (the client sent
-/// a packet with a short header), until the client begins another.
+/// Starts a UDP relay that drops all packets from the member between the end of the first handshake (the
+/// client's first short-header packet) and the start of the next one. Returns the relay's address and a
+/// counter of dropped packets.
 fn relay(to: SocketAddr) -> (SocketAddr, Arc<AtomicUsize>) {
     let front = Arc::new(UdpSocket::bind("127.0.0.1:0").unwrap());
     let (address, lost) = (front.local_addr().unwrap(), Arc::new(AtomicUsize::new(0)));
@@ -152,7 +156,8 @@ fn relay(to: SocketAddr) -> (SocketAddr, Arc<AtomicUsize>) {
                 });
                 (back, mute)
             });
-            // 0: before the end of the first handshake; 2: muted; 1: since the next one began.
+            // States: 0 = first handshake in progress, 2 = dropping replies, 1 = the next handshake has
+            // started.
             let (short, initial) = (bytes[0] & 0x80 == 0, bytes[0] & 0xF0 == 0xC0);
             match mute.load(Ordering::Relaxed) {
                 0 if short => mute.store(2, Ordering::Relaxed),
@@ -171,13 +176,13 @@ fn a_witness_votes_has_no_ca_key_and_sends_who_joins_elsewhere() {
     let nodes = three(home.path(), Role::Witness);
     let [a, b, w] = &nodes[..] else { panic!() };
     assert!(a.dir.join("ca.key").exists() && b.dir.join("ca.key").exists());
-    // Red when the welcome does not look at the role.
+    // Fails if the welcome message includes the CA key regardless of the role.
     assert!(!w.dir.join("ca.key").exists() && w.dir.join("ca.pem").exists());
     let refused = w.run(w.cluster().create_token(Role::Node, LONG, "test", LONG)).unwrap_err();
     assert!(matches!(refused, ProposeError::Witness { .. }), "{refused}");
     let mut token = a.token(Role::Node);
     token.addresses = w.cluster().addresses().to_vec();
-    // Red when a witness answers instead of naming the others.
+    // Fails if a witness handles the join itself instead of redirecting to the other members.
     let d = TestNode::join(home.path(), "d", &token);
     assert_eq!(d.id(), NodeId(4));
     let error =
@@ -187,7 +192,8 @@ fn a_witness_votes_has_no_ca_key_and_sends_who_joins_elsewhere() {
 
 #[test]
 fn a_first_packet_that_is_lost_is_sent_again_long_before_the_address_is_given_up() {
-    // Red with quinn's own guess at the way: the second comes in the middle of the time that an address has.
+    // Fails with quinn's default initial RTT, which delays the retransmission until halfway through the
+    // per-address timeout.
     let home = tempfile::tempdir().unwrap();
     let silent = UdpSocket::bind("127.0.0.1:0").unwrap();
     let mut token = TestNode::found(home.path(), "a").token(Role::Node);
@@ -195,7 +201,7 @@ fn a_first_packet_that_is_lost_is_sent_again_long_before_the_address_is_given_up
     let join = std::thread::spawn(move || {
         TestNode::new(home.path(), "b").try_join("b", &token, Duration::from_secs(6)).unwrap_err()
     });
-    // When packets came, by what each connection is called.
+    // Packet arrival times, grouped by QUIC destination connection ID.
     let mut calls: Vec<(Vec<u8>, Vec<Instant>)> = Vec::new();
     let mut packet = [0; 2_048];
     while calls.len() < 2 {

@@ -1,4 +1,4 @@
-//! What readers of each format must find, and what names must not do to it.
+//! Checks the content of each report format, and that untrusted names cannot corrupt the output.
 
 use super::text::visible;
 use super::*;
@@ -12,14 +12,15 @@ use tidegate_api::{
 const PASSED: &str = include_str!("samples/kill-active-passed.json");
 const FAILED: &str = include_str!("samples/sync-cut-failed.json");
 const INCONCLUSIVE: &str = include_str!("samples/freeze-active-inconclusive.json");
-/// All its names are markup, escape sequences or direction marks, and its numbers are as large as they can be.
+/// A report whose names are markup, escape sequences or bidirectional marks, and whose numbers have their
+/// maximum values.
 const HOSTILE: &str = include_str!("samples/hostile.json");
 
 fn report(json: &str) -> DrillReport {
     serde_json::from_str(json).expect("the sample is a report")
 }
 
-/// The line that contains `text`.
+/// Returns the first line that contains `text`.
 fn line<'a>(page: &'a str, text: &str) -> &'a str {
     page.lines().find(|line| line.contains(text)).unwrap_or_else(|| panic!("no line has {text:?}:\n{page}"))
 }
@@ -30,7 +31,7 @@ fn count(page: &str, text: &str) -> usize {
 
 #[test]
 fn a_terminal_shows_verdict_first_and_failed_checks_loudly() {
-    // Sort checks as they come, or print a failed one like a passed one, and this fails.
+    // Fails if failed checks are not sorted first, or look the same as passed checks.
     let page = terminal(&report(FAILED));
     assert!(page.starts_with("FAILED: drill sync-cut\nsession replicas: expected"), "{page}");
     let checks = page.split_once("Checks: 1 of 5 failed\n").expect("checks come last").1;
@@ -44,7 +45,7 @@ fn a_terminal_shows_verdict_first_and_failed_checks_loudly() {
 
 #[test]
 fn a_terminal_of_80_columns_is_wide_enough() {
-    // Without the breaks in `wrapped`, texts are wider.
+    // Fails if `wrapped` does not break long lines.
     for sample in [PASSED, FAILED, INCONCLUSIVE] {
         for line in terminal(&report(sample)).lines() {
             assert!(line.chars().count() <= 80, "{line}");
@@ -100,7 +101,7 @@ fn a_step_is_one_line_whatever_its_text() {
 
 #[test]
 fn the_worst_flows_are_shown_first() {
-    // A flow that broke matters more than a longer gap.
+    // A broken flow ranks above a flow with a longer gap.
     let mut drill = report(PASSED);
     drill.flows.last_mut().unwrap().resets = 1;
     let broken = drill.flows.last().unwrap().flow.clone();
@@ -112,7 +113,7 @@ fn the_worst_flows_are_shown_first() {
 
 #[test]
 fn missing_parts_are_named() {
-    // A drill that is not over must not look like one that measured nothing.
+    // A running drill must not look like a finished drill that measured nothing.
     let over = DrillReport { verdict: DrillVerdict::Stopped, ..report(INCONCLUSIVE) };
     let running = DrillReport { verdict: DrillVerdict::Running, checks: vec![], ..over.clone() };
     for format in [terminal, markdown, html] {
@@ -121,11 +122,11 @@ fn missing_parts_are_named() {
         assert!(!format(&running).contains("the drill ran without"), "{}", format(&running));
         assert!(format(&running).contains("not evaluated yet"));
     }
-    // Counted before, and the node that would count again did not come back.
+    // Sessions were counted before the drill, but the node that would recount them did not return.
     let mut lost = report(PASSED);
     lost.sessions.kept = 0;
     assert!(terminal(&lost).contains("1240 before the drill; survival unknown"));
-    // Nothing but a verdict: no empty tables, no picture of nothing.
+    // A report with only a verdict must not contain empty tables or an empty chart.
     let empty = DrillReport { verdict: DrillVerdict::Stopped, ..DrillReport::default() };
     assert_eq!(count(&html(&empty), "<table>") + count(&html(&empty), "<svg"), 0);
     assert!(junit(from_ref(&empty)).contains("<skipped message=\"stopped\"/>"));
@@ -152,18 +153,18 @@ fn junit_counts_what_failed_and_what_tells_nothing() {
     assert!(failure.contains("name=\"sync-cut\" time=\"64.410\""), "{failure}");
     assert!(failure.ends_with("found differences; run `tidegate session verify`"), "{failure}");
     assert!(line(&page, "name=\"freeze-active\"").contains("<skipped message=\"inconclusive: cluster"));
-    // Two cases of one name would be one to a CI system.
+    // A CI system would merge two test cases with the same name.
     assert!(page.contains("name=\"kill-active (7f3a91c2)\"") && page.contains("name=\"kill-active (2)\""));
 }
 
 #[test]
 fn a_short_takeover_in_a_long_drill_has_a_picture_of_its_own() {
-    // 104 ms of 60 s would be one dot. Without a second axis there is one picture.
+    // On a 60 s axis, 104 ms would be a single dot, so the takeover needs a second chart with its own axis.
     let page = html(&report(FAILED));
     assert_eq!(count(&page, "<svg"), 2);
     let (near, whole) = page.split_once("</svg>").unwrap();
     assert!(near.contains(">100 ms</text>") && whole.contains(">60 s</text>"), "{page}");
-    // The same takeover in a drill of 0.2 s needs none.
+    // In a drill of 0.2 s, the same takeover needs no second chart.
     let mut short = report(FAILED);
     short.timeline.retain(|step| step.at_ms < 200);
     assert_eq!(count(&html(&short), "<svg"), 1);
@@ -171,7 +172,7 @@ fn a_short_takeover_in_a_long_drill_has_a_picture_of_its_own() {
 
 #[test]
 fn labels_of_the_picture_never_meet() {
-    // 400 events within 4 ms: each kind has a row, and each row one label.
+    // With 400 events within 4 ms, each kind of event gets one row, and each row gets one label.
     let mut drill = report(PASSED);
     let event = |n: i64| DrillStep { at_ms: 100 + n % 4, ..drill.timeline[3 + n as usize % 4].clone() };
     drill.timeline = (0..400).map(event).collect();
@@ -200,7 +201,7 @@ fn more_than_the_limits_is_counted_not_shown() {
     assert_eq!(count(&terminal(&drill), "~"), 2000);
 }
 
-/// The same report with `x` for each name that is more than a word.
+/// Replaces each string with `x`, unless it consists only of lowercase letters and underscores.
 fn harmless(value: &mut Value) {
     match value {
         Value::String(text) if !text.chars().all(|c| c.is_ascii_lowercase() || c == '_') => {
@@ -219,12 +220,14 @@ fn names_stay_text_in_every_format() {
     harmless(&mut value);
     let harmless: DrillReport = serde_json::from_value(value).unwrap();
 
-    // Brackets and quotes of a page are its own: names add none. Leave one character out of `markup`, and some do.
+    // Names must not add angle brackets or quotes to the page. Fails if `markup` leaves one of these
+    // characters unescaped.
     let signs = |page: String| page.chars().filter(|c| "<>\"'".contains(*c)).collect::<String>();
     assert_eq!(signs(html(&hostile)), signs(html(&harmless)));
     assert_eq!(signs(junit(from_ref(&hostile))), signs(junit(from_ref(&harmless))));
 
-    // Nothing invisible, nothing that a terminal obeys or that XML forbids.
+    // The output must not contain invisible characters, terminal control codes or characters that XML
+    // forbids.
     let steps: String = hostile.timeline.iter().map(progress).collect();
     for page in [terminal(&hostile), markdown(&hostile), html(&hostile), junit(from_ref(&hostile)), steps] {
         let hidden = |c: &char| *c != '\n' && visible(&c.to_string()) != c.to_string();
@@ -232,7 +235,7 @@ fn names_stay_text_in_every_format() {
         assert!(page.contains("\\u{202e}"), "made visible, not removed: {page}");
     }
 
-    // Each row of a table has as many cells as its head.
+    // Each table row must have as many cells as the header.
     let cells = |page: String| {
         let rows = page.lines().filter(|line| line.starts_with('|'));
         rows.map(|row| row.replace("\\|", "").matches('|').count()).collect::<Vec<_>>()

@@ -7,7 +7,7 @@ use tidegate_api::exit::Exit;
 use tidegate_api::*;
 use tidegate_sync::cluster::{Command, NodeId, Outcome, Role};
 
-/// Generous: it only ends a hang.
+/// A generous timeout that only guards against hangs.
 const LONG: Duration = Duration::from_secs(60);
 
 fn event(node: u16, at_unix_ms: u64, number: u64, shared: Option<&str>) -> EventShow {
@@ -24,7 +24,7 @@ fn event(node: u16, at_unix_ms: u64, number: u64, shared: Option<&str>) -> Event
 
 #[test]
 fn all_nodes_events_are_in_one_order_and_what_they_agree_on_is_there_once() {
-    // Put one node's events behind another's, or leave out the merging, and the list is another one.
+    // Fails if the nodes' events are concatenated instead of sorted, or if shared events are not merged.
     let events = vec![
         event(1, 10, 1, None),
         event(1, 30, 2, Some("policy 2")),
@@ -43,7 +43,7 @@ fn all_nodes_events_are_in_one_order_and_what_they_agree_on_is_there_once() {
 
 #[test]
 fn a_time_is_how_long_ago_or_a_date() {
-    // Take seconds for milliseconds, or fail before 1970, and a line differs.
+    // Fails if seconds and milliseconds are confused, or if a time before 1970 is an error.
     let now = UNIX_EPOCH + Duration::from_secs(1_000_000);
     for (text, ms) in [
         ("60", Some(999_940_000)),
@@ -59,7 +59,7 @@ fn a_time_is_how_long_ago_or_a_date() {
     }
 }
 
-/// A cluster of one.
+/// Starts a single-node cluster.
 async fn founded(name: &str) -> ControlRig {
     let rig = ControlRig::new(name, 1, 1_000, 0, &[]).await;
     let init = InitRequest { name: "edge".into(), node: None, addresses: vec!["127.0.0.1:0".into()] };
@@ -70,8 +70,8 @@ async fn founded(name: &str) -> ControlRig {
 
 #[tokio::test]
 async fn members_and_policies_are_told_and_who_is_silent_is_named() {
-    // Word an entry of the cluster's history in another way, and its event is missing; forget the silent node, and a
-    // list with holes looks whole.
+    // Fails if the wording of an audit entry changes so that it no longer produces an event, or if an
+    // unresponsive node goes unreported, which makes a partial list look complete.
     let rig = founded("events-list").await;
     let member = rig.member();
     fake::admit(&member, "n2", Role::Node).await;
@@ -122,7 +122,8 @@ async fn members_and_policies_are_told_and_who_is_silent_is_named() {
 
 #[tokio::test]
 async fn whoever_follows_hears_of_each_event_once() {
-    // Ask from the start at each look, or only for what is newer than the first answer, and events repeat or are missing.
+    // Fails if the polling cursor is wrong. Events repeat if each poll starts from the beginning, and can be
+    // missed if it requests only events newer than the first reply.
     let rig = founded("events-follow").await;
     let mut lines = rig.client.follow(question::WatchEvents, &asked_since("1h")).await.unwrap();
     let mut told = Vec::new();

@@ -42,12 +42,12 @@ fn ip(text: &str) -> Addr {
     text.parse::<IpAddr>().unwrap().into()
 }
 
-/// What is said of a TCP flow from 10.0.0.7.
+/// Explains a TCP flow from 10.0.0.7.
 fn explain(change: impl FnOnce(&mut SnapshotBuilder), to: &str, port: u16, is_full: bool) -> Explanation {
     explain_with(change, to, port, is_full, 99)
 }
 
-/// The same, when that host has so many sessions already. It may have 100.
+/// Like `explain`, but the source host already has `of_source` sessions. Its limit is 100.
 fn explain_with(
     change: impl FnOnce(&mut SnapshotBuilder),
     to: &str,
@@ -103,7 +103,7 @@ fn explain_with(
 
 #[test]
 fn each_cause_is_named_where_the_engine_meets_it() {
-    // Leave a step out, and a cause reads as another one, or as none.
+    // Fails if a step is skipped, so that a drop gets the wrong cause or none.
     let forwarded = explain(|_| (), "192.0.2.10", 443, false);
     let about: Vec<_> = forwarded.steps.iter().map(|step| &*step.about).collect();
     assert_eq!(about, ["comes_in", "route", "zones", "rule", "neighbour"]);
@@ -127,7 +127,8 @@ fn each_cause_is_named_where_the_engine_meets_it() {
 
 #[test]
 fn what_is_for_the_node_or_never_comes_to_it_is_told_from_what_it_forwards() {
-    // Ask rules about it, and whoever looks for the cause mends a rule that nobody asks.
+    // Fails if non-transit traffic is evaluated against the rules, which would send the operator to fix an
+    // irrelevant rule.
     for (to, port, outcome, reason, about) in [
         ("10.0.0.1", 22, "local", None, "services"),
         ("10.0.0.1", 80, "dropped", Some("service"), "services"),
@@ -149,7 +150,7 @@ fn what_is_for_the_node_or_never_comes_to_it_is_told_from_what_it_forwards() {
 
 #[test]
 fn a_translated_flow_is_judged_by_the_server_that_it_leads_to() {
-    // Judge it by what it names, and the rule is another one.
+    // Fails if rules are evaluated against the destination before NAT instead of the real server.
     let mail = explain(|_| (), "203.0.113.1", 25, false);
     assert!(
         mail.steps

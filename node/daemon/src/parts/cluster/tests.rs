@@ -1,4 +1,4 @@
-//! A member with real engines.
+//! Tests a cluster member with real engines.
 
 use super::Forming;
 use crate::fake;
@@ -11,10 +11,10 @@ use tidegate_sync::cluster::{Command, Lease, NodeId, Outcome, Role};
 use tidegate_sync_net::cluster::{Cluster, FoundingOptions};
 use tokio::task::JoinSet;
 
-/// Nothing from outside to inside.
+/// A policy without rules, which denies all transit traffic.
 const DENY: &str = "[[zone]]\nname = \"outside\"\n[[zone]]\nname = \"inside\"\n";
 
-/// Generous: it only ends a hang.
+/// A generous timeout that only guards against hangs.
 const LONG: Duration = Duration::from_secs(30);
 
 struct ClusterRig {
@@ -40,7 +40,7 @@ impl ClusterRig {
         ClusterRig { node, dir, _tasks: tasks }
     }
 
-    /// A cluster of this node alone.
+    /// Starts a single-node cluster.
     async fn founded(name: &str, hung: &[u16]) -> (ClusterRig, Cluster) {
         let rig = ClusterRig::new(name, hung);
         let member =
@@ -49,7 +49,7 @@ impl ClusterRig {
         (rig, member)
     }
 
-    /// Makes the node the second member of a cluster with that policy, and returns the first one.
+    /// Creates a cluster with `policy`, joins this node as its second member, and returns the first member.
     async fn join_another(&self, policy: &str) -> Cluster {
         let Forming { addresses, by, .. } = forming();
         let (name, node, policy) = ("other".to_owned(), "first".to_owned(), Some(policy.into()));
@@ -97,8 +97,9 @@ async fn apply(member: &Cluster, base: u32, text: &str, lease: Option<Lease>) ->
 
 #[tokio::test]
 async fn a_commit_is_told_as_enforced_once_no_worker_forwards_by_the_old_policy() {
-    // Say it before the workers have answered, and the packet after it passes; keep the old numbering, and the
-    // session of the policy file's revision 1 is not judged by the cluster's.
+    // Fails if a revision is reported as enforced before the workers acknowledge it, so that the next packet
+    // passes. Also fails if the standalone revision numbering is kept, so that a session from the file's
+    // revision 1 is not re-evaluated against the cluster's policy.
     let (rig, member) = ClusterRig::founded("commit", &[]).await;
     rig.enforces(Some(1)).await;
     fake::ssh(&rig.node).await;
@@ -113,7 +114,8 @@ async fn a_commit_is_told_as_enforced_once_no_worker_forwards_by_the_old_policy(
 
 #[tokio::test]
 async fn a_hung_worker_keeps_a_revision_from_being_told_as_enforced() {
-    // Take the send for the answer, and this node lies to the operator who waits for it.
+    // Fails if a revision counts as enforced once it is sent to the workers, without waiting for their
+    // acknowledgement.
     let (rig, member) = ClusterRig::founded("hung-member", &[1]).await;
     apply(&member, 1, DENY, None).await;
     let all = member.wait_enforced(2, Duration::from_secs(3)).await;
@@ -125,7 +127,7 @@ async fn a_hung_worker_keeps_a_revision_from_being_told_as_enforced() {
 
 #[tokio::test]
 async fn of_commits_that_come_fast_the_newest_is_enforced_in_the_end() {
-    // Stop at the first that was overtaken, or lose the last, and this waits in vain.
+    // Times out if activation stops at a superseded revision or misses the last one.
     let (rig, member) = ClusterRig::founded("fast", &[]).await;
     for n in 0..300_u32 {
         let text = format!("# {n}\n{}", if n % 2 == 0 { DENY } else { fake::POLICY });
@@ -139,7 +141,7 @@ async fn of_commits_that_come_fast_the_newest_is_enforced_in_the_end() {
 
 #[tokio::test]
 async fn a_revision_that_nobody_confirmed_gives_way_to_the_one_before() {
-    // Wait for a higher number only, and the older revision never comes back to the engines.
+    // Fails if only higher revision numbers are activated, so that the rollback never reaches the engines.
     let (rig, member) = ClusterRig::founded("trial", &[]).await;
     let lease = Lease::of(60_000);
     apply(&member, 1, DENY, Some(lease)).await;
@@ -155,7 +157,7 @@ async fn a_revision_that_nobody_confirmed_gives_way_to_the_one_before() {
 
 #[tokio::test]
 async fn a_removed_node_denies_everything_and_says_why() {
-    // Leave the policy in force, and a node that nobody counts on any more forwards by it for ever.
+    // Fails if a removed node keeps its policy and goes on forwarding indefinitely.
     let rig = ClusterRig::new("removed", &[]);
     let first = rig.join_another(fake::POLICY).await;
     rig.enforces(Some(1)).await;
@@ -172,7 +174,7 @@ async fn a_removed_node_denies_everything_and_says_why() {
 
 #[tokio::test]
 async fn a_policy_that_this_node_cannot_compile_is_told_and_the_old_one_stays() {
-    // Withdraw the old one, or tell the new one as enforced, and one of these fails.
+    // Fails if the old policy is withdrawn, or the new one is reported as enforced.
     let (rig, member) = ClusterRig::founded("strange", &[]).await;
     rig.enforces(Some(1)).await;
     apply(&member, 1, "of_a_later_release = true\n", None).await;
@@ -193,8 +195,8 @@ async fn a_policy_that_this_node_cannot_compile_is_told_and_the_old_one_stays() 
 
 #[tokio::test]
 async fn a_member_that_cannot_enforce_what_was_agreed_leaves_new_flows_to_one_that_does() {
-    // Refuse them without asking, and what no other node forwards either is lost; never, and it passes what the newest
-    // policy denies.
+    // Fails if the node refuses new flows although no other node would forward them. Also fails if it never
+    // refuses them, and so permits traffic that the newest policy denies.
     let rig = ClusterRig::new("behind", &[]);
     let first = rig.join_another(fake::POLICY).await;
     rig.enforces(Some(1)).await;
@@ -227,8 +229,9 @@ async fn a_member_that_cannot_enforce_what_was_agreed_leaves_new_flows_to_one_th
 
 #[tokio::test]
 async fn a_node_that_joins_takes_the_clusters_policy_and_its_number_there() {
-    // Judge sessions by a revision's number, and its own revision 1 passes for the cluster's; keep the
-    // configured number, and its sessions' ids are those of the first member.
+    // Fails if policies are compared by revision number, so that the local revision 1 is mistaken for the
+    // cluster's. Also fails if the configured node ID is kept, so that session IDs collide with those of the
+    // first member.
     let rig = ClusterRig::new("joins", &[]);
     fake::fill(&rig.node, 1).await;
     let _first = rig.join_another(DENY).await;
@@ -243,7 +246,8 @@ async fn a_node_that_joins_takes_the_clusters_policy_and_its_number_there() {
 
 #[tokio::test]
 async fn a_recovery_needs_the_loss_of_the_quorum_and_goes_on_forwarding() {
-    // Allow it while changes are possible, and one keystroke throws healthy members out.
+    // Fails if recovery is allowed while there is a quorum, where a single command would evict healthy
+    // members.
     let (rig, member) = ClusterRig::founded("recover", &[]).await;
     fake::admit(&member, "n2", Role::Node).await;
     rig.enforces(Some(1)).await;
@@ -266,7 +270,7 @@ async fn a_recovery_needs_the_loss_of_the_quorum_and_goes_on_forwarding() {
 
 #[tokio::test]
 async fn without_a_leader_nobody_is_told_that_voters_are_missing() {
-    // Count the voters that are reached alone, and three of three are too few.
+    // Fails if the message always blames unreachable voters, even when all three are reachable.
     let (_rig, member) = ClusterRig::founded("leaderless", &[]).await;
     fake::admit(&member, "n2", Role::Node).await;
     fake::admit(&member, "w", Role::Witness).await;

@@ -1,4 +1,4 @@
-//! Records as a syslog server sees them, and a server or watcher that does not keep up.
+//! Tests flow records as a syslog server receives them, and the handling of slow servers and watchers.
 
 use super::record::WallClock;
 use super::syslog::{Encoder, RecordKind};
@@ -46,7 +46,7 @@ pub(super) fn event(counter: u64, what: Happened) -> SessionEvent {
 
 #[test]
 fn a_record_is_a_message_of_rfc_5424() {
-    // The golden text: PRI is facility 16 times 8 plus severity 6, values are escaped, nil fields left out.
+    // Golden test: PRI is facility 16 * 8 + severity 6, values are escaped, and absent fields are omitted.
     let config = server("192.0.2.9:514".parse().unwrap(), Transport::Udp);
     let record = FlowRecord {
         time: "2026-01-02T03:04:05.678Z".into(),
@@ -133,7 +133,8 @@ impl FlowlogRig {
 
 #[tokio::test]
 async fn a_udp_server_gets_what_the_rate_allows_and_then_the_count_of_the_rest() {
-    // Without the bound it gets ten records; without the count the last message is a record.
+    // Fails if the rate limit lets all ten records through, or if the last message does not report the number
+    // of dropped records.
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let mut rig = rig("sys-udp", vec![server(socket.local_addr().unwrap(), Transport::Udp)]);
     for n in 0..10 {
@@ -158,7 +159,7 @@ async fn a_udp_server_gets_what_the_rate_allows_and_then_the_count_of_the_rest()
     assert_eq!(rig.numbers(), (4, 7));
 }
 
-/// Reads one message by its count (RFC 6587).
+/// Reads one message with octet-counting framing (RFC 6587).
 async fn framed(stream: &mut tokio::net::TcpStream) -> String {
     let mut length = String::new();
     loop {
@@ -174,7 +175,7 @@ async fn framed(stream: &mut tokio::net::TcpStream) -> String {
 
 #[tokio::test]
 async fn a_tcp_server_gets_counted_frames_also_after_it_was_away() {
-    // Write without a count, or give up when the connection breaks, and this fails or hangs.
+    // Fails or hangs if messages have no length prefix, or if the sender does not reconnect.
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut rig = rig("sys-tcp", vec![server(listener.local_addr().unwrap(), Transport::Tcp)]);
     rig.event_sender.push(Event::Session(event(1, Happened::Created)));
@@ -192,7 +193,8 @@ async fn a_tcp_server_gets_counted_frames_also_after_it_was_away() {
 
 #[tokio::test]
 async fn a_tls_server_gets_records_only_if_its_certificate_is_the_right_one() {
-    // Send to whoever answers, or forget a record that was meant for a server that was refused, and this fails or hangs.
+    // Fails or hangs if the server certificate is not verified, or if a queued record is lost when a server
+    // is rejected.
     let [wrong, right] =
         [(); 2].map(|()| rcgen::generate_simple_self_signed(["logs.example".to_owned()]).unwrap());
     let ca = std::env::temp_dir().join(format!("tg-syslog-{}.pem", std::process::id()));
@@ -222,7 +224,7 @@ async fn a_tls_server_gets_records_only_if_its_certificate_is_the_right_one() {
 
 #[tokio::test]
 async fn a_server_that_is_gone_costs_a_bounded_queue_and_its_records_are_counted() {
-    // Wait for the server, or queue without a bound, and this hangs or the count is wrong.
+    // Hangs if logging blocks on the server, and fails if the queue is unbounded.
     let gone = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
     let config = SyslogConfig { rate_per_s: 100_000, ..server(gone, Transport::Tcp) };
     let mut rig = rig("sys-gone", vec![config]);
@@ -235,7 +237,7 @@ async fn a_server_that_is_gone_costs_a_bounded_queue_and_its_records_are_counted
 
 #[tokio::test]
 async fn a_full_ring_refuses_and_the_loss_is_told_to_logs_and_watchers() {
-    // Block, grow, or lose the count, and this fails.
+    // Fails if a full ring blocks, grows or loses the count of dropped events.
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let mut rig = rig("sys-ring", vec![server(socket.local_addr().unwrap(), Transport::Udp)]);
     let mut watch = rig.hub.watch(SessionFilter::default()).await.unwrap();
@@ -246,20 +248,20 @@ async fn a_full_ring_refuses_and_the_loss_is_told_to_logs_and_watchers() {
     assert!(rig.event_sender.push(Event::LeftOut(95)));
     rig.pass();
     let Some(WatcherItem::LeftOut(lost)) = watch.next().await else { panic!("the loss comes first") };
-    // 100 before the ring, and what the watcher's own queue could not hold.
+    // 100 events were dropped before reaching the ring, and the rest overflowed the watcher's queue.
     assert_eq!(lost, 100 + (RING as u64 - 4_096));
     let mut heard = 0;
     while let Some(WatcherItem::Event(_)) = watch.try_next() {
         heard += 1;
     }
     assert_eq!(heard, 4_096);
-    // One of the three that the rate allows says what was lost; two are records.
+    // The rate limit allows three messages: one loss report and two records.
     assert_eq!(rig.numbers().1, 100 + RING as u64 - 2);
 }
 
 #[tokio::test]
 async fn a_watcher_hears_only_what_it_means() {
-    // Hand everything to everybody, and the second event comes too.
+    // Fails if events are delivered without applying the watcher's filter.
     let mut rig = rig("watch-filter", Vec::new());
     let ended =
         SessionFilter { id: Some(SessionId { origin: 1, boot: 0xab, counter: 2 }), ..Default::default() };

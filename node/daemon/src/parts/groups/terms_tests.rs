@@ -26,7 +26,7 @@ fn port(name: &str) -> PortConfig {
     PortConfig { name: name.to_owned(), zone: "z".to_owned(), select, partial_checksums }
 }
 
-/// Two ports with carrier, a neighbour and a default route: nothing is wrong.
+/// Returns a healthy network state: two interfaces with carrier, a neighbour and a default route.
 fn well() -> Derived {
     let mut derived = Derived::default();
     let nets = [vec!["10.0.1.2/24"], vec!["10.0.2.2/24", "2001:db8:2::2/64", "fe80::2/64", "fd00::2/48"]];
@@ -76,12 +76,13 @@ fn a_node_that_has_everything_has_no_trouble() {
     let placed = own.addresses.addresses.iter().map(|it| (it.port.0, it.address.to_string()));
     let placed: Vec<_> = placed.collect();
     assert_eq!(placed, [(1, "10.0.2.1".into()), (1, "fe80::1".into()), (0, "10.0.1.1".into())]);
-    // Hosts make addresses of /64 prefixes only, and the port's own link-local one is none of theirs.
+    // Only /64 prefixes are advertised, because SLAAC uses no others. The link-local prefix is excluded.
     let [router] = &own.addresses.advertised[..] else { panic!("{own:?}") };
     assert_eq!(router.prefixes, ["2001:db8:2::/64".parse::<Ipv6Net>().unwrap()]);
 }
 
-// Red when hosts go on with addresses of a prefix that the provider has taken back, or hear of it for good.
+// Fails if a prefix that the provider has withdrawn is not advertised as expired, or is advertised that way
+// forever.
 #[test]
 fn hosts_hear_that_a_prefix_is_over() {
     let (mut failures, mut other) = (Failures::default(), well());
@@ -178,11 +179,12 @@ fn interface_that_does_not_forward_counts_like_lost_carrier() {
 
 #[test]
 fn a_neighbour_that_is_asked_for_the_first_time_has_time_to_answer() {
-    // Count it at once, and a policy with a new monitor moves groups to and fro.
+    // Fails if an unresolved neighbour counts as a fault immediately. Adding a monitor would then make groups
+    // flap.
     let mut failures = Failures::default();
     let mut quiet = well();
     quiet.neighbours.clear();
-    // The route leads by a port, and needs no neighbour.
+    // The route monitor needs only an egress interface, not a resolved neighbour.
     let trouble = |own: &Own| own.terms[0].trouble;
     assert_eq!(trouble(&judge(&mut failures, &quiet, false, 100)), 0);
     assert_eq!(trouble(&judge(&mut failures, &quiet, false, 3_100)), 2);
@@ -192,11 +194,12 @@ fn a_neighbour_that_is_asked_for_the_first_time_has_time_to_answer() {
 
 #[test]
 fn a_node_that_cannot_answer_or_was_taken_out_says_so() {
-    // Hold it all the same, and the kernel answers beside the holder for good.
+    // Fails if a virtual address that is also configured in the kernel is not a fault. The kernel would keep
+    // answering for it alongside the active node.
     let trouble =
         |derived: &Derived, is_out| judge(&mut Failures::default(), derived, is_out, 0).terms[0].trouble;
     assert_eq!(trouble(&well(), true), trouble::DRAINED);
-    // Its other addresses are served all the same.
+    // With one conflicting address, the node can still serve the group's other addresses.
     let mut has_it = well();
     has_it.local.insert(Addr::from("10.0.2.1".parse::<IpAddr>().unwrap()));
     assert_eq!((trouble(&has_it, false), trouble(&has_it, true)), (2, trouble::DRAINED));
@@ -231,7 +234,8 @@ fn a_node_that_cannot_answer_or_was_taken_out_says_so() {
 
 #[test]
 fn what_other_nodes_have_counts_less_than_a_monitor_except_for_a_ports_zone() {
-    // Count it as much, and a holder whose cable is out keeps the group for the sake of a route.
+    // Fails if a difference from the peers weighs as much as a failed monitor. An active node without carrier
+    // would then keep the group because the standby is missing a route.
     let of = |common: &[Lack], drained| judge_beside(&mut Failures::default(), &well(), drained, common, 0);
     let route = Lack::NoRoute { prefix: "::/0".to_owned(), zone: "wan".to_owned() };
     let zone = |port: &str| Lack::OtherZone {

@@ -8,7 +8,7 @@ fn down(node: u16) -> Happening {
     Happening::NodeDown { node }
 }
 
-/// The events that a journal has, once all that was noted is kept.
+/// Flushes the journal and returns all its events.
 fn kept(journal: &Journal) -> OwnEvents {
     journal.finish();
     journal.events(&OwnEventQuery::default())
@@ -20,7 +20,8 @@ fn peers(events: &[EventShow]) -> Vec<Option<u16>> {
 
 #[test]
 fn events_survive_a_restart_and_go_on_in_order() {
-    // Begin anew, or count from the start again, and a reader that asks for what is new gets the wrong events.
+    // Fails if a restart discards events or resets their numbering, which would give incremental readers the
+    // wrong events.
     let dir = folder("journal-restart");
     let journal = Journal::open(&dir.join("cluster"));
     journal.begin();
@@ -45,7 +46,7 @@ fn events_survive_a_restart_and_go_on_in_order() {
 
 #[test]
 fn a_torn_line_costs_only_itself() {
-    // Stop at the torn line, or write the next event behind it, and an event is missing after the restart.
+    // Fails if reading stops at a partially written line, or if the next event is appended to that line.
     let dir = folder("journal-torn");
     let journal = Journal::open(&dir);
     journal.note(down(2));
@@ -65,7 +66,7 @@ fn a_torn_line_costs_only_itself() {
 
 #[test]
 fn the_files_stay_small_and_keep_the_newest() {
-    // Never replace the older file, or replace both, and the size or the number of events is wrong.
+    // Fails if rotation never replaces the older file, or replaces both files.
     let dir = folder("journal-full");
     let files = Files::in_directory(&dir);
     let event = |number| EventShow { number, text: "x".repeat(20_000), ..EventShow::default() };
@@ -84,7 +85,8 @@ fn the_files_stay_small_and_keep_the_newest() {
 
 #[test]
 fn without_a_directory_events_are_kept_in_memory() {
-    // Give up on the first failed write, and `events` is empty on a node with a full disk.
+    // Fails if a write error disables the journal, which would leave `events` empty on a node with a full
+    // disk.
     let dir = folder("journal-nowhere");
     std::fs::write(dir.join("file"), "").unwrap();
     let journal = Journal::open(&dir.join("file"));
@@ -96,7 +98,8 @@ fn without_a_directory_events_are_kept_in_memory() {
 
 #[test]
 fn what_comes_too_fast_is_counted() {
-    // Wait for the writer, and whoever notes something stands still with the disk; forget to count, and nobody knows.
+    // Fails if recording an event blocks on the writer, and thus on the disk, or if dropped events are not
+    // counted.
     let (to_writer, orders) = sync_channel(1);
     let shared = Arc::new(JournalShared::default());
     let journal = Journal { shared: shared.clone(), to_writer, in_sync: AtomicBool::default() };
@@ -112,7 +115,8 @@ fn what_comes_too_fast_is_counted() {
 
 #[test]
 fn short_stops_do_not_drown_the_rest() {
-    // Note every stop, or each time that a node is in sync after one, and a busy machine fills the files with them.
+    // Fails if every short pause, or the in-sync event after it, is recorded. A busy machine would fill the
+    // files with them.
     let dir = folder("journal-stops");
     let journal = Journal::open(&dir);
     let stop = |ms| journal.note_heard(&Heard::Paused { ms });

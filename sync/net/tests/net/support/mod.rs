@@ -1,4 +1,4 @@
-//! Members in one process, each with a runtime, a directory and loopback sockets of its own.
+//! Runs cluster members in one process, each with its own runtime, directory and loopback sockets.
 #![allow(dead_code, unreachable_pub, clippy::disallowed_methods)]
 
 pub mod exchange;
@@ -12,14 +12,14 @@ use tidegate_sync_net::cluster::{
 };
 use tokio::runtime::Runtime;
 
-/// The protocol versions that this release speaks, as a hello begins with them.
+/// Returns this release's minimum and maximum protocol version, encoded as at the start of a hello message.
 pub fn spoken() -> [u8; 4] {
     let Versions { min, max } = Versions::default();
     let ([a, b], [c, d]) = (min.to_le_bytes(), max.to_le_bytes());
     [a, b, c, d]
 }
 
-/// Generous: a busy machine only makes a test slower.
+/// A generous timeout, so that a busy machine slows a test down without failing it.
 pub const LONG: Duration = Duration::from_secs(60);
 
 pub struct TestNode {
@@ -47,7 +47,7 @@ impl std::io::Write for CapturedLog {
     }
 }
 
-/// Whether a line with all these words was logged.
+/// Returns true if a single log line contains all of `words`.
 pub fn logged(words: &[&str]) -> bool {
     LOG.lock().unwrap().lines().any(|line| words.iter().all(|word| line.contains(word)))
 }
@@ -107,7 +107,7 @@ impl TestNode {
         self.keep(runtime, result)
     }
 
-    /// Opens again; a store that the killed one has not let go yet is waited for.
+    /// Reopens the node, retrying until a killed instance has released the store and the sockets.
     pub fn open(&mut self) {
         let end = Instant::now() + LONG;
         while let Err(error) = self.try_open() {
@@ -150,7 +150,7 @@ impl TestNode {
         self.runtime.as_ref().expect("the node runs").block_on(future)
     }
 
-    /// As `kill -9`: its sockets go without a word.
+    /// Simulates `kill -9`: closes the sockets without notifying peers.
     pub fn kill(&mut self) {
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
@@ -176,7 +176,8 @@ impl TestNode {
         self.cluster().state().borrow().policy.in_force().map_or(0, |r| r.number)
     }
 
-    /// A new policy on top of what this node can read; retries when another came first.
+    /// Applies `text` on top of the current revision and returns the new revision number. Retries if another
+    /// change commits first.
     pub fn apply(&self, text: &str) -> u32 {
         for _ in 0..50 {
             let state = self.run(self.cluster().read(LONG)).unwrap();
@@ -202,7 +203,7 @@ impl Drop for TestNode {
     }
 }
 
-/// Waits for what should come.
+/// Polls `there` until it returns true. Panics after `LONG`.
 pub fn until(what: &str, mut there: impl FnMut() -> bool) {
     let end = Instant::now() + LONG;
     while !there() {
@@ -211,7 +212,7 @@ pub fn until(what: &str, mut there: impl FnMut() -> bool) {
     }
 }
 
-/// The one that leads.
+/// Waits for a Raft leader and returns its index in `nodes`.
 pub fn leader(nodes: &[TestNode]) -> usize {
     let mut found = 0;
     until("a leader", || match nodes.iter().position(TestNode::leads) {
@@ -228,7 +229,7 @@ pub fn voters(node: &TestNode) -> usize {
     node.cluster().state().borrow().voters().len()
 }
 
-/// Three voters: full nodes `a` and `b`, and `c`, a node or a witness.
+/// Starts a cluster of three voters: the nodes `a` and `b`, and `c` with the role `third`.
 pub fn three(home: &Path, third: Role) -> Vec<TestNode> {
     let a = TestNode::found(home, "a");
     let b = TestNode::join(home, "b", &a.token(Role::Node));

@@ -1,4 +1,4 @@
-//! Messages as a collector takes them apart, and a collector that is late or gets too much.
+//! Tests IPFIX messages as a collector decodes them, and the handling of a late or overloaded collector.
 
 use super::super::WallClock;
 use super::super::tests::event;
@@ -21,7 +21,7 @@ fn number(bytes: &[u8]) -> u128 {
     bytes.iter().fold(0, |sum, byte| sum << 8 | u128::from(*byte))
 }
 
-/// Reads by the templates that it was sent, and by nothing else.
+/// An IPFIX collector that decodes records using only the templates it has received.
 #[derive(Default)]
 struct Collector {
     templates: BTreeMap<u128, Vec<(u128, usize)>>,
@@ -67,7 +67,8 @@ fn snapshot_of_ipfix_templates() {
 
 #[test]
 fn many_flows_fill_messages_that_need_no_fragments() {
-    // Red with a wrong length, a sequence number that counts messages, or a flow that is lost between two of them.
+    // Fails if a length is wrong, the sequence number counts messages instead of records, or a flow is lost
+    // at a message boundary.
     let ping = flow(|e| {
         let address = |text: &str| text.parse::<std::net::IpAddr>().unwrap().into();
         (e.tuple.src, e.tuple.dst) = (address("2001:db8::1"), address("2001:db8::2"));
@@ -91,7 +92,7 @@ fn many_flows_fill_messages_that_need_no_fragments() {
 
 #[tokio::test]
 async fn a_collector_gets_what_it_wants_at_its_rate() {
-    // Red when `sessions` or `rate_per_s` is not gone by, or data comes before its templates.
+    // Fails if `sessions` or `rate_per_s` is ignored, or if data is sent before its templates.
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let config = IpfixConfig {
         collector: socket.local_addr().unwrap(),
